@@ -80,7 +80,10 @@ fn rules(args: &CaptureArgs) -> Outcome<String> {
             "\t\tmeta nfproto ipv4 meta l4proto {{ tcp, udp }} th dport 53 redirect to :{dns_port}"
         );
     }
-    for range in ["ip daddr 240.240.0.0/16", "ip6 daddr fdf0:f0f0::/112"] {
+    for range in [
+        "ip daddr { 240.240.0.0/16, 253.0.0.0/8 }",
+        "ip6 daddr { fdf0:f0f0::/112, fdf0:f0f1::/64 }",
+    ] {
         let _ = writeln!(text, "\t\t{range} meta l4proto tcp redirect to :{proxy_port}");
     }
     text.push_str("\t\toifname \"lo\" return\n");

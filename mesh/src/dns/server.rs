@@ -29,7 +29,7 @@ use super::{
     zone::Asker,
 };
 use crate::{
-    model::{Locality, ServiceName},
+    model::{ClusterId, Locality, ServiceName},
     ops::{Metrics, Section},
     runtime::{Backoff, OnExit, Tasks, clock},
     subscribe::{Demand, Views},
@@ -61,6 +61,8 @@ pub struct Settings {
     /// `in_flight_max` and a quarter of `connections_max`. Default 5 000: a whole machine may ask through one address. 0
     /// is no bound.
     pub queries_per_source: u32,
+    /// The cluster of an application whose connections its proxy captures: see [`Asker::cluster`]. No setting.
+    pub cluster: Option<ClusterId>,
 }
 
 impl Default for Settings {
@@ -73,6 +75,7 @@ impl Default for Settings {
             connections_max: 64,
             idle: Duration::from_secs(10),
             queries_per_source: 5_000,
+            cluster: None,
         }
     }
 }
@@ -96,6 +99,7 @@ impl Settings {
             connections_max: section.or("connections_max", default.connections_max),
             idle: section.or("idle", default.idle),
             queries_per_source: section.or("queries_per_source", default.queries_per_source),
+            cluster: default.cluster,
         };
         if settings.ttl > Duration::from_secs(3600) {
             section.fault("ttl", "is over 1h; answers must follow the view, the default is \"5s\"");
@@ -155,6 +159,7 @@ struct Shared {
     views: Views,
     demand: Option<Demand>,
     from: Locality,
+    cluster: Option<ClusterId>,
     ttl: u32,
     idle: Duration,
     forwarder: Forwarder,
@@ -249,6 +254,7 @@ pub async fn serve(
         views,
         demand,
         from,
+        cluster: settings.cluster,
         ttl: u32::try_from(settings.ttl.as_secs()).unwrap_or(u32::MAX),
         idle: settings.idle,
         forwarder: Forwarder::new(servers, address, settings.upstream_timeout),
@@ -309,6 +315,7 @@ impl Shared {
             now: clock::wall(),
             shuffle: fastrand::u64(..),
             ttl: self.ttl,
+            cluster: self.cluster.as_ref(),
         };
         let reply = answer::answer(&view, asker, request, via);
         match reply {

@@ -9,7 +9,8 @@ use hickory_proto::rr::{
 };
 
 use crate::model::{
-    Endpoint, EndpointState, Locality, Namespace, RegionId, Service, ServiceEntry, ServiceName, Timestamp, View,
+    ClusterId, Endpoint, EndpointState, Locality, Namespace, RegionId, Service, ServiceEntry, ServiceName, Timestamp,
+    View, virtual_pod_ips,
 };
 
 /// Most endpoints in one answer. The addresses of 16 endpoints fit 512 bytes, so that no client without EDNS is cut; the
@@ -69,6 +70,8 @@ pub struct Asker<'a> {
     pub shuffle: u64,
     /// Of all records but the version's, seconds.
     pub ttl: u32,
+    /// Whose pods the asker reaches at their own addresses, because its proxy leads it to all others; none = everybody's.
+    pub cluster: Option<&'a ClusterId>,
 }
 
 /// What a name has.
@@ -316,7 +319,9 @@ impl Search<'_> {
                 let Some(target) = member_name(service, endpoint) else {
                     continue; // A name of over 255 bytes cannot be said.
                 };
-                targets.push((tier, endpoint.weight.min(1000) as u16, target, endpoint.address));
+                let weight = endpoint.weight.min(1000) as u16;
+                let addresses = self.reached(endpoint).into_iter();
+                targets.extend(addresses.map(|address| (tier, weight, target.clone(), address)));
             }
         } else if let Some(target) = service_fqdn(&service.name) {
             let addresses = service.virtual_ips.iter();
@@ -408,8 +413,16 @@ impl Search<'_> {
         if members.is_empty() {
             return Found::Nowhere(zone);
         }
-        let addresses = members.iter().map(|endpoint| endpoint.address);
+        let addresses = members.iter().flat_map(|endpoint| self.reached(endpoint));
         records(zone, self.addresses(self.name, addresses, Some(self.kind)))
+    }
+
+    /// Where the asker reaches an endpoint.
+    fn reached(&self, endpoint: &Endpoint) -> Vec<IpAddr> {
+        if self.asker.cluster.is_none_or(|own| *own == endpoint.cluster) {
+            return vec![endpoint.address];
+        }
+        virtual_pod_ips(&endpoint.cluster, endpoint.address).into()
     }
 
     /// Address records, each once, in the order given; all families where `kind` is none.

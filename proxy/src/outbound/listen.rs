@@ -4,7 +4,10 @@
 use std::{io::Cursor, pin::Pin, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
-use mesh::net::listen::{Acceptor, original_destination, reset_on_close};
+use mesh::{
+    model::is_virtual_pod,
+    net::listen::{Acceptor, original_destination, reset_on_close},
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream},
     net::TcpStream,
@@ -66,11 +69,13 @@ async fn serve(local: Arc<Local>, mut stream: TcpStream, upstream: Option<Arc<st
     let upstream = upstream.or_else(|| Some(captured::meant(&local.shared, captured?)));
     if let Some(authority) = upstream.as_deref() {
         let found = local.find(authority).await;
-        if let Some(to) = captured.filter(|to| captured::passes(*to, &found)) {
+        if let Some(to) = captured.filter(|to| is_virtual_pod(to.ip()) || captured::passes(*to, &found)) {
             let shared = &local.shared;
             let cluster = &shared.routes.making.source.cluster;
             return match shared.members.find(&shared.views.load(), cluster, to) {
                 Some(pod) => members::carry(&local, stream, &pod).await,
+                // It has gone, and nobody else is there.
+                None if is_virtual_pod(to.ip()) => reset_on_close(&stream),
                 None => captured::pass(shared, stream, to).await,
             };
         }

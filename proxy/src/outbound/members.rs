@@ -1,11 +1,11 @@
 //! Pods of the mesh to which applications connect by themselves, as clients of databases and other headless services do. Which service an address
-//! and a port belong to is looked up; only on the own network, because another one may have the same addresses.
+//! and a port belong to is looked up. Another network may have the same addresses as the own one, so that DNS names the pods there by virtual ones.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use mesh::{
-    model::{ClusterId, Endpoint, Port, Protocol, Service, ServiceName, View},
+    model::{ClusterId, Endpoint, Port, Protocol, Service, ServiceName, View, virtual_pod_ips},
     rules::{Rule, Selector},
 };
 use tokio::net::TcpStream;
@@ -35,7 +35,7 @@ pub(crate) struct Members(ArcSwap<Index>);
 #[derive(Default)]
 struct Index {
     view: Option<Arc<View>>,
-    pods: HashMap<SocketAddr, Arc<Pod>>,
+    pods: HashMap<SocketAddr, Option<Arc<Pod>>>,
 }
 
 impl Members {
@@ -49,11 +49,12 @@ impl Members {
             });
             self.0.store(Arc::clone(&index));
         }
-        index.pods.get(&to).cloned()
+        index.pods.get(&to).cloned().flatten()
     }
 }
 
-fn pods(view: &View, cluster: &ClusterId) -> HashMap<SocketAddr, Arc<Pod>> {
+/// None where an address stands for two pods: the wrong one must not answer.
+fn pods(view: &View, cluster: &ClusterId) -> HashMap<SocketAddr, Option<Arc<Pod>>> {
     let selectors = view.objects().filter_map(|ruling| match &ruling.rule {
         Rule::Selector(selector) if Some(ruling.object.id.region()) == view.region() => {
             Some((&selector.service, selector))
@@ -67,21 +68,37 @@ fn pods(view: &View, cluster: &ClusterId) -> HashMap<SocketAddr, Arc<Pod>> {
             continue;
         };
         let selector = selectors.get(name).map(|selector| &***selector);
-        for endpoint in entry.endpoints.values().filter(|endpoint| endpoint.cluster == *cluster) {
-            let ports = service
+        for endpoint in entry.endpoints.values() {
+            let is_near = endpoint.cluster == *cluster;
+            let addresses = if is_near {
+                vec![endpoint.address]
+            } else {
+                virtual_pod_ips(&endpoint.cluster, endpoint.address).into()
+            };
+            for port in service
                 .ports
                 .iter()
-                .filter(|port| endpoint.ports.contains(&port.number));
-            for (port, target) in ports.filter_map(|port| Some((port, target(service, port, selector)?))) {
-                // Several services may have a pod; it is the same one.
-                pods.entry(SocketAddr::new(endpoint.address, target))
-                    .or_insert_with(|| {
-                        Arc::new(Pod {
-                            service: name.clone(),
-                            port: port.number,
-                            endpoint: Arc::clone(endpoint),
-                        })
-                    });
+                .filter(|port| endpoint.ports.contains(&port.number))
+            {
+                let Some(target) = target(service, port, selector.filter(|_| is_near)) else {
+                    continue;
+                };
+                let pod = Arc::new(Pod {
+                    service: name.clone(),
+                    port: port.number,
+                    endpoint: Arc::clone(endpoint),
+                });
+                for address in &addresses {
+                    let known = pods.entry(SocketAddr::new(*address, target));
+                    let known = known.or_insert_with(|| Some(Arc::clone(&pod)));
+                    // Several services may have a pod.
+                    let is_same = |known: &Arc<Pod>| {
+                        (&known.endpoint.cluster, known.endpoint.address) == (&endpoint.cluster, endpoint.address)
+                    };
+                    if !known.as_ref().is_some_and(is_same) {
+                        *known = None;
+                    }
+                }
             }
         }
     }
@@ -100,10 +117,18 @@ pub(crate) async fn carry(local: &Local, near: TcpStream, pod: &Pod) {
     if let Err(refusal) = shared.meter.charge(shared.health.clock.elapsed()) {
         return tunnel::refuse(local, &near, &refusal);
     }
+    let unreachable = |reason| Refusal::Unreachable {
+        target: format!("{}:{}", pod.service, pod.port),
+        reason,
+    };
+    let Some(gateways) = shared.routes.way_into(&pod.endpoint.cluster) else {
+        let reason = format!("no gateway of cluster {} is known", pod.endpoint.cluster);
+        return tunnel::refuse(local, &near, &unreachable(reason));
+    };
     let place = Place {
         endpoint: Arc::clone(&pod.endpoint),
         record: shared.routes.record(&pod.endpoint.id),
-        gateways: Arc::default(),
+        gateways,
         has_others: false,
         treatment: None,
         outliers: None,
@@ -120,13 +145,7 @@ pub(crate) async fn carry(local: &Local, near: TcpStream, pod: &Pod) {
             let ended = relay(near, opened.stream, idle, &edge.flow).await;
             debug!(?ended, endpoint = %pod.endpoint.id, "connection to a pod ended");
         }
-        Err(fault) => {
-            let refusal = Refusal::Unreachable {
-                target: format!("{}:{}", pod.service, pod.port),
-                reason: fault.to_string(),
-            };
-            tunnel::refuse(local, &near, &refusal);
-        }
+        Err(fault) => tunnel::refuse(local, &near, &unreachable(fault.to_string())),
     }
 }
 
@@ -163,6 +182,11 @@ mod tests {
         assert_eq!(means(&world, "eu", "127.0.0.1:5432"), db);
         assert_eq!(means(&world, "eu", "127.0.0.2:5432"), None, "another pod");
         assert_eq!(means(&world, "us", "127.0.0.1:5432"), None, "another network");
+        for address in virtual_pod_ips(&"eu".parse().unwrap(), "127.0.0.1".parse().unwrap()) {
+            let virtual_one = SocketAddr::new(address, 5432).to_string();
+            assert_eq!(means(&world, "us", &virtual_one), db, "as DNS names it there");
+            assert_eq!(means(&world, "eu", &virtual_one), None);
+        }
         let spec =
             json!({"selector": {"app": "db"}, "accounts": ["db"], "ports": [{"port": 5432, "targetPort": 6000}]});
         world.object("isthmus.dev/v1", "ServiceSelector", "db", &spec);

@@ -425,6 +425,15 @@ impl Routes {
         }))
     }
 
+    /// The gateways into a cluster; nothing is between here and the own one. None if there is no way.
+    pub(crate) fn way_into(&self, cluster: &ClusterId) -> Option<Arc<[GatewayRef]>> {
+        if *cluster == self.making.source.cluster {
+            return Some(Arc::default());
+        }
+        let gateways = self.board().gateways_into(&self.views.load(), cluster);
+        (!gateways.is_empty()).then_some(gateways)
+    }
+
     /// All gateways with records, for trials.
     pub(crate) fn gateways(&self) -> Vec<GatewayRef> {
         let view = self.views.load();

@@ -233,9 +233,14 @@ async fn inside() {
     ip("link set out up");
     ip("link set nowhere up");
     ip("route add default via 192.0.2.2");
-    let world = World::regions(["west"]).await;
+    let world = World::regions(["west", "east"]).await;
     let west = world.west();
     let _pay = west.workload(Plan::http("pay-1")).await;
+    let _db = world
+        .east()
+        .workload(Plan::new("db-1").serves_headless("db", 5432))
+        .await;
+    world.east().admin().await.export("db.shop", &[]).await;
     let web = west.caller(Plan::new("web").captures()).await;
     eventually("the proxy knows the way", async || web.call("pay.shop").await.map(drop)).await;
 
@@ -265,6 +270,17 @@ async fn inside() {
             "{url}: {answer:?}"
         );
     }
+    // Its own address means something else here, and the networks are not connected.
+    eventually("a pod of a headless service in another cluster is called", async || {
+        let answer = curl("http://db.shop:5432/");
+        let said = String::from_utf8_lossy(&answer.stdout);
+        if said == "east-db-1" {
+            Ok(())
+        } else {
+            Err(format!("{answer:?}"))
+        }
+    })
+    .await;
     // What Kubernetes says in PAY_SERVICE_HOST. Without the mesh there is nobody.
     let selector = serde_json::json!({"apiVersion": "isthmus.dev/v1", "kind": "ServiceSelector",
         "metadata": {"name": "pay", "namespace": "shop"},

@@ -12,6 +12,7 @@ fn asker(from: &Locality) -> Asker<'_> {
         now: Timestamp(0),
         shuffle: 0,
         ttl: 5,
+        cluster: None,
     }
 }
 
@@ -79,6 +80,24 @@ fn a_headless_service_answers_with_its_ready_endpoints_nearest_first() {
     let from_us = locality("us", "us-a");
     let answers = ask(&sample(), asker(&from_us), "db.shop.svc.clusterset.local.", A);
     assert_eq!(answers[0], "10.1.0.3");
+}
+
+#[test]
+fn who_is_captured_reaches_pods_of_other_clusters_by_virtual_addresses() {
+    let from = locality("eu", "eu-a");
+    let own = "eu-1".parse().unwrap();
+    let captured = Asker {
+        cluster: Some(&own),
+        ..asker(&from)
+    };
+    let name = "db.shop.svc.clusterset.local.";
+    let (plain, led) = (ask(&sample(), asker(&from), name, A), ask(&sample(), captured, name, A));
+    assert_eq!(plain.len(), led.len());
+    for (real, led) in plain.iter().zip(&led) {
+        assert_eq!(real == led, real.starts_with("10.0."), "{real} is {led}");
+        assert!(real == led || led.starts_with("253."), "{real} is {led}");
+    }
+    assert_ne!(plain, led);
 }
 
 #[test]
