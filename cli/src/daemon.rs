@@ -130,6 +130,7 @@ fn parse_proxy(text: &str) -> Result<proxy::Config, Faults> {
     config.launcher = launch::launcher();
     #[expect(clippy::disallowed_methods, reason = "variables are read here")]
     let variable = |name: &str| env::var(name).ok();
+    config.telemetry.variable = variable;
     // It is the application's environment, too: what is wrong there must not keep anybody from starting.
     if let Err(fault) = config.telemetry.complete(variable) {
         render::note(&format!("isthmus: tracing is off: {fault}"));

@@ -26,7 +26,7 @@ mod routes;
 mod ruling;
 mod selector;
 mod shown;
-mod telemetry;
+pub mod telemetry;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -48,7 +48,7 @@ use std::{
 use arc_swap::ArcSwap;
 use mesh::{
     identity::Identity,
-    model::{Namespace, ServiceName},
+    model::{Namespace, ServiceName, View},
     net::listen::{Accepted, Acceptor, ListenError, listen as bind},
     ops::Metrics,
     route::{Explanation, Question, Source},
@@ -129,6 +129,7 @@ impl SharedMeters {
 pub(crate) struct Shared {
     pub(crate) settings: ArcSwap<Settings>,
     pub(crate) views: Views,
+    taken_over: ArcSwap<View>,
     pub(crate) demand: Demand,
     pub(crate) routes: Routes,
     pub(crate) health: Arc<Health>,
@@ -151,9 +152,13 @@ impl Shared {
     /// Takes over what a new view says beside routes.
     pub(crate) fn take_over_view(&self) {
         let (view, now) = (self.views.load(), self.health.clock.elapsed());
-        self.egress.update(&view, &self.routes.making.source.client);
-        self.meter
-            .update(&view, &self.routes.making.namespace, &self.meters.metrics, now);
+        let making = &self.routes.making;
+        if !view.has_same_objects(&self.taken_over.swap(Arc::clone(&view))) {
+            self.egress.update(&view, &making.source.client);
+            self.telemetry
+                .follow(&view, &making.namespace, &making.source.client.labels);
+        }
+        self.meter.update(&view, &making.namespace, &self.meters.metrics, now);
     }
 }
 
@@ -267,7 +272,7 @@ impl Outbound {
     #[must_use]
     pub fn status(&self) -> Value {
         let mut routes: Vec<_> = self.shared.routes.all();
-        routes.sort_by_key(|slot| slot.load().label());
+        routes.sort_by_key(|slot| slot.load().label.clone());
         let routes: Vec<_> = routes.iter().map(|slot| show_route(slot)).collect();
         let gateways: Vec<_> = self
             .shared
@@ -308,7 +313,7 @@ fn show_route(slot: &route::Slot) -> Value {
         })
         .collect();
     json!({
-        "target": route.label(),
+        "target": route.label,
         "region": route.target.region,
         "service": route.target.service,
         "port": route.target.port,
@@ -380,6 +385,7 @@ fn share(settings: Settings, deps: Deps) -> Shared {
         passing: Passing::default(),
         members: Members::default(),
         egress: Egress::default(),
+        taken_over: ArcSwap::default(),
         copies: Copies::new(|outcome| {
             let name = "isthmus_outbound_mirrored_total";
             deps.metrics

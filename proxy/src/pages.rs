@@ -27,7 +27,7 @@ use crate::{
     app::Error,
     outbound::{Missing, Outbound},
     reload::Settings,
-    telemetry::{Mode, Telemetry},
+    telemetry::Telemetry,
 };
 
 /// Services whose endpoints one question asks for: that of the name, and those to which its rules lead.
@@ -135,18 +135,19 @@ pub(crate) fn reload(again: Reload, settings: Arc<Settings>) -> Router {
     Router::new().route("/reload", post(page)).with_state((again, settings))
 }
 
-/// `POST /access-log?mode=off|errors|all`: of which requests there is a line, until the proxy is started again.
+/// `POST /access-log?mode=off|errors|sampled|all`: of which requests there is a line, until a restart or `mode=default`.
 pub(crate) fn access_log(telemetry: Arc<Telemetry>) -> Router {
     async fn page(
         State(telemetry): State<Arc<Telemetry>>,
         Query(query): Query<std::collections::BTreeMap<String, String>>,
     ) -> (StatusCode, String) {
-        match query.get("mode").map_or("", String::as_str).parse::<Mode>() {
-            Ok(mode) => {
-                telemetry.set_access_log(mode);
+        let mode = query.get("mode").map_or("", String::as_str);
+        match (mode != "default").then(|| mode.parse()).transpose() {
+            Ok(logged) => {
+                telemetry.order_access_log(logged);
                 (StatusCode::OK, format!("access log: {mode}\n"))
             }
-            Err(fault) => (StatusCode::BAD_REQUEST, format!("mode: {fault}\n")),
+            Err(fault) => (StatusCode::BAD_REQUEST, format!("mode: {fault}, default\n")),
         }
     }
     Router::new().route("/access-log", post(page)).with_state(telemetry)

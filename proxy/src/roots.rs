@@ -1,6 +1,8 @@
 //! Authorities by which hosts outside the mesh are known: those of the machine, or of a file. Blocks for it.
 
-use rustls::RootCertStore;
+use std::sync::Arc;
+
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, client::WantsClientCert, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 /// Where systems keep what they trust: Debian, Fedora, SUSE, Alpine and others.
@@ -11,11 +13,11 @@ const SYSTEM: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// Reads those of a file; without one, those of the system.
+/// A TLS client that trusts those of a file; without one, those of the system.
 ///
 /// # Errors
 /// Says which files were looked for.
-pub(crate) fn read(file: Option<&str>) -> Result<RootCertStore, String> {
+pub(crate) fn trusting(file: Option<&str>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let files = file.as_ref().map_or(SYSTEM.as_slice(), std::slice::from_ref);
     let read = files.iter().find_map(|file| CertificateDer::pem_file_iter(file).ok());
     let certificates =
@@ -25,5 +27,9 @@ pub(crate) fn read(file: Option<&str>) -> Result<RootCertStore, String> {
     if known == 0 {
         return Err(format!("there are no certificates in {}", files.join(", ")));
     }
-    Ok(store)
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
+    let builder = builder
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?;
+    Ok(builder.with_root_certificates(store))
 }

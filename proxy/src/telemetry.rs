@@ -6,54 +6,57 @@ mod context;
 mod edge;
 mod export;
 mod log;
+mod plan;
 mod seen;
 mod settings;
 mod tally;
 mod taps;
 mod trace;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{borrow::Cow, sync::Arc};
 
-use http::{HeaderMap, Uri, Version, request};
+use arc_swap::ArcSwap;
+use http::{HeaderMap, Version, request};
+pub(crate) use mesh::rules::telemetry::{Logged, Side};
 use mesh::{
     identity::SpiffeId,
-    model::{Endpoint, Protocol, ServiceName, WorkloadId},
+    model::{Endpoint, Labels, Namespace, Protocol, ServiceName, View, WorkloadId},
     ops::Metrics,
-    runtime::{OnExit, Stop, Tasks, clock},
+    rules,
+    runtime::{Tasks, clock},
     subscribe::Tapped,
     traffic::{self, Callee, Caller, Counts},
 };
-use opentelemetry_proto::tonic::resource::v1::Resource;
 use proto::registry::v1 as pb;
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::Instant;
 
+pub use self::settings::Settings;
 pub(crate) use self::{
     edge::{Edge, Party},
     seen::{Counted, Watched},
-    trace::{Side, Trace},
+    trace::Trace,
 };
 use self::{
     edge::{Edges, Reporter},
-    export::Exporter,
     log::{AccessLog, Entry},
+    plan::Plan,
     tally::Told,
     taps::Taps,
     trace::Tracer,
 };
-pub use self::{log::Mode, settings::Settings};
 
 /// Shared by both sides of a proxy.
 pub struct Telemetry {
     own: Party,
     edges: Arc<Edges>,
-    log: AccessLog,
+    plan: Arc<ArcSwap<Plan>>,
+    log: Arc<AccessLog>,
     /// For requests that name nothing in the mesh.
     nowhere: Arc<Edge>,
     /// For requests to hosts outside the mesh, and for opaque connections there.
     outside: Arc<Edge>,
     outside_tcp: Arc<Edge>,
-    /// None where no collector is named.
-    tracer: Option<Arc<Tracer>>,
+    tracer: Arc<Tracer>,
     taps: Taps,
     /// For the lease.
     pub(crate) tapped: Arc<Tapped>,
@@ -63,8 +66,14 @@ impl Telemetry {
     /// `own` is the workload beside this proxy, with this id.
     pub(crate) fn new(own: Party, id: &WorkloadId, settings: Settings, metrics: &Metrics, tasks: &Tasks) -> Arc<Self> {
         let edges = Arc::new(Edges::new(metrics));
-        let shown = Arc::clone(&edges);
-        metrics.append(move |text| shown.render(text));
+        let plan = Arc::new(ArcSwap::from_pointee(Plan {
+            traces: settings.traces.clone(),
+            sampling: settings.sampling.unwrap_or(1.0),
+            logged: settings.access_log,
+            ..Plan::default()
+        }));
+        let (shown, planned) = (Arc::clone(&edges), Arc::clone(&plan));
+        metrics.append(move |text| shown.render(&planned.load_full().objects, text));
         let to = |word, protocol| {
             edges.get(
                 edge::labels(Reporter::Source, &own, &Party::unknown(), word, protocol),
@@ -78,11 +87,19 @@ impl Telemetry {
             nowhere: to("unknown", Protocol::Http),
             outside: to("PassthroughCluster", Protocol::Http),
             outside_tcp: to("PassthroughCluster", Protocol::Tcp),
-            tracer: settings.traces.clone().map(|collector| {
-                let resource = own.resource(id, settings.service_name.as_deref());
-                tracer(collector, settings.sampling, resource, metrics, tasks)
+            tracer: Arc::new(Tracer {
+                spans: export::start(
+                    Arc::clone(&plan),
+                    &settings,
+                    own.resource(id, &settings),
+                    metrics,
+                    tasks,
+                ),
+                variable: settings.variable,
+                region: own.region().to_owned(),
             }),
-            log: AccessLog::new(&settings, metrics, tasks),
+            log: AccessLog::new(settings.access_log_file, metrics, tasks),
+            plan,
             own,
             edges,
         })
@@ -147,18 +164,43 @@ impl Telemetry {
         if is_opaque { &self.outside_tcp } else { &self.outside }
     }
 
-    /// Changes of which requests there is a line, from now on.
-    pub(crate) fn set_access_log(&self, mode: Mode) {
-        self.log.set(mode);
+    /// Goes by the Telemetry objects of a view that are about this workload.
+    pub(crate) fn follow(&self, view: &View, namespace: &Namespace, labels: &Labels) {
+        let objects = rules::telemetry::Telemetry::of(view, namespace, labels);
+        self.change(|plan| plan.objects = objects.clone());
+    }
+
+    /// The settings say something else of the access log now.
+    pub(crate) fn set_access_log(&self, logged: Logged) {
+        self.change(|plan| (plan.logged, plan.ordered) = (logged, None));
+    }
+
+    /// An operator does, whatever objects say; none takes that back.
+    pub(crate) fn order_access_log(&self, logged: Option<Logged>) {
+        self.change(|plan| plan.ordered = logged);
+    }
+
+    fn change(&self, change: impl Fn(&mut Plan)) {
+        self.plan.rcu(|plan| {
+            let mut plan = Plan::clone(plan);
+            change(&mut plan);
+            plan
+        });
+    }
+
+    /// The workload's SPIFFE ID.
+    pub(crate) fn principal(&self) -> &str {
+        self.own.principal()
     }
 
     /// The trace of a request, if it is traced.
     pub(crate) fn trace(&self, headers: &HeaderMap, side: Side) -> Option<Box<Trace>> {
-        self.tracer.as_ref()?.begin(headers, side)
+        self.tracer.begin(&self.plan.load(), headers, side)
     }
 
     /// Notes a request that is over.
-    pub(crate) fn note(&self, over: &Over<'_>, trace: Option<Box<Trace>>, parties: impl FnOnce() -> Parties) {
+    pub(crate) fn note<'a>(&self, over: &Over<'_>, trace: Option<Box<Trace>>, parties: impl FnOnce() -> Parties<'a>) {
+        let (plan, side) = (self.plan.load(), over.side);
         let duration = over.began.at.elapsed();
         let (received, answer) = (over.received, &over.answer);
         let outcome = answer.outcome(over.is_grpc, over.cut);
@@ -166,9 +208,14 @@ impl Telemetry {
             over.edge.flow.count(received, answer.bytes);
         } else {
             let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-            over.edge.count(outcome, duration_us, (received, answer.bytes));
+            over.edge.tally(outcome, duration_us);
+            if plan.objects.side(side).shows_any() {
+                over.edge.count(outcome, duration_us, (received, answer.bytes));
+            }
         }
-        let is_logged = self.log.wants(outcome);
+        let is_logged = plan.logs(side, outcome, || {
+            trace.is_some() || plan.samples(side, &over.head.headers)
+        });
         let is_sought = !over.is_tunnel && (trace.is_some() || self.taps.wants(over, outcome, duration));
         if !is_logged && !is_sought && trace.is_none() {
             return;
@@ -184,7 +231,7 @@ impl Telemetry {
                 outcome,
                 duration,
                 parties: &parties,
-                trace: id,
+                trace: id.as_deref(),
             });
         }
         if let Some(trace) = trace {
@@ -196,38 +243,6 @@ impl Telemetry {
 /// This workload as a callee. Its version and region the registry knows from the lease.
 fn received(service: &ServiceName) -> Callee {
     Callee::new(service.clone(), "", "")
-}
-
-/// What waits, up to `most`. After the stop nothing new is taken: 0 means that all is done.
-async fn next<T>(waiting: &mut mpsc::Receiver<T>, into: &mut Vec<T>, most: usize, stop: &Stop) -> usize {
-    if !waiting.is_closed() {
-        tokio::select! {
-            biased; // what waits goes first
-            count = waiting.recv_many(into, most) => return count,
-            () = stop.ordered() => waiting.close(),
-        }
-    }
-    waiting.recv_many(into, most).await
-}
-
-/// Spans that may wait for the collector.
-const SPANS_MAX: usize = 2_048;
-
-fn tracer(collector: Uri, sampling: f64, resource: Resource, metrics: &Metrics, tasks: &Tasks) -> Arc<Tracer> {
-    let lost = metrics.counter(
-        "isthmus_spans_lost_total",
-        "spans lost because the collector is slow or unreachable",
-        &[],
-    );
-    let (spans, waiting) = mpsc::channel(SPANS_MAX);
-    let exporter = Exporter {
-        collector,
-        resource,
-        lost: lost.clone(),
-        tasks: tasks.clone(),
-    };
-    tasks.spawn("traces", OnExit::Ignore, exporter.run(waiting));
-    Arc::new(Tracer::new(sampling, spans, lost))
 }
 
 /// How a request came.
@@ -248,6 +263,7 @@ impl Began {
 
 /// A request that is over, with its answer.
 pub(crate) struct Over<'a> {
+    pub(crate) side: Side,
     pub(crate) began: Began,
     pub(crate) edge: &'a Edge,
     /// As it went on.
@@ -270,24 +286,17 @@ pub(crate) enum Cutter {
     Far,
 }
 
-/// Where an endpoint's proxy listens.
-fn host_of(endpoint: &Endpoint) -> String {
-    SocketAddr::new(endpoint.address, endpoint.inbound_port).to_string()
-}
-
 /// Who took part, for those who tell of single requests.
 #[derive(Debug, Default)]
-pub(crate) struct Parties {
-    /// `source` or `destination`: which proxy tells.
-    pub(crate) reporter: &'static str,
-    pub(crate) service: String,
+pub(crate) struct Parties<'a> {
+    pub(crate) service: &'a str,
     /// The endpoint that answered, or was tried last.
-    pub(crate) upstream: Option<Arc<Endpoint>>,
+    pub(crate) upstream: Option<&'a Endpoint>,
     /// Who calls.
-    pub(crate) caller: String,
+    pub(crate) caller: Cow<'a, str>,
     /// The rule that decided, if the service has any.
-    pub(crate) rule: Option<Arc<str>>,
+    pub(crate) rule: Option<&'a str>,
     pub(crate) tries: usize,
     /// What was wrong with the last try that failed.
-    pub(crate) fault: Option<String>,
+    pub(crate) fault: Option<&'a str>,
 }

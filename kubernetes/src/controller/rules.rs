@@ -21,8 +21,8 @@ use super::{
     registry::Registry,
 };
 
-/// What is taken, by group. Telemetry and the like have no effect in the mesh, and belong to Istio where it runs.
-const KINDS: [(&str, &[&str]); 4] = [
+/// What is taken, by group. Sidecar and the like have no effect in the mesh, and belong to Istio where it runs.
+const KINDS: [(&str, &[&str]); 5] = [
     (
         "networking.istio.io",
         &["VirtualService", "DestinationRule", "ServiceEntry", "EnvoyFilter"],
@@ -31,6 +31,7 @@ const KINDS: [(&str, &[&str]); 4] = [
         "security.istio.io",
         &["AuthorizationPolicy", "RequestAuthentication", "PeerAuthentication"],
     ),
+    ("telemetry.istio.io", &["Telemetry"]),
     (object::GATEWAY_API, &["HTTPRoute", "GRPCRoute", "TLSRoute", "TCPRoute"]),
     (
         "isthmus.dev",

@@ -39,6 +39,20 @@ pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
                 .map(|name| warning("spec.configPatches".to_owned(), text(name)))
                 .collect();
         }
+        Rule::Telemetry(own) => {
+            let is_rival = |other: &&Arc<Ruling>| {
+                other.object.id.namespace() == ruling.object.id.namespace()
+                    && matches!(&other.rule, Rule::Telemetry(other) if other.selector == own.selector)
+            };
+            let oldest = view.objects().filter(is_rival).map(|other| other.age()).min();
+            let oldest = oldest.map(|(_, id)| id).filter(|id| **id != ruling.object.id);
+            let text =
+                |id| format!("has no effect: {id} is older and for the same workloads; write both into one object");
+            return oldest
+                .map(|id| warning("spec".to_owned(), text(id)))
+                .into_iter()
+                .collect();
+        }
         Rule::Rollout(rollout) => {
             let rival = rival(view, &rollout.service, &ruling.object.id);
             return rival

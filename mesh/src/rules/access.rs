@@ -21,7 +21,7 @@ pub use compiled::{Access, Because, Note, Verdict, Workload, about, near};
 pub use envoy::{Domain, Filter, domain};
 pub use limit::{Bucket, Descriptor, Limit, Limits, Rate};
 pub use path::Path;
-pub(super) use path::unescape;
+pub use path::unescape;
 pub use peer::{Mode, Modes, PeerMode};
 pub use policy::{Action, Policy};
 pub use priority::{Priorities, Rank};
@@ -41,7 +41,7 @@ pub fn is_root(namespace: &Namespace) -> bool {
 }
 
 /// `selector: {matchLabels: {…}}`; none = every workload.
-fn read_selector(spec: &Field<'_>) -> Labels {
+pub(super) fn read_selector(spec: &Field<'_>) -> Labels {
     let targets = spec.get("targetRefs");
     for target in [spec.get("targetRef"), targets] {
         if target.is_some() {

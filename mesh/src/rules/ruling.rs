@@ -11,7 +11,8 @@ use super::{
     records,
     rollout::{self, Order, Split},
     selector::{self, Selector},
-    telemetry, virtual_service,
+    telemetry::{self, Telemetry},
+    virtual_service,
 };
 use crate::model::{Labels, Namespace, Object, ObjectId, ServiceName, Timestamp};
 
@@ -46,6 +47,8 @@ pub enum Rule {
     Order(Order),
     /// What a service promises its callers: a ServiceObjective.
     Objective(Arc<Objective>),
+    /// What is traced, logged and counted: a Telemetry.
+    Telemetry(Arc<Telemetry>),
     /// Which workloads serve a service: a ServiceSelector.
     Selector(Arc<Selector>),
     /// What a cluster exports under this name: a ClusterExport, which the controllers of clusters write and read.
@@ -120,6 +123,7 @@ impl Rule {
             | Self::Priorities(_)
             | Self::Rollout(_)
             | Self::Objective(_)
+            | Self::Telemetry(_)
             | Self::Order(_)
             | Self::Record(_)
             | Self::Selector(_)
@@ -278,10 +282,7 @@ fn read_object(object: &Field<'_>) -> Option<(Metadata, Rule)> {
         ("isthmus.dev", "Rollout") => Rule::Rollout(Arc::new(rollout::read(&spec, &metadata)?)),
         ("isthmus.dev", "RolloutState") => Rule::Split(Arc::new(rollout::read_state(&spec, &metadata)?)),
         ("isthmus.dev", "RolloutOrder") => Rule::Order(rollout::read_order(&spec)?),
-        ("telemetry.istio.io", "Telemetry") => {
-            telemetry::read(&spec);
-            Rule::Nothing
-        }
+        ("telemetry.istio.io", "Telemetry") => Rule::Telemetry(Arc::new(telemetry::read(object, &metadata))),
         (group, kind) => match foreign::read(object, &metadata) {
             Some(rule) => rule,
             None if is_kubernetes(group) && Kind::find(kind).is_none_or(|kind| kind.name == "ConfigMap") => {

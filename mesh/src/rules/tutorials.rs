@@ -166,11 +166,7 @@ fn tracing_of_one_percent() {
     let tags = json!({"cluster": {"environment": {"name": "CLUSTER_NAME", "defaultValue": "unknown"}},
         "team": {"literal": {"value": "payments"}}, "user": {"header": {"name": "x-user-id"}}});
     let tracing = json!([{"providers": [{"name": "jaeger"}], "randomSamplingPercentage": 1.0, "customTags": tags}]);
-    let told = [
-        "spec.tracing[0].randomSamplingPercentage",
-        "spec.tracing[0].providers",
-        "spec.tracing[0].customTags",
-    ];
+    let told = ["spec.tracing[0].providers"];
     paste(
         "telemetry.istio.io/v1alpha1",
         "Telemetry",

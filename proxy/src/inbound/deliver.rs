@@ -315,6 +315,7 @@ impl Handle for Caller {
         }
         let (handled, cut) = self.answer(&mut call, &mut body, &mut respond).await;
         let over = Over {
+            side: Side::Server,
             began,
             edge: &self.edge,
             head: &call.head,
@@ -325,10 +326,9 @@ impl Handle for Caller {
             cut,
         };
         telemetry.note(&over, trace, || Parties {
-            reporter: "destination",
-            service: self.service.clone(),
+            service: &self.service,
             upstream: None,
-            caller: self.origin.who().into_owned(),
+            caller: self.origin.who(),
             rule: None,
             tries: 1,
             fault: None,

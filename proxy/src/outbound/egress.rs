@@ -20,7 +20,7 @@ use mesh::{
     rules::{Asked, Tls},
     runtime::clock,
 };
-use rustls::{ClientConfig, crypto::aws_lc_rs};
+use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -37,18 +37,15 @@ const HELLO_PATIENCE: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Egress {
     outsides: ArcSwap<Outsides>,
-    seen: ArcSwap<View>,
     /// Guards what was read from files of roots, until the objects change.
     configs: Mutex<HashMap<Tls, Arc<ClientConfig>>>,
 }
 
 impl Egress {
-    pub(crate) fn update(&self, view: &Arc<View>, client: &Client) {
-        let before = self.seen.swap(Arc::clone(view));
-        if !view.has_same_objects(&before) {
-            self.outsides.store(Arc::new(Outsides::compile(view, client)));
-            self.configs().clear();
-        }
+    /// After objects have changed.
+    pub(crate) fn update(&self, view: &View, client: &Client) {
+        self.outsides.store(Arc::new(Outsides::compile(view, client)));
+        self.configs().clear();
     }
 
     fn configs(&self) -> std::sync::MutexGuard<'_, HashMap<Tls, Arc<ClientConfig>>> {
@@ -127,12 +124,7 @@ impl Encryption {
 }
 
 fn config(tls: &Tls) -> Result<ClientConfig, String> {
-    let roots = roots::read(tls.roots.as_deref())?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
-    let builder = builder
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    let builder = builder.with_root_certificates(roots);
+    let builder = roots::trusting(tls.roots.as_deref())?;
     let mut config = match &tls.client {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {

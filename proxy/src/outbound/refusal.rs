@@ -117,7 +117,7 @@ pub(crate) enum Refusal {
 impl Refusal {
     /// No rule takes what is for this host.
     pub(crate) fn no_rule(route: &Route, host: &str) -> Self {
-        let target = route.label();
+        let target = route.label.clone();
         match route.table.entries().last() {
             Some(last) if last.rule.traffic != Traffic::Http => Self::NoRuleForName {
                 target,

@@ -111,6 +111,11 @@ pub(crate) async fn deliver(
         if let Err(failed) = &answered {
             record::failed(shared, &member, failed);
         }
+        if let Some(trace) = &mut trail.trace
+            && let Some(gateway) = answered.as_ref().ok().and_then(Answered::gateway)
+        {
+            trace.through(gateway);
+        }
         let status = answered.as_ref().ok().map(|answered| answered.head.status);
         tries.tried.push(member);
         let next = tries
@@ -193,7 +198,7 @@ impl Over {
             Self::Left => Ended::Left,
             Self::Malformed(fault) => Refusal::Bad(fault).into(),
             Self::TimedOut(waited) => {
-                let target = route.label();
+                let target = route.label.clone();
                 Refusal::TimedOut { target, waited }.into()
             }
         }
@@ -337,7 +342,7 @@ impl<'a> Tries<'a> {
     }
 
     fn refusal(&mut self, route: &Route, reason: Option<String>) -> Refusal {
-        let target = route.label();
+        let target = route.label.clone();
         if let Some(waited) = self.slow {
             return Refusal::TimedOut { target, waited };
         }

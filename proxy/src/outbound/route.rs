@@ -132,6 +132,8 @@ pub(crate) enum Avoid {
 
 /// Where requests for one port of a service go.
 pub(crate) struct Route {
+    /// `pay.shop:80`.
+    pub(crate) label: String,
     pub(crate) target: Target,
     /// What a DestinationRule says of the service, if one does.
     pub(crate) treatment: Option<Arc<Treatment>>,
@@ -153,11 +155,6 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// `service:port`, for people.
-    pub(crate) fn label(&self) -> String {
-        format!("{}:{}", self.target.service, self.target.port)
-    }
-
     /// Whether nobody at all serves the service.
     pub(crate) fn has_no_endpoint(&self) -> bool {
         let made_of = self.made_of.as_ref();

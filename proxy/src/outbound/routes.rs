@@ -301,6 +301,7 @@ impl Routes {
         drop(member);
         let shares: Vec<_> = plan.tiers.iter().map(|tier| tier.share).collect();
         Ok(Route {
+            label: format!("{}:{}", target.service, target.port),
             table,
             treatment,
             made_of,

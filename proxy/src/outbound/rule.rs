@@ -50,6 +50,9 @@ pub(crate) async fn carry_out(
     trail: &mut Trail,
 ) -> Result<(), Ended> {
     trail.rule = Some(Arc::clone(&taken.entry.name));
+    if let Some(trace) = &mut trail.trace {
+        trace.ruled(&taken.entry.name);
+    }
     let rule = &*taken.entry.rule;
     let origin = call.head.headers.get(ORIGIN).cloned();
     let asker = rule

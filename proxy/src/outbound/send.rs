@@ -62,12 +62,17 @@ pub(crate) struct Answered {
     body: Received,
     upload: Transfer,
     to: Sent,
-    _serving: (Lease, InFlight),
+    serving: (Lease, InFlight),
     /// Whom its trailers will judge, and since when it is at work.
     judged: Option<(Arc<Member>, Elapsed)>,
 }
 
 impl Answered {
+    /// The gateway through which it came.
+    pub(crate) fn gateway(&self) -> Option<&str> {
+        Some(self.serving.0.gateway()?.gateway.id.as_str())
+    }
+
     /// The same answer, for when its request's body goes elsewhere.
     pub(crate) fn without_upload(self) -> Self {
         Self {
@@ -148,7 +153,7 @@ pub(crate) async fn attempt(
                 body,
                 upload,
                 to,
-                _serving: (lease, in_flight),
+                serving: (lease, in_flight),
                 judged: is_judged_later.then(|| (Arc::clone(member), began)),
             })
         }
@@ -194,7 +199,7 @@ pub(crate) async fn hand_on(
         mut body,
         mut upload,
         mut to,
-        _serving,
+        serving: _serving,
         judged,
     } = answered;
     let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;

@@ -277,13 +277,12 @@ impl Client {
     fn note(&self, over: &Over<'_>, trace: Option<Box<Trace>>, trail: &Trail) {
         let shared = &self.local.shared;
         shared.telemetry.note(over, trace, || Parties {
-            reporter: "source",
-            service: trail.route.as_ref().map(|route| route.label()).unwrap_or_default(),
-            upstream: trail.tried.last().map(|member| Arc::clone(&member.place.endpoint)),
-            caller: shared.pool.dialer.identity.id().to_string(),
-            rule: trail.rule.clone(),
+            service: trail.route.as_ref().map_or("", |route| &route.label),
+            upstream: trail.tried.last().map(|member| &*member.place.endpoint),
+            caller: shared.telemetry.principal().into(),
+            rule: trail.rule.as_deref(),
             tries: trail.tried.len(),
-            fault: trail.fault.clone(),
+            fault: trail.fault.as_deref(),
         });
     }
 }
@@ -310,6 +309,7 @@ impl Handle for Client {
         }
         let trace = trail.trace.take();
         let over = Over {
+            side: Side::Client,
             began,
             edge: trail.edge(&self.local.shared.telemetry, is_tunnel),
             head: &call.head,

@@ -74,13 +74,13 @@ impl Treatment {
                 return std::task::Poll::Ready(Ended::Left);
             }
             patience.poll(cx, true).map(|waited| {
-                let target = route.label();
+                let target = route.label.clone();
                 Refusal::TimedOut { target, waited }.into()
             })
         });
         tokio::select! {
             biased; // who has a place need not wait
-            entered = entering => entered.map_err(|full| Refusal::overflow(&route.label(), full).into()),
+            entered = entering => entered.map_err(|full| Refusal::overflow(&route.label, full).into()),
             ended = given_up => Err(ended),
         }
     }

@@ -107,7 +107,7 @@ pub(crate) async fn serve(local: &Local, near: TcpStream, route: Arc<Route>) {
             let edge = tried.last().map_or(&route.nobody, |member| &member.edge);
             let idle = local.shared.settings.load().tunnel_idle;
             let ended = relay(near, opened.stream, idle, &edge.flow).await;
-            debug!(?ended, target = route.label(), "tunnel ended");
+            debug!(?ended, target = route.label, "tunnel ended");
         }
         Err(refusal) => refuse(local, &near, &refusal),
     }
@@ -147,9 +147,7 @@ async fn open<'a>(
         .as_ref()
         .map(|treatment| treatment.room.enter_tunnel())
         .transpose();
-    let place = entered
-        .map_err(|full| Refusal::overflow(&route.label(), full))?
-        .flatten();
+    let place = entered.map_err(|full| Refusal::overflow(&route.label, full))?.flatten();
     let began = shared.health.clock.elapsed();
     let mut reason = "it has no usable endpoint".to_owned();
     let tries_max = shared.settings.load().tries_max as usize;
@@ -184,7 +182,7 @@ async fn open<'a>(
         tried.push(member);
     }
     Err(Refusal::Unreachable {
-        target: route.label(),
+        target: route.label.clone(),
         reason,
     })
 }

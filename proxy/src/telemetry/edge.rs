@@ -15,12 +15,14 @@ use mesh::{
     identity::SpiffeId,
     model::{Protocol, RegionId, WorkloadId},
     ops::Metrics,
+    rules::telemetry::{Metric, Side, Telemetry},
     traffic::Counts,
 };
 use metrics::Counter;
 use opentelemetry_proto::tonic::resource::v1::Resource;
 
 use super::{
+    Settings,
     buckets::{Buckets, Kind},
     tally::{Tally, Told},
     trace,
@@ -83,18 +85,32 @@ impl Party {
         &self.principal
     }
 
+    pub(super) fn region(&self) -> &str {
+        &self.region
+    }
+
     /// How collectors know the workload with this id. Kiali looks for `<app>.<namespace>`.
-    pub(super) fn resource(&self, id: &WorkloadId, name: Option<&str>) -> Resource {
+    pub(super) fn resource(&self, id: &WorkloadId, settings: &Settings) -> Resource {
         let own = format!("{}.{}", self.app, self.namespace);
-        let attributes = [
-            ("service.name", name.unwrap_or(&own)),
+        let mut attributes = BTreeMap::from([
+            ("service.name", own.as_str()),
             ("service.namespace", &self.namespace),
             ("service.instance.id", id.as_str()),
             ("service.version", &self.version),
             ("cloud.region", &self.region),
-        ];
+        ]);
+        attributes.extend(
+            settings
+                .attributes
+                .iter()
+                .map(|(key, value)| (key.as_str(), value.as_str())),
+        );
+        attributes.extend(settings.service_name.as_deref().map(|name| ("service.name", name)));
         Resource {
-            attributes: attributes.map(|(key, value)| trace::text(key, value)).into(),
+            attributes: attributes
+                .into_iter()
+                .map(|(key, value)| trace::text(key, value))
+                .collect(),
             ..Resource::default()
         }
     }
@@ -206,14 +222,26 @@ impl Edge {
         }
     }
 
+    fn side(&self) -> Side {
+        if self.labels.starts_with("reporter=\"source\"") {
+            Side::Client
+        } else {
+            Side::Server
+        }
+    }
+
+    /// Counts a request for the registry.
+    pub(super) fn tally(&self, outcome: Outcome, duration_us: u64) {
+        if let Some(tally) = &self.tally {
+            tally.count(outcome, duration_us);
+        }
+    }
+
     /// Counts a request that took so many microseconds, with the bytes of its body and of its answer's.
     pub(crate) fn count(&self, outcome: Outcome, duration_us: u64, (received, sent): (u64, u64)) {
         self.durations.record(duration_us);
         self.received.record(received);
         self.sent.record(sent);
-        if let Some(tally) = &self.tally {
-            tally.count(outcome, duration_us);
-        }
         let known = self.outcomes.load();
         if let Some(counted) = known.iter().find(|counted| counted.0 == outcome) {
             counted.1.fetch_add(1, Ordering::Relaxed);
@@ -261,8 +289,8 @@ impl Edge {
     }
 }
 
-/// A metric's name, its help, and where its values are.
-type Shown<T, V> = (&'static str, &'static str, fn(&T) -> &V);
+/// A metric, its name, its help, and where its values are.
+type Shown<T, V> = (Metric, &'static str, &'static str, fn(&T) -> &V);
 
 /// All edges of a proxy.
 pub(super) struct Edges {
@@ -324,47 +352,67 @@ impl Edges {
     }
 
     /// Writes Prometheus' text: all edges of a metric together, as its format wants it.
-    pub(super) fn render(&self, text: &mut String) {
+    pub(super) fn render(&self, objects: &Telemetry, text: &mut String) {
         let edges: Vec<_> = self.known().values().chain([&self.others]).cloned().collect();
-        let requests = || edges.iter().filter(|edge| !edge.outcomes.load().is_empty());
+        let showing = |metric| edges.iter().filter(move |edge| objects.side(edge.side()).shows(metric));
+        let requests = |metric| showing(metric).filter(|edge| !edge.outcomes.load().is_empty());
         let _ = writeln!(
             text,
             "# HELP istio_build what runs here\n# TYPE istio_build gauge\nistio_build{{component=\"proxy\",tag=\"{}\"}} 1",
             env!("CARGO_PKG_VERSION")
         );
         text.push_str("# HELP istio_requests_total finished requests\n# TYPE istio_requests_total counter\n");
-        requests().for_each(|edge| edge.render_outcomes(text));
+        requests(Metric::Requests).for_each(|edge| edge.render_outcomes(text));
         let histograms: [Shown<Edge, Buckets>; 3] = [
             (
+                Metric::Duration,
                 "istio_request_duration_milliseconds",
                 "time from the start of a request to the end of its response",
                 |edge| &edge.durations,
             ),
-            ("istio_request_bytes", "size of request bodies", |edge| &edge.received),
-            ("istio_response_bytes", "size of response bodies", |edge| &edge.sent),
+            (
+                Metric::RequestSize,
+                "istio_request_bytes",
+                "size of request bodies",
+                |edge| &edge.received,
+            ),
+            (
+                Metric::ResponseSize,
+                "istio_response_bytes",
+                "size of response bodies",
+                |edge| &edge.sent,
+            ),
         ];
-        for (name, help, of) in histograms {
+        for (metric, name, help, of) in histograms {
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} histogram");
-            requests().for_each(|edge| of(edge).render(name, &edge.labels, text));
+            requests(metric).for_each(|edge| of(edge).render(name, &edge.labels, text));
         }
         let flows: [Shown<Flow, AtomicU64>; 4] = [
-            ("connections_opened", "TCP connections opened", |flow| &flow.opened),
-            ("connections_closed", "TCP connections closed", |flow| &flow.closed),
+            (Metric::Opened, "connections_opened", "TCP connections opened", |flow| {
+                &flow.opened
+            }),
+            (Metric::Closed, "connections_closed", "TCP connections closed", |flow| {
+                &flow.closed
+            }),
             (
+                Metric::ReceivedBytes,
                 "received_bytes",
                 "bytes received from clients on TCP connections",
                 |flow| &flow.received,
             ),
-            ("sent_bytes", "bytes sent to clients on TCP connections", |flow| {
-                &flow.sent
-            }),
+            (
+                Metric::SentBytes,
+                "sent_bytes",
+                "bytes sent to clients on TCP connections",
+                |flow| &flow.sent,
+            ),
         ];
-        for (name, help, of) in flows {
+        for (metric, name, help, of) in flows {
             let _ = writeln!(
                 text,
                 "# HELP istio_tcp_{name}_total {help}\n# TYPE istio_tcp_{name}_total counter"
             );
-            for edge in edges.iter().filter(|edge| edge.flow.opened.load(Ordering::Relaxed) > 0) {
+            for edge in showing(metric).filter(|edge| edge.flow.opened.load(Ordering::Relaxed) > 0) {
                 let count = of(&edge.flow).load(Ordering::Relaxed);
                 // Kiali skips a series without flags.
                 let _ = writeln!(
@@ -429,7 +477,7 @@ mod tests {
             .collect();
         let total = || {
             let mut text = String::new();
-            edges.render(&mut text);
+            edges.render(&Telemetry::default(), &mut text);
             let counts = text.lines().filter(|line| line.starts_with("istio_requests_total{"));
             counts
                 .map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap())

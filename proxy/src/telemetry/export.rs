@@ -1,14 +1,16 @@
 //! Sends spans to a collector in OTLP, in batches: over gRPC, or as the body of a POST where the address has a path.
 
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header, request};
 use http_body_util::{BodyExt, Full};
 use hyper_util::rt::TokioIo;
 use mesh::{
     net::dial::{DialError, dial},
-    runtime::{Executor, Tasks},
+    ops::Metrics,
+    runtime::{Executor, OnExit, Stop, Tasks},
 };
 use metrics::Counter;
 use opentelemetry_proto::tonic::{
@@ -18,12 +20,16 @@ use opentelemetry_proto::tonic::{
 };
 use prost::Message;
 use thiserror::Error;
-use tokio::sync::mpsc;
+use tokio::{net::TcpStream, sync::mpsc};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
 use tracing::{info, warn};
 
-use super::next;
-use crate::{agent::probe::driven, hop::grpc};
+use super::{Settings, plan::Plan};
+use crate::{agent::probe::driven, hop::grpc, roots};
 
+/// Spans that may wait for the collector.
+const SPANS_MAX: usize = 2_048;
 /// Most spans of a batch.
 const BATCH: usize = 512;
 /// A batch that is not full waits so long.
@@ -39,6 +45,8 @@ const GRPC_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Ex
 enum Fault {
     #[error(transparent)]
     Dial(#[from] DialError),
+    #[error("TLS failed: {0}")]
+    Tls(#[from] io::Error),
     #[error("no HTTP answer: {0}")]
     Http(#[from] hyper::Error),
     #[error("it answers {0}")]
@@ -51,18 +59,60 @@ enum Fault {
     Address(#[from] http::Error),
 }
 
+/// Where spans wait.
+pub(super) struct Spans {
+    waiting: mpsc::Sender<Span>,
+    lost: Counter,
+}
+
+impl Spans {
+    pub(super) fn send(&self, to: &Uri, span: Span) {
+        if self.waiting.try_send(span).is_err() {
+            self.lost.increment(1);
+        }
+    }
+}
+
+/// Sends what comes to the collector that the plan names by then.
+pub(super) fn start(
+    plan: Arc<ArcSwap<Plan>>,
+    settings: &Settings,
+    resource: Resource,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Spans {
+    let lost = metrics.counter(
+        "isthmus_spans_lost_total",
+        "spans lost because the collector is slow or unreachable",
+        &[],
+    );
+    let (waiting, spans) = mpsc::channel(SPANS_MAX);
+    let exporter = Exporter {
+        plan,
+        headers: settings.headers.clone(),
+        roots: settings.roots.clone(),
+        resource,
+        lost: lost.clone(),
+        tasks: tasks.clone(),
+    };
+    tasks.spawn("traces", OnExit::Ignore, exporter.run(spans));
+    Spans { waiting, lost }
+}
+
 /// The way to the collector.
-pub(super) struct Exporter {
-    pub(super) collector: Uri,
+struct Exporter {
+    plan: Arc<ArcSwap<Plan>>,
+    headers: HeaderMap,
+    roots: Option<String>,
     /// Who sends.
-    pub(super) resource: Resource,
-    pub(super) lost: Counter,
-    pub(super) tasks: Tasks,
+    resource: Resource,
+    lost: Counter,
+    tasks: Tasks,
 }
 
 impl Exporter {
     /// Runs until the stop, and sends what waits then.
-    pub(super) async fn run(self, mut spans: mpsc::Receiver<Span>) {
+    async fn run(self, mut spans: mpsc::Receiver<Span>) {
         let mut is_well = true;
         let mut batch = Vec::new();
         loop {
@@ -81,14 +131,18 @@ impl Exporter {
             // What came until then goes.
             let _ = tokio::time::timeout(EVERY, full).await;
             let count = batch.len() as u64;
-            let delivered = self.deliver(std::mem::take(&mut batch)).await;
+            let batch = std::mem::take(&mut batch);
+            let Some(collector) = self.plan.load().collector().cloned() else {
+                continue;
+            };
+            let delivered = Box::pin(self.deliver(&collector, batch)).await;
             match &delivered {
-                Ok(()) if !is_well => info!(collector = %self.collector, "sending spans again"),
+                Ok(()) if !is_well => info!(%collector, "sending spans again"),
                 Ok(()) => {}
                 Err(error) => {
                     self.lost.increment(count);
                     if is_well {
-                        warn!(collector = %self.collector, %error, "cannot send spans; check telemetry.traces");
+                        warn!(%collector, %error, "cannot send spans; check the collector and its address");
                     }
                 }
             }
@@ -96,7 +150,7 @@ impl Exporter {
         }
     }
 
-    async fn deliver(&self, spans: Vec<Span>) -> Result<(), Fault> {
+    async fn deliver(&self, to: &Uri, spans: Vec<Span>) -> Result<(), Fault> {
         let request = ExportTraceServiceRequest {
             resource_spans: vec![ResourceSpans {
                 resource: Some(self.resource.clone()),
@@ -112,38 +166,64 @@ impl Exporter {
         // At the stop there is time for one.
         let tries = if self.tasks.stop().is_ordered() { 1 } else { TRIES };
         for _ in 1..tries {
-            if self.send(body.clone()).await.is_ok() {
+            if self.send(to, body.clone()).await.is_ok() {
                 return Ok(());
             }
             tokio::time::sleep(pause).await;
             pause *= 2;
         }
-        self.send(body).await
+        self.send(to, body).await
     }
 
     async fn send(&self, body: Bytes) -> Result<(), Fault> {
         let send = async {
-            if self.collector.path() == "/" {
-                self.send_grpc(&body).await
+            if to.path() == "/" {
+                self.send_grpc(to, &body).await
             } else {
-                self.send_http(body).await
+                self.send_http(to, body).await
             }
         };
         tokio::time::timeout(PATIENCE, send).await.unwrap_or(Err(Fault::Slow))
     }
 
-    async fn connect(&self) -> Result<TokioIo<tokio::net::TcpStream>, Fault> {
-        let host = self.collector.host().unwrap_or_default();
-        let port = self.collector.port_u16().unwrap_or(80);
-        Ok(TokioIo::new(dial(&format!("{host}:{port}"), PATIENCE).await?))
+    async fn connect(
+        &self,
+        to: &Uri,
+        alpn: &[u8],
+    ) -> Result<TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>, Fault> {
+        let (host, has_tls) = (to.host().unwrap_or_default(), to.scheme_str() == Some("https"));
+        let port = to.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
+        let stream = dial(&format!("{host}:{port}"), PATIENCE).await?;
+        if !has_tls {
+            return Ok(TokioIo::new(Either::Left(stream)));
+        }
+        let mut config = roots::trusting(self.roots.as_deref())
+            .map_err(io::Error::other)?
+            .with_no_client_auth();
+        config.alpn_protocols = vec![alpn.to_vec()];
+        let name = host
+            .trim_matches(['[', ']'])
+            .to_owned()
+            .try_into()
+            .map_err(io::Error::other)?;
+        let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        Ok(TokioIo::new(Either::Right(Box::new(stream))))
     }
 
-    async fn send_http(&self, body: Bytes) -> Result<(), Fault> {
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(self.connect().await?).await?;
-        let host = self.collector.authority().map_or("", http::uri::Authority::as_str);
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri(self.collector.path())
+    fn post(&self, target: &str) -> request::Builder {
+        self.headers
+            .iter()
+            .fold(Request::post(target), |request, (name, value)| {
+                request.header(name, value)
+            })
+    }
+
+    async fn send_http(&self, to: &Uri, body: Bytes) -> Result<(), Fault> {
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(self.connect(to, b"http/1.1").await?).await?;
+        let host = to.authority().map_or("", http::uri::Authority::as_str);
+        let request = self
+            .post(to.path())
             .header(header::HOST, host)
             .header(header::CONTENT_TYPE, "application/x-protobuf")
             .body(Full::new(body))?;
@@ -158,14 +238,13 @@ impl Exporter {
         driven(exchange, connection).await
     }
 
-    async fn send_grpc(&self, body: &[u8]) -> Result<(), Fault> {
-        let io = self.connect().await?;
+    async fn send_grpc(&self, to: &Uri, body: &[u8]) -> Result<(), Fault> {
+        let io = self.connect(to, b"h2").await?;
         let (mut sender, connection) =
             hyper::client::conn::http2::handshake(Executor("traces", self.tasks.clone()), io).await?;
-        let host = self.collector.authority().map_or("", http::uri::Authority::as_str);
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri(format!("http://{host}{GRPC_PATH}"))
+        let host = to.authority().map_or("", http::uri::Authority::as_str);
+        let request = self
+            .post(&format!("{}://{host}{GRPC_PATH}", to.scheme_str().unwrap_or("http")))
             .header(header::CONTENT_TYPE, "application/grpc")
             .header(header::TE, "trailers")
             .body(Full::new(grpc::frame(body)))?;
@@ -188,17 +267,14 @@ impl Exporter {
     }
 }
 
-/// Reads `http://host:port`, with a path where the collector takes OTLP over HTTP.
-///
-/// # Errors
-/// What to write instead.
-pub(super) fn address(text: &str) -> Result<Uri, io::Error> {
-    let fault = || {
-        io::Error::other(format!(
-            "{text:?} is not of the form http://host:4317 (gRPC) or http://host:4318/v1/traces (HTTP)"
-        ))
-    };
-    let uri: Uri = text.parse().map_err(|_| fault())?;
-    let is_good = uri.scheme_str() == Some("http") && uri.host().is_some_and(|host| !host.is_empty());
-    if is_good { Ok(uri) } else { Err(fault()) }
+/// What waits, up to `most`. After the stop nothing new is taken: 0 means that all is done.
+async fn next<T>(waiting: &mut mpsc::Receiver<T>, into: &mut Vec<T>, most: usize, stop: &Stop) -> usize {
+    if !waiting.is_closed() {
+        tokio::select! {
+            biased; // what waits goes first
+            count = waiting.recv_many(into, most) => return count,
+            () = stop.ordered() => waiting.close(),
+        }
+    }
+    waiting.recv_many(into, most).await
 }

@@ -2,35 +2,54 @@
 
 use std::path::PathBuf;
 
-use http::Uri;
-use mesh::ops::Section;
+use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use mesh::{
+    ops::Section,
+    rules::{
+        access::unescape,
+        telemetry::{Logged, collector},
+    },
+};
 
-use super::{Mode, export};
+/// Finds a variable of the environment.
+pub(super) type Variable = fn(&str) -> Option<String>;
 
 /// What is told, and to whom.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// `telemetry.access_log`: `off`, `errors` or `all`. Default off; `POST /access-log?mode=…` changes it while the proxy runs.
-    pub access_log: Mode,
+    /// `telemetry.access_log`: `off`, `errors`, `sampled` or `all`. Default off; `POST /access-log?mode=…` changes it while the proxy runs.
+    pub access_log: Logged,
     /// `telemetry.access_log_file`. Default: standard output.
     pub access_log_file: Option<PathBuf>,
     /// `telemetry.traces`: a collector that takes OTLP, `http://host:4317` over gRPC or `http://host:4318/v1/traces` over HTTP. Default:
-    /// what `OTEL_EXPORTER_OTLP_ENDPOINT` says; without it no spans are made.
+    /// what `OTEL_EXPORTER_OTLP_ENDPOINT` says; else what a Telemetry object names.
     pub traces: Option<Uri>,
     /// `telemetry.sampling`: of the requests that nobody has decided about, so many percent are traced. Default 1.
-    pub sampling: f64,
+    pub sampling: Option<f64>,
     /// `telemetry.service_name`: how the workload is called in traces. Default `<app>.<namespace>`.
     pub service_name: Option<String>,
+    /// `OTEL_RESOURCE_ATTRIBUTES`: what else collectors know of the workload.
+    pub attributes: Vec<(String, String)>,
+    /// `OTEL_EXPORTER_OTLP_HEADERS`: credentials for `traces`.
+    pub headers: HeaderMap,
+    /// `OTEL_EXPORTER_OTLP_CERTIFICATE`: the file of roots for a collector with TLS. Default: those of the system.
+    pub roots: Option<String>,
+    /// For the tags of spans. No setting.
+    pub variable: Variable,
 }
 
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            access_log: Mode::Off,
+            access_log: Logged::Off,
             access_log_file: None,
             traces: None,
-            sampling: 1.0,
+            sampling: None,
             service_name: None,
+            attributes: Vec::new(),
+            headers: HeaderMap::new(),
+            roots: None,
+            variable: |_| None,
         }
     }
 }
@@ -39,19 +58,18 @@ impl Settings {
     /// Reads the table.
     #[must_use]
     pub fn read(section: &Section) -> Self {
-        let default = Self::default();
         let mode: Option<String> = section.optional("access_log");
-        let mode = mode.map(|text| text.parse::<Mode>());
+        let mode = mode.map(|text| text.parse::<Logged>());
         if let Some(Err(fault)) = &mode {
             section.fault("access_log", fault);
         }
         let traces: Option<String> = section.optional("traces");
-        let traces = traces.map(|text| export::address(&text));
+        let traces = traces.map(|text| collector(&text));
         if let Some(Err(fault)) = &traces {
             section.fault("traces", fault);
         }
-        let sampling = section.or("sampling", default.sampling);
-        if !(0.0..=100.0).contains(&sampling) {
+        let sampling: Option<f64> = section.optional("sampling");
+        if let Some(sampling) = sampling.filter(|sampling| !(0.0..=100.0).contains(sampling)) {
             section.fault("sampling", format!("{sampling} is not a percentage from 0 to 100"));
         }
         Self {
@@ -60,6 +78,7 @@ impl Settings {
             traces: traces.and_then(Result::ok),
             sampling,
             service_name: section.optional("service_name"),
+            ..Self::default()
         }
     }
 
@@ -69,21 +88,59 @@ impl Settings {
     /// The variable that makes no sense.
     pub fn complete(&mut self, variable: impl Fn(&str) -> Option<String>) -> Result<(), String> {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-        if self.traces.is_none() && variable("OTEL_SDK_DISABLED").is_none_or(|value| value != "true") {
-            let over_grpc = variable("OTEL_EXPORTER_OTLP_PROTOCOL").is_some_and(|protocol| protocol == "grpc");
-            let whole = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT");
-            let base = variable("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| match over_grpc {
-                true => base,
-                false => format!("{}/v1/traces", base.trim_end_matches('/')),
-            });
-            if let Some(text) = whole.or(base) {
-                let address =
-                    export::address(&text).map_err(|fault| format!("OTEL_EXPORTER_OTLP_ENDPOINT: {fault}"))?;
-                self.traces = Some(address);
-            }
-        }
+        let exporter = |name: &str| {
+            variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
+                .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))
+        };
         self.service_name = self.service_name.take().or_else(|| variable("OTEL_SERVICE_NAME"));
+        self.attributes = pairs(variable("OTEL_RESOURCE_ATTRIBUTES"));
+        self.roots = exporter("CERTIFICATE");
+        if let (None, Some(sampler)) = (self.sampling, variable("OTEL_TRACES_SAMPLER")) {
+            self.sampling = percent(&sampler, variable("OTEL_TRACES_SAMPLER_ARG"));
+        }
+        let is_off = variable("OTEL_SDK_DISABLED").as_deref() == Some("true")
+            || variable("OTEL_TRACES_EXPORTER").as_deref() == Some("none");
+        let base = variable("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| match exporter("PROTOCOL").as_deref() {
+            Some("grpc") => base,
+            _ => format!("{}/v1/traces", base.trim_end_matches('/')),
+        });
+        let named = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or(base);
+        // Credentials go to the collector that is named beside them, and to no other.
+        let Some(text) = named.filter(|_| self.traces.is_none() && !is_off) else {
+            return Ok(());
+        };
+        let address = collector(&text).map_err(|fault| format!("OTEL_EXPORTER_OTLP_ENDPOINT: {fault}"))?;
+        let header = |(name, value): (String, String)| {
+            let mut value = HeaderValue::try_from(value).ok()?;
+            value.set_sensitive(true);
+            Some((HeaderName::try_from(name).ok()?, value))
+        };
+        let headers: Option<_> = pairs(exporter("HEADERS")).into_iter().map(header).collect();
+        self.headers = headers.ok_or("OTEL_EXPORTER_OTLP_HEADERS is not of the form name=value,name=value")?;
+        self.traces = Some(address);
         Ok(())
+    }
+}
+
+/// Reads `a=b,c=d%20e`.
+fn pairs(text: Option<String>) -> Vec<(String, String)> {
+    let text_of = |escaped| String::from_utf8_lossy(&unescape(escaped, |_| true)).into_owned();
+    let pairs = text
+        .iter()
+        .flat_map(|text| text.split(','))
+        .filter_map(|pair| pair.split_once('='));
+    pairs
+        .map(|(key, value)| (key.trim().to_owned(), text_of(value.trim())))
+        .collect()
+}
+
+/// What a sampler of OpenTelemetry comes to. A caller's decision always stands.
+fn percent(sampler: &str, ratio: Option<String>) -> Option<f64> {
+    match sampler.trim_start_matches("parentbased_") {
+        "always_on" => Some(100.0),
+        "always_off" => Some(0.0),
+        "traceidratio" => Some(ratio.map_or(Some(1.0), |ratio| ratio.parse::<f64>().ok())? * 100.0),
+        _ => None,
     }
 }
 
@@ -98,6 +155,28 @@ mod tests {
             found.map(|(_, value)| (*value).to_owned())
         })?;
         Ok(settings.traces.map(|uri| uri.to_string()).unwrap_or_default())
+    }
+
+    #[test]
+    fn credentials_go_only_to_the_collector_that_is_named_beside_them() {
+        let variable = |name: &str| match name {
+            "OTEL_EXPORTER_OTLP_ENDPOINT" => Some("https://vendor.example".to_owned()),
+            "OTEL_EXPORTER_OTLP_HEADERS" => Some("Authorization=Basic%20YQ==, x-team=a".to_owned()),
+            "OTEL_TRACES_SAMPLER" => Some("parentbased_traceidratio".to_owned()),
+            "OTEL_TRACES_SAMPLER_ARG" => Some("0.25".to_owned()),
+            _ => None,
+        };
+        let mut settings = Settings::default();
+        settings.complete(variable).unwrap();
+        assert_eq!(settings.headers["authorization"], "Basic YQ==");
+        assert_eq!(settings.sampling, Some(25.0));
+        assert!(!format!("{settings:?}").contains("YQ"));
+        let mut other = Settings {
+            traces: collector("http://other:4317").ok(),
+            ..Settings::default()
+        };
+        other.complete(variable).unwrap();
+        assert!(other.headers.is_empty());
     }
 
     #[test]

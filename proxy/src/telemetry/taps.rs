@@ -24,7 +24,7 @@ use tokio::sync::{
     watch,
 };
 
-use super::{Over, Parties, context::Context, edge::Outcome, tally};
+use super::{Over, Parties, Side, context::Context, edge::Outcome, tally};
 use crate::hop::headers::REQUEST_ID;
 
 /// Requests that are kept: traced ones, slow ones, and those that failed.
@@ -106,7 +106,7 @@ impl Taps {
         over: &Over<'_>,
         outcome: Outcome,
         duration: Duration,
-        parties: &Parties,
+        parties: &Parties<'_>,
         trace: Option<&str>,
     ) {
         let Ok(place) = self.seen.try_reserve() else {
@@ -123,8 +123,8 @@ impl Taps {
         };
         // One that is not traced may still belong to a trace of its caller's.
         let given = || Context::read(&over.head.headers).map(|context| format!("{:032x}", context.trace));
-        let upstream = parties.upstream.as_deref();
-        let inbound = parties.reporter == "destination";
+        let upstream = parties.upstream;
+        let inbound = over.side == Side::Server;
         let sighting = pb::Sighting {
             at_ms: clock::wall().0.saturating_sub_unsigned(duration.as_millis() as u64),
             took_us: u64::try_from(duration.as_micros()).unwrap_or(u64::MAX),
@@ -137,13 +137,13 @@ impl Taps {
             status: outcome.code.into(),
             grpc_status: outcome.grpc.map(Into::into),
             reason: over.answer.reason(over.cut).to_owned(),
-            fault: parties.fault.as_deref().map(told_text).unwrap_or_default(),
+            fault: parties.fault.map(told_text).unwrap_or_default(),
             endpoint: upstream.map(|endpoint| endpoint.id.to_string()).unwrap_or_default(),
             region: upstream
                 .map(|endpoint| endpoint.locality.region.to_string())
                 .unwrap_or_default(),
             tries: u32::try_from(parties.tries).unwrap_or(u32::MAX),
-            rule: parties.rule.as_deref().map(told_text).unwrap_or_default(),
+            rule: parties.rule.map(told_text).unwrap_or_default(),
             request_id: text(&REQUEST_ID),
             trace_id: trace.map(str::to_owned).or_else(given).unwrap_or_default(),
             failed: tally::reason(outcome).is_some(),

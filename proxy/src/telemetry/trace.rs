@@ -4,62 +4,39 @@
 //!
 //! The tries of one request are siblings. Where its caller has no span that could be their parent, the first one that fails gets them one.
 
-use std::{
-    hash::{DefaultHasher, Hash, Hasher},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
-use mesh::{model::Endpoint, runtime::clock};
-use metrics::Counter;
+use mesh::{model::Endpoint, rules::telemetry::Tag, runtime::clock};
 use opentelemetry_proto::tonic::{
     common::v1::{AnyValue, KeyValue, any_value::Value},
     trace::v1::{Span, Status, span::SpanKind, status::StatusCode as Code},
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::time::Instant;
 
-use super::{Over, Parties, context::Context, edge::Outcome, host_of};
-use crate::hop::headers::REQUEST_ID;
+use super::{Over, Parties, Side, context::Context, edge::Outcome, export::Spans, plan::Plan, settings::Variable};
 
-/// Decides which requests are traced, and hands their spans on.
+/// Of a tag's value: callers choose their headers, and thousands of spans may wait.
+const TAG_CHARS_MAX: usize = 256;
+
+/// Begins traces, and hands their spans on.
 pub(super) struct Tracer {
-    /// Of a hash over all numbers: a request whose hash is below is traced.
-    below: u64,
-    spans: mpsc::Sender<Span>,
-    dropped: Counter,
+    pub(super) spans: Spans,
+    pub(super) variable: Variable,
+    /// What `CLUSTER_NAME` is where the environment lacks it.
+    pub(super) region: String,
 }
 
 impl Tracer {
-    /// `sampling` in percent.
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        clippy::cast_precision_loss,
-        reason = "a share of all numbers"
-    )]
-    pub(super) fn new(sampling: f64, spans: mpsc::Sender<Span>, dropped: Counter) -> Self {
-        Self {
-            below: (u64::MAX as f64 * sampling / 100.0) as u64,
-            spans,
-            dropped,
-        }
-    }
-
-    fn chooses(&self, headers: &HeaderMap) -> bool {
-        let mut hasher = DefaultHasher::new();
-        headers
-            .get(REQUEST_ID)
-            .map(http::HeaderValue::as_bytes)
-            .hash(&mut hasher);
-        hasher.finish() < self.below || self.below == u64::MAX
-    }
-
     /// The trace of a request, if it is traced.
-    pub(super) fn begin(self: &Arc<Self>, headers: &HeaderMap, side: Side) -> Option<Box<Trace>> {
+    pub(super) fn begin(self: &Arc<Self>, plan: &Plan, headers: &HeaderMap, side: Side) -> Option<Box<Trace>> {
+        if !plan.has_spans(side) {
+            return None;
+        }
         let caller = Context::read(headers);
         let decided = caller.map_or_else(|| Context::decision(headers), |caller| caller.is_sampled);
-        decided.unwrap_or_else(|| self.chooses(headers)).then(|| {
+        decided.unwrap_or_else(|| plan.samples(side, headers)).then(|| {
+            let tags = plan.objects.side(side).tags.iter().flatten();
             Box::new(Trace {
                 tracer: Arc::clone(self),
                 side,
@@ -69,24 +46,27 @@ impl Tracer {
                 clocks: (clock::now(), Duration::from_micros(clock::wall_us())),
                 open: None,
                 tries: 0,
+                tags: tags.filter_map(|(name, tag)| self.tag(name, tag, headers)).collect(),
+                gateway: None,
             })
         })
     }
 
-    fn send(&self, span: Span) {
-        if self.spans.try_send(span).is_err() {
-            self.dropped.increment(1);
-        }
+    fn tag(&self, key: &str, tag: &Tag, headers: &HeaderMap) -> Option<KeyValue> {
+        let variable;
+        let value = match tag {
+            Tag::Literal(value) => value,
+            Tag::Variable(name, default) => {
+                variable = (self.variable)(name).or_else(|| (**name == *"CLUSTER_NAME").then(|| self.region.clone()));
+                variable.as_deref().or(default.as_deref())?
+            }
+            Tag::Header(name, default) => headers
+                .get(name)
+                .and_then(|value| value.to_str().ok())
+                .or(default.as_deref())?,
+        };
+        Some(text(key, value.chars().take(TAG_CHARS_MAX).collect::<String>()))
     }
-}
-
-/// Which proxy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
-    /// The caller's.
-    Client,
-    /// The callee's.
-    Server,
 }
 
 /// A request that is traced, at this proxy.
@@ -103,6 +83,10 @@ pub(crate) struct Trace {
     /// The span that has not ended.
     open: Option<(u64, Instant)>,
     tries: i64,
+    /// For each of its spans.
+    tags: Vec<KeyValue>,
+    /// For the one that has not ended.
+    gateway: Option<KeyValue>,
 }
 
 pub(super) fn text(key: &str, value: impl Into<String>) -> KeyValue {
@@ -124,7 +108,10 @@ fn field(key: &str, value: Value) -> KeyValue {
 /// Which endpoint a request went to.
 fn peer(endpoint: &Endpoint) -> [KeyValue; 3] {
     [
-        text("network.peer.address", host_of(endpoint)),
+        text(
+            "network.peer.address",
+            SocketAddr::new(endpoint.address, endpoint.inbound_port).to_string(),
+        ),
         text("isthmus.endpoint", endpoint.id.as_str()),
         text("isthmus.region", endpoint.locality.region.as_str()),
     ]
@@ -134,6 +121,16 @@ impl Trace {
     /// As text, for the log.
     pub(super) fn id(&self) -> String {
         format!("{:032x}", self.trace)
+    }
+
+    /// Names the rule that takes the request.
+    pub(crate) fn ruled(&mut self, rule: &str) {
+        self.tags.push(text("isthmus.rule", rule));
+    }
+
+    /// Names the gateway through which this try went.
+    pub(crate) fn through(&mut self, gateway: &str) {
+        self.gateway = Some(text("isthmus.gateway", gateway));
     }
 
     /// Begins a span, and makes it the parent of whoever reads the headers next.
@@ -183,6 +180,7 @@ impl Trace {
             attributes.push(number("http.request.resend_count", self.tries));
         }
         self.tries += 1;
+        attributes.extend(self.gateway.take());
         let kind = match self.side {
             Side::Client => SpanKind::Client,
             Side::Server => SpanKind::Server,
@@ -197,11 +195,12 @@ impl Trace {
         (began, ended): (Instant, Instant),
         name: &str,
         has_failed: bool,
-        attributes: Vec<KeyValue>,
+        mut attributes: Vec<KeyValue>,
     ) {
+        attributes.extend_from_slice(&self.tags);
         let (then, wall) = self.clocks;
         let nanoseconds = |at: Instant| u64::try_from((wall + (at - then)).as_nanos()).unwrap_or(u64::MAX);
-        self.tracer.send(Span {
+        self.tracer.spans.send(Span {
             trace_id: self.trace.to_be_bytes().to_vec(),
             span_id: id.to_be_bytes().to_vec(),
             parent_span_id: parent.map(|parent| parent.to_be_bytes().to_vec()).unwrap_or_default(),
@@ -219,14 +218,14 @@ impl Trace {
     }
 
     /// Ends the last span, with what is known by then.
-    pub(super) fn end(mut self, over: &Over<'_>, outcome: Outcome, parties: &Parties) {
+    pub(super) fn end(mut self, over: &Over<'_>, outcome: Outcome, parties: &Parties<'_>) {
         let (head, uri) = (over.head, &over.head.uri);
         let method = head.method.as_str();
         let mut attributes = vec![
             text("http.request.method", method),
             text("url.path", uri.path()),
-            text("isthmus.service", parties.service.as_str()),
-            text("isthmus.caller", parties.caller.as_str()),
+            text("isthmus.service", parties.service),
+            text("isthmus.caller", &*parties.caller),
         ];
         if let Some(authority) = uri.authority() {
             attributes.push(text("server.address", authority.host()));
@@ -237,7 +236,7 @@ impl Trace {
             attributes.push(text("url.scheme", "http"));
             attributes.extend(uri.query().map(|query| text("url.query", query)));
         }
-        if let Some(endpoint) = &parties.upstream {
+        if let Some(endpoint) = parties.upstream {
             attributes.extend(peer(endpoint));
         }
         if outcome.code > 0 {

@@ -97,10 +97,10 @@ metadata: {name: isthmus-controller}
 rules:
   - {apiGroups: [""], resources: [services, pods, namespaces], verbs: [get, list, watch]}
   # Rules that people write, and what became of them.
-  - apiGroups: [networking.istio.io, security.istio.io, gateway.networking.k8s.io, isthmus.dev]
+  - apiGroups: [networking.istio.io, security.istio.io, telemetry.istio.io, gateway.networking.k8s.io, isthmus.dev]
     resources: ["*"]
     verbs: [get, list, watch]
-  - apiGroups: [networking.istio.io, security.istio.io, gateway.networking.k8s.io, isthmus.dev]
+  - apiGroups: [networking.istio.io, security.istio.io, telemetry.istio.io, gateway.networking.k8s.io, isthmus.dev]
     resources: ["*/status"]
     verbs: [patch]
   # A tenant's object goes only after the registry has let go of the tenant.

@@ -58,7 +58,7 @@ fn mend(text: &str) -> String {
 }
 
 /// Decodes `%41` where the byte may be written as it is.
-pub(in crate::rules) fn unescape(text: &str, may: impl Fn(u8) -> bool) -> Vec<u8> {
+pub fn unescape(text: &str, may: impl Fn(u8) -> bool) -> Vec<u8> {
     let digit = |byte: Option<&u8>| byte.and_then(|byte| char::from(*byte).to_digit(16));
     let bytes = text.as_bytes();
     let (mut out, mut at) = (Vec::with_capacity(bytes.len()), 0);

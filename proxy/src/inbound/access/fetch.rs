@@ -107,14 +107,7 @@ fn is_link_local(address: IpAddr) -> bool {
 /// What the system trusts; none where it has no such file.
 fn trust() -> Option<Arc<ClientConfig>> {
     static TRUST: OnceLock<Option<Arc<ClientConfig>>> = OnceLock::new();
-    let load = || {
-        let roots = roots::read(None).ok()?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .ok()?;
-        Some(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
-    };
+    let load = || Some(Arc::new(roots::trusting(None).ok()?.with_no_client_auth()));
     TRUST.get_or_init(load).clone()
 }
 

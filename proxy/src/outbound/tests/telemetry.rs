@@ -9,14 +9,15 @@ use opentelemetry_proto::tonic::{
     trace::v1::{Span, span::SpanKind},
 };
 use prost::Message;
+use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
 use crate::{
-    telemetry::{Mode, Settings},
-    testing::{Application, PATIENCE, World, raw},
+    telemetry::{Logged, Settings},
+    testing::{Application, PATIENCE, World, eventually, get, raw},
 };
 
 /// The value of the one series of `name` that has all of these labels.
@@ -125,7 +126,7 @@ async fn the_access_log_has_a_line_for_whom_it_is_asked() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("access.log");
     world.telemetry = Settings {
-        access_log: Mode::Errors,
+        access_log: Logged::Errors,
         access_log_file: Some(file.clone()),
         ..Settings::default()
     };
@@ -163,6 +164,7 @@ async fn the_access_log_has_a_line_for_whom_it_is_asked() {
         ("protocol", "HTTP/1.1"),
         ("authority", "grpc.shop"),
         ("response_flags", "UH"),
+        ("response_code_details", "unreachable"),
         ("service", "grpc.shop:80"),
         ("user_agent", "t\"q"),
         ("caller", "spiffe://eu/ns/shop/sa/web"),
@@ -282,7 +284,7 @@ async fn a_call_with_a_retry_is_one_trace_with_the_right_parents() {
     let (sender, mut spans) = tokio::sync::mpsc::channel(100);
     let address = collector(&world, sender).await;
     world.telemetry.traces = Some(format!("http://{address}").parse().unwrap());
-    world.telemetry.sampling = 0.0;
+    world.telemetry.sampling = Some(0.0);
     let application = unsteady(&world).await;
     let _workload = world.workload("ep-1", "pay.shop", "eu", application);
     let caller = world.caller(World::settings());
@@ -342,5 +344,62 @@ async fn a_call_with_a_retry_is_one_trace_with_the_right_parents() {
         answer.contains(&format!("-{told}-01")),
         "the application's own calls belong below: {answer}"
     );
+    world.tasks.stop().order();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_telemetry_object_changes_traces_log_and_metrics_of_a_running_proxy() {
+    let mut world = World::new();
+    let (sender, mut spans) = tokio::sync::mpsc::channel(1_000);
+    let address = collector(&world, sender).await;
+    let application = world.application("far").await;
+    let workload = world.workload("ep-1", "pay.shop", "us", application);
+    let gateway = world.splicer(vec![workload.endpoint.clone()]).await;
+    world.gateway("gw-us", "us", gateway.address);
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("access.log");
+    world.telemetry = Settings {
+        traces: Some(format!("http://{address}").parse().unwrap()),
+        sampling: Some(0.0),
+        access_log_file: Some(file.clone()),
+        ..Settings::default()
+    };
+    let routes = json!({"hosts": ["pay"], "http": [{"route": [{"destination": {"host": "pay"}}]}]});
+    world.object("networking.istio.io/v1", "VirtualService", "pay", &routes);
+    let caller = world.caller(World::settings());
+    get(caller.address(), "pay.shop", "/before").await;
+
+    let tags = json!({"cluster": {"environment": {"name": "CLUSTER_NAME"}}, "team": {"literal": {"value": "payments"}},
+        "user": {"header": {"name": "x-user", "defaultValue": "nobody"}}});
+    let spec = json!({"tracing": [{"randomSamplingPercentage": 100, "customTags": tags}], "accessLogging": [{}],
+        "metrics": [{"overrides": [{"match": {"metric": "REQUEST_SIZE"}, "disabled": true}]}]});
+    world.object("telemetry.istio.io/v1", "Telemetry", "all", &spec);
+    world.publish();
+    for what in ["requests are logged", "the log goes on after it was rotated"] {
+        eventually(what, async || {
+            get(caller.address(), "pay.shop", "/after").await;
+            tokio::fs::remove_file(&file).await.is_ok()
+        })
+        .await;
+    }
+    let span = received(&mut spans, 1).await.remove(0);
+    for (key, expected) in [
+        ("url.path", "/after"),
+        ("cluster", "eu"),
+        ("team", "payments"),
+        ("user", "nobody"),
+        ("isthmus.region", "us"),
+        ("isthmus.gateway", "gw-us"),
+        ("isthmus.rule", "VirtualService shop/pay, rule 1"),
+    ] {
+        assert_eq!(
+            attribute(&span, key),
+            Some(&Value::StringValue(expected.to_owned())),
+            "{key}"
+        );
+    }
+    let page = world.metrics.render();
+    assert!(page.contains("istio_response_bytes_sum{reporter=\"source\""));
+    assert!(!page.contains("istio_request_bytes_sum{reporter=\"source\""));
     world.tasks.stop().order();
 }

@@ -1,0 +1,88 @@
+//! What this proxy reports now: what Telemetry objects say of its workload, and where they are silent, its settings.
+
+use std::hash::{DefaultHasher, Hasher};
+
+use http::{HeaderMap, HeaderValue, Uri};
+use mesh::rules::telemetry::{Logged, Side, Telemetry};
+
+use super::edge::Outcome;
+use crate::hop::headers::REQUEST_ID;
+
+/// Replaced as a whole when any of it changes.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Plan {
+    pub(super) objects: Telemetry,
+    /// Of the settings.
+    pub(super) traces: Option<Uri>,
+    pub(super) sampling: f64,
+    pub(super) logged: Logged,
+    /// What an operator has asked of this one proxy; it outranks objects.
+    pub(super) ordered: Option<Logged>,
+}
+
+impl Plan {
+    /// The proxy's own comes first: its credentials are for that one.
+    pub(super) fn collector(&self) -> Option<&Uri> {
+        self.traces.as_ref().or(self.objects.collector.as_ref())
+    }
+
+    pub(super) fn has_spans(&self, side: Side) -> bool {
+        self.collector().is_some() && self.objects.side(side).has_spans != Some(false)
+    }
+
+    /// Goes by the request's id, so that both proxies come to the same answer. Callers outside the mesh send none.
+    pub(super) fn samples(&self, side: Side, headers: &HeaderMap) -> bool {
+        let hash = |id: &HeaderValue| {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(id.as_bytes());
+            hasher.finish()
+        };
+        let draw = headers.get(REQUEST_ID).map_or_else(|| fastrand::u64(..), hash);
+        let percent = self.objects.side(side).sampling.unwrap_or(self.sampling);
+        ((draw % 1_000_000) as f64) < percent * 10_000.0
+    }
+
+    /// Whether there is a line for a request that ended like this.
+    pub(super) fn logs(&self, side: Side, outcome: Outcome, is_sampled: impl FnOnce() -> bool) -> bool {
+        let is_from = |least| outcome.code == 0 || outcome.code >= least;
+        let has_failed = || is_from(500) || outcome.grpc.is_some_and(|status| status > 1) || outcome.flags == "UC";
+        match self.ordered.or(self.objects.side(side).logged).unwrap_or(self.logged) {
+            Logged::Off => false,
+            Logged::Errors => has_failed(),
+            Logged::Sampled => has_failed() || is_sampled(),
+            Logged::From(least) => is_from(least),
+            Logged::All => true,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sampled_log_has_its_percentage_and_all_errors() {
+        for (sampling, code, expected) in [
+            (0.0, 200, 0..=0),
+            (1.0, 200, 60..=140),
+            (100.0, 200, 10_000..=10_000),
+            (0.0, 503, 10_000..=10_000),
+        ] {
+            let plan = Plan {
+                sampling,
+                logged: Logged::Sampled,
+                ..Plan::default()
+            };
+            let outcome = Outcome {
+                code,
+                grpc: None,
+                flags: "-",
+            };
+            let requests = (0..10_000_u32).map(|id| HeaderMap::from_iter([(REQUEST_ID, HeaderValue::from(id))]));
+            let lines = requests
+                .filter(|headers| plan.logs(Side::Client, outcome, || plan.samples(Side::Client, headers)))
+                .count();
+            assert!(expected.contains(&lines), "{sampling} % of {code}: {lines}");
+        }
+    }
+}
