@@ -32,6 +32,7 @@ use crate::{
     probe,
     refusal::Refusal,
     relay::Tunnel,
+    report::Report,
 };
 
 /// Everything that connections share.
@@ -98,7 +99,7 @@ impl<Opening: Future<Output = Option<Tunnel>>> Future for Connection<Opening> {
 /// A client's place among those of its source, of the listener and of the drain.
 pub(crate) struct Guest {
     pub(crate) hall: Arc<Hall>,
-    address: IpAddr,
+    pub(crate) address: IpAddr,
     slot: Slot,
     _draining: DrainGuard,
 }
@@ -143,10 +144,11 @@ async fn serve(mut stream: TcpStream, peer: SocketAddr, mut guest: Guest) -> Opt
             endpoint,
             place,
             hello_bytes,
+            report,
         }) => {
             guest.slot.settle();
             hall.metrics.open_seconds.record(began.elapsed().as_secs_f64());
-            return Some(Tunnel::new(stream, endpoint, hello_bytes, place, guest));
+            return Some(Tunnel::new(stream, endpoint, hello_bytes, place, guest, report));
         }
         Ok(Opened::Probe(hello)) => tokio::select! {
             // Boxed: it is rare, and larger than everything else here together.
@@ -166,6 +168,7 @@ enum Opened {
         endpoint: TcpStream,
         place: Place,
         hello_bytes: usize,
+        report: Option<Box<Report>>,
     },
     Probe(Vec<u8>),
 }
@@ -196,6 +199,7 @@ async fn open(hall: &Hall, stream: &mut TcpStream) -> Result<Opened, Refused> {
     };
     let place = hall.loads.enter(&sni.service, &view);
     let mut place = place.map_err(|_| refused(Refusal::ServiceFull))?;
+    let report = Report::begin(&sni, &hello, bytes.len(), &view);
     drop(view);
     let dialled = dial(
         &hall.views,
@@ -210,6 +214,7 @@ async fn open(hall: &Hall, stream: &mut TcpStream) -> Result<Opened, Refused> {
         endpoint,
         place,
         hello_bytes: bytes.len(),
+        report,
     })
 }
 

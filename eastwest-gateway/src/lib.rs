@@ -15,6 +15,7 @@ mod metrics;
 mod probe;
 mod refusal;
 mod relay;
+mod report;
 mod resolve;
 #[cfg(test)]
 mod tests;

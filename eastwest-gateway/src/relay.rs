@@ -4,9 +4,8 @@ use std::task::{Context, Poll, ready};
 
 use mesh::net::copy::Relay;
 use tokio::net::TcpStream;
-use tracing::debug;
 
-use crate::{accept::Guest, load::Place};
+use crate::{accept::Guest, load::Place, report::Report};
 
 /// An open tunnel. Thousands of them are silent at any time, so it holds nothing that only a busy one needs.
 pub(crate) struct Tunnel {
@@ -14,11 +13,19 @@ pub(crate) struct Tunnel {
     relay: Box<Relay>,
     place: Place,
     guest: Guest,
+    report: Option<Box<Report>>,
 }
 
 impl Tunnel {
     /// Between these two. The hello was sent already and is counted here.
-    pub(crate) fn new(client: TcpStream, endpoint: TcpStream, hello_bytes: usize, place: Place, guest: Guest) -> Self {
+    pub(crate) fn new(
+        client: TcpStream,
+        endpoint: TcpStream,
+        hello_bytes: usize,
+        place: Place,
+        guest: Guest,
+        report: Option<Box<Report>>,
+    ) -> Self {
         let service = place.metrics();
         service.tunnels.increment(1);
         service.meters.forth.increment(hello_bytes as u64);
@@ -26,16 +33,23 @@ impl Tunnel {
             relay: Box::new(Relay::new(client, endpoint, &guest.hall.relays)),
             place,
             guest,
+            report,
         }
     }
 
     /// Ready when it has ended.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Self { relay, place, guest } = self;
+        let Self {
+            relay,
+            place,
+            guest,
+            report,
+        } = self;
         let end = ready!(relay.poll(cx, &guest.hall.relays, &place.metrics().meters));
         guest.hall.metrics.ended(&end);
-        let (bytes_in, bytes_out) = relay.moved();
-        debug!(?end, bytes_in, bytes_out, "tunnel ended");
+        if let Some(report) = report {
+            report.end(guest.address, &end, relay.moved());
+        }
         Poll::Ready(())
     }
 }

@@ -25,6 +25,9 @@ pub const ALPN_HTTP_CLIENT: Alpn = &[b"istio-h2", b"istio", b"isthmus/1", b"h2"]
 /// What an outbound proxy offers for opaque TCP.
 pub const ALPN_TCP_CLIENT: Alpn = &[b"istio"];
 
+/// With a trust domain behind it, a token that is never agreed to: it tells gateways, which see no certificate, where a tunnel says it is from.
+pub const ALPN_FROM: &[u8] = b"isthmus-from/";
+
 const ISTIO_TOKENS: [&[u8]; 5] = [
     b"istio",
     b"istio-peer-exchange",

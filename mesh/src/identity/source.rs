@@ -9,7 +9,7 @@ use thiserror::Error;
 use tokio::sync::watch;
 
 use super::{
-    ALPN_H2, Alpn, Bundle, BundleError, ClientAuth, Expect, Fault, Side, SpiffeId, Svid, TrustDomain,
+    ALPN_H2, Alpn, Bundle, BundleError, ClientAuth, Expect, Fault, Side, SpiffeId, Svid, TrustDomain, sni,
     tls::{self, Configs, Own, Versions},
     verify::{self, Trust},
 };
@@ -152,7 +152,13 @@ impl Identity {
     pub fn client_config(&self, expect: &Expect, alpn: Alpn) -> Arc<rustls::ClientConfig> {
         let configs = self.0.configs.load();
         configs.client((expect.clone(), alpn), || {
-            tls::client_config(Some(&self.0.own), &self.0.trust, expect, alpn)
+            let mut config = tls::client_config(Some(&self.0.own), &self.0.trust, expect, alpn);
+            if sni::has_istio_token(alpn.iter().copied()) {
+                let mut from = [sni::ALPN_FROM, self.trust_domain().as_str().as_bytes()].concat();
+                from.truncate(u8::MAX.into()); // No token is longer.
+                config.alpn_protocols.push(from);
+            }
+            config
         })
     }
 
