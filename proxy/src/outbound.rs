@@ -10,6 +10,7 @@ mod budget;
 mod captured;
 mod dial;
 mod egress;
+mod fault;
 mod health;
 mod hedge;
 mod internet;

@@ -351,13 +351,15 @@ impl Percent {
     }
 }
 
-/// What goes wrong on purpose, in front of retries: a caller sees it as it is.
+/// What goes wrong on purpose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// Some wait so long.
     pub delay: Option<(Duration, Percent)>,
     /// Some are answered with an error.
     pub abort: Option<(Abort, Percent)>,
+    /// It befalls each try, as a real one would. Else it comes before retries and timeouts, and the caller sees it as it is.
+    pub is_behind_retries: bool,
 }
 
 /// An error that is made up.

@@ -142,9 +142,15 @@ impl RouteRule {
     #[must_use]
     pub fn extras(&self) -> Vec<String> {
         let mut extras = Vec::new();
-        if let Some(Fault { delay, abort }) = &self.fault {
-            extras.extend(delay.map(|(delay, part)| format!("{part} delayed by {}", span(delay))));
-            extras.extend(abort.map(|(abort, part)| format!("{part} aborted with {abort}")));
+        if let Some(Fault {
+            delay,
+            abort,
+            is_behind_retries,
+        }) = &self.fault
+        {
+            let of = if *is_behind_retries { " of tries" } else { "" };
+            extras.extend(delay.map(|(delay, part)| format!("{part}{of} delayed by {}", span(delay))));
+            extras.extend(abort.map(|(abort, part)| format!("{part}{of} aborted with {abort}")));
         }
         if let Some(Rewrite { path, authority }) = &self.rewrite {
             extras.extend(path.iter().map(|path| format!("sent to {path}")));

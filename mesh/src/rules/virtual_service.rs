@@ -29,7 +29,7 @@ pub(super) fn read(spec: &Field<'_>, metadata: &Metadata) -> Option<Routes> {
         .items()
         .iter()
         .enumerate()
-        .filter_map(|(at, rule)| read_rule(rule, at, own, is_for_mesh))
+        .filter_map(|(at, rule)| read_rule(rule, at, metadata, is_for_mesh))
         .collect();
     unreachable::find(&http, &rules);
     let (tls, tcp) = (spec.get("tls"), spec.get("tcp"));
@@ -112,7 +112,8 @@ pub(super) fn read_clients(field: &Field<'_>, own: &Namespace) -> Option<Vec<Nam
     (!items.is_empty()).then_some(clients)
 }
 
-fn read_rule(rule: &Field<'_>, at: usize, own: &Namespace, is_for_mesh: bool) -> Option<Arc<RouteRule>> {
+fn read_rule(rule: &Field<'_>, at: usize, metadata: &Metadata, is_for_mesh: bool) -> Option<Arc<RouteRule>> {
+    let own = &metadata.namespace;
     let matches = rule.get("match").items();
     let (route, redirect, direct) = (rule.get("route"), rule.get("redirect"), rule.get("directResponse"));
     let (rewrite, fault) = (rule.get("rewrite"), rule.get("fault"));
@@ -153,7 +154,7 @@ fn read_rule(rule: &Field<'_>, at: usize, own: &Namespace, is_for_mesh: bool) ->
         rewrite,
         timeout,
         retry: resilience::retry(&rule.get("retries"), timeout),
-        fault: fault.present().and_then(|fault| resilience::fault(&fault)),
+        fault: fault.present().and_then(|fault| resilience::fault(&fault, metadata)),
         mirrors: resilience::mirrors(rule, own),
         cors: rule.get("corsPolicy").present().map(|cors| read_cors(&cors)),
         ..RouteRule::new(Traffic::Http, name, matches, action)

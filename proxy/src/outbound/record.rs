@@ -93,7 +93,7 @@ pub(crate) fn ended(shared: &Shared, member: &Member, outliers: &Outliers, statu
 /// says nothing against anybody.
 pub(crate) fn failed(shared: &Shared, member: &Member, failed: &Failed) {
     match failed {
-        Failed::Left | Failed::Malformed(_) => return,
+        Failed::Left | Failed::Malformed(_) | Failed::Ordered(_) => return,
         Failed::Reset(_) | Failed::Lost(_) => {
             let (health, place) = (&shared.health, &member.place);
             match &place.outliers {

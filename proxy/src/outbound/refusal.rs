@@ -240,20 +240,25 @@ impl Refusal {
 
     /// The answer's head, and its text for people.
     pub(crate) fn answer(&self, is_grpc: bool, from: &Locality) -> (response::Parts, String) {
-        let (status, word, grpc_status) = self.codes();
         let text = self.text(from);
+        (self.head(is_grpc, &text), if is_grpc { String::new() } else { text })
+    }
+
+    /// The head alone; gRPC carries the text in it.
+    pub(crate) fn head(&self, is_grpc: bool, text: &str) -> response::Parts {
+        let (status, word, grpc_status) = self.codes();
         let (mut head, ()) = Response::new(()).into_parts();
         let headers = &mut head.headers;
         headers.insert(REASON, HeaderValue::from_static(word));
         if let Self::OverQuota { after, .. } = self {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(seconds(*after)));
         }
-        if !is_grpc {
+        if is_grpc {
+            grpc::refuse(headers, grpc_status.into(), text);
+        } else {
             head.status = status;
-            return (head, text);
         }
-        grpc::refuse(headers, grpc_status.into(), &text);
-        (head, String::new())
+        head
     }
 }
 

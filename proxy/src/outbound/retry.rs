@@ -2,7 +2,7 @@
 
 use std::{future::poll_fn, sync::Arc, time::Duration};
 
-use http::header::SET_COOKIE;
+use http::{header::SET_COOKIE, response};
 use mesh::{
     route::{Level, eject::Elapsed},
     rules::{Choice, Retry},
@@ -12,7 +12,7 @@ use mesh::{
 use super::{
     balance::{self, Key},
     budget::Budget,
-    hedge,
+    fault, hedge,
     patience::Patience,
     record,
     refusal::Refusal,
@@ -88,22 +88,30 @@ pub(crate) async fn deliver(
         }
         let began = shared.health.clock.elapsed();
         let per_try = terms.retry().and_then(|retry| retry.per_try);
+        let per_try = match terms.fault().zip(trail.rule.as_deref()) {
+            Some((fault, rule)) => Box::pin(fault::befall_try(fault, rule, (&mut patience, per_try), respond)).await,
+            None => Ok(per_try),
+        };
         let hedge = treatment
             .filter(|_| tries.tried.is_empty())
             .and_then(|treatment| treatment.hedge(call, &request));
-        let answered = if let Some(after) = hedge {
-            let second = || {
-                let other = route.pick(key.hash, std::slice::from_ref(&member), Avoid::Nothing);
-                other.filter(|_| charge()).cloned()
-            };
-            let first = (Arc::clone(&member), after);
-            let time = (&mut patience, per_try);
-            let hedged = Box::pin(hedge::attempt(local, first, second, call, &mut request, time, respond)).await;
-            tries.tried.extend(hedged.other);
-            member = hedged.member;
-            hedged.answered
-        } else {
-            send::attempt(local, &member, call, &mut request, (&mut patience, per_try), respond).await
+        let answered = match (per_try, hedge) {
+            (Err(failed), _) => Err(failed),
+            (Ok(per_try), Some(after)) => {
+                let second = || {
+                    let other = route.pick(key.hash, std::slice::from_ref(&member), Avoid::Nothing);
+                    other.filter(|_| charge()).cloned()
+                };
+                let first = (Arc::clone(&member), after);
+                let time = (&mut patience, per_try);
+                let hedged = Box::pin(hedge::attempt(local, first, second, call, &mut request, time, respond)).await;
+                tries.tried.extend(hedged.other);
+                member = hedged.member;
+                hedged.answered
+            }
+            (Ok(per_try), None) => {
+                send::attempt(local, &member, call, &mut request, (&mut patience, per_try), respond).await
+            }
         };
         if let (Some(treatment), Ok(_)) = (treatment, &answered) {
             treatment.answered(shared.health.clock.elapsed().saturating_sub(began));
@@ -222,6 +230,9 @@ struct Tries<'a> {
     reason: &'a mut Option<String>,
     /// The last one took longer than a try may.
     slow: Option<Duration>,
+    /// The last one failed because a rule says so.
+    ordered: Option<Box<Refusal>>,
+    is_grpc: bool,
     /// The best answer so far.
     kept: Option<Answered>,
 }
@@ -245,6 +256,8 @@ impl<'a> Tries<'a> {
             was_seen: false,
             reason,
             slow: None,
+            ordered: None,
+            is_grpc: call.is_grpc,
             kept: None,
         }
     }
@@ -291,22 +304,24 @@ impl<'a> Tries<'a> {
     }
 
     fn learn(&mut self, tried: Result<Answered, Failed>, began: Elapsed, can_repeat: bool) -> Result<Next, Over> {
-        self.slow = None;
+        (self.slow, self.ordered) = (None, None);
         let next = match tried {
             Ok(answered) => {
                 let unseen = record::is_unseen(&answered.head);
                 self.was_seen |= !unseen;
-                let could_be_better = match self.retry {
-                    Some(retry) => unseen || terms::is_wanted_again(retry, &answered.head),
-                    None => record::is_passing_fault(answered.head.status) && (unseen || self.is_repeatable),
-                };
-                if !could_be_better || !can_repeat || self.tried.len() >= self.max {
+                if !self.could_be_better(&answered.head, unseen) || !can_repeat || self.tried.len() >= self.max {
                     self.kept = Some(answered);
                     return Ok(Next::Stop);
                 }
                 // What is left of its upload belongs to the next try.
                 self.kept = Some(answered.without_upload());
                 if unseen { Next::Free } else { Next::Charged }
+            }
+            Err(Failed::Ordered(refusal)) => {
+                let could_be_better = self.could_be_better(&refusal.head(self.is_grpc, ""), false);
+                (*self.reason, self.was_seen) = (Some("fault injected".to_owned()), true);
+                self.ordered = Some(refusal);
+                if could_be_better { Next::Charged } else { Next::Stop }
             }
             Err(Failed::Left) => return Err(Over::Left),
             Err(Failed::Malformed(fault)) => return Err(Over::Malformed(fault.to_string())),
@@ -331,7 +346,18 @@ impl<'a> Tries<'a> {
                 )
             }
         };
-        Ok(if can_repeat { next } else { Next::Stop })
+        Ok(if can_repeat && self.tried.len() < self.max {
+            next
+        } else {
+            Next::Stop
+        })
+    }
+
+    fn could_be_better(&self, head: &response::Parts, is_unseen: bool) -> bool {
+        match self.retry {
+            Some(retry) => is_unseen || terms::is_wanted_again(retry, head),
+            None => record::is_passing_fault(head.status) && (is_unseen || self.is_repeatable),
+        }
     }
 
     /// After a try that somebody may have worked on.
@@ -342,6 +368,9 @@ impl<'a> Tries<'a> {
     }
 
     fn refusal(&mut self, route: &Route, reason: Option<String>) -> Refusal {
+        if let Some(refusal) = self.ordered.take() {
+            return *refusal;
+        }
         let target = route.label.clone();
         if let Some(waited) = self.slow {
             return Refusal::TimedOut { target, waited };

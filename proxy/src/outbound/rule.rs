@@ -1,7 +1,7 @@
 //! Rule: does with a request what the rule that takes it says: makes the fault that it orders, answers in its name, or picks the part of
 //! a service where the request goes, and changes it for the way. A service without rules never comes here.
 
-use std::{future::poll_fn, sync::Arc};
+use std::sync::Arc;
 
 use http::{
     HeaderValue, Method, Response, StatusCode, Uri,
@@ -10,10 +10,11 @@ use http::{
 };
 use mesh::{
     route::Entry,
-    rules::{Action, Backend, Cors, Fault, Match, PathChange, Pattern, Redirect, Rewrite},
+    rules::{Action, Backend, Cors, Match, PathChange, Pattern, Redirect, Rewrite},
 };
 
 use super::{
+    fault,
     mirror::Copied,
     refusal::Refusal,
     retry,
@@ -63,8 +64,8 @@ pub(crate) async fn carry_out(
     if let Some((cors, origin)) = asker.filter(|_| is_preflight(call)) {
         return answer(respond, preflight(cors, origin), "").await;
     }
-    if let Some(fault) = &rule.fault {
-        suffer(fault, &taken.entry.name, respond).await?;
+    if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
+        Box::pin(fault::befall_request(fault, &taken.entry.name, respond)).await?;
     }
     match &rule.action {
         Action::Answer(direct) => {
@@ -123,20 +124,6 @@ async fn answer(respond: &mut impl Respond, head: http::response::Parts, text: &
     exchange::say(respond, head, text.to_owned())
         .await
         .map_err(|_| Ended::Left)
-}
-
-/// Waits, or fails, as ordered.
-async fn suffer(fault: &Fault, rule: &Arc<str>, respond: &mut impl Respond) -> Result<(), Ended> {
-    if let Some((delay, _)) = fault.delay.filter(|(_, part)| part.takes(fastrand::f64())) {
-        tokio::select! {
-            () = tokio::time::sleep(delay) => {}
-            () = poll_fn(|cx| respond.poll_left(cx)) => return Err(Ended::Left),
-        }
-    }
-    match fault.abort.filter(|(_, part)| part.takes(fastrand::f64())) {
-        Some((abort, _)) => Err(Refusal::fault(rule, abort).into()),
-        None => Ok(()),
-    }
 }
 
 fn is_welcome(cors: &Cors, origin: &HeaderValue) -> bool {

@@ -11,6 +11,7 @@ use super::{
     outliers::Ending,
     patience::Patience,
     record,
+    refusal::Refusal,
     replay::Replay,
     route::Member,
     serve::{Ended, Local},
@@ -44,6 +45,8 @@ pub(crate) enum Failed {
     TimedOut(Duration),
     /// The time of one try is over, and the request has some left.
     Slow(Duration),
+    /// A rule has it fail like this.
+    Ordered(Box<Refusal>),
 }
 
 /// Why a try is given up before it has an answer.

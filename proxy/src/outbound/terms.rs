@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, StatusCode, response};
-use mesh::rules::{Answer, Backend, Cors, Retry, RouteRule};
+use mesh::rules::{Answer, Backend, Cors, Fault, Retry, RouteRule};
 
 use crate::hop::grpc;
 
@@ -31,6 +31,11 @@ impl<'a> Terms<'a> {
 
     pub(crate) fn retry(&self) -> Option<&'a Retry> {
         self.rule?.0.retry.as_ref()
+    }
+
+    /// What befalls each try.
+    pub(crate) fn fault(&self) -> Option<&'a Fault> {
+        self.rule?.0.fault.as_ref().filter(|fault| fault.is_behind_retries)
     }
 
     /// Changes an answer on its way back.

@@ -7,7 +7,7 @@ use http::StatusCode;
 use super::{read_destination, status};
 use crate::{
     model::Namespace,
-    rules::{Abort, Answer, Fault, Field, Mirror, Percent, Retry},
+    rules::{Abort, Answer, Fault, Field, Metadata, Mirror, Percent, Retry},
 };
 
 pub(super) fn retry(field: &Field<'_>, timeout: Option<Duration>) -> Option<Retry> {
@@ -106,7 +106,7 @@ fn answers(words: &Field<'_>) -> Vec<Answer> {
     answers
 }
 
-pub(super) fn fault(field: &Field<'_>) -> Option<Fault> {
+pub(super) fn fault(field: &Field<'_>, metadata: &Metadata) -> Option<Fault> {
     let (delay, abort) = (field.get("delay"), field.get("abort"));
     if !delay.is_some() && !abort.is_some() {
         field.refuse("has neither delay nor abort");
@@ -127,7 +127,12 @@ pub(super) fn fault(field: &Field<'_>) -> Option<Fault> {
         };
         Some((error, percent(&abort, Percent(0))?))
     };
+    let place = metadata.annotations.get("isthmus.dev/faults");
+    if !matches!(place, None | Some("behind-retries" | "before-retries")) {
+        field.refuse("the annotation isthmus.dev/faults is neither before-retries nor behind-retries");
+    }
     Some(Fault {
+        is_behind_retries: place == Some("behind-retries"),
         delay: delay.present().and_then(read_delay),
         abort: abort.present().and_then(read_abort),
     })

@@ -304,3 +304,42 @@ async fn a_connection_ends_after_as_many_requests_as_the_rule_says() {
     assert!(connections >= 5, "{connections} for ten requests");
     world.tasks.stop().order();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn faults_behind_retries_are_tried_again_and_time_out() {
+    let all = json!({"value": 100});
+    let (abort, delay) = (
+        json!({"abort": {"httpStatus": 503, "percentage": all}}),
+        json!({"delay": {"fixedDelay": "1h", "percentage": all}}),
+    );
+    for (place, fault, status, retries) in [
+        ("before-retries", &abort, 503, 0),
+        ("behind-retries", &abort, 503, 2),
+        ("behind-retries", &delay, 504, 2),
+    ] {
+        let mut world = World::new();
+        let application = world.application("near").await;
+        let _workload = world.workload("ep-1", "pay.shop", "eu", application);
+        let rule = json!({"route": [{"destination": {"host": "pay"}}], "fault": fault,
+            "retries": {"attempts": 2, "retryOn": "5xx", "perTryTimeout": "50ms"}});
+        let (metadata, spec) = (
+            json!({"annotations": {"isthmus.dev/faults": place}}),
+            json!({"hosts": ["pay"], "http": [rule]}),
+        );
+        world
+            .resources
+            .push(object("VirtualService", "networking.istio.io", &metadata, &spec));
+        let caller = world.caller(World::settings());
+        assert_eq!(
+            get(caller.address(), "pay.shop", "/").await.status,
+            status,
+            "{place} {fault}"
+        );
+        let page = world.metrics.render();
+        assert!(
+            page.contains(&format!("isthmus_outbound_retries_total {retries}\n")),
+            "{place} {fault}: {page}"
+        );
+        world.tasks.stop().order();
+    }
+}
