@@ -143,10 +143,10 @@ pub fn is_overruled(view: &View, entry: &ServiceEntry) -> bool {
             .rulings
             .values()
             .filter(|ruling| ruling.object.id.region() == region);
-        // What a region promises for itself says nothing about where requests go.
+        // What a region promises for itself says nothing about where requests go, and each rolls out at its own pace.
         let rules = rulings.map(|ruling| &ruling.rule);
         rules
-            .filter(|rule| !matches!(rule, Rule::Objective(_)))
+            .filter(|rule| !matches!(rule, Rule::Objective(_) | Rule::Rollout(_) | Rule::Split(_)))
             .collect::<Vec<_>>()
     };
     let (ours, theirs) = (of(own), of(owner));

@@ -10,7 +10,7 @@ use http::HeaderName;
 use serde_json::Value;
 
 use super::{Field, Host, Metadata, Pattern, read_host};
-use crate::model::{Namespace, ServiceName, Timestamp};
+use crate::model::{Namespace, RegionId, ServiceName, Timestamp};
 
 pub use judge::{Latency, Objectives, Verdict};
 pub(super) use judge::{read_latency, read_percent};
@@ -31,6 +31,8 @@ pub struct Rollout {
     pub to: Box<str>,
     /// One after the other; never empty.
     pub steps: Vec<Step>,
+    /// Each of these begins when the one before is done; empty = nobody waits.
+    pub regions: Vec<RegionId>,
     /// When the new version is good enough.
     pub objectives: Objectives,
     /// What happens when it is not.
@@ -118,12 +120,24 @@ pub(super) fn read(spec: &Field<'_>, metadata: &Metadata) -> Option<Rollout> {
         from: from?,
         to: to?,
         steps,
+        regions: read_regions(&spec.get("regions")),
         objectives: judge::read(&spec.get("objectives")),
         on_breach: match on_breach {
             Some("pause") => OnBreach::Pause,
             _ => OnBreach::Rollback,
         },
     })
+}
+
+fn read_regions(field: &Field<'_>) -> Vec<RegionId> {
+    let mut regions = Vec::new();
+    for item in field.items_up_to(STEPS_MAX) {
+        match item.parse() {
+            Some(region) if regions.contains(&region) => item.refuse("is there twice"),
+            region => regions.extend(region),
+        }
+    }
+    regions
 }
 
 /// The service is the one of the object's name unless it is named.

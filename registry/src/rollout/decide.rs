@@ -1,10 +1,10 @@
 //! What comes next in a rollout, and why. Never goes on without enough requests to the new version; goes back as soon as they show that an
 //! objective cannot hold. Pure.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use mesh::{
-    model::Timestamp,
+    model::{RegionId, Timestamp},
     rules::rollout::{OnBreach, Order, Phase, Progress, Rollout, Share, Verdict},
     traffic::Counts,
 };
@@ -30,6 +30,10 @@ pub(super) struct Seen {
     pub(super) step: Counts,
     /// And lately: in a long step what is new would drown.
     pub(super) lately: Counts,
+    /// The same by the region that served them: a small one would drown, too.
+    pub(super) by_region: BTreeMap<Box<str>, Counts>,
+    /// The region that goes first, and where it stands, if this one can see that.
+    pub(super) ahead: Option<(RegionId, Option<Progress>)>,
 }
 
 /// All that is needed.
@@ -127,11 +131,13 @@ impl Facts<'_> {
         if next.step == 0 || !matches!(next.phase, Phase::Progressing | Phase::Paused) {
             return;
         }
-        let judged = [&seen.lately, &seen.step].map(|counts| plan.objectives.judge(counts));
-        let breach = judged.into_iter().find_map(|verdict| match verdict {
+        let breach = |counts| match plan.objectives.judge(counts) {
             Verdict::Breached(why) => Some(why),
             Verdict::Good | Verdict::Few => None,
-        });
+        };
+        let mut regions = seen.by_region.iter().filter(|(region, _)| !region.is_empty());
+        let in_region = regions.find_map(|(region, counts)| Some(format!("in {region}, {}", breach(counts)?)));
+        let breach = breach(&seen.lately).or_else(|| breach(&seen.step)).or(in_region);
         let breach = if seen.ready.1 == 0 {
             Some("it has no ready endpoint".to_owned())
         } else {
@@ -165,14 +171,9 @@ impl Facts<'_> {
             return;
         }
         let Some(step) = next.step.checked_sub(1).and_then(|at| plan.steps.get(at)) else {
-            match seen.ready.1 {
-                0 => {
-                    next.reason = format!(
-                        "waits for a ready endpoint of {}; {} has all requests",
-                        plan.to, plan.from
-                    )
-                }
-                _ => self.enter(next, 1, &format!("{} is ready", plan.to)),
+            match self.awaited() {
+                Some(what) => next.reason = format!("waits for {what}; {} has all requests", plan.from),
+                None => self.enter(next, 1, &format!("{} is ready", plan.to)),
             }
             return;
         };
@@ -195,6 +196,23 @@ impl Facts<'_> {
                 next.step, plan.to, plan.objectives.requests_min
             );
         }
+    }
+
+    /// What is missing for the first step.
+    fn awaited(&self) -> Option<String> {
+        let Rollout { service, to, .. } = self.plan;
+        if let Some((region, state)) = &self.seen.ahead {
+            match state.as_ref().filter(|state| state.to == *to).map(|state| state.phase) {
+                Some(Phase::Done) => {}
+                Some(phase) => return Some(format!("region {region}, where the rollout is {}", phase.word())),
+                None => {
+                    return Some(format!(
+                        "region {region}: apply the same Rollout there, and export {service} from there to this region"
+                    ));
+                }
+            }
+        }
+        (self.seen.ready.1 == 0).then(|| format!("a ready endpoint of {to}"))
     }
 
     fn enter(&self, next: &mut Progress, step: usize, why: &str) {

@@ -1,9 +1,9 @@
 //! Drives rollouts on the node that leads: each change is one commit, so that a new leader goes on where the old one was.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh::{
-    model::{EndpointState, Labels, ObjectId, ServiceName},
+    model::{EndpointState, Labels, ObjectId, RegionId, ServiceName, View},
     route,
     rules::{
         Rule, Ruling,
@@ -102,8 +102,8 @@ impl Family<'_> {
 }
 
 impl Pilot {
-    /// Requests to a version of a service within this time, in the whole region.
-    async fn measure(&mut self, service: &ServiceName, version: &str, span: Duration) -> Counts {
+    /// Requests to a version of a service within this time, in the whole region, by the region that served them.
+    async fn measure(&mut self, service: &ServiceName, version: &str, span: Duration) -> BTreeMap<Box<str>, Counts> {
         let request = TrafficRequest {
             // None would mean a minute.
             within_ms: u64::try_from(span.as_millis()).unwrap_or(u64::MAX).max(1),
@@ -118,11 +118,11 @@ impl Pilot {
         let (_, mut edges) = self.parts.traffic.within(span, Some(service));
         let told = answers.iter().flat_map(|reply| &reply.traffic);
         edges.extend(told.filter_map(|message| Edge::read(message).ok()));
-        let mut sum = Counts::default();
-        for (_, counts) in edges.iter().filter(|(edge, _)| *edge.callee.version == *version) {
-            sum.add(counts);
+        let mut sums = BTreeMap::<_, Counts>::new();
+        for (edge, counts) in edges.iter().filter(|(edge, _)| *edge.callee.version == *version) {
+            sums.entry(edge.callee.region.clone()).or_default().add(counts);
         }
-        sum
+        sums
     }
 
     async fn turn(&mut self) -> Result<(), Error> {
@@ -213,12 +213,15 @@ impl Pilot {
             )
         };
         let (from, to) = (labels(&plan.from), labels(&plan.to));
+        // Region by region, each proves its own copies of the new version.
+        let own = Some(&parts.config.region).filter(|_| !plan.regions.is_empty());
         let mut seen = Seen {
+            ahead: ahead(&view, plan, &parts.config.region),
             blocked: route::rival(&view, &plan.service, family.id)
                 .map(|rival| format!("{rival} routes requests to {} already; delete it", plan.service)),
             ready: (
-                ready(family.state, &plan.service, &from),
-                ready(family.state, &plan.service, &to),
+                ready(family.state, &plan.service, &from, None),
+                ready(family.state, &plan.service, &to, own),
             ),
             ..Seen::default()
         };
@@ -234,19 +237,35 @@ impl Pilot {
             |state: &&Progress| state.step > 0 && matches!(state.phase, Phase::Progressing | Phase::Paused);
         if let Some(state) = before.filter(is_measured) {
             let span = parts.clock().wall().since(state.since);
-            seen.step = self.measure(&plan.service, version, span).await;
-            seen.lately = match span > LATELY {
-                true => self.measure(&plan.service, version, LATELY).await,
-                false => seen.step.clone(),
-            };
+            seen.by_region = self.measure(&plan.service, version, span).await;
+            seen.by_region.values().for_each(|counts| seen.step.add(counts));
+            if span > LATELY {
+                seen.by_region = self.measure(&plan.service, version, LATELY).await;
+            }
+            seen.by_region.values().for_each(|counts| seen.lately.add(counts));
         }
         seen
     }
 }
 
-fn ready(state: &State, service: &ServiceName, labels: &Labels) -> usize {
+/// The region before this one, and its state, which travels with its export. A region that is not listed comes last.
+fn ahead(view: &View, plan: &Rollout, own: &RegionId) -> Option<(RegionId, Option<Progress>)> {
+    let region = plan.regions.iter().take_while(|region| *region != own).last()?;
+    let mut rulings = view
+        .entry_of(&plan.service)
+        .into_iter()
+        .flat_map(|entry| entry.rulings.values());
+    let state = rulings.find_map(|ruling| match &ruling.rule {
+        Rule::Split(split) if ruling.object.id.region() == region => Some(split.progress.clone()),
+        _ => None,
+    });
+    Some((region.clone(), state))
+}
+
+fn ready(state: &State, service: &ServiceName, labels: &Labels, region: Option<&RegionId>) -> usize {
     let endpoints = state
         .endpoints(service)
+        .filter(|endpoint| region.is_none_or(|region| endpoint.locality.region == *region))
         .filter(|endpoint| endpoint.state == EndpointState::Ready && endpoint.labels.has_all(labels));
     endpoints.count()
 }

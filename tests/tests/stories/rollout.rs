@@ -191,3 +191,39 @@ async fn a_good_version_is_promoted_without_the_old_leader_and_a_bad_one_goes_ba
         "callers of the old version see nothing: {answers:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_region_after_the_other() {
+    let world = World::regions(["west", "east"]).await;
+    let mut plan = rollout("v1", "v2", &json!([{ "weight": 50, "hold": "1s" }]));
+    plan["spec"]["regions"] = json!(["west", "east"]);
+    let mut workloads = Vec::new();
+    for region in [world.west(), world.east()] {
+        workloads.push(region.workload(Plan::http("pay-1").version("v1")).await);
+        workloads.push(region.workload(Plan::http("pay-2").version("v2")).await);
+        let admin = region.admin().await;
+        admin.export("pay.shop", &[]).await;
+        assert_eq!(admin.apply(std::slice::from_ref(&plan)).await.0, ["created"]);
+    }
+    reaches(world.east(), 30, "east waits", |state| {
+        state["reason"]
+            .as_str()
+            .unwrap()
+            .contains("west, where the rollout is progressing")
+    })
+    .await;
+    let far = world.east().caller(Plan::new("web")).await;
+    eventually("its callers get the old version", async || {
+        has_all(&far, "east-pay-1").await
+    })
+    .await;
+
+    let web = world.west().caller(Plan::new("web")).await;
+    let (over, answers) = (AtomicBool::new(false), Mutex::default());
+    let waiting = async {
+        reaches(world.east(), 120, "east begins", |state| state["weight"] == 50).await;
+        over.store(true, Ordering::Relaxed);
+    };
+    futures_util::future::join(waiting, load(&web, &over, &answers)).await;
+    assert_eq!(state(world.west()).await.unwrap()["phase"], "done");
+}

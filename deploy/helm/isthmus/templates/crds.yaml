@@ -339,6 +339,10 @@ spec:
                 to:
                   description: The version that shall have them.
                   type: string
+                regions:
+                  description: Each of these regions begins when the one before is done. Apply the same object in all of them.
+                  type: array
+                  items: {type: string}
                 steps:
                   description: One after the other. Each has a weight or headers.
                   type: array

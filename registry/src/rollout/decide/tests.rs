@@ -267,3 +267,42 @@ fn the_next_version_begins_where_the_last_one_ended() {
     assert_eq!(trial.after(1), (Phase::Progressing, 1, 0));
     assert!(trial.state.is_some_and(|state| *state.from == *"v2"));
 }
+
+#[test]
+fn a_region_begins_when_the_one_before_is_done_with_the_same_version() {
+    let mut first = Trial::new("rollback");
+    first.after(0);
+    let there = |phase, to: &str| {
+        first.state.clone().map(|state| Progress {
+            phase,
+            to: to.into(),
+            ..state
+        })
+    };
+    let mut trial = Trial::new("rollback");
+    for (state, step, reason) in [
+        (None, 0, "export pay.shop from there"),
+        (there(Phase::Done, "v1"), 0, "apply the same Rollout there"),
+        (
+            there(Phase::RolledBack, "v2"),
+            0,
+            "region eu, where the rollout is rolled-back",
+        ),
+        (there(Phase::Done, "v2"), 1, "step 1 of 3 began"),
+    ] {
+        trial.seen.ahead = Some(("eu".parse().unwrap(), state));
+        assert_eq!(trial.after(2), (Phase::Progressing, step, 0));
+        assert!(trial.reason().contains(reason), "{}", trial.reason());
+    }
+}
+
+#[test]
+fn a_small_region_that_fails_does_not_drown_in_a_large_one() {
+    let mut trial = Trial::new("rollback");
+    trial.after(0);
+    trial.measured(50, 50);
+    trial.seen.by_region.insert("ap".into(), trial.seen.lately.clone());
+    trial.measured(100_000, 50);
+    assert_eq!(trial.after(2).0, Phase::RolledBack);
+    assert!(trial.reason().contains("in ap, 50 of 100"), "{}", trial.reason());
+}
