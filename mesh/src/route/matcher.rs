@@ -5,7 +5,10 @@ use std::{net::IpAddr, sync::Arc};
 
 use thiserror::Error;
 
-use crate::model::{ClusterId, IdError, Namespace, Protocol, RegionId, Service, ServiceName, View, is_virtual};
+use crate::{
+    model::{ClusterId, IdError, Namespace, Protocol, RegionId, Service, ServiceName, View, is_virtual},
+    rules::{Outside, Rule},
+};
 
 /// Suffixes under which a service has its mesh-wide name, longest first.
 const SERVICE_SUFFIXES: [&str; 3] = [".svc.clusterset.local", ".svc.cluster.local", ".svc"];
@@ -128,6 +131,7 @@ pub fn resolve(authority: &str, view: &View, own: &Namespace, cluster: &ClusterI
     let name = match bare.parse::<IpAddr>() {
         Ok(address) => Name {
             service: service_at(address, port, view, cluster)
+                .or_else(|| entered_at(address, view, own))
                 .ok_or(TargetError::Address(address))?
                 .clone(),
             region: None,
@@ -159,6 +163,27 @@ fn service_at<'a>(address: IpAddr, port: Option<u16>, view: &'a View, cluster: &
     let (service, _) = view.service(&selector.service)?;
     let has_port = port.is_none_or(|port| selector.ports.iter().any(|other| other.number == port));
     (has_port && service.origins.contains(view.region()?)).then_some(&service.name)
+}
+
+/// The service to which a ServiceEntry gives an address, for callers of a namespace. Their own entries come first, then the oldest.
+fn entered_at<'a>(address: IpAddr, view: &'a View, own: &Namespace) -> Option<&'a ServiceName> {
+    if !Outside::may_take(address) {
+        return None;
+    }
+    let entries = view.objects().filter_map(|ruling| {
+        let Rule::Outside(entry) = &ruling.rule else {
+            return None;
+        };
+        let is_meant = Some(ruling.object.id.region()) == view.region()
+            && entry.addresses.contains(&address)
+            && entry.clients.as_ref().is_none_or(|clients| clients.contains(own));
+        is_meant.then_some((
+            ruling.object.id.namespace() != own,
+            ruling.age(),
+            entry.services.first()?,
+        ))
+    });
+    entries.min().map(|(.., service)| service)
 }
 
 /// Whether an authority that means no service may be a host outside the mesh. A name in a namespace that has services is a mistyped

@@ -6,7 +6,9 @@ use std::{mem::discriminant, sync::Arc};
 use super::{Client, conflicts, subset};
 use crate::{
     model::{ObjectId, RegionId, ServiceEntry, ServiceName, View},
-    rules::{Action, Backend, Destination, Finding, Host, Rule, Ruling, Style, Traffic, Verdict, access::domain},
+    rules::{
+        Action, Backend, Destination, Finding, Host, Outside, Rule, Ruling, Style, Traffic, Verdict, access::domain,
+    },
 };
 
 /// Looks at an object beside all others of a view.
@@ -39,6 +41,7 @@ pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
                 .map(|name| warning("spec.configPatches".to_owned(), text(name)))
                 .collect();
         }
+        Rule::Outside(entry) => return unresolved(view, entry),
         Rule::Telemetry(own) => {
             let is_rival = |other: &&Arc<Ruling>| {
                 other.object.id.namespace() == ruling.object.id.namespace()
@@ -96,6 +99,50 @@ pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
             let text = missing(view, backend, rule.traffic, &client);
             findings.extend(text.map(|text| warning(format!("{place}[{at}]{destination}"), text)));
         }
+    }
+    findings
+}
+
+/// Endpoints of a ServiceEntry for a service that get no requests. Each names a cluster, by its gateway's address or as in `pay.cluster-us.global`;
+/// what is behind it comes from that region's export, because no gateway lets in anything else.
+fn unresolved(view: &View, entry: &Outside) -> Vec<Finding> {
+    let fault = |service: &ServiceName, address: &str| {
+        let names = |name: &str| {
+            address
+                .split('.')
+                .any(|label| label == name || label.strip_prefix("cluster-") == Some(name))
+        };
+        let gateway = view.gateways().find(|gateway| {
+            names(gateway.cluster.as_str())
+                || gateway
+                    .address
+                    .rsplit_once(':')
+                    .is_some_and(|(host, _)| host == address)
+        });
+        let mut regions = view.regions().map(|status| &status.region);
+        let region = regions
+            .find(|region| names(region.as_str()))
+            .or(gateway.map(|gateway| &gateway.region));
+        let Some(region) = region else {
+            return Some(format!(
+                "{address} names no cluster that is known here; join its region with `isthmus peer join`, and export {service} there"
+            ));
+        };
+        let has_it = view
+            .service(service)
+            .is_some_and(|(service, _)| service.origins.contains(region));
+        let own = view.region().filter(|_| !has_it)?;
+        Some(format!(
+            "{service} is not imported from {region}; run `isthmus export {service} --to {own}` there"
+        ))
+    };
+    let mut findings = Vec::new();
+    for (at, endpoint) in entry.endpoints.iter().enumerate() {
+        let text = entry
+            .services
+            .iter()
+            .find_map(|service| fault(service, &endpoint.address));
+        findings.extend(text.map(|text| warning(format!("spec.endpoints[{at}].address"), text)));
     }
     findings
 }

@@ -1,11 +1,11 @@
-//! ServiceEntry: hosts that the mesh does not run, and where they are. Pure.
+//! ServiceEntry: hosts that the mesh does not run, and where they are; or a service of the mesh in other clusters. Pure.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
 use super::{Field, Metadata, virtual_service::read_clients};
 use crate::{
-    model::Namespace,
-    route::{NameError, matcher},
+    model::{Namespace, ServiceName, is_virtual},
+    route::matcher,
 };
 
 /// Hosts outside the mesh.
@@ -13,6 +13,10 @@ use crate::{
 pub struct Outside {
     /// Their names in lower case; `*.example.com` is all names below it.
     pub hosts: Vec<Box<str>>,
+    /// Those of its hosts that are services of the mesh. Its endpoints are then clusters that should have them.
+    pub services: Vec<ServiceName>,
+    /// Who connects to one of these calls the first of those services.
+    pub addresses: Vec<IpAddr>,
     /// Namespaces whose workloads go by it; none = all.
     pub clients: Option<Vec<Namespace>>,
     /// Ports that they have; none = any.
@@ -42,6 +46,12 @@ pub struct OutsideEndpoint {
 }
 
 impl Outside {
+    /// Whether an entry may give a service this address. Only those that lead nowhere else: no namespace can draw another one's calls to itself.
+    #[must_use]
+    pub fn may_take(address: IpAddr) -> bool {
+        matches!(address, IpAddr::V4(v4) if v4.octets()[0] == 240) && !is_virtual(address)
+    }
+
     /// Whether it is about a host and port.
     #[must_use]
     pub fn has(&self, host: &str, port: u16) -> bool {
@@ -90,7 +100,7 @@ pub(super) fn read(spec: &Field<'_>, metadata: &Metadata) -> Option<Outside> {
     if !matches!(location.text(), None | Some("MESH_EXTERNAL" | "MESH_INTERNAL")) {
         location.refuse("is neither MESH_EXTERNAL nor MESH_INTERNAL");
     }
-    let hosts = read_hosts(&spec.get("hosts"), own, location.text() == Some("MESH_INTERNAL"));
+    let (hosts, services) = read_hosts(&spec.get("hosts"), own, location.text() == Some("MESH_INTERNAL"));
     let ports = read_ports(&spec.get("ports"));
     let selector = spec.get("workloadSelector");
     let endpoints_field = spec.get("endpoints");
@@ -103,14 +113,22 @@ pub(super) fn read(spec: &Field<'_>, metadata: &Metadata) -> Option<Outside> {
     if resolution_text == "DNS" && endpoints.is_empty() && hosts.iter().any(|host| host.starts_with('*')) {
         resolution.refuse("is DNS, and a wildcard has no address; name the host, or write NONE");
     }
+    let mut addresses = Vec::new();
     for address in spec.get("addresses").items() {
         if is_dns && address.text().is_some_and(|text| text.contains('/')) {
             address.refuse("is a range of addresses, and resolution is DNS; write NONE or STATIC");
         }
-    }
-    if spec.get("addresses").is_some() {
-        spec.get("addresses")
-            .warn("is not done: hosts are known by their names; allow addresses with an EgressPolicy");
+        let own = address
+            .text()
+            .and_then(|text| text.parse().ok())
+            .filter(|own| Outside::may_take(*own));
+        match own {
+            _ if services.is_empty() => {
+                address.warn("is not done: hosts are known by their names; allow addresses with an EgressPolicy")
+            }
+            Some(own) => addresses.push(own),
+            None => address.warn("has no effect; choose an address in 240.0.0.0/8, but not in 240.240.0.0/16"),
+        }
     }
     if spec.get("subjectAltNames").is_some() {
         spec.get("subjectAltNames")
@@ -119,31 +137,28 @@ pub(super) fn read(spec: &Field<'_>, metadata: &Metadata) -> Option<Outside> {
     Some(Outside {
         clients: read_clients(&spec.get("exportTo"), own),
         hosts,
+        services,
+        addresses,
         ports,
         endpoints,
     })
 }
 
-fn read_hosts(field: &Field<'_>, own: &Namespace, is_internal: bool) -> Vec<Box<str>> {
+fn read_hosts(field: &Field<'_>, own: &Namespace, is_internal: bool) -> (Vec<Box<str>>, Vec<ServiceName>) {
     let items = field.items();
     if items.is_empty() {
         field.refuse("is missing");
     }
-    let mut hosts = Vec::new();
+    let (mut hosts, mut services) = (Vec::new(), Vec::new());
     for item in &items {
         let Some(text) = item.text() else { continue };
         let lower = text.trim_end_matches('.').to_ascii_lowercase();
-        let is_service = match matcher::read_name(text, own) {
-            Ok(name) => is_internal || *name.service.to_string() != *lower,
-            Err(NameError::Foreign(_) | NameError::Label(_)) => false,
-        };
+        let service = matcher::read_name(text, own).ok().map(|name| name.service);
+        let service = service.filter(|service| is_internal || service.to_string() != lower);
         let plain = lower.strip_prefix("*.").unwrap_or(&lower);
         let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if is_service {
-            item.warn(
-                "is a service of the mesh: its endpoints in other clusters come from their registries and are reached through their \
-                 gateways; export the service there",
-            );
+        if let Some(service) = service {
+            services.push(service);
         } else if plain.is_empty() || !plain.bytes().all(is_good) {
             item.refuse(format!(
                 "{text:?} is not a host; write api.example.com or *.example.com"
@@ -152,7 +167,7 @@ fn read_hosts(field: &Field<'_>, own: &Namespace, is_internal: bool) -> Vec<Box<
             hosts.push(lower.into());
         }
     }
-    hosts
+    (hosts, services)
 }
 
 fn read_ports(field: &Field<'_>) -> Vec<OutsidePort> {

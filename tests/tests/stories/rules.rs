@@ -113,7 +113,7 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
 
     // From the commit to its effect in a proxy of another region.
     let mut slowest = Duration::ZERO;
-    for step in 0..20 {
+    for step in 0..100 {
         let (weight, expected) = if step % 2 == 0 {
             (0, "west-pay-1")
         } else {
@@ -124,6 +124,7 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
         while far.call("pay.shop").await.unwrap() != expected {}
         slowest = slowest.max(began.elapsed());
     }
+    println!("from apply to its effect in another region, slowest of 100: {slowest:?}");
     assert!(slowest < Duration::from_secs(2), "{slowest:?}");
 }
 
@@ -223,4 +224,28 @@ async fn each_rule_does_what_it_says() {
             .any(|finding| finding.contains("spec.http[0].rout: unknown field; did you mean route?"))
     );
     assert_eq!(ask(&web, "GET", "/hello", None).await.status, 203, "it changes nothing");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_entry_for_another_cluster_says_what_is_missing_and_then_leads_there() {
+    let world = World::regions(["west", "east"]).await;
+    let _pay = world.east().workload(Plan::http("pay-1")).await;
+    let web = world.west().caller(Plan::new("web")).await;
+    let admin = world.west().admin().await;
+    let apply = async |cluster: &str| {
+        let spec = json!({"hosts": ["pay.shop.svc.cluster.local"], "addresses": ["240.0.0.10"], "location": "MESH_INTERNAL",
+            "resolution": "DNS", "ports": [{"number": 80, "name": "http", "protocol": "HTTP"}],
+            "endpoints": [{"address": format!("pay.cluster-{cluster}.global"), "ports": {"http": 15443}}]});
+        admin.apply(&[object("ServiceEntry", &spec)]).await.1.concat()
+    };
+    let said = apply("north").await;
+    assert!(said.contains("isthmus peer join"), "{said}");
+    eventually("the export is missed", async || {
+        apply("east").await.contains("isthmus export pay.shop --to west")
+    })
+    .await;
+    world.east().admin().await.export("pay.shop", &[]).await;
+    web.reaches("240.0.0.10", "the other cluster", |name| name == "east-pay-1")
+        .await;
+    eventually("nothing is missing", async || apply("east").await.is_empty()).await;
 }

@@ -53,6 +53,12 @@ impl Bar {
     /// What became of the requests, where it is worse than this.
     fn missed(&self, what: &str, figures: &Figures) -> Option<String> {
         let lost_percent = 100.0 - figures.success();
+        println!(
+            "{what}: {} of {} failed, slowest {:?}",
+            figures.failed,
+            figures.requests,
+            figures.slowest()
+        );
         let good = lost_percent <= self.lost_percent && figures.slowest() < self.slowest * SLACK;
         (!good).then(|| {
             format!(

@@ -69,12 +69,12 @@ fn what_makes_no_sense_is_refused_and_what_is_not_done_is_told() {
         ),
         (
             json!({"hosts": ["example.com"], "resolution": "DNS", "addresses": ["1.2.0.0/16"]}),
-            &["-addresses[0]", "+addresses"],
+            &["-addresses[0]"],
         ),
-        (json!({"hosts": ["pay"], "location": "MESH_INTERNAL"}), &["+hosts[0]"]),
+        (json!({"hosts": ["pay"], "location": "MESH_INTERNAL"}), &[]),
         (
-            json!({"hosts": ["pay.shop.svc.cluster.local"], "location": "MESH_INTERNAL"}),
-            &["+hosts[0]"],
+            json!({"hosts": ["pay.shop.svc.cluster.local"], "addresses": ["10.0.0.1"]}),
+            &["+addresses[0]"],
         ),
     ] {
         let found = read_spec(&spec).1;
@@ -108,7 +108,7 @@ fn ports_lead_to_the_endpoints_ports() {
 }
 
 #[test]
-fn a_service_of_another_cluster_is_taken_and_says_how_it_is_reached() {
+fn a_service_of_another_cluster_is_taken() {
     let spec = json!({
         "hosts": ["payment-service.default.svc.cluster.local"],
         "addresses": ["240.0.0.10"],
@@ -119,5 +119,5 @@ fn a_service_of_another_cluster_is_taken_and_says_how_it_is_reached() {
     });
     let (read, findings) = read_spec(&spec);
     assert_eq!(read.map(|outside| outside.hosts.len()), Some(0));
-    assert_eq!(findings, ["+hosts[0]", "+addresses"]);
+    assert_eq!(findings, [""; 0]);
 }
