@@ -17,6 +17,7 @@ mod matches;
 mod net;
 mod notes;
 mod objective;
+mod open_slo;
 mod outside;
 mod pattern;
 mod policy;

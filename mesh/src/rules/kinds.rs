@@ -44,6 +44,7 @@ pub const KINDS: &[Kind] = &[
     kind("RolloutState", "ros"),
     kind("RolloutOrder", "roo"),
     kind("ServiceObjective", "slo"),
+    kind("SLO", "openslo"),
     kind("ServiceSelector", "selector"),
     kind("ClusterExport", "clusterexport"),
     kind("ServiceExport", "export"),
@@ -61,6 +62,10 @@ impl Kind {
     /// The kind that a word means: its name, plural or short form, in any case.
     #[must_use]
     pub fn find(word: &str) -> Option<&'static Self> {
+        // `SLO` is one kind, and `slo` short for another.
+        if let Some(kind) = KINDS.iter().find(|kind| kind.name == word) {
+            return Some(kind);
+        }
         let word = word.to_lowercase();
         KINDS.iter().find(|kind| {
             let name = kind.name.to_lowercase();

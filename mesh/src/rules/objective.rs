@@ -9,7 +9,7 @@ use super::{
 use crate::model::ServiceName;
 
 /// Unless the object says otherwise.
-const DAYS: u32 = 30;
+pub(super) const DAYS: u32 = 30;
 
 /// What an operator promises.
 #[derive(Clone, Debug, PartialEq)]

@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::{
     Destinations, Egress, Field, Finding, Host, Kind, Notes, Objective, Outside, Record, Rollout, Routes, Verdict,
     access::{self, Domain, Filter, Limits, PeerMode, Policy, Priorities, Provider, Tokens},
-    connection_route, destination_rule, egress, foreign, gateway_api, grpc_route, http_route, objective, outside,
-    records,
+    connection_route, destination_rule, egress, foreign, gateway_api, grpc_route, http_route, objective, open_slo,
+    outside, records,
     rollout::{self, Order, Split},
     selector::{self, Selector},
     telemetry::{self, Telemetry},
@@ -279,6 +279,7 @@ fn read_object(object: &Field<'_>) -> Option<(Metadata, Rule)> {
             Rule::Exported(metadata.service()?)
         }
         ("isthmus.dev", "ServiceObjective") => Rule::Objective(Arc::new(objective::read(&spec, &metadata)?)),
+        ("openslo", "SLO") => Rule::Objective(Arc::new(open_slo::read(object, &metadata)?)),
         ("isthmus.dev", "Rollout") => Rule::Rollout(Arc::new(rollout::read(&spec, &metadata)?)),
         ("isthmus.dev", "RolloutState") => Rule::Split(Arc::new(rollout::read_state(&spec, &metadata)?)),
         ("isthmus.dev", "RolloutOrder") => Rule::Order(rollout::read_order(&spec)?),
@@ -287,13 +288,12 @@ fn read_object(object: &Field<'_>) -> Option<(Metadata, Rule)> {
             Some(rule) => rule,
             None if is_kubernetes(group) && Kind::find(kind).is_none_or(|kind| kind.name == "ConfigMap") => {
                 object.take_whole();
-                let why = match kind {
-                    "ConfigMap" => "it has no descriptors of Envoy's rate limits",
-                    _ => "it belongs to Kubernetes",
+                let why = match (group, kind) {
+                    ("openslo", _) => "of OpenSLO only the kind SLO is read",
+                    (_, "ConfigMap") => "it has no descriptors of Envoy's rate limits; apply it with kubectl",
+                    _ => "it belongs to Kubernetes; apply it with kubectl",
                 };
-                object
-                    .get("kind")
-                    .warn_only(format!("{kind} is left out: {why}; apply it with kubectl"));
+                object.get("kind").warn_only(format!("{kind} is left out: {why}"));
                 Rule::Elsewhere
             }
             None => {
