@@ -30,7 +30,8 @@ use crate::{
     contender::Contender::Isthmus,
     load::{self, Tally, beside},
     ours::{NAMESPACE, Region},
-    report::{Report, Rounds},
+    process::Memory,
+    report::{Bar, Report, Rounds},
 };
 
 const ENDPOINTS: usize = 5000;
@@ -78,6 +79,40 @@ pub(crate) async fn run(bench: &Bench, dir: &Path, report: &mut Report) -> anyho
     );
     report.cpu("caller's proxy, 6 services of 5 endpoints: CPU of a request", &few, &[]);
     report.ratio("5,000 endpoints over 5: CPU of a request", &many, &few, 1.02);
+    Ok(())
+}
+
+/// What a proxy takes more when the same load goes to 30 services instead of one: counters, routes and connections.
+pub(crate) async fn run_destinations(bench: &Bench, dir: &Path, report: &mut Report) -> anyhow::Result<()> {
+    let ours = bench.programs.first().context("our program comes first")?;
+    let mut region = Region::form(bench, ours, dir).await?;
+    let names: Vec<_> = (0..30).map(|at| format!("service-{at}")).collect();
+    let identity = region
+        .identity(&names.iter().map(String::as_str).collect::<Vec<_>>())
+        .await?;
+    let opened = Arc::new(AtomicUsize::new(0));
+    let callee = callee(bench, &identity, Arc::clone(&opened)).await?;
+    region
+        .register(&identity, callee, names.iter().map(|name| vec![name.clone()]))
+        .await?;
+    let (outbound, caller) = region.proxy("caller", None).await?;
+    tokio::time::sleep(crate::memory::SETTLED).await;
+    let requests: Vec<_> = names
+        .iter()
+        .map(|name| load::get(&format!("{name}.{NAMESPACE}"), "/"))
+        .collect();
+    open_all(outbound, &requests[..1], &opened).await?;
+    let before = Memory::of(&[caller.pid])?.resident;
+    open_all(outbound, &requests, &opened).await?;
+    let more = (Memory::of(&[caller.pid])?.resident - before) / 1e6;
+    let figure = "caller's proxy: memory of 30 destinations, more than of one";
+    report.add(
+        figure,
+        "MB",
+        [(Isthmus, vec![more])].into(),
+        &[Bar::Ours(3.0)],
+        Vec::new(),
+    );
     Ok(())
 }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// What a start took for a moment is given back within this.
-const SETTLED: Duration = Duration::from_secs(6);
+pub(crate) const SETTLED: Duration = Duration::from_secs(6);
 const CONNECTIONS: usize = 256;
 const UNREAD: usize = 1000;
 /// For buffers to fill.
