@@ -84,7 +84,10 @@ async fn list(client: &Client, name: ObjectName) -> Outcome<Vec<ObjectRow>> {
         name,
         ..ListObjectsRequest::default()
     };
-    Ok(objects::list(client, request).await?.objects)
+    let listed = objects::list(client, request).await?;
+    // States of other regions come with their exports.
+    let own = listed.position.unwrap_or_default().region;
+    Ok(listed.objects.into_iter().filter(|row| row.region == own).collect())
 }
 
 fn unknown(name: &ObjectName) -> Failure {

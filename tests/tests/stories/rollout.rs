@@ -127,8 +127,10 @@ async fn state(region: &Region) -> Result<Value, String> {
     };
     let admin = region.admin().await;
     let listed = admin.call(|mut admin| async move { admin.list_objects(request).await });
-    let objects = listed.await?.objects;
-    let object: Value = serde_json::from_str(&objects.first().ok_or("none")?.body).unwrap();
+    let listed = listed.await?;
+    let own = listed.position.unwrap_or_default().region;
+    let row = listed.objects.iter().find(|row| row.region == own).ok_or("none")?;
+    let object: Value = serde_json::from_str(&row.body).unwrap();
     Ok(object["spec"].clone())
 }
 
@@ -226,4 +228,10 @@ async fn one_region_after_the_other() {
     };
     futures_util::future::join(waiting, load(&web, &over, &answers)).await;
     assert_eq!(state(world.west()).await.unwrap()["phase"], "done");
+    let status = ["rollout", "status"].map(str::to_owned);
+    let status = isthmus(status.iter().chain(&world.east().connection(0)));
+    assert!(
+        String::from_utf8_lossy(&status.stdout).contains("progressing"),
+        "{status:?}"
+    );
 }
