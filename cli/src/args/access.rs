@@ -1,6 +1,6 @@
 //! The command line for questions about access.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::Subcommand;
 
@@ -12,6 +12,9 @@ pub(crate) enum AccessCommand {
         /// Write it as one page for a browser, too
         #[arg(long, value_name = "FILE")]
         html: Option<PathBuf>,
+        /// How far back calls are counted; at most a week
+        #[arg(long, value_name = "DURATION", value_parser = super::duration, default_value = "7d")]
+        last: Duration,
     },
     /// Check what policies in files would say to given calls, without a registry. Ends with 1 when one says something else
     Test {

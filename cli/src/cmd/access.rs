@@ -29,14 +29,12 @@ use crate::{
 
 /// Services whose endpoints are asked for at a time.
 const ASKED_AT_ONCE: usize = 16;
-/// Of whose calls the report tells.
-const COUNTED: Duration = Duration::from_secs(3_600);
 
 pub(super) async fn run(context: &Context, command: AccessCommand) -> Outcome {
     match command {
         AccessCommand::Test { files } => check::run(context, &files),
-        AccessCommand::Report { html } => {
-            let report = fetch(context).await?;
+        AccessCommand::Report { html, last } => {
+            let report = fetch(context, last).await?;
             if let Some(file) = html {
                 let written = std::fs::write(&file, page::write(&report));
                 written.map_err(|error| {
@@ -49,7 +47,7 @@ pub(super) async fn run(context: &Context, command: AccessCommand) -> Outcome {
 }
 
 /// Asks for everything that the report is made of.
-async fn fetch(context: &Context) -> Outcome<report::Report> {
+async fn fetch(context: &Context, last: Duration) -> Outcome<report::Report> {
     let client = context.client().await?;
     let read = client.read();
     let objects = super::objects::list(&client, ListObjectsRequest::default()).await?;
@@ -98,7 +96,7 @@ async fn fetch(context: &Context) -> Outcome<report::Report> {
     let view = view(&region, parsed.into_iter().map(|(object, _)| object))?;
     let asked = TrafficRequest {
         visitors: true,
-        ..lately(COUNTED, "")
+        ..lately(last, "")
     };
     let traffic = gather(&client, asked).await?;
     Ok(report::make(&view, &changed, &listed, &traffic, clock::wall()))
