@@ -179,6 +179,7 @@ fn the_first_screen_of_the_readme_works_as_written() {
     let (mut open, mut last) = (Vec::new(), String::new());
     for step in &steps {
         let command = step.command.replace("8080", &free.port().to_string());
+        let command = command.replace("up --region us", "up --region us --log warn,tunnel=debug");
         let mut terminal = Terminal::open(home.path(), &command);
         terminal.shows(&step.prints);
         if command.starts_with("isthmus up") || command.contains("--service") {
@@ -197,6 +198,17 @@ fn the_first_screen_of_the_readme_works_as_written() {
         "{} commands, {took:?} from the first one to the first answer",
         steps.len()
     );
+
+    let (_, us) = &open[1];
+    let is_told = |line: &str| line.contains("service=pay.shop") && line.contains("source_region=eu");
+    while !us.printed().lines().any(is_told) {
+        assert!(
+            begun.elapsed() < took + PATIENCE,
+            "the gateway tells of no tunnel:\n{}",
+            us.printed()
+        );
+        thread::sleep(Duration::from_millis(20));
+    }
 
     let mut seven = Terminal::open(home.path(), "isthmus run --in eu -- sh -c 'exit 7'");
     assert_eq!(seven.ends(), 7, "{}", seven.printed());
