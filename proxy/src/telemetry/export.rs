@@ -66,7 +66,7 @@ pub(super) struct Spans {
 }
 
 impl Spans {
-    pub(super) fn send(&self, to: &Uri, span: Span) {
+    pub(super) fn send(&self, span: Span) {
         if self.waiting.try_send(span).is_err() {
             self.lost.increment(1);
         }
@@ -175,7 +175,7 @@ impl Exporter {
         self.send(to, body).await
     }
 
-    async fn send(&self, body: Bytes) -> Result<(), Fault> {
+    async fn send(&self, to: &Uri, body: Bytes) -> Result<(), Fault> {
         let send = async {
             if to.path() == "/" {
                 self.send_grpc(to, &body).await

@@ -51,6 +51,7 @@ const REGION: Bar = Bar {
 
 impl Bar {
     /// What became of the requests, where it is worse than this.
+    #[expect(clippy::print_stdout, reason = "figures for who runs it with --nocapture")]
     fn missed(&self, what: &str, figures: &Figures) -> Option<String> {
         let lost_percent = 100.0 - figures.success();
         println!(

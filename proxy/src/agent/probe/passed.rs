@@ -51,7 +51,7 @@ fn passing(mut headers: HeaderMap) -> HeaderMap {
     // Without a name of its own, Kubernetes asks for the address of the proxy.
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let is_address = host.is_none_or(|host| host.parse::<SocketAddr>().is_ok());
-    let is_kept = |name: &_| !is_of_connection(name) && !(is_address && name == header::HOST);
+    let is_kept = |name: &_| !(is_of_connection(name) || is_address && name == header::HOST);
     let kept = headers.iter().filter(|(name, _)| is_kept(name));
     kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
