@@ -9,12 +9,14 @@ mod answer;
 mod askers;
 mod forward;
 mod server;
+mod settings;
 mod source;
 mod zone;
 
 pub use answer::{Resolved, reply, resolve_text};
 pub use forward::{Upstreams, fits, system_upstreams};
-pub use server::{ServeError, Serving, Settings, serve};
+pub use server::{ServeError, Serving, serve};
+pub use settings::Settings;
 pub use source::Names;
 pub use zone::Asker;
 

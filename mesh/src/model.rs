@@ -8,6 +8,7 @@ mod export;
 mod id;
 mod labels;
 mod object;
+mod pods;
 mod policy;
 mod revision;
 mod service;
@@ -26,11 +27,10 @@ pub use id::{
 };
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, Object, ObjectId};
+pub use pods::{PodAddresses, is_virtual_pod};
 pub use policy::{Override, RegionStatus};
 pub use revision::{Held, Incarnation, Revision, Timestamp};
-pub use service::{
-    Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, is_virtual, is_virtual_pod, virtual_ips, virtual_pod_ips,
-};
+pub use service::{Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, is_virtual, virtual_ips};
 pub use tenant::{Quota, Tenant};
 pub use texts::Texts;
 pub use view::{Coverage, ServiceEntry, View};

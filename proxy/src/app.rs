@@ -213,6 +213,7 @@ async fn build(config: Config, outer: Stop, inner: Tasks, bounds: Bounds) -> Res
         workload.labels.get(key).map(String::as_str)
     });
     let telemetry = Telemetry::new(own, &workload.id, config.telemetry.clone(), &metrics, &inner);
+    let pods = outbound::members::addresses(config.cluster.clone(), &config.data_dir);
     let spending = Arc::new(Spending::default());
     let inbound = Inbound::new(
         config.inbound.clone(),
@@ -237,6 +238,7 @@ async fn build(config: Config, outer: Stop, inner: Tasks, bounds: Bounds) -> Res
     let outbound = Outbound::new(
         config.outbound.clone(),
         outbound::Deps {
+            pods: pods.clone(),
             demand: demand.clone(),
             identity: identity.clone(),
             source: Source {
@@ -294,7 +296,17 @@ async fn build(config: Config, outer: Stop, inner: Tasks, bounds: Bounds) -> Res
     let dns = match config.dns_listen {
         None => None,
         Some(listen) => {
-            let serving = dns::serve(config.dns.clone(), listen, demand, config.locality(), &inner, &metrics);
+            let serving = dns::serve(
+                dns::Settings {
+                    pods: config.outbound.capture.then_some(pods),
+                    ..config.dns.clone()
+                },
+                listen,
+                demand,
+                config.locality(),
+                &inner,
+                &metrics,
+            );
             Some(serving.await?.address)
         }
     };

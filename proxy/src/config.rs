@@ -111,7 +111,7 @@ impl Config {
             );
             file.fault("workload.address", fault);
         }
-        let (dns, dns_listen) = read_dns(&file, cluster.clone().filter(|_| outbound.capture));
+        let (dns, dns_listen) = read_dns(&file, outbound.capture);
         let admin = admin::Settings::read(&file.section("admin"));
         let telemetry_section = file.section("telemetry");
         let telemetry = telemetry::Settings::read(&telemetry_section);
@@ -199,15 +199,14 @@ fn read_registry(file: &Section) -> Option<Vec<String>> {
 }
 
 /// An application whose questions are captured has nobody else to ask.
-fn read_dns(file: &Section, captured: Option<ClusterId>) -> (dns::Settings, Option<SocketAddr>) {
+fn read_dns(file: &Section, is_captured: bool) -> (dns::Settings, Option<SocketAddr>) {
     let section = file.section("dns");
     let enabled = section.or("enabled", true);
     let listen = section.or("listen", SocketAddr::from(([127, 0, 0, 1], 15053)));
     let mut default = dns::Settings::default();
-    if captured.is_some() {
+    if is_captured {
         default.upstreams = dns::Upstreams::System;
     }
-    default.cluster = captured;
     let settings = dns::Settings::read_over(&section, default);
     section.finish_section();
     (settings, enabled.then_some(listen))

@@ -16,7 +16,7 @@ mod hedge;
 mod internet;
 mod lane;
 mod listen;
-mod members;
+pub(crate) mod members;
 mod meter;
 mod mirror;
 mod outliers;
@@ -49,7 +49,7 @@ use std::{
 use arc_swap::ArcSwap;
 use mesh::{
     identity::Identity,
-    model::{Namespace, ServiceName, View},
+    model::{Namespace, PodAddresses, ServiceName, View},
     net::listen::{Accepted, Acceptor, ListenError, listen as bind},
     ops::Metrics,
     route::{Explanation, Question, Source},
@@ -93,6 +93,8 @@ pub struct Deps {
     pub spending: Arc<Spending>,
     /// For its metrics.
     pub metrics: Metrics,
+    /// Where its application reaches single pods.
+    pub pods: PodAddresses,
     /// Counts and times requests.
     pub telemetry: Arc<Telemetry>,
     /// Supervises its tasks.
@@ -384,7 +386,7 @@ fn share(settings: Settings, deps: Deps) -> Shared {
         ),
         telemetry: deps.telemetry,
         passing: Passing::default(),
-        members: Members::default(),
+        members: Members::new(deps.pods),
         egress: Egress::default(),
         taken_over: ArcSwap::default(),
         copies: Copies::new(|outcome| {

@@ -230,7 +230,13 @@ impl Pages {
     pub(crate) fn serve_early(&mut self, ready: &Ready, metrics: &Metrics, application: &Router, tasks: &Tasks) {
         for listener in self.early.drain(..) {
             let routes = admin::readiness(ready.clone()).merge(admin::metrics(metrics.clone()));
-            let routes = routes.merge(application.clone());
+            // Not on the port of metrics, which is open to more callers.
+            let is_for_probes = listener.local_addr().is_ok_and(|address| address == self.ready);
+            let routes = if is_for_probes {
+                routes.merge(application.clone())
+            } else {
+                routes
+            };
             let serve = admin::serve(listener, routes, tasks.stop().clone());
             tasks.spawn("admin", OnExit::StopProcess, serve);
         }

@@ -69,6 +69,7 @@ impl Telemetry {
         let plan = Arc::new(ArcSwap::from_pointee(Plan {
             traces: settings.traces.clone(),
             sampling: settings.sampling.unwrap_or(1.0),
+            is_untraced: settings.is_untraced,
             logged: settings.access_log,
             ..Plan::default()
         }));

@@ -362,6 +362,7 @@ impl World {
             &self.metrics,
         );
         let deps = outbound::Deps {
+            pods: mesh::model::PodAddresses::new(ClusterId::parse("eu").unwrap(), 0),
             memory: Memory::default(),
             demand,
             identity,

@@ -201,7 +201,7 @@ fn asker(from: &Locality) -> Asker<'_> {
         now: NOW,
         shuffle: 7,
         ttl: 5,
-        cluster: None,
+        pods: None,
     }
 }
 

@@ -22,6 +22,7 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use super::{
+    Settings,
     answer::{self, Outcome, Reply, Via},
     askers::{self, Askers},
     forward::{self, Forwarder, Upstreams},
@@ -29,8 +30,8 @@ use super::{
     zone::Asker,
 };
 use crate::{
-    model::{ClusterId, Locality, ServiceName},
-    ops::{Metrics, Section},
+    model::{Locality, PodAddresses, ServiceName},
+    ops::Metrics,
     runtime::{Backoff, OnExit, Tasks, clock},
     subscribe::{Demand, Views},
 };
@@ -40,96 +41,6 @@ const REQUEST_BYTES_MAX: usize = 4096;
 /// Tries to find a port that is free for UDP and for TCP, when any port will do.
 const BIND_ATTEMPTS_MAX: usize = 16;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-
-/// How names are answered.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Settings {
-    /// Of all answers but the version's. Default 5 s: long enough to spare the server, short enough that a client notices a
-    /// change before it gives up.
-    pub ttl: Duration,
-    /// Where other names go. Default nowhere: they are refused.
-    pub upstreams: Upstreams,
-    /// For each upstream. Default 1.5 s: three of them fit into a client's usual 5 s.
-    pub upstream_timeout: Duration,
-    /// Requests in flight that are forwarded or wait for endpoints; beyond, requests over UDP are dropped. Default 256.
-    pub in_flight_max: usize,
-    /// Connections over TCP; beyond, new ones wait. Default 64.
-    pub connections_max: usize,
-    /// A connection without a request for so long is closed. Default 10 s.
-    pub idle: Duration,
-    /// Requests of one address a second, with as many at once; beyond, they are dropped. An address may also take half of
-    /// `in_flight_max` and a quarter of `connections_max`. Default 5 000: a whole machine may ask through one address. 0
-    /// is no bound.
-    pub queries_per_source: u32,
-    /// The cluster of an application whose connections its proxy captures: see [`Asker::cluster`]. No setting.
-    pub cluster: Option<ClusterId>,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            ttl: Duration::from_secs(5),
-            upstreams: Upstreams::None,
-            upstream_timeout: Duration::from_millis(1500),
-            in_flight_max: 256,
-            connections_max: 64,
-            idle: Duration::from_secs(10),
-            queries_per_source: 5_000,
-            cluster: None,
-        }
-    }
-}
-
-impl Settings {
-    /// Reads a `[dns]` table: `ttl`, `upstreams` (`"none"`, `"system"` or a list of addresses), `upstream_timeout`,
-    /// `in_flight_max`, `connections_max`, `idle`, `queries_per_source`. The caller reads where to listen, and calls `finish_section`.
-    #[must_use]
-    pub fn read(section: &Section) -> Self {
-        Self::read_over(section, Self::default())
-    }
-
-    /// The same with other defaults.
-    #[must_use]
-    pub fn read_over(section: &Section, default: Self) -> Self {
-        let settings = Self {
-            ttl: section.or("ttl", default.ttl),
-            upstreams: section.or("upstreams", default.upstreams),
-            upstream_timeout: section.or("upstream_timeout", default.upstream_timeout),
-            in_flight_max: section.or("in_flight_max", default.in_flight_max),
-            connections_max: section.or("connections_max", default.connections_max),
-            idle: section.or("idle", default.idle),
-            queries_per_source: section.or("queries_per_source", default.queries_per_source),
-            cluster: default.cluster,
-        };
-        if settings.ttl > Duration::from_secs(3600) {
-            section.fault("ttl", "is over 1h; answers must follow the view, the default is \"5s\"");
-        }
-        for (key, is_zero) in [
-            ("upstream_timeout", settings.upstream_timeout.is_zero()),
-            ("in_flight_max", settings.in_flight_max == 0),
-            ("connections_max", settings.connections_max == 0),
-            ("idle", settings.idle.is_zero()),
-        ] {
-            if is_zero {
-                section.fault(key, "must be more than 0");
-            }
-        }
-        settings
-    }
-}
-
-impl crate::ops::Setting for Upstreams {
-    fn read(value: &toml::Value) -> Result<Self, String> {
-        match value.as_str() {
-            Some("none") => Ok(Self::None),
-            Some("system") => Ok(Self::System),
-            Some(other) => Err(format!(
-                "{other:?} is not an upstream server; write \"none\", \"system\" or [\"192.0.2.1:53\"]"
-            )),
-            None => Vec::<SocketAddr>::read(value).map(Self::Servers),
-        }
-    }
-}
 
 /// Why the server does not start.
 #[derive(Debug, Error)]
@@ -159,7 +70,7 @@ struct Shared {
     views: Views,
     demand: Option<Demand>,
     from: Locality,
-    cluster: Option<ClusterId>,
+    pods: Option<PodAddresses>,
     ttl: u32,
     idle: Duration,
     forwarder: Forwarder,
@@ -254,7 +165,7 @@ pub async fn serve(
         views,
         demand,
         from,
-        cluster: settings.cluster,
+        pods: settings.pods,
         ttl: u32::try_from(settings.ttl.as_secs()).unwrap_or(u32::MAX),
         idle: settings.idle,
         forwarder: Forwarder::new(servers, address, settings.upstream_timeout),
@@ -315,7 +226,7 @@ impl Shared {
             now: clock::wall(),
             shuffle: fastrand::u64(..),
             ttl: self.ttl,
-            cluster: self.cluster.as_ref(),
+            pods: self.pods.as_ref(),
         };
         let reply = answer::answer(&view, asker, request, via);
         match reply {

@@ -9,8 +9,8 @@ use hickory_proto::rr::{
 };
 
 use crate::model::{
-    ClusterId, Endpoint, EndpointState, Locality, Namespace, RegionId, Service, ServiceEntry, ServiceName, Timestamp,
-    View, virtual_pod_ips,
+    Endpoint, EndpointState, Locality, Namespace, PodAddresses, RegionId, Service, ServiceEntry, ServiceName,
+    Timestamp, View,
 };
 
 /// Most endpoints in one answer. The addresses of 16 endpoints fit 512 bytes, so that no client without EDNS is cut; the
@@ -70,8 +70,8 @@ pub struct Asker<'a> {
     pub shuffle: u64,
     /// Of all records but the version's, seconds.
     pub ttl: u32,
-    /// Whose pods the asker reaches at their own addresses, because its proxy leads it to all others; none = everybody's.
-    pub cluster: Option<&'a ClusterId>,
+    /// Where the asker's proxy lets it reach pods; none = at their own addresses.
+    pub pods: Option<&'a PodAddresses>,
 }
 
 /// What a name has.
@@ -419,10 +419,8 @@ impl Search<'_> {
 
     /// Where the asker reaches an endpoint.
     fn reached(&self, endpoint: &Endpoint) -> Vec<IpAddr> {
-        if self.asker.cluster.is_none_or(|own| *own == endpoint.cluster) {
-            return vec![endpoint.address];
-        }
-        virtual_pod_ips(&endpoint.cluster, endpoint.address).into()
+        let pods = self.asker.pods;
+        pods.map_or_else(|| vec![endpoint.address], |pods| pods.of(endpoint))
     }
 
     /// Address records, each once, in the order given; all families where `kind` is none.

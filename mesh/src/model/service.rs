@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::{Audience, ClusterId, RegionId, ServiceName, Timestamp};
+use super::{Audience, RegionId, ServiceName, Timestamp};
 
 /// What a port speaks. Decides how a proxy carries it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -107,46 +107,14 @@ pub const VIRTUAL_V4: (Ipv4Addr, u8) = (Ipv4Addr::new(240, 240, 0, 0), 16);
 /// Virtual IPv6 addresses: a unique local prefix with the same host part.
 pub const VIRTUAL_V6: (Ipv6Addr, u8) = (Ipv6Addr::new(0xfdf0, 0xf0f0, 0, 0, 0, 0, 0, 0), 112);
 
-/// Virtual IPv4 addresses of pods behind gateways: 253.0.0.0/8.
-const POD_V4: u8 = 253;
-/// Virtual IPv6 addresses of pods behind gateways: fdf0:f0f1::/64.
-const POD_V6: u128 = 0xfdf0_f0f1 << 96;
-
 /// Whether an address is in the ranges of virtual ones.
 #[must_use]
 pub fn is_virtual(address: IpAddr) -> bool {
-    is_virtual_pod(address)
+    super::is_virtual_pod(address)
         || match address {
             IpAddr::V4(v4) => v4.octets()[..2] == VIRTUAL_V4.0.octets()[..2],
             IpAddr::V6(v6) => v6.segments()[..7] == VIRTUAL_V6.0.segments()[..7],
         }
-}
-
-/// Whether an address stands for a pod behind gateways.
-#[must_use]
-pub fn is_virtual_pod(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => v4.octets()[0] == POD_V4,
-        IpAddr::V6(v6) => v6.to_bits() >> 64 == POD_V6 >> 64,
-    }
-}
-
-/// FNV-1a, 64 bit: stable over versions, unlike std's hasher.
-fn hash(text: &str) -> u64 {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    text.bytes().fold(0xcbf2_9ce4_8422_2325, step)
-}
-
-/// What stands for the address of a pod of another cluster, where the own one may have the same. A hash, so that it is the same after a restart.
-#[must_use]
-pub fn virtual_pod_ips(cluster: &ClusterId, address: IpAddr) -> [IpAddr; 2] {
-    let hash = hash(&format!("{cluster} {address}"));
-    let slot = (hash ^ (hash >> 32)) % (256 * 256 * 254);
-    let [.., second, third] = (slot / 254).to_be_bytes();
-    [
-        Ipv4Addr::new(POD_V4, second, third, (slot % 254) as u8 + 1).into(),
-        Ipv6Addr::from_bits(POD_V6 | u128::from(hash)).into(),
-    ]
 }
 
 /// The virtual addresses of a name in slot `probe` (0 unless the registry settled a collision).
@@ -155,7 +123,10 @@ pub fn virtual_pod_ips(cluster: &ClusterId, address: IpAddr) -> [IpAddr; 2] {
 /// left out: some systems refuse them.
 #[must_use]
 pub fn virtual_ips(name: &ServiceName, probe: u16) -> [IpAddr; 2] {
-    let hash = hash(&name.to_string());
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64; // FNV-1a, 64 bit: stable over versions, unlike std's hasher.
+    for byte in name.to_string().bytes() {
+        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    }
     let slot = (hash ^ (hash >> 32)).wrapping_add(u64::from(probe)) % (256 * 254);
     let [third, fourth] = [(slot / 254) as u8, (slot % 254) as u8 + 1];
     let v6 = VIRTUAL_V6.0.segments();
@@ -183,27 +154,5 @@ mod tests {
             assert_eq!(v6.segments()[0], 0xfdf0);
             assert!(is_virtual(v4.into()) && is_virtual(v6.into()));
         }
-    }
-
-    #[test]
-    fn pods_of_other_clusters_have_addresses_of_their_own() {
-        let of = |cluster: &str, address: u32| {
-            virtual_pod_ips(
-                &ClusterId::parse(cluster).expect("valid"),
-                Ipv4Addr::from(address).into(),
-            )
-        };
-        assert_eq!(of("us", 1), of("us", 1));
-        let pods = ["us", "ap"]
-            .into_iter()
-            .flat_map(|cluster| (0..100).map(move |pod| of(cluster, pod)));
-        let addresses: std::collections::BTreeSet<_> = pods.flatten().collect();
-        assert_eq!(addresses.len(), 400, "none twice");
-        assert!(
-            addresses
-                .iter()
-                .all(|address| is_virtual_pod(*address) && is_virtual(*address))
-        );
-        assert!(!is_virtual_pod(Ipv4Addr::new(240, 240, 0, 1).into()));
     }
 }

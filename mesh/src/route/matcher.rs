@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::{
     model::{ClusterId, IdError, Namespace, Protocol, RegionId, Service, ServiceName, View, is_virtual},
-    rules::{Outside, Rule},
+    rules::{Outside, Rule, access::is_root},
 };
 
 /// Suffixes under which a service has its mesh-wide name, longest first.
@@ -165,7 +165,8 @@ fn service_at<'a>(address: IpAddr, port: Option<u16>, view: &'a View, cluster: &
     (has_port && service.origins.contains(view.region()?)).then_some(&service.name)
 }
 
-/// The service to which a ServiceEntry gives an address, for callers of a namespace. Their own entries come first, then the oldest.
+/// The service to which a ServiceEntry gives an address, for callers of a namespace. Their own entries count, then the region's: no other
+/// namespace can draw their calls to itself.
 fn entered_at<'a>(address: IpAddr, view: &'a View, own: &Namespace) -> Option<&'a ServiceName> {
     if !Outside::may_take(address) {
         return None;
@@ -175,6 +176,7 @@ fn entered_at<'a>(address: IpAddr, view: &'a View, own: &Namespace) -> Option<&'
             return None;
         };
         let is_meant = Some(ruling.object.id.region()) == view.region()
+            && (ruling.object.id.namespace() == own || is_root(ruling.object.id.namespace()))
             && entry.addresses.contains(&address)
             && entry.clients.as_ref().is_none_or(|clients| clients.contains(own));
         is_meant.then_some((

@@ -46,7 +46,7 @@ pub struct OutsideEndpoint {
 }
 
 impl Outside {
-    /// Whether an entry may give a service this address. Only those that lead nowhere else: no namespace can draw another one's calls to itself.
+    /// Whether an entry may give a service this address. Only those that lead nowhere else.
     #[must_use]
     pub fn may_take(address: IpAddr) -> bool {
         matches!(address, IpAddr::V4(v4) if v4.octets()[0] == 240) && !is_virtual(address)

@@ -193,7 +193,7 @@ fn read_override(change: &Field<'_>) -> Reporting {
     );
     let others = ["ALL_METRICS", "GRPC_REQUEST_MESSAGES", "GRPC_RESPONSE_MESSAGES"];
     let named = named
-        .one_of(&[&Metric::WORDS[..], &others].concat())
+        .one_of(&[&others[..], &Metric::WORDS].concat())
         .filter(|word| *word != "ALL_METRICS");
     match custom.text() {
         Some("") => custom.refuse("is empty"),

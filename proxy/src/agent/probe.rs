@@ -317,7 +317,7 @@ async fn ask_one(question: &Question, app: SocketAddr, tasks: &Tasks) -> Result<
         // Of many there are only the kinds below.
         Question::None | Question::All(_) => Ok(()),
         Question::Tcp => TcpStream::connect(app).await.map(drop).map_err(ProbeError::Connect),
-        Question::Http { path, is_tls } => match get(app, path, *is_tls, HeaderMap::new()).await? {
+        Question::Http { path, is_tls } => match get(app, path, *is_tls, HeaderMap::new()).await?.status {
             status if status.is_success() || status.is_redirection() => Ok(()),
             status => Err(ProbeError::Status(status)),
         },
@@ -355,7 +355,12 @@ fn request(app: SocketAddr, method: &str, path: &str, body: Bytes) -> Request<Fu
 }
 
 /// What the application answers to `GET path` with these headers beside those of a check.
-async fn get(app: SocketAddr, path: &str, is_tls: bool, headers: HeaderMap) -> Result<StatusCode, ProbeError> {
+async fn get(
+    app: SocketAddr,
+    path: &str,
+    is_tls: bool,
+    headers: HeaderMap,
+) -> Result<http::response::Parts, ProbeError> {
     let mut request = request(app, "GET", path, Bytes::new());
     request.headers_mut().extend(headers);
     let io = connect(app).await?;
@@ -369,9 +374,9 @@ async fn get(app: SocketAddr, path: &str, is_tls: bool, headers: HeaderMap) -> R
 async fn exchange(
     io: impl hyper::rt::Read + hyper::rt::Write + Unpin,
     request: Request<Full<Bytes>>,
-) -> Result<StatusCode, ProbeError> {
+) -> Result<http::response::Parts, ProbeError> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
-    let exchange = async { Ok(sender.send_request(request).await?.status()) };
+    let exchange = async { Ok(sender.send_request(request).await?.into_parts().0) };
     driven(exchange, connection).await
 }
 

@@ -71,8 +71,7 @@ async fn serve(local: Arc<Local>, mut stream: TcpStream, upstream: Option<Arc<st
         let found = local.find(authority).await;
         if let Some(to) = captured.filter(|to| is_virtual_pod(to.ip()) || captured::passes(*to, &found)) {
             let shared = &local.shared;
-            let cluster = &shared.routes.making.source.cluster;
-            return match shared.members.find(&shared.views.load(), cluster, to) {
+            return match shared.members.find(&shared.views.load(), to) {
                 Some(pod) => members::carry(&local, stream, &pod).await,
                 // It has gone, and nobody else is there.
                 None if is_virtual_pod(to.ip()) => reset_on_close(&stream),

@@ -1,11 +1,17 @@
 //! Pods of the mesh to which applications connect by themselves, as clients of databases and other headless services do. Which service an address
 //! and a port belong to is looked up. Another network may have the same addresses as the own one, so that DNS names the pods there by virtual ones.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc};
+use std::{
+    collections::HashMap,
+    fs,
+    net::SocketAddr,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 use arc_swap::ArcSwap;
 use mesh::{
-    model::{ClusterId, Endpoint, Port, Protocol, Service, ServiceName, View, virtual_pod_ips},
+    model::{ClusterId, Endpoint, PodAddresses, Port, Protocol, Service, ServiceName, View},
     rules::{Rule, Selector},
 };
 use tokio::net::TcpStream;
@@ -29,8 +35,25 @@ pub(crate) struct Pod {
 }
 
 /// What is known of them: put together when it is needed after a change.
-#[derive(Default)]
-pub(crate) struct Members(ArcSwap<Index>);
+pub(crate) struct Members {
+    addresses: PodAddresses,
+    index: ArcSwap<Index>,
+    /// Guards the services that were called so; each connection holds a share of its service's entry.
+    called: Mutex<HashMap<ServiceName, Arc<()>>>,
+}
+
+/// With a key that outlives a restart of the proxy, since applications keep the addresses that they were given.
+pub(crate) fn addresses(cluster: ClusterId, data_dir: &Path) -> PodAddresses {
+    let file = data_dir.join("address-key");
+    let kept = fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok());
+    let key = kept.unwrap_or_else(|| {
+        let key = fastrand::u128(..).to_le_bytes();
+        // Without the file, applications have to ask DNS again after a restart.
+        let _ = fs::write(&file, key);
+        key
+    });
+    PodAddresses::new(cluster, u128::from_le_bytes(key))
+}
 
 #[derive(Default)]
 struct Index {
@@ -39,22 +62,43 @@ struct Index {
 }
 
 impl Members {
+    pub(crate) fn new(addresses: PodAddresses) -> Self {
+        Self {
+            addresses,
+            index: ArcSwap::default(),
+            called: Mutex::default(),
+        }
+    }
+
+    fn called(&self) -> MutexGuard<'_, HashMap<ServiceName, Arc<()>>> {
+        // A table of names: a panic leaves nothing half done.
+        self.called.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Services that had a connection since the last call. Their endpoints have to stay in the view: nobody may ask DNS for them again.
+    pub(crate) fn in_use(&self) -> Vec<ServiceName> {
+        let mut called = self.called();
+        let used = called.keys().cloned().collect();
+        called.retain(|_, open| Arc::strong_count(open) > 1);
+        used
+    }
+
     /// Who is meant by an address, if it is a pod whose service is in use.
-    pub(crate) fn find(&self, view: &Arc<View>, cluster: &ClusterId, to: SocketAddr) -> Option<Arc<Pod>> {
-        let mut index = self.0.load_full();
+    pub(crate) fn find(&self, view: &Arc<View>, to: SocketAddr) -> Option<Arc<Pod>> {
+        let mut index = self.index.load_full();
         if index.view.as_ref().is_none_or(|seen| !Arc::ptr_eq(seen, view)) {
             index = Arc::new(Index {
                 view: Some(Arc::clone(view)),
-                pods: pods(view, cluster),
+                pods: pods(view, &self.addresses),
             });
-            self.0.store(Arc::clone(&index));
+            self.index.store(Arc::clone(&index));
         }
         index.pods.get(&to).cloned().flatten()
     }
 }
 
 /// None where an address stands for two pods: the wrong one must not answer.
-fn pods(view: &View, cluster: &ClusterId) -> HashMap<SocketAddr, Option<Arc<Pod>>> {
+fn pods(view: &View, addresses: &PodAddresses) -> HashMap<SocketAddr, Option<Arc<Pod>>> {
     let selectors = view.objects().filter_map(|ruling| match &ruling.rule {
         Rule::Selector(selector) if Some(ruling.object.id.region()) == view.region() => {
             Some((&selector.service, selector))
@@ -69,12 +113,7 @@ fn pods(view: &View, cluster: &ClusterId) -> HashMap<SocketAddr, Option<Arc<Pod>
         };
         let selector = selectors.get(name).map(|selector| &***selector);
         for endpoint in entry.endpoints.values() {
-            let is_near = endpoint.cluster == *cluster;
-            let addresses = if is_near {
-                vec![endpoint.address]
-            } else {
-                virtual_pod_ips(&endpoint.cluster, endpoint.address).into()
-            };
+            let is_near = addresses.is_near(endpoint);
             for port in service
                 .ports
                 .iter()
@@ -88,8 +127,8 @@ fn pods(view: &View, cluster: &ClusterId) -> HashMap<SocketAddr, Option<Arc<Pod>
                     port: port.number,
                     endpoint: Arc::clone(endpoint),
                 });
-                for address in &addresses {
-                    let known = pods.entry(SocketAddr::new(*address, target));
+                for address in addresses.of(endpoint) {
+                    let known = pods.entry(SocketAddr::new(address, target));
                     let known = known.or_insert_with(|| Some(Arc::clone(&pod)));
                     // Several services may have a pod.
                     let is_same = |known: &Arc<Pod>| {
@@ -117,6 +156,7 @@ pub(crate) async fn carry(local: &Local, near: TcpStream, pod: &Pod) {
     if let Err(refusal) = shared.meter.charge(shared.health.clock.elapsed()) {
         return tunnel::refuse(local, &near, &refusal);
     }
+    let _open = Arc::clone(shared.members.called().entry(pod.service.clone()).or_default());
     let unreachable = |reason| Refusal::Unreachable {
         target: format!("{}:{}", pod.service, pod.port),
         reason,
@@ -161,9 +201,12 @@ mod tests {
     async fn who_connects_to_a_pod_calls_its_service() {
         let mut world = World::new();
         let application = world.application("db").await;
-        let _db = world.workload("ep-1", "db.shop", "eu", application);
+        let workload = world.workload("ep-1", "db.shop", "eu", application);
+        let folder = tempfile::tempdir().unwrap();
+        // Each time as after a restart.
+        let seen_from = |cluster: &str| addresses(cluster.parse().unwrap(), folder.path());
         let means = |world: &World, cluster: &str, to: &str| {
-            let pod = Members::default().find(&world.views.load(), &cluster.parse().unwrap(), to.parse().unwrap());
+            let pod = Members::new(seen_from(cluster)).find(&world.views.load(), to.parse().unwrap());
             pod.map(|pod| (pod.service.to_string(), pod.port))
         };
         world.publish();
@@ -182,7 +225,7 @@ mod tests {
         assert_eq!(means(&world, "eu", "127.0.0.1:5432"), db);
         assert_eq!(means(&world, "eu", "127.0.0.2:5432"), None, "another pod");
         assert_eq!(means(&world, "us", "127.0.0.1:5432"), None, "another network");
-        for address in virtual_pod_ips(&"eu".parse().unwrap(), "127.0.0.1".parse().unwrap()) {
+        for address in seen_from("us").of(&workload.endpoint) {
             let virtual_one = SocketAddr::new(address, 5432).to_string();
             assert_eq!(means(&world, "us", &virtual_one), db, "as DNS names it there");
             assert_eq!(means(&world, "eu", &virtual_one), None);

@@ -73,7 +73,8 @@ pub(crate) async fn run(shared: Arc<Shared>, locals: Arc<[Arc<Local>]>) {
                 locals.iter().for_each(|local| local.crew.shrink());
                 let used = in_use(&shared, &mut counts);
                 tidy_lanes(&shared, &used);
-                shared.demand.used(used.iter().map(|route| route.target.service.clone()));
+                let routed = used.iter().map(|route| route.target.service.clone());
+                shared.demand.used(routed.chain(shared.members.in_use()));
             }
         }
     }

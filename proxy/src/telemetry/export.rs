@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header, request};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
 use mesh::{
     net::dial::{DialError, dial},
@@ -39,6 +39,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// A batch is tried so often, after pauses that double; then it is lost.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_secs(1);
+/// An answer says at most how many spans were refused, and why.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
 const GRPC_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 
 #[derive(Debug, Error)]
@@ -53,6 +55,8 @@ enum Fault {
     Status(StatusCode),
     #[error("it answers with gRPC status {0}")]
     Grpc(String),
+    #[error("its answer broke off, or is too long")]
+    Body,
     #[error("no answer in time")]
     Slow,
     #[error("malformed address: {0}")]
@@ -254,7 +258,10 @@ impl Exporter {
                 return Err(Fault::Status(answer.status()));
             }
             let (head, body) = answer.into_parts();
-            let body = body.collect().await?;
+            let body = Limited::new(body, ANSWER_BYTES_MAX)
+                .collect()
+                .await
+                .map_err(|_| Fault::Body)?;
             let status = body.trailers().and_then(|trailers| trailers.get(grpc::STATUS));
             match status.or(head.headers.get(grpc::STATUS)).map(HeaderValue::as_bytes) {
                 Some(b"0") => Ok(()),

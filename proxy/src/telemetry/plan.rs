@@ -14,6 +14,7 @@ pub(super) struct Plan {
     pub(super) objects: Telemetry,
     /// Of the settings.
     pub(super) traces: Option<Uri>,
+    pub(super) is_untraced: bool,
     pub(super) sampling: f64,
     pub(super) logged: Logged,
     /// What an operator has asked of this one proxy; it outranks objects.
@@ -23,7 +24,9 @@ pub(super) struct Plan {
 impl Plan {
     /// The proxy's own comes first: its credentials are for that one.
     pub(super) fn collector(&self) -> Option<&Uri> {
-        self.traces.as_ref().or(self.objects.collector.as_ref())
+        self.traces
+            .as_ref()
+            .or(self.objects.collector.as_ref().filter(|_| !self.is_untraced))
     }
 
     pub(super) fn has_spans(&self, side: Side) -> bool {

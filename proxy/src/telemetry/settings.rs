@@ -34,6 +34,8 @@ pub struct Settings {
     pub headers: HeaderMap,
     /// `OTEL_EXPORTER_OTLP_CERTIFICATE`: the file of roots for a collector with TLS. Default: those of the system.
     pub roots: Option<String>,
+    /// `OTEL_SDK_DISABLED`: no spans, unless `telemetry.traces` asks for them.
+    pub is_untraced: bool,
     /// For the tags of spans. No setting.
     pub variable: Variable,
 }
@@ -49,6 +51,7 @@ impl Default for Settings {
             attributes: Vec::new(),
             headers: HeaderMap::new(),
             roots: None,
+            is_untraced: false,
             variable: |_| None,
         }
     }
@@ -98,7 +101,7 @@ impl Settings {
         if let (None, Some(sampler)) = (self.sampling, variable("OTEL_TRACES_SAMPLER")) {
             self.sampling = percent(&sampler, variable("OTEL_TRACES_SAMPLER_ARG"));
         }
-        let is_off = variable("OTEL_SDK_DISABLED").as_deref() == Some("true")
+        self.is_untraced = variable("OTEL_SDK_DISABLED").as_deref() == Some("true")
             || variable("OTEL_TRACES_EXPORTER").as_deref() == Some("none");
         let base = variable("OTEL_EXPORTER_OTLP_ENDPOINT").map(|base| match exporter("PROTOCOL").as_deref() {
             Some("grpc") => base,
@@ -106,7 +109,7 @@ impl Settings {
         });
         let named = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or(base);
         // Credentials go to the collector that is named beside them, and to no other.
-        let Some(text) = named.filter(|_| self.traces.is_none() && !is_off) else {
+        let Some(text) = named.filter(|_| self.traces.is_none() && !self.is_untraced) else {
             return Ok(());
         };
         let address = collector(&text).map_err(|fault| format!("OTEL_EXPORTER_OTLP_ENDPOINT: {fault}"))?;

@@ -111,6 +111,7 @@ impl Facts<'_> {
             }
             // What was measured before does not count any more.
             (Order::Resume, Phase::Breached) => self.enter(next, next.step, &format!("resumed by {by}")),
+            (Order::Resume, Phase::RolledBack) if self.awaited().is_some() => next.phase = Phase::Progressing,
             (Order::Resume, Phase::RolledBack) => self.enter(next, 1, &format!("resumed by {by}")),
             (Order::Promote, Phase::Progressing | Phase::Paused | Phase::Breached) if self.seen.ready.1 == 0 => {
                 next.reason = format!("not promoted: {} has no ready endpoint", self.plan.to);
@@ -135,7 +136,11 @@ impl Facts<'_> {
             Verdict::Breached(why) => Some(why),
             Verdict::Good | Verdict::Few => None,
         };
-        let mut regions = seen.by_region.iter().filter(|(region, _)| !region.is_empty());
+        // The few requests that reach a far region are often last tries, which fail everywhere.
+        let mut regions = seen
+            .by_region
+            .iter()
+            .filter(|(region, counts)| !region.is_empty() && counts.requests() >= plan.objectives.requests_min);
         let in_region = regions.find_map(|(region, counts)| Some(format!("in {region}, {}", breach(counts)?)));
         let breach = breach(&seen.lately).or_else(|| breach(&seen.step)).or(in_region);
         let breach = if seen.ready.1 == 0 {

@@ -12,7 +12,7 @@ fn asker(from: &Locality) -> Asker<'_> {
         now: Timestamp(0),
         shuffle: 0,
         ttl: 5,
-        cluster: None,
+        pods: None,
     }
 }
 
@@ -85,9 +85,9 @@ fn a_headless_service_answers_with_its_ready_endpoints_nearest_first() {
 #[test]
 fn who_is_captured_reaches_pods_of_other_clusters_by_virtual_addresses() {
     let from = locality("eu", "eu-a");
-    let own = "eu-1".parse().unwrap();
+    let [own, other] = [1, 2].map(|key| crate::model::PodAddresses::new("eu-1".parse().unwrap(), key));
     let captured = Asker {
-        cluster: Some(&own),
+        pods: Some(&own),
         ..asker(&from)
     };
     let name = "db.shop.svc.clusterset.local.";
@@ -98,6 +98,11 @@ fn who_is_captured_reaches_pods_of_other_clusters_by_virtual_addresses() {
         assert!(real == led || led.starts_with("253."), "{real} is {led}");
     }
     assert_ne!(plain, led);
+    let other = Asker {
+        pods: Some(&other),
+        ..asker(&from)
+    };
+    assert_ne!(led, ask(&sample(), other, name, A), "nobody else can foretell them");
 }
 
 #[test]

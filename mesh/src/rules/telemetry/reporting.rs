@@ -31,7 +31,7 @@ impl Telemetry {
             let Rule::Telemetry(said) = &ruling.rule else { continue };
             let level = match said.selector.is_empty() {
                 true => usize::from(!is_root(ruling.object.id.namespace())),
-                false if labels.has_all(&said.selector) => 2,
+                false if ruling.object.id.namespace() == namespace && labels.has_all(&said.selector) => 2,
                 false => continue,
             };
             levels[level].get_or_insert(said);

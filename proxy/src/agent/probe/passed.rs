@@ -11,9 +11,11 @@ use axum::{
 };
 use mesh::runtime::Tasks;
 
-use super::{Question, ask_one, get};
+use super::{ProbeError, Question, ask_one, get};
 use crate::hop::headers::{identify, is_of_connection};
 
+/// As many as Kubernetes follows.
+const REDIRECTS_MAX: usize = 10;
 const PREFIX: &str = "/application/";
 
 /// What may be asked, by how it is written: `http:8080/healthz`.
@@ -36,13 +38,40 @@ async fn page(
         return (StatusCode::NOT_FOUND, "no probe or hook of this pod asks that\n".into());
     };
     let answer = match question {
-        Question::Http { path, is_tls } => get(*application, path, *is_tls, passing(headers)).await,
+        Question::Http { path, is_tls } => follow(*application, path, *is_tls, passing(headers)).await,
         other => ask_one(other, *application, &tasks).await.map(|()| StatusCode::OK),
     };
     match answer {
         Ok(status) => (status, String::new()),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
     }
+}
+
+/// Follows redirects within the application, as Kubernetes would: it takes one that it cannot follow for a success.
+async fn follow(
+    application: SocketAddr,
+    path: &str,
+    is_tls: bool,
+    headers: HeaderMap,
+) -> Result<StatusCode, ProbeError> {
+    let named = headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let host = named.map_or_else(|| application.to_string(), str::to_owned);
+    let own = format!("{}://{host}", if is_tls { "https" } else { "http" });
+    let mut path = path.to_owned();
+    for _ in 0..REDIRECTS_MAX {
+        let head = get(application, &path, is_tls, headers.clone()).await?;
+        let location = head
+            .headers
+            .get(header::LOCATION)
+            .and_then(|location| location.to_str().ok());
+        let next = location.map(|location| location.strip_prefix(&own).unwrap_or(location));
+        let is_own = |next: &&str| next.starts_with('/') && !next.starts_with("//") && next.parse::<Uri>().is_ok();
+        match next.filter(is_own) {
+            Some(next) if head.status.is_redirection() => next.clone_into(&mut path),
+            _ => return Ok(head.status),
+        }
+    }
+    Ok(StatusCode::LOOP_DETECTED)
 }
 
 /// What a probe may say beside its path.
@@ -70,10 +99,10 @@ mod tests {
     use super::*;
 
     /// Answers one request, and tells it.
-    async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, heard: &mpsc::UnboundedSender<String>) {
+    async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, heard: &mpsc::Sender<String>) {
         let mut head = vec![0; 1024];
         let count = stream.read(&mut head).await.unwrap_or(0);
-        let _ = heard.send(String::from_utf8_lossy(&head[..count]).to_ascii_lowercase());
+        let _ = heard.try_send(String::from_utf8_lossy(&head[..count]).to_ascii_lowercase());
         let answer = b"HTTP/1.1 202 Accepted\r\ncontent-length: 6\r\n\r\nsecret";
         let _ = stream.write_all(answer).await;
     }
@@ -92,8 +121,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_probe_goes_by_where_a_redirect_leads() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let application = async {
+            for answer in [
+                "301 Moved\r\nlocation: /a".to_owned(),
+                format!("302 Found\r\nlocation: http://{address}/b"),
+                "500 Sick".to_owned(),
+            ] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+                let answer = format!("HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n");
+                stream.write_all(answer.as_bytes()).await.unwrap();
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            status = follow(address, "/", false, HeaderMap::new()) => assert_eq!(status.unwrap(), 500),
+            () = application => {}
+        }
+    }
+
+    #[tokio::test]
     async fn only_what_the_pod_asks_is_passed_on_and_only_the_status_comes_back() {
-        let (heard, mut requests) = mpsc::unbounded_channel();
+        let (heard, mut requests) = mpsc::channel(8);
         let (tasks, mut checks, mut addresses) = (Tasks::new(Stop::default()), Passed::new(), Vec::new());
         for tls in [None, Some(acceptor())] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

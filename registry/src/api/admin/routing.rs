@@ -39,7 +39,7 @@ impl Admin {
             now: clock::wall(),
             shuffle: 0,
             ttl: u32::try_from(self.parts.config.dns.ttl.as_secs()).unwrap_or(u32::MAX),
-            cluster: None,
+            pods: None,
         };
         let resolved = dns::resolve_text(&view, &request.name, asker);
         let source = Source {

@@ -293,6 +293,14 @@ fn a_region_begins_when_the_one_before_is_done_with_the_same_version() {
         trial.seen.ahead = Some(("eu".parse().unwrap(), state));
         assert_eq!(trial.after(2), (Phase::Progressing, step, 0));
         assert!(trial.reason().contains(reason), "{}", trial.reason());
+        trial.order(Order::Abort);
+        trial.after(2);
+        trial.order(Order::Resume);
+        assert_eq!(
+            trial.after(2),
+            (Phase::Progressing, step, 0),
+            "to begin anew skips nobody"
+        );
     }
 }
 
