@@ -12,6 +12,7 @@ pub(crate) use daemon::{
 };
 pub(crate) use inject::InjectArgs;
 pub(crate) use install::InstallArgs;
+pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};
 pub(crate) use objects::{ApplyArgs, DeleteArgs, FileArgs, GetArgs, LintArgs, ObjectArgs, RollbackArgs};
 pub(crate) use operator::{
@@ -25,6 +26,7 @@ mod access;
 mod daemon;
 mod inject;
 mod install;
+mod kind;
 mod local;
 mod objects;
 mod operator;
@@ -147,6 +149,8 @@ pub(crate) enum Command {
         #[arg(long)]
         force: bool,
     },
+    /// Try Isthmus in several Kubernetes clusters on this machine, and break them. Needs docker, kind and kubectl
+    Kind(KindArgs),
     /// Write a commented settings file for a daemon
     Init(InitArgs),
     /// Create a join token, with which a workload or gateway gets its first certificate

@@ -12,6 +12,7 @@ mod exports;
 pub(crate) mod init;
 mod inject;
 mod install;
+mod kind;
 mod objects;
 mod operators;
 mod peer;
@@ -100,6 +101,7 @@ pub(crate) async fn run(context: &Context, command: Command) -> Outcome {
         Command::Install(args) => install::install(&args),
         Command::Check => install::check(context).await,
         Command::Coredns { force } => install::coredns(context, force).await,
+        Command::Kind(args) => kind::run(args),
         Command::Init(args) => init::run(&args, &context.nodes()?),
         Command::Token(args) => token::run(context, args).await,
         Command::Access(command) => access::run(context, command).await,

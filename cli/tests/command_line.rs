@@ -331,3 +331,47 @@ fn a_file_that_is_no_yaml_is_a_usage_error_with_its_line() {
     assert_eq!(code, 2, "{text}");
     assert!(text.contains("no objects in"), "{text}");
 }
+
+/// `isthmus kind` outside a checkout. Docker has the image `shop:1`, kind has two clusters, and kubectl is this script.
+fn lab(kubectl: &str, arguments: &[&str]) -> Output {
+    let folder = tempfile::tempdir().unwrap();
+    let programs = folder.path().join("programs");
+    let functions = format!(
+        r#"docker() {{ [ "$*" != "images --quiet shop:1" ] || echo 7f3a9c; }}
+        kind() {{ [ "$1" != get ] || printf 'isthmus-eu\nisthmus-us\n'; }}
+        kubectl() {{ {kubectl}; }}"#
+    );
+    fs::write(&programs, functions).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
+    command
+        .current_dir(&folder)
+        .env("BASH_ENV", programs)
+        .env("IMAGE", "shop:1");
+    command.arg("kind").args(arguments).output().unwrap()
+}
+
+#[test]
+fn the_lab_names_what_is_missing_or_failed() {
+    let kubectl = r#"cat >/dev/null; [[ $* != *isthmus-eu*deployment/pay* ]]"#;
+    for (arguments, exit, text) in [
+        (&["up", "--image", "shop:2"][..], 3, "image shop:2 not found in docker"),
+        (&["up", "--clusters", "2"], 1, "installation failed in eu;"),
+        (&["test", "local", "remot"], 2, "unknown story remot"),
+        (&["break", "pause", "ap"], 3, "the lab has: eu us"),
+    ] {
+        let output = lab(kubectl, arguments);
+        assert!(code(&output) == exit && err(&output).contains(text), "{output:?}");
+    }
+}
+
+#[test]
+fn a_story_of_the_lab_is_ok_only_with_requests_and_without_failures() {
+    for (kubectl, exit, text) in [
+        ("echo 1 requests=5 failed=0 slowest_ms=2 us=5", 0, "ok      remote"),
+        ("echo 1 requests=5 failed=1 slowest_ms=2 us=4", 1, "FAILED  remote"),
+        ("true", 1, "FAILED  remote"),
+    ] {
+        let output = lab(kubectl, &["test", "remote"]);
+        assert!(code(&output) == exit && out(&output).contains(text), "{output:?}");
+    }
+}
