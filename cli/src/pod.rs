@@ -114,6 +114,7 @@ pub(crate) async fn registry(cluster: Arc<Cluster>, config: registry::Config, st
     tokio::select! {
         () = stop.ordered() => {}
         () = tell(&cluster, &known, &running) => {}
+        () = Box::pin(cluster.keep_keys()) => {}
     }
     let has_left = is_surplus(&cluster, &known).await && leave(&running).await;
     own.order();

@@ -1,8 +1,11 @@
 //! The cluster that a process runs in: the mark that its region exists, whose a pod's token is, and where a Service is reached from
-//! outside. Reads little and often, keeps nothing: what is true is in the API server.
+//! outside. Reads little and often, and keeps only the keys that sign tokens: what is true is in the API server.
 
-use std::{collections::BTreeMap, env, time::Duration};
+mod keys;
 
+use std::{collections::BTreeMap, env, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwapOption;
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
     authentication::v1::{TokenReview, TokenReviewSpec},
@@ -16,12 +19,15 @@ use kube::{
 use mesh::{
     identity::{Pod, TrustDomain, system},
     model::{ClusterId, RegionId},
+    runtime::{Backoff, clock},
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde_json::json;
 use thiserror::Error;
 use tokio::sync::Semaphore;
+use tracing::warn;
 
+use self::keys::Keys;
 use crate::inject;
 
 /// For whom tokens of pods must be made.
@@ -34,6 +40,10 @@ pub const TRUST: &str = "isthmus-trust";
 const REVIEWS_MAX: usize = 16;
 /// For one answer of the API server.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
+/// A review that takes longer is left to the cluster's keys: a pod waits 5 s for its certificate.
+const REVIEW_MAX: Duration = Duration::from_secs(3);
+/// How often the keys are read again: they change seldom, and an old one stays valid beside a new one.
+const KEYS_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Why the cluster did not answer as it should.
 #[derive(Debug, Error)]
@@ -53,6 +63,20 @@ pub enum Error {
     /// The token is none of this cluster's, or for somebody else.
     #[error("{0}")]
     Token(String),
+    /// Its OpenID documents are of no use.
+    #[error("Kubernetes API server names no issuer or no keys for tokens")]
+    Keys,
+}
+
+impl Error {
+    /// Whether the API server could not be asked, or could not decide. Its refusal of a token, or of our question, is an answer.
+    fn is_outage(&self) -> bool {
+        match self {
+            Self::Silent | Self::Api(kube::Error::Service(_) | kube::Error::HyperError(_)) => true,
+            Self::Api(kube::Error::Api(status)) => status.code >= 500,
+            _ => false,
+        }
+    }
 }
 
 /// By what a region is known.
@@ -128,11 +152,25 @@ pub struct Holder {
     pub pod: Option<String>,
 }
 
+impl Holder {
+    /// None for a user who is no service account.
+    fn of(user: &str, pod: Option<String>) -> Option<Self> {
+        let (namespace, account) = user.strip_prefix("system:serviceaccount:")?.split_once(':')?;
+        Some(Self {
+            namespace: namespace.to_owned(),
+            account: account.to_owned(),
+            pod,
+        })
+    }
+}
+
 /// The API server, as this pod reaches it.
 pub struct Cluster {
     client: Client,
     /// Guards nothing; counts reviews.
     reviews: Semaphore,
+    /// As they were read last.
+    keys: ArcSwapOption<Keys>,
 }
 
 impl Cluster {
@@ -151,6 +189,7 @@ impl Cluster {
         Self {
             client,
             reviews: Semaphore::new(REVIEWS_MAX),
+            keys: ArcSwapOption::empty(),
         }
     }
 
@@ -202,12 +241,64 @@ impl Cluster {
     }
 
     /// Whose token it is. Only tokens for the mesh count: one that was made for the API server could be stolen from there.
+    /// While the API server does not answer, the cluster's keys may accept a token. They never refuse one: they may be out of date.
     ///
     /// # Errors
     /// [`Error::Token`] when the cluster does not vouch for it.
     pub async fn whose(&self, token: &str) -> Result<Holder, Error> {
-        // Never closed.
+        // Never closed. The wait for it is no silence, or a flood of tokens could switch reviews off.
         let _turn = self.reviews.acquire().await;
+        let overdue = async {
+            tokio::time::sleep(REVIEW_MAX).await;
+            self.by_keys(token)
+        };
+        tokio::select! {
+            biased; // an answer outranks the keys
+            answer = self.review(token) => match answer {
+                Err(error) if error.is_outage() => self.by_keys(token).ok_or(error),
+                answer => answer,
+            },
+            Some(holder) = overdue => Ok(holder),
+        }
+    }
+
+    fn by_keys(&self, token: &str) -> Option<Holder> {
+        let holder = self.keys.load_full()?.holder(token, clock::wall())?;
+        warn!(
+            namespace = holder.namespace,
+            pod = holder.pod,
+            "API server does not answer; accepted a pod's token by its signature"
+        );
+        Some(holder)
+    }
+
+    /// Reads the keys for [`Self::whose`] again and again, until it is dropped.
+    pub async fn keep_keys(&self) {
+        let mut backoff = Backoff::new(ANSWER_MAX, KEYS_INTERVAL);
+        loop {
+            while let Err(error) = self.fetch_keys().await {
+                warn!(%error, "cannot read the cluster's keys for tokens; retrying");
+                tokio::time::sleep(backoff.next_wait()).await;
+            }
+            backoff.reset();
+            tokio::time::sleep(KEYS_INTERVAL).await;
+        }
+    }
+
+    /// From the API server itself, never from the issuer's address: many clusters have the same one.
+    async fn fetch_keys(&self) -> Result<(), Error> {
+        let page = |path| {
+            let mut request = http::Request::new(Vec::new());
+            *request.uri_mut() = http::Uri::from_static(path);
+            within(self.client.request_text(request))
+        };
+        let configuration = page("/.well-known/openid-configuration").await?;
+        let keys = Keys::read(&configuration, &page("/openid/v1/jwks").await?).ok_or(Error::Keys)?;
+        self.keys.store(Some(Arc::new(keys)));
+        Ok(())
+    }
+
+    async fn review(&self, token: &str) -> Result<Holder, Error> {
         let review = TokenReview {
             spec: TokenReviewSpec {
                 audiences: Some(vec![AUDIENCE.to_owned()]),
@@ -311,24 +402,14 @@ fn holder(review: &TokenReview) -> Result<Holder, Error> {
         return Err(refuse("is not made for audience isthmus"));
     }
     let user = status.user.as_ref();
-    let account = user.and_then(|user| {
-        user.username
-            .as_deref()?
-            .strip_prefix("system:serviceaccount:")?
-            .split_once(':')
-    });
-    let (namespace, account) = account.ok_or_else(|| refuse("does not belong to a service account"))?;
     let extra = user.and_then(|user| {
         user.extra
             .as_ref()?
             .get("authentication.kubernetes.io/pod-name")?
             .first()
     });
-    Ok(Holder {
-        namespace: namespace.to_owned(),
-        account: account.to_owned(),
-        pod: extra.cloned(),
-    })
+    let holder = user.and_then(|user| Holder::of(user.username.as_deref()?, extra.cloned()));
+    holder.ok_or_else(|| refuse("does not belong to a service account"))
 }
 
 /// Where a Service is reached from outside.

@@ -3,6 +3,7 @@
 mod bundle;
 pub mod csr;
 mod jwks;
+pub mod jwt;
 mod renew;
 mod settings;
 pub mod sni;

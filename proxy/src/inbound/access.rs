@@ -3,7 +3,6 @@
 
 mod ext_authz;
 mod fetch;
-mod jwt;
 mod provider;
 mod refused;
 #[cfg(test)]
@@ -19,7 +18,7 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use http::{Uri, header::HOST, request, uri::PathAndQuery};
 use mesh::{
-    identity::SpiffeId,
+    identity::{SpiffeId, jwt},
     model::{Namespace, View},
     ops::Metrics,
     quota::Gcra,

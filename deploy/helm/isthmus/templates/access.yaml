@@ -37,6 +37,8 @@ kind: ClusterRole
 metadata: {name: isthmus-registry}
 rules:
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
+  # The keys by which it checks them while the API server is away.
+  - {nonResourceURLs: [/.well-known/openid-configuration, /openid/v1/jwks], verbs: [get]}
   # Whether the shared proxy may stand for them.
   - {apiGroups: [""], resources: [pods], verbs: [get]}
   - {apiGroups: [""], resources: [nodes], verbs: [get]}

@@ -10,6 +10,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderValue, Method, header, request};
 use mesh::{
+    identity::jwt::{Bad, KeySet},
     rules::access::{Claims, Issuer, Keys, Place, Presence},
     runtime::{OnExit, Tasks, clock},
 };
@@ -19,7 +20,6 @@ use tracing::{info, warn};
 
 use super::{
     fetch::{FetchError, fetch},
-    jwt::{Bad, KeySet},
     with_target,
 };
 use crate::hop::headers;

@@ -11,7 +11,10 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::rt::TokioIo;
-use mesh::runtime::{Executor, Tasks, clock};
+use mesh::{
+    identity::jwt::testing::Signer,
+    runtime::{Executor, Tasks, clock},
+};
 use prost::Message;
 use serde_json::json;
 use tokio::{
@@ -21,9 +24,8 @@ use tokio::{
 
 use super::{ask, policy};
 use crate::{
-    inbound::access::{
-        ext_authz::{CheckRequest, CheckResponse, Denied, Header, HeaderOption, HttpStatus, PATH, Permitted, Status},
-        jwt::testing::Signer,
+    inbound::access::ext_authz::{
+        CheckRequest, CheckResponse, Denied, Header, HeaderOption, HttpStatus, PATH, Permitted, Status,
     },
     testing::{World, eventually, request},
 };
@@ -41,7 +43,7 @@ async fn a_good_token_lets_in_and_a_bad_one_does_not() {
     let mut world = World::new();
     let application = world.application("near").await;
     let _workload = world.workload("ep-1", "pay.shop", "eu", application);
-    let signer = Signer::new();
+    let signer = Signer::generate();
     let set: Arc<str> = signer.set().into();
     let issuer = world
         .custom(move |mut stream: TcpStream, asked| {

@@ -18,7 +18,8 @@ const LEEWAY: f64 = 60.0;
 
 /// Why a token is not taken.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub(super) enum Bad {
+#[expect(missing_docs, reason = "their texts say it")]
+pub enum Bad {
     #[error("malformed token")]
     Malformed,
     #[error("the token's algorithm is not taken")]
@@ -43,7 +44,7 @@ pub(super) enum Bad {
 
 /// The public keys of an issuer.
 #[derive(Debug, Default)]
-pub(super) struct KeySet(Vec<Key>);
+pub struct KeySet(Vec<Key>);
 
 #[derive(Debug)]
 struct Key {
@@ -66,20 +67,20 @@ fn decode(text: &str) -> Option<Vec<u8>> {
 
 impl KeySet {
     /// Reads a JWK set; keys of a kind that is not known are left out. None where there is no key at all.
-    pub(super) fn read(json: &[u8]) -> Option<Self> {
+    pub fn read(json: &[u8]) -> Option<Self> {
         let set: Value = serde_json::from_slice(json).ok()?;
         let keys: Vec<_> = set.get("keys")?.as_array()?.iter().filter_map(Key::read).collect();
         (!keys.is_empty()).then_some(Self(keys))
     }
 
     /// Whose token it says that it is, before anything is verified: only to choose keys by. None for what is no token.
-    pub(super) fn claimed_issuer(token: &str) -> Option<Option<String>> {
+    pub fn claimed_issuer(token: &str) -> Option<Option<String>> {
         let claims = object(token.split('.').nth(1)?)?;
         Some(claims.get("iss").and_then(Value::as_str).map(str::to_owned))
     }
 
     /// The claims of a token that one of the keys signed; `now` in seconds since 1970.
-    pub(super) fn verify(&self, token: &str, now: f64) -> Result<Map<String, Value>, Bad> {
+    pub fn verify(&self, token: &str, now: f64) -> Result<Map<String, Value>, Bad> {
         let (signed, signature) = token.rsplit_once('.').ok_or(Bad::Malformed)?;
         let (head, body) = signed.split_once('.').ok_or(Bad::Malformed)?;
         let signature = decode(signature).ok_or(Bad::Malformed)?;
@@ -183,8 +184,8 @@ impl Key {
     }
 }
 
-#[cfg(test)]
-pub(super) mod testing {
+#[cfg(any(test, feature = "testing"))]
+pub mod testing {
     //! An issuer of tokens.
 
     use aws_lc_rs::{
@@ -194,25 +195,32 @@ pub(super) mod testing {
 
     use super::*;
 
-    pub(in crate::inbound::access) struct Signer(EcdsaKeyPair);
+    /// Has one key, called `one`.
+    pub struct Signer(EcdsaKeyPair);
 
     impl Signer {
-        pub(in crate::inbound::access) fn new() -> Self {
-            Self(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap())
+        /// With a new key.
+        pub fn generate() -> Self {
+            Self(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("the curve is built in"))
         }
 
-        pub(in crate::inbound::access) fn set(&self) -> String {
+        /// Its JWK set.
+        pub fn set(&self) -> String {
             let point = self.0.public_key().as_ref();
             let [x, y] = [&point[1..33], &point[33..]].map(|part| URL_SAFE_NO_PAD.encode(part));
             let key = serde_json::json!({"kty": "EC", "crv": "P-256", "kid": "one", "x": x, "y": y});
             serde_json::json!({"keys": [{"kty": "new"}, key]}).to_string()
         }
 
-        pub(in crate::inbound::access) fn sign(&self, head: &Value, claims: &Value) -> String {
+        /// A token, signed with ES256 whatever its head says.
+        pub fn sign(&self, head: &Value, claims: &Value) -> String {
             let signed = [head, claims]
                 .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
                 .join(".");
-            let signature = self.0.sign(&SystemRandom::new(), signed.as_bytes()).unwrap();
+            let signature = self
+                .0
+                .sign(&SystemRandom::new(), signed.as_bytes())
+                .expect("the key is valid");
             format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature.as_ref()))
         }
     }
@@ -226,7 +234,7 @@ mod tests {
 
     #[test]
     fn only_what_the_issuer_signed_and_what_holds_now_is_taken() {
-        let (signer, other) = (Signer::new(), Signer::new());
+        let (signer, other) = (Signer::generate(), Signer::generate());
         let keys = KeySet::read(signer.set().as_bytes()).unwrap();
         let head = json!({"alg": "ES256", "kid": "one"});
         let claims = json!({"sub": "ann", "exp": 1000, "nbf": 500});
