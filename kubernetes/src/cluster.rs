@@ -383,7 +383,8 @@ pub fn variable(name: &'static str) -> Result<String, Error> {
     value.filter(|value| !value.is_empty()).ok_or(Error::Variable(name))
 }
 
-async fn within<T>(asked: impl Future<Output = Result<T, kube::Error>>) -> Result<T, Error> {
+/// An answer of the API server, unless it takes too long.
+pub(crate) async fn within<T>(asked: impl Future<Output = Result<T, kube::Error>>) -> Result<T, Error> {
     match tokio::time::timeout(ANSWER_MAX, asked).await {
         Ok(answer) => Ok(answer?),
         Err(_) => Err(Error::Silent),

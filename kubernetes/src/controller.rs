@@ -11,6 +11,7 @@ mod kinds;
 mod lease;
 mod mcs;
 mod objects;
+mod peers;
 mod registry;
 mod roots;
 mod rules;
@@ -69,6 +70,7 @@ impl Controller {
             roots::keep(Api::all(self.client.clone()), &self.registry.identity),
             rules::keep(&self.client, &self.registry),
             mcs::keep(&self.client, &self.registry, &self.views),
+            peers::keep(&self.client, &self.registry),
             tenants::keep(&self.client, &self.registry),
             drills::keep(&self.client, &self.registry),
         );

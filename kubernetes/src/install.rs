@@ -18,10 +18,14 @@ pub use values::Values;
 const NAMESPACE_OBJECT: &str = "apiVersion: v1\nkind: Namespace\nmetadata: {name: isthmus-system}\n";
 
 /// The chart's templates, in the order in which their objects are applied.
-const TEMPLATES: [(&str, &str); 8] = [
+const TEMPLATES: [(&str, &str); 9] = [
     (
         "crds.yaml",
         include_str!("../../deploy/helm/isthmus/templates/crds.yaml"),
+    ),
+    (
+        "peers.yaml",
+        include_str!("../../deploy/helm/isthmus/templates/peers.yaml"),
     ),
     ("mcs.yaml", include_str!("../../deploy/helm/isthmus/templates/mcs.yaml")),
     (

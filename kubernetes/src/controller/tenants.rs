@@ -19,9 +19,9 @@ use super::{
     rules::status,
 };
 
-/// Import policies are not among them: who may write in this cluster must not decide what the region takes from others.
+/// Import policies are not among them: they need the role `administer`, which the controller does not have.
 const KINDS: &Kinds = &[("isthmus.dev", &["Tenant"])];
-const FINALIZER: &str = "isthmus.dev/registry";
+pub(super) const FINALIZER: &str = "isthmus.dev/registry";
 /// Somebody may have changed a tenant in the registry, or it was away.
 const INTERVAL: Duration = Duration::from_secs(60);
 
@@ -154,7 +154,7 @@ fn settled(object: &DynamicObject, source: &Source, reply: &pb::ApplyReply, now:
     Some(Change::Status { version, status })
 }
 
-fn finalizers(source: &Source, name: &str, finalizers: &[&str]) -> Change {
+pub(super) fn finalizers(source: &Source, name: &str, finalizers: &[&str]) -> Change {
     let body: Value = json!({
         "apiVersion": source.resource.api_version, "kind": source.resource.kind,
         "metadata": {"name": name, "finalizers": finalizers},

@@ -22,6 +22,8 @@ pub enum Who {
     Operator,
     /// An operator with the role `administer`.
     Administrator,
+    /// The controller of a Kubernetes cluster: it has the role `operate`, and what the table gives it by name.
+    Controller,
     /// A registry node of this region.
     Registry,
     /// A registry node of another region that is trusted.
@@ -32,13 +34,14 @@ pub enum Who {
 
 impl Who {
     /// All of them.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Newcomer,
         Self::Workload,
         Self::Gateway,
         Self::Reader,
         Self::Operator,
         Self::Administrator,
+        Self::Controller,
         Self::Registry,
         Self::Peer,
         Self::Foreigner,
@@ -52,8 +55,8 @@ impl Who {
             (true, Some(Role::Registry)) => Self::Registry,
             (true, Some(Role::Gateway)) => Self::Gateway,
             (true, Some(Role::OperatorRead)) => Self::Reader,
-            // It does what an operator would do by hand.
-            (true, Some(Role::OperatorOperate | Role::Controller)) => Self::Operator,
+            (true, Some(Role::OperatorOperate)) => Self::Operator,
+            (true, Some(Role::Controller)) => Self::Controller,
             (true, Some(Role::Operator)) => Self::Administrator,
             (false, Some(Role::Registry)) => Self::Peer,
             (true, None) if is_workload(id) => Self::Workload,
@@ -77,6 +80,7 @@ impl Who {
             Self::Reader => "operator: read",
             Self::Operator => "operator: operate",
             Self::Administrator => "operator: administer",
+            Self::Controller => "controller",
             Self::Registry => "registry",
             Self::Peer => "peer",
             Self::Foreigner => "foreigner",
@@ -112,7 +116,7 @@ impl Rule {
     #[must_use]
     pub fn allows(&self, who: Who) -> bool {
         let may = |least: &Who| *least == who || (least.is_operator() && who.is_operator() && *least < who);
-        self.who.iter().any(may)
+        self.who.iter().any(may) || (who == Who::Controller && self.allows(Who::Operator))
     }
 }
 
@@ -156,9 +160,9 @@ pub const RULES: &[Rule] = rules! {
         "CreateToken" [Administrator] ""
         "CreatePeerToken" [Administrator] ""
         "CreateNodeToken" [Administrator] ""
-        "JoinPeer" [Administrator] ""
+        "JoinPeer" [Administrator Controller] ""
         "ListPeers" [Reader] ""
-        "RemovePeer" [Administrator] ""
+        "RemovePeer" [Administrator Controller] ""
         "RepairPeer" [Administrator] ""
         "RotateAuthority" [Administrator] ""
         "GetAuthority" [Reader] ""
@@ -276,6 +280,7 @@ const fn needed(who: Who) -> &'static str {
         Who::Administrator => {
             "operators with the role administer (an administrator gives it: isthmus operators add NAME --role administer)"
         }
+        Who::Controller => "the controller in Kubernetes",
         Who::Registry => "registry nodes of this region",
         Who::Peer => "registry nodes of peers",
         Who::Foreigner => "anybody",
@@ -336,7 +341,7 @@ mod tests {
             ("spiffe://eu/ns/isthmus-system/sa/gateway", Who::Gateway),
             ("spiffe://eu/ns/isthmus-system/sa/operator", Who::Administrator),
             ("spiffe://eu/ns/isthmus-system/sa/operator-operate", Who::Operator),
-            ("spiffe://eu/ns/isthmus-system/sa/controller", Who::Operator),
+            ("spiffe://eu/ns/isthmus-system/sa/controller", Who::Controller),
             ("spiffe://eu/ns/isthmus-system/sa/operator-read", Who::Reader),
             ("spiffe://eu/ns/isthmus-system/sa/registry", Who::Registry),
             ("spiffe://us/ns/isthmus-system/sa/registry", Who::Peer),
@@ -370,7 +375,8 @@ mod tests {
                 continue;
             }
             if rule.method.contains(".admin.") {
-                assert!(rule.who.len() == 1 && rule.who[0].is_operator(), "{}", rule.method);
+                let is_for_operators = matches!(rule.who, [least] | [least, Who::Controller] if least.is_operator());
+                assert!(is_for_operators, "{}", rule.method);
             }
             let for_registries = rule.method.contains(".raft.") || rule.method.contains(".federation.");
             let names_registries = rule.who.contains(&Who::Registry) || rule.who.contains(&Who::Peer);
@@ -387,6 +393,16 @@ mod tests {
         );
         let unknown = judge(Some(&operator), &own, "/isthmus.admin.v1.Admin/Explode");
         assert!(matches!(unknown, Err(Denied::Unknown(_))));
+    }
+
+    #[test]
+    fn the_controller_operates_and_beyond_that_only_joins_and_removes_peers() {
+        let differs = |rule: &&Rule| rule.allows(Who::Controller) != rule.allows(Who::Operator);
+        let more: Vec<_> = RULES.iter().filter(differs).map(|rule| rule.method).collect();
+        assert_eq!(
+            more,
+            ["/isthmus.admin.v1.Admin/JoinPeer", "/isthmus.admin.v1.Admin/RemovePeer"]
+        );
     }
 
     #[test]

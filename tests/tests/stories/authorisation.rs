@@ -58,6 +58,10 @@ async fn each_kind_of_caller_gets_what_the_table_says_and_nothing_else() {
             Some(west.workload("spiffe://west/ns/isthmus-system/sa/operator")),
         ),
         (
+            Who::Controller,
+            Some(west.workload("spiffe://west/ns/isthmus-system/sa/controller")),
+        ),
+        (
             Who::Registry,
             Some(west.workload("spiffe://west/ns/isthmus-system/sa/registry")),
         ),

@@ -105,8 +105,8 @@ rules:
   - apiGroups: [networking.istio.io, security.istio.io, gateway.networking.k8s.io, isthmus.dev]
     resources: ["*/status"]
     verbs: [patch]
-  # A tenant's object goes only after the registry has let go of the tenant.
-  - {apiGroups: [isthmus.dev], resources: [tenants], verbs: [patch]}
+  # The object of a tenant or a peer goes only after the registry has let go of it.
+  - {apiGroups: [isthmus.dev], resources: [tenants, peers], verbs: [patch]}
   # Services that are exported and imported.
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceexports], verbs: [get, list, watch]}
   - {apiGroups: [multicluster.x-k8s.io], resources: [serviceimports], verbs: [get, list, watch, create, patch, delete]}
@@ -128,6 +128,8 @@ kind: Role
 metadata: {name: isthmus-controller, namespace: isthmus-system}
 rules:
   - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, create, update]}
+  # The tokens that Peers name.
+  - {apiGroups: [""], resources: [secrets], verbs: [get]}
   # Each import gets an address by a Service here, which leads to the shared proxy.
   - {apiGroups: [""], resources: [services], verbs: [create, patch, delete]}
 ---

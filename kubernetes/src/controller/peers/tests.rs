@@ -1,0 +1,177 @@
+use std::cell::{Cell, RefCell};
+
+use k8s_openapi::ByteString;
+use mesh::model::Timestamp;
+use serde_json::Value;
+use tonic::Status;
+
+use super::{super::testing::ApiServer, *};
+
+const GROUP: &str = "apis/isthmus.dev/v1";
+
+/// Region `eu`, which was joined with `ap` by command, and its cluster.
+struct Region {
+    server: ApiServer,
+    peers: RefCell<Vec<pb::Peer>>,
+    refusal: RefCell<Option<Status>>,
+    is_away: Cell<bool>,
+}
+
+fn connected(region: &str) -> pb::Peer {
+    pb::Peer {
+        region: region.to_owned(),
+        connected: true,
+        ..pb::Peer::default()
+    }
+}
+
+impl Peering for Region {
+    async fn list(&self) -> Result<Vec<pb::Peer>, Error> {
+        if self.is_away.get() {
+            return Err(Status::unavailable("no leader").into());
+        }
+        Ok(self.peers.borrow().clone())
+    }
+
+    async fn join(&self, token: String) -> Result<pb::Peer, Error> {
+        if let Some(refusal) = self.refusal.borrow().clone() {
+            return Err(refusal.into());
+        }
+        let peer = connected(Token::decode(&token, TokenKind::Peer).unwrap().region.as_str());
+        self.peers.borrow_mut().push(peer.clone());
+        Ok(peer)
+    }
+
+    async fn remove(&self, region: String) -> Result<(), Error> {
+        let known = self.regions().iter().position(|known| *known == region);
+        self.peers
+            .borrow_mut()
+            .remove(known.ok_or_else(|| Status::not_found(region))?);
+        Ok(())
+    }
+}
+
+impl Region {
+    /// Runs the steps beside a controller that finds the object `us` with this spec.
+    async fn with(spec: Value, steps: impl AsyncFnOnce(&Self)) {
+        let server = ApiServer::start().await;
+        server.install("isthmus.dev/v1", "Peer", "peers");
+        let object = json!({"apiVersion": "isthmus.dev/v1", "kind": "Peer", "metadata": {"name": "us"}, "spec": spec});
+        server.put(GROUP, "peers", object);
+        let region = Self {
+            server,
+            peers: vec![connected("ap")].into(),
+            refusal: None.into(),
+            is_away: false.into(),
+        };
+        let peers = Peers {
+            client: &region.server.client(),
+            registry: &region,
+            own: &"eu".parse().unwrap(),
+        };
+        tokio::select! {
+            () = Box::pin(peers.keep(Duration::from_millis(20))) => panic!("the controller ended"),
+            () = steps(&region) => {}
+        }
+    }
+
+    fn regions(&self) -> Vec<String> {
+        self.peers.borrow().iter().map(|peer| peer.region.clone()).collect()
+    }
+
+    fn put_secret(&self, text: &str) {
+        let secret = json!({"metadata": {"name": "peer-us", "namespace": NAMESPACE}, "data": {"token": ByteString(text.into())}});
+        self.server.put("api/v1", "secrets", secret);
+    }
+
+    async fn says(&self, reason: &str, text: &str) -> Value {
+        let is_met = |object: &Value| {
+            let condition = &object["status"]["conditions"][0];
+            condition["reason"] == reason
+                && (condition["status"] == "True") == (reason == "Connected")
+                && condition["message"].as_str().unwrap().contains(text)
+        };
+        self.server.wait_for(GROUP, "peers", "us", is_met).await
+    }
+
+    fn delete(&self, mut object: Value) {
+        object["metadata"]["deletionTimestamp"] = "2026-10-01T10:00:00Z".into();
+        self.server.put(GROUP, "peers", object);
+    }
+
+    async fn lets_go(&self) {
+        let is_free = |object: &Value| object["metadata"]["finalizers"] == json!([]);
+        self.server.wait_for(GROUP, "peers", "us", is_free).await;
+    }
+}
+
+fn token(region: &str, valid_seconds: i64) -> String {
+    let token = Token {
+        kind: TokenKind::Peer,
+        region: region.parse().unwrap(),
+        trust_domain: region.parse().unwrap(),
+        addresses: vec!["192.0.2.7:15016".to_owned()],
+        anchors: vec![vec![1]],
+        secret: mesh::identity::Secret::generate().unwrap(),
+        expires_at: Timestamp(clock::wall().0 + valid_seconds * 1000),
+    };
+    token.encode()
+}
+
+#[tokio::test]
+async fn a_peer_comes_and_goes_with_its_object_and_others_stay() {
+    Region::with(json!({"tokenSecret": "peer-us"}), async |eu| {
+        eu.put_secret(&token("us", 3600));
+        eu.says("Connected", "connected to us").await;
+
+        eu.server.delete("api/v1", "secrets", NAMESPACE, "peer-us");
+        eu.peers.borrow_mut()[1].connected = false;
+        eu.peers.borrow_mut()[1].last_error = "connection refused".to_owned();
+        let object = eu.says("LinkDown", "connection refused; run `isthmus doctor`").await;
+        assert_eq!(eu.regions(), ["ap", "us"]);
+
+        eu.is_away.set(true);
+        eu.delete(object);
+        let object = eu.says("RegistryUnavailable", "no leader").await;
+        assert_eq!(object["metadata"]["finalizers"], json!([FINALIZER]));
+        eu.is_away.set(false);
+        eu.lets_go().await;
+        assert_eq!(eu.regions(), ["ap"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_peer_that_cannot_be_joined_says_why_and_can_be_deleted() {
+    Region::with(json!({"tokenSecret": "peer-us"}), async |eu| {
+        eu.says("NoValidToken", "not found; run `isthmus peer token --for eu` in us")
+            .await;
+        for (text, fault) in [
+            ("a password".to_owned(), "not a complete peer token"),
+            (token("ap", 3600), "from region ap, not us"),
+            (token("us", -3600), "expired"),
+        ] {
+            eu.put_secret(&text);
+            assert!(!eu.says("NoValidToken", fault).await.to_string().contains(&text));
+        }
+        eu.refusal.replace(Some(Status::unavailable("not reachable")));
+        eu.put_secret(&token("us", 3600));
+        eu.says("JoinFailed", "not reachable; run `isthmus doctor` in us").await;
+        eu.refusal.replace(Some(Status::permission_denied("used up")));
+        eu.delete(eu.says("JoinFailed", "used up; run `isthmus peer token").await);
+        eu.lets_go().await;
+        assert_eq!(eu.regions(), ["ap"]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_region_that_gave_the_token_needs_no_secret() {
+    Region::with(json!({}), async |eu| {
+        eu.says("NotJoined", "isthmus peer token --for us").await;
+        eu.peers.borrow_mut().push(connected("us"));
+        let object = serde_json::from_value(eu.says("Connected", "us").await).unwrap();
+        assert_eq!(status(&object, &link(&connected("us"))), None, "written again");
+    })
+    .await;
+}
