@@ -2,6 +2,7 @@
 //! regions; and what they tell of a single request to who looks for it. Pure.
 
 pub mod budget;
+pub mod guard;
 pub mod sight;
 mod times;
 mod wire;
@@ -106,6 +107,9 @@ pub struct Counts {
     pub times: Times,
     /// Those that failed, by reason: answered with 5xx, or with a gRPC status that says the same, or not at all.
     pub failed: BTreeMap<Box<str>, u32>,
+    /// Tries beyond the first of each request. Saved for edges only, which have a layout of their own.
+    #[serde(skip)]
+    pub retries: u32,
 }
 
 impl Counts {
@@ -143,6 +147,7 @@ impl Counts {
     /// Adds what another one counted.
     pub fn add(&mut self, other: &Self) {
         self.times.add(&other.times);
+        self.retries = self.retries.saturating_add(other.retries);
         for (reason, count) in &other.failed {
             // One place is left for the rest.
             let is_known = self.failed.len() < REASONS_MAX - 1 || self.failed.contains_key(reason);

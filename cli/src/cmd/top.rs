@@ -44,6 +44,8 @@ pub(super) struct Row {
     caller: Option<String>,
     requests: u64,
     requests_per_second: f64,
+    /// Tries beyond the first.
+    retries: u32,
     success_percent: f64,
     p50_ms: Option<f64>,
     p95_ms: Option<f64>,
@@ -124,6 +126,7 @@ fn row(edges: &[(Edge, Measured)], by_edge: bool) -> Row {
     Row {
         requests: sum.counts.requests(),
         requests_per_second: sum.rate,
+        retries: sum.counts.retries,
         success_percent: sum.counts.success() * 100.0,
         p50_ms: percentile(0.5),
         p95_ms: percentile(0.95),
@@ -151,6 +154,7 @@ pub(super) fn table(top: &Top) -> Table {
             "P50",
             "P95",
             "P99",
+            "RETRIES",
             "FAILED",
         ])
     } else {
@@ -182,6 +186,7 @@ pub(super) fn table(top: &Top) -> Table {
                 p50,
                 p95,
                 p99,
+                retries(row),
                 reasons(&row.failed),
             ]);
         } else {
@@ -198,6 +203,17 @@ pub(super) fn table(top: &Top) -> Table {
         }
     }
     table
+}
+
+/// `40 (+20%)`: how many, and how much load they add.
+fn retries(row: &Row) -> String {
+    match row.retries {
+        0 => String::new(),
+        retries => format!(
+            "{retries} (+{:.0}%)",
+            f64::from(retries) / row.requests.max(1) as f64 * 100.0
+        ),
+    }
 }
 
 fn text(top: &Top) -> String {
@@ -240,7 +256,7 @@ pub(super) fn missing(node: &str) -> String {
 }
 
 /// `v1 90%, v2 10%`; the name alone where it has everything.
-fn shares(parts: &BTreeMap<String, u64>, all: u64) -> String {
+pub(super) fn shares(parts: &BTreeMap<String, u64>, all: u64) -> String {
     if let (1, Some((name, _))) = (parts.len(), parts.first_key_value()) {
         return name.clone();
     }
@@ -266,7 +282,7 @@ pub(super) fn percent(value: f64) -> String {
     }
 }
 
-fn shown_time(ms: Option<f64>) -> String {
+pub(super) fn shown_time(ms: Option<f64>) -> String {
     ms.map_or_else(String::new, |ms| match ms {
         0.0..10.0 => format!("{ms:.1}ms"),
         _ => millis(ms.round() as u64),

@@ -52,15 +52,18 @@ proptest! {
         all in prop::collection::vec(any::<u64>(), 20..50),
         failed in prop::collection::btree_map("[a-z0-9-]{1,32}", 1..6_u32, 0..5),
         version in "\\PC{0,70}",
+        retries in any::<u32>(),
     ) {
         let failed = failed.into_iter().map(|(reason, count)| (reason.into(), count)).collect();
-        let counts = Counts { times: times(&all), failed };
+        let counts = Counts { times: times(&all), failed, retries };
         let edge = Edge {
             callee: Callee::new(ServiceName::parse("pay.shop").unwrap(), &version, "eu"),
             caller: Caller::Account("shop".parse().unwrap(), "web".parse().unwrap()),
         };
         prop_assert!(edge.callee.version.len() <= 63 && version.starts_with(&*edge.callee.version));
         prop_assert_eq!(Edge::read(&edge.shown(&counts)).unwrap(), (edge, counts.clone()));
+        // Only edges carry retries.
+        let counts = Counts { retries: 0, ..counts };
         let slot = Slot { age: Duration::from_secs(9), counts, regions: [("us".into(), 4)].into(), failing: [("pay.shop".into(), 1)].into() };
         prop_assert_eq!(Slot::read(&slot.shown()).unwrap(), slot);
     }

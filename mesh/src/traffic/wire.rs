@@ -30,6 +30,7 @@ impl Callee {
 /// A message with what was counted; the caller is left out, because nobody is believed who he is.
 #[must_use]
 pub fn told(callee: &Callee, counts: &Counts) -> pb::Traffic {
+    let retries = counts.retries;
     let Numbers {
         classes,
         counts,
@@ -44,6 +45,7 @@ pub fn told(callee: &Callee, counts: &Counts) -> pb::Traffic {
         failed,
         caller: String::new(),
         by_callee: false,
+        retries,
     }
 }
 
@@ -93,7 +95,11 @@ impl Counts {
             (reason.as_str().into(), count)
         });
         let failed = failed.filter(|(_, count)| *count > 0).collect();
-        Ok(Self { times, failed })
+        Ok(Self {
+            times,
+            failed,
+            retries: 0,
+        })
     }
 }
 
@@ -183,6 +189,9 @@ pub fn heard(message: &pb::Traffic) -> Result<(Callee, Counts), WireError> {
     if !message.region.is_empty() {
         RegionId::parse(&message.region).map_err(|fault| WireError::new("traffic.region", fault))?;
     }
-    let counts = Counts::read(&message.classes, &message.counts, &message.failed)?;
+    let counts = Counts {
+        retries: message.retries,
+        ..Counts::read(&message.classes, &message.counts, &message.failed)?
+    };
     Ok((Callee::new(service, &message.version, &message.region), counts))
 }

@@ -319,6 +319,7 @@ impl Handle for Client {
             answer: respond.answer,
             cut: trail.cut,
         };
+        over.edge.count_tries(trail.tried.len());
         self.note(&over, trace, &trail);
         handled
     }

@@ -222,6 +222,13 @@ impl Edge {
         self.count_new(outcome);
     }
 
+    /// Counts how often a request that ended here was tried.
+    pub(crate) fn count_tries(&self, tries: usize) {
+        if let (2.., Some(tally)) = (tries, &self.tally) {
+            tally.count_retries(u32::try_from(tries - 1).unwrap_or(u32::MAX));
+        }
+    }
+
     fn count_new(&self, outcome: Outcome) {
         let is_full = self.outcomes.load().len() >= OUTCOMES_MAX;
         let outcome = if is_full {

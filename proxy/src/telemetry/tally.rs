@@ -79,6 +79,7 @@ pub(super) struct Tally {
     of: Told,
     times: Box<[AtomicU32]>,
     failed: [AtomicU32; REASONS.len()],
+    retries: AtomicU32,
 }
 
 impl Tally {
@@ -87,6 +88,7 @@ impl Tally {
             of,
             times: (0..CLASSES).map(|_| AtomicU32::new(0)).collect(),
             failed: Default::default(),
+            retries: AtomicU32::new(0),
         }
     }
 
@@ -96,6 +98,10 @@ impl Tally {
             let at = REASONS.iter().position(|known| *known == reason);
             self.failed[at.unwrap_or(REASONS.len() - 1)].fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    pub(super) fn count_retries(&self, retries: u32) {
+        self.retries.fetch_add(retries, Ordering::Relaxed);
     }
 
     /// All since the last call; none where nothing happened.
@@ -116,6 +122,7 @@ impl Tally {
         let counts = Counts {
             times,
             failed: failed.filter(|(_, count)| *count > 0).collect(),
+            retries: taken(&self.retries),
         };
         (counts != Counts::default()).then_some((&self.of, counts))
     }

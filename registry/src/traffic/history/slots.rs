@@ -133,13 +133,19 @@ fn pack(counts: &Counts) -> Vec<u8> {
         numbers.push(count);
         next = class + 1;
     }
-    encode_onto(Vec::new(), &(numbers, &counts.failed)).expect("numbers and words can be encoded")
+    let mut body = encode_onto(Vec::new(), &(numbers, &counts.failed)).expect("numbers and words can be encoded");
+    // Last, and only if there are any: older versions neither wrote nor read them.
+    if counts.retries > 0 {
+        body.extend(counts.retries.to_le_bytes());
+    }
+    body
 }
 
 fn unpack(body: &[u8]) -> Counts {
-    let (numbers, failed): (Vec<u32>, BTreeMap<_, _>) = postcard::from_bytes(body).unwrap_or_default();
+    let ((numbers, failed), rest) = postcard::take_from_bytes::<(Vec<u32>, BTreeMap<_, _>)>(body).unwrap_or_default();
     let mut counts = Counts {
         failed,
+        retries: rest.first_chunk().copied().map_or(0, u32::from_le_bytes),
         ..Counts::default()
     };
     let (mut numbers, mut class) = (numbers.into_iter(), 0_u16);
@@ -170,6 +176,12 @@ mod tests {
         assert_eq!(slots.since(0).collect::<Vec<_>>(), [(1, counts)]);
     }
 
+    #[test]
+    fn counts_that_were_saved_without_retries_are_read() {
+        let counts = unpack(b"\x03\x00\x05\x07\x01\x03503\x02");
+        assert_eq!((counts.requests(), counts.failures(), counts.retries), (7, 2, 0));
+    }
+
     proptest! {
         #[test]
         fn what_is_packed_is_what_was_counted(
@@ -181,6 +193,7 @@ mod tests {
                 times.iter().for_each(|(class, count)| counts.times.put(*class, *count));
                 if failed > 0 {
                     counts.failed.insert("503".into(), failed);
+                    counts.retries = failed - 1;
                 }
                 now += later;
                 slots.add(now, &counts);

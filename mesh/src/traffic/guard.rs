@@ -1,0 +1,160 @@
+//! Whether callers suffer from a drill: each service is judged as a rollout judges a version. What was broken before counts only when it gets
+//! much worse. Pure.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::{Counts, budget::MISSED_MIN};
+use crate::rules::{
+    Promise,
+    rollout::{Latency, Objectives, Verdict},
+};
+
+/// The smallest sample, as in rollouts.
+const REQUESTS_MIN: u64 = 100;
+/// A service that missed a guard before may miss it so many times as often: less would be chance.
+const WORSE: f64 = 2.0;
+
+/// Counts by the name of the service.
+pub type Services = BTreeMap<String, Counts>;
+
+/// What has to hold during a drill.
+#[derive(Clone, Debug)]
+pub struct Guard {
+    /// As the operator knows it.
+    pub name: String,
+    /// None = each service by itself.
+    pub service: Option<String>,
+    /// What its requests have to keep.
+    pub promise: Promise,
+}
+
+/// A guard that does not hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Breach {
+    /// Its name.
+    pub guard: String,
+    /// Whose callers suffer.
+    pub service: String,
+    /// For people.
+    pub measured: String,
+    /// The guard's limit, if it is about latency.
+    pub limit_ms: Option<u128>,
+}
+
+/// The first guard that does not hold. `before` are spans that ended when the drill began; the worst of them counts.
+#[must_use]
+pub fn judge(guards: &[Guard], before: &[Services], since: &Services) -> Option<Breach> {
+    guards.iter().find_map(|guard| {
+        let mut guarded = guard.among(since);
+        guarded.find_map(|(service, counts)| guard.breach(service, before, counts))
+    })
+}
+
+impl Guard {
+    /// The services that missed it before the drill.
+    pub fn broken<'a>(&'a self, before: &'a [Services]) -> impl Iterator<Item = &'a str> {
+        let services = before.iter().flat_map(|span| self.among(span));
+        let services = services.map(|(service, _)| service.as_str());
+        services.filter(|service| self.missed_before(service, before).is_some())
+    }
+
+    fn among<'a>(&self, services: &'a Services) -> impl Iterator<Item = (&'a String, &'a Counts)> {
+        match &self.service {
+            Some(service) => services.range::<String, _>(service..=service),
+            None => services.range::<String, _>(..),
+        }
+    }
+
+    /// The part of a service's requests that missed it, if that was more than may.
+    fn missed_before(&self, service: &str, before: &[Services]) -> Option<f64> {
+        let spans = before.iter().filter_map(|span| span.get(service));
+        let parts = spans.map(|counts| counts.missed(self.promise.limit) as f64 / counts.requests().max(1) as f64);
+        parts.reduce(f64::max).filter(|part| *part > 1.0 - self.promise.part)
+    }
+
+    fn breach(&self, service: &str, before: &[Services], counts: &Counts) -> Option<Breach> {
+        let Promise { part, limit } = self.promise;
+        if counts.missed(limit) < MISSED_MIN {
+            return None;
+        }
+        let missed = self.missed_before(service, before);
+        let part = missed.map_or(part, |missed| (1.0 - missed * WORSE).max(0.0));
+        let objectives = Objectives {
+            success: if limit.is_none() { part } else { 0.0 },
+            latency: limit.map(|limit| Latency { part, limit }),
+            requests_min: REQUESTS_MIN,
+        };
+        let Verdict::Breached(mut measured) = objectives.judge(counts) else {
+            return None;
+        };
+        if let Some(missed) = missed {
+            measured += &format!(", because {:.1} % did before the drill", missed * 100.0);
+        }
+        Some(Breach {
+            guard: self.name.clone(),
+            service: service.to_owned(),
+            measured,
+            limit_ms: limit.map(|limit| limit.as_millis()),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::traffic::class;
+
+    /// A thousand requests to `pay.shop`, beside a million good ones to another service.
+    fn sent(failed: u32, slow: u32) -> Services {
+        let (mut pay, mut cart) = (Counts::default(), Counts::default());
+        pay.times.put(class(1_000), 1_000 - slow);
+        pay.times.put(class(900_000), slow);
+        pay.failed.insert("503".into(), failed);
+        cart.times.put(class(1_000), 1_000_000);
+        [("pay.shop".to_owned(), pay), ("cart.shop".to_owned(), cart)].into()
+    }
+
+    fn guard(service: Option<&str>, part: f64, limit_ms: Option<u64>) -> Guard {
+        let limit = limit_ms.map(Duration::from_millis);
+        Guard {
+            name: "guard".to_owned(),
+            service: service.map(str::to_owned),
+            promise: Promise { part, limit },
+        }
+    }
+
+    #[test]
+    fn a_guard_judges_its_own_promise_and_each_service_by_itself() {
+        for (guard, failed, slow, ends) in [
+            (guard(None, 0.99, None), 10, 500, false),
+            (guard(None, 0.99, None), 11, 0, true),
+            (guard(None, 0.99, Some(300)), 1_000, 10, false),
+            (guard(None, 0.99, Some(300)), 0, 11, true),
+            (guard(Some("cart.shop"), 0.99, None), 500, 0, false),
+            (guard(Some("pay.shop"), 0.9999, None), 4, 0, false),
+            (guard(Some("pay.shop"), 0.9999, None), 5, 0, true),
+        ] {
+            let case = format!("{guard:?}, {failed} failed, {slow} slow");
+            assert_eq!(judge(&[guard], &[], &sent(failed, slow)).is_some(), ends, "{case}");
+        }
+    }
+
+    #[test]
+    fn what_was_broken_before_counts_only_when_it_gets_much_worse() {
+        let guards = [guard(None, 0.99, None)];
+        for (before, since, ends) in [
+            ([50, 50], 90, false),
+            ([50, 50], 110, true),
+            ([150, 1_000], 1_000, false),
+            ([9, 9], 11, true),
+        ] {
+            let breach = judge(&guards, &before.map(|failed| sent(failed, 0)), &sent(since, 0));
+            assert_eq!(breach.is_some(), ends, "{before:?}, then {since}");
+        }
+        assert_eq!(guards[0].broken(&[sent(50, 0)]).collect::<Vec<_>>(), ["pay.shop"]);
+    }
+}
