@@ -1,16 +1,28 @@
 //! `isthmus why`: which endpoints a request could go to, what share each has, and the rule that decided. The answer is
 //! computed by the same code that routes.
 
-use proto::admin::v1::{Admission, WhyReply, WhyRequest};
+mod live;
 
+use proto::admin::v1::{Admission, WhyReply, WhyRequest};
+use serde::Serialize;
+
+use self::live::Live;
 use super::{Context, services};
 use crate::{args::WhyArgs, connect::Client, failure::Outcome, render::Table};
+
+/// What is shown.
+#[derive(Serialize)]
+struct Why {
+    #[serde(flatten)]
+    reply: WhyReply,
+    live: Option<Live>,
+}
 
 pub(super) async fn run(context: &Context, args: WhyArgs) -> Outcome {
     let client = context.client().await?;
     let request = WhyRequest {
         read: client.read(),
-        source: args.source,
+        source: args.source.clone(),
         destination: args.destination,
         method: args.method,
         path: args.path,
@@ -18,7 +30,8 @@ pub(super) async fn run(context: &Context, args: WhyArgs) -> Outcome {
         caller: args.caller,
     };
     let reply = ask(&client, request).await?;
-    context.printer.show(&reply, text)
+    let live = live::ask(&client, &args.source, &reply).await;
+    context.printer.show(&Why { reply, live }, text)
 }
 
 pub(super) async fn ask(client: &Client, request: WhyRequest) -> Outcome<WhyReply> {
@@ -68,7 +81,7 @@ pub(super) fn table(reply: &WhyReply) -> Table {
     table
 }
 
-fn text(reply: &WhyReply) -> String {
+fn text(Why { reply, live }: &Why) -> String {
     let rows = table(reply).text("no candidates");
     let position = reply.position.clone().unwrap_or_default();
     let rule = match reply.rule.as_str() {
@@ -82,8 +95,9 @@ fn text(reply: &WhyReply) -> String {
         format!("{rows}\n")
     };
     let callers = callers(reply);
+    let live = live::text(live.as_ref(), &position.region);
     format!(
-        "{rule}{}\n{callers}\n{rows}as region {} sees it at revision {}, {} old",
+        "{rule}{}\n{callers}\n{rows}{live}as region {} sees it at revision {}, {} old",
         reply.verdict,
         position.region,
         position.revision,
@@ -161,7 +175,8 @@ mod tests {
             }],
             ..WhyReply::default()
         };
-        let text = text(&reply);
+        let text = text(&Why { reply, live: None });
+        assert!(text.contains("no live shares"), "{text}");
         assert!(text.starts_with("same region has 2 ready endpoints"), "{text}");
         assert!(text.contains("excluded") && text.contains("drill d1"), "{text}");
     }
