@@ -78,6 +78,8 @@ pub(crate) async fn run(args: &DemoArgs, printer: Printer) -> Outcome {
     };
     if args.hold && played.is_ok() {
         hold(&lab, &display, &stop).await;
+    } else if played.is_ok() {
+        display.say("\nto look around in the browser: `isthmus demo --hold`, then `isthmus dashboard`");
     }
     stop.order();
     display.finish();

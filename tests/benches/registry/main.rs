@@ -23,7 +23,7 @@ use crate::report::Report;
 /// Measures the registry beside etcd (Debian: `apt-get install etcd-server`).
 #[derive(Clone, Debug, Parser)]
 struct Args {
-    /// Which figures: writes, watch, scale; several by comma.
+    /// Which figures: writes, watch, scale, traffic (the dashboard); several by comma.
     #[arg(long, value_delimiter = ',', default_value = "writes,watch,scale,traffic")]
     figures: Vec<String>,
     /// Rounds of each figure that is compared; the median counts.

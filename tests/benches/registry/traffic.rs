@@ -1,17 +1,19 @@
 //! What operators see of 2,000 services in three regions, each of which five others call: how long the dashboard's first page takes, and how
 //! many bytes it has.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
 use anyhow::Context as _;
 use cli::demo::lab::{Region, export, get, join_token};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use http_body_util::{BodyExt, Empty};
 use mesh::{
     identity::{Identity, Obtain, obtain},
     ops::Metrics,
     runtime::{Stop, Tasks, clock},
     traffic::{Callee, Counts, told},
 };
+use tests::http::{Version, send};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::{
@@ -141,18 +143,54 @@ async fn look(args: &Args, region: &Region, callers: &mut [Agent], report: &mut 
     let (_, url) = line.split_once("http://").context("no address")?;
     let (address, path) = url.split_once('/').context("no path")?;
     let (address, path) = (address.parse()?, format!("/{path}"));
-    let (mut times, mut size) = (Vec::new(), 0);
+    let (mut frames, mut wholes, mut size) = (Vec::new(), Vec::new(), 0);
     for _ in 0..args.rounds * 3 {
         tell(callers).await?;
-        let began = clock::now();
-        let Ok((_, page)) = get(address, &path).await else {
-            continue;
-        };
-        times.push(began.elapsed().as_secs_f64() * 1e3);
-        size = page.len();
+        let (frame, whole, bytes) = load(address, &path).await?;
+        frames.push(frame.as_secs_f64() * 1e3);
+        wholes.push(whole.as_secs_f64() * 1e3);
+        size = size.max(bytes);
         tokio::time::sleep(TOLD_EVERY).await;
     }
-    report.alone("first page of the dashboard", "ms", &times, Bar::AtMost(300.0));
-    report.alone("the same, bytes", "kB", &[size as f64 / 1e3], Bar::AtMost(100.0));
+    report.alone("dashboard: frame and style sheet", "ms", &frames, Bar::AtMost(300.0));
+    report.alone("dashboard: whole first page", "ms", &wholes, Bar::AtMost(300.0));
+    report.alone(
+        "the same with its files, bytes",
+        "kB",
+        &[size as f64 / 1e3],
+        Bar::AtMost(100.0),
+    );
     Ok(())
+}
+
+/// Loads the first page in a browser's order: when it could paint first, when it has the whole page, and the bytes of all files.
+async fn load(address: SocketAddr, path: &str) -> anyhow::Result<(Duration, Duration, usize)> {
+    let file = async |name: &str| {
+        let (status, bytes) = get(address, &format!("{path}{name}"))
+            .await
+            .map_err(anyhow::Error::msg)?;
+        anyhow::ensure!(status.is_success(), "{name}: {status}");
+        anyhow::Ok(bytes.len())
+    };
+    let request = http::Request::get(path).header("host", address.to_string());
+    let began = clock::now();
+    let mut body = send(address, Version::One, request.body(Empty::new())?)
+        .await?
+        .into_body();
+    let first = body.frame().await.context("the page is empty")??;
+    let style = file("style.css").await?;
+    let frame = began.elapsed();
+    let page = [first.into_data().unwrap_or_default(), body.collect().await?.to_bytes()].concat();
+    let whole = began.elapsed();
+    let page = String::from_utf8(page)?;
+    // An error is quick and small.
+    anyhow::ensure!(
+        page.contains("services with failing requests"),
+        "the page does not show the outage: {page}"
+    );
+    Ok((
+        frame,
+        whole,
+        page.len() + style + file("live.js").await? + file("icon.svg").await?,
+    ))
 }
