@@ -16,8 +16,8 @@ pub(crate) use local::{RunArgs, UpArgs};
 pub(crate) use objects::{ApplyArgs, DeleteArgs, FileArgs, GetArgs, LintArgs, ObjectArgs, RollbackArgs};
 pub(crate) use operator::{
     AccountsArgs, AccountsCommand, CaCommand, DrillCommand, EndpointsArgs, EndpointsCommand, EvacuateArgs, ExportArgs,
-    OperatorsCommand, PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs,
-    UnexportArgs, WhyArgs,
+    GuardArgs, OperatorsCommand, PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand,
+    TokenArgs, UnexportArgs, WhyArgs, percentage,
 };
 pub(crate) use traffic::{DashboardArgs, EventsArgs, RolloutArgs, RolloutCommand, TapArgs, TopArgs};
 

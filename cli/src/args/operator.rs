@@ -304,4 +304,28 @@ pub(crate) struct EvacuateArgs {
     /// The reason, shown in `isthmus drill list`
     #[arg(long, default_value = "")]
     pub(crate) reason: String,
+    #[command(flatten)]
+    pub(crate) guards: GuardArgs,
+}
+
+/// What ends a drill early, beside ServiceObjectives.
+#[derive(Debug, Args)]
+pub(crate) struct GuardArgs {
+    /// End the drill when fewer of any service's requests succeed. ServiceObjectives are guards without any flag
+    #[arg(long, value_name = "PERCENT", value_parser = percentage)]
+    pub(crate) min_success: Option<f64>,
+    /// End the drill when the p99 latency of any service is higher
+    #[arg(long, value_name = "DURATION", value_parser = super::duration)]
+    pub(crate) max_p99: Option<Duration>,
+    /// Go on even if callers suffer: for a real evacuation
+    #[arg(long, conflicts_with_all = ["min_success", "max_p99"])]
+    pub(crate) no_guards: bool,
+}
+
+/// From 1 on, so that 0.99 is not taken for a guard that guards nothing.
+pub(crate) fn percentage(text: &str) -> Result<f64, String> {
+    let percent = text.trim_end_matches('%').parse().ok();
+    percent
+        .filter(|percent| (1.0..=100.0).contains(percent))
+        .ok_or_else(|| "not a percentage from 1 to 100; write for example 99.5".to_owned())
 }

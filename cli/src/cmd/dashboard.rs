@@ -5,6 +5,7 @@ mod bad;
 mod chart;
 mod door;
 mod drills;
+mod earlier;
 mod map;
 mod now;
 mod page;
@@ -63,7 +64,7 @@ pub(super) async fn run(context: &Context, args: DashboardArgs) -> Outcome {
         desk.region.name, desk.base
     ))?;
     let routes = door::guard(routes(Arc::clone(&desk)));
-    let held = drills::hold_all(started, &stop);
+    let held = desk.drills.hold_all(started, &stop);
     let served = async {
         tokio::join!(admin::serve(listener, routes, stop.clone()), held);
     };

@@ -1,6 +1,8 @@
 //! `isthmus drill`: moves traffic away on purpose. Promises that nothing stays moved when this command ends, however it
 //! ends: the order is a lease that only this command renews.
 
+pub(super) mod guards;
+pub(super) mod report;
 pub(super) mod survey;
 
 use std::{io::IsTerminal, time::Duration};
@@ -10,10 +12,13 @@ use mesh::runtime::{Stop, clock};
 use proto::admin::v1::{
     Drill, DrillList, EndDrillRequest, ReadOptions, RenewDrillRequest, ServiceRow, StartDrillRequest,
 };
-use serde::Serialize;
 use tokio::time::Instant;
 
-use self::survey::{Survey, survey};
+use self::{
+    guards::Guards,
+    report::{Cause, Ending, Report, Traffic},
+    survey::{Survey, survey},
+};
 use super::{
     Context, services,
     top::{
@@ -42,11 +47,9 @@ pub(super) async fn run(context: &Context, command: DrillCommand) -> Outcome {
         DrillCommand::End { id } => {
             let client = context.client().await?;
             end(&client, id.clone()).await?;
-            context
-                .printer
-                .show(&Report::new(&id, Outcomes::Interrupted, Duration::ZERO), |_| {
-                    format!("drill {id} ended; traffic returns")
-                })
+            context.printer.show(&Report::interrupted(&id), |_| {
+                format!("drill {id} ended; traffic returns")
+            })
         }
     }
 }
@@ -82,35 +85,6 @@ pub(super) fn table(list: &DrillList) -> Table {
         ]);
     }
     table
-}
-
-/// How a drill ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(super) enum Outcomes {
-    /// Held for the whole time.
-    Succeeded,
-    /// Ended by an operator before its time.
-    Interrupted,
-    /// The lease could not be kept: the override ended by itself.
-    Failed,
-}
-
-#[derive(Debug, Serialize)]
-struct Report {
-    id: String,
-    outcome: Outcomes,
-    held_ms: u64,
-}
-
-impl Report {
-    fn new(id: &str, outcome: Outcomes, held: Duration) -> Self {
-        Self {
-            id: id.to_owned(),
-            outcome,
-            held_ms: u64::try_from(held.as_millis()).unwrap_or(u64::MAX),
-        }
-    }
 }
 
 /// Which services would fail with a region, as far as the region that is asked knows.
@@ -149,6 +123,7 @@ async fn evacuate(context: &Context, args: EvacuateArgs) -> Outcome {
     }
     let stop = daemon::stop_on_signals()?;
     let client = context.client().await?;
+    let guards = Guards::post(&client, &args.guards).await?;
     let request = StartDrillRequest {
         region: args.region.clone(),
         percent: args.percent,
@@ -167,36 +142,20 @@ async fn evacuate(context: &Context, args: EvacuateArgs) -> Outcome {
         drill.region,
         millis(u64::try_from(args.hold.as_millis()).unwrap_or(u64::MAX))
     ));
-    let begun = clock::now();
-    let outcome = hold(&client, &drill, begun + args.hold, &stop).await;
-    // A drill that ended by itself needs no ending; one that cannot be ended expires with its lease.
-    let ended = end(&client, drill.id.clone()).await;
-    let report = Report::new(&drill.id, outcome, begun.elapsed());
-    context.printer.show(&report, |report| {
-        let word = match report.outcome {
-            Outcomes::Succeeded => "succeeded",
-            Outcomes::Interrupted => "was interrupted",
-            Outcomes::Failed => "failed",
-        };
-        format!(
-            "drill {} {word} after {}; traffic returns",
-            report.id,
-            millis(report.held_ms)
-        )
-    })?;
-    match (outcome, ended) {
-        (Outcomes::Succeeded, Ok(())) => Ok(()),
-        (Outcomes::Succeeded | Outcomes::Interrupted, Err(failure)) if failure.exit != Exit::NotFound => Err(failure
+    note(&guards.text());
+    let (report, ended) = Box::pin(hold(&client, &drill, args.hold, &guards, &stop)).await;
+    context.printer.show(&report, Report::text)?;
+    match (report.ending, ended) {
+        (Ending::Failed(cause), _) => Err(cause.failure()),
+        (_, Err(failure)) if failure.exit != Exit::NotFound => Err(failure
             .while_doing(format!(
                 "cannot end drill {}; it ends by itself within {}",
                 drill.id,
                 millis(drill.lease_ms)
             ))
             .next(format!("isthmus drill end {}", drill.id))),
-        (Outcomes::Succeeded, Err(_)) => Ok(()),
-        (Outcomes::Interrupted, _) => Err(Failure::text(Exit::Failed, "interrupted")),
-        (Outcomes::Failed, _) => Err(Failure::text(Exit::Failed, "cannot keep the drill running")
-            .next("`isthmus drill list` shows whether it is still running, `isthmus status` whether the registry has a leader")),
+        (Ending::Succeeded, _) => Ok(()),
+        (Ending::Interrupted, _) => Err(Failure::text(Exit::Failed, "interrupted")),
     }
 }
 
@@ -208,35 +167,65 @@ pub(super) async fn end(client: &Client, id: String) -> Outcome {
     Ok(())
 }
 
+/// Holds a drill for its time, or until an operator or a guard ends it. With the report comes whether the registry took the order to end it:
+/// if not, it expires with its lease.
+pub(super) async fn hold(
+    client: &Client,
+    drill: &Drill,
+    time: Duration,
+    guards: &Guards,
+    stop: &Stop,
+) -> (Report, Outcome) {
+    let begun = clock::now();
+    let mut ending = tokio::select! {
+        ending = keep(client, drill, begun + time, stop) => ending,
+        cause = guards.watch(client, begun) => Ending::Failed(cause),
+    };
+    let held_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
+    let (ended, since) = tokio::join!(end(client, drill.id.clone()), guards::since(client, begun));
+    let since = since.ok();
+    // The report must not show more than the guards have seen.
+    if ending == Ending::Succeeded
+        && let Some(breach) = since.as_ref().and_then(|since| guards.judge(since))
+    {
+        ending = Ending::Failed(Cause::Breach(breach));
+    }
+    let report = Report {
+        id: drill.id.clone(),
+        ending,
+        held_ms,
+        traffic: since.as_ref().map(Traffic::of),
+    };
+    (report, ended)
+}
+
 /// Renews the lease each third of it until `until`, or until somebody ends the drill.
-pub(super) async fn hold(client: &Client, drill: &Drill, until: Instant, stop: &Stop) -> Outcomes {
+async fn keep(client: &Client, drill: &Drill, until: Instant, stop: &Stop) -> Ending {
     let lease = Duration::from_millis(drill.lease_ms.max(300));
     let mut progress = Progress::new(until);
     let mut renew = tokio::time::interval(lease / 3);
     let mut shown = tokio::time::interval(Duration::from_millis(200));
     let mut renewed = clock::now();
     let mut lapsed = false;
-    let outcome = loop {
+    loop {
         tokio::select! {
             // Putting things back outranks everything.
             biased;
-            () = stop.ordered() => break Outcomes::Interrupted,
-            () = tokio::time::sleep_until(until) => break Outcomes::Succeeded,
+            () = stop.ordered() => break Ending::Interrupted,
+            () = tokio::time::sleep_until(until) => break Ending::Succeeded,
             // Cut at the next tick: a hanging call must not hide the lapse of the lease.
             _ = renew.tick() => match tokio::time::timeout(lease / 3, renewal(client, &drill.id)).await {
                 Ok(Ok(())) => renewed = clock::now(),
                 // Somebody else ended it.
-                Ok(Err(failure)) if failure.exit == Exit::NotFound => break Outcomes::Interrupted,
+                Ok(Err(failure)) if failure.exit == Exit::NotFound => break Ending::Interrupted,
                 Ok(Err(_)) | Err(_) => lapsed = renewed.elapsed() > lease,
             },
             _ = shown.tick() => progress.show(),
         }
         if lapsed {
-            break Outcomes::Failed;
+            break Ending::Failed(Cause::LeaseExpired);
         }
-    };
-    progress.clear();
-    outcome
+    }
 }
 
 async fn renewal(client: &Client, id: &str) -> Outcome {
@@ -291,8 +280,10 @@ impl Progress {
         }
         self.bar.set_message(text);
     }
+}
 
-    fn clear(&self) {
+impl Drop for Progress {
+    fn drop(&mut self) {
         self.bar.finish_and_clear();
     }
 }
@@ -315,12 +306,5 @@ mod tests {
             drills: vec![drill],
         });
         assert!(text.contains("d1") && text.contains("0ms"), "{text}");
-    }
-
-    #[test]
-    fn outcomes_have_the_documented_names() {
-        let report = Report::new("d1", Outcomes::Interrupted, Duration::from_secs(2));
-        let json = serde_json::to_string(&report).unwrap();
-        assert_eq!(json, r#"{"id":"d1","outcome":"INTERRUPTED","held_ms":2000}"#);
     }
 }

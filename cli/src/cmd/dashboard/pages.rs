@@ -5,11 +5,15 @@ use std::time::Duration;
 use maud::{Markup, html};
 use mesh::runtime::clock;
 
-use super::{bad::Bad, chart, page, region::Way};
+use super::{bad::Bad, chart, earlier, page, region::Way};
 use crate::{
     cmd::{
         doctor::Checkup,
-        drill, events, peer, services, slo,
+        drill::{
+            self,
+            report::{Ending, Report},
+        },
+        events, peer, services, slo,
         status::{self, gateways, nodes, subscribers},
         tenants, top,
         top::gather::{course, gather, lately},
@@ -109,8 +113,16 @@ pub(super) async fn region(way: &Way) -> Outcome<Markup> {
     })
 }
 
-pub(super) async fn drills(way: &Way) -> Outcome<Markup> {
-    let list = drill::list(&way.client).await?;
+/// `held` are the reports of drills that were started here, the newest first.
+pub(super) async fn drills(way: &Way, held: &[Report]) -> Outcome<Markup> {
+    let (list, told, course) = tokio::join!(
+        drill::list(&way.client),
+        events::ask(&way.client, earlier::LISTED, ""),
+        course(&way.client, earlier::COUNTED, ""),
+    );
+    // A drill can be ended here also when the past cannot be had.
+    let (list, course) = (list?, course.unwrap_or_default());
+    let earlier = told.map(|told| earlier::table(&told.events, &course, held, clock::wall().0));
     Ok(html! {
         (page::table(&drill::table(&list), "No drills running."))
         @for drill in &list.drills {
@@ -118,6 +130,17 @@ pub(super) async fn drills(way: &Way) -> Outcome<Markup> {
                 button { "End " (drill.id) }
             }
         }
+        (page::part("Earlier drills", &html! {
+            @for report in held {
+                @if let Ending::Failed(cause) = &report.ending { pre.fault { (report.id) ": " (cause.failure()) } }
+            }
+            @for node in course.iter().take(1).flat_map(|scale| &scale.unanswered) { p.warning { (top::missing(node)) } }
+            @match &earlier {
+                Ok(earlier) => { (page::table(earlier, "None that this registry node remembers.")) }
+                Err(failure) => { (page::fault(failure)) }
+            }
+            p.weak { "For drills started elsewhere, requests are counted in whole minutes after ten minutes, and not shown after six hours." }
+        }))
     })
 }
 
