@@ -14,7 +14,7 @@ const ALERT_TESTS: &str = "deploy/observability/alerts_test.yaml";
 const METRICS: &str = "docs/reference/metrics.md";
 const PAGES: &str = "docs/operating";
 /// Pages that belong to no alert.
-const TASKS: [&str; 18] = [
+const TASKS: [&str; 19] = [
     "README",
     "access",
     "back-up-and-restore",
@@ -27,6 +27,7 @@ const TASKS: [&str; 18] = [
     "join-regions",
     "kubernetes",
     "objectives",
+    "questions",
     "replace-a-node",
     "rotate-the-authority",
     "rules",

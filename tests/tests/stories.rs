@@ -33,6 +33,7 @@ mod stories {
     mod paths;
     mod patience;
     mod prometheus;
+    mod questions;
     mod quorum;
     mod quota;
     mod reload;

@@ -23,7 +23,7 @@ async fn drills(admin: &Admin) -> usize {
     listed.unwrap().drills.len()
 }
 
-struct Dashboard {
+pub(super) struct Dashboard {
     process: Child,
     at: SocketAddr,
     /// As it was printed.
@@ -33,7 +33,7 @@ struct Dashboard {
 }
 
 impl Dashboard {
-    async fn open(region: &Region) -> Self {
+    pub(super) async fn open(region: &Region) -> Self {
         let mut process = Command::new(executable())
             .args(["dashboard", "--timeout=2s"])
             .args(region.connection(0))
@@ -74,7 +74,16 @@ impl Dashboard {
             .text()
     }
 
-    async fn shows(&self, path: &str, parts: &[&str]) {
+    /// Sends the form of the page Drills.
+    pub(super) async fn start_drill(&self, order: &'static str) -> Reply {
+        let (host, origin) = (self.at.to_string(), format!("http://{}", self.at));
+        let kind = "application/x-www-form-urlencoded";
+        let headers = [("host", host.as_str()), ("origin", &origin), ("content-type", kind)];
+        self.send("POST", &format!("{}drills", self.base), &headers, order)
+            .await
+    }
+
+    pub(super) async fn shows(&self, path: &str, parts: &[&str]) {
         eventually(&format!("{path} shows {parts:?}"), async || {
             let page = self.page(path).await;
             match parts.iter().find(|part| !page.contains(**part)) {
@@ -156,8 +165,7 @@ async fn only_the_operators_browser_starts_drills_and_they_end_with_the_dashboar
     }
     assert_eq!(drills(&admin).await, 0);
 
-    let headers = [("host", host.as_str()), ("origin", &origin), ("content-type", kind)];
-    let started = dashboard.send("POST", &path, &headers, order).await;
+    let started = dashboard.start_drill(order).await;
     assert_eq!(
         (started.status, started.header("location").as_str()),
         (303, path.as_str()),

@@ -1,12 +1,17 @@
-//! A drill moves a region's traffic away and gives it back: on order, and by itself when nobody renews it.
+//! A drill moves a region's traffic away and gives it back: on order, and by itself when nobody renews it or when callers suffer.
 
-use tests::{Plan, World, eventually};
+use std::time::Duration;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn evacuation_moves_traffic_and_ends_on_order_or_by_itself() {
+use serde_json::{Value, json};
+use tests::{Plan, Region, Sidecar, World, eventually, executable};
+
+use super::{dashboard::Dashboard, questions::says};
+
+/// `pay.shop` in west and in east, and its caller in west.
+pub(super) async fn two_regions() -> (World, [Sidecar; 3]) {
     let world = World::regions(["west", "east"]).await;
-    let _here = world.west().workload(Plan::http("pay-1")).await;
-    let _there = world.east().workload(Plan::http("pay-1")).await;
+    let here = world.west().workload(Plan::http("pay-1")).await;
+    let there = world.east().workload(Plan::http("pay-1")).await;
     world.east().admin().await.export("pay.shop", &[]).await;
     let web = world.west().caller(Plan::new("web")).await;
     web.reaches("pay.shop", "its own region", |name| name == "west-pay-1")
@@ -15,7 +20,116 @@ async fn evacuation_moves_traffic_and_ends_on_order_or_by_itself() {
         web.call("pay.shop.svc.east.region.isthmus").await.map(drop)
     })
     .await;
+    (world, [here, there, web])
+}
 
+/// Calls `pay.shop` until the story is over.
+async fn under_load(web: &Sidecar, story: impl Future<Output = ()>) {
+    let load = async {
+        loop {
+            web.get("pay.shop").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(25)).await;
+        }
+    };
+    tokio::select! {
+        () = Box::pin(story) => {}
+        () = load => {}
+    }
+}
+
+/// Runs a drill to its end: the exit code, the report and the notes.
+#[expect(clippy::print_stdout, reason = "shown when the story fails")]
+async fn evacuate(region: &Region, flags: &str) -> (i32, String, String) {
+    let mut command = tokio::process::Command::new(executable());
+    command.args(["drill", "evacuate", "--region", &region.name]);
+    command.args(flags.split(' ')).args(region.connection(0));
+    let output = command.kill_on_drop(true).output().await.unwrap();
+    let [report, notes] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    println!("{flags}\n{report}{notes}");
+    (output.status.code().unwrap(), report, notes)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_objective_ends_a_drill_that_hurts_callers() {
+    let (world, [_here, there, web]) = two_regions().await;
+    promise(world.west()).await;
+    there.application.as_ref().unwrap().fail_every(4);
+    under_load(&web, async {
+        let (code, report, notes) = evacuate(world.west(), "--for 2m").await;
+        assert_eq!(code, 1);
+        assert!(report.contains("FAILED after") && !report.contains("after 2min") && report.contains("east"));
+        assert!(notes.contains("pay.shop missed the guard ServiceObjective shop/pay"));
+        assert!(notes.contains("most with 500") && notes.contains("isthmus tap pay.shop --failed"));
+    })
+    .await;
+    says(world.west(), "drill list", &["no drills running"]).unwrap();
+    let dashboard = Dashboard::open(world.west()).await;
+    dashboard
+        .shows("drills", &["<td>ended</td>", "requests go elsewhere"])
+        .await;
+}
+
+async fn promise(region: &Region) {
+    let objective = json!({
+        "apiVersion": "isthmus.dev/v1", "kind": "ServiceObjective",
+        "metadata": {"name": "pay", "namespace": "shop"}, "spec": {"successRate": 99},
+    });
+    region.admin().await.apply(&[objective]).await;
+    eventually("the objective is known", async || says(region, "slo", &["pay.shop"])).await;
+}
+
+/// Runs a drill that succeeds although requests fail; gives its notes.
+async fn goes_on(region: &Region, flag: &str) -> String {
+    let (code, report, notes) = evacuate(region, &format!("--for 20s --output=json {flag}")).await;
+    let report: Value = serde_json::from_str(&report).unwrap();
+    assert_eq!((code, &report["outcome"]), (0, &json!("SUCCEEDED")));
+    assert!(report["traffic"]["failed"].as_u64() >= Some(5));
+    assert!(report["traffic"]["regions"]["east"].is_u64());
+    notes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_real_evacuation_goes_on_and_so_does_a_drill_of_what_was_broken_before() {
+    let (world, [here, there, web]) = two_regions().await;
+    promise(world.west()).await;
+    there.application.as_ref().unwrap().fail_every(4);
+    under_load(&web, async {
+        assert!(goes_on(world.west(), "--no-guards").await.contains("no guards"));
+        here.application.as_ref().unwrap().fail_every(4);
+        let notes = goes_on(world.west(), "--min-success=99").await;
+        assert!(notes.contains("already missing a guard: pay.shop"));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guard_of_the_dashboards_form_ends_its_drill() {
+    let (world, [_here, there, web]) = two_regions().await;
+    there.application.as_ref().unwrap().fail_every(4);
+    let dashboard = Dashboard::open(world.west()).await;
+    let refused = dashboard
+        .start_drill("region=west&percent=100&minutes=5&min_success=0.99")
+        .await
+        .text();
+    assert!(
+        refused.contains("not a percentage") && refused.contains("No drills running"),
+        "{refused}"
+    );
+    let started = dashboard
+        .start_drill("region=west&percent=100&minutes=5&min_success=99&max_p99=")
+        .await;
+    assert_eq!(started.status, 303, "{}", started.text());
+    let ended = [
+        "<td>FAILED</td>",
+        "missed the guard --min-success 99",
+        "No drills running",
+    ];
+    under_load(&web, dashboard.shows("drills", &ended)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evacuation_moves_traffic_and_ends_on_order_or_by_itself() {
+    let (world, [_here, _there, web]) = two_regions().await;
     let admin = world.west().admin().await;
     let drill = admin.evacuate("west", 60).await.unwrap();
     web.reaches("pay.shop", "the other region", |name| name == "east-pay-1")
