@@ -1,4 +1,4 @@
-//! How services do against their ServiceObjectives, as far as the proxies of this node know it. Counted from their traffic and
+//! How services do against their ServiceLevelObjectives, as far as the proxies of this node know it. Counted from their traffic and
 //! kept on this node's disk, so that a month is a month also after restarts. Whoever wants the whole region has one node ask the others.
 
 mod record;
@@ -105,18 +105,18 @@ impl Objectives {
             for (name, help, count) in [
                 (
                     "isthmus_objective_requests_total",
-                    "requests that a ServiceObjective is about; limit_ms 0 = it is about success",
+                    "requests that a ServiceLevelObjective is about; limit_ms 0 = it is about success",
                     requests,
                 ),
                 (
                     "isthmus_objective_missed_total",
-                    "requests that broke a ServiceObjective",
+                    "requests that broke a ServiceLevelObjective",
                     missed,
                 ),
             ] {
                 metrics.counter(name, help, &labels).increment(count);
             }
-            let help = "the part of the requests that may break a ServiceObjective";
+            let help = "the part of the requests that may break a ServiceLevelObjective";
             metrics
                 .gauge("isthmus_objective_allowed", help, &labels)
                 .set(1.0 - promise.part);
@@ -209,13 +209,13 @@ mod tests {
     fn an_objective_is_read_once_for_as_long_as_it_stays() {
         let object = |name: &str, region: &str| {
             let id = ObjectId::new(
-                "ServiceObjective",
+                "ServiceLevelObjective",
                 "shop".parse().unwrap(),
                 name,
                 region.parse().unwrap(),
             );
             let body = format!(
-                r#"{{"apiVersion": "isthmus.dev/v1", "kind": "ServiceObjective", "metadata": {{"name": "{name}", "namespace": "shop"}},
+                r#"{{"apiVersion": "isthmus.dev/v1", "kind": "ServiceLevelObjective", "metadata": {{"name": "{name}", "namespace": "shop"}},
                 "spec": {{"service": "{name}", "successRate": 99.9}}}}"#
             );
             Resource::Object(Object {

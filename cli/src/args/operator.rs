@@ -308,10 +308,10 @@ pub(crate) struct EvacuateArgs {
     pub(crate) guards: GuardArgs,
 }
 
-/// What ends a drill early, beside ServiceObjectives.
+/// What ends a drill early, beside ServiceLevelObjectives.
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {
-    /// End the drill when fewer of any service's requests succeed. ServiceObjectives are guards without any flag
+    /// End the drill when fewer of any service's requests succeed. ServiceLevelObjectives are guards without any flag
     #[arg(long, value_name = "PERCENT", value_parser = percentage)]
     pub(crate) min_success: Option<f64>,
     /// End the drill when the p99 latency of any service is higher

@@ -1,4 +1,4 @@
-//! `isthmus slo`: how services do against their ServiceObjectives, and how long their error budgets last.
+//! `isthmus slo`: how services do against their ServiceLevelObjectives, and how long their error budgets last.
 
 mod detail;
 

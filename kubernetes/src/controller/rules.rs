@@ -41,7 +41,7 @@ const KINDS: [(&str, &[&str]); 5] = [
             "RequestPriority",
             "ExternalAuthorization",
             "Rollout",
-            "ServiceObjective",
+            "ServiceLevelObjective",
         ],
     ),
 ];

@@ -340,7 +340,7 @@ mod tests {
         };
         let objective = |service: &str| {
             let mut object = object(
-                "ServiceObjective",
+                "ServiceLevelObjective",
                 "pay",
                 &json!({"service": service, "successRate": 99.9}),
             );

@@ -43,7 +43,7 @@ pub const KINDS: &[Kind] = &[
     kind("Rollout", "ro"),
     kind("RolloutState", "ros"),
     kind("RolloutOrder", "roo"),
-    kind("ServiceObjective", "slo"),
+    kind("ServiceLevelObjective", "slo"),
     kind("SLO", "openslo"),
     kind("ServiceSelector", "selector"),
     kind("ClusterExport", "clusterexport"),

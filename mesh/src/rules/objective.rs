@@ -1,4 +1,4 @@
-//! ServiceObjective, a kind of our own: what a service promises its callers over some weeks. Pure.
+//! ServiceLevelObjective, a kind of our own: what a service promises its callers over some weeks. Pure.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ mod tests {
     };
 
     fn objective(spec: &Value) -> Value {
-        object("isthmus.dev/v1", "ServiceObjective", spec)
+        object("isthmus.dev/v1", "ServiceLevelObjective", spec)
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub enum Rule {
     Split(Arc<Split>),
     /// What an operator orders of it: a RolloutOrder.
     Order(Order),
-    /// What a service promises its callers: a ServiceObjective.
+    /// What a service promises its callers: a ServiceLevelObjective.
     Objective(Arc<Objective>),
     /// What is traced, logged and counted: a Telemetry.
     Telemetry(Arc<Telemetry>),
@@ -278,7 +278,7 @@ fn read_object(object: &Field<'_>) -> Option<(Metadata, Rule)> {
             spec.required().take_whole();
             Rule::Exported(metadata.service()?)
         }
-        ("isthmus.dev", "ServiceObjective") => Rule::Objective(Arc::new(objective::read(&spec, &metadata)?)),
+        ("isthmus.dev", "ServiceLevelObjective") => Rule::Objective(Arc::new(objective::read(&spec, &metadata)?)),
         ("openslo", "SLO") => Rule::Objective(Arc::new(open_slo::read(object, &metadata)?)),
         ("isthmus.dev", "Rollout") => Rule::Rollout(Arc::new(rollout::read(&spec, &metadata)?)),
         ("isthmus.dev", "RolloutState") => Rule::Split(Arc::new(rollout::read_state(&spec, &metadata)?)),

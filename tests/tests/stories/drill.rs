@@ -58,7 +58,7 @@ async fn an_objective_ends_a_drill_that_hurts_callers() {
         let (code, report, notes) = evacuate(world.west(), "--for 2m").await;
         assert_eq!(code, 1);
         assert!(report.contains("FAILED after") && !report.contains("after 2min") && report.contains("east"));
-        assert!(notes.contains("pay.shop missed the guard ServiceObjective shop/pay"));
+        assert!(notes.contains("pay.shop missed the guard ServiceLevelObjective shop/pay"));
         assert!(notes.contains("most with 500") && notes.contains("isthmus tap pay.shop --failed"));
     })
     .await;
@@ -71,7 +71,7 @@ async fn an_objective_ends_a_drill_that_hurts_callers() {
 
 async fn promise(region: &Region) {
     let objective = json!({
-        "apiVersion": "isthmus.dev/v1", "kind": "ServiceObjective",
+        "apiVersion": "isthmus.dev/v1", "kind": "ServiceLevelObjective",
         "metadata": {"name": "pay", "namespace": "shop"}, "spec": {"successRate": 99},
     });
     region.admin().await.apply(&[objective]).await;

@@ -99,7 +99,7 @@ async fn a_promise_is_measured_by_what_callers_saw() {
     let web = region.caller(Plan::new("web")).await;
     let objective = json!({
         "apiVersion": "isthmus.dev/v1",
-        "kind": "ServiceObjective",
+        "kind": "ServiceLevelObjective",
         "metadata": {"name": "pay", "namespace": "shop"},
         "spec": {"successRate": 99.9, "latency": {"percentile": 99, "limit": "30s"}},
     });
@@ -146,7 +146,7 @@ async fn an_owner_sees_what_callers_of_another_region_meet_with() {
     east.admin().await.export("pay.shop", &[]).await;
     let objective = json!({
         "apiVersion": "isthmus.dev/v1",
-        "kind": "ServiceObjective",
+        "kind": "ServiceLevelObjective",
         "metadata": {"name": "pay", "namespace": "shop"},
         "spec": {"successRate": 99.9},
     });

@@ -119,7 +119,7 @@ fn flags(args: &GuardArgs) -> impl Iterator<Item = Guard> {
 
 fn promised(objective: &Objective) -> Guard {
     Guard {
-        name: format!("ServiceObjective {}", objective.name),
+        name: format!("ServiceLevelObjective {}", objective.name),
         service: Some(objective.service.clone()),
         promise: Promise {
             part: objective.percent / 100.0,

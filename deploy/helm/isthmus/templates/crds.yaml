@@ -422,12 +422,12 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  name: serviceobjectives.isthmus.dev
+  name: servicelevelobjectives.isthmus.dev
   annotations: {helm.sh/resource-policy: keep}
 spec:
   group: isthmus.dev
   scope: Namespaced
-  names: {kind: ServiceObjective, listKind: ServiceObjectiveList, plural: serviceobjectives, singular: serviceobjective, shortNames: [slo]}
+  names: {kind: ServiceLevelObjective, listKind: ServiceLevelObjectiveList, plural: servicelevelobjectives, singular: servicelevelobjective, shortNames: [slo]}
   versions:
     - name: v1
       served: true

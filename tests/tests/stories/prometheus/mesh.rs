@@ -105,7 +105,7 @@ impl Mesh {
         west.admin().await.export("pay.shop", &[]).await;
         let objective = json!({
             "apiVersion": "isthmus.dev/v1",
-            "kind": "ServiceObjective",
+            "kind": "ServiceLevelObjective",
             "metadata": {"name": "pay", "namespace": "shop"},
             "spec": {"successRate": 99.9},
         });
