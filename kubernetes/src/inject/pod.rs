@@ -27,6 +27,8 @@ pub(super) fn settings(pod: &Value) -> impl Iterator<Item = (&'static str, toml:
     let table = |table: Table| (!table.is_empty()).then_some(toml::Value::Table(table));
     let ready = ready(pod);
     let settings = [
+        // The pods of a StatefulSet have one, by which callers name them.
+        ("workload.hostname", pod["spec"]["hostname"].as_str().map(Into::into)),
         ("workload.labels", table(labels(pod))),
         ("workload.ports", table(ports(pod))),
         ("workload.ready", (!ready.is_empty()).then(|| ready.into())),
