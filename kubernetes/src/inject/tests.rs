@@ -258,6 +258,9 @@ fn the_proxy_learns_ports_and_probes() {
         let found = (setting(&pod, "workload.ports"), setting(&pod, "workload.ready"));
         assert_eq!(found, (ports.map(str::to_owned), ready.map(str::to_owned)), "{name}");
     }
+    let mut named = pod("minimal");
+    named["spec"]["hostname"] = "db-0".into();
+    assert!(super::pod::settings(&named).any(|setting| setting == ("workload.hostname", "db-0".into())));
     let labels = setting(&pod("web"), "workload.labels");
     assert_eq!(
         labels.unwrap(),

@@ -3,13 +3,14 @@
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
-use mesh::model::{RegionId, ServiceName, Timestamp};
+use mesh::{
+    identity::system::CONTROLLER_HOST,
+    model::{RegionId, ServiceName, Timestamp},
+};
 use proto::admin::v1 as pb;
 
 /// Of each sort. Together less than a megabyte.
 const EVENTS_MAX: usize = 2_000;
-/// Who writes the objects of a Kubernetes cluster.
-const CONTROLLER: &str = "controller";
 /// Changes of endpoints that are no further apart are one event.
 const TOGETHER: Duration = Duration::from_secs(15);
 /// A service that never comes to rest has an event so often.
@@ -84,7 +85,7 @@ pub(super) struct Log {
 
 impl Log {
     pub(super) fn put(&mut self, event: Event) {
-        let is_caused = ["endpoints", "service"].contains(&event.kind) || event.by == CONTROLLER;
+        let is_caused = ["endpoints", "service"].contains(&event.kind) || event.by == CONTROLLER_HOST;
         if is_caused && self.joins(&event) {
             return;
         }
