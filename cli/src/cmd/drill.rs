@@ -145,6 +145,15 @@ async fn evacuate(context: &Context, args: EvacuateArgs) -> Outcome {
     note(&guards.text());
     let (report, ended) = Box::pin(hold(&client, &drill, args.hold, &guards, &stop)).await;
     context.printer.show(&report, Report::text)?;
+    if let (Ending::Succeeded, Some(doubt)) = (
+        &report.ending,
+        report
+            .traffic
+            .as_ref()
+            .and_then(|traffic| traffic.doubt(&drill.region, drill.percent)),
+    ) {
+        note(&doubt);
+    }
     match (report.ending, ended) {
         (Ending::Failed(cause), _) => Err(cause.failure()),
         (_, Err(failure)) if failure.exit != Exit::NotFound => Err(failure
@@ -179,14 +188,14 @@ pub(super) async fn hold(
     let begun = clock::now();
     let mut ending = tokio::select! {
         ending = keep(client, drill, begun + time, stop) => ending,
-        cause = guards.watch(client, begun) => Ending::Failed(cause),
+        cause = guards.watch(client, &drill.region, begun) => Ending::Failed(cause),
     };
     let held_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
     let (ended, since) = tokio::join!(end(client, drill.id.clone()), guards::since(client, begun));
     let since = since.ok();
     // The report must not show more than the guards have seen.
     if ending == Ending::Succeeded
-        && let Some(breach) = since.as_ref().and_then(|since| guards.judge(since))
+        && let Some(breach) = since.as_ref().and_then(|since| guards.judge(since, &drill.region))
     {
         ending = Ending::Failed(Cause::Breach(breach));
     }

@@ -11,9 +11,9 @@ use crate::rules::{
     rollout::{Latency, Objectives, Verdict},
 };
 
-/// The smallest sample, as in rollouts.
-const REQUESTS_MIN: u64 = 100;
-/// A service that missed a guard before may miss it so many times as often: less would be chance.
+/// The smallest sample. Less than in rollouts: endpoints that fail are ejected after a few requests.
+const REQUESTS_MIN: u64 = 20;
+/// A service that missed a guard before may miss it so many times as often, or keep it so many times as seldom: less would be chance.
 const WORSE: f64 = 2.0;
 
 /// Counts by the name of the service.
@@ -69,7 +69,10 @@ impl Guard {
 
     /// The part of a service's requests that missed it, if that was more than may.
     fn missed_before(&self, service: &str, before: &[Services]) -> Option<f64> {
-        let spans = before.iter().filter_map(|span| span.get(service));
+        let spans = before
+            .iter()
+            .filter_map(|span| span.get(service))
+            .filter(|counts| counts.missed(self.promise.limit) >= MISSED_MIN);
         let parts = spans.map(|counts| counts.missed(self.promise.limit) as f64 / counts.requests().max(1) as f64);
         parts.reduce(f64::max).filter(|part| *part > 1.0 - self.promise.part)
     }
@@ -80,7 +83,7 @@ impl Guard {
             return None;
         }
         let missed = self.missed_before(service, before);
-        let part = missed.map_or(part, |missed| (1.0 - missed * WORSE).max(0.0));
+        let part = missed.map_or(part, |missed| (1.0 - missed * WORSE).max((1.0 - missed) / WORSE));
         let objectives = Objectives {
             success: if limit.is_none() { part } else { 0.0 },
             latency: limit.map(|limit| Latency { part, limit }),
@@ -150,11 +153,20 @@ mod tests {
             ([50, 50], 90, false),
             ([50, 50], 110, true),
             ([150, 1_000], 1_000, false),
+            ([600, 600], 1_000, true),
             ([9, 9], 11, true),
         ] {
             let breach = judge(&guards, &before.map(|failed| sent(failed, 0)), &sent(since, 0));
             assert_eq!(breach.is_some(), ends, "{before:?}, then {since}");
         }
+        let mut once = Counts::default();
+        once.times.put(class(1_000), 1);
+        once.failed.insert("503".into(), 1);
+        let before = [[("pay.shop".to_owned(), once)].into()];
+        assert!(
+            judge(&guards, &before, &sent(20, 0)).is_some(),
+            "one failure is no excuse"
+        );
         assert_eq!(guards[0].broken(&[sent(50, 0)]).collect::<Vec<_>>(), ["pay.shop"]);
     }
 }

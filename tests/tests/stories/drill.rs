@@ -69,6 +69,17 @@ async fn an_objective_ends_a_drill_that_hurts_callers() {
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_fall_back_do_not_hide_a_region_that_serves_nothing() {
+    let (world, [_here, there, web]) = two_regions().await;
+    there.application.as_ref().unwrap().fail_every(1);
+    under_load(&web, async {
+        let (code, _, notes) = evacuate(world.west(), "--for 90s --min-success 80").await;
+        assert!(code == 1 && notes.contains("pay.shop missed the guard"));
+    })
+    .await;
+}
+
 async fn promise(region: &Region) {
     let objective = json!({
         "apiVersion": "isthmus.dev/v1", "kind": "ServiceLevelObjective",

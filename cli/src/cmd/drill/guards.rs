@@ -67,19 +67,28 @@ impl Guards {
         text
     }
 
-    pub(super) fn judge(&self, since: &Gathered) -> Option<Breach> {
-        guard::judge(&self.all, &self.before, &services(since))
+    /// What left the `evacuated` region is judged by itself, too: where the others fail, requests fall back to it and would hide that.
+    pub(super) fn judge(&self, since: &Gathered, evacuated: &str) -> Option<Breach> {
+        guard::judge(&self.all, &self.before, &services(since)).or_else(|| {
+            let mut moved = since.clone();
+            moved
+                .edges
+                .retain(|edge, _| !["", evacuated].contains(&&*edge.callee.region));
+            let mut breach = guard::judge(&self.all, &self.before, &services(&moved))?;
+            breach.measured.insert_str(0, &format!("outside {evacuated}, "));
+            Some(breach)
+        })
     }
 
     /// Returns when the drill has to end.
-    pub(super) async fn watch(&self, client: &Client, begun: Instant) -> Cause {
+    pub(super) async fn watch(&self, client: &Client, evacuated: &str, begun: Instant) -> Cause {
         if self.all.is_empty() {
             return std::future::pending().await;
         }
         let mut seen = begun;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
-            match since(client, begun).await.map(|since| self.judge(&since)) {
+            match since(client, begun).await.map(|since| self.judge(&since, evacuated)) {
                 Ok(Some(breach)) => return Cause::Breach(breach),
                 Ok(None) => seen = clock::now(),
                 Err(_) if seen.elapsed() > BLIND_MAX => return Cause::NoMeasurements,

@@ -104,6 +104,20 @@ impl Traffic {
         Self::new(&sum, &gathered.unanswered)
     }
 
+    /// Why a drill that moves `percent` of a region's requests has proved little.
+    pub(super) fn doubt(&self, region: &str, percent: u32) -> Option<String> {
+        let stayed = self.regions.get(region).copied().unwrap_or_default();
+        match self.requests {
+            0 => {
+                Some("! no request was measured, so this proves nothing; run it for longer, and under load".to_owned())
+            }
+            all if all.saturating_sub(stayed) * 200 < all * u64::from(percent) => Some(format!(
+                "! {region} still served {stayed} of {all} requests; `isthmus top` shows which services did not move"
+            )),
+            _ => None,
+        }
+    }
+
     /// Requests, failed, p99, served by.
     pub(in crate::cmd) fn cells(&self) -> [String; 4] {
         [
@@ -153,6 +167,15 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_drill_that_moved_little_says_so() {
+        let mut traffic = Traffic::new(&Slot::default(), &[]);
+        assert!(traffic.doubt("eu", 100).unwrap().contains("proves nothing"));
+        (traffic.requests, traffic.regions) = (100, [("eu".to_owned(), 80)].into());
+        assert!(traffic.doubt("eu", 100).unwrap().contains("80 of 100"));
+        assert_eq!(traffic.doubt("eu", 20), None);
+    }
 
     #[test]
     fn outcomes_have_the_documented_names() {

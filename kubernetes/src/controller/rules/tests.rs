@@ -261,7 +261,7 @@ fn examples() -> BTreeMap<&'static str, Value> {
         ("ExternalAuthorization", json!({"address": "127.0.0.1:9191", "timeout": "1s", "failOpen": true})),
         ("Tenant", json!({"namespaces": ["shop"], "requestsPerSecond": 100, "burst": 200, "services": 10, "endpoints": 100})),
         ("ServiceLevelObjective", json!({"service": "pay", "successRate": 99.9, "latency": {"percentile": 99, "limit": "300ms"}, "days": 28})),
-        ("Rollout", json!({"service": "pay", "from": "v1", "to": "v2", "onBreach": "pause",
+        ("Rollout", json!({"service": "pay", "regions": ["eu"], "from": "v1", "to": "v2", "onBreach": "pause",
             "steps": [{"headers": {"a": {"exact": "x"}, "b": {"prefix": "x"}, "c": {"regex": "x"}}, "hold": "1m"}, {"weight": 10, "hold": "1m"}],
             "objectives": {"successRate": 99.5, "latency": {"percentile": 99, "limit": "300ms"}, "minimumRequests": 10}})),
     ]
