@@ -72,7 +72,16 @@ fn execute(cli: Cli) -> Outcome<ExitCode> {
         _ => tokio::runtime::Builder::new_current_thread(),
     };
     let runtime = memory::tended(runtime.enable_all())?;
-    runtime.block_on(dispatch(cli))
+    let has_access_log = matches!(
+        cli.command,
+        Command::Run(_) | Command::Proxy(_) | Command::SharedProxy(_)
+    );
+    let done = runtime.block_on(dispatch(cli));
+    if has_access_log {
+        // Its last write never ends where nobody reads the standard output.
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    }
+    done
 }
 
 async fn dispatch(cli: Cli) -> Outcome<ExitCode> {

@@ -15,6 +15,7 @@ use super::{
 const COLLECTOR: &str = "isthmus.dev/collector";
 /// Every span carries all of them.
 const TAGS_MAX: usize = 32;
+const TAG_NAME_BYTES_MAX: usize = 128;
 
 /// Reads the whole object.
 pub(super) fn read(object: &Field<'_>, metadata: &Metadata) -> Telemetry {
@@ -113,6 +114,11 @@ fn read_tracing(item: &Field<'_>) -> Reporting {
         let entries = tags.entries();
         if entries.len() > TAGS_MAX {
             tags.refuse(format!("has {} tags; at most {TAGS_MAX} are allowed", entries.len()));
+        }
+        if entries.iter().any(|(name, _)| name.len() > TAG_NAME_BYTES_MAX) {
+            tags.refuse(format!(
+                "has a name of more than {TAG_NAME_BYTES_MAX} bytes; shorten it"
+            ));
         }
         let read = |(name, tag): &(&str, Field<'_>)| Some(((*name).into(), read_tag(tag)?));
         entries.iter().filter_map(read).collect()

@@ -19,10 +19,14 @@ fn is_hidden(char: char) -> bool {
 /// A text as it may be told: nobody writes to an operator's terminal through a path.
 #[must_use]
 pub fn told_text(text: &str) -> String {
-    let mut told: String = text.chars().filter(|char| !is_hidden(*char)).collect();
-    let ends = (0..=TEXT_BYTES_MAX.min(told.len())).rev();
-    let end = ends.into_iter().find(|end| told.is_char_boundary(*end));
-    told.truncate(end.unwrap_or(0));
+    // It may be kept for long, so it never takes more room than it may have.
+    let mut told = String::with_capacity(text.len().min(TEXT_BYTES_MAX));
+    for char in text.chars().filter(|char| !is_hidden(*char)) {
+        if told.len() + char.len_utf8() > TEXT_BYTES_MAX {
+            break;
+        }
+        told.push(char);
+    }
     told
 }
 

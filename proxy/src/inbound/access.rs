@@ -25,6 +25,7 @@ use mesh::{
     rules::access::{self, Access, Because, Claims, Modes, Note, Path, Rank, Workload},
     runtime::{Stop, Tasks, clock},
     subscribe::{Spending, Views},
+    traffic::sight::told_text,
 };
 use tokio::{sync::watch, time::Instant};
 use tracing::warn;
@@ -343,7 +344,7 @@ impl Guard {
         self.count(verdict, because.policy());
         if self.lines.admit(self.since.elapsed()).is_ok() {
             let (method, path) = asked.map_or(("-", "-"), |(head, _)| (head.method.as_str(), head.uri.path()));
-            warn!(verdict, caller = %origin.who(), method, path, %because, "access");
+            warn!(verdict, caller = %origin.who(), method = told_text(method), path = told_text(path), %because, "access");
         }
     }
 

@@ -13,7 +13,7 @@ use std::{
 use http::{
     HeaderName, Version,
     header::{HOST, USER_AGENT},
-    uri::{Authority, PathAndQuery},
+    uri::PathAndQuery,
 };
 use mesh::{
     ops::Metrics,
@@ -150,7 +150,11 @@ impl Entry<'_> {
             trace,
         } = self;
         let (head, upstream) = (over.head, parties.upstream);
-        let text = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let text = |name| {
+            head.headers
+                .get(name)
+                .map(|value| String::from_utf8_lossy(value.as_bytes()))
+        };
         let began = SystemTime::UNIX_EPOCH + Duration::from_micros(clock::wall_us()).saturating_sub(*duration);
         write!(line, "{{\"start_time\":\"{}\"", humantime::format_rfc3339_millis(began))?;
         fields! {
@@ -158,7 +162,7 @@ impl Entry<'_> {
             "method": head.method.as_str(),
             "path": head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
             "protocol": protocol(over.began.version),
-            "authority": head.uri.authority().map(Authority::as_str).or_else(|| text(HOST)),
+            "authority": head.uri.authority().map(|authority| authority.as_str().into()).or_else(|| text(HOST)),
             "response_code": outcome.code,
             "grpc_status": outcome.grpc,
             "response_flags": outcome.flags,

@@ -7,7 +7,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
-use mesh::{model::Endpoint, rules::telemetry::Tag, runtime::clock};
+use mesh::{model::Endpoint, rules::telemetry::Tag, runtime::clock, traffic::sight::told_text};
 use opentelemetry_proto::tonic::{
     common::v1::{AnyValue, KeyValue, any_value::Value},
     trace::v1::{Span, Status, span::SpanKind, status::StatusCode as Code},
@@ -15,9 +15,6 @@ use opentelemetry_proto::tonic::{
 use tokio::time::Instant;
 
 use super::{Over, Parties, Side, context::Context, edge::Outcome, export::Spans, plan::Plan, settings::Variable};
-
-/// Of a tag's value: callers choose their headers, and thousands of spans may wait.
-const TAG_CHARS_MAX: usize = 256;
 
 /// Begins traces, and hands their spans on.
 pub(super) struct Tracer {
@@ -54,7 +51,7 @@ impl Tracer {
 
     fn tag(&self, key: &str, tag: &Tag, headers: &HeaderMap) -> Option<KeyValue> {
         let variable;
-        let value = match tag {
+        let value: &str = match tag {
             Tag::Literal(value) => value,
             Tag::Variable(name, default) => {
                 variable = (self.variable)(name).or_else(|| (**name == *"CLUSTER_NAME").then(|| self.region.clone()));
@@ -65,7 +62,7 @@ impl Tracer {
                 .and_then(|value| value.to_str().ok())
                 .or(default.as_deref())?,
         };
-        Some(text(key, value.chars().take(TAG_CHARS_MAX).collect::<String>()))
+        Some(text(key, value))
     }
 }
 
@@ -89,8 +86,9 @@ pub(crate) struct Trace {
     gateway: Option<KeyValue>,
 }
 
-pub(super) fn text(key: &str, value: impl Into<String>) -> KeyValue {
-    field(key, Value::StringValue(value.into()))
+/// Cut short: callers choose most values, and thousands of spans may wait.
+pub(super) fn text(key: &str, value: impl AsRef<str>) -> KeyValue {
+    field(key, Value::StringValue(told_text(value.as_ref())))
 }
 
 fn number(key: &str, value: i64) -> KeyValue {
@@ -204,7 +202,7 @@ impl Trace {
             trace_id: self.trace.to_be_bytes().to_vec(),
             span_id: id.to_be_bytes().to_vec(),
             parent_span_id: parent.map(|parent| parent.to_be_bytes().to_vec()).unwrap_or_default(),
-            name: name.to_owned(),
+            name: told_text(name),
             kind: kind.into(),
             start_time_unix_nano: nanoseconds(began),
             end_time_unix_nano: nanoseconds(ended),

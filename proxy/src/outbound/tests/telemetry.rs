@@ -377,14 +377,17 @@ async fn a_telemetry_object_changes_traces_log_and_metrics_of_a_running_proxy() 
     world.publish();
     for what in ["requests are logged", "the log goes on after it was rotated"] {
         eventually(what, async || {
-            get(caller.address(), "pay.shop", "/after").await;
+            get(caller.address(), "pay.shop", &"/after".repeat(1_000)).await;
             tokio::fs::remove_file(&file).await.is_ok()
         })
         .await;
     }
     let span = received(&mut spans, 1).await.remove(0);
+    assert!(
+        format!("{span:?}").contains("/after") && span.encoded_len() < 3_000,
+        "{span:?}"
+    );
     for (key, expected) in [
-        ("url.path", "/after"),
         ("cluster", "eu"),
         ("team", "payments"),
         ("user", "nobody"),
