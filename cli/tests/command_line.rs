@@ -292,7 +292,7 @@ metadata: {name: pay}
     );
     assert_eq!(code, 4, "{text}");
     for part in [
-        "rules.yaml:7: spec.http[0].timeout: is a number, not a string; put it in quotes",
+        "rules.yaml:7: spec.http[0].timeout: has no unit; write for example 500ms, 1.5s or 1h30m",
         "rules.yaml:8: spec.http[0].retries.retryOn: \" reset\" is not a condition for retries",
         "rules.yaml:9: spec.http[0].route[0].wieght: unknown field; did you mean weight?",
         "rules.yaml:12: kind: VirtualServices of \"networking.istio.io\" is not a kind that isthmus knows",

@@ -50,7 +50,10 @@ impl From<Objective> for Row {
         Self {
             budget_left_percent: standing.left * 100.0,
             burn: standing.burn,
-            state: state(&standing, Duration::from_secs(86_400) * objective.days),
+            state: match spans.iter().any(|span| span.requests > 0) {
+                true => state(&standing, Duration::from_secs(86_400) * objective.days),
+                false => "no requests".to_owned(),
+            },
             standing,
             objective,
         }

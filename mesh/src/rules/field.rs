@@ -232,6 +232,10 @@ impl<'a> Field<'a> {
     /// A time such as `1.5s` or `1h30m`, of whole milliseconds.
     #[must_use]
     pub fn duration(&self) -> Option<Duration> {
+        if self.value?.is_number() {
+            self.refuse("has no unit; write for example 500ms, 1.5s or 1h30m");
+            return None;
+        }
         let text = self.text()?;
         match read_duration(text) {
             Some(duration) => Some(duration),

@@ -164,6 +164,9 @@ fn read_hosts(field: &Field<'_>, own: &Namespace, is_internal: bool) -> (Vec<Box
                 "{text:?} is not a host; write api.example.com or *.example.com"
             ));
         } else {
+            if let Some(name) = lower.strip_suffix(".global").filter(|_| is_internal) {
+                item.warn_only(format!("is taken for a host outside the mesh; a service has one name in all clusters, write {name}.svc.cluster.local"));
+            }
             hosts.push(lower.into());
         }
     }

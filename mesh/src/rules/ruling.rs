@@ -16,6 +16,9 @@ use super::{
 };
 use crate::model::{Labels, Namespace, Object, ObjectId, ServiceName, Timestamp};
 
+/// Ours, behind `isthmus.dev/`.
+const ANNOTATIONS: [&str; 3] = ["collector", "faults", "hedge"];
+
 /// What an object means.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Rule {
@@ -256,6 +259,18 @@ fn read_object(object: &Field<'_>) -> Option<(Metadata, Rule)> {
             .get("annotations")
             .refuse("has a dry run, which only an AuthorizationPolicy can do");
     }
+    for (key, _) in metadata.annotations.iter() {
+        if key
+            .strip_prefix("isthmus.dev/")
+            .is_some_and(|name| !ANNOTATIONS.contains(&name))
+            && Kind::find(&metadata.kind).is_some()
+        {
+            object.get("metadata").get("annotations").get(key).warn_only(format!(
+                "has no effect; rules know isthmus.dev/ with {}",
+                ANNOTATIONS.join(", ")
+            ));
+        }
+    }
     let rule = match (metadata.group.as_str(), metadata.kind.as_str()) {
         ("networking.istio.io", "VirtualService") => Rule::Routes(virtual_service::read(&spec, &metadata)?),
         ("networking.istio.io", "DestinationRule") => {
@@ -299,6 +314,7 @@ fn read_object(object: &Field<'_>) -> Option<(Metadata, Rule)> {
             None => {
                 let fault = format!("{kind} of {group:?} is not a kind that isthmus knows; check apiVersion and kind");
                 object.get("kind").refuse(fault);
+                spec.take_whole();
                 return None;
             }
         },

@@ -212,7 +212,7 @@ impl Facts<'_> {
                 Some(phase) => return Some(format!("region {region}, where the rollout is {}", phase.word())),
                 None => {
                     return Some(format!(
-                        "region {region}: apply the same Rollout there, and export {service} from there to this region"
+                        "region {region}: check that it is a peer, apply the same Rollout there, and export {service} from there to this region"
                     ));
                 }
             }

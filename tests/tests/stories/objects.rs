@@ -110,7 +110,7 @@ async fn a_file_is_taken_whole_or_not_at_all_and_each_change_can_be_taken_back()
     );
     assert_has(
         &refused,
-        &[&format!("{bad}:21: spec.http[1].timeout: is a number, not a string")],
+        &[&format!("{bad}:21: spec.http[1].timeout: has no unit")],
     );
     assert_has(
         &refused,

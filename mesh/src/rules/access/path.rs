@@ -104,7 +104,7 @@ fn without_dots(text: &str, folds: bool) -> String {
     format!("/{}", kept.join("/"))
 }
 
-/// A path with `{*}` for one segment and `{**}` for the rest.
+/// A path with `{*}` for one segment and `{**}` for any number of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Template(Box<[Box<str>]>);
 
@@ -114,15 +114,15 @@ impl Template {
         if !text.contains("{*") {
             return None;
         }
-        let last = text.split('/').count() - 1;
-        let is_odd = |(at, segment): (usize, &str)| match segment {
+        let is_last = text.split_once("{**}").is_none_or(|(_, behind)| !behind.contains('{'));
+        let is_odd = |segment: &str| match segment {
             "{*}" => false,
-            "{**}" => at != last,
+            "{**}" => !is_last,
             other => other.contains(['{', '}', '*']),
         };
-        Some(if text.split('/').enumerate().any(is_odd) {
+        Some(if text.split('/').any(is_odd) {
             Err(
-                "is not a path template: {*} stands for one whole segment, {**} for the rest and last, and no other * beside them",
+                "is not a path template: {*} stands for one whole segment, {**} for several and after all {*}, and no other * beside them",
             )
         } else {
             Ok(Self(text.split('/').map(Into::into).collect()))
@@ -136,10 +136,15 @@ impl Template {
 
     pub(super) fn takes(&self, path: &str) -> bool {
         let mut segments = path.split('/');
-        for own in &self.0 {
+        for (at, own) in self.0.iter().enumerate() {
             let segment = segments.next();
             match (&**own, segment) {
-                ("{**}", Some(_)) => return true,
+                ("{**}", Some(_)) => {
+                    return self.0[at + 1..]
+                        .iter()
+                        .rev()
+                        .all(|own| segments.next_back() == Some(own));
+                }
                 ("{*}", Some(segment)) if !segment.is_empty() => {}
                 (own, Some(segment)) if own == segment => {}
                 _ => return false,
@@ -206,13 +211,16 @@ mod tests {
             ("/a/{**}", "/a/b/c", true),
             ("/a/{**}", "/a/", true),
             ("/a/{**}", "/a", false),
+            ("/a/{**}/d", "/a/b/c/d", true),
+            ("/a/{**}/d", "/a/d", false),
+            ("/a/{**}/d", "/a/b/d/e", false),
             ("/a/{**}", "/b/c", false),
         ] {
             let template = Template::read(template).expect(template).expect(template);
             assert_eq!(template.takes(path), expected, "{template:?} with {path}");
         }
         assert!(Template::read("/a/*").is_none());
-        for bad in ["/a/{**}/b", "/a/{*}b", "/{*}/*", "/{*"] {
+        for bad in ["/a/{**}/{*}", "/{**}/{**}", "/a/{*}b", "/{*}/*", "/{*"] {
             assert!(Template::read(bad).expect(bad).is_err(), "{bad}");
         }
     }

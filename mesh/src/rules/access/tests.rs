@@ -482,7 +482,7 @@ fn what_istio_refuses_is_refused() {
         operation(json!({})),
         operation(json!({"ports": ["0"]})),
         operation(json!({"ports": [8080]})),
-        operation(json!({"paths": ["/{**}/a"]})),
+        operation(json!({"paths": ["/{**}/{*}"]})),
         when(json!({"key": "source.ip"})),
         when(json!({"key": "source.user", "values": ["a"]})),
         when(json!({"key": "request.headers", "values": ["a"]})),

@@ -38,6 +38,10 @@ fn what_makes_no_sense_is_refused_and_what_is_not_done_is_told() {
         ),
         (json!({"hosts": ["example.com"]}), &[]),
         (json!({}), &["-hosts"]),
+        (
+            json!({"hosts": ["pay.shop.global"], "location": "MESH_INTERNAL"}),
+            &["+hosts[0]"],
+        ),
         (json!({"hosts": ["*"]}), &["-hosts[0]"]),
         (
             json!({"hosts": ["example.com"], "ports": ports(&[(1, "a"), (2, "a")])}),

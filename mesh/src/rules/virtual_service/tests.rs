@@ -245,7 +245,7 @@ fn resilience_is_written_in_words_and_times_that_exist() {
             "at least 1ms",
         ),
         (json!({"timeout": "100us"}), "timeout", "500ms"),
-        (json!({"timeout": 3}), "timeout", "put it in quotes"),
+        (json!({"timeout": 3}), "timeout", "has no unit"),
         (json!({"fault": {}}), "fault", "neither delay nor abort"),
         (
             json!({"fault": {"delay": {"fixedDelay": "0s"}}}),
