@@ -27,6 +27,7 @@ mod routes;
 mod ruling;
 mod selector;
 mod shown;
+mod stem;
 pub mod telemetry;
 #[cfg(test)]
 mod testing;
@@ -54,3 +55,4 @@ pub use routes::{
 };
 pub use ruling::{Metadata, Rule, Ruling, read};
 pub use selector::{SelectedPort, Selector, Target};
+pub(crate) use stem::Stem;

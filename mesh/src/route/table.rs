@@ -8,7 +8,7 @@ use http::HeaderMap;
 use super::{Target, claim, matcher, subset};
 use crate::{
     model::{Labels, Namespace, RegionId, ServiceEntry, ServiceName, View},
-    rules::{Asked, Backend, Destination, Match, Net, RouteRule, Rule, Ruling, Scope, Style, Traffic},
+    rules::{Asked, Backend, Destination, Match, Net, RouteRule, Rule, Ruling, Scope, Stem, Style, Traffic},
 };
 
 /// Whose requests they are, as far as rules ask.
@@ -42,6 +42,7 @@ pub struct Entry {
     pub rule: Arc<RouteRule>,
     /// Which of its matches; none = it takes everything.
     matches: Box<[usize]>,
+    stem: Stem,
     /// Where its backends are, in their order; none = nowhere that is known.
     pub targets: Box<[Option<Target>]>,
     /// Where its mirrors are, likewise.
@@ -108,6 +109,7 @@ impl Table {
         let lead = |ruling: &Ruling, to: &Destination| lead(view, target, to, ruling.object.id.region(), client);
         let compiled = |ruling: &Ruling, rule: &Arc<RouteRule>, matches: Box<[usize]>| Entry {
             name: format!("{}, {}", ruling.object.id, rule.name).into(),
+            stem: Stem::common(matches.iter().map(|at| rule.matches[*at].stem())),
             matches,
             targets: rule
                 .action
@@ -166,7 +168,9 @@ impl Table {
         let Some(entries) = &self.entries else {
             return Decision::Free;
         };
-        let mut taken = entries.iter().filter_map(|entry| Some((entry, entry.takes(asked)?)));
+        let path = Stem::of(asked.path);
+        let likely = entries.iter().filter(|entry| entry.stem.may_begin(path));
+        let mut taken = likely.filter_map(|entry| Some((entry, entry.takes(asked)?)));
         taken
             .next()
             .map_or(Decision::Nobody, |(entry, test)| Decision::Rule(entry, test))

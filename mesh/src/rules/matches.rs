@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, header::HOST};
 
-use super::{Net, Pattern, access::unescape};
+use super::{Net, Pattern, Stem, access::unescape};
 use crate::model::{Labels, Namespace};
 
 /// What a rule can look at.
@@ -81,6 +81,12 @@ impl Match {
                 .query
                 .iter()
                 .all(|(name, test)| test.takes(parameter(asked.query, name).as_deref()))
+    }
+
+    /// What the paths begin with that it takes.
+    pub(crate) fn stem(&self) -> Stem {
+        let path = self.path.as_ref().filter(|_| !self.any_case);
+        path.and_then(Pattern::literal).map(Stem::of).unwrap_or_default()
     }
 
     /// Whether it takes everything of those for whom it is.

@@ -115,7 +115,7 @@ impl AccessLog {
             }
             (lines, is_well) = (written, appended.is_ok());
             // The room that a burst needed is given back.
-            lines.shrink_to(lines.len() * 4);
+            lines.shrink_to(lines.len().max(WAITING_BYTES_MAX / 16) * 4);
             lines.clear();
         }
     }

@@ -30,8 +30,9 @@ impl Tracer {
         if !plan.has_spans(side) {
             return None;
         }
-        let caller = Context::read(headers);
-        let decided = caller.map_or_else(|| Context::decision(headers), |caller| caller.is_sampled);
+        let named = Context::is_named(headers).then_some(headers);
+        let caller = named.and_then(Context::read);
+        let decided = caller.map_or_else(|| named.and_then(Context::decision), |caller| caller.is_sampled);
         decided.unwrap_or_else(|| plan.samples(side, headers)).then(|| {
             let tags = plan.objects.side(side).tags.iter().flatten();
             Box::new(Trace {

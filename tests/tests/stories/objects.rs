@@ -108,10 +108,7 @@ async fn a_file_is_taken_whole_or_not_at_all_and_each_change_can_be_taken_back()
             "{bad}:16: spec.http[0].match[0].headers.x-test: has more than one of exact"
         )],
     );
-    assert_has(
-        &refused,
-        &[&format!("{bad}:21: spec.http[1].timeout: has no unit")],
-    );
+    assert_has(&refused, &[&format!("{bad}:21: spec.http[1].timeout: has no unit")]);
     assert_has(
         &refused,
         &[&format!(

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     identity::TrustDomain,
     model::{Endpoint, Labels, Namespace, View},
-    rules::{Rule, Ruling},
+    rules::{Rule, Ruling, Stem},
 };
 
 /// Whose policies they are.
@@ -47,7 +47,16 @@ struct Named {
 impl Named {
     fn rule_for(&self, call: &Call<'_>, mesh: &[TrustDomain]) -> Option<usize> {
         let grants = self.policy.action == Action::Allow;
-        self.policy.rules.iter().position(|rule| rule.takes(call, mesh, grants))
+        // A path that is left open, or has a second reading, is shown to every rule.
+        let path = call
+            .request
+            .map(|request| request.path)
+            .filter(|path| !path.text.is_empty() && path.decoded.is_none());
+        let path = path.map(|path| Stem::of(&path.text));
+        self.policy
+            .rules
+            .iter()
+            .position(|rule| path.is_none_or(|path| rule.stem.may_begin(path)) && rule.takes(call, mesh, grants))
     }
 }
 

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     identity::TrustDomain,
     model::Labels,
-    rules::{Field, Metadata},
+    rules::{Field, Metadata, Stem},
 };
 
 /// With it a policy is only tried.
@@ -49,6 +49,8 @@ pub(super) struct PolicyRule {
     to: Vec<Vec<Term>>,
     /// All of them.
     when: Vec<Term>,
+    /// Of the paths in `to`.
+    pub(super) stem: Stem,
 }
 
 impl PolicyRule {
@@ -133,9 +135,15 @@ pub(super) fn read_rule(rule: &Field<'_>, action: &Action, own: &crate::model::N
         };
         items.iter().map(read).collect()
     };
+    let from = list("from", "source", &|source| read_source(source, own));
+    let to: Vec<Vec<Term>> = list("to", "operation", &|operation| read_operation(operation, own));
     let read = PolicyRule {
-        from: list("from", "source", &|source| read_source(source, own)),
-        to: list("to", "operation", &|operation| read_operation(operation, own)),
+        stem: Stem::common(
+            to.iter()
+                .map(|terms| terms.iter().find_map(Term::stem).unwrap_or_default()),
+        ),
+        from,
+        to,
         when: rule
             .get("when")
             .items()

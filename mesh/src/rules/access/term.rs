@@ -13,7 +13,7 @@ use super::{
 use crate::{
     identity::{SpiffeId, TrustDomain},
     model::Namespace,
-    rules::{Field, net::Net},
+    rules::{Field, Stem, net::Net},
 };
 
 /// What a term looks at.
@@ -134,6 +134,15 @@ impl Term {
             values: any,
             not: none,
         })
+    }
+
+    /// What the paths begin with that it takes, if it is about paths.
+    pub(super) fn stem(&self) -> Option<Stem> {
+        let stem = |test: &Test| match test {
+            Test::Text(Text::Exact(start) | Text::Prefix(start)) => Stem::of(start),
+            _ => Stem::default(),
+        };
+        (self.attribute == Attribute::Path).then(|| Stem::common(self.values.iter().map(stem)))
     }
 
     /// Whether a call fits. `mesh` are the trust domains of the own mesh. Where the rule `grants`, doubts speak against the call.
