@@ -22,6 +22,7 @@ mod rules;
 mod sidecars;
 mod telemetry;
 mod tunnels;
+mod variants;
 
 use std::{path::PathBuf, time::Duration};
 

@@ -3,51 +3,15 @@
 
 use std::path::Path;
 
-use anyhow::Context as _;
 use serde_json::{Value, json};
 
-use crate::{
-    Bench,
-    contender::Contender::Isthmus,
-    load::{self, Tally},
-    ours::{NAMESPACE, Region},
-    report::{Report, Rounds},
-};
+use crate::{Bench, ours::NAMESPACE, report::Report, variants};
 
 const RULES: usize = 1_000;
 const RULES_EACH: usize = 20;
-const CONNECTIONS: usize = 32;
 
 pub(crate) async fn run(bench: &Bench, dir: &Path, report: &mut Report) -> anyhow::Result<()> {
-    let ours = bench.programs.first().context("our program comes first")?;
-    let mut sides = Vec::new();
-    for name in ["ruled", "free"] {
-        let mut region = Region::form(bench, ours, &dir.join(name)).await?;
-        if name == "ruled" {
-            region.apply(&objects()).await?;
-        }
-        let (_, callee) = region.proxy("callee", Some(&bench.backend)).await?;
-        let (outbound, caller) = region.proxy("caller", None).await?;
-        sides.push((region, outbound, [callee, caller]));
-    }
-    let requests = [load::get(&format!("pay.{NAMESPACE}"), "/")];
-    let mut rounds = [Rounds::new(), Rounds::new()];
-    for _ in 0..bench.args.rounds {
-        for ((_, outbound, proxies), rounds) in sides.iter().zip(&mut rounds) {
-            let tally = Tally::default();
-            let load = load::http(&tally, *outbound, &requests, CONNECTIONS);
-            let pids = [proxies[0].pid, proxies[1].pid];
-            let sample = bench.sample(Isthmus, &pids, &tally, load).await?;
-            rounds.entry(Isthmus).or_default().push(sample);
-        }
-    }
-    let [ruled, free] = rounds;
-    report.cpu(
-        "pair, 1,000 rules and 1,000 access rules: CPU of a request",
-        &ruled,
-        &[],
-    );
-    report.cpu("pair, without rules: CPU of a request", &free, &[]);
+    let [ruled, free] = variants::compare(bench, dir, [objects(), Vec::new()]).await?;
     report.ratio("rules over none: CPU of a request", &ruled, &free, 1.05);
     Ok(())
 }

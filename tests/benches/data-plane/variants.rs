@@ -1,0 +1,50 @@
+//! Pairs of our proxies that differ in their region's objects only. They run at the same time on the same core, so that the machine's noise,
+//! which is larger than their difference, hits all alike.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use futures_util::future::try_join_all;
+use serde_json::Value;
+
+use crate::{
+    Bench,
+    contender::Contender::Isthmus,
+    load::{self, Tally},
+    ours::{NAMESPACE, Region},
+    report::Rounds,
+};
+
+const CONNECTIONS: usize = 32;
+
+pub(crate) async fn compare<const N: usize>(
+    bench: &Bench,
+    dir: &Path,
+    variants: [Vec<Value>; N],
+) -> anyhow::Result<[Rounds; N]> {
+    let ours = bench.programs.first().context("our program comes first")?;
+    let mut pairs = Vec::new();
+    for (at, objects) in variants.iter().enumerate() {
+        let mut region = Region::form(bench, ours, &dir.join(at.to_string())).await?;
+        if !objects.is_empty() {
+            region.apply(objects).await?;
+        }
+        let (_, callee) = region.proxy("callee", Some(&bench.backend)).await?;
+        let (outbound, caller) = region.proxy("caller", None).await?;
+        pairs.push((region, outbound, [callee, caller]));
+    }
+    let requests = &[load::get(&format!("pay.{NAMESPACE}"), "/")];
+    let mut rounds = [(); N].map(|()| Rounds::new());
+    for _ in 0..bench.args.rounds {
+        let samples = pairs.iter().map(|(_, outbound, [callee, caller])| async move {
+            let tally = Tally::default();
+            let load = load::http(&tally, *outbound, requests, CONNECTIONS);
+            bench.sample(Isthmus, &[callee.pid, caller.pid], &tally, load).await
+        });
+        for (mut sample, rounds) in try_join_all(samples).await?.into_iter().zip(&mut rounds) {
+            sample.disturbance = None; // They are meant to run beside each other.
+            rounds.entry(Isthmus).or_default().push(sample);
+        }
+    }
+    Ok(rounds)
+}
