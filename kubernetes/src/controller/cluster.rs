@@ -75,10 +75,11 @@ impl Cluster {
         })
     }
 
-    /// Takes news of a pod; says whether they matter.
+    /// Takes news of a pod; says whether they matter: only the first and the last pod of a kin do.
     pub(super) fn pod(&mut self, event: Event<Pod>) -> bool {
+        let (is_list, before) = (matches!(event, Event::InitDone), self.kins.len());
         let kins = &mut self.kins;
-        self.pods.take(event, |pod| {
+        let is_new = self.pods.take(event, |pod| {
             let kin = kin(pod).map(|kin| match kins.get(&kin) {
                 Some(known) => Arc::clone(known),
                 None => {
@@ -88,7 +89,8 @@ impl Cluster {
                 }
             });
             (mem::take(&mut pod.metadata), kin)
-        })
+        });
+        is_new && (is_list || kins.len() > before || kins.iter().any(|kin| Arc::strong_count(kin) == 1))
     }
 
     /// What the registry should have. None before all Services and pods are known: what is missing would be taken for deleted.
@@ -384,12 +386,17 @@ mod tests {
             "its status changed"
         );
         assert!(!cluster.service(Event::Apply(pay())));
-        cluster.pod(Event::Apply(pod("pay-2", "pay", "pay")));
-        cluster.pod(Event::Delete(pod("pay-1", "pay", "pay")));
+        assert!(!cluster.pod(Event::Apply(pod("pay-2", "pay", "pay"))));
+        assert!(!cluster.pod(Event::Delete(pod("pay-1", "pay", "pay"))));
         assert_eq!(cluster.wanted(&eu()), before, "the same account");
-        cluster.pod(Event::Apply(pod("pay-3", "pay", "other")));
+        assert!(cluster.pod(Event::Apply(pod("pay-3", "pay", "other"))));
         assert_ne!(cluster.wanted(&eu()), before);
         assert_eq!(cluster.kins.len(), 2);
+        assert!(
+            cluster.pod(Event::Delete(pod("pay-3", "pay", "other"))),
+            "the last of its kin"
+        );
+        cluster.pod(Event::Apply(pod("pay-3", "pay", "other")));
 
         // A new list without the Service: it was deleted while nobody watched.
         cluster.service(Event::Init);

@@ -21,7 +21,7 @@ use kube::{
 };
 use mesh::{
     model::{RegionId, View},
-    rules::Rule,
+    rules::{Rule, Ruling},
     runtime::clock,
     subscribe::Views,
 };
@@ -107,7 +107,7 @@ async fn follow(
             // Fails only when its writer is gone, with which this ends.
             Ok(_) = views.changed() => {
                 let newest = views.load();
-                let is_same = newest.has_same_objects(&view);
+                let is_same = newest.has_same_objects(&view) || newest.region() == view.region() && exported(&newest).eq(exported(&view));
                 view = newest;
                 if is_same {
                     continue;
@@ -162,6 +162,10 @@ fn alive(namespaces: &Store<DynamicObject>) -> Vec<String> {
 fn has_label(object: &DynamicObject, (key, value): (&str, &str)) -> bool {
     let labels = object.metadata.labels.as_ref();
     labels.and_then(|labels| labels.get(key)).map(String::as_str) == Some(value)
+}
+
+fn exported(view: &View) -> impl Iterator<Item = &Arc<Ruling>> {
+    view.objects().filter(|ruling| matches!(ruling.rule, Rule::Exported(_)))
 }
 
 /// What all regions export.
