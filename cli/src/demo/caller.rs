@@ -71,7 +71,10 @@ fn line(at_ms: i64, figures: &Figures) -> String {
         .iter()
         .map(|(region, count)| format!(" {region}={count}"));
     let refused = (figures.refused > 0).then(|| format!(" refused={}", figures.refused));
-    let failure = figures.failure.iter().map(|failure| format!(" ({failure})"));
+    let failure = figures
+        .failure
+        .iter()
+        .map(|failure| format!(" ({})", failure.replace('\n', "; ")));
     let rest: String = served.chain(refused).chain(failure).collect();
     format!(
         "{at_ms} requests={} failed={failed} slowest_ms={slowest}{rest}",
