@@ -310,7 +310,7 @@ async fn build(config: Config, outer: Stop, inner: Tasks, bounds: Bounds) -> Res
             Some(serving.await?.address)
         }
     };
-    let drainer = Drainer::new(draining, ready.clone());
+    let drainer = Drainer::new(draining, ready.clone(), inbound.clone());
     let parts = reload::Parts {
         services,
         attachment: Arc::clone(&attachment),

@@ -13,7 +13,10 @@ mod settings;
 use std::{
     collections::HashMap,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -118,6 +121,7 @@ pub(crate) struct Shared {
     pub(crate) capacity: Capacity,
     /// Connections of each caller. Guards the counts only.
     pub(crate) callers: Mutex<Ledger<SpiffeId>>,
+    pub(crate) is_leaving: AtomicBool,
     pub(crate) accept: Stop,
     pub(crate) drain: Drain,
 }
@@ -223,6 +227,7 @@ impl Inbound {
             workers: deps.workers,
             memory: deps.memory,
             capacity,
+            is_leaving: AtomicBool::new(false),
             callers: Mutex::new(Ledger::new(callers_max)),
             accept: deps.accept,
             drain: deps.drain,
@@ -264,5 +269,11 @@ impl Inbound {
     pub fn serve(&self, served: Vec<Served>) {
         self.shared.served.store(Arc::new(served));
         self.shared.renewed.send_replace(());
+    }
+
+    /// The workload goes away. Callers without a sidecar do not hear that from the registry: from now on connections of HTTP/1 end with their
+    /// next answer, so that such callers connect elsewhere before the application stops.
+    pub(crate) fn leave(&self) {
+        self.shared.is_leaving.store(true, Ordering::Relaxed);
     }
 }

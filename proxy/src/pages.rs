@@ -25,6 +25,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     app::Error,
+    inbound::Inbound,
     outbound::{Missing, Outbound},
     reload::Settings,
     telemetry::Telemetry,
@@ -153,19 +154,21 @@ pub(crate) fn access_log(telemetry: Arc<Telemetry>) -> Router {
     Router::new().route("/access-log", post(page)).with_state(telemetry)
 }
 
-/// Tells the registry and the readiness page that this workload goes away. Traffic goes on.
+/// Tells the registry, the readiness page and callers that this workload goes away. Traffic goes on.
 #[derive(Clone)]
 pub(crate) struct Drainer {
     draining: watch::Sender<bool>,
     ready: Ready,
+    inbound: Inbound,
     held: Arc<OnceLock<Pending>>,
 }
 
 impl Drainer {
-    pub(crate) fn new(draining: watch::Sender<bool>, ready: Ready) -> Self {
+    pub(crate) fn new(draining: watch::Sender<bool>, ready: Ready, inbound: Inbound) -> Self {
         Self {
             draining,
             ready,
+            inbound,
             held: Arc::default(),
         }
     }
@@ -173,6 +176,7 @@ impl Drainer {
     pub(crate) fn begin(&self) {
         self.held.get_or_init(|| self.ready.hold("draining"));
         self.draining.send_replace(true);
+        self.inbound.leave();
     }
 
     /// `POST /drain`: for a hook before the stop. What is on its way is answered; the stop itself comes by signal.

@@ -137,7 +137,7 @@ pub(crate) trait Respond: WriteBody {
     /// Ready when the asker does not want an answer any more.
     fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
-    /// The next request need not begin where this one seems to end: where that matters, the connection ends with this answer.
+    /// The next request need not begin where this one seems to end, or should go elsewhere: where that matters, the connection ends with this answer.
     fn distrust(&mut self) {}
 
     /// The answer does not reach its end, and nobody shall take it for whole.

@@ -1,7 +1,11 @@
 //! Deliver: one request of the mesh, to the application and its answer back. Who calls is written into each request by this proxy
 //! and nobody else; how it came, over HTTP/1 or HTTP/2, makes no difference to the application.
 
-use std::{convert::Infallible, sync::Arc, task::Poll};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering},
+    task::Poll,
+};
 
 use http::{
     HeaderValue, Method, Response, StatusCode, Version,
@@ -345,6 +349,9 @@ impl Caller {
         respond: &mut impl Respond,
     ) -> (Handled, Option<Cutter>) {
         let is_grpc = call.is_grpc;
+        if self.local.shared.is_leaving.load(Ordering::Relaxed) {
+            respond.distrust();
+        }
         let Err(fault) = self.stages(call, &mut *body, respond).await else {
             return (Handled::Whole, None);
         };

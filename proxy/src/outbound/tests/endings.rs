@@ -185,3 +185,19 @@ async fn a_switch_that_nobody_asked_for_is_a_502() {
     assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
     world.tasks.stop().order();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workload_that_goes_away_ends_connections_with_their_next_answer() {
+    let mut world = World::new();
+    let application = world.application("near").await;
+    let workload = world.workload("ep-1", "pay.shop", "eu", application);
+    world.publish();
+    workload.inbound.leave();
+    let get = "GET / HTTP/1.1\r\nHost: pay.shop\r\n\r\n";
+    let answer = crate::testing::by_hand(&world, "web", &workload, mesh::identity::ALPN_HTTP1, get).await;
+    assert!(
+        answer.starts_with("HTTP/1.1 200") && answer.contains("connection: close"),
+        "{answer}"
+    );
+    world.tasks.stop().order();
+}
