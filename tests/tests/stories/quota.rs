@@ -103,7 +103,7 @@ async fn copies_of_a_service_let_a_callers_limit_in_together() {
     assert!((0.85..1.2).contains(&part), "{part} of the limit: {tallies:?}");
 }
 
-/// The objects of Istio's task for rate limits: one request a minute for a page through the ingress, whichever copy takes it, and ten a minute at each
+/// The objects of Istio's task for rate limits: one request a minute for a page through the ingress, and ten a minute at each
 /// copy of the page.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rate_limits_of_envoy_are_kept_as_istio_teaches_them() {
@@ -156,18 +156,16 @@ async fn rate_limits_of_envoy_are_kept_as_istio_teaches_them() {
     assert_eq!(words, ["created"; 4], "{findings:?}");
 
     let get = async |host: &str, path: &str| client::get(web.outbound, host, path).await.unwrap();
-    eventually("the limits are known", async || {
-        match get("ingress.shop", "/page").await.status {
-            429 => Ok(()),
-            other => Err(anyhow::anyhow!("{other}")),
+    // A copy lets in its first request before it hears of the other's: one refusal says nothing of the next request.
+    eventually("the limit is used up", async || {
+        for _ in 0..40 {
+            let reply = get("ingress.shop", "/page").await;
+            let told = (reply.status, reply.header("x-envoy-ratelimited"));
+            anyhow::ensure!(told == (429, "true".to_owned()), "{told:?}");
         }
+        Ok(())
     })
     .await;
-    let refused = get("ingress.shop", "/page").await;
-    assert_eq!(
-        (refused.status, refused.header("x-envoy-ratelimited")),
-        (429, "true".to_owned())
-    );
     for _ in 0..20 {
         assert_eq!(get("ingress.shop", "/other").await.status, 200);
     }

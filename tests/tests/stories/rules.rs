@@ -78,8 +78,12 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
     assert_eq!(admin.apply(&rules).await.0, ["unchanged", "unchanged"]);
     for web in [&near, &far] {
         eventually("the rules hold", async || {
-            let reply = ask(web, "GET", "/", Some("true")).await.text();
-            if reply == "west-pay-2" { Ok(()) } else { Err(reply) }
+            // Without rules each answer is right by chance.
+            for _ in 0..40 {
+                let reply = ask(web, "GET", "/", Some("true")).await.text();
+                anyhow::ensure!(reply == "west-pay-2", "{reply}");
+            }
+            Ok(())
         })
         .await;
         for _ in 0..50 {
