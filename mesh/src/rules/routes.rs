@@ -198,7 +198,14 @@ pub struct HeaderChanges {
 
 impl HeaderChanges {
     /// Makes them.
+    #[inline]
     pub fn apply(&self, headers: &mut HeaderMap) {
+        if !self.is_empty() {
+            self.change(headers);
+        }
+    }
+
+    fn change(&self, headers: &mut HeaderMap) {
         for name in &self.remove {
             headers.remove(name);
         }

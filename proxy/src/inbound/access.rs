@@ -231,6 +231,9 @@ impl Guard {
     }
 
     fn decide(&self, access: &Access, origin: &Origin, asked: Option<Asked<'_>>) -> Result<(), Because> {
+        if origin.call(asked, |call| access.passes(call)) {
+            return Ok(());
+        }
         let (refusal, notes) = origin.call(asked, |call| (access.judge(call).refusal(), access.notes(call)));
         for note in notes {
             match note {

@@ -64,8 +64,11 @@ pub(crate) struct Copied<B> {
 }
 
 impl<B: ReadBody> Copied<B> {
-    /// Where the rule orders no copy, the body just passes.
-    pub(crate) fn new(local: &Arc<Local>, entry: &Entry, call: &Call, body: B) -> Self {
+    /// Where no rule orders a copy, the body just passes.
+    pub(crate) fn new(local: &Arc<Local>, entry: Option<&Entry>, call: &Call, body: B) -> Self {
+        let Some(entry) = entry.filter(|entry| !entry.mirrors.is_empty()) else {
+            return Self { body, copy: None };
+        };
         let mirrors = entry.rule.mirrors.iter().zip(&entry.mirrors);
         let drawn = mirrors.filter(|(mirror, _)| mirror.percent.takes(fastrand::f64()));
         let to: Vec<_> = drawn.filter_map(|(_, target)| target.clone()).collect();

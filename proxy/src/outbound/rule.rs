@@ -9,24 +9,18 @@ use http::{
     uri::{Authority, PathAndQuery},
 };
 use mesh::{
-    route::Entry,
+    route::{Entry, Target},
     rules::{Action, Backend, Cors, Match, PathChange, Pattern, Redirect, Rewrite},
 };
 
 use super::{
     fault,
-    mirror::Copied,
     refusal::Refusal,
-    retry,
-    route::Slot,
+    route::{Route, Slot},
     serve::{Ended, Local, Trail},
     terms::{self, Terms},
 };
-use crate::hop::{
-    body::{ReadBody, Respond},
-    call::Call,
-    exchange,
-};
+use crate::hop::{body::Respond, call::Call, exchange};
 
 /// A rule, and by which of its matches it took the request.
 pub(crate) struct Taken<'a> {
@@ -41,27 +35,42 @@ impl Taken<'_> {
     }
 }
 
-/// Carries it out.
-pub(crate) async fn carry_out(
-    local: &Arc<Local>,
-    taken: Taken<'_>,
+/// How a request goes on that its rule did not answer.
+pub(crate) struct Way<'a> {
+    pub(crate) entry: &'a Entry,
+    backend: &'a Backend,
+    /// None = to the service that was asked for.
+    pub(crate) elsewhere: Option<(Arc<Slot>, Arc<Route>)>,
+    /// The page that asks, if it may.
+    origin: Option<HeaderValue>,
+}
+
+impl Way<'_> {
+    pub(crate) fn terms(&self) -> Terms<'_> {
+        let rule = &self.entry.rule;
+        Terms::new(rule, self.backend, rule.cors.as_ref().zip(self.origin.as_ref()))
+    }
+}
+
+/// Carries it out for a request to `asked`; none = the request is answered.
+pub(crate) async fn carry_out<'a>(
+    local: &Local,
+    asked: &Target,
+    taken: Taken<'a>,
     call: &mut Call,
-    body: impl ReadBody,
     respond: &mut impl Respond,
     trail: &mut Trail,
-) -> Result<(), Ended> {
+) -> Result<Option<Way<'a>>, Ended> {
     trail.rule = Some(Arc::clone(&taken.entry.name));
     if let Some(trace) = &mut trail.trace {
         trace.ruled(&taken.entry.name);
     }
     let rule = &*taken.entry.rule;
-    let origin = call.head.headers.get(ORIGIN).cloned();
-    let asker = rule
-        .cors
-        .as_ref()
-        .zip(origin.as_ref())
-        .filter(|(cors, origin)| is_welcome(cors, origin));
-    if let Some((cors, origin)) = asker.filter(|_| is_preflight(call)) {
+    let welcome = |cors| call.head.headers.get(ORIGIN).filter(|origin| is_welcome(cors, origin));
+    let origin = rule.cors.as_ref().and_then(welcome).cloned();
+    if let (Some(cors), Some(origin)) = (&rule.cors, &origin)
+        && is_preflight(call)
+    {
         return answer(respond, preflight(cors, origin), "").await;
     }
     if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
@@ -84,21 +93,37 @@ pub(crate) async fn carry_out(
         }
         Action::Send(_) => {}
     }
-    let (backend, slot) = choose(local, taken.entry).await?;
-    let route = slot.load();
-    trail.route = Some(Arc::clone(&route));
+    let (backend, target) = draw(taken.entry)?;
+    let mut elsewhere = None;
+    if target != asked {
+        let slot = local.find_target(target).await?;
+        slot.used();
+        let route = slot.load();
+        trail.route = Some(Arc::clone(&route));
+        elsewhere = Some((slot, route));
+    }
     if let Some(rewrite) = &rule.rewrite {
         change_target(call, rewrite, taken.path())?;
     }
     rule.headers.request.apply(&mut call.head.headers);
     backend.headers.request.apply(&mut call.head.headers);
-    let terms = Terms::new(rule, backend, asker);
-    let body = Copied::new(local, taken.entry, call, body);
-    retry::deliver(local, &slot.budget, &route, terms, call, body, respond, trail).await
+    Ok(Some(Way {
+        entry: taken.entry,
+        backend,
+        elsewhere,
+        origin,
+    }))
 }
 
-/// Draws one of the places to which a rule leads, and finds the way there.
-pub(crate) async fn choose<'a>(local: &Local, entry: &'a Entry) -> Result<(&'a Backend, Arc<Slot>), Refusal> {
+/// The route of a connection that a rule takes.
+pub(crate) async fn choose(local: &Local, entry: &Entry) -> Result<Arc<Route>, Refusal> {
+    let slot = local.find_target(draw(entry)?.1).await?;
+    slot.used();
+    Ok(slot.load())
+}
+
+/// One of the places to which a rule leads.
+fn draw(entry: &Entry) -> Result<(&Backend, &Target), Refusal> {
     let Some((backend, target)) = entry.pick(fastrand::f64()) else {
         return Err(Refusal::no_backend(
             &entry.name,
@@ -115,15 +140,16 @@ pub(crate) async fn choose<'a>(local: &Local, entry: &'a Entry) -> Result<(&'a B
         let to = format!("{}{subset}", backend.to.host);
         return Err(Refusal::no_backend(&entry.name, &to, backend.missing));
     };
-    let slot = local.find_target(target).await?;
-    slot.used();
-    Ok((backend, slot))
+    Ok((backend, target))
 }
 
-async fn answer(respond: &mut impl Respond, head: http::response::Parts, text: &str) -> Result<(), Ended> {
-    exchange::say(respond, head, text.to_owned())
-        .await
-        .map_err(|_| Ended::Left)
+async fn answer(
+    respond: &mut impl Respond,
+    head: http::response::Parts,
+    text: &str,
+) -> Result<Option<Way<'static>>, Ended> {
+    let said = Box::pin(exchange::say(respond, head, text.to_owned())).await;
+    said.map(|()| None).map_err(|_| Ended::Left)
 }
 
 fn is_welcome(cors: &Cors, origin: &HeaderValue) -> bool {

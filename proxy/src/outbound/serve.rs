@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use foldhash::fast::RandomState;
 use mesh::{
     ops::chain,
     route::{Decision, Target},
@@ -15,14 +16,13 @@ use mesh::{
 
 use super::{
     Shared, admit, internet,
+    mirror::Copied,
     refusal::{self, Refusal},
     retry,
     route::{Member, Route, Slot},
     routes::{Missing, Routes},
-    rule::{self, Taken},
-    target,
-    terms::Terms,
-    tunnel,
+    rule::{self, Taken, Way},
+    target, tunnel,
 };
 use crate::{
     hop::{
@@ -46,9 +46,9 @@ pub(crate) struct Local {
     /// Serves what comes over HTTP/2.
     pub(crate) crew: Arc<Crew<Request>>,
     /// Guards what names led to, between tasks of this thread.
-    names: Mutex<HashMap<Box<str>, Arc<Slot>>>,
+    names: Mutex<HashMap<Box<str>, Arc<Slot>, RandomState>>,
     /// Guards where rules led to, likewise.
-    targets: Mutex<HashMap<Target, Arc<Slot>>>,
+    targets: Mutex<HashMap<Target, Arc<Slot>, RandomState>>,
 }
 
 /// Why a request ends without an answer of its service.
@@ -89,7 +89,7 @@ impl Local {
         })
     }
 
-    fn names(&self) -> MutexGuard<'_, HashMap<Box<str>, Arc<Slot>>> {
+    fn names(&self) -> MutexGuard<'_, HashMap<Box<str>, Arc<Slot>, RandomState>> {
         // A cache: a panic leaves nothing half done.
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -213,22 +213,21 @@ impl Client {
         shared.meter.charge(shared.health.clock.elapsed())?;
         slot.used();
         if call.is_tunnel() {
-            Box::pin(tunnel::connect(local, &route, taken, body, respond, trail)).await
-        } else if let Some(taken) = taken {
-            Box::pin(rule::carry_out(&self.local, taken, call, body, respond, trail)).await
-        } else {
-            retry::deliver(
-                local,
-                &slot.budget,
-                &route,
-                Terms::default(),
-                call,
-                body,
-                respond,
-                trail,
-            )
-            .await
+            return Box::pin(tunnel::connect(local, &route, taken, body, respond, trail)).await;
         }
+        let mut way = None;
+        if let Some(taken) = taken {
+            way = rule::carry_out(local, &route.target, taken, call, respond, trail).await?;
+            if way.is_none() {
+                return Ok(());
+            }
+        }
+        let way = way.as_ref();
+        let elsewhere = way.and_then(|way| way.elsewhere.as_ref());
+        let (slot, route) = elsewhere.map_or((&slot, &route), |(slot, route)| (slot, route));
+        let body = Copied::new(&self.local, way.map(|way| way.entry), call, body);
+        let terms = way.map(Way::terms).unwrap_or_default();
+        retry::deliver(local, &slot.budget, route, terms, call, body, respond, trail).await
     }
 
     fn refuse(&self, refusal: &Refusal, is_grpc: bool) -> (http::response::Parts, String) {

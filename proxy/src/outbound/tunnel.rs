@@ -46,7 +46,7 @@ pub(crate) async fn connect(
     let mut route = Arc::clone(route);
     if let Some(Taken { entry, .. }) = taken {
         trail.rule = Some(Arc::clone(&entry.name));
-        route = rule::choose(local, entry).await?.1.load();
+        route = rule::choose(local, entry).await?;
         trail.route = Some(Arc::clone(&route));
     }
     let (opened, _in_flight) = open(local, &route, &mut trail.tried).await?;
@@ -121,7 +121,7 @@ async fn follow(local: &Local, near: &TcpStream, route: Arc<Route>) -> Result<Ar
     };
     match route.table.decide_connection(name.as_deref()) {
         Decision::Free => {}
-        Decision::Rule(entry, _) => return Ok(rule::choose(local, entry).await?.1.load()),
+        Decision::Rule(entry, _) => return rule::choose(local, entry).await,
         Decision::Nobody => return Err(Refusal::no_rule(&route, &name.unwrap_or_default())),
     }
     Ok(route)

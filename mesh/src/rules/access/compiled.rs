@@ -295,6 +295,14 @@ impl Access {
         self.decide(&self.deny, &self.allow, call)
     }
 
+    /// Whether policies let a call in and have nothing to write down. Costs less than to find out why.
+    #[must_use]
+    pub fn passes(&self, call: &Call<'_>) -> bool {
+        let takes = |policies: &[Named]| policies.iter().any(|named| named.rule_for(call, &self.mesh).is_some());
+        let lets_in = |deny, allow: &[Named]| !takes(deny) && (allow.is_empty() || takes(allow));
+        lets_in(&self.deny, &self.allow) && lets_in(&self.tried_deny, &self.tried_allow) && !takes(&self.audit)
+    }
+
     fn decide(&self, deny: &[Named], allow: &[Named], call: &Call<'_>) -> Verdict {
         if let Some(because) = self.first(deny, call) {
             return Verdict::Refused(because);

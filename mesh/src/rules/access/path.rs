@@ -16,6 +16,14 @@ impl<'a> Path<'a> {
     /// Reads the path of a request, without its query.
     #[must_use]
     pub fn new(raw: &'a str) -> Self {
+        // One pass for nearly all paths.
+        let mut pairs = std::iter::once(0).chain(raw.bytes()).zip(raw.bytes());
+        if !pairs.any(|pair| matches!(pair, (_, b'%' | b'\\' | b';') | (b'/', b'.' | b'/'))) {
+            return Self {
+                text: Cow::Borrowed(raw),
+                decoded: None,
+            };
+        }
         let is_plain = |text: &str| !text.contains(['%', '\\']) && !text.contains("/.");
         let text = if is_plain(raw) {
             Cow::Borrowed(raw)
