@@ -6,9 +6,12 @@ mod context;
 mod edge;
 mod export;
 mod log;
+mod otlp;
+mod party;
 mod plan;
 mod seen;
 mod settings;
+mod spool;
 mod tally;
 mod taps;
 mod trace;
@@ -32,25 +35,22 @@ use tokio::time::Instant;
 
 pub use self::settings::Settings;
 pub(crate) use self::{
-    edge::{Edge, Party},
+    edge::Edge,
+    party::Party,
     seen::{Counted, Watched},
     trace::Trace,
 };
 use self::{
-    edge::{Edges, Reporter},
-    log::{AccessLog, Entry},
-    plan::Plan,
-    tally::Told,
-    taps::Taps,
-    trace::Tracer,
+    edge::Edges, log::Entry, party::Reporter, plan::Plan, spool::Spool, tally::Told, taps::Taps, trace::Tracer,
 };
+use crate::hop::headers::REQUEST_ID;
 
 /// Shared by both sides of a proxy.
 pub struct Telemetry {
     own: Party,
     edges: Arc<Edges>,
     plan: Arc<ArcSwap<Plan>>,
-    log: Arc<AccessLog>,
+    log: Arc<Spool>,
     /// For requests that name nothing in the mesh.
     nowhere: Arc<Edge>,
     /// For requests to hosts outside the mesh, and for opaque connections there.
@@ -77,7 +77,7 @@ impl Telemetry {
         metrics.append(move |text| shown.render(&planned.load_full().objects, text));
         let to = |word, protocol| {
             edges.get(
-                edge::labels(Reporter::Source, &own, &Party::unknown(), word, protocol),
+                party::labels(Reporter::Source, &own, &Party::unknown(), word, protocol),
                 None,
             )
         };
@@ -99,7 +99,7 @@ impl Telemetry {
                 variable: settings.variable,
                 region: own.region().to_owned(),
             }),
-            log: AccessLog::new(settings.access_log_file, metrics, tasks),
+            log: log::start(settings.access_log_file, metrics, tasks),
             plan,
             own,
             edges,
@@ -117,7 +117,7 @@ impl Telemetry {
         let region = endpoint.map(|endpoint| endpoint.locality.region.as_str());
         let callee = Callee::new(service.clone(), version.unwrap_or_default(), region.unwrap_or_default());
         self.edges.get(
-            edge::labels(Reporter::Source, &self.own, &there, &service.to_string(), protocol),
+            party::labels(Reporter::Source, &self.own, &there, &service.to_string(), protocol),
             Some((callee, None)),
         )
     }
@@ -139,7 +139,7 @@ impl Telemetry {
         service: &ServiceName,
         protocol: Protocol,
     ) -> Arc<Edge> {
-        let labels = edge::labels(Reporter::Destination, caller, &self.own, &service.to_string(), protocol);
+        let labels = party::labels(Reporter::Destination, caller, &self.own, &service.to_string(), protocol);
         let told = visitor.map(|id| (received(service), Some(Caller::Foreign(id))));
         self.edges.get(labels, told)
     }
@@ -150,7 +150,7 @@ impl Telemetry {
         let service = service.map_or_else(|| "unknown".to_owned(), ToString::to_string);
         let caller = Party::unknown();
         self.edges.get(
-            edge::labels(Reporter::Plain, &caller, &self.own, &service, protocol),
+            party::labels(Reporter::Plain, &caller, &self.own, &service, protocol),
             told,
         )
     }
@@ -215,7 +215,7 @@ impl Telemetry {
             }
         }
         let is_logged = plan.logs(side, outcome, || {
-            trace.is_some() || plan.samples(side, &over.head.headers)
+            trace.is_some() || plan.samples(side, over.head.headers.get(REQUEST_ID))
         });
         let is_sought = !over.is_tunnel && (trace.is_some() || self.taps.wants(over, outcome, duration));
         if !is_logged && !is_sought && trace.is_none() {
@@ -227,13 +227,14 @@ impl Telemetry {
             self.taps.put(over, outcome, duration, &parties, id.as_deref());
         }
         if is_logged {
-            self.log.write(&Entry {
+            let entry = Entry {
                 over,
                 outcome,
                 duration,
                 parties: &parties,
                 trace: id.as_deref(),
-            });
+            };
+            self.log.add(|line| entry.write(line));
         }
         if let Some(trace) = trace {
             trace.end(over, outcome, &parties);

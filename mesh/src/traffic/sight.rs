@@ -19,6 +19,9 @@ fn is_hidden(char: char) -> bool {
 /// A text as it may be told: nobody writes to an operator's terminal through a path.
 #[must_use]
 pub fn told_text(text: &str) -> String {
+    if text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        return text.to_owned();
+    }
     // It may be kept for long, so it never takes more room than it may have.
     let mut told = String::with_capacity(text.len().min(TEXT_BYTES_MAX));
     for char in text.chars().filter(|char| !is_hidden(*char)) {

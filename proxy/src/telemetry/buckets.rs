@@ -77,9 +77,12 @@ impl Buckets {
     }
 
     pub(super) fn record(&self, value: u64) {
-        let at = self.kind.bounds().partition_point(|bound| *bound < value);
+        // Most values are below the first few bounds.
+        let at = self.kind.bounds().iter().take_while(|bound| **bound < value).count();
         self.counts[at].fetch_add(1, Ordering::Relaxed);
-        self.sum.fetch_add(value, Ordering::Relaxed);
+        if value > 0 {
+            self.sum.fetch_add(value, Ordering::Relaxed);
+        }
     }
 
     /// Writes Prometheus' lines.

@@ -79,10 +79,9 @@ fn b3(text: &str) -> Option<Context> {
 }
 
 impl Context {
-    /// Whether any header is about a trace. One look at all names costs less than a search for each.
-    pub(super) fn is_named(headers: &HeaderMap) -> bool {
-        let mut names = headers.keys().map(HeaderName::as_str);
-        names.any(|name| matches!(name, "traceparent" | "b3") || name.starts_with("x-b3-"))
+    /// Whether a header is about a trace.
+    pub(super) fn is_in(name: &str) -> bool {
+        matches!(name, "traceparent" | "b3") || name.starts_with("x-b3-")
     }
 
     /// What a request's headers say; none when they say nothing that makes sense.

@@ -5,184 +5,30 @@ use std::{
     collections::{BTreeMap, HashMap},
     fmt::Write,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use arc_swap::ArcSwap;
 use mesh::{
-    identity::SpiffeId,
-    model::{Protocol, RegionId, WorkloadId},
+    model::Protocol,
     ops::Metrics,
     rules::telemetry::{Metric, Side, Telemetry},
     traffic::Counts,
 };
 use metrics::Counter;
-use opentelemetry_proto::tonic::resource::v1::Resource;
 
 use super::{
-    Settings,
     buckets::{Buckets, Kind},
+    party::{Party, Reporter, UNKNOWN, labels},
     tally::{Tally, Told},
-    trace,
 };
-use crate::{config::DEPLOYMENT, hop::relay::Flow};
+use crate::hop::relay::Flow;
 
 /// Most edges; one takes about 50 lines on the page.
 const EDGES_MAX: usize = 500;
 /// Most outcomes of one edge: an application chooses its codes.
 const OUTCOMES_MAX: usize = 100;
-/// Tools skip a series whose labels are empty.
-const UNKNOWN: &str = "unknown";
-
-/// One end of a call.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Party {
-    workload: String,
-    namespace: String,
-    app: String,
-    version: String,
-    region: String,
-    principal: String,
-}
-
-impl Party {
-    /// `label` finds a label of the workload. Without `workload` and `app` its service account names it.
-    pub(crate) fn new<'a>(id: &SpiffeId, region: &RegionId, label: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let (namespace, account) = id.workload().map_or_else(
-            || (UNKNOWN.to_owned(), UNKNOWN.to_owned()),
-            |(namespace, account)| (namespace.to_string(), account.to_string()),
-        );
-        let label = |key| label(key).filter(|value| !value.is_empty());
-        let workload = label("workload").or_else(|| label(DEPLOYMENT));
-        let workload = workload.map_or(account, str::to_owned);
-        Self {
-            app: label("app").map_or_else(|| workload.clone(), str::to_owned),
-            version: label("version").unwrap_or("latest").to_owned(),
-            region: region.to_string(),
-            principal: id.to_string(),
-            workload,
-            namespace,
-        }
-    }
-
-    /// Nobody that is known.
-    pub(crate) fn unknown() -> Self {
-        let unknown = || UNKNOWN.to_owned();
-        Self {
-            workload: unknown(),
-            namespace: unknown(),
-            app: unknown(),
-            version: "latest".to_owned(),
-            region: unknown(),
-            principal: unknown(),
-        }
-    }
-
-    /// Its SPIFFE ID.
-    pub(super) fn principal(&self) -> &str {
-        &self.principal
-    }
-
-    pub(super) fn region(&self) -> &str {
-        &self.region
-    }
-
-    /// How collectors know the workload with this id. Kiali looks for `<app>.<namespace>`.
-    pub(super) fn resource(&self, id: &WorkloadId, settings: &Settings) -> Resource {
-        let own = format!("{}.{}", self.app, self.namespace);
-        let mut attributes = BTreeMap::from([
-            ("service.name", own.as_str()),
-            ("service.namespace", &self.namespace),
-            ("service.instance.id", id.as_str()),
-            ("service.version", &self.version),
-            ("cloud.region", &self.region),
-        ]);
-        attributes.extend(
-            settings
-                .attributes
-                .iter()
-                .map(|(key, value)| (key.as_str(), value.as_str())),
-        );
-        attributes.extend(settings.service_name.as_deref().map(|name| ("service.name", name)));
-        Resource {
-            attributes: attributes
-                .into_iter()
-                .map(|(key, value)| trace::text(key, value))
-                .collect(),
-            ..Resource::default()
-        }
-    }
-
-    fn write(&self, end: &str, text: &mut String) {
-        for (label, value) in [
-            ("workload", &self.workload),
-            ("workload_namespace", &self.namespace),
-            ("app", &self.app),
-            ("version", &self.version),
-            ("canonical_service", &self.app),
-            ("canonical_revision", &self.version),
-            ("cluster", &self.region),
-            ("principal", &self.principal),
-        ] {
-            let _ = write!(text, ",{end}_{label}=\"{}\"", escaped(value));
-        }
-    }
-}
-
-/// Who tells of a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Reporter {
-    /// The caller's proxy.
-    Source,
-    /// The callee's.
-    Destination,
-    /// The callee's, of a caller without mutual TLS.
-    Plain,
-}
-
-/// A label's value, as Prometheus reads it. Workloads choose their own.
-fn escaped(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
-/// The labels of an edge. `service` is `<name>.<namespace>`, or a word for what is none.
-pub(super) fn labels(
-    reporter: Reporter,
-    source: &Party,
-    destination: &Party,
-    service: &str,
-    protocol: Protocol,
-) -> String {
-    let mut text = String::with_capacity(1_024);
-    let (reporter, security) = match reporter {
-        Reporter::Source => ("source", UNKNOWN),
-        Reporter::Destination => ("destination", "mutual_tls"),
-        Reporter::Plain => ("destination", "none"),
-    };
-    let protocol = match protocol {
-        Protocol::Grpc => "grpc",
-        protocol if protocol.is_http() => "http",
-        _ => "tcp",
-    };
-    // A string takes what it is given.
-    let _ = write!(
-        text,
-        "reporter=\"{reporter}\",request_protocol=\"{protocol}\",connection_security_policy=\"{security}\""
-    );
-    source.write("source", &mut text);
-    destination.write("destination", &mut text);
-    let (full, name, namespace) = match service.split_once('.') {
-        Some((name, namespace)) => (format!("{service}.svc.cluster.local"), name, namespace),
-        None => (service.to_owned(), service, UNKNOWN),
-    };
-    let _ = write!(
-        text,
-        ",destination_service=\"{full}\",destination_service_name=\"{name}\",destination_service_namespace=\"{namespace}\""
-    );
-    text
-}
 
 /// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,6 +41,38 @@ pub(crate) struct Outcome {
     pub(crate) flags: &'static str,
 }
 
+/// Requests by how they ended: a list that only grows, so that it is read without a lock. The usual outcome is usually the first.
+#[derive(Debug, Default)]
+struct Outcomes(OnceLock<Box<(Outcome, AtomicU64, Outcomes)>>);
+
+impl Outcomes {
+    fn count(&self, mut outcome: Outcome) {
+        let (mut rest, mut passed) = (self, 0);
+        loop {
+            let (known, count, next) = &**rest.0.get_or_init(|| Box::new((outcome, 0.into(), Self::default())));
+            if *known == outcome {
+                count.fetch_add(1, Ordering::Relaxed);
+                return;
+            }
+            (rest, passed) = (next, passed + 1);
+            if passed == OUTCOMES_MAX {
+                // Its class may be in the list already.
+                outcome = Outcome {
+                    code: outcome.code / 100 * 100,
+                    grpc: None,
+                    flags: "-",
+                };
+                rest = self;
+            }
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (Outcome, u64)> {
+        let all = std::iter::successors(self.0.get(), |counted| counted.2.0.get());
+        all.map(|counted| (counted.0, counted.1.load(Ordering::Relaxed)))
+    }
+}
+
 /// The counters of one edge.
 #[derive(Debug)]
 pub(crate) struct Edge {
@@ -202,7 +80,7 @@ pub(crate) struct Edge {
     durations: Buckets,
     received: Buckets,
     sent: Buckets,
-    outcomes: ArcSwap<Vec<Arc<(Outcome, AtomicU64)>>>,
+    outcomes: Outcomes,
     /// For the registry; none where the caller's proxy tells, or where nobody in the mesh is called.
     tally: Option<Tally>,
     /// Of opaque connections.
@@ -217,7 +95,7 @@ impl Edge {
             durations: Buckets::new(Kind::Duration),
             received: Buckets::new(Kind::Size),
             sent: Buckets::new(Kind::Size),
-            outcomes: ArcSwap::default(),
+            outcomes: Outcomes::default(),
             flow: Arc::default(),
         }
     }
@@ -242,12 +120,7 @@ impl Edge {
         self.durations.record(duration_us);
         self.received.record(received);
         self.sent.record(sent);
-        let known = self.outcomes.load();
-        if let Some(counted) = known.iter().find(|counted| counted.0 == outcome) {
-            counted.1.fetch_add(1, Ordering::Relaxed);
-            return;
-        }
-        self.count_new(outcome);
+        self.outcomes.count(outcome);
     }
 
     /// Counts how often a request that ended here was tried.
@@ -257,37 +130,10 @@ impl Edge {
         }
     }
 
-    fn count_new(&self, outcome: Outcome) {
-        let is_full = self.outcomes.load().len() >= OUTCOMES_MAX;
-        let outcome = if is_full {
-            Outcome {
-                code: outcome.code / 100 * 100,
-                grpc: None,
-                flags: "-",
-            }
-        } else {
-            outcome
-        };
-        let made = Arc::new((outcome, AtomicU64::new(0)));
-        self.outcomes.rcu(|known| {
-            let mut known = Vec::clone(known);
-            if !known.iter().any(|counted| counted.0 == outcome) {
-                known.push(Arc::clone(&made));
-            }
-            known
-        });
-        let known = self.outcomes.load();
-        if let Some(counted) = known.iter().find(|counted| counted.0 == outcome) {
-            counted.1.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
     fn render_outcomes(&self, text: &mut String) {
         let Self { labels, outcomes, .. } = self;
-        for counted in outcomes.load().iter() {
-            let (Outcome { code, grpc, flags }, count) = &**counted;
+        for (Outcome { code, grpc, flags }, count) in outcomes.iter() {
             let grpc = grpc.map(|status| status.to_string()).unwrap_or_default();
-            let count = count.load(Ordering::Relaxed);
             let _ = writeln!(
                 text,
                 "istio_requests_total{{{labels},response_code=\"{code}\",grpc_response_status=\"{grpc}\",response_flags=\"{flags}\"}} {count}"
@@ -362,7 +208,7 @@ impl Edges {
     pub(super) fn render(&self, objects: &Telemetry, text: &mut String) {
         let edges: Vec<_> = self.known().values().chain([&self.others]).cloned().collect();
         let showing = |metric| edges.iter().filter(move |edge| objects.side(edge.side()).shows(metric));
-        let requests = |metric| showing(metric).filter(|edge| !edge.outcomes.load().is_empty());
+        let requests = |metric| showing(metric).filter(|edge| edge.outcomes.iter().next().is_some());
         let _ = writeln!(
             text,
             "# HELP istio_build what runs here\n# TYPE istio_build gauge\nistio_build{{component=\"proxy\",tag=\"{}\"}} 1",
@@ -436,37 +282,6 @@ impl Edges {
 mod tests {
     use super::*;
 
-    fn party(id: &str) -> Party {
-        let (id, region) = (SpiffeId::parse(id).unwrap(), RegionId::parse("eu").unwrap());
-        Party::new(&id, &region, |key| match key {
-            "version" => Some("v\"2"),
-            _ => Some(""),
-        })
-    }
-
-    #[test]
-    fn an_edge_has_istios_labels_and_none_is_empty() {
-        let (web, pay) = (party("spiffe://eu/ns/shop/sa/web"), party("spiffe://eu/ns/shop/sa/pay"));
-        let labels = labels(Reporter::Destination, &web, &pay, "pay.shop", Protocol::Grpc);
-        for label in [
-            "reporter=\"destination\"",
-            "source_workload=\"web\"",
-            "source_workload_namespace=\"shop\"",
-            "destination_canonical_revision=\"v\\\"2\"",
-            "destination_cluster=\"eu\"",
-            "destination_principal=\"spiffe://eu/ns/shop/sa/pay\"",
-            "destination_service=\"pay.shop.svc.cluster.local\"",
-            "destination_service_name=\"pay\"",
-            "destination_service_namespace=\"shop\"",
-            "request_protocol=\"grpc\"",
-            "connection_security_policy=\"mutual_tls\"",
-        ] {
-            assert!(labels.split(',').any(|found| found == label), "{label} in {labels}");
-        }
-        assert!(!labels.contains("=\"\""), "{labels}");
-        assert_eq!(labels.split(',').count(), 22);
-    }
-
     #[test]
     fn edges_have_a_bound_and_lose_no_request() {
         let edges = Edges::new(&Metrics::default());
@@ -508,9 +323,9 @@ mod tests {
             };
             edge.count(outcome, 1, (0, 0));
         }
-        let outcomes = edge.outcomes.load();
+        let outcomes: Vec<_> = edge.outcomes.iter().collect();
         assert!(outcomes.len() <= OUTCOMES_MAX + 9, "{}", outcomes.len());
-        let counted: u64 = outcomes.iter().map(|counted| counted.1.load(Ordering::Relaxed)).sum();
+        let counted: u64 = outcomes.iter().map(|counted| counted.1).sum();
         assert_eq!(counted, 700);
     }
 }

@@ -10,28 +10,22 @@ use hyper_util::rt::TokioIo;
 use mesh::{
     net::dial::{DialError, dial},
     ops::Metrics,
-    runtime::{Executor, OnExit, Stop, Tasks},
+    runtime::{Executor, OnExit, Tasks},
 };
-use metrics::Counter;
-use opentelemetry_proto::tonic::{
-    collector::trace::v1::ExportTraceServiceRequest,
-    resource::v1::Resource,
-    trace::v1::{ResourceSpans, ScopeSpans, Span},
-};
-use prost::Message;
 use thiserror::Error;
-use tokio::{net::TcpStream, sync::mpsc};
+use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tracing::{info, warn};
 
-use super::{Settings, plan::Plan};
+use super::{
+    Settings,
+    otlp::{self, Attributes},
+    plan::Plan,
+    spool::{Batch, Spool},
+};
 use crate::{agent::probe::driven, hop::grpc, roots};
 
-/// Spans that may wait for the collector.
-const SPANS_MAX: usize = 2_048;
-/// Most spans of a batch.
-const BATCH: usize = 512;
 /// A batch that is not full waits so long.
 const EVERY: Duration = Duration::from_secs(5);
 /// For one try.
@@ -63,44 +57,29 @@ enum Fault {
     Address(#[from] http::Error),
 }
 
-/// Where spans wait.
-pub(super) struct Spans {
-    waiting: mpsc::Sender<Span>,
-    lost: Counter,
-}
-
-impl Spans {
-    pub(super) fn send(&self, span: Span) {
-        if self.waiting.try_send(span).is_err() {
-            self.lost.increment(1);
-        }
-    }
-}
-
 /// Sends what comes to the collector that the plan names by then.
 pub(super) fn start(
     plan: Arc<ArcSwap<Plan>>,
     settings: &Settings,
-    resource: Resource,
+    resource: Attributes,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> Spans {
+) -> Arc<Spool> {
     let lost = metrics.counter(
         "isthmus_spans_lost_total",
         "spans lost because the collector is slow or unreachable",
         &[],
     );
-    let (waiting, spans) = mpsc::channel(SPANS_MAX);
+    let spans = Arc::new(Spool::new(lost));
     let exporter = Exporter {
         plan,
         headers: settings.headers.clone(),
         roots: settings.roots.clone(),
         resource,
-        lost: lost.clone(),
         tasks: tasks.clone(),
     };
-    tasks.spawn("traces", OnExit::Ignore, exporter.run(spans));
-    Spans { waiting, lost }
+    tasks.spawn("traces", OnExit::Ignore, exporter.run(Arc::clone(&spans)));
+    spans
 }
 
 /// The way to the collector.
@@ -109,42 +88,24 @@ struct Exporter {
     headers: HeaderMap,
     roots: Option<String>,
     /// Who sends.
-    resource: Resource,
-    lost: Counter,
+    resource: Attributes,
     tasks: Tasks,
 }
 
 impl Exporter {
     /// Runs until the stop, and sends what waits then.
-    async fn run(self, mut spans: mpsc::Receiver<Span>) {
-        let mut is_well = true;
-        let mut batch = Vec::new();
-        loop {
-            let stop = self.tasks.stop();
-            if next(&mut spans, &mut batch, BATCH, stop).await == 0 {
-                return;
-            }
-            let full = async {
-                while batch.len() < BATCH {
-                    let room = BATCH - batch.len();
-                    if next(&mut spans, &mut batch, room, stop).await == 0 {
-                        return;
-                    }
-                }
-            };
-            // What came until then goes.
-            let _ = tokio::time::timeout(EVERY, full).await;
-            let count = batch.len() as u64;
-            let batch = std::mem::take(&mut batch);
+    async fn run(self, spans: Arc<Spool>) {
+        let (mut batch, mut is_well) = (Batch::default(), true);
+        while spans.next(&mut batch, EVERY, self.tasks.stop()).await {
             let Some(collector) = self.plan.load().collector().cloned() else {
                 continue;
             };
-            let delivered = Box::pin(self.deliver(&collector, batch)).await;
+            let delivered = Box::pin(self.deliver(&collector, &batch.bytes)).await;
             match &delivered {
                 Ok(()) if !is_well => info!(%collector, "sending spans again"),
                 Ok(()) => {}
                 Err(error) => {
-                    self.lost.increment(count);
+                    spans.lost.increment(batch.records);
                     if is_well {
                         warn!(%collector, %error, "cannot send spans; check the collector and its address");
                     }
@@ -154,18 +115,8 @@ impl Exporter {
         }
     }
 
-    async fn deliver(&self, to: &Uri, spans: Vec<Span>) -> Result<(), Fault> {
-        let request = ExportTraceServiceRequest {
-            resource_spans: vec![ResourceSpans {
-                resource: Some(self.resource.clone()),
-                scope_spans: vec![ScopeSpans {
-                    spans,
-                    ..ScopeSpans::default()
-                }],
-                ..ResourceSpans::default()
-            }],
-        };
-        let body = Bytes::from(request.encode_to_vec());
+    async fn deliver(&self, to: &Uri, spans: &[u8]) -> Result<(), Fault> {
+        let body = Bytes::from(otlp::request(&self.resource, spans));
         let mut pause = PAUSE;
         // At the stop there is time for one.
         let tries = if self.tasks.stop().is_ordered() { 1 } else { TRIES };
@@ -272,16 +223,4 @@ impl Exporter {
         };
         driven(exchange, connection).await
     }
-}
-
-/// What waits, up to `most`. After the stop nothing new is taken: 0 means that all is done.
-async fn next<T>(waiting: &mut mpsc::Receiver<T>, into: &mut Vec<T>, most: usize, stop: &Stop) -> usize {
-    if !waiting.is_closed() {
-        tokio::select! {
-            biased; // what waits goes first
-            count = waiting.recv_many(into, most) => return count,
-            () = stop.ordered() => waiting.close(),
-        }
-    }
-    waiting.recv_many(into, most).await
 }

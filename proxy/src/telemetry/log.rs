@@ -2,35 +2,31 @@
 //! writes them; one that finds no room is counted and left out, so that no request waits for a disk.
 
 use std::{
+    cell::Cell,
     fs::OpenOptions,
     io::{self, Write},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use http::{
-    HeaderName, Version,
-    header::{HOST, USER_AGENT},
-    uri::PathAndQuery,
-};
+use http::{Version, uri::PathAndQuery};
 use mesh::{
     ops::Metrics,
     runtime::{OnExit, Stop, Tasks, clock},
 };
-use metrics::Counter;
-use tokio::sync::Notify;
+use serde::Serialize;
 use tracing::{info, warn};
 
-use super::{Over, Parties, Side, edge::Outcome};
-use crate::hop::headers::REQUEST_ID;
+use super::{
+    Over, Parties, Side,
+    edge::Outcome,
+    spool::{Batch, Spool},
+};
 
-/// Of lines that wait: some thousand of them.
-const WAITING_BYTES_MAX: usize = 4 << 20;
 /// Lines gather for so long: waking the writer costs as much as many of them.
-const GATHER: Duration = Duration::from_millis(20);
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const GATHER: Duration = Duration::from_millis(100);
 
 /// What a line is written from.
 pub(super) struct Entry<'a> {
@@ -41,83 +37,41 @@ pub(super) struct Entry<'a> {
     pub(super) trace: Option<&'a str>,
 }
 
-/// The log of one proxy.
-pub(super) struct AccessLog {
-    /// Guards the lines that wait; held to add one, or to take all.
-    waiting: Mutex<Vec<u8>>,
-    first: Notify,
-    dropped: Counter,
+/// Writes what comes; without a file, to the standard output.
+pub(super) fn start(file: Option<PathBuf>, metrics: &Metrics, tasks: &Tasks) -> Arc<Spool> {
+    let lines = Arc::new(Spool::new(metrics.counter(
+        "isthmus_access_log_dropped_total",
+        "access log lines dropped because the disk or terminal was too slow",
+        &[],
+    )));
+    tasks.spawn(
+        "access-log",
+        OnExit::Ignore,
+        run(Arc::clone(&lines), file, tasks.stop().clone()),
+    );
+    lines
 }
 
-impl AccessLog {
-    /// Without a file it goes to the standard output.
-    pub(super) fn new(file: Option<PathBuf>, metrics: &Metrics, tasks: &Tasks) -> Arc<Self> {
-        let log = Arc::new(Self {
-            waiting: Mutex::default(),
-            first: Notify::new(),
-            dropped: metrics.counter(
-                "isthmus_access_log_dropped_total",
-                "access log lines dropped because the disk or terminal was too slow",
-                &[],
-            ),
-        });
-        tasks.spawn(
-            "access-log",
-            OnExit::Ignore,
-            Arc::clone(&log).run(file, tasks.stop().clone()),
-        );
-        log
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Vec<u8>> {
-        // A panic leaves half a line at worst.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn write(&self, entry: &Entry<'_>) {
-        let mut waiting = self.waiting();
-        let before = waiting.len();
-        if before >= WAITING_BYTES_MAX || entry.write(&mut waiting).is_err() {
-            waiting.truncate(before);
-            return self.dropped.increment(1);
-        }
-        drop(waiting);
-        if before == 0 {
-            self.first.notify_one();
-        }
-    }
-
-    /// Until the stop, and then what waits.
-    async fn run(self: Arc<Self>, file: Option<PathBuf>, stop: Stop) {
-        let (mut lines, mut is_well) = (Vec::new(), true);
-        loop {
-            tokio::select! {
-                biased; // what waits goes first
-                () = self.first.notified() => tokio::time::sleep(GATHER).await,
-                () = stop.ordered() => return,
-            }
-            std::mem::swap(&mut lines, &mut *self.waiting());
-            let to = file.clone();
-            let appending = tokio::task::spawn_blocking(move || (append(to.as_deref(), &lines), lines));
-            let Ok((appended, written)) = appending.await else {
-                return;
-            };
-            match &appended {
-                Ok(()) if !is_well => info!(?file, "writing the access log again"),
-                Ok(()) => {}
-                Err(error) => {
-                    self.dropped
-                        .increment(written.iter().filter(|byte| **byte == b'\n').count() as u64);
-                    if is_well {
-                        warn!(%error, ?file, "cannot write the access log; lines are dropped until it works again");
-                    }
+/// Until the stop, and then what waits.
+async fn run(lines: Arc<Spool>, file: Option<PathBuf>, stop: Stop) {
+    let (mut batch, mut is_well) = (Batch::default(), true);
+    while lines.next(&mut batch, GATHER, &stop).await {
+        let to = file.clone();
+        let appending = tokio::task::spawn_blocking(move || (append(to.as_deref(), &batch.bytes), batch));
+        let Ok((appended, written)) = appending.await else {
+            return;
+        };
+        match &appended {
+            Ok(()) if !is_well => info!(?file, "writing the access log again"),
+            Ok(()) => {}
+            Err(error) => {
+                lines.lost.increment(written.records);
+                if is_well {
+                    warn!(%error, ?file, "cannot write the access log; lines are dropped until it works again");
                 }
             }
-            (lines, is_well) = (written, appended.is_ok());
-            // The room that a burst needed is given back.
-            lines.shrink_to(lines.len().max(WAITING_BYTES_MAX / 16) * 4);
-            lines.clear();
         }
+        (batch, is_well) = (written, appended.is_ok());
     }
 }
 
@@ -134,12 +88,14 @@ fn append(file: Option<&Path>, lines: &[u8]) -> io::Result<()> {
 }
 
 impl Entry<'_> {
-    fn write(&self, line: &mut Vec<u8>) -> io::Result<()> {
-        // Keys are half of a line, and need no search for what to escape.
+    /// Keys without a value are left out: they would be a quarter of the bytes.
+    pub(super) fn write(&self, line: &mut Vec<u8>) {
         macro_rules! fields {
-            ($($key:literal: $value:expr,)*) => {$(
-                line.extend_from_slice(concat!(",\"", $key, "\":").as_bytes());
-                serde_json::to_writer(&mut *line, &$value)?;
+            ($($key:literal: $write:ident($value:expr),)*) => {$(
+                if let Some(value) = $value {
+                    line.extend_from_slice(concat!(",\"", $key, "\":").as_bytes());
+                    $write(line, value);
+                }
             )*};
         }
         let Self {
@@ -150,40 +106,110 @@ impl Entry<'_> {
             trace,
         } = self;
         let (head, upstream) = (over.head, parties.upstream);
-        let text = |name| {
-            head.headers
-                .get(name)
-                .map(|value| String::from_utf8_lossy(value.as_bytes()))
-        };
-        let began = SystemTime::UNIX_EPOCH + Duration::from_micros(clock::wall_us()).saturating_sub(*duration);
-        write!(line, "{{\"start_time\":\"{}\"", humantime::format_rfc3339_millis(began))?;
-        fields! {
-            "reporter": if over.side == Side::Client { "source" } else { "destination" },
-            "method": head.method.as_str(),
-            "path": head.uri.path_and_query().map_or("/", PathAndQuery::as_str),
-            "protocol": protocol(over.began.version),
-            "authority": head.uri.authority().map(|authority| authority.as_str().into()).or_else(|| text(HOST)),
-            "response_code": outcome.code,
-            "grpc_status": outcome.grpc,
-            "response_flags": outcome.flags,
-            "response_code_details": Some(over.answer.reason(over.cut)).filter(|word| !word.is_empty()),
-            "upstream_transport_failure_reason": parties.fault,
-            "bytes_received": over.received,
-            "bytes_sent": over.answer.bytes,
-            "duration": duration.as_micros() as u64 as f64 / 1e3,
-            "x_forwarded_for": text(FORWARDED_FOR),
-            "user_agent": text(USER_AGENT),
-            "request_id": text(REQUEST_ID),
-            "trace_id": trace,
-            "service": parties.service,
-            "upstream_host": upstream.map(|endpoint| SocketAddr::new(endpoint.address, endpoint.inbound_port)),
-            "upstream_region": upstream.map(|endpoint| endpoint.locality.region.as_str()),
-            "caller": parties.caller,
-            "route_name": parties.rule,
-            "tries": parties.tries,
+        let mut host = head.uri.authority().map(|authority| authority.as_str().as_bytes());
+        let (mut forwarded_for, mut agent, mut id) = (None, None, None);
+        for (name, value) in &head.headers {
+            let place = match name.as_str() {
+                "host" => &mut host,
+                "x-forwarded-for" => &mut forwarded_for,
+                "user-agent" => &mut agent,
+                "x-request-id" => &mut id,
+                _ => continue,
+            };
+            place.get_or_insert(value.as_bytes());
         }
-        line.write_all(b"}\n")
+        let duration_us = duration.as_micros() as u64;
+        line.extend_from_slice(b"{\"start_time\":");
+        time(line, clock::wall_us().saturating_sub(duration_us) / 1_000);
+        fields! {
+            "reporter": word(Some(if over.side == Side::Client { "source" } else { "destination" })),
+            "method": text(Some(head.method.as_str())),
+            "path": text(Some(head.uri.path_and_query().map_or("/", PathAndQuery::as_str))),
+            "protocol": word(Some(protocol(over.began.version))),
+            "authority": text(host),
+            "response_code": json(Some(outcome.code)),
+            "grpc_status": json(outcome.grpc),
+            "response_flags": word(Some(outcome.flags)),
+            "response_code_details": word(Some(over.answer.reason(over.cut)).filter(|word| !word.is_empty())),
+            "upstream_transport_failure_reason": text(parties.fault),
+            "bytes_received": json(Some(over.received)),
+            "bytes_sent": json(Some(over.answer.bytes)),
+            "duration": milliseconds(Some(duration_us)),
+            "x_forwarded_for": text(forwarded_for),
+            "user_agent": text(agent),
+            "request_id": text(id),
+            "trace_id": text(trace),
+            "service": text(Some(parties.service)),
+            "upstream_host": address(upstream.map(|endpoint| SocketAddr::new(endpoint.address, endpoint.inbound_port))),
+            "upstream_region": text(upstream.map(|endpoint| endpoint.locality.region.as_str())),
+            "caller": text(Some(&*parties.caller)),
+            "route_name": text(parties.rule),
+            "tries": json(Some(parties.tries)),
+        }
+        line.extend_from_slice(b"}\n");
     }
+}
+
+fn json(line: &mut Vec<u8>, value: impl Serialize) {
+    // A vector takes what it is given.
+    let _ = serde_json::to_writer(line, &value);
+}
+
+/// A text in which there is nothing to escape.
+fn word(line: &mut Vec<u8>, word: impl AsRef<[u8]>) {
+    line.push(b'"');
+    line.extend_from_slice(word.as_ref());
+    line.push(b'"');
+}
+
+fn text(line: &mut Vec<u8>, text: impl AsRef<[u8]>) {
+    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'"') & (byte != b'\\');
+    // Without an early end, many bytes are looked at in one step.
+    if text.as_ref().iter().fold(true, |all, byte| all & is_plain(*byte)) {
+        word(line, text);
+    } else {
+        json(line, String::from_utf8_lossy(text.as_ref()));
+    }
+}
+
+fn thousandths(line: &mut Vec<u8>, of: u64) {
+    let digit = |unit: u64| b'0' + (of / unit % 10) as u8;
+    line.extend_from_slice(&[b'.', digit(100), digit(10), digit(1)]);
+}
+
+fn milliseconds(line: &mut Vec<u8>, us: u64) {
+    json(line, us / 1_000);
+    thousandths(line, us);
+}
+
+fn time(line: &mut Vec<u8>, ms: u64) {
+    thread_local! {
+        /// The last second that was written, and its text.
+        static LAST: Cell<(u64, [u8; 20])> = const { Cell::new((u64::MAX, [b' '; 20])) };
+    }
+    let (second, (last, mut text)) = (ms / 1_000, LAST.get());
+    if second != last {
+        let at = humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_secs(second));
+        // All fits but the zone.
+        let _ = write!(&mut text[..], "\"{at}");
+        LAST.set((second, text));
+    }
+    line.extend_from_slice(&text);
+    thousandths(line, ms);
+    line.extend_from_slice(b"Z\"");
+}
+
+fn address(line: &mut Vec<u8>, address: SocketAddr) {
+    let IpAddr::V4(ip) = address.ip() else {
+        return json(line, address);
+    };
+    line.push(b'"');
+    for (octet, behind) in ip.octets().into_iter().zip(*b"...:") {
+        json(line, octet);
+        line.push(behind);
+    }
+    json(line, address.port());
+    line.push(b'"');
 }
 
 fn protocol(version: Version) -> &'static str {
@@ -191,5 +217,30 @@ fn protocol(version: Version) -> &'static str {
         Version::HTTP_10 => "HTTP/1.0",
         Version::HTTP_2 => "HTTP/2",
         _ => "HTTP/1.1",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read<T>(write: fn(&mut Vec<u8>, T), value: T) -> serde_json::Value {
+        let mut line = Vec::new();
+        write(&mut line, value);
+        serde_json::from_slice(&line).unwrap()
+    }
+
+    #[test]
+    fn each_value_is_json_whatever_a_caller_sends() {
+        for bytes in (0..=u8::MAX).map(|byte| [b'a', byte]) {
+            assert_eq!(read(text, bytes), *String::from_utf8_lossy(&bytes));
+        }
+        for written in ["10.0.200.7:15006", "[fd00::1]:80"] {
+            assert_eq!(read(address, written.parse().unwrap()), written);
+        }
+        for (ms, written) in [(7, "00.007"), (999, "00.999"), (1_020, "01.020"), (0, "00.000")] {
+            assert_eq!(read(time, ms), format!("1970-01-01T00:00:{written}Z"));
+        }
+        assert_eq!(read(milliseconds, 12_050), 12.05);
     }
 }

@@ -1,12 +1,12 @@
 //! What this proxy reports now: what Telemetry objects say of its workload, and where they are silent, its settings.
 
-use std::hash::{DefaultHasher, Hasher};
+use std::hash::BuildHasher;
 
-use http::{HeaderMap, HeaderValue, Uri};
+use foldhash::quality::FixedState;
+use http::{HeaderValue, Uri};
 use mesh::rules::telemetry::{Logged, Side, Telemetry};
 
 use super::edge::Outcome;
-use crate::hop::headers::REQUEST_ID;
 
 /// Replaced as a whole when any of it changes.
 #[derive(Clone, Debug, Default)]
@@ -34,13 +34,8 @@ impl Plan {
     }
 
     /// Goes by the request's id, so that both proxies come to the same answer. Callers outside the mesh send none.
-    pub(super) fn samples(&self, side: Side, headers: &HeaderMap) -> bool {
-        let hash = |id: &HeaderValue| {
-            let mut hasher = DefaultHasher::new();
-            hasher.write(id.as_bytes());
-            hasher.finish()
-        };
-        let draw = headers.get(REQUEST_ID).map_or_else(|| fastrand::u64(..), hash);
+    pub(super) fn samples(&self, side: Side, id: Option<&HeaderValue>) -> bool {
+        let draw = id.map_or_else(|| fastrand::u64(..), |id| FixedState::default().hash_one(id.as_bytes()));
         let percent = self.objects.side(side).sampling.unwrap_or(self.sampling);
         ((draw % 1_000_000) as f64) < percent * 10_000.0
     }
@@ -81,9 +76,9 @@ mod tests {
                 grpc: None,
                 flags: "-",
             };
-            let requests = (0..10_000_u32).map(|id| HeaderMap::from_iter([(REQUEST_ID, HeaderValue::from(id))]));
+            let requests = (0..10_000_u32).map(HeaderValue::from);
             let lines = requests
-                .filter(|headers| plan.logs(Side::Client, outcome, || plan.samples(Side::Client, headers)))
+                .filter(|id| plan.logs(Side::Client, outcome, || plan.samples(Side::Client, Some(id))))
                 .count();
             assert!(expected.contains(&lines), "{sampling} % of {code}: {lines}");
         }

@@ -7,18 +7,22 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
-use mesh::{model::Endpoint, rules::telemetry::Tag, runtime::clock, traffic::sight::told_text};
-use opentelemetry_proto::tonic::{
-    common::v1::{AnyValue, KeyValue, any_value::Value},
-    trace::v1::{Span, Status, span::SpanKind, status::StatusCode as Code},
-};
+use mesh::{model::Endpoint, rules::telemetry::Tag, runtime::clock};
 use tokio::time::Instant;
 
-use super::{Over, Parties, Side, context::Context, edge::Outcome, export::Spans, plan::Plan, settings::Variable};
+use super::{
+    Over, Parties, Side,
+    context::Context,
+    edge::Outcome,
+    otlp::{Attributes, Kind, Span},
+    plan::Plan,
+    settings::Variable,
+    spool::Spool,
+};
 
 /// Begins traces, and hands their spans on.
 pub(super) struct Tracer {
-    pub(super) spans: Spans,
+    pub(super) spans: Arc<Spool>,
     pub(super) variable: Variable,
     /// What `CLUSTER_NAME` is where the environment lacks it.
     pub(super) region: String,
@@ -30,11 +34,24 @@ impl Tracer {
         if !plan.has_spans(side) {
             return None;
         }
-        let named = Context::is_named(headers).then_some(headers);
+        // One look at all names costs less than a search for each.
+        let (mut named, mut id) = (None, None);
+        for (name, value) in headers {
+            match name.as_str() {
+                "x-request-id" => id = id.or(Some(value)),
+                name if Context::is_in(name) => named = Some(headers),
+                _ => {}
+            }
+        }
         let caller = named.and_then(Context::read);
         let decided = caller.map_or_else(|| named.and_then(Context::decision), |caller| caller.is_sampled);
-        decided.unwrap_or_else(|| plan.samples(side, headers)).then(|| {
-            let tags = plan.objects.side(side).tags.iter().flatten();
+        decided.unwrap_or_else(|| plan.samples(side, id)).then(|| {
+            let mut tags = Attributes::of_span();
+            for (key, tag) in plan.objects.side(side).tags.iter().flatten() {
+                if let Some(value) = self.tag(tag, headers) {
+                    tags.text(key, &value);
+                }
+            }
             Box::new(Trace {
                 tracer: Arc::clone(self),
                 side,
@@ -44,13 +61,13 @@ impl Tracer {
                 clocks: (clock::now(), Duration::from_micros(clock::wall_us())),
                 open: None,
                 tries: 0,
-                tags: tags.filter_map(|(name, tag)| self.tag(name, tag, headers)).collect(),
+                tags,
                 gateway: None,
             })
         })
     }
 
-    fn tag(&self, key: &str, tag: &Tag, headers: &HeaderMap) -> Option<KeyValue> {
+    fn tag(&self, tag: &Tag, headers: &HeaderMap) -> Option<String> {
         let variable;
         let value: &str = match tag {
             Tag::Literal(value) => value,
@@ -63,7 +80,7 @@ impl Tracer {
                 .and_then(|value| value.to_str().ok())
                 .or(default.as_deref())?,
         };
-        Some(text(key, value))
+        Some(value.to_owned())
     }
 }
 
@@ -82,38 +99,17 @@ pub(crate) struct Trace {
     open: Option<(u64, Instant)>,
     tries: i64,
     /// For each of its spans.
-    tags: Vec<KeyValue>,
+    tags: Attributes,
     /// For the one that has not ended.
-    gateway: Option<KeyValue>,
+    gateway: Option<String>,
 }
 
-/// Cut short: callers choose most values, and thousands of spans may wait.
-pub(super) fn text(key: &str, value: impl AsRef<str>) -> KeyValue {
-    field(key, Value::StringValue(told_text(value.as_ref())))
-}
-
-fn number(key: &str, value: i64) -> KeyValue {
-    field(key, Value::IntValue(value))
-}
-
-fn field(key: &str, value: Value) -> KeyValue {
-    KeyValue {
-        key: key.to_owned(),
-        value: Some(AnyValue { value: Some(value) }),
-        ..KeyValue::default()
-    }
-}
-
-/// Which endpoint a request went to.
-fn peer(endpoint: &Endpoint) -> [KeyValue; 3] {
-    [
-        text(
-            "network.peer.address",
-            SocketAddr::new(endpoint.address, endpoint.inbound_port).to_string(),
-        ),
-        text("isthmus.endpoint", endpoint.id.as_str()),
-        text("isthmus.region", endpoint.locality.region.as_str()),
-    ]
+/// Says which endpoint a request went to.
+fn name_peer(attributes: &mut Attributes, endpoint: &Endpoint) {
+    let address = SocketAddr::new(endpoint.address, endpoint.inbound_port);
+    attributes.text("network.peer.address", &address.to_string());
+    attributes.text("isthmus.endpoint", endpoint.id.as_str());
+    attributes.text("isthmus.region", endpoint.locality.region.as_str());
 }
 
 impl Trace {
@@ -124,12 +120,12 @@ impl Trace {
 
     /// Names the rule that takes the request.
     pub(crate) fn ruled(&mut self, rule: &str) {
-        self.tags.push(text("isthmus.rule", rule));
+        self.tags.text("isthmus.rule", rule);
     }
 
     /// Names the gateway through which this try went.
     pub(crate) fn through(&mut self, gateway: &str) {
-        self.gateway = Some(text("isthmus.gateway", gateway));
+        self.gateway = Some(gateway.to_owned());
     }
 
     /// Begins a span, and makes it the parent of whoever reads the headers next.
@@ -156,33 +152,31 @@ impl Trace {
             self.whole = self.open.map(|(_, began)| began);
             self.parent = Some(fastrand::u64(1..));
         }
-        let mut attributes = vec![text("http.request.method", method.as_str())];
-        attributes.extend(peer(to));
+        let mut attributes = Attributes::of_span();
+        attributes.text("http.request.method", method.as_str());
+        name_peer(&mut attributes, to);
+        attributes.text("error.type", status.as_ref().map_or("no-answer", StatusCode::as_str));
         match status {
-            Some(status) => attributes.extend([
-                number("http.response.status_code", status.as_u16().into()),
-                text("error.type", status.as_str()),
-            ]),
-            None => attributes.extend([
-                text("error.type", "no-answer"),
-                text("isthmus.fault", fault.unwrap_or_default()),
-            ]),
+            Some(status) => attributes.number("http.response.status_code", status.as_u16().into()),
+            None => attributes.text("isthmus.fault", fault.unwrap_or_default()),
         }
         self.close(at, method.as_str(), true, attributes);
     }
 
-    fn close(&mut self, at: Instant, name: &str, has_failed: bool, mut attributes: Vec<KeyValue>) {
+    fn close(&mut self, at: Instant, name: &str, has_failed: bool, mut attributes: Attributes) {
         let Some((id, began)) = self.open.take() else {
             return;
         };
         if self.tries > 0 {
-            attributes.push(number("http.request.resend_count", self.tries));
+            attributes.number("http.request.resend_count", self.tries);
         }
         self.tries += 1;
-        attributes.extend(self.gateway.take());
+        if let Some(gateway) = self.gateway.take() {
+            attributes.text("isthmus.gateway", &gateway);
+        }
         let kind = match self.side {
-            Side::Client => SpanKind::Client,
-            Side::Server => SpanKind::Server,
+            Side::Client => Kind::Client,
+            Side::Server => Kind::Server,
         };
         self.send((id, self.parent), kind, (began, at), name, has_failed, attributes);
     }
@@ -190,69 +184,67 @@ impl Trace {
     fn send(
         &self,
         (id, parent): (u64, Option<u64>),
-        kind: SpanKind,
+        kind: Kind,
         (began, ended): (Instant, Instant),
         name: &str,
         has_failed: bool,
-        mut attributes: Vec<KeyValue>,
+        mut attributes: Attributes,
     ) {
-        attributes.extend_from_slice(&self.tags);
+        attributes.extend(&self.tags);
         let (then, wall) = self.clocks;
         let nanoseconds = |at: Instant| u64::try_from((wall + (at - then)).as_nanos()).unwrap_or(u64::MAX);
-        self.tracer.spans.send(Span {
-            trace_id: self.trace.to_be_bytes().to_vec(),
-            span_id: id.to_be_bytes().to_vec(),
-            parent_span_id: parent.map(|parent| parent.to_be_bytes().to_vec()).unwrap_or_default(),
-            name: told_text(name),
-            kind: kind.into(),
-            start_time_unix_nano: nanoseconds(began),
-            end_time_unix_nano: nanoseconds(ended),
+        let span = Span {
+            trace: self.trace,
+            id,
+            parent,
+            name,
+            kind,
+            began_ns: nanoseconds(began),
+            ended_ns: nanoseconds(ended),
+            has_failed,
             attributes,
-            status: has_failed.then(|| Status {
-                code: Code::Error.into(),
-                ..Status::default()
-            }),
-            ..Span::default()
-        });
+        };
+        self.tracer.spans.add(|spans| span.write(spans));
     }
 
     /// Ends the last span, with what is known by then.
     pub(super) fn end(mut self, over: &Over<'_>, outcome: Outcome, parties: &Parties<'_>) {
         let (head, uri) = (over.head, &over.head.uri);
         let method = head.method.as_str();
-        let mut attributes = vec![
-            text("http.request.method", method),
-            text("url.path", uri.path()),
-            text("isthmus.service", parties.service),
-            text("isthmus.caller", &*parties.caller),
-        ];
+        let mut attributes = Attributes::of_span();
+        attributes.text("http.request.method", method);
+        attributes.text("url.path", uri.path());
+        attributes.text("isthmus.service", parties.service);
+        attributes.text("isthmus.caller", &parties.caller);
         if let Some(authority) = uri.authority() {
-            attributes.push(text("server.address", authority.host()));
+            attributes.text("server.address", authority.host());
         }
         if self.side == Side::Client {
-            attributes.push(text("url.full", uri.to_string()));
+            attributes.text("url.full", &uri.to_string());
         } else {
-            attributes.push(text("url.scheme", "http"));
-            attributes.extend(uri.query().map(|query| text("url.query", query)));
+            attributes.text("url.scheme", "http");
+            if let Some(query) = uri.query() {
+                attributes.text("url.query", query);
+            }
         }
         if let Some(endpoint) = parties.upstream {
-            attributes.extend(peer(endpoint));
+            name_peer(&mut attributes, endpoint);
         }
         if outcome.code > 0 {
-            attributes.push(number("http.response.status_code", outcome.code.into()));
+            attributes.number("http.response.status_code", outcome.code.into());
         }
         if let Some(status) = outcome.grpc {
-            attributes.push(text("rpc.system.name", "grpc"));
-            attributes.push(number("rpc.grpc.status_code", status.into()));
+            attributes.text("rpc.system.name", "grpc");
+            attributes.number("rpc.grpc.status_code", status.into());
         }
         if outcome.flags != "-" {
-            attributes.push(text("isthmus.response_flags", outcome.flags));
+            attributes.text("isthmus.response_flags", outcome.flags);
         }
         // What its caller did wrong is no fault of a server.
         let least = if self.side == Side::Client { 400 } else { 500 };
         let has_failed = outcome.code == 0 || outcome.code >= least || outcome.grpc.is_some_and(|status| status != 0);
         if has_failed {
-            attributes.push(text("error.type", outcome.code.to_string()));
+            attributes.text("error.type", &outcome.code.to_string());
         }
         let name = if over.is_grpc {
             uri.path().trim_start_matches('/')
@@ -264,11 +256,11 @@ impl Trace {
         if let (Some(began), Some(whole)) = (self.whole, self.parent) {
             self.send(
                 (whole, None),
-                SpanKind::Internal,
+                Kind::Internal,
                 (began, now),
                 name,
                 has_failed,
-                Vec::new(),
+                Attributes::of_span(),
             );
         }
     }
