@@ -55,12 +55,13 @@ pub struct Explanation {
 }
 
 /// Explains what becomes of a request to a target, which the query is about. `evidence` is what the asker has seen of the endpoints
-/// of a target.
+/// of a target, and `last` the rules that it goes by, if it is a proxy that has called the target.
 #[must_use]
 pub fn explain<E: Evidence>(
     query: &Query<'_>,
     target: &Target,
     asked: &Asked<'_>,
+    last: Option<&Table>,
     evidence: impl Fn(&Target) -> E,
 ) -> Explanation {
     let mut explanation = Explanation {
@@ -71,7 +72,9 @@ pub fn explain<E: Evidence>(
         verdict: String::new(),
         rows: Vec::new(),
     };
-    let table = Table::compile(query.view, query.entry, target, &query.source.client);
+    let newest = Table::compile(query.view, query.entry, target, &query.source.client);
+    let kept = last.filter(|last| newest.yields_to(last, query.view, &query.source.client));
+    let table = kept.unwrap_or(&newest);
     let is_http = target.protocol.is_http();
     let decision = match is_http {
         true => table.decide(asked),
@@ -112,6 +115,16 @@ pub fn explain<E: Evidence>(
             }
             explanation.verdict = verdicts.join("\n");
         }
+    }
+    if let Some((entry, to)) = newest.awaited() {
+        let meanwhile = match kept {
+            Some(_) => "this proxy keeps the rules that it had",
+            None => "proxies that were already calling keep the rules that they had, if those still work",
+        };
+        explanation.verdict += &format!(
+            "\n{} waits for a DestinationRule that defines {to}; {meanwhile}",
+            entry.name
+        );
     }
     explanation
 }

@@ -240,6 +240,7 @@ fn missing(view: &View, backend: &Backend, traffic: Traffic, client: &Client) ->
             .values()
             .any(|ruling| ruling.rule.destinations().is_some())
     });
+    let lot = format!("running callers keep the rules that they had, and for new ones {lot}");
     Some(match has_subsets {
         true => format!("no DestinationRule for {service} has a subset {name}; {lot}"),
         false => format!("there is no DestinationRule for {service}, which would say what {name} is; {lot}"),

@@ -162,6 +162,30 @@ impl Table {
         }
     }
 
+    /// The first rule that sends requests to a subset which nobody defines, and that subset.
+    #[must_use]
+    pub fn awaited(&self) -> Option<(&Entry, &Destination)> {
+        self.entries().iter().find_map(|entry| {
+            let mut backends = entry.rule.action.backends().iter().zip(&entry.targets);
+            let (backend, _) = backends
+                .find(|(backend, target)| backend.weight > 0 && backend.to.subset.is_some() && target.is_none())?;
+            Some((entry, &backend.to))
+        })
+    }
+
+    /// Whether a caller that went by `last` should go on with it: these rules have come before their subset, and the last ones still work.
+    #[must_use]
+    pub fn yields_to(&self, last: &Self, view: &View, client: &Client) -> bool {
+        let exists = |target: &Target| {
+            view.service(&target.service).is_some_and(|(_, entry)| {
+                let is_defined = |name| subset(entry, view.region(), &target.service, client, name).is_some();
+                target.subset.as_deref().is_none_or(is_defined)
+            })
+        };
+        let mut targets = last.entries().iter().flat_map(|entry| entry.targets.iter().flatten());
+        self.awaited().is_some() && last.awaited().is_none() && targets.all(exists)
+    }
+
     /// What becomes of a request.
     #[must_use]
     pub fn decide(&self, asked: &Asked<'_>) -> Decision<'_> {

@@ -214,17 +214,20 @@ impl Routes {
         let unknown = || Missing::Target(TargetError::Unknown(target.service.clone()));
         let (service, entry) = view.service(&target.service).ok_or_else(unknown)?;
         service.port(target.port).ok_or_else(unknown)?;
-        let table = Table::compile(view, entry, &target, &self.making.source.client);
-        let policy = route::policy(entry, view.region(), &target, &self.making.source.client);
+        let client = &self.making.source.client;
+        let newest = Table::compile(view, entry, &target, client);
+        let last = board.slots.get(&target).map(|slot| slot.load());
+        let kept = last.filter(|last| newest.yields_to(&last.table, view, client));
+        let policy = route::policy(entry, view.region(), &target, client);
         let treatment = board.treatment(&target, policy);
         let made_of = Some((Arc::clone(service), Arc::clone(entry)));
-        let others = table.leads_to().into_iter().filter(|name| **name != target.service);
+        let tables = kept.iter().map(|kept| &kept.table).chain([&newest]);
+        let others = tables.flat_map(Table::leads_to).filter(|name| **name != target.service);
         let leads_to = others.map(|name| (name.clone(), view.service(name).map(|(_, entry)| Arc::clone(entry))));
         let leads_to = leads_to.collect();
         let part = match &target.subset {
             Some(name) => {
-                let subset = route::subset(entry, view.region(), &target.service, &self.making.source.client, name)
-                    .ok_or_else(unknown)?;
+                let subset = route::subset(entry, view.region(), &target.service, client, name).ok_or_else(unknown)?;
                 Some(entry.part(&subset.labels))
             }
             None => None,
@@ -302,7 +305,7 @@ impl Routes {
         let shares: Vec<_> = plan.tiers.iter().map(|tier| tier.share).collect();
         Ok(Route {
             label: format!("{}:{}", target.service, target.port),
-            table,
+            table: kept.map_or(newest, |kept| kept.table.clone()),
             treatment,
             made_of,
             leads_to,
@@ -421,7 +424,9 @@ impl Routes {
         }
         let (board, now) = (self.board(), self.health.clock.elapsed());
         let query = self.query(&view, entry, &target);
-        Ok(route::explain(&query, &target, asked, |target| {
+        let route = board.slots.get(&target).map(|slot| slot.load());
+        let last = route.as_ref().map(|route| &route.table);
+        Ok(route::explain(&query, &target, asked, last, |target| {
             self.seeing(&board, target, now, &self.health.pace)
         }))
     }

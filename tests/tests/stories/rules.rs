@@ -139,6 +139,51 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_route_that_comes_before_its_subset_waits_for_it() {
+    let world = World::registry("west", 1).await;
+    let _old = world.west().workload(Plan::http("pay-1").version("v1")).await;
+    let _new = world.west().workload(Plan::http("pay-2").version("v2")).await;
+    let web = world.west().caller(Plan::new("web")).await;
+    web.reaches("pay.shop", "any version", |_| true).await;
+    let admin = world.west().admin().await;
+    let says = async |text: &str| {
+        eventually(text, async || {
+            let (_, why) = tests::http::page(web.pages, "/why?service=pay.shop").await?;
+            anyhow::ensure!(why.contains(text), "{why}");
+            Ok(())
+        })
+        .await;
+    };
+
+    let (_, findings) = admin.apply(&[canary(100)]).await;
+    assert!(findings[0].contains("keep the rules that they had"), "{findings:?}");
+    says("this proxy keeps").await;
+    // None fails.
+    web.names("pay.shop", 40).await;
+
+    admin.apply(&[versions()]).await;
+    eventually("the route holds", async || {
+        anyhow::ensure!(share(&web, 40).await == 40);
+        Ok(())
+    })
+    .await;
+
+    let mistyped = json!({ "hosts": ["pay"], "http": [{ "route": [to("v3", 100)] }] });
+    admin.apply(&[object("VirtualService", &mistyped)]).await;
+    says("this proxy keeps").await;
+    assert_eq!(share(&web, 40).await, 40);
+
+    admin
+        .apply(&[object("DestinationRule", &json!({ "host": "pay" }))])
+        .await;
+    eventually("rules that lost their subsets are not kept", async || {
+        let reason = ask(&web, "GET", "/", None).await.header("x-isthmus-reason");
+        if reason == "no-backend" { Ok(()) } else { Err(reason) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_rule_does_what_it_says() {
     let world = World::regions(["west"]).await;
     let pay = world.west().workload(Plan::http("pay-1").version("v1")).await;

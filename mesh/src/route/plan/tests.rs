@@ -203,7 +203,7 @@ impl Case {
                 region: query.region.cloned(),
                 subset: None,
             };
-            explain(query, &target, &question.asked(), |_| self)
+            explain(query, &target, &question.asked(), None, |_| self)
         })
     }
 

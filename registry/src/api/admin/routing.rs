@@ -80,7 +80,7 @@ impl Admin {
             (entry, hidden) = (Arc::new(shown), others);
         }
         let query = query(&view, &entry, &target, &source);
-        let explanation = route::explain(&query, &target, &question.asked(), |_| &ejected);
+        let explanation = route::explain(&query, &target, &question.asked(), None, |_| &ejected);
         let order = peer_tiers(&view, &explanation.rows);
         let endpoint = |row: &route::Row| {
             let (_, entry) = view.service(&row.service)?;
