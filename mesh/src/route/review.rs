@@ -58,10 +58,8 @@ pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
         }
         Rule::Rollout(rollout) => {
             let rival = rival(view, &rollout.service, &ruling.object.id);
-            return rival
-                .map(|rival| beside(&rollout.service, "spec.service", rival))
-                .into_iter()
-                .collect();
+            let rival = rival.map(|rival| beside(&rollout.service, "spec.service", rival));
+            return rival.into_iter().chain(strangers(view, &rollout.regions)).collect();
         }
         _ => return Vec::new(),
     };
@@ -101,6 +99,18 @@ pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Regions of a Rollout that are no peers. A view of files alone has no services, and cannot tell.
+fn strangers(view: &View, regions: &[RegionId]) -> Option<Finding> {
+    view.services().find(|(_, entry)| entry.service.is_some())?;
+    let is_known = |region| view.region() == Some(region) || view.regions().any(|peer| peer.region == *region);
+    let at = regions.iter().position(|region| !is_known(region))?;
+    let text = format!(
+        "{} is no peer, and regions behind it would wait for it; `isthmus peer list` shows the peers",
+        regions[at]
+    );
+    Some(warning(format!("spec.regions[{at}]"), text))
 }
 
 /// Endpoints of a ServiceEntry for a service that get no requests. Each names a cluster, by its gateway's address or as in `pay.cluster-us.global`;

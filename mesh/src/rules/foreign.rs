@@ -31,6 +31,10 @@ pub(super) fn read(object: &Field<'_>, metadata: &Metadata) -> Option<Rule> {
         ("networking.istio.io", "Sidecar") => {
             spec.warn("has no effect: a proxy learns of the services that its application calls, without being told");
         }
+        ("install.istio.io", "IstioOperator") => {
+            warn_of_operator(&spec);
+            return Some(Rule::Elsewhere);
+        }
         ("", "ConfigMap") => {
             // The settings of Envoy's service for rate limits travel beside its filter. Other maps are none of our business.
             let domains = read_domains(&object.get("data"))?;
@@ -40,6 +44,29 @@ pub(super) fn read(object: &Field<'_>, metadata: &Metadata) -> Option<Rule> {
         _ => return None,
     }
     Some(Rule::Nothing)
+}
+
+/// Settings of an installation are no rules; it says what they are here.
+fn warn_of_operator(spec: &Field<'_>) {
+    let global = spec.get("values").get("global");
+    let cluster = global.get("multiCluster").get("clusterName").text().unwrap_or("NAME");
+    spec.warn(format!(
+        "is left out: there is no operator; run `isthmus install --region {cluster} | kubectl apply -f -`"
+    ));
+    for (key, text) in [
+        (
+            "meshID",
+            "is not needed: regions become one mesh with `isthmus peer join`",
+        ),
+        (
+            "network",
+            "is not needed: each cluster is a network, and others reach it through its gateway",
+        ),
+    ] {
+        if let Some(field) = global.get(key).present() {
+            field.warn(text);
+        }
+    }
 }
 
 fn read_filters(spec: &Field<'_>) -> Rule {

@@ -182,7 +182,7 @@ fn read_step(step: &Field<'_>, before: &mut u32) -> Option<Step> {
             Share::Weight(weight_of)
         }
         (false, false) => {
-            step.refuse("has neither headers nor a weight");
+            weight.refuse("is missing: the step has neither headers nor a weight");
             return None;
         }
         (true, true) => {

@@ -58,7 +58,7 @@ pub enum Rule {
     Exported(ServiceName),
     /// What the registry keeps in a record of its own; never in a view.
     Record(Record),
-    /// An object of Kubernetes itself, which is not kept.
+    /// An object of Kubernetes itself or of an installer, which is not kept.
     Elsewhere,
     /// Hosts that the mesh does not run: a ServiceEntry.
     Outside(Outside),
@@ -345,7 +345,11 @@ fn read_metadata(object: &Field<'_>) -> Option<Metadata> {
     }
     let required = |field: Field<'_>| field.required().text().map(str::to_owned);
     let (version, kind) = (required(object.get("apiVersion")), required(object.get("kind")));
-    let name = required(metadata.get("name"));
+    let name = match kind.as_deref() {
+        // Istio's guides give it none.
+        Some("IstioOperator") if !metadata.get("name").is_some() => Some("istio".to_owned()),
+        _ => required(metadata.get("name")),
+    };
     if let Some(fault) = name.as_deref().and_then(|name| ObjectId::check_name(name).err()) {
         metadata.get("name").refuse(fault.to_string());
     }

@@ -38,3 +38,19 @@ fn gateways_and_sidecars_are_kept_without_effect() {
         "has no effect",
     );
 }
+
+#[test]
+fn settings_of_istios_installer_are_told_as_ours() {
+    let global = json!({"meshID": "mesh1", "multiCluster": {"clusterName": "eu"}, "network": "network1"});
+    let operator = json!({"apiVersion": "install.istio.io/v1alpha1", "kind": "IstioOperator", "spec": {"values": {"global": global}}});
+    let (read, findings) = crate::rules::read(&operator);
+    assert_eq!(
+        read.map(|(_, rule)| rule),
+        Some(crate::rules::Rule::Elsewhere),
+        "{findings:?}"
+    );
+    assert!(
+        findings.len() == 3 && findings[0].text.contains("isthmus install --region eu"),
+        "{findings:?}"
+    );
+}
