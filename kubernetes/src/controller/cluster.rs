@@ -49,7 +49,7 @@ struct Kin {
 }
 
 /// What matters of a Service.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, Eq)]
 struct Served {
     selector: BTreeMap<String, String>,
     headless: bool,
@@ -60,17 +60,19 @@ struct Served {
 /// Everything seen so far.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
-    services: Seen<Served>,
+    services: Seen<Arc<Served>>,
     pods: Seen<Arc<Kin>>,
     /// Each kin once, however many pods are of it.
     kins: HashSet<Arc<Kin>>,
+    /// What was wanted last, and of what it was made.
+    made: HashMap<Name, (Arc<Served>, Arc<Value>)>,
 }
 
 impl Cluster {
     /// Takes news of a Service; says whether they matter.
     pub(super) fn service(&mut self, event: Event<Service>) -> bool {
         self.services.take(event, |service| {
-            let served = served(service);
+            let served = served(service).map(Arc::new);
             (mem::take(&mut service.metadata), served)
         })
     }
@@ -106,7 +108,9 @@ impl Cluster {
                 kins.entry((kin.namespace.as_str(), label)).or_default().push(kin);
             }
         }
-        let object = |(name, served): (&Name, &Served)| {
+        self.made
+            .retain(|name, (served, _)| self.services.held.get(name) == Some(served));
+        let object = |(name, served): (&Name, &Arc<Served>)| {
             let labeled = served.selector.iter();
             let labeled = labeled.map(|label| {
                 kins.get(&(name.namespace.as_str(), label))
@@ -120,7 +124,16 @@ impl Cluster {
                     .all(|(key, value)| kin.labels.get(key) == Some(value))
             });
             let accounts: BTreeSet<_> = serving.map(|kin| kin.account.as_str()).collect();
-            (name.clone(), served.object(name, &accounts, cluster))
+            if let Some((_, made)) = self.made.get(name)
+                && made["spec"]["accounts"]
+                    .as_array()
+                    .is_some_and(|made| made.iter().eq(&accounts))
+            {
+                return (name.clone(), Arc::clone(made));
+            }
+            let made = Arc::new(served.object(name, &accounts, cluster));
+            self.made.insert(name.clone(), (Arc::clone(served), Arc::clone(&made)));
+            (name.clone(), made)
         };
         Some(self.services.held.iter().map(object).collect())
     }

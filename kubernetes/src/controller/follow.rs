@@ -26,6 +26,8 @@ use super::{
 pub(super) const SETTLE: Duration = Duration::from_millis(300);
 /// How long one watch lasts, in seconds. A connection that died without a word is noticed 5 s later.
 pub(crate) const WATCH_SECONDS: u32 = 60;
+/// A page is in memory as a whole, and pods are large.
+const PODS_PER_PAGE: u32 = 200;
 /// Pods that have ended serve nothing.
 pub(crate) const ALIVE: &str = "status.phase!=Succeeded,status.phase!=Failed";
 
@@ -36,7 +38,7 @@ pub(super) type Wanted = Option<Arc<Objects>>;
 pub(super) async fn follow(client: Client, id: &ClusterId, wanted: &watch::Sender<Wanted>) {
     let settings = watcher::Config::default().timeout(WATCH_SECONDS);
     let pods = Api::<Pod>::all_with(client.clone(), &ApiResource::erase::<core::Pod>(&()));
-    let pods = watcher(pods, settings.clone().fields(ALIVE)).default_backoff();
+    let pods = watcher(pods, settings.clone().fields(ALIVE).page_size(PODS_PER_PAGE)).default_backoff();
     let services = watcher(Api::<Service>::all(client), settings).default_backoff();
     let (mut services, mut pods) = (pin!(services), pin!(pods));
     let mut cluster = Cluster::default();
@@ -71,6 +73,16 @@ pub(super) fn store(
     kind: &ApiResource,
     labels: &str,
 ) -> (Store<DynamicObject>, BoxStream<'static, bool>) {
+    store_heeding(client, kind, labels, |_| true)
+}
+
+/// The same where only changes of some objects count.
+pub(super) fn store_heeding(
+    client: &Client,
+    kind: &ApiResource,
+    labels: &str,
+    heeds: impl Fn(&DynamicObject) -> bool + Send + 'static,
+) -> (Store<DynamicObject>, BoxStream<'static, bool>) {
     let writer = Writer::new(kind.clone());
     let held = writer.as_reader();
     let api = Api::<DynamicObject>::all_with(client.clone(), kind);
@@ -78,7 +90,10 @@ pub(super) fn store(
     let watch = watcher(api, settings).default_backoff();
     let watch = watch.modify(|object| object.metadata.managed_fields = None);
     let what = kind.kind.clone();
-    let events = reflector::reflector(writer, watch).map(move |event| taken(&what, event).is_some());
+    let events = reflector::reflector(writer, watch).map(move |event| match taken(&what, event) {
+        Some(Event::Apply(object) | Event::Delete(object)) => heeds(&object),
+        event => event.is_some(),
+    });
     (held, events.boxed())
 }
 

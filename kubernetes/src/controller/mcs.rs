@@ -17,9 +17,10 @@ use k8s_openapi::api::{
 use kube::{
     Client,
     core::{ApiResource, DynamicObject},
-    runtime::reflector::Store,
+    runtime::reflector::{ObjectRef, Store},
 };
 use mesh::{
+    identity::system,
     model::{RegionId, View},
     rules::{Rule, Ruling},
     runtime::clock,
@@ -36,7 +37,7 @@ use self::{
 };
 use super::{
     due::{self, Due},
-    follow::{SETTLE, Wanted, publish, store},
+    follow::{SETTLE, Wanted, publish, store, store_heeding},
     kinds::{self, Kinds, Source},
     objects::{CLUSTER_EXPORT, SERVICE_EXPORT},
     registry::Registry,
@@ -82,16 +83,21 @@ async fn follow(
 ) {
     let slices = ApiResource::erase::<EndpointSlice>(&());
     let own = format!("{}={}", slices::MANAGED.0, slices::MANAGED.1);
+    let offers = store(client, &exports.resource, "");
+    let (offered, kind) = (offers.0.clone(), exports.resource.clone());
+    // Most Services are neither exported nor the address of an import.
+    let services = store_heeding(client, &ApiResource::erase::<Service>(&()), "", move |service| {
+        service.metadata.namespace.as_deref() == Some(system::NAMESPACE)
+            || offered.get(&ObjectRef::from_obj_with(service, kind.clone())).is_some()
+    });
     let kinds = [
-        (exports.resource.clone(), ""),
         (imports.resource.clone(), ""),
-        (ApiResource::erase::<Service>(&()), ""),
         (ApiResource::erase::<Namespace>(&()), ""),
         (slices.clone(), slices::HEADLESS),
         (slices, &own),
     ];
     let stores = kinds.iter().map(|(kind, labels)| store(client, kind, labels));
-    let (stores, changes): (Vec<_>, Vec<_>) = stores.unzip();
+    let (stores, changes): (Vec<_>, Vec<_>) = [offers, services].into_iter().chain(stores).unzip();
     let mut events = stream::select_all(changes);
     let mut settled = pin!(tokio::time::sleep(SETTLE));
     let (mut is_new, mut view) = (true, views.load());
@@ -126,8 +132,8 @@ async fn follow(
         let cluster = Cluster {
             name: region.to_string(),
             exports: by_name(&stores[0]),
-            imports: by_name(&stores[1]),
-            services: by_name(&stores[2]),
+            services: by_name(&stores[1]),
+            imports: by_name(&stores[2]),
             namespaces: alive(&stores[3]),
             pods: by_name(&stores[4]),
             slices: by_name(&stores[5]),

@@ -1,6 +1,6 @@
 //! What the registry has, what it should have, and the next request that brings the two together. What a person applied is left alone. Pure.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use mesh::{
     model::{BODY_BYTES_MAX, RegionId},
@@ -38,8 +38,8 @@ impl fmt::Display for Name {
     }
 }
 
-/// Objects of any kinds.
-pub(super) type Objects = BTreeMap<Name, Value>;
+/// Objects of any kinds. One that has not changed stays the same `Arc`, which is compared by its address.
+pub(super) type Objects = BTreeMap<Name, Arc<Value>>;
 
 /// What became of objects that the registry should have.
 #[derive(Clone, Debug, PartialEq)]
@@ -90,13 +90,17 @@ impl Held {
     pub(super) fn list(&mut self, region: &RegionId, rows: Vec<pb::ObjectRow>) {
         self.said.iter_mut().for_each(BTreeMap::clear);
         let own = rows.into_iter().filter(|row| row.region == region.as_str());
-        let read = |row: pb::ObjectRow| Some((name(&row.name?)?, serde_json::from_str(&row.body).ok()?));
+        let read = |row: pb::ObjectRow| {
+            let (name, object) = (name(&row.name?)?, Arc::new(serde_json::from_str(&row.body).ok()?));
+            let known = self.objects.get(&name).filter(|known| **known == object).cloned();
+            Some((name, known.unwrap_or(object)))
+        };
         self.objects = own.filter_map(read).collect();
     }
 
     /// Refuses what the registry would, because of its size, before it makes a whole request too large. Returns it with the reason.
     pub(super) fn refuse_large(&mut self, wanted: &Objects) -> Vec<(Name, String)> {
-        let is_new = |(name, object): &(&Name, &Value)| {
+        let is_new = |(name, object): &(&Name, &Arc<Value>)| {
             self.objects.get(*name) != Some(*object) && self.refused.get(*name) != Some(*object)
         };
         let large = wanted.iter().filter(is_new).filter_map(|(name, object)| {
@@ -125,12 +129,18 @@ impl Held {
 
     /// The next changes towards `wanted`; none when there is nothing left to do.
     pub(super) fn next(&mut self, wanted: &Objects) -> Option<pb::ApplyRequest> {
+        // So that the next comparison is one of addresses.
+        for (name, held) in &mut self.objects {
+            if let Some(same) = wanted.get(name).filter(|object| *object == held) {
+                *held = Arc::clone(same);
+            }
+        }
         self.refused.retain(|name, object| wanted.get(name) == Some(object));
-        let is_due = |(name, object): &(&Name, &Value)| match self.objects.get(*name) {
-            Some(held) => (*held != *self.written(name, object) || self.said.is_some()) && self.is_own(name, held),
+        let is_due = |(name, object): &(&Name, &Arc<Value>)| match self.objects.get(*name) {
+            Some(held) => (*held != self.written(name, object) || self.said.is_some()) && self.is_own(name, held),
             None => true,
         };
-        let is_open = |(name, _): &(&Name, &Value)| match &self.said {
+        let is_open = |(name, _): &(&Name, &Arc<Value>)| match &self.said {
             Some(said) => !said.contains_key(*name),
             None => !self.refused.contains_key(*name),
         };
@@ -148,7 +158,7 @@ impl Held {
             .objects
             .iter()
             .rev()
-            .filter(|(name, held)| self.is_own(name, held) && !wanted.contains_key(*name));
+            .filter(|(name, held)| !wanted.contains_key(*name) && self.is_own(name, held));
         let removed: Vec<_> = gone
             .take(BATCH_MAX - objects.len())
             .map(|(name, _)| outward(name))
@@ -193,7 +203,7 @@ impl Held {
                 if let Some(said) = &mut self.said {
                     said.insert(name.clone(), findings(outcome));
                 }
-                let object = self.written(&name, object).into_owned();
+                let object = self.written(&name, object);
                 self.objects.insert(name, object);
             }
         }
@@ -228,21 +238,21 @@ impl Held {
     }
 
     /// As the registry gets an object.
-    fn written<'a>(&self, name: &Name, object: &'a Value) -> Cow<'a, Value> {
-        let offer = Name {
+    fn written(&self, name: &Name, object: &Arc<Value>) -> Arc<Value> {
+        let offer = || Name {
             kind: SERVICE_EXPORT,
             ..name.clone()
         };
-        let was_by_hand = |held: Option<&Value>| match held {
+        let was_by_hand = |held: Option<&Arc<Value>>| match held {
             Some(held) => is_by_hand(held),
-            None => self.objects.contains_key(&offer),
+            None => self.objects.contains_key(&offer()),
         };
         if name.kind != CLUSTER_EXPORT || !was_by_hand(self.objects.get(name)) {
-            return Cow::Borrowed(object);
+            return Arc::clone(object);
         }
-        let mut object = object.clone();
+        let mut object = Value::clone(object);
         object["metadata"]["labels"][BY_HAND] = "true".into();
-        Cow::Owned(object)
+        Arc::new(object)
     }
 
     fn is_own(&self, name: &Name, held: &Value) -> bool {

@@ -77,9 +77,9 @@ impl Cluster {
                 "metadata": {"name": name, "namespace": namespace, "labels": {MANAGED_BY.0: MANAGED_BY.1}},
                 "spec": export,
             });
-            objects.insert(key(CLUSTER_EXPORT), body);
+            objects.insert(key(CLUSTER_EXPORT), body.into());
             let offer = Record::Export(service, Audience::Everybody);
-            objects.insert(key(SERVICE_EXPORT), offer.object());
+            objects.insert(key(SERVICE_EXPORT), offer.object().into());
         }
         objects
     }
