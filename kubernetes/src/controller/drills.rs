@@ -1,12 +1,17 @@
 //! Drills that people write as objects in the cluster: each moves traffic away from a region while the object is there, at most for its time,
-//! and once. It ends by itself when nobody renews it: also when the object, the controller or the cluster is gone.
+//! and once, and while its guards hold. It ends by itself when nobody renews it: also when the object, the controller or the cluster is gone.
 
-use std::{collections::BTreeMap, time::Duration};
+mod guards;
+#[cfg(test)]
+mod tests;
 
-use futures_util::StreamExt;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use kube::{
     Client,
     core::{ApiResource, DynamicObject},
+    runtime::reflector::Store,
 };
 use mesh::rules::read_duration;
 use proto::admin::v1 as pb;
@@ -14,112 +19,186 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tracing::warn;
 
+use self::guards::Guards;
 use super::{
     due::{self, Change, Due},
     follow::store,
     kinds::{self, Kinds},
-    registry::{Admin, Error, Registry},
+    registry::{Error, Registry},
 };
 
 const KINDS: &Kinds = &[("isthmus.dev", &["Drill"])];
 /// A drill ends a few seconds after it was renewed last.
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// What is asked of the registry.
+trait Drilling {
+    async fn start(&self, request: pb::StartDrillRequest) -> Result<pb::Drill, Error>;
+    async fn renew(&self, id: String) -> Result<pb::Drill, Error>;
+    async fn end(&self, id: String) -> Result<(), Error>;
+    async fn objectives(&self) -> Result<Vec<pb::Objective>, Error>;
+    async fn traffic(&self, request: pb::TrafficRequest) -> Result<pb::TrafficReply, Error>;
+}
+
+impl Drilling for Registry {
+    async fn start(&self, request: pb::StartDrillRequest) -> Result<pb::Drill, Error> {
+        Ok(self.admin().await?.start_drill(request).await?.into_inner())
+    }
+
+    async fn renew(&self, id: String) -> Result<pb::Drill, Error> {
+        let request = pb::RenewDrillRequest { id };
+        Ok(self.admin().await?.renew_drill(request).await?.into_inner())
+    }
+
+    async fn end(&self, id: String) -> Result<(), Error> {
+        self.admin().await?.end_drill(pb::EndDrillRequest { id }).await?;
+        Ok(())
+    }
+
+    async fn objectives(&self) -> Result<Vec<pb::Objective>, Error> {
+        let request = pb::ListObjectivesRequest { whole_region: false };
+        let listed = self.admin().await?.list_objectives(request).await?;
+        Ok(listed.into_inner().objectives)
+    }
+
+    async fn traffic(&self, request: pb::TrafficRequest) -> Result<pb::TrafficReply, Error> {
+        Ok(self.admin().await?.get_traffic(request).await?.into_inner())
+    }
+}
+
 /// Does so until it is dropped.
 pub(super) async fn keep(client: &Client, registry: &Registry) {
+    Box::pin(run(client, registry, INTERVAL)).await;
+}
+
+async fn run(client: &Client, registry: &impl Drilling, interval: Duration) {
     kinds::keep(client, KINDS, |sources| async move {
-        run(client, registry, sources.first().map(|source| &source.resource)).await;
+        let Some(source) = sources.first() else {
+            return std::future::pending().await;
+        };
+        let (held, mut events) = store(client, &source.resource, "");
+        let (mut carried, mut uids) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            for object in held.state() {
+                if !is_over(&object) && uids.insert(object.metadata.uid.clone()) {
+                    let drill = Drill {
+                        client,
+                        registry,
+                        resource: &source.resource,
+                        held: &held,
+                        interval,
+                        object,
+                    };
+                    carried.push(drill.carry());
+                }
+            }
+            tokio::select! {
+                _ = events.next() => {}
+                Some(uid) = carried.next() => drop(uids.remove(&uid)),
+            }
+        }
     })
     .await;
 }
 
-async fn run(client: &Client, registry: &Registry, resource: Option<&ApiResource>) {
-    let Some(resource) = resource else {
-        return std::future::pending().await;
-    };
-    let (held, mut events) = store(client, resource, "");
-    let mut tick = tokio::time::interval(INTERVAL);
-    // By the names of their objects.
-    let mut running = BTreeMap::new();
-    let mut connection = None;
-    loop {
-        tokio::select! {
-            Some(_) = events.next() => continue,
-            _ = tick.tick() => {}
+fn is_over(drill: &DynamicObject) -> bool {
+    matches!(
+        drill.data["status"]["phase"].as_str(),
+        Some("Ended" | "Failed" | "Refused")
+    )
+}
+
+/// One object, from when it is seen until it says how it ended.
+struct Drill<'a, R> {
+    client: &'a Client,
+    registry: &'a R,
+    resource: &'a ApiResource,
+    held: &'a Store<DynamicObject>,
+    interval: Duration,
+    /// As it was seen first.
+    object: Arc<DynamicObject>,
+}
+
+impl<R: Drilling> Drill<'_, R> {
+    /// Gives the object's uid.
+    async fn carry(self) -> Option<String> {
+        match self.hold().await {
+            Ok(ending) => self.tell(&ending).await,
+            Err(error) => {
+                warn!(%error, drill = self.object.metadata.name, "cannot start the drill; trying again");
+                tokio::time::sleep(self.interval).await;
+            }
         }
-        let drills = held.state();
-        let mut gone = Vec::new();
-        running.retain(|name: &String, id: &mut String| {
-            let is_there = drills.iter().any(|drill| drill.metadata.name.as_ref() == Some(name));
-            if !is_there {
-                gone.push(id.clone());
-            }
-            is_there
-        });
-        let open: Vec<_> = drills.iter().filter(|drill| !is_over(drill)).collect();
-        if gone.is_empty() && open.is_empty() {
-            continue;
-        }
-        let turn = async {
-            let mut admin = match connection.take() {
-                Some(admin) => admin,
-                None => registry.admin().await?,
-            };
-            for id in gone {
-                // Else it ends a little later, by itself.
-                let _ = admin.end_drill(pb::EndDrillRequest { id }).await;
-            }
-            for drill in open {
-                let name = drill.metadata.name.clone().unwrap_or_default();
-                let status = next(&mut admin, drill).await?;
-                if let Some(id) = status["id"].as_str() {
-                    running.insert(name.clone(), id.to_owned());
-                }
-                if drill.data["status"] != status {
-                    let version = drill.metadata.resource_version.clone();
-                    let due = Due {
-                        resource: resource.clone(),
-                        namespace: String::new(),
-                        name,
-                        change: Change::Status { version, status },
-                    };
-                    due::make(client, &due).await;
-                }
-            }
-            Ok::<_, Error>(admin)
+        self.object.metadata.uid.clone()
+    }
+
+    /// Starts it, or takes it over from another replica. Gives its last status.
+    async fn hold(&self) -> Result<Value, Error> {
+        let refused = |message: &str| Ok(json!({"phase": "Refused", "message": message}));
+        let (request, mut guards) = match (request(&self.object), Guards::read(&self.object.data["spec"])) {
+            (Ok(request), Ok(guards)) => (request, guards),
+            (Err(fault), _) | (_, Err(fault)) => return refused(&fault),
         };
-        match turn.await {
-            Ok(admin) => connection = Some(admin),
-            Err(error) => warn!(%error, "cannot renew the cluster's drills; they end by themselves"),
+        guards.post(self.registry).await?;
+        let started = match self.object.data["status"]["id"].as_str() {
+            Some(id) => match self.registry.renew(id.to_owned()).await {
+                Err(error) if is_gone(&error) => return Ok(json!({"phase": "Ended"})),
+                renewed => renewed?,
+            },
+            None => match self.registry.start(request).await {
+                Err(Error::Status(status)) if status.code() != Code::Unavailable => return refused(status.message()),
+                started => started?,
+            },
+        };
+        let running = json!({"phase": "Running", "id": started.id, "endsAt": due::time(started.ends_at_ms)});
+        let ending = tokio::select! {
+            _ = async { tokio::join!(self.tell(&running), self.renew(&started.id)) } => json!({"phase": "Ended"}),
+            message = guards.watch(self.registry, &started.region, self.interval) => json!({"phase": "Failed", "message": message}),
+        };
+        // Else it ends a little later, by itself.
+        let _ = self.registry.end(started.id).await;
+        Ok(ending)
+    }
+
+    /// Until its time is over, somebody ends it, or its object is deleted.
+    async fn renew(&self, id: &str) {
+        while self.newest().is_some() {
+            match self.registry.renew(id.to_owned()).await {
+                Ok(_) => {}
+                Err(error) if is_gone(&error) => return,
+                Err(error) => warn!(%error, id, "cannot renew the drill; it ends by itself"),
+            }
+            tokio::time::sleep(self.interval).await;
         }
+    }
+
+    /// Until the object shows it, or is deleted.
+    async fn tell(&self, status: &Value) {
+        while let Some(object) = self
+            .newest()
+            .filter(|object| object.data["status"]["phase"] != status["phase"])
+        {
+            let due = Due {
+                resource: self.resource.clone(),
+                namespace: String::new(),
+                name: object.metadata.name.clone().unwrap_or_default(),
+                change: Change::Status {
+                    version: object.metadata.resource_version.clone(),
+                    status: status.clone(),
+                },
+            };
+            due::make(self.client, &due).await;
+            tokio::time::sleep(self.interval).await;
+        }
+    }
+
+    fn newest(&self) -> Option<Arc<DynamicObject>> {
+        self.held.find(|object| object.metadata.uid == self.object.metadata.uid)
     }
 }
 
-fn is_over(drill: &DynamicObject) -> bool {
-    let phase = &drill.data["status"]["phase"];
-    *phase == "Ended" || *phase == "Refused"
-}
-
-/// Starts a drill, or lets it go on; gives its status.
-async fn next(admin: &mut Admin, drill: &DynamicObject) -> Result<Value, Error> {
-    let id = drill.data["status"]["id"].as_str();
-    let answer = match id {
-        Some(id) => admin.renew_drill(pb::RenewDrillRequest { id: id.to_owned() }).await,
-        None => match request(drill) {
-            Ok(request) => admin.start_drill(request).await,
-            Err(fault) => return Ok(json!({"phase": "Refused", "message": fault})),
-        },
-    };
-    Ok(match answer {
-        Ok(running) => {
-            let running = running.into_inner();
-            json!({"phase": "Running", "id": running.id, "endsAt": due::time(running.ends_at_ms)})
-        }
-        // Its time is over, or somebody ended it.
-        Err(status) if id.is_some() && status.code() == Code::NotFound => json!({"phase": "Ended", "id": id}),
-        Err(status) if id.is_some() || status.code() == Code::Unavailable => return Err(status.into()),
-        Err(status) => json!({"phase": "Refused", "message": status.message()}),
-    })
+fn is_gone(error: &Error) -> bool {
+    matches!(error, Error::Status(status) if status.code() == Code::NotFound)
 }
 
 fn request(drill: &DynamicObject) -> Result<pb::StartDrillRequest, String> {

@@ -1,16 +1,23 @@
 //! Whether callers suffer from a drill: each service is judged as a rollout judges a version. What was broken before counts only when it gets
 //! much worse. Pure.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
+use proto::admin::v1::Objective;
 use serde::Serialize;
 
-use super::{Counts, budget::MISSED_MIN};
+use super::{Counts, Edge, budget::MISSED_MIN};
 use crate::rules::{
     Promise,
     rollout::{Latency, Objectives, Verdict},
 };
 
+/// Between two looks; proxies report every five seconds, each at its own time.
+pub const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// A guarded drill does not go on for longer without measurements.
+pub const BLIND_MAX: Duration = Duration::from_secs(30);
+/// What shows how services did before. The short one shows what broke a moment ago.
+pub const BEFORE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)];
 /// The smallest sample. Less than in rollouts: endpoints that fail are ejected after a few requests.
 const REQUESTS_MIN: u64 = 20;
 /// A service that missed a guard before may miss it so many times as often, or keep it so many times as seldom: less would be chance.
@@ -43,16 +50,67 @@ pub struct Breach {
     pub limit_ms: Option<u128>,
 }
 
-/// The first guard that does not hold. `before` are spans that ended when the drill began; the worst of them counts.
-#[must_use]
-pub fn judge(guards: &[Guard], before: &[Services], since: &Services) -> Option<Breach> {
+/// Adds up the edges of each service.
+pub fn services<'a>(edges: impl Iterator<Item = (&'a Edge, &'a Counts)>) -> Services {
+    let mut services = Services::new();
+    for (edge, counts) in edges {
+        services.entry(edge.callee.service.to_string()).or_default().add(counts);
+    }
+    services
+}
+
+/// The first guard that does not hold. `before` are spans that ended when the drill began; the worst of them counts. What left the
+/// `evacuated` region is judged by itself, too: where the others fail, requests fall back to it and would hide that.
+pub fn breach<'a>(
+    guards: &[Guard],
+    before: &[Services],
+    since: impl Iterator<Item = (&'a Edge, &'a Counts)> + Clone,
+    evacuated: &str,
+) -> Option<Breach> {
+    judge(guards, before, &services(since.clone())).or_else(|| {
+        let moved = since.filter(|(edge, _)| !["", evacuated].contains(&&*edge.callee.region));
+        let mut breach = judge(guards, before, &services(moved))?;
+        breach.measured.insert_str(0, &format!("outside {evacuated}, "));
+        Some(breach)
+    })
+}
+
+fn judge(guards: &[Guard], before: &[Services], since: &Services) -> Option<Breach> {
     guards.iter().find_map(|guard| {
         let mut guarded = guard.among(since);
         guarded.find_map(|(service, counts)| guard.breach(service, before, counts))
     })
 }
 
+impl From<&Objective> for Guard {
+    fn from(objective: &Objective) -> Self {
+        let limit = (objective.limit_ms > 0).then(|| Duration::from_millis(objective.limit_ms));
+        Self {
+            service: Some(objective.service.clone()),
+            ..Self::of_all(
+                format!("ServiceLevelObjective {}", objective.name),
+                objective.percent,
+                limit,
+            )
+        }
+    }
+}
+
 impl Guard {
+    /// So many percent of each service's requests succeed, or keep the limit if there is one.
+    #[must_use]
+    pub fn of_all(name: String, percent: f64, limit: Option<Duration>) -> Self {
+        let promise = Promise {
+            part: percent / 100.0,
+            limit,
+        };
+        Self {
+            name,
+            service: None,
+            promise,
+        }
+    }
+
     /// The services that missed it before the drill.
     pub fn broken<'a>(&'a self, before: &'a [Services]) -> impl Iterator<Item = &'a str> {
         let services = before.iter().flat_map(|span| self.among(span));
@@ -106,8 +164,6 @@ impl Guard {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::traffic::class;
 

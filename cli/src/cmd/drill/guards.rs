@@ -3,11 +3,13 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mesh::{
-    rules::Promise,
     runtime::clock,
-    traffic::guard::{self, Breach, Guard, Services},
+    traffic::{
+        Counts, Edge,
+        guard::{self, BEFORE, BLIND_MAX, Breach, Guard, LOOK_EVERY, Services},
+    },
 };
-use proto::admin::v1::{ListObjectivesRequest, Objective};
+use proto::admin::v1::ListObjectivesRequest;
 use tokio::time::Instant;
 
 use super::report::Cause;
@@ -19,12 +21,6 @@ use crate::{
     render::{count, millis},
 };
 
-/// Between two looks; proxies report every five seconds, each at its own time.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// A guarded drill does not go on for longer without measurements.
-const BLIND_MAX: Duration = Duration::from_secs(30);
-/// What shows how services did before. The short one shows what broke a moment ago.
-const BEFORE: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)];
 /// Guards or services that a line names.
 const NAMED_MAX: usize = 5;
 
@@ -47,8 +43,8 @@ impl Guards {
         let (listed, long, short) = tokio::try_join!(listed, long, short)
             .map_err(|failure| failure.while_doing("cannot set up the guards (--no-guards starts without them)"))?;
         Ok(Self {
-            all: flags(args).chain(listed.objectives.iter().map(promised)).collect(),
-            before: vec![services(&long), services(&short)],
+            all: flags(args).chain(listed.objectives.iter().map(Guard::from)).collect(),
+            before: [long, short].map(|span| guard::services(edges(&span))).into(),
         })
     }
 
@@ -67,17 +63,8 @@ impl Guards {
         text
     }
 
-    /// What left the `evacuated` region is judged by itself, too: where the others fail, requests fall back to it and would hide that.
     pub(super) fn judge(&self, since: &Gathered, evacuated: &str) -> Option<Breach> {
-        guard::judge(&self.all, &self.before, &services(since)).or_else(|| {
-            let mut moved = since.clone();
-            moved
-                .edges
-                .retain(|edge, _| !["", evacuated].contains(&&*edge.callee.region));
-            let mut breach = guard::judge(&self.all, &self.before, &services(&moved))?;
-            breach.measured.insert_str(0, &format!("outside {evacuated}, "));
-            Some(breach)
-        })
+        guard::breach(&self.all, &self.before, edges(since), evacuated)
     }
 
     /// Returns when the drill has to end.
@@ -104,37 +91,20 @@ pub(super) async fn since(client: &Client, begun: Instant) -> Outcome<Gathered> 
     gather(client, called(begun.elapsed().max(Duration::from_millis(1)))).await
 }
 
-fn services(gathered: &Gathered) -> Services {
-    let services = gathered.by_service().into_iter();
-    services.map(|(name, measured)| (name, measured.counts)).collect()
+fn edges(gathered: &Gathered) -> impl Iterator<Item = (&Edge, &Counts)> + Clone {
+    gathered.edges.iter().map(|(edge, measured)| (edge, &measured.counts))
 }
 
 fn flags(args: &GuardArgs) -> impl Iterator<Item = Guard> {
-    let guard = |name, part, limit| Guard {
-        name,
-        service: None,
-        promise: Promise { part, limit },
-    };
-    let success = |percent: f64| guard(format!("--min-success {percent}"), percent / 100.0, None);
+    let success = |percent: f64| Guard::of_all(format!("--min-success {percent}"), percent, None);
     let latency = |limit: Duration| {
         let name = format!("--max-p99 {}", millis(limit.as_millis() as u64));
-        guard(name, 0.99, Some(limit))
+        Guard::of_all(name, 99.0, Some(limit))
     };
     args.min_success
         .map(success)
         .into_iter()
         .chain(args.max_p99.map(latency))
-}
-
-fn promised(objective: &Objective) -> Guard {
-    Guard {
-        name: format!("ServiceLevelObjective {}", objective.name),
-        service: Some(objective.service.clone()),
-        promise: Promise {
-            part: objective.percent / 100.0,
-            limit: (objective.limit_ms > 0).then(|| Duration::from_millis(objective.limit_ms)),
-        },
-    }
 }
 
 fn some(names: &BTreeSet<&str>) -> String {

@@ -605,11 +605,22 @@ spec:
                 force:
                   description: Start even if the other regions may not have the capacity.
                   type: boolean
+                minSuccess:
+                  description: End it when fewer percent of any service's requests succeed. ServiceLevelObjectives are guards anyway.
+                  type: number
+                  minimum: 1
+                  maximum: 100
+                maxP99:
+                  description: End it when the p99 latency of any service is higher, for example 300ms.
+                  type: string
+                noGuards:
+                  description: Go on even if callers suffer, for a real evacuation.
+                  type: boolean
             status:
               type: object
               properties:
                 phase:
-                  description: Running, Ended or Refused.
+                  description: Running, Ended, Failed (a guard ended it) or Refused.
                   type: string
                 id:
                   description: As in isthmus drill list.
