@@ -139,8 +139,9 @@ impl<R: Drilling> Drill<'_, R> {
             (Ok(request), Ok(guards)) => (request, guards),
             (Err(fault), _) | (_, Err(fault)) => return refused(&fault),
         };
-        guards.post(self.registry).await?;
-        let started = match self.object.data["status"]["id"].as_str() {
+        let id = self.object.data["status"]["id"].as_str();
+        guards.post(self.registry, id.is_none()).await?;
+        let started = match id {
             Some(id) => match self.registry.renew(id.to_owned()).await {
                 Err(error) if is_gone(&error) => return Ok(json!({"phase": "Ended"})),
                 renewed => renewed?,

@@ -329,9 +329,9 @@ mod tests {
 
     const KIND: &str = "ServiceSelector";
 
-    fn object(name: &str, account: &str, owner: &str) -> Value {
-        json!({"apiVersion": "isthmus.dev/v1", "kind": KIND,
-            "metadata": {"name": name, "namespace": "shop", "labels": {MANAGED_BY.0: owner}}, "spec": {"accounts": [account]}})
+    fn object(name: &str, account: &str, owner: &str) -> Arc<Value> {
+        Arc::new(json!({"apiVersion": "isthmus.dev/v1", "kind": KIND,
+            "metadata": {"name": name, "namespace": "shop", "labels": {MANAGED_BY.0: owner}}, "spec": {"accounts": [account]}}))
     }
 
     fn objects(all: &[(&str, &str)]) -> Objects {
@@ -352,7 +352,7 @@ mod tests {
         let bodies = request
             .objects
             .iter()
-            .map(|text| serde_json::from_str::<Value>(text).unwrap());
+            .map(|text| Arc::new(serde_json::from_str::<Value>(text).unwrap()));
         let bodies: Vec<_> = bodies
             .map(|body| (key(body["metadata"]["name"].as_str().unwrap()), body))
             .collect();
@@ -385,7 +385,7 @@ mod tests {
     }
 
     fn rows(registry: &Objects, region: &str) -> Vec<pb::ObjectRow> {
-        let row = |(name, body): (&Name, &Value)| pb::ObjectRow {
+        let row = |(name, body): (&Name, &Arc<Value>)| pb::ObjectRow {
             name: Some(outward(name)),
             region: region.into(),
             body: body.to_string(),
@@ -410,7 +410,7 @@ mod tests {
     #[test]
     fn one_that_is_too_large_keeps_no_other_back() {
         let mut wanted = objects(&[("pay", "pay"), ("large", "x")]);
-        wanted.get_mut(&key("large")).unwrap()["spec"]["accounts"] = "x".repeat(BODY_BYTES_MAX).into();
+        Arc::make_mut(wanted.get_mut(&key("large")).unwrap())["spec"]["accounts"] = "x".repeat(BODY_BYTES_MAX).into();
         let mut held = Held::default();
         let refused = held.refuse_large(&wanted);
         assert_eq!(

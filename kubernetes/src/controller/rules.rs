@@ -134,7 +134,7 @@ fn due(stores: &[(&Source, Store<DynamicObject>)], judged: &Judged) -> Vec<Due> 
                 // It may have changed since the registry was asked.
                 let is_judged = judged.wanted.get(&name) == Some(&rule);
                 let outcome = judged.outcomes.get(&name).filter(|_| is_judged)?;
-                status::of(&object, outcome, judged.states.get(&name), &now)
+                status::of(&object, outcome, judged.states.get(&name).map(AsRef::as_ref), &now)
             }
             None => status::of_stranger(&object),
         };

@@ -42,11 +42,11 @@ impl Guards {
         })
     }
 
-    /// Asks for the objectives, and how services do now.
-    pub(super) async fn post(&mut self, registry: &impl Drilling) -> Result<(), Error> {
+    /// Asks for the objectives, and how services do before a new drill. During one, that would excuse the harm that it does.
+    pub(super) async fn post(&mut self, registry: &impl Drilling, is_new: bool) -> Result<(), Error> {
         let Some(all) = &mut self.all else { return Ok(()) };
         all.extend(registry.objectives().await?.iter().map(Guard::from));
-        for span in BEFORE {
+        for span in BEFORE.into_iter().filter(|_| is_new) {
             self.before.push(guard::services(edges(registry, span).await?.iter()));
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! An object of the cluster as the registry gets it. Pure.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ pub(super) fn name(source: &Source, object: &DynamicObject) -> Name {
 }
 
 /// As it was written, without what Kubernetes adds. None for a route that is for gateways only: it belongs to their controllers.
-pub(super) fn read(source: &Source, object: &DynamicObject) -> Option<(Name, Value)> {
+pub(super) fn read(source: &Source, object: &DynamicObject) -> Option<(Name, Arc<Value>)> {
     if source.resource.group == GATEWAY_API && parents(object).next().is_none() {
         return None;
     }
@@ -42,7 +42,7 @@ pub(super) fn read(source: &Source, object: &DynamicObject) -> Option<(Name, Val
         metadata["annotations"] = json!(annotations);
     }
     fields.insert("metadata".to_owned(), metadata);
-    Some((name, rule))
+    Some((name, rule.into()))
 }
 
 /// The services whose callers go by a route: the place in `parentRefs`, and what is written there.

@@ -67,7 +67,7 @@ fn finding(path: &str, verdict: Verdict, text: &str) -> Finding {
 
 /// Takes what a registry takes.
 fn judge(wanted: &Arc<Objects>) -> Judged {
-    let outcome = |(name, rule): (&Name, &Value)| {
+    let outcome = |(name, rule): (&Name, &Arc<Value>)| {
         let outcome = match rules::read(rule) {
             (Some(_), findings) => Outcome::Taken(findings),
             (None, findings) => Outcome::Refused {

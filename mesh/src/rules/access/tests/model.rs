@@ -209,6 +209,7 @@ proptest! {
                 ..Call::default()
             };
             let is_allowed = access.judge(&call).refusal().is_none();
+            prop_assert_eq!(access.passes(&call), is_allowed && access.notes(&call).is_empty());
             prop_assert_eq!(is_allowed, model(&policies, attempt), "{:?} by {}", attempt, json!(policies));
         }
     }
