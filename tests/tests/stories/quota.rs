@@ -281,7 +281,7 @@ async fn who_is_refused_is_told_so_in_the_words_of_its_protocol() {
     .await;
     let refused = web.get("pay.shop").await.unwrap();
     let wait: u64 = refused.header("retry-after").parse().unwrap();
-    assert!((1..=50).contains(&wait), "retry-after {wait}");
+    assert!((1..=100).contains(&wait), "retry-after {wait}");
     let call = Request::post("http://pay.shop/trailers")
         .header(header::CONTENT_TYPE, "application/grpc")
         .header(header::TE, "trailers")

@@ -79,7 +79,7 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
     for web in [&near, &far] {
         eventually("the rules hold", async || {
             // Without rules each answer is right by chance.
-            for _ in 0..40 {
+            for _ in 0..200 {
                 let reply = ask(web, "GET", "/", Some("true")).await.text();
                 anyhow::ensure!(reply == "west-pay-2", "{reply}");
             }
@@ -148,7 +148,7 @@ async fn a_route_that_comes_before_its_subset_waits_for_it() {
     let admin = world.west().admin().await;
     let says = async |text: &str| {
         eventually(text, async || {
-            let (_, why) = tests::http::page(web.pages, "/why?service=pay.shop").await?;
+            let (_, why) = tests::http::page(web.pages, "/why?to=pay.shop").await?;
             anyhow::ensure!(why.contains(text), "{why}");
             Ok(())
         })
@@ -163,7 +163,7 @@ async fn a_route_that_comes_before_its_subset_waits_for_it() {
 
     admin.apply(&[versions()]).await;
     eventually("the route holds", async || {
-        anyhow::ensure!(share(&web, 40).await == 40);
+        anyhow::ensure!(share(&web, 200).await == 200);
         Ok(())
     })
     .await;
@@ -188,8 +188,6 @@ async fn each_rule_does_what_it_says() {
     let world = World::regions(["west"]).await;
     let pay = world.west().workload(Plan::http("pay-1").version("v1")).await;
     let admin = world.west().admin().await;
-    let web = world.west().caller(Plan::new("web")).await;
-    web.reaches("pay.shop", "it", |_| true).await;
 
     let at = |path: &str, more: &Value| {
         let mut rule =
@@ -225,6 +223,8 @@ async fn each_rule_does_what_it_says() {
         findings.len() == 1 && findings[0].contains("has a subset v9"),
         "{findings:?}"
     );
+    // One that had called before would keep its rules until there is a v9.
+    let web = world.west().caller(Plan::new("web")).await;
     eventually("the rules hold", async || {
         ask(&web, "GET", "/hello", None).await.status == 203
     })

@@ -176,7 +176,8 @@ async fn an_owner_sees_what_callers_of_another_region_meet_with() {
     pay.kill().await;
     for _ in 0..5 {
         let reply = web.get("pay.shop").await.unwrap();
-        assert_eq!(reply.status, 503);
+        // 502 on a connection whose end has not come through the gateway yet.
+        assert!([502, 503].contains(&reply.status), "{reply:?}");
     }
     let visitor = "spiffe://west/ns/shop/sa/web";
     eventually("both regions count the same", async || {
