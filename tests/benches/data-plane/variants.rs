@@ -1,5 +1,5 @@
 //! Pairs of our proxies that differ in their region's objects only. They run at the same time on the same core, so that the machine's noise,
-//! which is larger than their difference, hits all alike.
+//! which is larger than their difference, hits all alike. Processes of the same program differ too, by where their memory lies, so each round has new ones.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::{
     Bench,
     contender::Contender::Isthmus,
-    load::{self, Tally},
+    load::{self, Sample, Tally},
     ours::{NAMESPACE, Region},
     report::Rounds,
 };
@@ -22,6 +22,18 @@ pub(crate) async fn compare<const N: usize>(
     dir: &Path,
     variants: [Vec<Value>; N],
 ) -> anyhow::Result<[Rounds; N]> {
+    let mut rounds = [(); N].map(|()| Rounds::new());
+    for round in 0..bench.args.rounds {
+        let samples = measure(bench, &dir.join(round.to_string()), &variants).await?;
+        for (mut sample, rounds) in samples.into_iter().zip(&mut rounds) {
+            sample.disturbance = None; // They are meant to run beside each other.
+            rounds.entry(Isthmus).or_default().push(sample);
+        }
+    }
+    Ok(rounds)
+}
+
+async fn measure(bench: &Bench, dir: &Path, variants: &[Vec<Value>]) -> anyhow::Result<Vec<Sample>> {
     let ours = bench.programs.first().context("our program comes first")?;
     let mut pairs = Vec::new();
     for (at, objects) in variants.iter().enumerate() {
@@ -34,17 +46,10 @@ pub(crate) async fn compare<const N: usize>(
         pairs.push((region, outbound, [callee, caller]));
     }
     let requests = &[load::get(&format!("pay.{NAMESPACE}"), "/")];
-    let mut rounds = [(); N].map(|()| Rounds::new());
-    for _ in 0..bench.args.rounds {
-        let samples = pairs.iter().map(|(_, outbound, [callee, caller])| async move {
-            let tally = Tally::default();
-            let load = load::http(&tally, *outbound, requests, CONNECTIONS);
-            bench.sample(Isthmus, &[callee.pid, caller.pid], &tally, load).await
-        });
-        for (mut sample, rounds) in try_join_all(samples).await?.into_iter().zip(&mut rounds) {
-            sample.disturbance = None; // They are meant to run beside each other.
-            rounds.entry(Isthmus).or_default().push(sample);
-        }
-    }
-    Ok(rounds)
+    let samples = pairs.iter().map(|(_, outbound, [callee, caller])| async move {
+        let tally = Tally::default();
+        let load = load::http(&tally, *outbound, requests, CONNECTIONS);
+        bench.sample(Isthmus, &[callee.pid, caller.pid], &tally, load).await
+    });
+    try_join_all(samples).await
 }
