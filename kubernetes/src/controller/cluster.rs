@@ -346,7 +346,7 @@ mod tests {
                 {"name": "db", "port": 5432, "targetPort": 5432, "protocol": "tcp"},
             ]},
         });
-        assert_eq!(wanted.values().collect::<Vec<_>>(), [&object]);
+        assert_eq!(wanted.values().map(AsRef::as_ref).collect::<Vec<&Value>>(), [&object]);
         let (read, findings) = mesh::rules::read(&object);
         assert!(
             read.is_some() && findings.is_empty(),

@@ -16,6 +16,7 @@ use kube::{
 use mesh::rules::read_duration;
 use proto::admin::v1 as pb;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tonic::Code;
 use tracing::warn;
 
@@ -24,7 +25,7 @@ use super::{
     due::{self, Change, Due},
     follow::store,
     kinds::{self, Kinds},
-    registry::{Error, Registry},
+    registry::{Admin, Error, Registry},
 };
 
 const KINDS: &Kinds = &[("isthmus.dev", &["Drill"])];
@@ -40,35 +41,62 @@ trait Drilling {
     async fn traffic(&self, request: pb::TrafficRequest) -> Result<pb::TrafficReply, Error>;
 }
 
-impl Drilling for Registry {
+/// Keeps its connection: to dial past a silent node at each renewal could take longer than a drill's lease.
+struct Connected<'a> {
+    registry: &'a Registry,
+    /// Held while it is opened.
+    admin: Mutex<Option<Admin>>,
+}
+
+impl Connected<'_> {
+    async fn call<T, F>(&self, call: impl FnOnce(Admin) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = tonic::Result<tonic::Response<T>>>,
+    {
+        let admin = match &mut *self.admin.lock().await {
+            Some(admin) => admin.clone(),
+            none => none.insert(self.registry.admin().await?).clone(),
+        };
+        let answer = call(admin).await;
+        if answer.is_err() {
+            *self.admin.lock().await = None;
+        }
+        Ok(answer?.into_inner())
+    }
+}
+
+impl Drilling for Connected<'_> {
     async fn start(&self, request: pb::StartDrillRequest) -> Result<pb::Drill, Error> {
-        Ok(self.admin().await?.start_drill(request).await?.into_inner())
+        self.call(|mut admin| async move { admin.start_drill(request).await })
+            .await
     }
 
     async fn renew(&self, id: String) -> Result<pb::Drill, Error> {
-        let request = pb::RenewDrillRequest { id };
-        Ok(self.admin().await?.renew_drill(request).await?.into_inner())
+        self.call(|mut admin| async move { admin.renew_drill(pb::RenewDrillRequest { id }).await })
+            .await
     }
 
     async fn end(&self, id: String) -> Result<(), Error> {
-        self.admin().await?.end_drill(pb::EndDrillRequest { id }).await?;
-        Ok(())
+        let ended = self.call(|mut admin| async move { admin.end_drill(pb::EndDrillRequest { id }).await });
+        ended.await.map(drop)
     }
 
     async fn objectives(&self) -> Result<Vec<pb::Objective>, Error> {
         let request = pb::ListObjectivesRequest { whole_region: false };
-        let listed = self.admin().await?.list_objectives(request).await?;
-        Ok(listed.into_inner().objectives)
+        let listed = self.call(|mut admin| async move { admin.list_objectives(request).await });
+        Ok(listed.await?.objectives)
     }
 
     async fn traffic(&self, request: pb::TrafficRequest) -> Result<pb::TrafficReply, Error> {
-        Ok(self.admin().await?.get_traffic(request).await?.into_inner())
+        self.call(|mut admin| async move { admin.get_traffic(request).await })
+            .await
     }
 }
 
 /// Does so until it is dropped.
 pub(super) async fn keep(client: &Client, registry: &Registry) {
-    Box::pin(run(client, registry, INTERVAL)).await;
+    let admin = Mutex::default();
+    Box::pin(run(client, &Connected { registry, admin }, INTERVAL)).await;
 }
 
 async fn run(client: &Client, registry: &impl Drilling, interval: Duration) {

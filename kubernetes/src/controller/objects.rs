@@ -472,7 +472,7 @@ mod tests {
                 _ => Value::Null,
             };
             let body = json!({"kind": kind, "metadata": {"name": name, "labels": labels}, "spec": spec});
-            (Name { kind, ..key(name) }, body)
+            (Name { kind, ..key(name) }, Arc::new(body))
         };
         let mut registry = Objects::from([
             entry(CLUSTER_EXPORT, "pay", json!({"cluster": "eu"})),
