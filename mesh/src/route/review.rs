@@ -14,6 +14,32 @@ use crate::{
 /// Looks at an object beside all others of a view.
 #[must_use]
 pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
+    let mut findings = between(view, ruling);
+    findings.extend(opaque(view, ruling));
+    findings
+}
+
+/// An object about requests, for a service whose ports all carry bytes that nobody reads.
+fn opaque(view: &View, ruling: &Ruling) -> Option<Finding> {
+    let is_about_requests = match &ruling.rule {
+        Rule::Routes(routes) => routes.rules.iter().any(|rule| rule.traffic == Traffic::Http),
+        rule => matches!(rule, Rule::Rollout(_) | Rule::Objective(_)),
+    };
+    let mut services = ruling
+        .services()
+        .into_iter()
+        .filter_map(|name| Some(view.service(name)?.0));
+    let service =
+        services.find(|service| is_about_requests && !service.ports.iter().any(|port| port.protocol.is_http()))?;
+    let text = format!(
+        "{} has no HTTP port, so proxies do not see its requests; give port {} `appProtocol: http` in its Service, or `protocol = \"http\"` in its proxy's settings",
+        service.name,
+        service.ports.first()?.number
+    );
+    Some(warning("spec".to_owned(), text))
+}
+
+fn between(view: &View, ruling: &Ruling) -> Vec<Finding> {
     let routes = match &ruling.rule {
         Rule::Routes(routes) => routes,
         Rule::Destinations(destinations) => {
@@ -262,7 +288,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::{Audience, Held, Object, Resource, Service, Timestamp, Update};
+    use crate::model::{Audience, Held, Object, Port, Protocol, Resource, Service, Timestamp, Update};
 
     fn object(kind: &str, name: &str, spec: &Value) -> Object {
         let body = json!({"apiVersion": "networking.istio.io/v1", "kind": kind,
@@ -337,18 +363,40 @@ mod tests {
         assert_eq!(reviewed(&[filter, map]), Vec::<String>::new());
     }
 
-    #[test]
-    fn an_objective_for_a_service_that_nobody_registered_is_warned_of() {
-        let registered = Service {
+    fn cart(protocol: Protocol) -> Vec<Resource> {
+        vec![Resource::Service(Service {
             name: "cart.shop".parse().unwrap(),
-            ports: Vec::new(),
+            ports: vec![Port {
+                name: String::new(),
+                number: 3000,
+                protocol,
+            }],
             virtual_ips: Vec::new(),
             origins: vec!["eu".parse().unwrap()],
             created_at: Timestamp(0),
             conflict: String::new(),
             headless: false,
             exported_to: Audience::default(),
-        };
+        })]
+    }
+
+    #[test]
+    fn a_rollout_that_could_never_go_on_is_warned_of() {
+        for (protocol, region, expected) in [
+            (Protocol::Http, "eu", ""),
+            (Protocol::Tcp, "eu", "spec: cart.shop has no HTTP port"),
+            (Protocol::Http, "ue", "spec.regions[0]: ue is no peer"),
+        ] {
+            let spec = json!({"from": "v1", "to": "v2", "regions": [region], "steps": [{"weight": 10, "hold": "1m"}]});
+            let mut rollout = object("Rollout", "cart", &spec);
+            rollout.body = rollout.body.replace("networking.istio.io", "isthmus.dev").into();
+            let text = reviewed_with(&[rollout], cart(protocol)).concat();
+            assert_eq!(text.split(',').next(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn an_objective_for_a_service_that_nobody_registered_is_warned_of() {
         let objective = |service: &str| {
             let mut object = object(
                 "ServiceLevelObjective",
@@ -359,7 +407,7 @@ mod tests {
             object
         };
         for (service, warned) in [("pay", true), ("cart", false)] {
-            let found = reviewed_with(&[objective(service)], vec![Resource::Service(registered.clone())]);
+            let found = reviewed_with(&[objective(service)], cart(Protocol::Http));
             assert_eq!(
                 found
                     .iter()
