@@ -77,7 +77,7 @@ fn rules(args: &CaptureArgs) -> Outcome<String> {
     if *dns_port != 0 {
         let _ = writeln!(
             text,
-            "\t\tmeta nfproto ipv4 meta l4proto {{ tcp, udp }} th dport 53 redirect to :{dns_port}"
+            "\t\tmeta l4proto {{ tcp, udp }} th dport 53 redirect to :{dns_port}"
         );
     }
     for range in [

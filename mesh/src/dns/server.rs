@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
@@ -152,6 +152,11 @@ pub async fn serve(
         address: listen,
         source,
     })?;
+    // Pods have addresses where traffic is captured. The firewall then leads questions over IPv6 to the same port there. A machine without IPv6 has none.
+    let over_ipv6 = match settings.pods {
+        Some(_) => bind((Ipv6Addr::LOCALHOST, address.port()).into()).await.ok(),
+        None => None,
+    };
     let servers = match settings.upstreams {
         Upstreams::None => Vec::new(),
         Upstreams::Servers(servers) => servers,
@@ -180,12 +185,14 @@ pub async fn serve(
         meters: Meters::new(metrics),
     });
     info!(%address, "DNS started");
-    tasks.spawn("dns-udp", OnExit::StopProcess, serve_udp(udp, Arc::clone(&shared)));
-    tasks.spawn(
-        "dns-tcp",
-        OnExit::StopProcess,
-        serve_tcp(tcp, shared, settings.connections_max),
-    );
+    for (udp, tcp) in [(udp, tcp)].into_iter().chain(over_ipv6) {
+        tasks.spawn("dns-udp", OnExit::StopProcess, serve_udp(udp, Arc::clone(&shared)));
+        tasks.spawn(
+            "dns-tcp",
+            OnExit::StopProcess,
+            serve_tcp(tcp, Arc::clone(&shared), settings.connections_max),
+        );
+    }
     Ok(Serving { address })
 }
 

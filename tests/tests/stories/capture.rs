@@ -270,6 +270,7 @@ async fn inside() {
             "{url}: {answer:?}"
         );
     }
+    over_ipv6();
     // Its own address means something else here, and the networks are not connected.
     eventually("a pod of a headless service in another cluster is called", async || {
         let answer = curl("http://db.shop:5432/");
@@ -305,4 +306,24 @@ async fn inside() {
     assert!(!curl("http://pay.shop/").status.success());
     let left = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
     assert!(left.stdout.is_empty(), "no trace is left: {left:?}");
+}
+
+/// The resolver and the service both have addresses of IPv6.
+fn over_ipv6() {
+    if std::net::UdpSocket::bind("[::1]:0").is_err() {
+        return println!("skipped: this machine has no IPv6");
+    }
+    ip("address add 2001:db8::1/64 dev out nodad");
+    ip("route add default via 2001:db8::2");
+    let resolver = tempfile::NamedTempFile::new().unwrap();
+    let script = format!(
+        "echo nameserver 2001:db8::53 >$0 && chmod a+r $0 && mount --bind $0 /etc/resolv.conf && \
+         setpriv --reuid {USER} env -i curl --ipv6 --silent --show-error --max-time 5 http://pay.shop/"
+    );
+    let answer = Command::new("unshare")
+        .args(["--mount", "sh", "-c", &script])
+        .arg(resolver.path())
+        .output()
+        .unwrap();
+    assert_eq!(answer.stdout, b"west-pay-1", "{answer:?}");
 }
