@@ -21,6 +21,7 @@ mod meter;
 mod mirror;
 mod outliers;
 mod patience;
+mod reasons;
 mod record;
 mod refusal;
 mod replay;
@@ -112,7 +113,7 @@ pub struct Deps {
 /// Counters that belong to no service.
 pub(crate) struct SharedMeters {
     metrics: Metrics,
-    pub(crate) retries: Counter,
+    pub(crate) retries: reasons::Retries,
     pub(crate) outside: Counter,
     pub(crate) hedges: Counter,
 }
@@ -342,11 +343,7 @@ fn share(settings: Settings, deps: Deps) -> Shared {
         pace: settings.pace,
         clock: Clock::start(),
         wake: tokio::sync::Notify::new(),
-        ejections: deps.metrics.counter(
-            "isthmus_outbound_ejections_total",
-            "endpoints and gateways ejected by this proxy",
-            &[],
-        ),
+        ejections: reasons::Ejections::new(&deps.metrics),
     });
     let making = Making {
         source: deps.source,
@@ -398,7 +395,7 @@ fn share(settings: Settings, deps: Deps) -> Shared {
         meter: Meter::new(Arc::clone(&deps.spending)),
         spending: deps.spending,
         meters: SharedMeters {
-            retries: deps.metrics.counter("isthmus_outbound_retries_total", "retries", &[]),
+            retries: reasons::Retries::new(&deps.metrics),
             outside: deps.metrics.counter(
                 "isthmus_outbound_outside_total",
                 "requests and tunnels to hosts outside the mesh",

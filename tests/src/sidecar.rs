@@ -349,9 +349,11 @@ impl Sidecar {
     /// The value of a metric, by its name and labels as they are written.
     pub async fn metric(&self, name: &str) -> Option<f64> {
         let (_, body) = client::page(self.pages, "/metrics").await.ok()?;
-        let line = body
+        let series = body
             .lines()
-            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
-        line.parse().ok()
+            .filter_map(|line| line.strip_prefix(name))
+            .filter(|rest| rest.starts_with([' ', '{']));
+        let values = series.filter_map(|rest| rest.rsplit(' ').next()?.parse::<f64>().ok());
+        values.reduce(|sum, value| sum + value)
     }
 }

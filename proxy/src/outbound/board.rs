@@ -29,7 +29,7 @@ pub(crate) struct Board {
     pub(crate) lanes: HashMap<(EndpointId, u16), Arc<[Arc<Lane>]>>,
     /// Of services and of their parts.
     pub(crate) memory: HashMap<(ServiceName, Option<Arc<str>>), TierMemory>,
-    pub(crate) meters: HashMap<(ServiceName, RegionId), Arc<Meters>>,
+    pub(crate) meters: HashMap<(ServiceName, TierKey), Arc<Meters>>,
 }
 
 impl Board {

@@ -17,8 +17,9 @@ use mesh::{
     },
     runtime::clock,
 };
-use metrics::Counter;
 use tokio::{sync::Notify, time::Instant};
+
+use super::reasons::Ejections;
 
 /// Time since this proxy started its outbound side.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +44,7 @@ pub(crate) struct Health {
     pub(crate) clock: Clock,
     /// Routes must be made again, or trials begin.
     pub(crate) wake: Notify,
-    pub(crate) ejections: Counter,
+    pub(crate) ejections: Ejections,
 }
 
 impl Health {
@@ -55,7 +56,7 @@ impl Health {
     /// The same by other numbers than the proxy's own.
     pub(crate) fn failed_by(&self, record: &Record, fault: Fault, others: bool, limits: &Limits) {
         if record.failed(self.clock.elapsed(), fault, others, limits) {
-            self.ejections.increment(1);
+            self.ejections.after(fault).increment(1);
             self.wake.notify_one();
         }
     }

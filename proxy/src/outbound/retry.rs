@@ -125,6 +125,7 @@ pub(crate) async fn deliver(
             trace.through(gateway);
         }
         let status = answered.as_ref().ok().map(|answered| answered.head.status);
+        let retries = shared.meters.retries.after(answered.as_ref().err());
         tries.tried.push(member);
         let next = tries
             .learn(answered, began, request.can_repeat())
@@ -139,7 +140,7 @@ pub(crate) async fn deliver(
                 .map_err(|over| over.ended(route))?;
         }
         request.repeat();
-        shared.meters.retries.increment(1);
+        retries.increment(1);
     }
     match tries.kept.take() {
         Some(mut answered) => match refused_by_proxy(&answered, call) {

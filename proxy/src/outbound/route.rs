@@ -11,7 +11,7 @@ use mesh::{
     model::{RegionId, Service, ServiceEntry, ServiceName, View},
     ops::Metrics,
     route::{
-        Level, Table, Target,
+        Level, Table, Target, TierKey,
         eject::Elapsed,
         pick::{self, Draw},
         rendezvous,
@@ -25,20 +25,30 @@ use crate::{hop::classes::Classes, telemetry::Edge};
 /// How often a request draws before it looks at everybody: only where most are out or tried is it ever that many.
 const DRAWS: usize = 6;
 
-/// Counters of requests to one service in one region, by class of status.
+/// Counters of requests to one service in one tier, by class of status.
 pub(crate) struct Meters {
     classes: Classes,
     failed: Counter,
 }
 
 impl Meters {
-    pub(crate) fn new(metrics: &Metrics, service: &ServiceName, region: &RegionId) -> Self {
+    pub(crate) fn new(metrics: &Metrics, service: &ServiceName, region: &RegionId, tier: &TierKey) -> Self {
+        let tier = match tier {
+            TierKey::Zone => "zone",
+            TierKey::Region => "region",
+            TierKey::Peer(_) => "peer",
+        };
         let (service, region) = (service.to_string(), region.to_string());
         let counter = |code: &str| {
             metrics.counter(
                 "isthmus_outbound_requests_total",
-                "attempts by service, region of the endpoint and status class",
-                &[("service", &service), ("region", &region), ("code", code)],
+                "attempts by service, region and tier of the endpoint, and status class",
+                &[
+                    ("service", &service),
+                    ("region", &region),
+                    ("tier", tier),
+                    ("code", code),
+                ],
             )
         };
         Self {

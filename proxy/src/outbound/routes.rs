@@ -389,8 +389,8 @@ impl Routes {
             let region = &candidate.endpoint.locality.region;
             let meters = board
                 .meters
-                .entry((target.service.clone(), region.clone()))
-                .or_insert_with(|| Arc::new(Meters::new(&self.metrics, &target.service, region)));
+                .entry((target.service.clone(), candidate.tier.clone()))
+                .or_insert_with(|| Arc::new(Meters::new(&self.metrics, &target.service, region, &candidate.tier)));
             Arc::new(Member {
                 place: Arc::new(Place {
                     endpoint: Arc::clone(&candidate.endpoint),

@@ -312,10 +312,10 @@ async fn faults_behind_retries_are_tried_again_and_time_out() {
         json!({"abort": {"httpStatus": 503, "percentage": all}}),
         json!({"delay": {"fixedDelay": "1h", "percentage": all}}),
     );
-    for (place, fault, status, retries) in [
-        ("before-retries", &abort, 503, 0),
-        ("behind-retries", &abort, 503, 2),
-        ("behind-retries", &delay, 504, 2),
+    for (place, fault, status, reason, retries) in [
+        ("before-retries", &abort, 503, "fault-injected", 0),
+        ("behind-retries", &abort, 503, "fault-injected", 2),
+        ("behind-retries", &delay, 504, "timed-out", 2),
     ] {
         let mut world = World::new();
         let application = world.application("near").await;
@@ -337,7 +337,9 @@ async fn faults_behind_retries_are_tried_again_and_time_out() {
         );
         let page = world.metrics.render();
         assert!(
-            page.contains(&format!("isthmus_outbound_retries_total {retries}\n")),
+            page.contains(&format!(
+                "isthmus_outbound_retries_total{{reason=\"{reason}\"}} {retries}\n"
+            )),
             "{place} {fault}: {page}"
         );
         world.tasks.stop().order();
