@@ -9,6 +9,21 @@
 #
 # (not `region`: some metrics have a label of that name.) /metrics listens on loopback unless the settings say otherwise.
 groups:
+  # How fast each error budget goes: at 1 it lasts exactly its time.
+  - name: isthmus-burn-rates
+    rules:
+      - record: objective:burn_rate:5m
+        expr: 'sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[5m])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[5m])) / max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed)'
+      - record: objective:burn_rate:30m
+        expr: 'sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[30m])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[30m])) / max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed)'
+      - record: objective:burn_rate:1h
+        expr: 'sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[1h])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[1h])) / max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed)'
+      - record: objective:burn_rate:6h
+        expr: 'sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[6h])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[6h])) / max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed)'
+      - record: objective:burn_rate:3d
+        expr: 'sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[3d])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[3d])) / max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed)'
+      - record: objective:budget_left:30d
+        expr: '1 - sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[30d])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[30d])) / max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed)'
   - name: isthmus
     rules:
       - alert: IsthmusNoQuorum
@@ -92,13 +107,21 @@ groups:
           summary: 'region {{ $labels.mesh_region }} has fewer gateways than an hour ago'
           runbook_url: docs/operating/gateway-down.md
       - alert: IsthmusBudgetBurns
-        expr: 'sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[1h])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[1h])) > 14.4 * max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed) and sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_missed_total[5m])) / sum by (mesh_region, objective, limit_ms) (rate(isthmus_objective_requests_total[5m])) > 14.4 * max by (mesh_region, objective, limit_ms) (isthmus_objective_allowed) and sum by (mesh_region, objective, limit_ms) (increase(isthmus_objective_missed_total[1h])) >= 5'
+        expr: '(objective:burn_rate:1h > 14.4 and objective:burn_rate:5m > 14.4 or objective:burn_rate:6h > 6 and objective:burn_rate:30m > 6) and sum by (mesh_region, objective, limit_ms) (increase(isthmus_objective_missed_total[6h])) >= 5'
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.objective }} in region {{ $labels.mesh_region }} uses its error budget 14 times as fast as it may'
+          summary: '{{ $labels.objective }} in region {{ $labels.mesh_region }} uses its error budget at least 6 times as fast as it may'
           runbook_url: docs/operating/budget-burns.md
+      - alert: IsthmusBudgetShrinks
+        expr: 'objective:burn_rate:3d > 1 and objective:burn_rate:6h > 1 and sum by (mesh_region, objective, limit_ms) (increase(isthmus_objective_missed_total[3d])) >= 5'
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.objective }} in region {{ $labels.mesh_region }} uses its error budget faster than it may'
+          runbook_url: docs/operating/budget-shrinks.md
       - alert: IsthmusRegionOut
         expr: 'sum by (mesh_region, region) (rate(isthmus_outbound_requests_total{code="failed"}[1m])) / sum by (mesh_region, region) (rate(isthmus_outbound_requests_total[1m])) > 0.5'
         for: 15s

@@ -57,10 +57,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, mesh_region: eu, objective: shop/pay, limit_ms: '0'}
             exp_annotations:
-              summary: 'shop/pay in region eu uses its error budget 14 times as fast as it may'
+              summary: 'shop/pay in region eu uses its error budget at least 6 times as fast as it may'
               runbook_url: docs/operating/budget-burns.md
-      - eval_time: 1h10m
+      - eval_time: 1h25m
         alertname: IsthmusBudgetBurns
+      - eval_time: 2h
+        alertname: IsthmusBudgetShrinks
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, objective: shop/pay, limit_ms: '0'}
+            exp_annotations:
+              summary: 'shop/pay in region eu uses its error budget faster than it may'
+              runbook_url: docs/operating/budget-shrinks.md
 
   # Four requests, and all of them failed: too few to wake anybody.
   - interval: 1m
