@@ -4,7 +4,7 @@ mod access;
 mod accounts;
 mod ca;
 mod capture;
-mod dashboard;
+pub(crate) mod dashboard;
 mod doctor;
 mod drill;
 mod events;
@@ -45,7 +45,7 @@ use crate::{
 
 /// What every command works with.
 pub(crate) struct Context {
-    global: Global,
+    pub(crate) global: Global,
     printer: Printer,
     /// With `--context`, once it was needed.
     tunnel: OnceCell<Tunnel>,

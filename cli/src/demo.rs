@@ -20,7 +20,8 @@ use std::{
 use mesh::runtime::{OnExit, Stop, Tasks};
 
 use crate::{
-    args::DemoArgs,
+    args::{DemoArgs, Global},
+    cmd::dashboard,
     daemon,
     failure::{Exit, Failure, Outcome},
     render::Printer,
@@ -50,7 +51,8 @@ const IDLE: Duration = Duration::from_secs(6);
 const REPORT_REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
 /// Runs the demo.
-pub(crate) async fn run(args: &DemoArgs, printer: Printer) -> Outcome {
+pub(crate) async fn run(args: &DemoArgs, global: &Global) -> Outcome {
+    let printer = Printer::new(global.output);
     if args.duration < DURATION_MIN {
         return Err(Failure::text(
             Exit::Usage,
@@ -77,9 +79,9 @@ pub(crate) async fn run(args: &DemoArgs, printer: Printer) -> Outcome {
         Err(_) => Ok(()),
     };
     if args.hold && played.is_ok() {
-        hold(&lab, &display, &stop).await;
+        hold(&lab, global, &display, &stop).await;
     } else if played.is_ok() {
-        display.say("\nto look around in the browser: `isthmus demo --hold`, then `isthmus dashboard`");
+        display.say("\nto look around in the browser: `isthmus demo --hold`");
     }
     stop.order();
     display.finish();
@@ -99,14 +101,28 @@ pub(crate) async fn run(args: &DemoArgs, printer: Printer) -> Outcome {
 }
 
 /// Leaves the regions to whoever wants to look around, until the order to stop. The requests go on, too.
-async fn hold(lab: &Lab, display: &Display, stop: &Stop) {
+async fn hold(lab: &Lab, global: &Global, display: &Display, stop: &Stop) {
     if let Some(region) = lab.regions.first() {
         display.say(&format!(
             "\nthe regions run on until Ctrl-C, and so do the requests. In another terminal:\n  \
-             export ISTHMUS_CREDENTIALS={}\n  isthmus dashboard\n  isthmus tap pay.shop\n  isthmus why {} pay.shop",
+             export ISTHMUS_CREDENTIALS={}\n  isthmus tap pay.shop\n  isthmus why {} pay.shop",
             region.credentials().display(),
             region.name
         ));
+        let global = Global {
+            credentials: region.credentials(),
+            region: None,
+            context: None,
+            registry: Vec::new(),
+            ..global.clone()
+        };
+        let served = dashboard::serve(&global, 0, stop, |region, url| {
+            display.say(&format!("dashboard of region {region}: {url}"));
+            Ok(())
+        });
+        if let Err(failure) = served.await {
+            display.say(&format!("no dashboard: {failure}"));
+        }
     }
     stop.ordered().await;
 }

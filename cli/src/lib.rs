@@ -97,7 +97,7 @@ async fn dispatch(cli: Cli) -> Outcome<ExitCode> {
         Command::Gateway(args) => daemon::gateway(args).await,
         Command::Controller(args) => daemon::controller(args).await,
         Command::SharedProxy(args) => daemon::shared_proxy(args).await,
-        Command::Demo(args) => demo::run(&args, context.printer()).await,
+        Command::Demo(args) => Box::pin(demo::run(&args, &context.global)).await,
         Command::DemoApp(args) => {
             let stop = daemon::stop_on_signals()?;
             demo::app::serve(args.listen, &args.region, &args.name, stop).await

@@ -16,6 +16,9 @@ pub(crate) struct TopArgs {
     /// A line for each caller, version and region, with the reasons of failures
     #[arg(long)]
     pub(crate) edges: bool,
+    /// A line for each region that serves requests
+    #[arg(long, conflicts_with_all = ["edges", "services"])]
+    pub(crate) regions: bool,
     /// How far back; at most a week
     #[arg(long, value_name = "DURATION", value_parser = super::duration, default_value = "1m")]
     pub(crate) last: Duration,
@@ -72,6 +75,9 @@ pub(crate) struct DashboardArgs {
     /// Port on this machine [default: any free one]
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     pub(crate) port: u16,
+    /// Only print the address
+    #[arg(long)]
+    pub(crate) no_browser: bool,
 }
 
 /// `isthmus events …`

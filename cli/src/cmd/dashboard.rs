@@ -6,31 +6,41 @@ mod chart;
 mod door;
 mod drills;
 mod earlier;
+mod live;
 mod map;
 mod now;
 mod page;
 mod pages;
 mod region;
 
-use std::{convert::Infallible, net::Ipv4Addr, sync::Arc};
+use std::{
+    convert::Infallible,
+    io::{IsTerminal, Write},
+    net::Ipv4Addr,
+    os::unix::process::CommandExt,
+    process::{Command, Stdio},
+    sync::Arc,
+};
 
 use axum::{
     Router,
     body::Body,
     extract::{Path, Query, State},
     http::{StatusCode, header},
+    middleware,
     response::{Html, IntoResponse, Response},
     routing::get,
 };
 use futures_util::{StreamExt, stream};
 use maud::{Markup, html};
-use mesh::{net::listen::listen, ops::admin};
+use mesh::{net::listen::listen, ops::admin, runtime::Stop};
 use serde::Deserialize;
+use tempfile::NamedTempFile;
 
 use self::{bad::Bad, chart::Look, drills::Drills, region::Region};
 use super::Context;
 use crate::{
-    args::DashboardArgs,
+    args::{DashboardArgs, Global},
     daemon,
     failure::{Exit, Failure, Outcome},
     render::print,
@@ -47,8 +57,43 @@ pub(super) struct Desk {
 
 pub(super) async fn run(context: &Context, args: DashboardArgs) -> Outcome {
     let stop = daemon::stop_on_signals()?;
-    let region = Region::open(&context.global).await?;
-    let listener = listen((Ipv4Addr::LOCALHOST, args.port).into())
+    let mut signpost = None;
+    serve(&context.global, args.port, &stop, |region, url| {
+        if !args.no_browser && std::io::stdout().is_terminal() {
+            // Without a browser, the address is there to be copied.
+            signpost = browse(url).ok();
+        }
+        print(&format!(
+            "dashboard of region {region}: {url}\nCtrl-C ends it, and the drills that were started on it\n"
+        ))
+    })
+    .await
+}
+
+/// Opens the browser by way of a file that only this user can read: all users see the arguments of a program, and the address is a key.
+fn browse(url: &str) -> std::io::Result<NamedTempFile> {
+    let mut file = NamedTempFile::with_suffix(".html")?;
+    write!(file, "<meta http-equiv=refresh content='0; url={url}'>")?;
+    let mut opener = Command::new("xdg-open");
+    opener
+        .arg(file.path())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    // Ctrl-C is not meant for the browser.
+    opener.process_group(0).spawn()?;
+    Ok(file)
+}
+
+/// Until the stop. `tell` gets the region's name and the address.
+pub(crate) async fn serve(
+    global: &Global,
+    port: u16,
+    stop: &Stop,
+    tell: impl FnOnce(&str, &str) -> Outcome,
+) -> Outcome {
+    let region = Region::open(global).await?;
+    let listener = listen((Ipv4Addr::LOCALHOST, port).into())
         .map_err(|error| Failure::new(Exit::Failed, error).next("choose another port with --port"))?;
     let (key, address) = (door::key()?, listener.local_addr()?);
     let (drills, started) = Drills::new();
@@ -59,12 +104,10 @@ pub(super) async fn run(context: &Context, args: DashboardArgs) -> Outcome {
         drills,
         bad: Bad::default(),
     });
-    print(&format!(
-        "dashboard of region {}: http://{address}{}\nCtrl-C ends it, and the drills that were started on it\n",
-        desk.region.name, desk.base
-    ))?;
-    let routes = door::guard(routes(Arc::clone(&desk)));
-    let held = desk.drills.hold_all(started, &stop);
+    tell(&desk.region.name, &format!("http://{address}{}", desk.base))?;
+    let live = middleware::from_fn_with_state(stop.clone(), live::events);
+    let routes = door::guard(routes(Arc::clone(&desk)).route_layer(live));
+    let held = desk.drills.hold_all(started, stop);
     let served = async {
         tokio::join!(admin::serve(listener, routes, stop.clone()), held);
     };
@@ -85,6 +128,7 @@ fn routes(desk: Arc<Desk>) -> Router {
         .route(&at(""), get(now))
         .route(&at("services"), get(services))
         .route(&at("service/{name}"), get(service))
+        .route(&at("request/{id}"), get(request))
         .route(&at("region"), get(region))
         .route(&at("drills"), get(drills::page).post(drills::start))
         .route(&at("drills/{id}/end"), get(drills::page).post(drills::end))
@@ -157,6 +201,16 @@ async fn service(State(desk): Shared, Path(name): Path<String>, Query(look): Que
         .ask(async |way| Box::pin(pages::service(way, &name, look.span(), &desk.bad)).await)
         .await;
     desk.show(&name, live, &html! {})
+}
+
+/// It has no live part: a request that is over does not change, and each look asks every proxy.
+async fn request(State(desk): Shared, Path(id): Path<String>) -> Response {
+    let found = desk.region.ask(async |way| pages::request(way, &id).await).await;
+    desk.show(
+        &id,
+        Ok(html! {}),
+        &found.unwrap_or_else(|failure| page::fault(&failure)),
+    )
 }
 
 async fn region(State(desk): Shared) -> Response {

@@ -98,9 +98,11 @@ pub(super) async fn foresee(client: &Client, region: &str) -> Outcome<Survey> {
         return Err(Failure::text(Exit::NotFound, text)
             .next("check the name with `isthmus peer list`, or ask that region itself"));
     }
+    let load = minute.by_service();
     Ok(Survey {
         exported_only: region != own,
-        stuck: survey(&listed.services, &minute.by_service(), region),
+        stuck: survey(&listed.services, &load, region),
+        room: survey::room(&listed.services, &load, region),
         unanswered: minute.unanswered,
     })
 }

@@ -16,7 +16,7 @@ use self::{
     report::{Line, Report, Said},
 };
 pub(super) use self::{
-    get::{get, list},
+    get::{get, list, rows},
     history::{history, rollback},
     lint::lint,
 };

@@ -172,26 +172,31 @@ fn proxies(count: u64) -> String {
 
 /// One request at all proxies that saw it.
 #[derive(Debug, Serialize)]
-struct Trace {
+pub(super) struct Trace {
     id: String,
     /// In the order in which it reached them.
-    hops: Vec<Sighting>,
+    pub(super) hops: Vec<Sighting>,
     /// Regions that did not answer.
-    silent: Vec<String>,
+    pub(super) silent: Vec<String>,
 }
 
 pub(super) async fn trace(context: &Context, id: String) -> Outcome {
+    context.printer.show(&find(&context.client().await?, id).await?, text)
+}
+
+/// Asks all proxies for a request.
+pub(super) async fn find(client: &Client, id: String) -> Outcome<Trace> {
     let tap = Tap {
         id: fastrand::u64(1..),
         request: id.clone(),
         kept_ms: EVER.as_millis() as u64,
         ..Tap::default()
     };
-    let (client, mut question) = (context.client().await?, Question::everywhere(tap));
+    let mut question = Question::everywhere(tap);
     let began = clock::now();
     let mut hops = Vec::new();
     let silent = loop {
-        let reply = question.ask(&client).await?;
+        let reply = question.ask(client).await?;
         let has_all = reply.proxies > 0 && reply.heard >= reply.proxies && !reply.partial;
         hops.extend(reply.sightings.iter().cloned());
         if has_all || began.elapsed() > PATIENCE {
@@ -213,7 +218,7 @@ pub(super) async fn trace(context: &Context, id: String) -> Outcome {
         return Err(Failure::text(Exit::NotFound, what));
     }
     order(&mut hops);
-    context.printer.show(&Trace { id, hops, silent }, text)
+    Ok(Trace { id, hops, silent })
 }
 
 /// Sorts by time. A call reaches the callee's proxy after the caller's has begun it: a proxy whose clock says otherwise is behind, with all that it
@@ -234,7 +239,7 @@ fn order(hops: &mut [Sighting]) {
 }
 
 /// What it means that a region did not answer.
-fn unheard(region: &str, id: &str) -> String {
+pub(super) fn unheard(region: &str, id: &str) -> String {
     format!(
         "region {region} did not answer: what its proxies saw is missing; ask it there: isthmus --in {region} trace {id}"
     )

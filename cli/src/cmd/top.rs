@@ -24,6 +24,17 @@ const REFRESH: Duration = Duration::from_secs(2);
 /// Versions or regions of a service that are named.
 const PARTS_MAX: usize = 5;
 
+/// What has a line of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum By {
+    Service,
+    /// Each version of each service.
+    Version,
+    /// Each region that serves.
+    Region,
+    Edge,
+}
+
 /// What is shown.
 #[derive(Debug, Serialize)]
 pub(super) struct Top {
@@ -36,9 +47,10 @@ pub(super) struct Top {
     untold: BTreeSet<String>,
 }
 
-/// A service, or one edge of it.
+/// One line.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Row {
+    /// Empty = several.
     service: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     caller: Option<String>,
@@ -81,23 +93,35 @@ pub(super) async fn run(context: &Context, args: TopArgs) -> Outcome {
 }
 
 async fn look(context: &Context, args: &TopArgs) -> Outcome<Top> {
-    let by_edge = args.edges && !args.services;
+    let by = if args.regions {
+        By::Region
+    } else if args.edges && !args.services {
+        By::Edge
+    } else {
+        By::Service
+    };
+    let by_edge = by == By::Edge;
     let request = TrafficRequest {
         // Only there it is to be seen who has counted what.
         visitors: by_edge,
         callees: !by_edge,
         ..lately(args.last, &args.service)
     };
-    Ok(top(gather(&context.client().await?, request).await?, by_edge))
+    Ok(top(gather(&context.client().await?, request).await?, by))
 }
 
-pub(super) fn top(gathered: Gathered, by_edge: bool) -> Top {
+pub(super) fn top(gathered: Gathered, by: By) -> Top {
     let mut groups: BTreeMap<_, Vec<(Edge, Measured)>> = BTreeMap::new();
     for (edge, measured) in gathered.edges {
-        let key = (edge.callee.service.clone(), by_edge.then(|| edge.clone()));
+        let key = (
+            (by != By::Region).then(|| edge.callee.service.clone()),
+            (by == By::Region).then(|| edge.callee.region.clone()),
+            (by == By::Version).then(|| edge.callee.version.clone()),
+            (by == By::Edge).then(|| edge.clone()),
+        );
         groups.entry(key).or_default().push((edge, measured));
     }
-    let mut rows: Vec<_> = groups.into_values().map(|edges| row(&edges, by_edge)).collect();
+    let mut rows: Vec<_> = groups.into_values().map(|edges| row(&edges, by == By::Edge)).collect();
     // Stable: equals stay in the order of their names.
     rows.sort_by(|one, other| other.requests_per_second.total_cmp(&one.requests_per_second));
     Top {
@@ -121,6 +145,12 @@ fn row(edges: &[(Edge, Measured)], by_edge: bool) -> Row {
         *row.versions.entry(named(&callee.version, "-")).or_default() += requests;
         *row.regions.entry(named(&callee.region, "nobody")).or_default() += requests;
         sum.add(measured);
+    }
+    if edges
+        .windows(2)
+        .any(|pair| pair[0].0.callee.service != pair[1].0.callee.service)
+    {
+        row.service.clear();
     }
     let percentile = |part| sum.counts.times.percentile(part).map(|time| time.as_secs_f64() * 1e3);
     Row {
@@ -172,7 +202,12 @@ pub(super) fn table(top: &Top) -> Table {
     for row in &top.rows {
         let rate = format!("{:.1}/s", row.requests_per_second);
         let [p50, p95, p99] = [row.p50_ms, row.p95_ms, row.p99_ms].map(shown_time);
-        let (service, success) = (row.service.clone(), percent(row.success_percent));
+        let service = if row.service.is_empty() {
+            "several"
+        } else {
+            &row.service
+        };
+        let (service, success) = (service.to_owned(), percent(row.success_percent));
         let parts = |parts| shares(parts, row.requests);
         if by_edge {
             let names = |parts: &BTreeMap<String, u64>| parts.keys().cloned().collect::<Vec<_>>().join(",");
@@ -331,8 +366,17 @@ mod tests {
     }
 
     #[test]
+    fn each_region_has_one_line_and_no_request_is_lost() {
+        let [regions, services] = [By::Region, By::Service].map(|by| top(gathered(), by).rows);
+        let names: BTreeSet<_> = services.iter().flat_map(|row| row.regions.keys()).collect();
+        assert!(regions.len() == names.len() && regions.iter().all(|row| row.regions.len() == 1));
+        let sum = |rows: &[Row]| rows.iter().map(|row| row.requests).sum::<u64>();
+        assert_eq!(sum(&regions), sum(&services));
+    }
+
+    #[test]
     fn nodes_add_up_and_a_missing_one_is_named() {
-        let top = top(gathered(), false);
+        let top = top(gathered(), By::Service);
         assert_eq!((top.rows.len(), top.rows[0].requests), (1, 1_000));
         // 950 in a minute, and 50 in ten seconds.
         assert!((top.rows[0].requests_per_second - 20.83).abs() < 0.01);
@@ -346,7 +390,7 @@ mod tests {
 
     #[test]
     fn edges_tell_callers_and_reasons_apart() {
-        let top = top(gathered(), true);
+        let top = top(gathered(), By::Edge);
         let callers: Vec<_> = top.rows.iter().filter_map(|row| row.caller.as_deref()).collect();
         assert_eq!(callers, ["shop/web", "shop/app", "shop/web"]);
         let text = text(&top);

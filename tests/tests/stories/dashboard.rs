@@ -1,11 +1,14 @@
 //! `isthmus dashboard`: what an operator sees of known traffic, what a browser makes of it, and what others on the machine get.
 
+mod browser;
+
 use std::{net::SocketAddr, process::Stdio};
 
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
 use proto::admin::v1::ReadOptions;
+use serde_json::json;
 use tests::{
     Admin, PATIENCE, Plan, Region, World, eventually, executable,
     http::{Reply, Version, exchange},
@@ -118,30 +121,59 @@ async fn the_pages_show_what_happened() {
     dashboard.shows("service/pey.shop", &["pay.shop"]).await;
     dashboard.shows("certificates", &["authority"]).await;
 
+    let object = |group: &str, kind: &str, name: &str, spec| json!({"apiVersion": format!("{group}.istio.io/v1"), "kind": kind, "metadata": {"name": name, "namespace": "shop"}, "spec": spec});
+    let objects = [
+        object("networking", "DestinationRule", "own", json!({"host": "pay"})),
+        object("security", "PeerAuthentication", "all", json!({})),
+        object("networking", "DestinationRule", "other", json!({"host": "cart"})),
+    ];
+    region.admin().await.apply(&objects).await;
+    let page = dashboard.page("service/pay.shop").await;
+    let rules = page.split_once("<h2>Rules").unwrap().1;
+    assert_eq!(
+        ["shop/own", "shop/all", "shop/other"].map(|name| rules.contains(name)),
+        [true, true, false],
+        "{rules}"
+    );
+
     region.registry().part.kill().await;
     dashboard.shows("", &["not reachable", "id=\"live\""]).await;
     region.registry().part.start().await;
     dashboard.shows("region", &["leader"]).await;
+}
 
-    let browser = Command::new("chromium")
-        .args([
-            "--headless",
-            "--no-sandbox",
-            "--disable-gpu",
-            "--virtual-time-budget=8000",
-            "--dump-dom",
-        ])
-        .arg(&dashboard.url)
-        .kill_on_drop(true)
-        .output();
-    match tokio::time::timeout(PATIENCE * 2, browser).await.unwrap() {
-        // The script says so once it has replaced the page's content.
-        Ok(output) => assert!(
-            String::from_utf8_lossy(&output.stdout).contains(">live</span>"),
-            "{output:?}"
-        ),
-        Err(_) => println!("skipped: the look through a browser needs chromium"),
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_browser_follows_what_happens_and_finds_each_page() {
+    let world = World::registry("west", 1).await;
+    let region = world.west();
+    let pay = region.workload(Plan::http("pay-1").version("v1")).await;
+    let web = region.caller(Plan::new("web")).await;
+    let dashboard = Dashboard::open(region).await;
+    let Some(browser) = browser::Browser::open(&dashboard.url).await else {
+        return println!("skipped: needs chromium");
+    };
+    browser.shows("No requests in the last minute").await;
+    pay.application.as_ref().unwrap().fail_every(2);
+    for _ in 0..100 {
+        web.get("pay.shop").await.unwrap();
     }
+    browser.shows("50.0% failed: 500 50").await;
+    region.admin().await.tenant("shop", 777.0, 777.0).await.unwrap();
+    for (link, text) in [
+        ("service/pay.shop", "Versions"),
+        ("request/", "(callee)"),
+        ("services", "1 of 1 shown"),
+        ("drills", "No drills running"),
+        ("tenants", "777"),
+        ("certificates", "fall silent"),
+        ("region", "only west has ready endpoints"),
+    ] {
+        browser.click(link).await;
+        browser.shows(text).await;
+    }
+    region.registry().part.kill().await;
+    browser.shows("s old: ").await;
+    browser.shows("leader").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

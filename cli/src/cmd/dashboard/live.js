@@ -1,17 +1,9 @@
-// Asks for the page again every two seconds and puts in what has changed. Whoever reads, scrolls or selects is not disturbed; what cannot be
+// Follows the page as server-sent events, and puts in what has changed. Whoever reads, scrolls or selects is not disturbed; what cannot be
 // renewed stays, and says how old it is.
 const live = document.getElementById("live");
 const age = document.getElementById("age");
 let seen = Date.now();
-
-async function newest() {
-  const answer = await fetch(location.href);
-  const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-  const next = page.getElementById("live");
-  // The first page has begun before it is known whether the region answers.
-  if (!answer.ok || !next || next.querySelector(":scope > pre.fault")) throw new Error(next?.innerText.trim() ?? `HTTP ${answer.status}`);
-  return next;
-}
+let events, waiting, fault;
 
 function replace(next) {
   const scrolled = [...live.querySelectorAll(".wide")].map((table) => table.scrollLeft);
@@ -22,20 +14,39 @@ function replace(next) {
   if (focused >= 0) live.querySelectorAll("a, button")[focused]?.focus({ preventScroll: true });
 }
 
-async function renew() {
-  if (!document.hidden) {
-    try {
-      const next = await newest();
-      if (next.innerHTML !== live.innerHTML && getSelection().isCollapsed) replace(next);
-      seen = Date.now();
-      age.textContent = "live";
-    } catch (error) {
-      const seconds = Math.round((Date.now() - seen) / 1000);
-      age.textContent = `${seconds} s old: ${error.message}`;
-    }
-    document.body.classList.toggle("old", age.textContent !== "live");
+function take(event) {
+  const page = JSON.parse(event.data);
+  if (page) {
+    const next = new DOMParser().parseFromString(page, "text/html").getElementById("live");
+    fault = next.querySelector(":scope > pre.fault")?.innerText.trim();
+    waiting = fault ? null : next;
   }
-  setTimeout(renew, 2000);
+  if (!fault) seen = Date.now();
+  show();
 }
 
-setTimeout(renew, 2000);
+function show() {
+  if (waiting && getSelection().isCollapsed) {
+    if (waiting.innerHTML !== live.innerHTML) replace(waiting);
+    waiting = null;
+  }
+  const seconds = Math.round((Date.now() - seen) / 1000);
+  const isOld = Boolean(fault) || seconds > 6;
+  const text = isOld ? `${seconds} s old: ${fault ?? "waiting for isthmus dashboard"}` : "live";
+  if (age.textContent !== text) age.textContent = text;
+  document.body.classList.toggle("old", isOld);
+}
+
+// A browser has six connections for all tabs.
+function follow() {
+  events?.close();
+  if (document.hidden) return;
+  events = new EventSource(location.href);
+  events.onmessage = take;
+}
+
+if (live.hasChildNodes()) {
+  document.addEventListener("visibilitychange", follow);
+  setInterval(show, 2000);
+  follow();
+}

@@ -43,12 +43,12 @@ pub(super) async fn now(way: &Way, span: Duration, checkup: Option<&Checkup>) ->
         sum.1.add(&measured.counts);
     }
     let (failing, unanswered) = (failing(&minute), minute.unanswered.clone());
-    let mut busiest = top::table(&top::top(minute, false));
+    let mut busiest = top::table(&top::top(minute, top::By::Service));
     busiest.find("", BUSIEST_MAX);
     Ok(html! {
         (verdict(&own, &status, checkup, &failing))
         @for node in &unanswered { p.warning { (top::missing(node)) } }
-        (page::part("Served by other regions", &page::table(&away, "Callers here use endpoints of this region only.")))
+        (page::part("Served by other regions", &away))
         (page::part("Requests and changes", &chart::with_events("", &course, told)))
         (page::part("Where requests are served", &map::map(&own, &status.peers, &served)))
         (page::part("Busiest services", &page::table(&busiest, "No requests in the last minute.")))
@@ -96,7 +96,7 @@ fn verdict(own: &str, status: &Status, checkup: Option<&Checkup>, failing: &[(St
 }
 
 /// Services whose callers here are served elsewhere: how many requests, since when, and why.
-async fn away(way: &Way, own: &str, minute: &Gathered) -> Table {
+async fn away(way: &Way, own: &str, minute: &Gathered) -> Markup {
     let mut services = BTreeMap::<String, BTreeMap<String, u64>>::new();
     let here = minute
         .edges
@@ -108,6 +108,9 @@ async fn away(way: &Way, own: &str, minute: &Gathered) -> Table {
     }
     let is_elsewhere = |region: &String| !region.is_empty() && region != own;
     services.retain(|_, regions| regions.keys().any(is_elsewhere));
+    let mut services: Vec<_> = services.into_iter().collect();
+    services.sort_by_key(|(_, regions)| std::cmp::Reverse(regions.values().sum::<u64>()));
+    let more = services.len().saturating_sub(AWAY_MAX);
     let looked = services.into_iter().take(AWAY_MAX).map(async |(service, regions)| {
         let (since, why) = tokio::join!(since(way, own, &service), reason(way, own, &service));
         let all: u64 = regions.values().sum();
@@ -119,7 +122,10 @@ async fn away(way: &Way, own: &str, minute: &Gathered) -> Table {
     });
     let mut table = Table::new(&["SERVICE", "SERVED BY", "FOR", "WHY"]);
     join_all(looked).await.into_iter().for_each(|row| table.row(row));
-    table
+    html! {
+        (page::table(&table, "Callers here use endpoints of this region only."))
+        @if more > 0 { p { "and " (count(more as u64, "more service")) "; " code { "isthmus top" } " shows all" } }
+    }
 }
 
 /// For how long without a pause.

@@ -82,12 +82,11 @@ pub(super) fn part(title: &str, content: &Markup) -> Markup {
     html! { section { h2 { (title) } (content) } }
 }
 
-/// A table; names of services lead to their pages.
+/// A table; services and requests lead to their pages.
 pub(super) fn table(table: &Table, none: &str) -> Markup {
     if table.rows().is_empty() {
         return html! { p { (none) } };
     }
-    let is_service: Vec<bool> = table.head().iter().map(|title| *title == "SERVICE").collect();
     html! {
         div.wide {
             table {
@@ -95,14 +94,27 @@ pub(super) fn table(table: &Table, none: &str) -> Markup {
                 tbody {
                     @for row in table.rows() {
                         tr {
-                            @for (cell, is_service) in row.iter().zip(&is_service) {
-                                td { @if *is_service { (service(cell)) } @else { (cell) } }
+                            @for (cell, title) in row.iter().zip(table.head()) {
+                                td { (linked(title, cell)) }
                             }
                         }
                     }
                 }
             }
         }
+    }
+}
+
+fn linked(title: &str, cell: &str) -> Markup {
+    // Callers choose the ids of their requests.
+    let is_plain = !cell.is_empty()
+        && cell
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    match title {
+        "SERVICE" => service(cell),
+        "REQUEST ID" if is_plain => html! { a href={ "request/" (cell) } { (cell) } },
+        _ => html! { (cell) },
     }
 }
 

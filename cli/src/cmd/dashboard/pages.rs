@@ -1,9 +1,19 @@
 //! The other pages: each is what the command of its name says.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::future::try_join_all;
 use maud::{Markup, html};
-use mesh::runtime::clock;
+use mesh::{
+    model::ServiceName,
+    rules::{self, Rule, access::ROOT_NAMESPACES},
+    runtime::clock,
+    traffic::Caller,
+};
+use proto::{
+    admin::v1::{ListObjectsRequest, ObjectRow},
+    registry::v1::Endpoint,
+};
 
 use super::{bad::Bad, chart, earlier, page, region::Way};
 use crate::{
@@ -13,13 +23,14 @@ use crate::{
             self,
             report::{Ending, Report},
         },
-        events, peer, services, slo,
+        events, objects, peer, services, slo,
         status::{self, gateways, nodes, subscribers},
-        tenants, top,
+        tap, tenants,
         top::gather::{course, gather, lately},
+        top::{self, By},
         why,
     },
-    failure::Outcome,
+    failure::{Exit, Failure, Outcome},
     render::{Table, count, millis},
 };
 
@@ -50,24 +61,28 @@ pub(super) async fn service(way: &Way, name: &str, span: Duration, bad: &Bad) ->
             .map(|all| all.objectives)
             .unwrap_or_default())
     };
-    let (reply, minute, course, told, mut promises, bad) = tokio::try_join!(
+    let (reply, minute, course, told, mut promises, bad, rules) = tokio::try_join!(
         why::ask(&way.client, why::between(&way.client, &own, name)),
         gather(&way.client, lately(Duration::from_secs(60), "")),
         course(&way.client, span, name),
         events::ask(&way.client, span, name),
         promises,
         bad,
+        rules_of(way, name, &endpoints.endpoints),
     )?;
     promises.retain(|row| row.service() == name);
     let (mut callers, mut callees) = (minute.clone(), minute);
     callers.edges.retain(|edge, _| edge.callee.service.to_string() == name);
-    // A service usually runs under the account of its name.
-    let is_own = |caller: String| {
-        caller
-            .split_once('/')
-            .is_some_and(|(space, account)| format!("{account}.{space}") == name)
-    };
-    callees.edges.retain(|edge, _| is_own(edge.caller.to_string()));
+    callees.edges.retain(|edge, _| {
+        let Caller::Account(namespace, account) = &edge.caller else {
+            return false;
+        };
+        let path = format!("/ns/{namespace}/sa/{account}");
+        endpoints
+            .endpoints
+            .iter()
+            .any(|endpoint| endpoint.spiffe_id.ends_with(&path))
+    });
     Ok(html! {
         h1 { (name) }
         p { (reply.rule) }
@@ -81,17 +96,63 @@ pub(super) async fn service(way: &Way, name: &str, span: Duration, bad: &Bad) ->
             Ok(None) => html! { p.weak { "Asking the proxies …" } },
             Err(failure) => html! { p.weak { (failure) } },
         }))
-        (page::part("Callers", &page::table(&top::table(&top::top(callers, true)), "No requests in the last minute.")))
-        (page::part("Calls", &page::table(&top::table(&top::top(callees, true)), "It called nobody in the last minute.")))
+        (page::part("Versions", &page::table(&top::table(&top::top(callers.clone(), By::Version)), "No requests in the last minute.")))
+        (page::part("Callers", &page::table(&top::table(&top::top(callers, By::Edge)), "No requests in the last minute.")))
+        (page::part("Calls", &page::table(&top::table(&top::top(callees, By::Edge)), "It called nobody in the last minute.")))
+        (page::part("Rules", &page::table(&rules, "None; the defaults hold.")))
         (page::part("Where requests go", &page::table(&why::table(&reply), "Nowhere.")))
         (page::part("Endpoints", &page::table(&services::table(&endpoints.endpoints), "None; check that its proxies are running.")))
+    })
+}
+
+/// The objects of a service's namespace and of the root that are about it or about its workloads.
+async fn rules_of(way: &Way, name: &str, endpoints: &[Endpoint]) -> Outcome<Table> {
+    let service = ServiceName::parse(name).map_err(|fault| Failure::new(Exit::Usage, fault))?;
+    let namespaces: BTreeSet<_> = ROOT_NAMESPACES
+        .into_iter()
+        .chain([service.namespace().as_str()])
+        .collect();
+    let mut lists = Vec::new();
+    for namespace in namespaces {
+        let request = ListObjectsRequest {
+            namespace: namespace.to_owned(),
+            ..ListObjectsRequest::default()
+        };
+        lists.push(objects::list(&way.client, request));
+    }
+    let lists = try_join_all(lists).await?;
+    let is_about = |rule: Rule| match rule.guarded() {
+        Some(selector) => endpoints.iter().any(|endpoint| {
+            selector
+                .iter()
+                .all(|(key, value)| endpoint.labels.get(key).is_some_and(|own| own == value))
+        }),
+        None => rule.travels_with().is_some_and(|named| named.contains(&service)),
+    };
+    let rule = |row: &ObjectRow| Some(rules::read(&serde_json::from_str(&row.body).ok()?).0?.1);
+    let rows = lists.into_iter().flat_map(|list| list.objects);
+    let rows: Vec<_> = rows
+        .filter(|row| rule(row).is_some_and(is_about))
+        .take(ROWS_MAX)
+        .collect();
+    Ok(objects::rows(&rows))
+}
+
+pub(super) async fn request(way: &Way, id: &str) -> Outcome<Markup> {
+    let trace = tap::find(&way.client, id.to_owned()).await?;
+    Ok(html! {
+        h1 { "Request " (id) }
+        (page::table(&tap::table(trace.hops.iter()), "None."))
+        @for region in &trace.silent { p.warning { (tap::unheard(region, id)) } }
+        @if let Some(hop) = trace.hops.iter().find(|hop| !hop.trace_id.is_empty()) { p { "Trace id: " code { (hop.trace_id) } } }
     })
 }
 
 pub(super) async fn region(way: &Way) -> Outcome<Markup> {
     let status = status::ask(&way.client).await?;
     let own = status.position.clone().unwrap_or_default().region;
-    let survey = drill::foresee(&way.client, &own).await?;
+    let mut survey = drill::foresee(&way.client, &own).await?;
+    survey.room.find("", ROWS_MAX);
     let mut stuck = drill::survey::table(&survey.stuck);
     stuck.find("", ROWS_MAX);
     let mut watching = subscribers(&status);
@@ -106,6 +167,7 @@ pub(super) async fn region(way: &Way) -> Outcome<Markup> {
             }
             (page::table(&stuck, "The other regions can take over all of its services."))
         }))
+        (page::part("Load and capacity of the busiest services", &page::table(&survey.room, "No requests in the last minute.")))
         (page::part("Registry nodes", &page::table(&nodes(&status), "None.")))
         (page::part("Peers", &page::table(&peer::table(&status.peers), "None; `isthmus peer token` invites one.")))
         (page::part("Gateways", &page::table(&gateways(&status), "None; other regions cannot send requests here.")))
@@ -154,18 +216,24 @@ pub(super) async fn tenants(way: &Way) -> Outcome<Markup> {
 
 /// The next to end comes first.
 pub(super) fn certificates(checkup: Option<&Checkup>) -> Markup {
-    let mut table = Table::new(&["ENDS IN", "ENDS (UTC)", "USE", "OF", "NODE"]);
+    let mut table = Table::new(&["ENDS IN", "ENDS (UTC)", "USE", "OF", "NODE", "IF IT ENDS"]);
     let mut all: Vec<_> = checkup.iter().flat_map(|checkup| &checkup.certificates).collect();
     all.sort_by_key(|(node, certificate)| (certificate.not_after_ms, *node));
     let now = clock::wall().0;
     for (node, certificate) in all {
         let left = u64::try_from(certificate.not_after_ms.saturating_sub(now)).unwrap_or(0);
+        let loss = match certificate.r#use.as_str() {
+            "node" => "nobody can reach this registry node",
+            "authority" => "all proxies, gateways and nodes of this region fall silent",
+            _ => "no calls to or from this trust domain",
+        };
         table.row([
             millis(left),
             events::time(certificate.not_after_ms),
             certificate.r#use.clone(),
             certificate.subject.clone(),
             node.to_string(),
+            loss.to_owned(),
         ]);
     }
     let none = if checkup.is_none() {

@@ -19,6 +19,9 @@ pub(in crate::cmd) struct Stuck {
 #[derive(Debug, Serialize)]
 pub(in crate::cmd) struct Survey {
     pub(in crate::cmd) stuck: Vec<Stuck>,
+    /// See [`room`].
+    #[serde(skip)]
+    pub(in crate::cmd) room: Table,
     /// The region that was asked is another one: it does not know all services.
     pub(in crate::cmd) exported_only: bool,
     /// Registry nodes that did not answer: requests of their proxies are missing.
@@ -56,6 +59,40 @@ pub(in crate::cmd) fn survey(services: &[ServiceRow], load: &BTreeMap<String, Me
     }
     stuck.sort_by(|one, other| other.requests_per_second.total_cmp(&one.requests_per_second));
     stuck
+}
+
+/// What each service that is called gets, beside what the other regions have for it. The busiest first.
+pub(in crate::cmd) fn room(services: &[ServiceRow], load: &BTreeMap<String, Measured>, region: &str) -> Table {
+    let called = services.iter().filter_map(|row| {
+        let service = row.service.as_ref()?;
+        Some((
+            load.get_key_value(&format!("{}.{}", service.name, service.namespace))?,
+            row,
+        ))
+    });
+    let mut called: Vec<_> = called.map(|((name, load), row)| (name, load.rate, row)).collect();
+    called.sort_by(|one, other| other.1.total_cmp(&one.1));
+    let mut table = Table::new(&[
+        "SERVICE",
+        "REQUESTS/S",
+        "READY HERE",
+        "READY ELSEWHERE",
+        "CAPACITY ELSEWHERE",
+    ]);
+    for (name, rate, row) in called {
+        let places = |is_here| {
+            row.places
+                .iter()
+                .filter(move |place| place.ready > 0 && (place.region == region) == is_here)
+        };
+        let ready = |is_here| places(is_here).map(|place| place.ready).sum::<u32>().to_string();
+        let capacity: Option<u64> = places(false)
+            .map(|place| Some(place.capacity_rps).filter(|said| *said > 0))
+            .sum();
+        let capacity = capacity.map_or_else(|| "not declared".to_owned(), |capacity| format!("{capacity}/s"));
+        table.row([name.clone(), format!("{rate:.1}"), ready(true), ready(false), capacity]);
+    }
+    table
 }
 
 pub(in crate::cmd) fn table(stuck: &[Stuck]) -> Table {
@@ -106,6 +143,12 @@ mod tests {
         let load = ["tight.shop", "safe.shop"]
             .map(|name| (name.to_owned(), busy.clone()))
             .into();
+        let rooms: Vec<_> = room(&services, &load, "eu")
+            .rows()
+            .iter()
+            .map(|row| row.join(" "))
+            .collect();
+        assert_eq!(rooms, ["tight.shop 50.0 2 3 40/s", "safe.shop 50.0 2 3 not declared"]);
         let table = table(&survey(&services, &load, "eu"));
         let rows: Vec<_> = table.rows().iter().map(|row| row.join(" ")).collect();
         assert_eq!(

@@ -63,6 +63,10 @@ pub(in crate::cmd) async fn list(client: &Client, request: ListObjectsRequest) -
 }
 
 fn table(list: &ObjectList) -> String {
+    rows(&list.objects).text("no objects; make some with `isthmus apply -f FILE`")
+}
+
+pub(in crate::cmd) fn rows(objects: &[ObjectRow]) -> Table {
     let mut table = Table::new(&["OBJECT", "REGION", "GENERATION", "CHANGED", "BY"]);
     for ObjectRow {
         name,
@@ -71,7 +75,7 @@ fn table(list: &ObjectList) -> String {
         changed_at_ms,
         by,
         ..
-    } in &list.objects
+    } in objects
     {
         // What is kept as a record has no generations.
         let generation = if *generation == 0 {
@@ -87,5 +91,5 @@ fn table(list: &ObjectList) -> String {
             by.clone(),
         ]);
     }
-    table.text("no objects; make some with `isthmus apply -f FILE`")
+    table
 }
