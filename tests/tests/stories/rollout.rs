@@ -235,3 +235,25 @@ async fn one_region_after_the_other() {
         "{status:?}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_steers_it_by_command() {
+    let world = World::registry("west", 1).await;
+    let region = world.west();
+    let _one = region.workload(Plan::http("pay-1").version("v1")).await;
+    let _two = region.workload(Plan::http("pay-2").version("v2")).await;
+    let steps = json!([{ "weight": 20, "hold": "10m" }, { "weight": 60, "hold": "10m" }]);
+    region.admin().await.apply(&[rollout("v1", "v2", &steps)]).await;
+    reaches(region, 30, "it begins", |state| state["weight"] == 20).await;
+    for (order, key, value) in [
+        ("promote", "weight", json!(60)),
+        ("pause", "phase", json!("paused")),
+        ("abort", "phase", json!("rolled-back")),
+        ("resume", "weight", json!(20)),
+    ] {
+        let command = ["rollout", order, "shop/pay"].map(str::to_owned);
+        let output = isthmus(command.iter().chain(&region.connection(0)));
+        assert!(output.status.success(), "{output:?}");
+        reaches(region, 30, order, |state| state[key] == value).await;
+    }
+}

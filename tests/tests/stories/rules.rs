@@ -1,19 +1,14 @@
 //! Rules for requests: objects that people know from Istio, applied as they are, do with live traffic what their text says; also for
 //! callers in other regions, and while they change under load.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use http::Request;
 use http_body_util::Empty;
 use mesh::runtime::clock;
 use serde_json::{Value, json};
-use tests::{Plan, Sidecar, World, eventually, http::Reply};
+use tests::{Plan, Sidecar, World, eventually, http::Reply, isthmus};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 fn object(kind: &str, spec: &Value) -> Value {
     json!({
@@ -94,26 +89,26 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
         assert!((52..=148).contains(&second), "{second} of 1000 instead of 100");
     }
 
-    // Weights and rules change all the time, and nobody notices.
-    let over = Arc::new(AtomicBool::new(false));
-    let calling = async {
-        let mut calls = 0;
-        while !over.load(Ordering::Relaxed) {
-            calls += 1;
-            far.call("pay.shop")
-                .await
-                .unwrap_or_else(|error| panic!("call {calls}: {error}"));
-        }
-        calls
-    };
-    let changing = async {
-        for step in 0..100 {
-            assert_eq!(admin.apply(&[canary(step)]).await.0.len(), 1);
-        }
-        over.store(true, Ordering::Relaxed);
-    };
-    let (calls, ()) = futures_util::future::join(calling, changing).await;
-    assert!(calls > 100, "{calls}");
+    // Weights change all the time, and neither requests nor an open stream notice.
+    let upgrade = Request::get("/echo")
+        .header("host", "pay.shop")
+        .header("connection", "upgrade")
+        .header("upgrade", "websocket");
+    let answer = tests::http::send(
+        far.outbound,
+        tests::http::Version::One,
+        upgrade.body(Empty::new()).unwrap(),
+    )
+    .await;
+    let mut stream = hyper_util::rt::TokioIo::new(hyper::upgrade::on(answer.unwrap()).await.unwrap());
+    for step in 0..100 {
+        let rules = [canary(step)];
+        let calls = futures_util::future::try_join_all((0..10).map(|_| far.call("pay.shop")));
+        let (calls, _) = tokio::join!(calls, admin.apply(&rules));
+        calls.unwrap();
+        stream.write_u32(step).await.unwrap();
+        assert_eq!(stream.read_u32().await.unwrap(), step);
+    }
 
     // From the commit to its effect in a proxy of another region.
     let mut times = Vec::new();
@@ -136,6 +131,18 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
         times[99]
     );
     assert!(times[95] < Duration::from_secs(2), "{times:?}");
+
+    // A region may go its own way, and is told that it does.
+    world.east().admin().await.apply(&[canary(0)]).await;
+    far.reaches("pay.shop", "the old version", |name| name == "west-pay-1")
+        .await;
+    for command in ["status", "doctor"] {
+        let output = isthmus([command.to_owned()].iter().chain(&world.east().connection(0)));
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains("go by other rules"),
+            "{output:?}"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,6 +217,8 @@ async fn each_rule_does_what_it_says() {
         at("/after/5", &json!({ "timeout": "300ms" })),
         at("/status/503", &json!({ "retries": { "attempts": 2, "retryOn": "5xx" } })),
         at("/status/500", &json!({ "retries": { "attempts": 0 } })),
+        at("/page", &json!({ "corsPolicy": { "allowOrigins": [{ "exact": "https://shop.example" }], "allowMethods": ["PUT"] } })),
+        at("/code", &json!({ "rewrite": { "uriRegexRewrite": { "match": "^/code-(.*)$", "rewrite": "/status/\\1" } } })),
         at("/gone", &json!({ "route": [to("v9", 1)] })),
         { "match": [{ "method": { "exact": "GET" } }], "route": [{ "destination": { "host": "pay" } }] },
     ]);
@@ -248,6 +257,23 @@ async fn each_rule_does_what_it_says() {
     let began = clock::now();
     assert_eq!(ask(&web, "GET", "/after/5", None).await.status, 504);
     assert!(began.elapsed() < Duration::from_secs(4));
+    assert_eq!(ask(&web, "GET", "/code-202", None).await.status, 202);
+    for (method, origin, allowed) in [
+        ("OPTIONS", "https://shop.example", ["https://shop.example", "PUT"]),
+        ("GET", "https://shop.example", ["https://shop.example", ""]),
+        ("GET", "https://evil.example", ["", ""]),
+    ] {
+        let request = Request::builder()
+            .method(method)
+            .uri("/page")
+            .header("host", "pay.shop");
+        let request = request
+            .header("origin", origin)
+            .header("access-control-request-method", "PUT");
+        let reply = web.exchange(request.body(Empty::new()).unwrap()).await.unwrap();
+        let told = ["origin", "methods"].map(|what| reply.header(&format!("access-control-allow-{what}")));
+        assert_eq!(told, allowed, "{method} {origin}");
+    }
     let gone = ask(&web, "GET", "/gone", None).await;
     assert!(
         gone.status == 503 && gone.text().contains("pay.shop subset v9"),
@@ -303,4 +329,27 @@ async fn a_service_entry_for_another_cluster_says_what_is_missing_and_then_leads
     web.reaches("240.0.0.10", "the other cluster", |name| name == "east-pay-1")
         .await;
     eventually("nothing is missing", async || apply("east").await.is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn round_robin_takes_turns() {
+    let world = World::registry("west", 1).await;
+    let _one = world.west().workload(Plan::http("pay-1")).await;
+    let _two = world.west().workload(Plan::http("pay-2")).await;
+    let spec = json!({ "host": "pay", "trafficPolicy": { "loadBalancer": { "simple": "ROUND_ROBIN" } } });
+    world
+        .west()
+        .admin()
+        .await
+        .apply(&[object("DestinationRule", &spec)])
+        .await;
+    let web = world.west().caller(Plan::new("web")).await;
+    eventually("each gets its half of any ten requests", async || {
+        for _ in 0..30 {
+            let second = share(&web, 10).await;
+            anyhow::ensure!((4..=6).contains(&second), "{second} of 10");
+        }
+        Ok(())
+    })
+    .await;
 }

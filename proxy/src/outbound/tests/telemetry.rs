@@ -406,3 +406,36 @@ async fn a_telemetry_object_changes_traces_log_and_metrics_of_a_running_proxy() 
     assert!(!page.contains("istio_request_bytes_sum{reporter=\"source\""));
     world.tasks.stop().order();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_are_posted_to_an_address_with_a_path() {
+    let mut world = World::new();
+    let (sender, mut spans) = tokio::sync::mpsc::channel(100);
+    let take = move |body: bytes::Bytes| async move {
+        let batch = ExportTraceServiceRequest::decode(body).unwrap();
+        sender
+            .send(batch.resource_spans[0].scope_spans[0].spans[0].clone())
+            .await
+            .unwrap();
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    world.telemetry.traces = format!("http://{}/v1/traces", listener.local_addr().unwrap())
+        .parse()
+        .ok();
+    world.telemetry.sampling = Some(100.0);
+    let routes = axum::Router::new().route("/v1/traces", axum::routing::post(take));
+    let collector = mesh::ops::admin::serve(listener, routes, world.tasks.stop().clone());
+    world.tasks.spawn("collector", OnExit::Ignore, collector);
+    let application = world.application("near").await;
+    let _workload = world.workload("ep-1", "pay.shop", "eu", application);
+    let caller = world.caller(World::settings());
+    raw(
+        caller.address(),
+        "GET /cards HTTP/1.1\r\nHost: pay.shop\r\nConnection: close\r\n\r\n",
+    )
+    .await;
+    for span in received(&mut spans, 2).await {
+        assert_eq!(attribute(&span, "url.path"), Some(&Value::StringValue("/cards".into())));
+    }
+    world.tasks.stop().order();
+}
