@@ -40,6 +40,9 @@ pub(crate) enum KindCommand {
         how: String,
         /// Which one
         region: String,
+        /// With cut: from this cluster only
+        #[arg(long, value_name = "REGION")]
+        from: Option<String>,
     },
     /// Undo `break`
     Heal {

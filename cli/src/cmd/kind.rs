@@ -19,7 +19,7 @@ pub(super) fn run(args: KindArgs) -> Outcome {
     match &args.command {
         KindCommand::Up { clusters } => bash.arg("up").args(REGIONS.iter().take(usize::from(*clusters))),
         KindCommand::Test { stories } => bash.arg("test").args(stories),
-        KindCommand::Break { how, region } => bash.args(["break", how, region]),
+        KindCommand::Break { how, region, from } => bash.args(["break", how, region]).args(from),
         KindCommand::Heal { region } => bash.args(["heal", region]),
         KindCommand::Down => bash.arg("down"),
     };
