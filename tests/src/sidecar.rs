@@ -346,7 +346,7 @@ impl Sidecar {
         Ok(serde_json::from_str(&body)?)
     }
 
-    /// The value of a metric, by its name and labels as they are written.
+    /// The value of a metric, by its name and labels as they are written; without labels, the sum of all its series.
     pub async fn metric(&self, name: &str) -> Option<f64> {
         let (_, body) = client::page(self.pages, "/metrics").await.ok()?;
         let series = body

@@ -162,24 +162,30 @@ impl<R: Drilling> Drill<'_, R> {
 
     /// Starts it, or takes it over from another replica. Gives its last status.
     async fn hold(&self) -> Result<Value, Error> {
-        let refused = |message: &str| Ok(json!({"phase": "Refused", "message": message}));
+        let refused = |message: &str| json!({"phase": "Refused", "message": message});
         let (request, mut guards) = match (request(&self.object), Guards::read(&self.object.data["spec"])) {
             (Ok(request), Ok(guards)) => (request, guards),
-            (Err(fault), _) | (_, Err(fault)) => return refused(&fault),
+            (Err(fault), _) | (_, Err(fault)) => return Ok(refused(&fault)),
         };
-        let id = self.object.data["status"]["id"].as_str();
-        guards.post(self.registry, id.is_none()).await?;
-        let started = match id {
-            Some(id) => match self.registry.renew(id.to_owned()).await {
+        let mut running = self.object.data["status"].clone();
+        let started = if let Some(id) = running["id"].as_str() {
+            let renewed = match self.registry.renew(id.to_owned()).await {
                 Err(error) if is_gone(&error) => return Ok(json!({"phase": "Ended"})),
                 renewed => renewed?,
-            },
-            None => match self.registry.start(request).await {
-                Err(Error::Status(status)) if status.code() != Code::Unavailable => return refused(status.message()),
+            };
+            guards.take_over(self.registry, &running).await?;
+            renewed
+        } else {
+            let broken = guards.post(self.registry).await?;
+            let started = match self.registry.start(request).await {
+                Err(Error::Status(status)) if status.code() != Code::Unavailable => {
+                    return Ok(refused(status.message()));
+                }
                 started => started?,
-            },
+            };
+            running = json!({"phase": "Running", "id": started.id, "endsAt": due::time(started.ends_at_ms), "brokenBefore": broken});
+            started
         };
-        let running = json!({"phase": "Running", "id": started.id, "endsAt": due::time(started.ends_at_ms)});
         let ending = tokio::select! {
             _ = async { tokio::join!(self.tell(&running), self.renew(&started.id)) } => json!({"phase": "Ended"}),
             message = guards.watch(self.registry, &started.region, self.interval) => json!({"phase": "Failed", "message": message}),

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use mesh::{
-    model::{ClusterId, EndpointId, GatewayId, RegionId, ServiceName, View},
+    model::{ClusterId, EndpointId, GatewayId, ServiceName, View},
     route::{
         self, Evidence, Pace, Standing, Target, TierKey, TierMemory,
         eject::{self, Elapsed, Fault},

@@ -309,6 +309,7 @@ async fn inside() {
 }
 
 /// The resolver and the service both have addresses of IPv6.
+#[cfg(test)]
 fn over_ipv6() {
     if std::net::UdpSocket::bind("[::1]:0").is_err() {
         return println!("skipped: this machine has no IPv6");

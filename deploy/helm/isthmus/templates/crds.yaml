@@ -626,4 +626,8 @@ spec:
                   description: As in isthmus drill list.
                   type: string
                 endsAt: {type: string, format: date-time}
+                brokenBefore:
+                  description: Services that missed a guard before the drill began.
+                  type: array
+                  items: {type: string}
                 message: {type: string}

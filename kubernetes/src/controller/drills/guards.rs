@@ -1,6 +1,9 @@
 //! Watches what callers meet with during the drill of an object. The judgement is that of `isthmus drill`.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mesh::{
     rules::read_duration,
@@ -11,6 +14,7 @@ use mesh::{
     },
 };
 use proto::admin::v1::TrafficRequest;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Drilling, Error};
@@ -19,6 +23,8 @@ pub(super) struct Guards {
     /// None = the object wants none.
     all: Option<Vec<Guard>>,
     before: Vec<Services>,
+    /// Services that are not judged.
+    excused: BTreeSet<String>,
 }
 
 impl Guards {
@@ -39,15 +45,32 @@ impl Guards {
         Ok(Self {
             all: has_guards.then_some(all),
             before: Vec::new(),
+            excused: BTreeSet::new(),
         })
     }
 
-    /// Asks for the objectives, and how services do before a new drill. During one, that would excuse the harm that it does.
-    pub(super) async fn post(&mut self, registry: &impl Drilling, is_new: bool) -> Result<(), Error> {
-        let Some(all) = &mut self.all else { return Ok(()) };
+    /// Asks for the objectives, and how services do before the drill. Gives those that miss a guard already.
+    pub(super) async fn post(&mut self, registry: &impl Drilling) -> Result<BTreeSet<String>, Error> {
+        let Some(all) = &mut self.all else {
+            return Ok(BTreeSet::new());
+        };
         all.extend(registry.objectives().await?.iter().map(Guard::from));
-        for span in BEFORE.into_iter().filter(|_| is_new) {
+        for span in BEFORE {
             self.before.push(guard::services(edges(registry, span).await?.iter()));
+        }
+        let broken = all.iter().flat_map(|guard| guard.broken(&self.before));
+        Ok(broken.map(str::to_owned).collect())
+    }
+
+    /// For a drill that another replica started, which wrote into `status` what was broken before. One of an older version wrote nothing, and
+    /// promised no guards.
+    pub(super) async fn take_over(&mut self, registry: &impl Drilling, status: &Value) -> Result<(), Error> {
+        match (&mut self.all, BTreeSet::deserialize(&status["brokenBefore"])) {
+            (Some(all), Ok(broken)) => {
+                all.extend(registry.objectives().await?.iter().map(Guard::from));
+                self.excused = broken;
+            }
+            _ => self.all = None,
         }
         Ok(())
     }
@@ -57,11 +80,19 @@ impl Guards {
         let Some(all) = self.all.as_ref().filter(|all| !all.is_empty()) else {
             return std::future::pending().await;
         };
+        let is_judged = |edge: &Edge| !self.excused.contains(&edge.callee.service.to_string());
         let (begun, mut seen) = (clock::now(), clock::now());
         loop {
             tokio::time::sleep(interval).await;
             let since = edges(registry, begun.elapsed()).await;
-            match since.map(|since| guard::breach(all, &self.before, since.iter(), evacuated)) {
+            match since.map(|since| {
+                guard::breach(
+                    all,
+                    &self.before,
+                    since.iter().filter(|(edge, _)| is_judged(edge)),
+                    evacuated,
+                )
+            }) {
                 Ok(Some(breach)) => {
                     return format!(
                         "{} missed the guard {}: {}",

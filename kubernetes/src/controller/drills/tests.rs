@@ -60,6 +60,40 @@ impl Drilling for Region {
     }
 }
 
+impl Region {
+    /// Runs a controller until the object is in this phase.
+    async fn ends(&self, mut object: Value, phase: &str) -> Value {
+        let server = ApiServer::start().await;
+        server.install("isthmus.dev/v1", "Drill", "drills");
+        (object["apiVersion"], object["kind"]) = ("isthmus.dev/v1".into(), "Drill".into());
+        object["metadata"] = json!({"name": "friday", "uid": "1"});
+        server.put(GROUP, "drills", object);
+        let client = server.client();
+        tokio::select! {
+            () = Box::pin(run(&client, self, Duration::from_millis(20))) => panic!("the controller ended"),
+            object = server.wait_for(GROUP, "drills", "friday", |object| object["status"]["phase"] == phase) => object,
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_next_replica_does_not_end_a_drill_for_what_was_broken_before() {
+    for (broken, phase) in [
+        (json!([]), "Failed"),
+        (json!(["pay.shop"]), "Ended"),
+        (Value::Null, "Ended"),
+    ] {
+        let region = Region {
+            promised: 99.0,
+            renewals_left: 10.into(),
+            ..Region::default()
+        };
+        let status = json!({"phase": "Running", "id": "d1", "brokenBefore": broken});
+        region.ends(json!({"spec": {}, "status": status}), phase).await;
+        assert_eq!(region.starts.get(), 0);
+    }
+}
+
 #[tokio::test]
 async fn a_drill_runs_once_and_while_its_guards_hold() {
     for (promised, spec, phase, text) in [
@@ -69,21 +103,11 @@ async fn a_drill_runs_once_and_while_its_guards_hold() {
         (99.0, json!({"noGuards": true}), "Ended", ""),
         (99.0, json!({"maxP99": "soon"}), "Refused", "spec.maxP99"),
     ] {
-        let server = ApiServer::start().await;
-        server.install("isthmus.dev/v1", "Drill", "drills");
-        let object = json!({"apiVersion": "isthmus.dev/v1", "kind": "Drill", "metadata": {"name": "friday", "uid": "1"}, "spec": spec});
-        server.put(GROUP, "drills", object);
-        let (client, region) = (
-            server.client(),
-            Region {
-                promised,
-                ..Region::default()
-            },
-        );
-        let object = tokio::select! {
-            () = Box::pin(run(&client, &region, Duration::from_millis(20))) => panic!("the controller ended"),
-            object = server.wait_for(GROUP, "drills", "friday", |object| object["status"]["phase"] == phase) => object,
+        let region = Region {
+            promised,
+            ..Region::default()
         };
+        let object = region.ends(json!({"spec": spec}), phase).await;
         assert!(object["status"].to_string().contains(text), "{object}");
         assert_eq!(
             (region.starts.get(), region.renewals_left.get()),

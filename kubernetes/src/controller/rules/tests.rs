@@ -157,7 +157,7 @@ fn the_registry_gets_a_rule_as_it_was_written() {
         "metadata": {"name": "pay", "namespace": "shop", "labels": {"app": "pay", "isthmus.dev/managed-by": "controller"}},
         "spec": {"hosts": ["pay"], "http": [{"route": [{"destination": {"host": "pay"}}]}]},
     });
-    assert_eq!(rule, expected);
+    assert_eq!(*rule, expected);
 }
 
 #[test]
