@@ -43,6 +43,8 @@ pub struct Entry {
     /// Which of its matches; none = it takes everything.
     matches: Box<[usize]>,
     stem: Stem,
+    /// The first backend that gets requests and names a subset which its service lacks.
+    awaits: Option<usize>,
     /// Where its backends are, in their order; none = nowhere that is known.
     pub targets: Box<[Option<Target>]>,
     /// Where its mirrors are, likewise.
@@ -107,10 +109,18 @@ impl Table {
             return Self::default();
         };
         let lead = |ruling: &Ruling, to: &Destination| lead(view, target, to, ruling.object.id.region(), client);
+        let is_early = |Backend { to, weight, .. }: &Backend| {
+            *weight > 0
+                && to
+                    .host
+                    .service()
+                    .is_some_and(|service| lacks(view, service, to.subset.as_deref(), client))
+        };
         let compiled = |ruling: &Ruling, rule: &Arc<RouteRule>, matches: Box<[usize]>| Entry {
             name: format!("{}, {}", ruling.object.id, rule.name).into(),
             stem: Stem::common(matches.iter().map(|at| rule.matches[*at].stem())),
             matches,
+            awaits: rule.action.backends().iter().position(is_early),
             targets: rule
                 .action
                 .backends()
@@ -165,22 +175,19 @@ impl Table {
     /// The first rule that sends requests to a subset which nobody defines, and that subset.
     #[must_use]
     pub fn awaited(&self) -> Option<(&Entry, &Destination)> {
-        self.entries().iter().find_map(|entry| {
-            let mut backends = entry.rule.action.backends().iter().zip(&entry.targets);
-            let (backend, _) = backends
-                .find(|(backend, target)| backend.weight > 0 && backend.to.subset.is_some() && target.is_none())?;
-            Some((entry, &backend.to))
-        })
+        let mut entries = self.entries().iter();
+        entries.find_map(|entry| Some((entry, &entry.rule.action.backends()[entry.awaits?].to)))
     }
 
     /// Whether a caller that went by `last` should go on with it: these rules have come before their subset, and the last ones still work.
     #[must_use]
     pub fn yields_to(&self, last: &Self, view: &View, client: &Client) -> bool {
         let exists = |target: &Target| {
-            view.service(&target.service).is_some_and(|(_, entry)| {
-                let is_defined = |name| subset(entry, view.region(), &target.service, client, name).is_some();
-                target.subset.as_deref().is_none_or(is_defined)
-            })
+            let port = view
+                .service(&target.service)
+                .and_then(|(service, _)| service.port(target.port));
+            port.is_some_and(|port| port.protocol == target.protocol)
+                && !lacks(view, &target.service, target.subset.as_deref(), client)
         };
         let mut targets = last.entries().iter().flat_map(|entry| entry.targets.iter().flatten());
         self.awaited().is_some() && last.awaited().is_none() && targets.all(exists)
@@ -240,6 +247,12 @@ impl Table {
         let hosts = self.entries().iter().flat_map(|entry| entry.rule.leads_to());
         hosts.filter_map(|host| host.service()).collect()
     }
+}
+
+/// Whether a service exists, and the subset of it that is named does not.
+fn lacks(view: &View, service: &ServiceName, name: Option<&str>, client: &Client) -> bool {
+    let named = view.service(service).zip(name);
+    named.is_some_and(|((_, entry), name)| subset(entry, view.region(), service, client, name).is_none())
 }
 
 /// Whether a service has an address in one of these blocks, be it virtual or from a cluster.

@@ -190,6 +190,15 @@ impl Route {
             && self.leads_to.iter().all(is_same)
     }
 
+    /// Whether its port still speaks what its target says.
+    pub(crate) fn is_of_its_port(&self) -> bool {
+        let port = self
+            .made_of
+            .as_ref()
+            .and_then(|(service, _)| service.port(self.target.port));
+        port.is_some_and(|port| port.protocol == self.target.protocol)
+    }
+
     /// Whether it carries something now.
     pub(crate) fn is_busy(&self) -> bool {
         self.members().any(|member| member.place.record.in_flight() > 0)

@@ -175,7 +175,14 @@ impl Routes {
                     unsettled |= new.is_unsettled;
                     slot.store(new);
                 }
-                // A definition that changed may give the name another port, or none: who asks next finds out.
+                // A definition that changed may give the name another port: who asks next finds out. Rules that are kept stay.
+                Ok(new) if holds && new.is_of_its_port() => {
+                    unsettled |= new.is_unsettled;
+                    slot.forget();
+                    board
+                        .slots
+                        .insert(target, Arc::new(Slot::new(new, Budget::new(self.making.retry_ratio))));
+                }
                 _ => {
                     slot.forget();
                     board.slots.remove(&target);

@@ -178,7 +178,8 @@ async fn a_route_that_comes_before_its_subset_waits_for_it() {
     let mistyped = json!({ "hosts": ["pay"], "http": [{ "route": [to("v3", 100)] }] });
     admin.apply(&[object("VirtualService", &mistyped)]).await;
     says("this proxy keeps").await;
-    assert_eq!(share(&web, 40).await, 40);
+    admin.export("pay.shop", &[]).await;
+    assert_eq!(share(&web, 200).await, 200, "also when the service changes");
 
     admin
         .apply(&[object("DestinationRule", &json!({ "host": "pay" }))])
