@@ -75,6 +75,8 @@ fn rules(args: &CaptureArgs) -> Outcome<String> {
          \t\t{others}\n"
     );
     if *dns_port != 0 {
+        // The proxy cannot forward to a resolver whose address needs an interface.
+        text.push_str("\t\tip6 daddr fe80::/10 meta l4proto { tcp, udp } th dport 53 return\n");
         let _ = writeln!(
             text,
             "\t\tmeta l4proto {{ tcp, udp }} th dport 53 redirect to :{dns_port}"

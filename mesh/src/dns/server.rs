@@ -154,8 +154,17 @@ pub async fn serve(
     })?;
     // Pods have addresses where traffic is captured. The firewall then leads questions over IPv6 to the same port there. A machine without IPv6 has none.
     let over_ipv6 = match settings.pods {
-        Some(_) => bind((Ipv6Addr::LOCALHOST, address.port()).into()).await.ok(),
-        None => None,
+        Some(_) if address.is_ipv4() => {
+            let address = (Ipv6Addr::LOCALHOST, address.port()).into();
+            match bind(address).await {
+                // Whoever has it would answer for the application.
+                Err(source) if source.kind() == io::ErrorKind::AddrInUse => {
+                    return Err(ServeError::Bind { address, source });
+                }
+                bound => bound.ok(),
+            }
+        }
+        _ => None,
     };
     let servers = match settings.upstreams {
         Upstreams::None => Vec::new(),
