@@ -107,7 +107,7 @@ groups:
           summary: 'region {{ $labels.mesh_region }} has fewer gateways than an hour ago'
           runbook_url: docs/operating/gateway-down.md
       - alert: IsthmusBudgetBurns
-        expr: '(objective:burn_rate:1h > 14.4 and objective:burn_rate:5m > 14.4 or objective:burn_rate:6h > 6 and objective:burn_rate:30m > 6) and sum by (mesh_region, objective, limit_ms) (increase(isthmus_objective_missed_total[6h])) >= 5'
+        expr: '(objective:burn_rate:1h > 14.4 and objective:burn_rate:5m > 14.4 and sum by (mesh_region, objective, limit_ms) (increase(isthmus_objective_missed_total[1h])) >= 5) or (objective:burn_rate:6h > 6 and objective:burn_rate:30m > 6 and sum by (mesh_region, objective, limit_ms) (increase(isthmus_objective_missed_total[6h])) >= 5)'
         for: 2m
         labels:
           severity: critical

@@ -1,8 +1,5 @@
 //! What this proxy reports now: what Telemetry objects say of its workload, and where they are silent, its settings.
 
-use std::hash::BuildHasher;
-
-use foldhash::quality::FixedState;
 use http::{HeaderValue, Uri};
 use mesh::rules::telemetry::{Logged, Side, Telemetry};
 
@@ -35,7 +32,7 @@ impl Plan {
 
     /// Goes by the request's id, so that both proxies come to the same answer. Callers outside the mesh send none.
     pub(super) fn samples(&self, side: Side, id: Option<&HeaderValue>) -> bool {
-        let draw = id.map_or_else(|| fastrand::u64(..), |id| FixedState::default().hash_one(id.as_bytes()));
+        let draw = id.map_or_else(|| fastrand::u64(..), |id| hash(id.as_bytes()));
         let percent = self.objects.side(side).sampling.unwrap_or(self.sampling);
         ((draw % 1_000_000) as f64) < percent * 10_000.0
     }
@@ -52,6 +49,17 @@ impl Plan {
             Logged::All => true,
         }
     }
+}
+
+/// The same in each version and on each machine, which libraries of fast hashes do not promise.
+fn hash(id: &[u8]) -> u64 {
+    let (words, rest) = id.as_chunks();
+    let rest = rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte));
+    let words = words.iter().copied().map(u64::from_le_bytes).chain([rest]);
+    words.fold(0, |hash, word| {
+        let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
+        product as u64 ^ (product >> 64) as u64
+    })
 }
 
 #[cfg(test)]
