@@ -72,7 +72,12 @@ pub(super) async fn run(context: &Context, args: DashboardArgs) -> Outcome {
 
 /// Opens the browser by way of a file that only this user can read: all users see the arguments of a program, and the address is a key.
 fn browse(url: &str) -> std::io::Result<NamedTempFile> {
-    let mut file = NamedTempFile::with_suffix(".html")?;
+    // Browsers in a sandbox have a /tmp of their own, and read no hidden files.
+    let home = std::env::home_dir().unwrap_or_else(std::env::temp_dir);
+    let mut file = tempfile::Builder::new()
+        .prefix("isthmus-dashboard-")
+        .suffix(".html")
+        .tempfile_in(home)?;
     write!(file, "<meta http-equiv=refresh content='0; url={url}'>")?;
     let mut opener = Command::new("xdg-open");
     opener

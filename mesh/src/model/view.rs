@@ -385,7 +385,7 @@ impl View {
             Resource::Object(object) => {
                 self.forget_object(&object.id, touched);
                 let (id, ruling) = (object.id.clone(), Arc::new(Ruling::of(object)));
-                for name in ruling.services() {
+                for name in ruling.rule.services() {
                     self.entry(name).rulings.insert(id.clone(), Arc::clone(&ruling));
                 }
                 // Addresses mean something in their own cluster only, and no peer can claim one here.
@@ -439,7 +439,7 @@ impl View {
         let Some(ruling) = self.objects.remove(id) else {
             return;
         };
-        for name in ruling.services() {
+        for name in ruling.rule.services() {
             self.entry(name).rulings.remove(id);
             touched.insert(name.clone());
         }

@@ -26,6 +26,7 @@ fn opaque(view: &View, ruling: &Ruling) -> Option<Finding> {
         rule => matches!(rule, Rule::Rollout(_) | Rule::Objective(_)),
     };
     let mut services = ruling
+        .rule
         .services()
         .into_iter()
         .filter_map(|name| Some(view.service(name)?.0));
@@ -196,7 +197,7 @@ pub fn rival<'a>(view: &'a View, service: &ServiceName, own: &ObjectId) -> Optio
 }
 
 fn is_on(ruling: &Ruling, service: &ServiceName) -> bool {
-    ruling.services().contains(&service)
+    ruling.rule.services().contains(&service)
 }
 
 fn beside(service: &ServiceName, path: &str, rival: &ObjectId) -> Finding {

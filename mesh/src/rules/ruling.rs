@@ -102,6 +102,23 @@ impl Rule {
         }
     }
 
+    /// The services that it is about: their callers, or who they are, need it.
+    #[must_use]
+    pub fn services(&self) -> Vec<&ServiceName> {
+        match self {
+            Self::Routes(routes) => routes
+                .parents
+                .iter()
+                .filter_map(|parent| parent.host.service())
+                .collect(),
+            Self::Destinations(destinations) => destinations.host.service().into_iter().collect(),
+            Self::Rollout(rollout) => vec![&rollout.service],
+            Self::Objective(objective) => vec![&objective.service],
+            Self::Split(split) => vec![&split.progress.service],
+            _ => Vec::new(),
+        }
+    }
+
     /// Services that a peer must see before it is shown the object: all that it names. None = it says nothing to callers elsewhere.
     #[must_use]
     pub fn travels_with(&self) -> Option<Vec<ServiceName>> {
@@ -207,23 +224,6 @@ impl Ruling {
     #[must_use]
     pub fn age(&self) -> (Timestamp, &ObjectId) {
         (self.object.created_at, &self.object.id)
-    }
-
-    /// The services that it is about: their callers, or who they are, need it.
-    #[must_use]
-    pub fn services(&self) -> Vec<&ServiceName> {
-        match &self.rule {
-            Rule::Routes(routes) => routes
-                .parents
-                .iter()
-                .filter_map(|parent| parent.host.service())
-                .collect(),
-            Rule::Destinations(destinations) => destinations.host.service().into_iter().collect(),
-            Rule::Rollout(rollout) => vec![&rollout.service],
-            Rule::Objective(objective) => vec![&objective.service],
-            Rule::Split(split) => vec![&split.progress.service],
-            _ => Vec::new(),
-        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::future::try_join_all;
 use maud::{Markup, html};
 use mesh::{
-    model::ServiceName,
+    model::{Labels, ServiceName},
     rules::{self, Rule, access::ROOT_NAMESPACES},
     runtime::clock,
     traffic::Caller,
@@ -121,13 +121,17 @@ async fn rules_of(way: &Way, name: &str, endpoints: &[Endpoint]) -> Outcome<Tabl
         lists.push(objects::list(&way.client, request));
     }
     let lists = try_join_all(lists).await?;
-    let is_about = |rule: Rule| match rule.guarded() {
-        Some(selector) => endpoints.iter().any(|endpoint| {
+    let selects = |selector: &Labels| {
+        let has_all = |endpoint: &Endpoint| {
             selector
                 .iter()
                 .all(|(key, value)| endpoint.labels.get(key).is_some_and(|own| own == value))
-        }),
-        None => rule.travels_with().is_some_and(|named| named.contains(&service)),
+        };
+        endpoints.iter().any(has_all)
+    };
+    let is_about = |rule: Rule| match &rule {
+        Rule::Telemetry(telemetry) => selects(&telemetry.selector),
+        rule => rule.guarded().is_some_and(selects) || rule.services().contains(&&service),
     };
     let rule = |row: &ObjectRow| Some(rules::read(&serde_json::from_str(&row.body).ok()?).0?.1);
     let rows = lists.into_iter().flat_map(|list| list.objects);
