@@ -217,12 +217,15 @@ impl Telemetry {
         let is_logged = plan.logs(side, outcome, || {
             trace.is_some() || plan.samples(side, over.head.headers.get(REQUEST_ID))
         });
-        let is_sought = !over.is_tunnel && (trace.is_some() || self.taps.wants(over, outcome, duration));
+        let is_sought = !over.is_tunnel && self.taps.wants(over, outcome, duration, trace.is_some());
         if !is_logged && !is_sought && trace.is_none() {
             return;
         }
         let parties = parties();
-        let id = trace.as_ref().map(|trace| trace.id());
+        let id = trace
+            .as_ref()
+            .filter(|_| is_sought || is_logged)
+            .map(|trace| trace.id());
         if is_sought {
             self.taps.put(over, outcome, duration, &parties, id.as_deref());
         }

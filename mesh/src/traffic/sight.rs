@@ -1,5 +1,7 @@
 //! Which requests operators look for, and what a proxy may tell of one. Pure.
 
+use std::borrow::Cow;
+
 use proto::registry::v1::{Sighting, Tap};
 
 use crate::model::WireError;
@@ -19,8 +21,14 @@ fn is_hidden(char: char) -> bool {
 /// A text as it may be told: nobody writes to an operator's terminal through a path.
 #[must_use]
 pub fn told_text(text: &str) -> String {
+    tellable(text).into_owned()
+}
+
+/// The same without a copy of what can stay as it is.
+#[must_use]
+pub fn tellable(text: &str) -> Cow<'_, str> {
     if text.len() <= TEXT_BYTES_MAX && text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
-        return text.to_owned();
+        return text.into();
     }
     // It may be kept for long, so it never takes more room than it may have.
     let mut told = String::with_capacity(text.len().min(TEXT_BYTES_MAX));
@@ -30,7 +38,7 @@ pub fn told_text(text: &str) -> String {
         }
         told.push(char);
     }
-    told
+    told.into()
 }
 
 /// Whether somebody looks for this request.

@@ -123,7 +123,7 @@ impl Entry<'_> {
         time(line, clock::wall_us().saturating_sub(duration_us) / 1_000);
         fields! {
             "reporter": word(Some(if over.side == Side::Client { "source" } else { "destination" })),
-            "method": text(Some(head.method.as_str())),
+            "method": word(Some(head.method.as_str())),
             "path": text(Some(head.uri.path_and_query().map_or("/", PathAndQuery::as_str))),
             "protocol": word(Some(protocol(over.began.version))),
             "authority": text(host),
@@ -138,10 +138,10 @@ impl Entry<'_> {
             "x_forwarded_for": text(forwarded_for),
             "user_agent": text(agent),
             "request_id": text(id),
-            "trace_id": text(trace),
+            "trace_id": word(trace),
             "service": text(Some(parties.service)),
             "upstream_host": address(upstream.map(|endpoint| SocketAddr::new(endpoint.address, endpoint.inbound_port))),
-            "upstream_region": text(upstream.map(|endpoint| endpoint.locality.region.as_str())),
+            "upstream_region": word(upstream.map(|endpoint| endpoint.locality.region.as_str())),
             "caller": text(Some(&*parties.caller)),
             "route_name": text(parties.rule),
             "tries": json(Some(parties.tries)),

@@ -1,7 +1,7 @@
 //! Spans as OTLP's protobuf, written without its generated types: those allocate each key and each value, and thousands of them that wait
 //! for the collector slow down every request's allocations. Tests read all of it back with the generated types. Pure.
 
-use mesh::traffic::sight::told_text;
+use mesh::traffic::sight::tellable;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, fixed64, int32, int64};
 
 /// Of a field with so many bytes in it; all numbers of fields here take one byte.
@@ -43,7 +43,7 @@ impl Attributes {
 
     /// Cut short: callers choose most values.
     pub(super) fn text(&mut self, key: &str, value: &str) {
-        let value = told_text(value);
+        let value = tellable(value);
         self.key(key, size(value.len()));
         put(1, value.as_bytes(), &mut self.bytes);
     }
@@ -95,7 +95,7 @@ impl Span<'_> {
         if let Some(parent) = self.parent {
             put(4, &parent.to_be_bytes(), &mut span);
         }
-        put(5, told_text(self.name).as_bytes(), &mut span);
+        put(5, tellable(self.name).as_bytes(), &mut span);
         int32::encode(6, &(self.kind as i32), &mut span);
         fixed64::encode(7, &self.began_ns, &mut span);
         fixed64::encode(8, &self.ended_ns, &mut span);

@@ -14,14 +14,18 @@ use arc_swap::ArcSwap;
 use http::{HeaderName, HeaderValue};
 use mesh::{
     identity::{SpiffeId, TrustDomain},
+    quota::Gcra,
     runtime::{OnExit, Tasks, clock},
     subscribe::Tapped,
     traffic::sight::{self, told_text},
 };
 use proto::registry::v1 as pb;
-use tokio::sync::{
-    mpsc::{self, error::TrySendError},
-    watch,
+use tokio::{
+    sync::{
+        mpsc::{self, error::TrySendError},
+        watch,
+    },
+    time::Instant,
 };
 
 use super::{Over, Parties, Side, context::Context, edge::Outcome, tally};
@@ -29,6 +33,8 @@ use crate::hop::headers::REQUEST_ID;
 
 /// Requests that are kept: traced ones, slow ones, and those that failed.
 const KEPT_MAX: [usize; 3] = [50, 50, 150];
+/// Of requests that are only traced, so many are kept: more would push each other out before anybody could ask, and the collector has all.
+const TRACED_PER_SECOND: f64 = 5.0;
 /// Requests that wait to be told or kept: more in one turn are left out.
 const WAITING_MAX: usize = 64;
 /// So often the registry is told.
@@ -43,6 +49,8 @@ pub(super) struct Taps {
     /// What is looked for now.
     wanted: Arc<Wanted>,
     seen: mpsc::Sender<Seen>,
+    traced: Gcra,
+    since: Instant,
 }
 
 /// A request; whether its caller's proxy tells the same operators; and the shelf on which it is kept, if it is.
@@ -85,11 +93,21 @@ impl Taps {
             }
         });
         let domain = SpiffeId::parse(own).ok().map(|id| id.trust_domain());
-        (Self { domain, wanted, seen }, Arc::new(tapped))
+        let (traced, since) = (Gcra::new(TRACED_PER_SECOND, KEPT_MAX[0] as f64), clock::now());
+        (
+            Self {
+                domain,
+                wanted,
+                seen,
+                traced,
+                since,
+            },
+            Arc::new(tapped),
+        )
     }
 
     /// Whether a request that ended like this may be of interest.
-    pub(super) fn wants(&self, over: &Over<'_>, outcome: Outcome, duration: Duration) -> bool {
+    pub(super) fn wants(&self, over: &Over<'_>, outcome: Outcome, duration: Duration, is_traced: bool) -> bool {
         let has_failed = tally::reason(outcome).is_some();
         let may_fit = |tap: &pb::Tap| {
             (has_failed || !tap.failed)
@@ -97,7 +115,7 @@ impl Taps {
                 && over.head.uri.path().starts_with(&tap.path)
         };
         let is_sought = || self.wanted.is_any.load(Ordering::Relaxed) && self.wanted.taps.load().iter().any(may_fit);
-        duration > SLOW || has_failed || is_sought()
+        duration > SLOW || has_failed || is_sought() || is_traced && self.traced.admit(self.since.elapsed()).is_ok()
     }
 
     /// Notes a request that may be of interest. `trace` names its trace, if it is traced.
