@@ -54,7 +54,7 @@ fn faults_name_the_field_and_the_fix() {
         ("/steps", json!([]), "spec.steps", "write for example"),
         ("/steps/2/weight", json!(10), "spec.steps[2].weight", "not above the 10"),
         ("/steps/1", json!({ "weight": 5 }), "spec.steps[1].hold", "missing"),
-        ("/steps/1", json!({ "hold": "1m" }), "spec.steps[1]", "neither"),
+        ("/steps/1", json!({ "hold": "1m" }), "spec.steps[1].weight", "neither"),
         ("/steps/0/headers", json!({}), "spec.steps[0].headers", "no header"),
         (
             "/steps/2",

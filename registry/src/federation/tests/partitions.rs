@@ -376,10 +376,11 @@ async fn what_the_ring_has_forgotten_comes_as_a_snapshot() {
         us.with_weight(209) == ENDPOINTS
     })
     .await;
-    assert!(net.snapshots.load(Ordering::SeqCst) > 0);
+    let [snapshots, records] = [&net.snapshots, &net.records].map(|count| count.load(Ordering::SeqCst));
+    // Where both ends dial at the same moment, each of the two streams may carry it.
     assert!(
-        net.records.load(Ordering::SeqCst) < ENDPOINTS + 20,
-        "each record once, however often it changed"
+        snapshots > 0 && records < (ENDPOINTS + 20) * snapshots.min(2),
+        "each record once, however often it changed: {records} in {snapshots} snapshots"
     );
     net.tasks.stop().order();
 }
