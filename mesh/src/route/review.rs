@@ -3,7 +3,7 @@
 
 use std::{mem::discriminant, sync::Arc};
 
-use super::{Client, conflicts, subset};
+use super::{Client, conflicts, subset, table::is_early};
 use crate::{
     model::{ObjectId, RegionId, ServiceEntry, ServiceName, View},
     rules::{
@@ -17,6 +17,28 @@ pub fn review(view: &View, ruling: &Ruling) -> Vec<Finding> {
     let mut findings = between(view, ruling);
     findings.extend(opaque(view, ruling));
     findings
+}
+
+/// Why an object that was taken cannot do what it says, although its service is there.
+#[must_use]
+pub fn stalled(view: &View, ruling: &Ruling) -> Option<String> {
+    let rules = ruling.rule.routes().into_iter().flat_map(|routes| &routes.rules);
+    let (mut backends, client) = (rules.flat_map(|rule| rule.action.backends()), neighbour(ruling));
+    match backends.find(|backend| is_early(view, backend, &client)) {
+        Some(backend) => Some(format!(
+            "no DestinationRule defines {}, so callers that start now fail",
+            backend.to
+        )),
+        None => opaque(view, ruling).map(|finding| finding.text),
+    }
+}
+
+/// A caller in an object's namespace.
+fn neighbour(ruling: &Ruling) -> Client {
+    Client {
+        namespace: Some(ruling.object.id.namespace().clone()),
+        ..Client::default()
+    }
 }
 
 /// An object about requests, for a service whose ports all carry bytes that nobody reads.
@@ -94,10 +116,7 @@ fn between(view: &View, ruling: &Ruling) -> Vec<Finding> {
         Style::Whole => ("spec.hosts", "route", ".destination"),
         Style::Merged => ("spec.parentRefs", "backendRefs", ""),
     };
-    let client = Client {
-        namespace: Some(ruling.object.id.namespace().clone()),
-        ..Client::default()
-    };
+    let client = neighbour(ruling);
     let mut findings = conflicts(view, ruling);
     let services = routes.parents.iter().filter_map(|parent| parent.host.service());
     findings.extend(services.filter_map(|service| {

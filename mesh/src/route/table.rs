@@ -109,18 +109,15 @@ impl Table {
             return Self::default();
         };
         let lead = |ruling: &Ruling, to: &Destination| lead(view, target, to, ruling.object.id.region(), client);
-        let is_early = |Backend { to, weight, .. }: &Backend| {
-            *weight > 0
-                && to
-                    .host
-                    .service()
-                    .is_some_and(|service| lacks(view, service, to.subset.as_deref(), client))
-        };
         let compiled = |ruling: &Ruling, rule: &Arc<RouteRule>, matches: Box<[usize]>| Entry {
             name: format!("{}, {}", ruling.object.id, rule.name).into(),
             stem: Stem::common(matches.iter().map(|at| rule.matches[*at].stem())),
             matches,
-            awaits: rule.action.backends().iter().position(is_early),
+            awaits: rule
+                .action
+                .backends()
+                .iter()
+                .position(|backend| is_early(view, backend, client)),
             targets: rule
                 .action
                 .backends()
@@ -247,6 +244,15 @@ impl Table {
         let hosts = self.entries().iter().flat_map(|entry| entry.rule.leads_to());
         hosts.filter_map(|host| host.service()).collect()
     }
+}
+
+/// Whether a backend gets requests for a subset that is not there yet.
+pub(super) fn is_early(view: &View, Backend { to, weight, .. }: &Backend, client: &Client) -> bool {
+    *weight > 0
+        && to
+            .host
+            .service()
+            .is_some_and(|service| lacks(view, service, to.subset.as_deref(), client))
 }
 
 /// Whether a service exists, and the subset of it that is named does not.

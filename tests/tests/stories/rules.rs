@@ -136,12 +136,13 @@ async fn a_canary_gets_its_part_and_testers_get_all_of_it_in_every_region() {
     world.east().admin().await.apply(&[canary(0)]).await;
     far.reaches("pay.shop", "the old version", |name| name == "west-pay-1")
         .await;
+    is_warned(world.east(), "go by other rules");
+}
+
+fn is_warned(region: &tests::Region, text: &str) {
     for command in ["status", "doctor"] {
-        let output = isthmus([command.to_owned()].iter().chain(&world.east().connection(0)));
-        assert!(
-            String::from_utf8_lossy(&output.stdout).contains("go by other rules"),
-            "{output:?}"
-        );
+        let output = isthmus([command.to_owned()].iter().chain(&region.connection(0)));
+        assert!(String::from_utf8_lossy(&output.stdout).contains(text), "{output:?}");
     }
 }
 
@@ -165,6 +166,7 @@ async fn a_route_that_comes_before_its_subset_waits_for_it() {
     let (_, findings) = admin.apply(&[canary(100)]).await;
     assert!(findings[0].contains("keep the rules that they had"), "{findings:?}");
     says("this proxy keeps").await;
+    is_warned(world.west(), "no DestinationRule defines pay.shop v2");
     // None fails.
     web.names("pay.shop", 40).await;
 

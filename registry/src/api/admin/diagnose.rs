@@ -12,7 +12,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     Admin,
-    status::{node, overruled, ready_gateways, unserved},
+    status::{node, overruled, ready_gateways, stalled, unserved},
 };
 use crate::{api::Error, app::Parts, catalog::State};
 
@@ -62,6 +62,7 @@ impl Admin {
             exports: state.exports().count() as u64,
             ready_gateways: ready_gateways(parts, state) as u64,
             overruled: overruled(parts),
+            stalled: stalled(parts),
             unserved: unserved(state),
             objectives: parts.objectives.list(parts),
         })

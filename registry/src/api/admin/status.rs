@@ -42,6 +42,7 @@ impl Admin {
             conflicts: state.conflicts().map(|service| service.name.to_string()).collect(),
             drills: self.drills(state),
             overruled: overruled(parts),
+            stalled: stalled(parts),
         };
         Ok(pb::Status {
             warnings: warnings(&facts),
@@ -71,6 +72,16 @@ pub(super) fn overruled(parts: &Parts) -> Vec<String> {
     let view = parts.views.load();
     let services = view.services().filter(|(_, entry)| route::is_overruled(&view, entry));
     services.map(|(name, _)| name.to_string()).collect()
+}
+
+/// Some objects that cannot do what they say, each with the reason.
+pub(super) fn stalled(parts: &Parts) -> Vec<String> {
+    const NAMED_MAX: usize = 5;
+    let view = parts.views.load();
+    let stalled = view
+        .objects()
+        .filter_map(|ruling| Some(format!("{}: {}", ruling.object.id, route::stalled(&view, ruling)?)));
+    stalled.take(NAMED_MAX).collect()
 }
 
 /// Services that are down in all regions. One that an operator has stopped is not.
@@ -124,6 +135,7 @@ struct Facts<'a> {
     drills: Vec<pb::Drill>,
     /// Services with other rules here than where they were defined.
     overruled: Vec<String>,
+    stalled: Vec<String>,
 }
 
 /// Text for people. Pure.
@@ -228,6 +240,7 @@ fn copy_warnings(facts: &Facts<'_>, out: &mut Vec<String>) {
 
 /// Whether somebody meant it, nobody can tell from here.
 fn rule_warnings(facts: &Facts<'_>, out: &mut Vec<String>) {
+    out.extend_from_slice(&facts.stalled);
     if !facts.overruled.is_empty() {
         out.push(format!(
             "callers in this region go by other rules than those of the region that defined the service: {}; isthmus get shows both",
@@ -316,6 +329,7 @@ mod tests {
             conflicts: Vec::new(),
             drills: Vec::new(),
             overruled: Vec::new(),
+            stalled: Vec::new(),
         };
         warnings(&facts).join("\n")
     }
@@ -374,6 +388,7 @@ mod tests {
             conflicts: vec!["pay.shop".into()],
             drills: Vec::new(),
             overruled: Vec::new(),
+            stalled: Vec::new(),
         };
         let one = warnings(&facts(&[3])).join("\n");
         for part in ["isthmus peer repair us", "remove-node 3", "for example pay.shop"] {

@@ -182,6 +182,14 @@ pub(super) fn catalogue(case: &Case<'_>) -> Vec<Finding> {
             "isthmus endpoints SERVICE shows their state; the log of each proxy says which health check fails",
         ));
     }
+    for seen in &facts.stalled {
+        findings.push(Finding::warning(
+            "catalogue",
+            "rule-stalled",
+            seen.clone(),
+            "apply what is missing, or undo the change with isthmus rollback KIND NAME",
+        ));
+    }
     if !facts.overruled.is_empty() {
         let services: BTreeSet<_> = facts.overruled.iter().cloned().collect();
         findings.push(Finding::warning(
