@@ -7,6 +7,7 @@ use super::{
     Field, Metadata, Rule,
     access::envoy::{Filter, read_domains, read_patch},
 };
+use crate::model::RegionId;
 
 /// Parts of names of Envoy's filters, and what does the same here. The first that fits is meant.
 const FILTERS: [(&str, &str); 8] = [
@@ -49,10 +50,19 @@ pub(super) fn read(object: &Field<'_>, metadata: &Metadata) -> Option<Rule> {
 /// Settings of an installation are no rules; it says what they are here.
 fn warn_of_operator(spec: &Field<'_>) {
     let global = spec.get("values").get("global");
-    let cluster = global.get("multiCluster").get("clusterName").text().unwrap_or("NAME");
+    let cluster = global.get("multiCluster").get("clusterName").text();
+    let cluster = cluster.filter(|name| RegionId::parse(name).is_ok()).unwrap_or("NAME");
     spec.warn(format!(
         "is left out: there is no operator; run `isthmus install --region {cluster} | kubectl apply -f -`"
     ));
+    for (key, field) in spec.get("meshConfig").entries() {
+        field.warn(match key {
+            "outboundTrafficPolicy" => "has no effect; write an EgressPolicy",
+            "accessLogFile" | "enableTracing" => "has no effect; write a Telemetry",
+            "trustDomain" => "has no effect: each region has a trust domain of its own",
+            _ => "has no effect",
+        });
+    }
     for (key, text) in [
         (
             "meshID",

@@ -42,7 +42,7 @@ fn gateways_and_sidecars_are_kept_without_effect() {
 #[test]
 fn settings_of_istios_installer_are_told_as_ours() {
     let global = json!({"meshID": "mesh1", "multiCluster": {"clusterName": "eu"}, "network": "network1"});
-    let operator = json!({"apiVersion": "install.istio.io/v1alpha1", "kind": "IstioOperator", "spec": {"values": {"global": global}}});
+    let operator = json!({"apiVersion": "install.istio.io/v1alpha1", "kind": "IstioOperator", "spec": {"meshConfig": {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}, "values": {"global": global}}});
     let (read, findings) = crate::rules::read(&operator);
     assert_eq!(
         read.map(|(_, rule)| rule),
@@ -50,7 +50,9 @@ fn settings_of_istios_installer_are_told_as_ours() {
         "{findings:?}"
     );
     assert!(
-        findings.len() == 3 && findings[0].text.contains("isthmus install --region eu"),
+        findings.len() == 4
+            && findings[1].text.contains("EgressPolicy")
+            && findings[0].text.contains("isthmus install --region eu"),
         "{findings:?}"
     );
 }
