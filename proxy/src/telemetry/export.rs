@@ -30,6 +30,8 @@ use crate::{agent::probe::driven, hop::grpc, roots};
 const EVERY: Duration = Duration::from_secs(5);
 /// For one try.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// For a whole batch: a collector that is away must not hold up a restart.
+const PATIENCE_AT_STOP: Duration = Duration::from_secs(1);
 /// A batch is tried so often, after pauses that double; then it is lost.
 const TRIES: u32 = 4;
 const PAUSE: Duration = Duration::from_secs(1);
@@ -100,7 +102,14 @@ impl Exporter {
             let Some(collector) = self.plan.load().collector().cloned() else {
                 continue;
             };
-            let delivered = Box::pin(self.deliver(&collector, &batch.bytes)).await;
+            let too_late = async {
+                self.tasks.stop().ordered().await;
+                tokio::time::sleep(PATIENCE_AT_STOP).await;
+            };
+            let delivered = tokio::select! {
+                delivered = Box::pin(self.deliver(&collector, &batch.bytes)) => delivered,
+                () = too_late => Err(Fault::Slow),
+            };
             match &delivered {
                 Ok(()) if !is_well => info!(%collector, "sending spans again"),
                 Ok(()) => {}

@@ -126,7 +126,8 @@ impl Entry<'_> {
             "method": word(Some(head.method.as_str())),
             "path": text(Some(head.uri.path_and_query().map_or("/", PathAndQuery::as_str))),
             "protocol": word(Some(protocol(over.began.version))),
-            "authority": text(host),
+            // Without a password.
+            "authority": text(host.and_then(|host| host.rsplit(|byte| *byte == b'@').next())),
             "response_code": json(Some(outcome.code)),
             "grpc_status": json(outcome.grpc),
             "response_flags": word(Some(outcome.flags)),
@@ -168,7 +169,9 @@ fn text(line: &mut Vec<u8>, text: impl AsRef<[u8]>) {
     if text.as_ref().iter().fold(true, |all, byte| all & is_plain(*byte)) {
         word(line, text);
     } else {
-        json(line, String::from_utf8_lossy(text.as_ref()));
+        // JSON allows these as they are, but some readers end a line there, and terminals obey them.
+        let is_control = |char| matches!(char, '\u{80}'..='\u{9f}' | '\u{2028}' | '\u{2029}');
+        json(line, String::from_utf8_lossy(text.as_ref()).replace(is_control, " "));
     }
 }
 
@@ -241,6 +244,7 @@ mod tests {
         for (ms, written) in [(7, "00.007"), (999, "00.999"), (1_020, "01.020"), (0, "00.000")] {
             assert_eq!(read(time, ms), format!("1970-01-01T00:00:{written}Z"));
         }
+        assert_eq!(read(text, "é\u{85}\u{2028}"), "é  ");
         assert_eq!(read(milliseconds, 12_050), 12.05);
     }
 }
