@@ -16,6 +16,8 @@ use serde_json::json;
 
 const EVENTS: &str = "text/event-stream";
 const EVERY: Duration = Duration::from_secs(2);
+/// The server cuts a connection after a minute. The stream ends before, and the browser opens the next one.
+const EVENTS_MAX: usize = 20;
 
 /// An event is the page as a string of JSON, or `null` for "still the same".
 pub(super) async fn events(State(stop): State<Stop>, request: Request, pages: Next) -> Response {
@@ -33,6 +35,10 @@ pub(super) async fn events(State(stop): State<Stop>, request: Request, pages: Ne
             Some((Ok::<_, Infallible>(event), Some(page)))
         }
     });
-    let events = events.take_until(async move { stop.ordered().await });
-    ([(header::CONTENT_TYPE, EVENTS)], Body::from_stream(events)).into_response()
+    let events = events.take(EVENTS_MAX).take_until(async move { stop.ordered().await });
+    (
+        [(header::CONTENT_TYPE, EVENTS), (header::CONNECTION, "close")],
+        Body::from_stream(events),
+    )
+        .into_response()
 }

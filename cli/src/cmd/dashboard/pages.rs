@@ -86,7 +86,7 @@ pub(super) async fn service(way: &Way, name: &str, span: Duration, bad: &Bad) ->
     Ok(html! {
         h1 { (name) }
         p { (reply.rule) }
-        p { (reply.verdict) }
+        @for line in reply.verdict.lines() { p { (line) } }
         (chart::with_events(&format!("service/{name}"), &course, told))
         @if !promises.is_empty() {
             (page::part("Objectives", &page::table(&slo::table(&promises), "None.")))
@@ -100,7 +100,7 @@ pub(super) async fn service(way: &Way, name: &str, span: Duration, bad: &Bad) ->
         (page::part("Callers", &page::table(&top::table(&top::top(callers, By::Edge)), "No requests in the last minute.")))
         (page::part("Calls", &page::table(&top::table(&top::top(callees, By::Edge)), "It called nobody in the last minute.")))
         (page::part("Rules", &page::table(&rules, "None; the defaults hold.")))
-        (page::part("Where requests go", &page::table(&why::table(&reply), "Nowhere.")))
+        (page::part("Where requests go", &page::table(&why::table(&reply), "The newest rules lead to no endpoint.")))
         (page::part("Endpoints", &page::table(&services::table(&endpoints.endpoints), "None; check that its proxies are running.")))
     })
 }
@@ -232,7 +232,10 @@ pub(super) fn certificates(checkup: Option<&Checkup>) -> Markup {
             _ => "no calls to or from this trust domain",
         };
         table.row([
-            millis(left),
+            match left / 86_400_000 {
+                days @ 3.. => count(days, "day"),
+                _ => millis(left),
+            },
             events::time(certificate.not_after_ms),
             certificate.r#use.clone(),
             certificate.subject.clone(),
@@ -247,7 +250,7 @@ pub(super) fn certificates(checkup: Option<&Checkup>) -> Markup {
     };
     html! {
         h1 { "Certificates" }
-        p.weak { "All of them renew themselves. `isthmus ca status` shows the rotation of a root." }
+        p.weak { "Nodes, proxies and gateways renew their own. An authority and its anchor do not: start with `isthmus ca status`." }
         (page::table(&table, none))
     }
 }
