@@ -160,10 +160,11 @@ async fn play(lab: &mut Lab, display: &Display, duration: Duration, stop: &Stop)
         load.proxy
     ));
     let tally = load.start(&tasks, stop);
+    let played = Stop::default();
     tasks.spawn(
         "display",
         OnExit::Ignore,
-        display.clone().follow(tally.clone(), regions, stop.clone()),
+        display.clone().follow(tally.clone(), regions, played.clone()),
     );
     let stage = Stage {
         lab,
@@ -175,7 +176,9 @@ async fn play(lab: &mut Lab, display: &Display, duration: Duration, stop: &Stop)
         duration,
     };
     // The acts' future is large; it is made once.
-    Box::pin(stage.play()).await
+    let report = Box::pin(stage.play()).await;
+    played.order();
+    report
 }
 
 fn show(args: &DemoArgs, printer: Printer, report: &Report) -> Outcome {
