@@ -49,6 +49,10 @@ impl Times {
         if count == 0 || usize::from(class) >= CLASSES {
             return;
         }
+        // Most come in their order.
+        if self.0.last().is_none_or(|(last, _)| *last < class) {
+            return self.0.push((class, count));
+        }
         match self.0.binary_search_by_key(&class, |(class, _)| *class) {
             Ok(at) => self.0[at].1 = self.0[at].1.saturating_add(count),
             Err(at) => self.0.insert(at, (class, count)),

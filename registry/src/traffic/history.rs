@@ -91,11 +91,7 @@ pub(super) struct Within {
 impl Within {
     /// How much of the span the counts cover, and what happened on each edge.
     pub(super) fn sum(self) -> (Duration, Vec<(Edge, Counts)>) {
-        let sums = self.edges.into_iter().map(|(edge, slots)| {
-            let mut sum = Counts::default();
-            slots.since(0).for_each(|(_, counts)| sum.add(&counts));
-            (edge, sum)
-        });
+        let sums = self.edges.into_iter().map(|(edge, slots)| (edge, slots.sum()));
         (self.over, sums.filter(|(_, sum)| sum.requests() > 0).collect())
     }
 }
@@ -268,8 +264,15 @@ impl History {
     }
 
     fn of(&self, service: Option<&ServiceName>) -> impl Iterator<Item = (&Edge, &[Slots; 3])> {
-        let is_asked = move |edge: &Edge| service.is_none_or(|service| edge.callee.service == *service);
-        self.edges.iter().filter(move |(edge, _)| is_asked(edge))
+        let is_asked = move |(edge, _): &(&Edge, _)| service.is_none_or(|service| edge.callee.service == *service);
+        // The edges of a service lie together, around this one.
+        let among = service.map(|service| Edge {
+            callee: Callee::new(service.clone(), "", ""),
+            caller: Caller::Plain,
+        });
+        let before = among.and_then(|among| self.edges.range(..among).rfind(|found| !is_asked(found)));
+        let from = before.map_or(Unbounded, |(edge, _)| Excluded(edge));
+        self.edges.range((from, Unbounded)).take_while(is_asked)
     }
 
     /// Forgets what is too old.

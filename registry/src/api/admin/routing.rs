@@ -152,7 +152,7 @@ impl Admin {
             });
         }
         let (region, zone) = text.split_once('/').unwrap_or((text, ""));
-        if state.services().any(|service| service.name.to_string() == text) {
+        if text.parse().is_ok_and(|name| state.service(&name).is_some()) {
             return Err(WireError::new(
                 "source",
                 format!("{text} is a service; write the region that calls, or the id of a workload"),

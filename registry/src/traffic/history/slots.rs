@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, iter};
 
-use mesh::traffic::Counts;
+use mesh::traffic::{CLASSES, Counts};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::codec::encode_onto;
@@ -63,6 +63,23 @@ impl Slots {
     pub(super) fn since(&self, from: u32) -> impl Iterator<Item = (u32, Counts)> {
         let new = entries(&self.bytes).skip_while(move |(slot, _)| *slot < from);
         new.map(|(slot, body)| (slot, unpack(body)))
+    }
+
+    /// All of them together.
+    pub(super) fn sum(&self) -> Counts {
+        // A place for each class: to sort each count into a list costs several times as much.
+        let (mut sum, mut times) = (Counts::default(), [0_u32; CLASSES]);
+        for (_, mut counts) in self.since(0) {
+            for (class, count) in std::mem::take(&mut counts.times).classes() {
+                let place = &mut times[usize::from(class)];
+                *place = place.saturating_add(count);
+            }
+            sum.add(&counts);
+        }
+        for (class, count) in (0..).zip(times).filter(|(_, count)| *count > 0) {
+            sum.times.put(class, count);
+        }
+        sum
     }
 
     /// A copy from a slot on.
