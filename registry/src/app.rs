@@ -274,7 +274,7 @@ async fn assemble(config: Config, card: Card, disk: Disk, machine: Machine, task
         contests: ingest::Contests::default(),
         traffic: crate::traffic::Traffic::load(&config.data_dir, wall),
         objectives: Objectives::default(),
-        events: Events::new(wall),
+        events: Events::load(&config.data_dir, card.node.0, wall),
         meters,
         tasks: tasks.clone(),
         config,
@@ -456,7 +456,7 @@ fn watch_over(parts: &Arc<Parts>, ready: &Ready, metrics: &Metrics) {
     Rotator::start(parts);
     crate::rollout::start(parts);
     crate::objectives::start(parts, metrics);
-    crate::traffic::saved::start(parts);
+    crate::saving::start(parts);
     tasks.spawn("renewal", OnExit::StopProcess, Renewal::new(Arc::clone(parts)).run());
     let announcing = until(tasks.stop().clone(), node::announce(Arc::clone(parts)));
     tasks.spawn("announce", OnExit::Ignore, announcing);

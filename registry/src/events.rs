@@ -1,7 +1,8 @@
 //! What changed in the region of late, for whoever asks what happened just before it began. Each node reads it from the catalogue by itself
-//! and keeps it in memory, so that all of them tell the same, since their own start. Changes nothing, and nobody waits for it.
+//! and saves it, so that all of them tell the same of the time in which they ran. Changes nothing, and nobody waits for it.
 
 mod log;
+mod saved;
 mod told;
 
 use std::{
@@ -24,18 +25,13 @@ const EVERY: Duration = Duration::from_secs(1);
 /// A node's record of changes.
 pub(crate) struct Events {
     since: Timestamp,
+    /// Up to here the saved record reached. A node that starts applies some of its old changes again.
+    restored: Timestamp,
     /// Guards the record; never held over an await.
     log: Mutex<Log>,
 }
 
 impl Events {
-    pub(crate) fn new(now: Timestamp) -> Self {
-        Self {
-            since: now,
-            log: Mutex::default(),
-        }
-    }
-
     /// Since when changes are known.
     pub(crate) fn since(&self) -> Timestamp {
         self.since
@@ -83,7 +79,7 @@ impl Events {
             return;
         };
         let mut keys: Vec<(&Key, Timestamp)> = Vec::new();
-        for entry in changes {
+        for entry in changes.filter(|entry| entry.at > self.restored) {
             keys.extend(entry.changes.iter().map(|change| (&change.key, entry.at)));
         }
         let mut log = self.log();

@@ -24,6 +24,7 @@ pub mod outside;
 pub mod quota;
 pub mod raft;
 mod rollout;
+mod saving;
 mod traffic;
 pub mod watch;
 

@@ -5,7 +5,7 @@
 mod history;
 mod others;
 pub(crate) mod peers;
-pub(crate) mod saved;
+mod saved;
 pub(crate) mod taps;
 mod untold;
 

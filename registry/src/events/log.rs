@@ -1,13 +1,14 @@
 //! The newest events. Those of a service's endpoints are put together while they follow each other: a rolling update is one event, and
 //! none where all is as before. Pure.
 
-use std::{collections::VecDeque, fmt, time::Duration};
+use std::{borrow::Cow, collections::VecDeque, fmt, time::Duration};
 
 use mesh::{
     identity::system::CONTROLLER_HOST,
     model::{RegionId, ServiceName, Timestamp},
 };
 use proto::admin::v1 as pb;
+use serde::{Deserialize, Serialize};
 
 /// Of each sort. Together less than a megabyte.
 const EVENTS_MAX: usize = 2_000;
@@ -17,12 +18,12 @@ const TOGETHER: Duration = Duration::from_secs(15);
 const ONE_EVENT_MAX: Duration = Duration::from_secs(120);
 
 /// One change.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Event {
     /// When it began, and when it was last added to.
     pub(super) at: Timestamp,
     pub(super) until: Timestamp,
-    pub(super) kind: &'static str,
+    pub(super) kind: Cow<'static, str>,
     pub(super) name: String,
     pub(super) what: What,
     pub(super) by: String,
@@ -30,7 +31,7 @@ pub(super) struct Event {
     pub(super) services: Vec<ServiceName>,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum What {
     Text(String),
     /// Of a service's endpoints in one region.
@@ -42,7 +43,7 @@ pub(super) enum What {
 }
 
 /// How many endpoints there are, and how many take requests.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Tally {
     pub(super) ready: usize,
     pub(super) all: usize,
@@ -81,11 +82,14 @@ impl Event {
 pub(super) struct Log {
     ordered: VecDeque<Event>,
     caused: VecDeque<Event>,
+    /// Whether the file has all of it.
+    pub(super) is_saved: bool,
 }
 
 impl Log {
     pub(super) fn put(&mut self, event: Event) {
-        let is_caused = ["endpoints", "service"].contains(&event.kind) || event.by == CONTROLLER_HOST;
+        self.is_saved = false;
+        let is_caused = ["endpoints", "service"].contains(&&*event.kind) || event.by == CONTROLLER_HOST;
         if is_caused && self.joins(&event) {
             return;
         }
@@ -120,17 +124,21 @@ impl Log {
         true
     }
 
+    pub(super) fn all(&self) -> impl Iterator<Item = &Event> {
+        self.ordered.iter().chain(&self.caused)
+    }
+
     /// The oldest first.
     pub(super) fn list(&self, from: Timestamp, service: Option<&ServiceName>) -> Vec<pb::Event> {
         let concerns = |event: &&Event| {
             let is_asked = |service| event.services.is_empty() || event.services.contains(service);
             event.until >= from && service.is_none_or(is_asked)
         };
-        let events = self.ordered.iter().chain(&self.caused).filter(concerns);
+        let events = self.all().filter(concerns);
         let mut shown: Vec<_> = events
             .map(|event| pb::Event {
                 at_ms: event.at.0,
-                kind: event.kind.to_owned(),
+                kind: event.kind.to_string(),
                 name: event.name.clone(),
                 text: event.what.to_string(),
                 by: event.by.clone(),

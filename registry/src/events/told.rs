@@ -47,11 +47,11 @@ pub(super) fn events(before: &State, after: &State, keys: Vec<(&Key, Timestamp)>
     events
 }
 
-fn new_event(kind: &'static str, name: &dyn ToString, what: What, at: Timestamp) -> Event {
+pub(super) fn new_event(kind: &'static str, name: &dyn ToString, what: What, at: Timestamp) -> Event {
     Event {
         at,
         until: at,
-        kind,
+        kind: kind.into(),
         name: name.to_string(),
         what,
         by: String::new(),

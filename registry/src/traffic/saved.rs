@@ -1,20 +1,15 @@
 //! A node's record of traffic on its disk, so that a restart does not begin with nothing. A file that is damaged is told in the log and written
-//! anew; a disk without room costs what was counted since, and nothing else.
+//! anew.
 
 use std::{
     fs::File,
-    io::{self, BufReader, Read, Write},
+    io::{self, BufReader},
     path::Path,
-    sync::{Arc, Mutex},
+    sync::Mutex,
     time::Duration,
 };
 
-use mesh::{
-    identity::replace_private,
-    model::Timestamp,
-    runtime::{OnExit, clock},
-};
-use serde::{Serialize, de::DeserializeOwned};
+use mesh::{identity::replace_private, model::Timestamp, runtime::clock};
 use tracing::warn;
 
 use super::{
@@ -22,10 +17,7 @@ use super::{
     history::{History, Reach},
     open, peers,
 };
-use crate::{
-    app::Parts,
-    codec::{encode_onto, frame, read_frame},
-};
+use crate::saving::{known_version, piece, pieces, put, put_all};
 
 /// The files in the node's data directory.
 const CALLERS: &str = "traffic";
@@ -34,14 +26,6 @@ const VISITORS: &str = "traffic-of-visitors";
 const VERSION: u8 = 1;
 /// Edges are copied and written in pieces of about this size: no proxy waits for more, and neither do the flushes of the region's log.
 const PIECE_BYTES: usize = 512 << 10;
-/// Slots of the whole region in a piece.
-const SUMS: usize = 100;
-/// Between two savings; longer where there is much to write.
-const PAUSE: Duration = Duration::from_secs(10);
-/// What is written for it in a second, on average.
-const BYTES_PER_SECOND: u64 = 100_000;
-/// After one that failed.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(300);
 
 /// The record of a file; a new one when there is none, or none that can be read.
 fn load(path: &Path, new: fn(Duration) -> History, now: Duration) -> Mutex<History> {
@@ -58,11 +42,7 @@ fn load(path: &Path, new: fn(Duration) -> History, now: Duration) -> Mutex<Histo
 fn read(path: &Path, new: fn(Duration) -> History, now: Duration) -> io::Result<History> {
     let mut file = BufReader::new(File::open(path)?);
     let (version, saved_at, reach): (u8, Duration, Reach) = piece(&mut file)?;
-    if version != VERSION {
-        return Err(io::Error::other(format!(
-            "it has version {version}, and this program reads {VERSION}"
-        )));
-    }
+    known_version(version, VERSION)?;
     // Its slots would take whatever is counted until then.
     if saved_at > now + Duration::from_secs(3_600) {
         return Err(io::Error::other("it was written when the clock was ahead"));
@@ -74,21 +54,6 @@ fn read(path: &Path, new: fn(Duration) -> History, now: Duration) -> io::Result<
     Ok(history)
 }
 
-/// All values up to an empty piece.
-fn pieces<T: DeserializeOwned>(from: &mut impl Read, mut each: impl FnMut(T)) -> io::Result<()> {
-    loop {
-        let values: Vec<T> = piece(from)?;
-        if values.is_empty() {
-            return Ok(());
-        }
-        values.into_iter().for_each(&mut each);
-    }
-}
-
-fn piece<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<T> {
-    postcard::from_bytes(&read_frame(from)?).map_err(io::Error::other)
-}
-
 /// Writes a record, if there is anything new in it; gives how many bytes. Blocks.
 fn save(directory: &Path, name: &str, record: &Mutex<History>, now: Duration) -> io::Result<u64> {
     let Some(reach) = open(record).news() else {
@@ -98,9 +63,7 @@ fn save(directory: &Path, name: &str, record: &Mutex<History>, now: Duration) ->
     replace_private(directory, name, |file| {
         written += put(file, &(VERSION, now, reach))?;
         let sums = open(record).sums();
-        for piece in sums.chunks(SUMS).chain([[].as_slice()]) {
-            written += put(file, &piece)?;
-        }
+        written += put_all(file, &sums)?;
         let mut last = None;
         loop {
             let told = open(record).behind(last.as_ref(), PIECE_BYTES);
@@ -114,44 +77,6 @@ fn save(directory: &Path, name: &str, record: &Mutex<History>, now: Duration) ->
         }
     })?;
     Ok(written)
-}
-
-fn put(file: &mut File, value: &impl Serialize) -> io::Result<u64> {
-    let mut out = Vec::new();
-    frame(&mut out, &encode_onto(Vec::new(), value).map_err(io::Error::other)?)?;
-    file.write_all(&out)?;
-    Ok(out.len() as u64)
-}
-
-/// Saves until the node stops, and then once more.
-pub(crate) fn start(parts: &Arc<Parts>) {
-    let (parts, stop, tasks) = (Arc::clone(parts), parts.tasks.stop().clone(), parts.tasks.clone());
-    tasks.spawn("traffic-record", OnExit::Ignore, async move {
-        let mut pause = PAUSE;
-        loop {
-            let is_over = tokio::select! {
-                () = stop.ordered() => true,
-                () = tokio::time::sleep(pause) => false,
-            };
-            let saving = Arc::clone(&parts);
-            let saved = tokio::task::spawn_blocking(move || match saving.replica.has_room() {
-                true => saving.traffic.save(&saving.config.data_dir),
-                false => Err(io::ErrorKind::StorageFull.into()),
-            });
-            pause = match saved.await {
-                Ok(Ok(bytes)) => PAUSE.max(Duration::from_secs(bytes / BYTES_PER_SECOND)),
-                Ok(Err(error)) => {
-                    warn!(%error, "cannot save what was measured of requests; it is lost if this node stops");
-                    PAUSE_AFTER_FAILURE
-                }
-                // The runtime ends.
-                Err(_) => return,
-            };
-            if is_over {
-                return;
-            }
-        }
-    });
 }
 
 impl Traffic {
@@ -168,7 +93,8 @@ impl Traffic {
         }
     }
 
-    fn save(&self, directory: &Path) -> io::Result<u64> {
+    /// Gives how many bytes were written. Blocks.
+    pub(crate) fn save(&self, directory: &Path) -> io::Result<u64> {
         let now = self.now();
         Ok(save(directory, CALLERS, &self.history, now)? + save(directory, VISITORS, &self.visitors, now)?)
     }

@@ -72,7 +72,7 @@ pub(super) fn with_events(page: &str, course: &[Gathered], told: EventList) -> M
         (chart)
         (page::table(&events::table(&events), "No changes."))
         @if told.since_ms > now - whole.over.as_millis() as i64 {
-            p.weak { "This node has started at " (events::time(told.since_ms)) " and knows no changes from before." }
+            p.weak { "This node knows no changes from before " (events::time(told.since_ms)) "." }
         }
     }
 }
