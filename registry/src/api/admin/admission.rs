@@ -139,9 +139,48 @@ fn policies(view: &View, workload: &Workload) -> String {
 fn elsewhere(region: &RegionId, from: &RegionId, request: &pb::WhyRequest, caller: &Caller) -> String {
     let caller = match caller {
         Caller::Unnamed => String::new(),
-        Caller::Plain => " --caller none".to_owned(),
-        Caller::Known(id) => format!(" --caller {id}"),
+        Caller::Plain => "none".to_owned(),
+        Caller::Known(id) => id.to_string(),
     };
+    let headers = request.headers.iter().map(|header| ("-H", header));
+    let flags = [
+        ("--caller", &caller),
+        ("--method", &request.method),
+        ("--path", &request.path),
+    ];
+    let flags = flags.into_iter().chain(headers).filter(|(_, value)| !value.is_empty());
+    let flags: String = flags
+        .map(|(flag, value)| format!(" {flag} {}", quoted(value)))
+        .collect();
     let destination = &request.destination;
-    format!("only {region} knows them: isthmus --in {region} why {from} {destination}{caller}")
+    format!("only {region} knows them: isthmus --in {region} why {from} {destination}{flags}")
+}
+
+/// One word for a shell.
+fn quoted(value: &str) -> String {
+    if value
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"/:.-_".contains(&byte))
+    {
+        return value.to_owned();
+    }
+    format!("'{}'", value.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_region_is_asked_about_the_same_request() {
+        let request = pb::WhyRequest {
+            destination: "pay.shop".into(),
+            path: "/buy?a&b".into(),
+            headers: vec!["x-user:o'hara".into()],
+            ..pb::WhyRequest::default()
+        };
+        let hint = elsewhere(&"us".parse().unwrap(), &"eu".parse().unwrap(), &request, &Caller::Plain);
+        let command = r"isthmus --in us why eu pay.shop --caller none --path '/buy?a&b' -H 'x-user:o'\''hara'";
+        assert!(hint.ends_with(command), "{hint}");
+    }
 }
