@@ -288,6 +288,50 @@ async fn a_mirror_gets_a_copy_and_its_callers_notice_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_gets_its_percentage() {
+    let mut world = World::new();
+    world.service("copy.shop", 80, Protocol::Http);
+    let (near, copy) = (world.application("near").await, world.application("copy").await);
+    world.workload("ep-1", "pay.shop", "eu", near);
+    let copy = world.workload("ep-2", "copy.shop", "eu", copy);
+    let route = json!({"route": [{"destination": {"host": "pay"}}], "mirror": {"host": "copy"}, "mirrorPercentage": {"value": 25}});
+    let spec = json!({"hosts": ["pay"], "http": [route]});
+    world.object("networking.istio.io/v1", "VirtualService", "pay", &spec);
+    let caller = world.caller(World::settings());
+    for _ in 0..400 {
+        assert_eq!(get(caller.address(), "pay.shop", "/").await.body, "near");
+    }
+    // Five standard deviations to each side.
+    let copies = || copy.application.requests.load(Ordering::Relaxed);
+    eventually("a quarter is copied", async || (56..=144).contains(&copies())).await;
+    world.tasks.stop().order();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_endpoint_warms_up_for_as_long_as_the_rule_says() {
+    let mut world = World::new();
+    let (old, new) = (world.application("old").await, world.application("new").await);
+    world.workload("ep-1", "pay.shop", "eu", old);
+    let balancer = json!({"loadBalancer": {"simple": "RANDOM", "warmup": {"duration": "1h"}}});
+    world.resources.push(treat(&balancer));
+    // Without the rule it would get half at once.
+    let mut settings = World::settings();
+    settings.pace.ramp = Duration::ZERO;
+    let caller = world.caller(settings);
+    let is_new = async || get(caller.address(), "pay.shop", "/").await.body == "new";
+    assert!(!is_new().await);
+    let new = world.workload("ep-2", "pay.shop", "eu", new);
+    world.publish();
+    eventually("the new one is called", &is_new).await;
+    for _ in 0..400 {
+        is_new().await;
+    }
+    let got = new.application.requests.load(Ordering::Relaxed);
+    assert!(got < 100, "{got} of 400");
+    world.tasks.stop().order();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_connection_ends_after_as_many_requests_as_the_rule_says() {
     let mut world = World::new();
     let far = world.application("far").await;

@@ -27,7 +27,7 @@ use crate::{
     inbound::access::ext_authz::{
         CheckRequest, CheckResponse, Denied, Header, HeaderOption, HttpStatus, PATH, Permitted, Status,
     },
-    testing::{World, eventually, request},
+    testing::{Application, World, eventually, request},
 };
 
 fn with(method: &str, name: &str, value: &str) -> Request<Full<Bytes>> {
@@ -38,25 +38,58 @@ fn with(method: &str, name: &str, value: &str) -> Request<Full<Bytes>> {
     request
 }
 
+/// Has the signer's keys at `/keys`, and says so to who discovers it.
+async fn issuer(world: &World, signer: &Signer) -> Application {
+    let set: Arc<str> = signer.set().into();
+    let issuer = world.custom(move |mut stream: TcpStream, asked| {
+        let set = Arc::clone(&set);
+        async move {
+            asked.fetch_add(1, Ordering::Relaxed);
+            let mut head = [0; 1024];
+            let length = stream.read(&mut head).await.unwrap();
+            let keys = format!("http://{}/keys", stream.local_addr().unwrap());
+            let body = match head[..length].split(|byte| *byte == b' ').nth(1) {
+                Some(b"/keys") => set.to_string(),
+                Some(b"/.well-known/openid-configuration") => json!({ "jwks_uri": keys }).to_string(),
+                _ => String::new(),
+            };
+            let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+            stream.write_all(answer.as_bytes()).await.unwrap();
+        }
+    });
+    issuer.await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_are_discovered_at_the_issuer() {
+    let mut world = World::new();
+    let application = world.application("near").await;
+    let _workload = world.workload("ep-1", "pay.shop", "eu", application);
+    let signer = Signer::generate();
+    let issuer = format!("http://{}/", issuer(&world, &signer).await.address);
+    let rules = json!({"jwtRules": [{"issuer": issuer}]});
+    world.object("security.istio.io/v1", "RequestAuthentication", "users", &rules);
+    let caller = world.caller(World::settings());
+    let claims = json!({"iss": issuer, "sub": "ann", "exp": clock::wall().0 / 1000 + 600});
+    for (signer, status) in [(signer, 200), (Signer::generate(), 401)] {
+        let token = signer.sign(&json!({"alg": "ES256", "kid": "one"}), &claims);
+        let reply = request(
+            caller.address(),
+            with("GET", "authorization", &format!("Bearer {token}")),
+        )
+        .await;
+        assert_eq!(reply.status, status, "{reply:?}");
+    }
+    world.tasks.stop().order();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_good_token_lets_in_and_a_bad_one_does_not() {
     let mut world = World::new();
     let application = world.application("near").await;
     let _workload = world.workload("ep-1", "pay.shop", "eu", application);
     let signer = Signer::generate();
-    let set: Arc<str> = signer.set().into();
-    let issuer = world
-        .custom(move |mut stream: TcpStream, asked| {
-            let set = Arc::clone(&set);
-            async move {
-                asked.fetch_add(1, Ordering::Relaxed);
-                let mut head = [0; 1024];
-                let _ = stream.read(&mut head).await;
-                let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{set}", set.len());
-                stream.write_all(answer.as_bytes()).await.unwrap();
-            }
-        })
-        .await;
+    let issuer = issuer(&world, &signer).await;
     let rule = json!({
         "issuer": "https://login.example", "audiences": ["pay"], "jwksUri": format!("http://{}/keys", issuer.address),
         "outputClaimToHeaders": [{"header": "x-user", "claim": "sub"}],
