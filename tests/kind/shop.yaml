@@ -111,7 +111,8 @@ metadata: {name: web, namespace: shop}
 spec:
   selector: {matchLabels: {app: web}}
   template:
-    metadata: {labels: {app: web}}
+    # It makes all the load, on a machine that is busy with several clusters.
+    metadata: {labels: {app: web}, annotations: {isthmus.dev/proxy-cpu: 100m}}
     spec:
       serviceAccountName: web
       containers:
