@@ -250,7 +250,7 @@ fn the_proxy_learns_ports_and_probes() {
             Some("{ forward = 24224, http = 2020 }"),
             Some(r#"["http:2020/api/v1/health"]"#),
         ),
-        ("dns", Some("{ dns = 5353 }"), None),
+        ("dns", Some("{ dns-tcp = 5353 }"), None),
         ("pod", Some("{ sql = 5432 }"), Some(r#"["tcp:5432"]"#)),
         ("minimal", None, None),
     ] {

@@ -13,5 +13,5 @@ spec:
           image: example.com/unbound:1.22
           ports:
             - {name: dns, containerPort: 5353, protocol: UDP}
-            - {name: dns, containerPort: 5353, protocol: TCP}
+            - {name: dns-tcp, containerPort: 5353, protocol: TCP}
           readinessProbe: {httpGet: {path: /ready, port: 8081, host: 192.0.2.10}}

@@ -44,6 +44,8 @@ items:
     namespace: shop
   spec:
     clusterIP: 10.96.17.4
+    ports:
+    - port: 3000
 - apiVersion: apps/v1
   kind: DaemonSet
   metadata:
