@@ -93,6 +93,7 @@ impl Pass<'_> {
     fn document(&mut self, text: &str, line: u64) -> Result<Option<String>, String> {
         let mut object = read(text).map_err(|error| {
             let within = error.location().map_or(0, |location| location.line().saturating_sub(1));
+            let error = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
             format!("line {}: not YAML: {error}", line + within)
         })?;
         if !self.visit(&mut object) {

@@ -33,6 +33,7 @@ fn read_file(file: &Field<'_>) -> Option<Domain> {
     let value: Value = match serde_saphyr::from_str_with_options(file.text()?, options) {
         Ok(value) => value,
         Err(fault) => {
+            let fault = fault.render_with_formatter(&serde_saphyr::UserMessageFormatter);
             file.refuse(format!("is not YAML: {fault}"));
             return None;
         }
