@@ -79,8 +79,7 @@ impl Traffic {
             let is_own = state.region().is_some_and(|own| own.as_str() == name);
             name.is_empty() || is_own || state.peers().any(|peer| peer.record.region.as_str() == name)
         };
-        let now = self.now();
-        let mut history = open(&self.history);
+        let mut edges = Vec::new();
         for message in told.iter().take(TOLD_MAX) {
             match heard(message) {
                 Ok((callee, counts)) if state.is_defined(&callee.service) && is_region(&callee.region) => {
@@ -89,7 +88,7 @@ impl Traffic {
                     if let Some(region) = abroad(state, &edge.callee.service, &edge.callee.region) {
                         open(&self.untold).add(region, &edge, &counts);
                     }
-                    history.hear(edge, &counts, now);
+                    edges.push((edge, counts));
                 }
                 // Both go: a service may have been removed a moment ago.
                 Ok((callee, _)) => {
@@ -97,6 +96,11 @@ impl Traffic {
                 }
                 Err(error) => debug!(%caller, %error, "traffic is not counted"),
             }
+        }
+        // Only now: other proxies need not wait while a report is checked.
+        let (mut history, now) = (open(&self.history), self.now());
+        for (edge, counts) in edges {
+            history.hear(edge, &counts, now);
         }
     }
 
@@ -170,6 +174,12 @@ impl Traffic {
     pub(crate) fn within(&self, span: Duration, service: Option<&ServiceName>) -> (Duration, Vec<(Edge, Counts)>) {
         let within = open(&self.history).within(span, service, self.now());
         within.sum()
+    }
+
+    /// The same without telling callers apart.
+    pub(crate) fn by_callee(&self, span: Duration, service: Option<&ServiceName>) -> (Duration, Vec<(Edge, Counts)>) {
+        let within = open(&self.history).within(span, service, self.now());
+        within.sum_by_callee()
     }
 
     /// The newest counts of a service; see [`History::since`].

@@ -91,7 +91,17 @@ pub(super) struct Within {
 impl Within {
     /// How much of the span the counts cover, and what happened on each edge.
     pub(super) fn sum(self) -> (Duration, Vec<(Edge, Counts)>) {
-        let sums = self.edges.into_iter().map(|(edge, slots)| (edge, slots.sum()));
+        self.sum_by(|_, _| false)
+    }
+
+    /// The same with all requests to a callee under one of its callers.
+    pub(super) fn sum_by_callee(self) -> (Duration, Vec<(Edge, Counts)>) {
+        self.sum_by(|one, next| one.callee == next.callee)
+    }
+
+    fn sum_by(self, are_one: fn(&Edge, &Edge) -> bool) -> (Duration, Vec<(Edge, Counts)>) {
+        let groups = self.edges.chunk_by(|(one, _), (next, _)| are_one(one, next));
+        let sums = groups.map(|group| (group[0].0.clone(), Slots::sum(group.iter().map(|(_, slots)| slots))));
         (self.over, sums.filter(|(_, sum)| sum.requests() > 0).collect())
     }
 }
@@ -407,6 +417,17 @@ mod tests {
         }
         // At 98 s the slot from 95 s on is not over.
         assert_eq!(found, 95);
+    }
+
+    #[test]
+    fn callers_of_one_callee_add_up_and_versions_stay_apart() {
+        let mut history = History::default();
+        for (caller, version, count) in [("web", "v1", 1), ("web", "v2", 10), ("app", "v1", 100)] {
+            history.hear(edge(caller, version), &requests(count), SECOND);
+        }
+        let (_, sums) = history.within(SECOND * 60, None, SECOND * 5).sum_by_callee();
+        let sums: Vec<_> = sums.into_iter().map(|(_, counts)| counts).collect();
+        assert_eq!(sums, [requests(101), requests(10)]);
     }
 
     #[test]

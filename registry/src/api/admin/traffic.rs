@@ -43,17 +43,10 @@ impl Admin {
             reply.step_ms = saturating_ms(step.as_millis());
             reply.course = course.iter().map(Slot::shown).collect();
         } else {
-            let (mut over, mut edges) = traffic.within(span, service.as_ref());
-            if request.callees {
-                // Edges of a callee lie together.
-                edges.dedup_by(|(edge, counts), (kept, sum)| {
-                    let is_same = edge.callee == kept.callee;
-                    if is_same {
-                        sum.add(counts);
-                    }
-                    is_same
-                });
-            }
+            let (mut over, edges) = match request.callees {
+                true => traffic.by_callee(span, service.as_ref()),
+                false => traffic.within(span, service.as_ref()),
+            };
             let mut edges: Vec<_> = edges.into_iter().map(|edge| (edge, false)).collect();
             if request.visitors {
                 let (known, visits) = traffic.visits(span, service.as_ref());

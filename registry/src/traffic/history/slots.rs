@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, iter};
 
-use mesh::traffic::{CLASSES, Counts};
+use mesh::traffic::{CLASSES, Counts, Times};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::codec::encode_onto;
@@ -65,16 +65,17 @@ impl Slots {
         new.map(|(slot, body)| (slot, unpack(body)))
     }
 
-    /// All of them together.
-    pub(super) fn sum(&self) -> Counts {
+    /// All slots of some edges together.
+    pub(super) fn sum<'a>(edges: impl Iterator<Item = &'a Self>) -> Counts {
         // A place for each class: to sort each count into a list costs several times as much.
         let (mut sum, mut times) = (Counts::default(), [0_u32; CLASSES]);
-        for (_, mut counts) in self.since(0) {
-            for (class, count) in std::mem::take(&mut counts.times).classes() {
-                let place = &mut times[usize::from(class)];
+        let mut put = |class: u16, count| {
+            if let Some(place) = times.get_mut(usize::from(class)) {
                 *place = place.saturating_add(count);
             }
-            sum.add(&counts);
+        };
+        for (_, body) in edges.flat_map(|slots| entries(&slots.bytes)) {
+            sum.add(&read(body, &mut put).unwrap_or_default());
         }
         for (class, count) in (0..).zip(times).filter(|(_, count)| *count > 0) {
             sum.times.put(class, count);
@@ -142,7 +143,7 @@ fn entries(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 
 /// Counts of neighbouring classes follow each other; a zero and a number skip those without any.
 fn pack(counts: &Counts) -> Vec<u8> {
-    let (mut numbers, mut next) = (Vec::new(), 0);
+    let (mut numbers, mut next) = (Vec::with_capacity(3 * counts.times.classes().len()), 0);
     for (class, count) in counts.times.classes() {
         if class != next {
             numbers.extend([0, u32::from(class - next)]);
@@ -150,7 +151,8 @@ fn pack(counts: &Counts) -> Vec<u8> {
         numbers.push(count);
         next = class + 1;
     }
-    let mut body = encode_onto(Vec::new(), &(numbers, &counts.failed)).expect("numbers and words can be encoded");
+    let mut body = encode_onto(Vec::with_capacity(2 * numbers.len()), &(numbers, &counts.failed))
+        .expect("numbers and words can be encoded");
     // Last, and only if there are any: older versions neither wrote nor read them.
     if counts.retries > 0 {
         body.extend(counts.retries.to_le_bytes());
@@ -159,19 +161,29 @@ fn pack(counts: &Counts) -> Vec<u8> {
 }
 
 fn unpack(body: &[u8]) -> Counts {
-    let ((numbers, failed), rest) = postcard::take_from_bytes::<(Vec<u32>, BTreeMap<_, _>)>(body).unwrap_or_default();
-    let mut counts = Counts {
-        failed,
-        retries: rest.first_chunk().copied().map_or(0, u32::from_le_bytes),
-        ..Counts::default()
-    };
-    let (mut numbers, mut class) = (numbers.into_iter(), 0_u16);
+    let mut times = Times::default();
+    let rest = read(body, |class, count| times.put(class, count));
+    Counts {
+        times,
+        ..rest.unwrap_or_default()
+    }
+}
+
+/// Hands each class and its count to `put`, and gives the rest. Allocates only for failures: a minute of a large mesh has 100,000 slots.
+fn read(body: &[u8], mut put: impl FnMut(u16, u32)) -> postcard::Result<Counts> {
+    let mut from = postcard::Deserializer::from_bytes(body);
+    let length = usize::deserialize(&mut from)?;
+    let (mut numbers, mut class) = ((0..length).map_while(|_| u32::deserialize(&mut from).ok()), 0_u16);
     while let Some(count) = numbers.next() {
         let skipped = if count == 0 { numbers.next().unwrap_or(0) } else { 1 };
-        counts.times.put(class, count);
+        put(class, count);
         class = class.saturating_add(u16::try_from(skipped).unwrap_or(u16::MAX));
     }
-    counts
+    Ok(Counts {
+        times: Times::default(),
+        failed: BTreeMap::deserialize(&mut from)?,
+        retries: from.finalize()?.first_chunk().copied().map_or(0, u32::from_le_bytes),
+    })
 }
 
 #[cfg(test)]
