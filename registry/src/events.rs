@@ -1,5 +1,5 @@
 //! What changed in the region of late, for whoever asks what happened just before it began. Each node reads it from the catalogue by itself
-//! and saves it, so that all of them tell the same of the time in which they ran. Changes nothing, and nobody waits for it.
+//! and saves it, so that all of them tell the same, but for gaps around their restarts. Changes nothing, and nobody waits for it.
 
 mod log;
 mod saved;
@@ -24,9 +24,6 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// A node's record of changes.
 pub(crate) struct Events {
-    since: Timestamp,
-    /// Up to here the saved record reached. A node that starts applies some of its old changes again.
-    restored: Timestamp,
     /// Guards the record; never held over an await.
     log: Mutex<Log>,
 }
@@ -34,7 +31,7 @@ pub(crate) struct Events {
 impl Events {
     /// Since when changes are known.
     pub(crate) fn since(&self) -> Timestamp {
-        self.since
+        self.log().since
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
@@ -79,10 +76,14 @@ impl Events {
             return;
         };
         let mut keys: Vec<(&Key, Timestamp)> = Vec::new();
-        for entry in changes.filter(|entry| entry.at > self.restored) {
+        // A node that starts applies some of its old changes again.
+        let (life, heard) = (after.state.incarnation(), self.log().heard);
+        let heard = if heard.0 == life { heard.1 } else { before.revision };
+        for entry in changes.filter(|entry| entry.revision > heard) {
             keys.extend(entry.changes.iter().map(|change| (&change.key, entry.at)));
         }
         let mut log = self.log();
+        log.heard = (life, heard.max(after.revision));
         for event in told::events(&before.state, &after.state, keys) {
             log.put(event);
         }

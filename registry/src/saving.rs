@@ -26,10 +26,20 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(300);
 /// Values of a list in one piece.
 const PIECE_VALUES: usize = 100;
 
-/// Saves until the node stops, and then once more.
+/// Each record has its own pace: the few events do not wait for the many counts.
 pub(crate) fn start(parts: &Arc<Parts>) {
+    keep(parts, "events-record", |parts| {
+        parts.events.save(&parts.config.data_dir)
+    });
+    keep(parts, "traffic-record", |parts| {
+        parts.traffic.save(&parts.config.data_dir)
+    });
+}
+
+/// Saves until the node stops, and then once more.
+fn keep(parts: &Arc<Parts>, record: &'static str, save: fn(&Parts) -> io::Result<u64>) {
     let (parts, stop, tasks) = (Arc::clone(parts), parts.tasks.stop().clone(), parts.tasks.clone());
-    tasks.spawn("saving", OnExit::Ignore, async move {
+    tasks.spawn(record, OnExit::Ignore, async move {
         let mut pause = PAUSE;
         loop {
             let is_over = tokio::select! {
@@ -37,11 +47,14 @@ pub(crate) fn start(parts: &Arc<Parts>) {
                 () = tokio::time::sleep(pause) => false,
             };
             let saving = Arc::clone(&parts);
-            let saved = tokio::task::spawn_blocking(move || save(&saving));
+            let saved = tokio::task::spawn_blocking(move || match saving.replica.has_room() {
+                true => save(&saving),
+                false => Err(io::ErrorKind::StorageFull.into()),
+            });
             pause = match saved.await {
                 Ok(Ok(bytes)) => PAUSE.max(Duration::from_secs(bytes / BYTES_PER_SECOND)),
                 Ok(Err(error)) => {
-                    warn!(%error, "cannot save events and counts of requests; the new ones are lost if this node stops");
+                    warn!(record, %error, "cannot save history; its newest part is lost if this node stops");
                     PAUSE_AFTER_FAILURE
                 }
                 // The runtime ends.
@@ -52,15 +65,6 @@ pub(crate) fn start(parts: &Arc<Parts>) {
             }
         }
     });
-}
-
-fn save(parts: &Parts) -> io::Result<u64> {
-    if !parts.replica.has_room() {
-        return Err(io::ErrorKind::StorageFull.into());
-    }
-    let directory = &parts.config.data_dir;
-    let (events, traffic) = (parts.events.save(directory), parts.traffic.save(directory));
-    Ok(events? + traffic?)
 }
 
 /// Writes a value; gives how many bytes.

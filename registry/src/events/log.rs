@@ -5,13 +5,15 @@ use std::{borrow::Cow, collections::VecDeque, fmt, time::Duration};
 
 use mesh::{
     identity::system::CONTROLLER_HOST,
-    model::{RegionId, ServiceName, Timestamp},
+    model::{Incarnation, RegionId, Revision, ServiceName, Timestamp},
 };
 use proto::admin::v1 as pb;
 use serde::{Deserialize, Serialize};
 
-/// Of each sort. Together less than a megabyte.
+/// Of each sort. Together about a megabyte.
 const EVENTS_MAX: usize = 2_000;
+/// An event that concerns more services counts as one for all.
+const SERVICES_MAX: usize = 32;
 /// Changes of endpoints that are no further apart are one event.
 const TOGETHER: Duration = Duration::from_secs(15);
 /// A service that never comes to rest has an event so often.
@@ -78,16 +80,23 @@ impl Event {
 
 /// The newest events: what operators ordered, and what workloads and the cluster's objects caused. Each has its own room, so that no workload
 /// hides an operator's change behind its own.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Log {
     ordered: VecDeque<Event>,
     caused: VecDeque<Event>,
+    /// Nothing newer was forgotten.
+    pub(super) since: Timestamp,
+    /// How far the catalogue was read.
+    pub(super) heard: (Incarnation, Revision),
     /// Whether the file has all of it.
     pub(super) is_saved: bool,
 }
 
 impl Log {
-    pub(super) fn put(&mut self, event: Event) {
+    pub(super) fn put(&mut self, mut event: Event) {
+        if event.services.len() > SERVICES_MAX {
+            event.services = Vec::new();
+        }
         self.is_saved = false;
         let is_caused = ["endpoints", "service"].contains(&&*event.kind) || event.by == CONTROLLER_HOST;
         if is_caused && self.joins(&event) {
@@ -95,8 +104,10 @@ impl Log {
         }
         let events = if is_caused { &mut self.caused } else { &mut self.ordered };
         events.push_back(event);
-        if events.len() > EVENTS_MAX {
-            events.pop_front();
+        if events.len() > EVENTS_MAX
+            && let Some(oldest) = events.pop_front()
+        {
+            self.since = self.since.max(oldest.until);
         }
     }
 

@@ -22,35 +22,26 @@ use crate::saving::{known_version, piece, pieces, put, put_all};
 const FILE: &str = "events";
 /// Grows when the layout changes: an older file is a damaged one.
 const VERSION: u8 = 1;
-/// The kind of the event that marks a gap.
-const RESTART: &str = "restart";
 
 impl Events {
     /// The record that a node left in its folder; a new one when there is none that can be read. Blocks.
     pub(crate) fn load(directory: &Path, node: u64, now: Timestamp) -> Self {
         let path = directory.join(FILE);
-        let (since, log) = match read(&path) {
-            Ok((since, mut log)) => {
-                let what = What::Text("started again; changes from while it was down may be missing".into());
-                log.put(new_event(RESTART, &format!("registry node {node}"), what, now));
-                (since, log)
+        let mut log = Log::default();
+        log.since = now;
+        match read(&path) {
+            Ok(saved) => {
+                log = saved;
+                let what = What::Text("started again; changes since shortly before it stopped may be missing".into());
+                log.put(new_event("restart", &format!("registry node {node}"), what, now));
             }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                if error.kind() != io::ErrorKind::NotFound {
-                    let path = path.display();
-                    warn!(%path, %error, "isthmus events begins anew: the file with earlier changes is damaged");
-                }
-                (now, Log::default())
+                let path = path.display();
+                warn!(%path, %error, "isthmus events begins anew: the file with earlier changes is damaged");
             }
-        };
-        let changes = log.all().filter(|event| event.kind != RESTART);
-        let newest = changes.map(|event| event.until).max().unwrap_or(Timestamp(0));
-        Self {
-            since,
-            // A clock that was ahead must not hide what comes now.
-            restored: newest.min(now),
-            log: Mutex::new(log),
         }
+        Self { log: Mutex::new(log) }
     }
 
     /// Writes the record, if there is anything new in it; gives how many bytes. Blocks.
@@ -58,10 +49,11 @@ impl Events {
         if mem::replace(&mut self.log().is_saved, true) {
             return Ok(0);
         }
-        let events: Vec<_> = self.log().all().cloned().collect();
+        let log = self.log().clone();
+        let events: Vec<_> = log.all().collect();
         let mut written = 0;
         let saved = replace_private(directory, FILE, |file| {
-            written = put(file, &(VERSION, self.since))? + put_all(file, &events)?;
+            written = put(file, &(VERSION, log.since, log.heard))? + put_all(file, &events)?;
             Ok(())
         });
         saved.inspect_err(|_| self.log().is_saved = false)?;
@@ -69,11 +61,12 @@ impl Events {
     }
 }
 
-fn read(path: &Path) -> io::Result<(Timestamp, Log)> {
+fn read(path: &Path) -> io::Result<Log> {
     let mut file = BufReader::new(File::open(path)?);
-    let (version, since) = piece(&mut file)?;
+    let (version, since, heard) = piece(&mut file)?;
     known_version(version, VERSION)?;
     let mut log = Log::default();
+    (log.since, log.heard) = (since, heard);
     pieces(&mut file, |event| log.put(event))?;
-    Ok((since, log))
+    Ok(log)
 }

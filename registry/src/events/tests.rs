@@ -1,9 +1,18 @@
-use mesh::model::{Audience, EndpointState, Timestamp};
+use std::sync::Arc;
 
-use super::{log::Log, told};
-use crate::catalog::{
-    Command, Lessee,
-    testing::{World, change_object, drill, export, gateway_lease, id, peer, regions, tenant, workload},
+use mesh::model::{Audience, EndpointState, Revision, Timestamp};
+
+use super::{
+    Events,
+    log::{Log, What},
+    told,
+};
+use crate::{
+    catalog::{
+        Command, Lessee,
+        testing::{World, change_object, drill, export, gateway_lease, id, peer, regions, tenant, workload},
+    },
+    watch::{History, Moment},
 };
 
 struct Region {
@@ -141,4 +150,47 @@ fn a_service_has_its_own_events_and_those_of_all() {
         ["export pay.shop: exported to us", "export pay.shop: no longer exported"]
     );
     assert_eq!(region.told("cart.shop"), told[4..]);
+}
+
+#[test]
+fn a_change_that_is_applied_again_after_a_restart_is_told_once() {
+    let (mut world, mut history) = (World::new("eu"), History::new(Revision(0), 100));
+    let moments = [(1, "a"), (2, "b"), (3, "c")].map(|(revision, name)| {
+        let changes = world
+            .apply(vec![Command::PutTenant(tenant(name, &[name], "eu", 1.0))])
+            .changes;
+        history.push(Revision(revision), Timestamp(9), changes);
+        Moment {
+            state: Arc::new(world.state.clone()),
+            revision: Revision(revision),
+            history: history.clone(),
+        }
+    });
+    let folder = tempfile::tempdir().unwrap();
+    let events = Events::load(folder.path(), 1, Timestamp(1));
+    events.hear(&moments[0], &moments[1]);
+    events.save(folder.path()).unwrap();
+    // Its clock is behind the leader's.
+    let events = Events::load(folder.path(), 1, Timestamp(2));
+    events.hear(&moments[0], &moments[2]);
+    let names: Vec<_> = events
+        .list(Timestamp(0), None)
+        .into_iter()
+        .map(|event| event.name)
+        .collect();
+    assert_eq!(names, ["registry node 1", "b", "c"]);
+    assert_eq!(events.since(), Timestamp(1));
+}
+
+#[test]
+fn many_large_events_can_be_read_back_and_what_was_forgotten_is_admitted() {
+    let folder = tempfile::tempdir().unwrap();
+    let events = Events::load(folder.path(), 1, Timestamp(0));
+    for at in 1..=2_100 {
+        let mut event = told::new_event("service", &"pay.shop", What::Text("changed".into()), Timestamp(at));
+        event.services = vec![id(&format!("{}.shop", "a".repeat(60))); 900];
+        events.log().put(event);
+    }
+    events.save(folder.path()).unwrap();
+    assert_eq!(Events::load(folder.path(), 1, Timestamp(3_000)).since(), Timestamp(100));
 }

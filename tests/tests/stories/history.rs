@@ -58,10 +58,7 @@ async fn requests_and_changes_are_known_after_a_node_was_killed_but_not_from_a_d
     assert_eq!(heard(region, "pay.shop"), Ok(50));
     assert_eq!((events(region, "export"), events(region, "restart")), (1, 1));
     region.admin().await.export("cart.shop", &[]).await;
-    eventually("the new change is listed, and the old one once", async || {
-        events(region, "export") == 2
-    })
-    .await;
+    eventually("the new change is listed", async || events(region, "export") == 2).await;
 
     node.part.stop().await;
     for file in [file.with_file_name("events"), file] {

@@ -72,7 +72,7 @@ pub(super) fn with_events(page: &str, course: &[Gathered], told: EventList) -> M
         (chart)
         (page::table(&events::table(&events), "No changes."))
         @if told.since_ms > now - whole.over.as_millis() as i64 {
-            p.weak { "This node knows no changes from before " (events::time(told.since_ms)) "." }
+            p.weak { "Changes from before " (events::time(told.since_ms)) " may be missing." }
         }
     }
 }
