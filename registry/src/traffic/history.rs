@@ -25,7 +25,7 @@ const SCALES: [(Duration, Duration, usize); 3] = [
     (Duration::from_secs(60), Duration::from_secs(6 * 3_600), 2),
     (Duration::from_secs(3_600), Duration::from_secs(7 * 86_400), 4),
 ];
-/// For all counts. With names, and the room that vectors keep to grow, about 70 MB.
+/// For all counts. With names, and the room that vectors keep to grow, about 80 MB.
 const BYTES_MAX: usize = 48 << 20;
 /// Of it, for what one of them tells. Who needs more forgets its own oldest counts, and nobody else's.
 const TELLER_BYTES_MAX: usize = BYTES_MAX / 8;
