@@ -39,7 +39,10 @@ async fn requests_and_changes_are_known_after_a_node_was_killed_but_not_from_a_d
     let _pay = region.workload(Plan::http("pay-1")).await;
     let _cart = region.workload(Plan::http("cart-1")).await;
     let web = region.caller(Plan::new("web")).await;
+    // Changes of a service within one second are one event.
+    eventually("both services are listed", async || events(region, "service") >= 2).await;
     region.admin().await.export("pay.shop", &[]).await;
+    eventually("the export is listed", async || events(region, "export") == 1).await;
     call(region, &web, "pay.shop", 50).await;
     let file = region.node_dir(1).join("traffic");
     let written = || std::fs::metadata(&file).and_then(|file| file.modified()).ok();
