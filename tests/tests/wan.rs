@@ -4,11 +4,11 @@
 use lab::wan::{
     Check,
     Metric::{
-        AddedFailures, Amplification, CapacityUsed, FailedPercent, FailedRequests, PercentOutside, ReceivedOutside,
-        SessionsMoved,
+        AddedFailures, Amplification, CapacityUsed, FailedPercent, FailedRequests, PercentOutside, ReceivedIn,
+        ReceivedOutside, SessionsMoved,
     },
     ProxyUnderTest,
-    Region::Eu,
+    Region::{Ap, Eu, Us},
     report, run_scenario, scenarios,
 };
 use parking_lot::Mutex;
@@ -90,4 +90,25 @@ fn spillover_passes_two_full_regions() {
 fn sessions_stay_on_a_healthy_replica_when_another_dies() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("sticky-sessions", 8, &[SessionsMoved(1).at_most(0.0)]);
+}
+
+#[test]
+fn excluded_region_receives_no_request_during_a_failover() {
+    require!(NetworkNamespace, Tool("ip"));
+    let checks = [
+        ReceivedIn(Us).at_most(0.0),
+        FailedPercent.at_most(5.0).after(10),
+        PercentOutside(Ap).at_most(5.0).after(10),
+    ];
+    assert_scenario("residency", 14, &checks);
+}
+
+#[test]
+fn same_mesh_peers_accept_a_cluster_local_principal_after_a_failover() {
+    require!(NetworkNamespace, Tool("ip"));
+    let checks = [
+        FailedRequests.at_most(0.0).after(3),
+        FailedPercent.at_least(100.0).of_client(1),
+    ];
+    assert_scenario("same-mesh", 6, &checks);
 }

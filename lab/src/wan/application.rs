@@ -65,7 +65,8 @@ impl Behavior {
 
 /// One replica's application.
 pub(super) struct Application {
-    replica: Replica,
+    /// The replica's name, which every response carries.
+    name: Bytes,
     protocol: Protocol,
     tasks: TaskSupervisor,
     behavior: watch::Sender<Behavior>,
@@ -85,7 +86,7 @@ struct ApplicationState {
 impl Application {
     pub(super) fn new(replica: Replica, protocol: Protocol, behavior: Behavior, tasks: TaskSupervisor) -> Arc<Self> {
         Arc::new(Self {
-            replica,
+            name: replica.to_string().into(),
             protocol,
             tasks,
             behavior: watch::Sender::new(behavior),
@@ -159,7 +160,7 @@ impl Application {
             if fastrand::f64() < behavior.error_share {
                 return Ok(());
             }
-            let mut reply = self.replica.to_string().into_bytes();
+            let mut reply = self.name.to_vec();
             reply.push(byte);
             stream.write_all(&reply).await?;
         }
@@ -170,7 +171,8 @@ impl Application {
         request: Request<Incoming>,
     ) -> http::Result<Response<BoxBody<Bytes, Infallible>>> {
         let (head, body) = request.into_parts();
-        let response = Response::builder().header(REPLICA_HEADER, self.replica.to_string());
+        let name = HeaderValue::from_maybe_shared(self.name.clone())?;
+        let response = Response::builder().header(REPLICA_HEADER, name);
         if head.uri.path() == HEALTH_PATH {
             return response.body(BoxBody::new(Empty::new()));
         }

@@ -6,8 +6,8 @@ use super::{
     application::{Behavior, FAILING_PATH},
     check::Metric::{
         AddedFailures, Amplification, CapacityUsed, FailedGets, FailedPercent, FailedRequests, MedianRatio,
-        PercentOutside, ReceivedOutside, SecondsToDisconnect, SecondsToRecover, SecondsToReturn, SessionsMoved,
-        ShareError, Swings,
+        PercentOutside, ReceivedIn, ReceivedOutside, SecondsToDisconnect, SecondsToRecover, SecondsToReturn,
+        SessionsMoved, ShareError, Swings,
     },
     client::ClientSpec,
     link::{Cut, Impairment},
@@ -28,10 +28,13 @@ pub fn scenarios() -> Vec<Scenario> {
     let groups = [
         healthy(),
         application_failures(),
+        quiet_clients(),
         overload(),
+        sudden_overload(),
         nothing_to_gain(),
         poor_links(),
         connections_and_rules(),
+        policies(),
         outages(),
     ];
     groups.concat()
@@ -51,13 +54,9 @@ fn healthy() -> Vec<Scenario> {
 }
 
 fn application_failures() -> Vec<Scenario> {
-    let hangs = Behavior {
-        hangs: true,
-        ..Behavior::HEALTHY
-    };
     let hang = |scenario: Scenario| {
         scenario
-            .at(0, Behave(In(Eu), hangs))
+            .at(0, Behave(In(Eu), hanging()))
             .check(SecondsToRecover.at_most(3.0))
             .check(FailedPercent.at_most(1.0).after(3))
     };
@@ -79,6 +78,28 @@ fn application_failures() -> Vec<Scenario> {
             .at(0, Behave(In(Eu), delayed(500)))
             .check(MedianRatio(Us).at_most(1.2).after(10))
             .check(FailedPercent.at_most(1.0)),
+    ]
+}
+
+/// The second client sends too little to find the failure soon by itself.
+fn quiet_clients() -> Vec<Scenario> {
+    let quiet_client = ClientSpec {
+        rate: 1,
+        ..ClientSpec::DEFAULT
+    };
+    let follows = |name, summary, behavior| {
+        Scenario::new(name, summary, 30)
+            .with(|s| s.clients.push(quiet_client))
+            .at(0, Behave(In(Eu), behavior))
+            .check(FailedRequests.at_most(1.0).after(8).of_client(1))
+    };
+    vec![
+        follows("hang-quiet-client", "eu hangs; a second client sends 1/s", hanging()),
+        follows(
+            "errors-quiet-client",
+            "eu fails everything; a second client sends 1/s",
+            failing(1.0),
+        ),
     ]
 }
 
@@ -127,6 +148,28 @@ fn overload() -> Vec<Scenario> {
             .with(|s| s.applies_to_envoy = false)
             .at(0, Rate(200))
             .check(FailedRequests.at_most(0.0)),
+    ]
+}
+
+/// At four times the capacity, the application's queue outgrows the client's timeout within a third of a second.
+fn sudden_overload() -> Vec<Scenario> {
+    let spills = |name, summary| {
+        Scenario::new(name, summary, 20)
+            .with(|s| (s.replica_counts, s.behaviors) = ([2; 3], [delayed(100); 3]))
+            .with(|s| s.behaviors[Eu.index()].workers = Some(2))
+            .with(|s| s.clients[0].timeout = Duration::from_secs(1))
+            .check(FailedPercent.at_most(1.0).after(5))
+            .check(CapacityUsed(Eu, 40.0).at_least(80.0).after(5))
+    };
+    vec![
+        spills("overload-sudden", "160/s arrive where eu handles 40/s; timeout of 1 s")
+            .with(|s| s.clients[0].rate = 20)
+            .at(0, Rate(160)),
+        spills(
+            "overload-at-start",
+            "160/s from the start where eu handles 40/s; timeout of 1 s",
+        )
+        .with(|s| (s.warm_up_seconds, s.clients[0].rate) = (0, 160)),
     ]
 }
 
@@ -232,6 +275,50 @@ fn connections_and_rules() -> Vec<Scenario> {
     ]
 }
 
+fn policies() -> Vec<Scenario> {
+    let isthmus_only =
+        |name, summary, seconds| Scenario::new(name, summary, seconds).with(|s| s.applies_to_envoy = false);
+    // Shows that the policy is enforced, also after the failover.
+    let denied_client = ClientSpec {
+        service_account: "guest",
+        rate: 5,
+        ..ClientSpec::DEFAULT
+    };
+    vec![
+        isthmus_only(
+            "same-mesh",
+            "eu is killed; policies allow client 1 as cluster.local, not client 2",
+            10,
+        )
+        .with(|s| s.same_mesh = true)
+        .with(|s| s.clients.push(denied_client))
+        .at(0, Kill(In(Eu)))
+        .check(FailedGets.at_most(0.0))
+        .check(FailedRequests.at_most(0.0).after(1))
+        .check(FailedPercent.at_least(100.0).of_client(1)),
+        isthmus_only(
+            "residency",
+            "the application hangs in eu; a FailoverPolicy excludes us",
+            20,
+        )
+        .with(|s| s.rule = Some(RoutingRule::DenyRegion(Us)))
+        .at(0, Behave(In(Eu), hanging()))
+        .check(ReceivedIn(Us).at_most(0.0))
+        .check(FailedPercent.at_most(1.0).after(3))
+        .check(PercentOutside(Ap).at_most(1.0).after(3)),
+        isthmus_only(
+            "policy-weights",
+            "a FailoverPolicy asks for 30 % in us and 70 % in ap",
+            25,
+        )
+        .with(serve_from_us)
+        .with(|s| (s.rule, s.clients[0].rate) = (Some(RoutingRule::RegionWeights([0, 30, 70])), 200))
+        .check(ShareError(Us, 30.0).at_most(2.0))
+        .check(ShareError(Ap, 70.0).at_most(2.0))
+        .check(FailedRequests.at_most(0.0)),
+    ]
+}
+
 fn outages() -> Vec<Scenario> {
     let (dark, restored) = (cut(Cut::Everything), cut(Cut::Nothing));
     let recovers = |seconds: f64, scenario: Scenario| {
@@ -288,6 +375,13 @@ fn serve_from_us(scenario: &mut Scenario) {
 fn delayed(delay_ms: u64) -> Behavior {
     Behavior {
         delay_ms,
+        ..Behavior::HEALTHY
+    }
+}
+
+fn hanging() -> Behavior {
+    Behavior {
+        hangs: true,
         ..Behavior::HEALTHY
     }
 }

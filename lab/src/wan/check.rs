@@ -24,6 +24,8 @@ pub enum Metric {
     PercentOutside(Region),
     /// The requests of all clients that applications outside this region received, including retries.
     ReceivedOutside(Region),
+    /// The requests of all clients that this region's applications received, including trials, retries and the warm-up.
+    ReceivedIn(Region),
     /// The requests that applications received, per request that the clients sent.
     Amplification,
     /// The distance in points between a region's share and this percentage.
@@ -105,6 +107,7 @@ impl Check {
         match self.metric {
             // Includes the requests that were in flight at the first event.
             Metric::FailedRequests | Metric::FailedGets if self.from_second == 0 => -0.5..recording.end,
+            Metric::ReceivedIn(_) if self.from_second == 0 => f64::NEG_INFINITY..f64::INFINITY,
             _ => f64::from(self.from_second)..recording.end,
         }
     }
@@ -121,6 +124,7 @@ impl Check {
             Metric::AddedFailures => count(&samples, |sample| sample.failed() && sample.region().is_none()),
             Metric::PercentOutside(region) => 100.0 - share(&samples, region),
             Metric::ReceivedOutside(region) => Region::ALL.map(received).iter().sum::<f64>() - received(region),
+            Metric::ReceivedIn(region) => received(region),
             Metric::Amplification => {
                 let sent = (0..recording.clients.len()).map(|client| recording.samples(client, &window).len());
                 Region::ALL.map(received).iter().sum::<f64>() / sent.sum::<usize>() as f64
@@ -231,6 +235,7 @@ impl fmt::Display for Check {
             Metric::AddedFailures => write!(f, "failures not from the application"),
             Metric::PercentOutside(region) => write!(f, "% served outside {region}"),
             Metric::ReceivedOutside(region) => write!(f, "requests received outside {region}"),
+            Metric::ReceivedIn(region) => write!(f, "requests received in {region}"),
             Metric::Amplification => write!(f, "requests received per request sent"),
             Metric::ShareError(region, expected) => write!(f, "points off {expected} % in {region}"),
             Metric::CapacityUsed(region, _) => write!(f, "% of capacity used in {region}"),
@@ -263,6 +268,18 @@ impl fmt::Display for Bar {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn received_in_counts_requests_before_and_after_the_measurement() {
+        let recording = Recording {
+            clients: vec![Vec::new()],
+            arrivals: vec![(-6.0, Region::Us), (1.0, Region::Ap), (11.0, Region::Us)],
+            start: -4.0,
+            end: 10.0,
+            lab_cpu: None,
+        };
+        assert_eq!(Metric::ReceivedIn(Region::Us).at_most(0.0).measure(&recording), 2.0);
+    }
 
     #[test]
     fn swings_count_reversals_and_ignore_noise() {

@@ -39,10 +39,11 @@ const IN_FLIGHT_MAX: usize = 10_000;
 /// The pause between two messages on a long-lived connection.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a client sends.
+/// What a client sends. Each client has its own machine and proxy.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClientSpec {
     pub(super) region: Region,
+    pub(super) service_account: &'static str,
     /// Requests, or new TCP connections, per second.
     pub(super) rate: u32,
     pub(super) timeout: Duration,
@@ -56,6 +57,7 @@ pub(super) struct ClientSpec {
 impl ClientSpec {
     pub(super) const DEFAULT: Self = Self {
         region: Region::Eu,
+        service_account: "web",
         rate: 100,
         timeout: Duration::from_secs(3),
         path: "/pay.Pay/Charge",
@@ -250,7 +252,7 @@ async fn read_outcome(response: Response<Incoming>) -> anyhow::Result<Outcome> {
     let body = body.collect().await?;
     let field = |name: &str| {
         let value = head.headers.get(name).or_else(|| body.trailers()?.get(name))?;
-        value.to_str().ok().map(str::to_owned)
+        value.to_str().ok()
     };
     let replica = field(REPLICA_HEADER).and_then(|name| Replica::parse(name.as_bytes()));
     let status = match field("grpc-status") {

@@ -8,15 +8,17 @@ use bytes::Bytes;
 use http::Request;
 use http_body_util::{BodyExt, Full};
 use mesh::runtime::TaskSupervisor;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{
     application::HEALTH_PATH,
-    client::{SESSION_HEADER, open_http1},
+    client::open_http1,
+    manifests::{authorization_policy, routing_manifest},
     network::WanNetwork,
     processes::ProcessSet,
-    scenario::{RoutingRule, Scenario},
+    scenario::Scenario,
     topology::{APPLICATION_PORT, FEDERATION_PORT, Machine, OUTBOUND_PORT, Protocol, Region, Replica, UPSTREAM_PORT},
+    versions::{MixedVersions, ProcessRole},
 };
 
 const API_PORT: u16 = 15012;
@@ -27,6 +29,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Starts and queries the Isthmus processes of one run.
 pub(super) struct IsthmusDeployment<'a> {
     pub(super) executable: &'a Path,
+    /// If set, chooses the executable of each process instead.
+    pub(super) mixed: Option<&'a MixedVersions>,
     pub(super) scenario: &'a Scenario,
     pub(super) network: &'a WanNetwork,
     pub(super) processes: &'a ProcessSet,
@@ -44,7 +48,7 @@ impl IsthmusDeployment<'_> {
         );
         let file = self.write(&format!("{name}.toml"), &config)?;
         self.run_cli(region, &["registry", "init", "--config", &file]).await?;
-        self.start_daemon(region, "registry", &name, &config)?;
+        self.start_daemon(region, ProcessRole::Infrastructure, "registry", &name, &config)?;
         self.wait_ready(machine, REGISTRY_HTTP_PORT, "/readyz").await?;
 
         let name = format!("{region}-gateway");
@@ -52,7 +56,7 @@ impl IsthmusDeployment<'_> {
         self.create_token(region, "shop", "pay").await?;
         let common = self.common_config(region, &name, "a", "gateway");
         let config = format!("id = \"{name}\"\nadvertise = \"{address}:15443\"\n{common}");
-        self.start_daemon(region, "gateway", &name, &config)?;
+        self.start_daemon(region, ProcessRole::Infrastructure, "gateway", &name, &config)?;
         self.wait_ready(machine, PAGES_PORT, "/ready").await
     }
 
@@ -75,11 +79,11 @@ impl IsthmusDeployment<'_> {
              [service.health]\n{health}\n",
             machine.loopback()
         );
-        self.start_daemon(replica.region, "proxy", &name, &config)?;
+        self.start_daemon(replica.region, ProcessRole::ServerProxy, "proxy", &name, &config)?;
         self.wait_ready(machine, PAGES_PORT, "/ready").await
     }
 
-    /// Peers all regions, exports the service and applies the scenario's rule.
+    /// Peers all regions, exports the service and applies the scenario's rules.
     pub(super) async fn federate(&self) -> anyhow::Result<()> {
         use Region::{Ap, Eu, Us};
         for (inviter, joiner) in [(Eu, Us), (Eu, Ap), (Us, Ap)] {
@@ -92,20 +96,28 @@ impl IsthmusDeployment<'_> {
             }
         }
         if let Some(rule) = self.scenario.rule {
-            let file = self.write("rule.json", &destination_rule(rule).to_string())?;
+            let file = self.write("rule.json", &routing_manifest(rule).to_string())?;
             self.run_cli(Eu, &["apply", "--file", &file]).await?;
+        }
+        if self.scenario.same_mesh {
+            let file = self.write("policy.json", &authorization_policy().to_string())?;
+            for (region, [one, other]) in [(Eu, [Us, Ap]), (Us, [Eu, Ap]), (Ap, [Eu, Us])] {
+                self.run_cli(region, &["peer", "same-mesh", one.name(), other.name()])
+                    .await?;
+                self.run_cli(region, &["apply", "--file", &file]).await?;
+            }
         }
         Ok(())
     }
 
-    pub(super) async fn start_client_proxy(&self, machine: Machine, name: &str) -> anyhow::Result<()> {
-        self.create_token(machine.region, "shop", "web").await?;
-        let mut config = self.proxy_config(machine, name, "a", "web");
+    pub(super) async fn start_client_proxy(&self, machine: Machine, name: &str, account: &str) -> anyhow::Result<()> {
+        self.create_token(machine.region, "shop", account).await?;
+        let mut config = self.proxy_config(machine, name, "a", account);
         if self.scenario.protocol == Protocol::Tcp {
             let listen = SocketAddr::from((machine.loopback(), UPSTREAM_PORT));
             config += &format!("[[upstream]]\nlisten = \"{listen}\"\nservice = \"pay.shop\"\nport = 80\n");
         }
-        self.start_daemon(machine.region, "proxy", name, &config)?;
+        self.start_daemon(machine.region, ProcessRole::ClientProxy, "proxy", name, &config)?;
         self.wait_ready(machine, PAGES_PORT, "/ready").await
     }
 
@@ -125,7 +137,8 @@ impl IsthmusDeployment<'_> {
 
     /// Saves a proxy's routing state and metrics beside its log.
     pub(super) async fn save_pages(&self, machine: Machine, name: &str) -> anyhow::Result<()> {
-        for page in ["outbound", "view", "metrics"] {
+        // `outbound` comes last, because older releases do not have it.
+        for page in ["view", "metrics", "outbound"] {
             let text = self.fetch_page(machine, PAGES_PORT, &format!("/{page}")).await?;
             fs::write(self.processes.path(&format!("{name}.{page}")), text)?;
         }
@@ -160,9 +173,21 @@ impl IsthmusDeployment<'_> {
         Ok(path.display().to_string())
     }
 
-    fn start_daemon(&self, region: Region, daemon: &str, name: &str, config: &str) -> anyhow::Result<()> {
+    fn executable(&self, region: Region, role: ProcessRole) -> &Path {
+        self.mixed
+            .map_or(self.executable, |mixed| mixed.executable(region, role))
+    }
+
+    fn start_daemon(
+        &self,
+        region: Region,
+        role: ProcessRole,
+        daemon: &str,
+        name: &str,
+        config: &str,
+    ) -> anyhow::Result<()> {
         let file = self.write(&format!("{name}.toml"), config)?;
-        let mut command = Command::new(self.executable);
+        let mut command = Command::new(self.executable(region, role));
         command.args(["--die-with-parent", daemon, "--config", &file]);
         self.processes.start(name, self.network.namespace(region), &mut command)
     }
@@ -183,7 +208,7 @@ impl IsthmusDeployment<'_> {
 
     async fn run_cli(&self, region: Region, arguments: &[&str]) -> anyhow::Result<String> {
         let credentials = self.processes.path(&format!("{region}-registry/operator"));
-        let mut command = tokio::process::Command::new(self.executable);
+        let mut command = tokio::process::Command::new(self.executable(region, ProcessRole::Infrastructure));
         // The user's environment may select another region.
         command.env_clear().env("ISTHMUS_CREDENTIALS", credentials);
         command.arg("--die-with-parent").args(arguments);
@@ -210,21 +235,4 @@ impl IsthmusDeployment<'_> {
         };
         tokio::time::timeout(PAGE_TIMEOUT, fetch).await?
     }
-}
-
-fn destination_rule(rule: RoutingRule) -> Value {
-    let load_balancer = match rule {
-        RoutingRule::StickySessions => json!({ "consistentHash": { "httpHeaderName": SESSION_HEADER } }),
-        RoutingRule::Distribute(weights) => {
-            let used = Region::ALL.into_iter().zip(weights).filter(|(_, weight)| *weight > 0);
-            let to: Value = used.map(|(region, weight)| (format!("{region}/*"), weight)).collect();
-            json!({ "localityLbSetting": { "distribute": [{ "from": "eu/*", "to": to }] } })
-        }
-    };
-    json!({
-        "apiVersion": "networking.istio.io/v1",
-        "kind": "DestinationRule",
-        "metadata": { "name": "pay", "namespace": "shop" },
-        "spec": { "host": "pay.shop.svc.cluster.local", "trafficPolicy": { "loadBalancer": load_balancer } },
-    })
 }

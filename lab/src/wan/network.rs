@@ -107,7 +107,10 @@ impl WanNetwork {
 
 async fn deliver(mut packets: mpsc::Receiver<DelayedPacket>, device: Arc<AsyncFd<Tun>>) {
     while let Some((arrival, packet)) = packets.recv().await {
-        sleep_until(arrival).await;
+        // Packets come in bursts, and only the first of a burst needs a timer.
+        if arrival > clock::now() {
+            sleep_until(arrival).await;
+        }
         // A packet that the kernel rejects is lost.
         let _ = device.get_ref().send(&packet);
     }

@@ -1,6 +1,6 @@
 //! What happened in one run of a scenario. All times are seconds since the scenario's first event; the warm-up is negative.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use tokio::time::Instant;
 
@@ -56,8 +56,12 @@ pub struct Recording {
     pub(super) clients: Vec<Vec<Sample>>,
     /// When and where an application received a request.
     pub(super) arrivals: Vec<(f64, Region)>,
+    /// When the clients started sending.
+    pub(super) start: f64,
     /// When the clients stopped sending.
     pub(super) end: f64,
+    /// The CPU time of the lab's own clients, relay and applications, if the kernel reports it.
+    pub(super) lab_cpu: Option<Duration>,
 }
 
 impl Recording {

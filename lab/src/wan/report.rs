@@ -7,36 +7,45 @@ use serde_json::{Value, json};
 use super::{
     check::{Bar, Check},
     recording::{Recording, Sample, median},
-    scenario::{Scenario, WARM_UP_SECONDS},
+    scenario::Scenario,
     topology::Region,
 };
 
-/// If the lab sends a request later than this, the machine is too busy for the run's times to be trusted.
+/// A request that the lab sends later than this shows that the machine is short of CPU.
 const LAG_SECONDS_MAX: f64 = 0.1;
+/// A run is invalid if more of its requests were sent late. Most bars allow the same percentage of failures.
+const LATE_PERCENT_MAX: f64 = 1.0;
 
 /// The value of each check in each run, by scenario and proxy.
 #[derive(Debug, Default)]
 pub struct Scoreboard {
     runs: BTreeMap<(&'static str, &'static str), Vec<Vec<f64>>>,
+    /// How many runs were left out because the lab fell behind its schedule.
+    invalid_runs: BTreeMap<(&'static str, &'static str), usize>,
 }
 
 impl Scoreboard {
-    /// Adds a run. One without a recording misses all its checks.
+    /// Adds a run. One without a recording misses all its checks. An invalid one is only counted.
     pub fn add(&mut self, scenario: &Scenario, proxy: &'static str, recording: Option<&Recording>) {
+        if recording.and_then(invalid_reason).is_some() {
+            *self.invalid_runs.entry((scenario.name, proxy)).or_default() += 1;
+            return;
+        }
         let measure = |check: &Check| recording.map_or(f64::NAN, |recording| check.measure(recording));
         let values: Vec<f64> = scenario.checks.iter().map(measure).collect();
         self.runs.entry((scenario.name, proxy)).or_default().push(values);
     }
 
-    /// Whether every run of a scenario met every bar.
+    /// Whether every run of a scenario was valid and met every bar.
     #[must_use]
     pub fn passes(&self, scenario: &Scenario, proxy: &'static str) -> bool {
         let mut checks = scenario.checks.iter().enumerate();
-        checks.all(|(index, check)| {
+        let meets_bars = checks.all(|(index, check)| {
             self.values(scenario, proxy, index)
                 .iter()
                 .all(|value| check.passes(*value))
-        })
+        });
+        meets_bars && self.count_invalid(scenario, proxy) == 0
     }
 
     #[must_use]
@@ -53,11 +62,18 @@ impl Scoreboard {
                 for &proxy in proxies {
                     text += &match worst_and_median(check, self.values(scenario, proxy, index)) {
                         Some([worst, median]) => format!(" {} | {} |", cell(check, worst), cell(check, median)),
+                        None if self.count_invalid(scenario, proxy) > 0 => " invalid | invalid |".to_owned(),
                         None => " n/a | n/a |".to_owned(),
                     };
                 }
                 text.push('\n');
             }
+        }
+        if !self.invalid_runs.is_empty() {
+            text += "\nInvalid runs, left out because the load generator fell behind its schedule:\n\n";
+        }
+        for ((scenario, proxy), count) in &self.invalid_runs {
+            text += &format!("* `{scenario}`, {proxy}: {count}\n");
         }
         text
     }
@@ -70,17 +86,23 @@ impl Scoreboard {
             for (index, check) in scenario.checks.iter().enumerate() {
                 for &proxy in proxies {
                     let values = self.values(scenario, proxy, index);
-                    if let Some([worst, median]) = worst_and_median(check, values.clone()) {
+                    let invalid_runs = self.count_invalid(scenario, proxy);
+                    let no_data = (invalid_runs > 0).then_some([f64::NAN; 2]);
+                    if let Some([worst, median]) = worst_and_median(check, values.clone()).or(no_data) {
                         rows.push(json!({
                             "scenario": scenario.name, "proxy": proxy, "measure": check.to_string(),
                             "bar": check.bar.to_string(), "passes": check.passes(worst),
-                            "worst": worst, "median": median, "runs": values,
+                            "worst": worst, "median": median, "runs": values, "invalid_runs": invalid_runs,
                         }));
                     }
                 }
             }
         }
         Value::Array(rows)
+    }
+
+    fn count_invalid(&self, scenario: &Scenario, proxy: &'static str) -> usize {
+        self.invalid_runs.get(&(scenario.name, proxy)).copied().unwrap_or(0)
     }
 
     fn values(&self, scenario: &Scenario, proxy: &'static str, check: usize) -> Vec<f64> {
@@ -138,6 +160,18 @@ pub fn explain_misses(checks: &[Check], recording: &Recording) -> Vec<String> {
     lines
 }
 
+/// Why the run's figures would describe the machine and not the proxy, or `None` for a valid run.
+#[must_use]
+pub fn invalid_reason(recording: &Recording) -> Option<String> {
+    let samples = || recording.clients.iter().flatten();
+    let late = samples().filter(|sample| sample.lag > LAG_SECONDS_MAX).count();
+    let percent = 100.0 * late as f64 / samples().count() as f64;
+    (percent > LATE_PERCENT_MAX).then(|| {
+        let limit_ms = LAG_SECONDS_MAX * 1000.0;
+        format!("the load generator sent {percent:.1} % of the requests more than {limit_ms:.0} ms late")
+    })
+}
+
 /// A warning if the lab itself was short of CPU during the run.
 #[must_use]
 pub fn lag_warning(recording: &Recording) -> Option<String> {
@@ -146,7 +180,8 @@ pub fn lag_warning(recording: &Recording) -> Option<String> {
     (lag > LAG_SECONDS_MAX).then(|| format!("the lab ran up to {:.0} ms late; try fewer --jobs", lag * 1000.0))
 }
 
-/// For each client and second: the requests sent in it, where they succeeded, and what the applications received.
+/// For each client and second: the requests sent in it, where they succeeded, and what the applications received. Ends with
+/// the lab's own CPU use.
 #[must_use]
 pub fn timeline(recording: &Recording) -> String {
     let mut text = String::new();
@@ -156,7 +191,7 @@ pub fn timeline(recording: &Recording) -> String {
             client + 1
         );
         text += "   s  sent    eu   us   ap  failed  p50 ms     eu   us   ap  failures\n";
-        for second in -(WARM_UP_SECONDS as i32)..recording.end as i32 {
+        for second in recording.start as i32..recording.end as i32 {
             let window = f64::from(second)..f64::from(second + 1);
             let samples = recording.samples(client, &window);
             let [eu, us, ap] = count_successes(&samples);
@@ -168,6 +203,14 @@ pub fn timeline(recording: &Recording) -> String {
                 list_failures(&samples)
             );
         }
+    }
+    if let Some(cpu) = recording.lab_cpu {
+        let requests: usize = recording.clients.iter().map(Vec::len).sum();
+        text += &format!(
+            "CPU of the lab itself: {:.1} % of a core, {:.0} µs per request\n",
+            100.0 * cpu.as_secs_f64() / (recording.end - recording.start),
+            1e6 * cpu.as_secs_f64() / requests as f64
+        );
     }
     text
 }
@@ -210,4 +253,57 @@ fn list_failures(samples: &[&Sample]) -> String {
         .map(|(reason, count)| format!("{count} × {reason}"))
         .collect();
     entries.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::{check::Metric, recording::Outcome},
+        *,
+    };
+
+    /// 100 requests, of which the first `late` were sent a second late and failed.
+    fn recording(late: u32) -> Recording {
+        let sample = |index: u32| Sample {
+            sent: f64::from(index) / 10.0,
+            lag: if index < late { 1.0 } else { 0.0 },
+            latency: 0.02,
+            is_get: true,
+            session: None,
+            outcome: Outcome {
+                replica: None,
+                failure: (index < late).then(|| Outcome::TIMEOUT.to_owned()),
+            },
+        };
+        Recording {
+            clients: vec![(0..100).map(sample).collect()],
+            arrivals: Vec::new(),
+            start: 0.0,
+            end: 10.0,
+            lab_cpu: None,
+        }
+    }
+
+    #[test]
+    fn run_that_fell_behind_gives_no_figure_and_does_not_pass() {
+        let scenarios = [Scenario::new("test", "", 10).check(Metric::FailedPercent.at_most(1.0))];
+        let mut board = Scoreboard::default();
+        board.add(&scenarios[0], "Isthmus", Some(&recording(50)));
+        assert!(
+            board
+                .to_markdown(&scenarios, &["Isthmus"])
+                .contains("| invalid | invalid |")
+        );
+        assert_eq!(board.to_json(&scenarios, &["Isthmus"])[0]["worst"], Value::Null);
+
+        board.add(&scenarios[0], "Isthmus", Some(&recording(1)));
+        let rows = board.to_json(&scenarios, &["Isthmus"]);
+        assert_eq!((&rows[0]["runs"], &rows[0]["invalid_runs"]), (&json!([1.0]), &json!(1)));
+        assert!(
+            board
+                .to_markdown(&scenarios, &["Isthmus"])
+                .ends_with("* `test`, Isthmus: 1\n")
+        );
+        assert!(!board.passes(&scenarios[0], "Isthmus"));
+    }
 }

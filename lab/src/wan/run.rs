@@ -26,14 +26,17 @@ use super::{
     network::WanNetwork,
     processes::ProcessSet,
     recording::{Recording, seconds_since},
-    scenario::{Event, Replicas, Scenario, WARM_UP_SECONDS},
+    scenario::{Event, Replicas, Scenario},
     topology::{APPLICATION_PORT, OUTBOUND_PORT, Protocol, Region, Replica, UPSTREAM_PORT},
+    versions::MixedVersions,
 };
 
 /// The proxy to measure, with the path of its executable.
 #[derive(Clone, Debug)]
 pub enum ProxyUnderTest {
     Isthmus(PathBuf),
+    /// Isthmus during an upgrade.
+    Mixed(MixedVersions),
     Envoy(PathBuf),
 }
 
@@ -41,7 +44,7 @@ impl ProxyUnderTest {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Isthmus(_) => "Isthmus",
+            Self::Isthmus(_) | Self::Mixed(_) => "Isthmus",
             Self::Envoy(_) => "Envoy",
         }
     }
@@ -92,11 +95,14 @@ struct ScenarioRun<'a> {
 
 impl ScenarioRun<'_> {
     fn isthmus(&self) -> Option<IsthmusDeployment<'_>> {
-        let ProxyUnderTest::Isthmus(executable) = self.proxy else {
-            return None;
+        let (executable, mixed) = match self.proxy {
+            ProxyUnderTest::Isthmus(executable) => (executable, None),
+            ProxyUnderTest::Mixed(mixed) => (&mixed.current, Some(mixed)),
+            ProxyUnderTest::Envoy(_) => return None,
         };
         Some(IsthmusDeployment {
             executable,
+            mixed,
             scenario: self.scenario,
             network: &self.network,
             processes: &self.processes,
@@ -136,7 +142,7 @@ impl ScenarioRun<'_> {
         // A restarted replica keeps its count of requests.
         let application = Arc::clone(self.applications.lock().entry(replica).or_insert(fresh));
         let address = match self.proxy {
-            ProxyUnderTest::Isthmus(_) => machine.loopback(),
+            ProxyUnderTest::Isthmus(_) | ProxyUnderTest::Mixed(_) => machine.loopback(),
             ProxyUnderTest::Envoy(_) => machine.address(),
         };
         let address = SocketAddr::from((address, APPLICATION_PORT));
@@ -152,7 +158,8 @@ impl ScenarioRun<'_> {
         let (machine, namespace) = (spec.region.client_machine(index), self.network.namespace(spec.region));
         self.network.connect(machine).await?;
         if let Some(isthmus) = self.isthmus() {
-            isthmus.start_client_proxy(machine, &client_name(index)).await?;
+            let name = client_name(index);
+            isthmus.start_client_proxy(machine, &name, spec.service_account).await?;
         } else if let ProxyUnderTest::Envoy(executable) = self.proxy {
             start_envoy(executable, self.scenario, index, namespace, &self.processes)?;
         }
@@ -164,7 +171,12 @@ impl ScenarioRun<'_> {
         let client = LoadClient::new(spec, protocol, address, Arc::clone(namespace), self.tasks.clone());
         let probe = async || {
             let outcome = client.call("GET", None).await;
-            ensure!(outcome.replica.is_some(), "{}", outcome.failure.unwrap_or_default());
+            let failure = outcome.failure.unwrap_or_default();
+            if self.scenario.denies(&spec) {
+                ensure!(failure.starts_with("403"), "expected status 403, got {failure:?}");
+            } else {
+                ensure!(outcome.replica.is_some(), "{failure}");
+            }
             if let Some(isthmus) = self.isthmus() {
                 isthmus.check_view(machine).await?;
             }
@@ -175,10 +187,12 @@ impl ScenarioRun<'_> {
     }
 
     async fn record(&self, clients: &[LoadClient]) -> anyhow::Result<Recording> {
-        let origin = clock::now() + seconds(WARM_UP_SECONDS);
+        let cpu_before = thread_cpu_time();
+        let origin = clock::now() + seconds(self.scenario.warm_up_seconds);
         let end = origin + seconds(self.scenario.seconds);
         let load = async { anyhow::Ok(join_all(clients.iter().map(|client| client.run(origin, end))).await) };
         let (samples, ()) = try_join(load, self.apply_events(origin, &clients[0])).await?;
+        let lab_cpu = thread_cpu_time().zip(cpu_before).map(|(after, before)| after - before);
         self.processes.check_no_crashes()?;
         ensure!(!self.tasks.shutdown().is_triggered(), "the packet relay failed");
         if let Some(isthmus) = self.isthmus() {
@@ -196,7 +210,9 @@ impl ScenarioRun<'_> {
         Ok(Recording {
             clients: samples,
             arrivals,
+            start: -f64::from(self.scenario.warm_up_seconds),
             end: f64::from(self.scenario.seconds),
+            lab_cpu,
         })
     }
 
@@ -270,6 +286,13 @@ impl ScenarioRun<'_> {
         applications.retain(|replica, _| replicas.contains(*replica));
         applications
     }
+}
+
+/// The CPU time of this thread, which runs all clients, the relay and all applications of a run.
+fn thread_cpu_time() -> Option<Duration> {
+    let statistics = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let nanoseconds = statistics.split(' ').next()?.parse().ok()?;
+    Some(Duration::from_nanos(nanoseconds))
 }
 
 fn client_name(index: usize) -> String {

@@ -8,8 +8,8 @@ use super::{
     topology::{Protocol, Region, Replica},
 };
 
-/// The seconds of load before the first event.
-pub(super) const WARM_UP_SECONDS: u32 = 4;
+/// A scenario with more requests per second than this needs two cores for itself.
+const SHARED_CPU_RATE_MAX: u32 = 150;
 
 /// Which replicas an event affects.
 #[derive(Clone, Copy, Debug)]
@@ -57,8 +57,12 @@ pub(super) enum Event {
 pub(super) enum RoutingRule {
     /// Consistent hashing on the session header.
     StickySessions,
-    /// The percentage of requests from `eu` for each region.
+    /// A DestinationRule with the percentage of requests from `eu` for each region.
     Distribute([u32; 3]),
+    /// A FailoverPolicy that excludes a region.
+    DenyRegion(Region),
+    /// A FailoverPolicy with a weight for each region; 0 leaves the region out.
+    RegionWeights([u32; 3]),
 }
 
 /// An experiment in the WAN lab.
@@ -71,6 +75,8 @@ pub struct Scenario {
     pub checks: Vec<Check>,
     /// False if the scenario depends on a part that Envoy does not have, such as the registry.
     pub applies_to_envoy: bool,
+    /// The seconds of load before the first event.
+    pub(super) warm_up_seconds: u32,
     pub(super) protocol: Protocol,
     pub(super) replica_counts: [u8; 3],
     /// The replicas of a region are spread over this many zones. Clients are in the first.
@@ -79,6 +85,9 @@ pub struct Scenario {
     /// The `capacity_rps` of each replica, by region; 0 leaves it unset.
     pub(super) declared_capacity: [u32; 3],
     pub(super) rule: Option<RoutingRule>,
+    /// All regions are declared the same mesh, and have an AuthorizationPolicy that allows only the default client's
+    /// `cluster.local` principal.
+    pub(super) same_mesh: bool,
     pub(super) clients: Vec<ClientSpec>,
     /// In order, each with its second.
     pub(super) events: Vec<(u32, Event)>,
@@ -93,12 +102,14 @@ impl Scenario {
             seconds,
             checks: Vec::new(),
             applies_to_envoy: true,
+            warm_up_seconds: 4,
             protocol: Protocol::Http,
             replica_counts: [3; 3],
             zones: 1,
             behaviors: [Behavior::HEALTHY; 3],
             declared_capacity: [0; 3],
             rule: None,
+            same_mesh: false,
             clients: vec![ClientSpec::DEFAULT],
             events: Vec::new(),
         }
@@ -119,9 +130,39 @@ impl Scenario {
         self
     }
 
+    /// Whether the request rate is so high that other runs on the same cores would distort the result.
+    #[must_use]
+    pub fn has_high_rate(&self) -> bool {
+        let changes = self.events.iter().filter_map(|(_, event)| match event {
+            Event::Rate(rate) => Some(*rate),
+            _ => None,
+        });
+        let first = changes.fold(self.clients[0].rate, u32::max);
+        let others: u32 = self.clients[1..].iter().map(|client| client.rate).sum();
+        first + others > SHARED_CPU_RATE_MAX
+    }
+
+    /// Whether the scenario's AuthorizationPolicy denies this client.
+    pub(super) fn denies(&self, client: &ClientSpec) -> bool {
+        self.same_mesh && client.service_account != ClientSpec::DEFAULT.service_account
+    }
+
     /// The replicas that a region starts with.
     pub(super) fn replicas(&self, region: Region) -> Vec<Replica> {
         let numbers = 1..=self.replica_counts[region.index()];
         numbers.map(|number| Replica { region, number }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn high_rate_counts_rate_changes_and_all_clients() {
+        let plain = || Scenario::new("test", "", 10);
+        assert!(!plain().has_high_rate());
+        assert!(plain().at(0, Event::Rate(200)).at(5, Event::Rate(10)).has_high_rate());
+        assert!(plain().with(|s| s.clients.push(ClientSpec::DEFAULT)).has_high_rate());
     }
 }

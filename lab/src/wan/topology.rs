@@ -26,6 +26,10 @@ impl Region {
         self as usize
     }
 
+    pub(super) fn name(self) -> &'static str {
+        ["eu", "us", "ap"][self.index()]
+    }
+
     pub(super) fn round_trip(self, other: Self) -> Duration {
         Duration::from_millis(match (self.min(other), self.max(other)) {
             (Self::Eu, Self::Us) => 40,
@@ -54,7 +58,7 @@ impl Region {
 
 impl fmt::Display for Region {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(["eu", "us", "ap"][self.index()])
+        f.pad(self.name())
     }
 }
 
@@ -90,7 +94,7 @@ impl Replica {
     pub(super) fn parse(name: &[u8]) -> Option<Self> {
         let (region, number) = std::str::from_utf8(name).ok()?.split_once('-')?;
         Some(Self {
-            region: Region::ALL.into_iter().find(|known| known.to_string() == region)?,
+            region: Region::ALL.into_iter().find(|known| known.name() == region)?,
             number: number.parse().ok()?,
         })
     }
