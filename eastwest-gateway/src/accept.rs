@@ -89,6 +89,7 @@ async fn serve_connection(mut stream: TcpStream, peer: SocketAddr, mut permit: C
             () = Box::pin(serve_probe(&gateway, stream, hello, peer)) => {}
             () = permit.slot.evicted() => gateway.metrics.record_refusal(RefusalReason::HandshakesFull, peer, &""),
         },
+        Ok(TunnelOrProbe::TcpCheck) => gateway.metrics.record_tcp_check(peer),
         Err((refusal, server_name)) => {
             gateway.metrics.record_refusal(refusal, peer, &server_name);
             refuse_connection(stream, refusal).await;
@@ -101,6 +102,8 @@ enum TunnelOrProbe {
     Tunnel(DialedEndpoint),
     /// A health probe, with its ClientHello.
     Probe(Vec<u8>),
+    /// A connection that was closed without data, as by `isthmus doctor` or a load balancer's health check.
+    TcpCheck,
 }
 
 /// Why a connection was refused, and the requested SNI, which is empty if no ClientHello was read.
@@ -110,7 +113,9 @@ type RefusedConnection = (RefusalReason, String);
 async fn open_connection(gateway: &GatewayState, stream: &mut TcpStream) -> Result<TunnelOrProbe, RefusedConnection> {
     let config = &gateway.config;
     let read = read_hello(stream, config.limits.hello_bytes, config.timeouts.hello);
-    let (hello, bytes) = read.await.map_err(|refusal| (refusal, String::new()))?;
+    let Some((hello, bytes)) = read.await.map_err(|refusal| (refusal, String::new()))? else {
+        return Ok(TunnelOrProbe::TcpCheck);
+    };
     let refused = |refusal| (refusal, hello.server_name.clone());
     let view = gateway.views.load();
     let sni = match admit_hello(&hello, &view, &config.cluster).map_err(refused)? {

@@ -14,7 +14,7 @@ use mesh::{
 };
 use metrics::{Counter, Gauge, Histogram};
 use tokio::time::Instant;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::refusal::RefusalReason;
 
@@ -74,6 +74,14 @@ impl GatewayMetrics {
         if next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok() {
             warn!(reason = refusal.as_str(), %peer, server_name = %detail, "connection refused");
         }
+    }
+
+    /// Counts a connection that was closed without data as `client-gone`. Health checks do that, so it is no warning.
+    pub(crate) fn record_tcp_check(&self, peer: std::net::SocketAddr) {
+        self.refused[RefusalReason::ClientDisconnected as usize]
+            .count
+            .increment(1);
+        debug!(%peer, "client disconnected without sending data");
     }
 
     pub(crate) fn record_tunnel_end(&self, end: &RelayOutcome) {
