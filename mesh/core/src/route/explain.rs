@@ -246,12 +246,20 @@ fn summarize_plan(target: &RouteTarget, query: &RouteQuery<'_>, plan: &FailoverP
     }
 }
 
+impl FailoverPlan {
+    /// Describes each region whose endpoints a FailoverPolicy excludes, with the name of the policy.
+    #[must_use]
+    pub fn policy_exclusions(&self) -> BTreeSet<String> {
+        let reasons = self.excluded.iter().map(|excluded| &excluded.reason);
+        let by_policy = reasons.filter(|reason| matches!(reason, RankReason::RegionExcluded(..)));
+        by_policy.map(ToString::to_string).collect()
+    }
+}
+
 /// Describes how FailoverPolicies restrict a plan, as clauses to append to its summary.
 fn describe_policy_limits(plan: &FailoverPlan) -> String {
-    let reasons = plan.excluded.iter().map(|excluded| &excluded.reason);
-    let by_policy = reasons.filter(|reason| matches!(reason, RankReason::RegionExcluded(..)));
-    let clauses: BTreeSet<_> = by_policy.map(|reason| format!("; {reason}")).collect();
+    let clauses = plan.policy_exclusions().into_iter().map(|reason| format!("; {reason}"));
     let limit =
         (plan.leave_max < 1.0).then(|| format!("; at most {:.0} % may leave the region", plan.leave_max * 100.0));
-    clauses.into_iter().chain(limit).collect()
+    clauses.chain(limit).collect()
 }

@@ -10,7 +10,7 @@ use std::sync::{
 use arc_swap::ArcSwap;
 use mesh::{
     model::{Service, ServiceEntry, ServiceName, View},
-    route::{PlanAvailability, RouteTable, RouteTarget},
+    route::{FailoverPlan, PlanAvailability, RouteTable, RouteTarget},
     rules::TrafficKind,
 };
 
@@ -36,6 +36,8 @@ pub(crate) struct OutboundRoute {
     /// The other services that this route's rules send traffic to, with their catalog entries when the route was built.
     pub(crate) backends: Vec<(ServiceName, Option<Arc<ServiceEntry>>)>,
     pub(crate) level: PlanAvailability,
+    /// The reason to give clients if no endpoint is usable and a FailoverPolicy excludes some.
+    pub(crate) exclusion_reason: Option<String>,
     pub(crate) balancer: LoadBalancer,
     /// Whether a server's proxy may return requests that exceed the capacity it has learned.
     pub(crate) can_spill: bool,
@@ -78,6 +80,15 @@ impl OutboundRoute {
         let mut members = self.balancer.all_endpoints();
         members.any(|endpoint| endpoint.upstream.stats.in_flight() > 0)
     }
+}
+
+/// Names the FailoverPolicies that exclude endpoints of a plan, if it has no usable endpoint left.
+pub(super) fn describe_exclusions(plan: &FailoverPlan) -> Option<String> {
+    if plan.level != PlanAvailability::Nobody {
+        return None;
+    }
+    let exclusions = Vec::from_iter(plan.policy_exclusions());
+    (!exclusions.is_empty()).then(|| format!("it has no usable endpoint; {}", exclusions.join("; ")))
 }
 
 /// A shared handle to the current route of one service port, which is replaced on each rebuild. Callers may cache it as

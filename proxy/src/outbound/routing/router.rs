@@ -265,6 +265,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
 
     fn build_error(&mut self, reason: Option<String>) -> OutboundError {
         let route = self.router.route;
+        let reason = reason.or_else(|| route.exclusion_reason.clone());
         self.tries
             .final_error(&route.label, route.target.subset.as_deref(), route.level, reason)
     }

@@ -30,6 +30,8 @@ async fn namespace_policy_stops_failover_on_a_route_in_use() {
         assert_eq!(call().await.status, 503);
     }
     assert_eq!(far.application.requests.load(Ordering::Relaxed), served);
+    let body = call().await.body;
+    assert!(body.contains("FailoverPolicy shop/all excludes region us"), "{body}");
 
     world.put_object(
         "isthmus.dev/v1",

@@ -61,7 +61,11 @@ impl<'a> TunnelConnector<'a> {
             route,
             tried,
             stays_in_region: None,
-            last_error: "it has no usable endpoint".to_owned(),
+            last_error: route
+                .exclusion_reason
+                .as_deref()
+                .unwrap_or("it has no usable endpoint")
+                .to_owned(),
             _permit: permit,
         })
     }
