@@ -1,5 +1,5 @@
-//! Adds the connection options of the current command to the commands in `next:` hints, so that a pasted hint reaches
-//! the same region. Changes no other line.
+//! Adds the connection options of the current command to the commands in `next:` hints and warnings, so that a pasted
+//! command reaches the same region. Changes no other line.
 
 use std::path::Path;
 
@@ -45,14 +45,19 @@ impl HintConnectionFlags {
     pub(crate) fn add_to_hints(&self, text: &str) -> String {
         let mut result = String::with_capacity(text.len());
         for line in text.split_inclusive('\n') {
-            if !line.trim_start().starts_with("next: ") {
+            let command_openers: &[char] = if line.trim_start().starts_with("next: ") {
+                &[' ', '`', '(']
+            } else if line.starts_with("warning: ") || line.contains(": warning: ") {
+                // A warning is prose, in which `isthmus` starts a command only after a backtick.
+                &['`']
+            } else {
                 result.push_str(line);
                 continue;
-            }
+            };
             let mut rest = line;
             while let Some((before, after)) = rest.split_once(PROGRAM) {
                 result.extend([before, PROGRAM]);
-                if before.ends_with([' ', '`', '(']) && targets_current_region(after) {
+                if before.ends_with(command_openers) && targets_current_region(after) {
                     result.push_str(&self.options);
                 }
                 rest = after;
@@ -145,5 +150,18 @@ mod tests {
     fn options_before_the_command_are_accepted() {
         let cli = Cli::try_parse_from(["isthmus", "--in", "eu", "services", "remove", "pay.shop"]).unwrap();
         assert_eq!(cli.global.region.as_deref(), Some("eu"));
+    }
+
+    #[test]
+    fn quoted_commands_in_warnings_carry_the_connection_options() {
+        let flags = parse_hint_options(&["--in", "eu"]);
+        for start in ["warning: ", "policy.yaml:7: warning: spec.rules: "] {
+            assert_eq!(
+                flags.add_to_hints(&format!(
+                    "{start}isthmus denies it; run `isthmus peer same-mesh us`, or not"
+                )),
+                format!("{start}isthmus denies it; run `isthmus --in eu peer same-mesh us`, or not")
+            );
+        }
     }
 }

@@ -199,7 +199,7 @@ pub(crate) struct ExportArgs {
 pub(crate) struct UnexportArgs {
     /// <name>.<namespace>
     pub(crate) service: String,
-    /// The regions to remove [default: all]
+    /// The regions to remove, or `all` [default: all]
     #[arg(long, num_args = 1.., value_delimiter = ',', value_name = "REGION")]
     pub(crate) from: Vec<String>,
 }

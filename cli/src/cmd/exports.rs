@@ -36,7 +36,7 @@ pub(super) async fn export_service(context: &CommandContext, args: ExportArgs) -
     };
     context.print_output(&done, |done| render_export_result(&args.service, done))?;
     for warning in &done.warnings {
-        print_stderr(&format!("warning: {warning}"));
+        print_stderr(&context.printer.hints.add_to_hints(&format!("warning: {warning}")));
     }
     if let Some(text) = done
         .export
@@ -88,11 +88,19 @@ fn describe_other_export_regions(args: &ExportArgs, result: &Export) -> Option<S
     })
 }
 
-fn export_from_args(args: &ExportArgs) -> CliResult<Export> {
-    let to_all = args.to.iter().any(|to| to == "all");
-    if to_all && args.to.len() > 1 {
-        return Err(CliError::usage("--to: give either `all` or regions, not both"));
+/// Whether the values of `flag` are the keyword `all`. Fails if they mix it with regions.
+fn is_all_regions(flag: &str, regions: &[String]) -> CliResult<bool> {
+    let is_all = regions.iter().any(|region| region == "all");
+    if is_all && regions.len() > 1 {
+        return Err(CliError::usage(format!(
+            "{flag}: give either `all` or regions, not both"
+        )));
     }
+    Ok(is_all)
+}
+
+fn export_from_args(args: &ExportArgs) -> CliResult<Export> {
+    let to_all = is_all_regions("--to", &args.to)?;
     Ok(Export {
         service: args.service.clone(),
         to_all,
@@ -102,13 +110,18 @@ fn export_from_args(args: &ExportArgs) -> CliResult<Export> {
     })
 }
 
+/// A request without regions removes the whole export.
+fn removal_from_args(UnexportArgs { service, mut from }: UnexportArgs) -> CliResult<RemoveExportRequest> {
+    if is_all_regions("--from", &from)? {
+        from.clear();
+    }
+    Ok(RemoveExportRequest { service, from })
+}
+
 pub(super) async fn unexport_service(context: &CommandContext, args: UnexportArgs) -> CliResult {
-    let UnexportArgs { service, from } = args;
+    let request = removal_from_args(args)?;
+    let service = request.service.clone();
     let client = context.connect_client().await?;
-    let request = RemoveExportRequest {
-        service: service.clone(),
-        from,
-    };
     let done = if !request.from.is_empty() && release_0_1::is_legacy_registry(&client).await? {
         release_0_1::remove_export_regions(&client, request).await?
     } else {
@@ -181,5 +194,16 @@ mod tests {
             render_export_result("pay.shop", &done(None)),
             "pay.shop is not exported"
         );
+    }
+
+    #[test]
+    fn unexport_from_all_removes_the_whole_export() {
+        let regions = |from: &[&str]| {
+            let ExportArgs { service, to, .. } = build_export_args(from);
+            removal_from_args(UnexportArgs { service, from: to }).map(|request| request.from)
+        };
+        assert_eq!(regions(&["all"]).unwrap(), Vec::<String>::new());
+        assert_eq!(regions(&["us", "ap"]).unwrap(), ["us", "ap"]);
+        assert_eq!(regions(&["all", "us"]).unwrap_err().exit, CliExitCode::Usage);
     }
 }

@@ -26,20 +26,21 @@ pub(super) async fn run(context: &CommandContext, command: PeerCommand) -> CliRe
             context.print_output(&token, |token| token.token.clone())
         }
         PeerCommand::Join { token, same_mesh } => {
-            let peer = rpc!(client.join_peer(JoinPeerRequest { token })).await?;
+            let mut peer = rpc!(client.join_peer(JoinPeerRequest { token })).await?;
+            let mut text = render_joined_peer(&peer);
             if same_mesh {
-                let added = same_mesh::add_peers(&client, std::slice::from_ref(&peer.region)).await;
+                let regions = std::slice::from_ref(&peer.region);
+                let added = same_mesh::add_peers(&client, regions).await;
                 let next = format!("the regions are joined; run `isthmus peer same-mesh {}`", peer.region);
-                added.map_err(|error| error.with_hint(next))?;
+                let done = added.map_err(|error| error.with_hint(next))?;
+                text += &format!("\n{}", same_mesh::render_added(context, regions, &done));
+                peer.same_mesh = true;
             }
-            context.print_output(&peer, |peer| match same_mesh {
-                true => format!("{}\n{}", render_joined_peer(peer), render_same_mesh(&peer.region)),
-                false => render_joined_peer(peer),
-            })
+            context.print_output(&peer, |_| text)
         }
         PeerCommand::SameMesh { regions, off: false } => {
             let done = same_mesh::add_peers(&client, &regions).await?;
-            context.print_output(&done, |_| render_same_mesh(&regions.join(", ")))
+            context.print_output(&done, |done| same_mesh::render_added(context, &regions, done))
         }
         PeerCommand::SameMesh { regions, off: true } => {
             let done = same_mesh::remove_peers(&client, &regions).await?;
@@ -81,13 +82,6 @@ fn render_joined_peer(peer: &Peer) -> String {
     )
 }
 
-fn render_same_mesh(regions: &str) -> String {
-    format!(
-        "cluster.local in this region's policies now also matches the workloads of {regions}\n\
-         for the other direction, run `isthmus peer same-mesh` there too"
-    )
-}
-
 fn render_peer_list(list: &PeerList) -> String {
     let mut text = build_peer_table(&list.peers)
         .render_or("no peers; create a token with `isthmus peer token` in one region and join with it in another");
@@ -101,7 +95,7 @@ fn render_peer_list(list: &PeerList) -> String {
 
 /// Builds the peer table, which `status` also shows.
 pub(crate) fn build_peer_table(peers: &[Peer]) -> TextTable {
-    let mut table = TextTable::new("PEER | TRUST DOMAIN | LINK | RTT | HEARD | HOLDS | IMPORTED | TAKES");
+    let mut table = TextTable::new("PEER | TRUST DOMAIN | LINK | RTT | HEARD | HOLDS | IMPORTED | TAKES | SAME MESH");
     for peer in peers {
         let mut link = match (peer.connected, peer.last_error.as_str()) {
             (true, _) => "connected".to_owned(),
@@ -121,6 +115,7 @@ pub(crate) fn build_peer_table(peers: &[Peer]) -> TextTable {
             &format!("r{}", peer.held_revision),
             &peer.imported_endpoints,
             &peer.import.as_ref().map(format_import_policy).unwrap_or_default(),
+            &if peer.same_mesh { "yes" } else { "no" },
         ]);
     }
     table
@@ -187,5 +182,16 @@ mod tests {
     fn peer_without_contact_shows_never() {
         let text = build_peer_table(&[Peer::default()]).render_or("none");
         assert!(text.contains("never"), "{text}");
+    }
+
+    #[test]
+    fn table_shows_which_peers_are_the_same_mesh() {
+        let peers = [true, false].map(|same_mesh| Peer {
+            same_mesh,
+            ..Peer::default()
+        });
+        let text = build_peer_table(&peers).render_or("none");
+        let last_column: Vec<_> = text.lines().filter_map(|line| line.split_whitespace().last()).collect();
+        assert_eq!(last_column, ["MESH", "yes", "no"], "{text}");
     }
 }

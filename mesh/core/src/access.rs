@@ -13,7 +13,7 @@ pub use compiled::{
     AccessDecision, AccessPolicies, AuditNote, DecisionReason, PolicyWorkload, UndecidedAttributes,
     find_rate_limit_domain, find_workload_objects,
 };
-pub use failover::{FailoverDenial, same_mesh_domains};
+pub use failover::{DenyBypass, FailoverDenial, same_mesh_domains};
 pub use mtls::EffectiveMtlsModes;
 pub use selection::WorkloadIndex;
 

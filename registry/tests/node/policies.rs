@@ -160,12 +160,50 @@ async fn policy_that_denies_failover_clients_is_reported_until_the_peer_is_the_s
     let findings = apply_object(&mut operator, &policy).await.findings;
     assert!(findings[0].text.contains("isthmus peer same-mesh us") && !findings[0].refused);
 
+    let mut deny = policy.clone();
+    deny["spec"]["action"] = "DENY".into();
+    let findings = apply_object(&mut operator, &deny).await.findings;
+    assert!(findings[0].text.starts_with("does not stop the clients of us") && !findings[0].refused);
+    let facts = wait_for_diagnosis(&mut operator, |facts| !facts.deny_bypasses.is_empty()).await;
+    assert!(facts.deny_bypasses[0].starts_with("AuthorizationPolicy shop/clients does not stop"));
+    assert!(!facts.peers[0].same_mesh);
+
     let peers = vec!["us".parse().unwrap()];
     let same_mesh = mesh::rules::access::SameMeshSpec { peers }.to_object("peer-us");
     assert_eq!(apply_object(&mut operator, &same_mesh).await.change, "created");
     assert_eq!(apply_object(&mut operator, &policy).await.findings, []);
     wait_for_diagnosis(&mut operator, |facts| facts.failover_denials.is_empty()).await;
+    wait_for_diagnosis(&mut operator, |facts| {
+        facts.peers[0].same_mesh && facts.deny_bypasses.is_empty()
+    })
+    .await;
     drop(agent);
     eu.shutdown().await;
     us.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn diagnosis_names_failover_policy_fields_that_are_wrong() {
+    let eu = TestRegistryRegion::start_named("eu", "[lease]\nttl = '60s'\n").await;
+    let mut operator = eu.connect_as_operator().await;
+    let policy = json!({
+        "apiVersion": "isthmus.dev/v1", "kind": "FailoverPolicy", "metadata": {"name": "pay", "namespace": "shop"},
+        "spec": {"allowedRegions": ["ue"]},
+    });
+    assert_eq!(apply_object(&mut operator, &policy).await.change, "created");
+    let facts = wait_for_diagnosis(&mut operator, |facts| !facts.unknown_regions.is_empty()).await;
+    let field = "FailoverPolicy shop/pay: spec.allowedRegions";
+    assert!(facts.unknown_regions[0].starts_with(&format!("{field}: ue is not this region or a peer")));
+
+    let token = eu.create_join_token("shop", "pay", 1).await;
+    let svid = eu.redeem_join_token(&token).await.unwrap();
+    let attach = agent_message::Kind::Attach(build_workload("pay-1"));
+    let mut agent = TestAgent::attach(eu.channel_with_svid(svid).await, attach)
+        .await
+        .unwrap();
+    agent.next().await.unwrap();
+    let facts = wait_for_diagnosis(&mut operator, |facts| !facts.excluded_services.is_empty()).await;
+    assert!(facts.excluded_services[0].starts_with(&format!("{field}: excludes eu, so no region")));
+    drop(agent);
+    eu.shutdown().await;
 }

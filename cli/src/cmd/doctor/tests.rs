@@ -217,6 +217,17 @@ fn unreadable_policies_and_unmatched_selectors_are_reported() {
 }
 
 #[test]
+fn policy_mistakes_about_regions_are_reported() {
+    let text = || "FailoverPolicy shop/pay: spec.deniedRegions: problem; fix".to_owned();
+    let found = diagnose_altered_node(|facts| facts.unknown_regions.push(text()));
+    assert_eq!(found, ["region-unknown"]);
+    let found = diagnose_altered_node(|facts| facts.excluded_services.push(text()));
+    assert_eq!(found, ["all-regions-excluded"]);
+    let found = diagnose_altered_node(|facts| facts.deny_bypasses.push(text()));
+    assert_eq!(found, ["deny-bypassed"]);
+}
+
+#[test]
 fn dead_node_is_reported_without_port_findings() {
     let (mut first, mut second) = (build_healthy_node_facts(1, 3), build_healthy_node_facts(2, 3));
     fail_probes_to(&mut first, 3);

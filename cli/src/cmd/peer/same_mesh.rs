@@ -8,8 +8,10 @@ use mesh::{
 use proto::admin::v1::{ApplyReply, ApplyRequest, ListObjectsRequest, ObjectName, ObjectRow, Peer};
 
 use crate::{
+    cmd::CommandContext,
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult},
+    regions::{LocalRegion, LocalRegions},
 };
 
 /// Makes these peers the same mesh. Fails if a region is not a peer.
@@ -29,6 +31,38 @@ pub(super) async fn remove_peers(client: &RegistryAdminClient, regions: &[String
     send_request(client, request).await
 }
 
+/// Describes the result of [`add_peers`], with the command for the other direction in each peer.
+pub(super) fn render_added(context: &CommandContext, regions: &[String], done: &ApplyReply) -> String {
+    let own = done.position.as_ref().map_or("REGION", |position| &position.region);
+    // `--in` selects only the regions that `isthmus up` created on this machine.
+    let local = context
+        .global
+        .region
+        .as_ref()
+        .and_then(|_| LocalRegions::for_current_user().ok());
+    let local = local.map(|local| local.list()).unwrap_or_default();
+    let mut text = format!(
+        "cluster.local in this region's policies now also matches the workloads of {}",
+        regions.join(", ")
+    );
+    for peer in regions {
+        let command = format_reverse_command(own, peer, &local);
+        text += &format!("\nfor the other direction, run {command}");
+    }
+    text
+}
+
+fn format_reverse_command(own: &str, peer: &str, local: &[LocalRegion]) -> String {
+    match local.iter().any(|region| region.name == peer) {
+        true => format!("`isthmus --in {peer} peer same-mesh {own}`"),
+        false => format!("`isthmus peer same-mesh {own}` in {peer}"),
+    }
+}
+
+fn parse_region(name: &str) -> CliResult<RegionId> {
+    RegionId::parse(name).map_err(|error| CliError::usage(format!("region: {error}")))
+}
+
 fn object_name(region: &str) -> ObjectName {
     ObjectName {
         kind: SameMeshSpec::KIND.to_owned(),
@@ -40,11 +74,11 @@ fn object_name(region: &str) -> ObjectName {
 fn build_add_request(regions: &[String], peers: &[Peer]) -> CliResult<ApplyRequest> {
     let mut request = ApplyRequest::default();
     for region in regions {
-        let is_peer = peers.iter().any(|peer| peer.region == *region);
-        let Some(peer) = RegionId::parse(region).ok().filter(|_| is_peer) else {
-            let error = CliError::failed(format!("{region} is not a peer"));
+        let peer = parse_region(region)?;
+        if !peers.iter().any(|peer| peer.region == *region) {
+            let error = CliError::not_found(format!("{region} is not a peer"));
             return Err(error.with_hint("`isthmus peer list` shows the peers"));
-        };
+        }
         let object = SameMeshSpec { peers: vec![peer] }.to_object(&object_name(region).name);
         request.objects.push(object.to_string());
     }
@@ -54,14 +88,15 @@ fn build_add_request(regions: &[String], peers: &[Peer]) -> CliResult<ApplyReque
 fn build_remove_request(regions: &[String], rows: &[ObjectRow]) -> CliResult<ApplyRequest> {
     let mut request = ApplyRequest::default();
     for region in regions {
+        parse_region(region)?;
         let naming = rows.iter().filter(|row| names_peer(row, region));
         let names: Vec<_> = naming.filter_map(|row| row.name.clone()).collect();
         if let Some(ObjectName { namespace, name, .. }) = names.iter().find(|name| **name != object_name(region)) {
-            let error = CliError::failed(format!("SameMesh {namespace}/{name} names {region}"));
+            let error = CliError::refused(format!("SameMesh {namespace}/{name} names {region}"));
             return Err(error.with_hint("remove it from that object, or from the Helm value federation.sameMesh"));
         }
         if names.is_empty() {
-            let error = CliError::failed(format!("{region} is not the same mesh"));
+            let error = CliError::not_found(format!("{region} is not the same mesh"));
             return Err(error.with_hint("`isthmus get samemesh` lists the objects that name such peers"));
         }
         request.removed.extend(names);
@@ -83,7 +118,7 @@ async fn send_request(client: &RegistryAdminClient, request: ApplyRequest) -> Cl
     let mut outcomes = reply.outcomes.iter();
     if let Some(outcome) = outcomes.find(|outcome| ["refused", "skipped"].contains(&outcome.change.as_str())) {
         let reason = outcome.findings.first().map_or("", |finding| &finding.text);
-        let error = CliError::failed(format!("the registry rejected the setting: {reason}"));
+        let error = CliError::refused(format!("the registry rejected the setting: {reason}"));
         return Err(error.with_hint("name each region once, and upgrade the registry if it does not know SameMesh"));
     }
     Ok(reply)
@@ -92,6 +127,7 @@ async fn send_request(client: &RegistryAdminClient, request: ApplyRequest) -> Cl
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::CliExitCode;
 
     fn stored_row(name: &str, peer: &str) -> ObjectRow {
         let peers = vec![RegionId::parse(peer).unwrap()];
@@ -113,7 +149,13 @@ mod tests {
         }];
         let request = build_add_request(&["us".into()], &peers).unwrap();
         assert_eq!(request.objects, [stored_row("peer-us", "us").body]);
-        assert!(build_add_request(&["us".into(), "uss".into()], &peers).is_err());
+        let exit = |region: &str| {
+            build_add_request(&["us".into(), region.into()], &peers)
+                .unwrap_err()
+                .exit
+        };
+        assert_eq!(exit("uss"), CliExitCode::NotFound);
+        assert_eq!(exit("u s"), CliExitCode::Usage);
     }
 
     #[test]
@@ -125,7 +167,25 @@ mod tests {
         ];
         let remove = |region: &str| build_remove_request(&[region.to_owned()], &rows);
         assert_eq!(remove("us").unwrap().removed, [object_name("us")]);
-        assert!(remove("ap").is_err(), "another object still names it");
-        assert!(remove("uss").is_err(), "a typo leaves the peer trusted");
+        let exit = |region: &str| remove(region).unwrap_err().exit;
+        assert_eq!(exit("ap"), CliExitCode::Refused, "another object still names it");
+        assert_eq!(exit("uss"), CliExitCode::NotFound, "a typo leaves the peer trusted");
+        assert_eq!(exit("u s"), CliExitCode::Usage);
+    }
+
+    #[test]
+    fn command_for_the_other_direction_names_both_regions() {
+        let local = [LocalRegion {
+            name: "us".into(),
+            dir: "us".into(),
+        }];
+        assert_eq!(
+            format_reverse_command("eu", "us", &local),
+            "`isthmus --in us peer same-mesh eu`"
+        );
+        assert_eq!(
+            format_reverse_command("eu", "ap", &local),
+            "`isthmus peer same-mesh eu` in ap"
+        );
     }
 }

@@ -1,5 +1,5 @@
 //! Access for the clients that a failover sends from other regions: which peers are the same mesh, and which policies
-//! deny their clients only because they are not. Deterministic, no I/O.
+//! deny or admit their clients only because they are not. Deterministic, no I/O.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -57,47 +57,107 @@ impl FailoverDenial {
         parsed: &ParsedObject,
         services: impl IntoIterator<Item = &'a Service>,
     ) -> Option<Self> {
-        let (id, Spec::Policy(policy)) = (&parsed.object.id, &parsed.rule) else {
-            return None;
-        };
-        let clients = policy.local_client_paths(id.namespace());
-        if clients.is_empty() || Some(id.region()) != view.region() {
-            return None;
-        }
-        let is_in_scope =
-            |service: &&Service| service.name.namespace() == id.namespace() || is_root_namespace(id.namespace());
-        services.into_iter().filter(is_in_scope).find_map(|service| {
-            let is_client =
-                |peer: &RegionStatus| peer.region != *id.region() && service.exported_to.includes(&peer.region);
-            let mut peers: Vec<_> = view.regions().filter(|peer| is_client(peer)).collect();
-            let endpoints = view
-                .entry_of(&service.name)
-                .filter(|_| !peers.is_empty())?
-                .endpoints
-                .values();
-            let selected = endpoints.filter(|endpoint| {
-                endpoint.locality.region == *id.region() && endpoint.labels.has_all(&policy.selector)
-            });
-            let workloads = group_by_workload(selected, |endpoint| PolicyWorkload::from_endpoint(endpoint));
-            let authorizers = workloads
-                .iter()
-                .map(|(workload, _)| Authorizer::compile(view, workload));
-            let authorizers: Vec<_> = authorizers.collect();
-            peers.retain(|peer| {
-                let denies = |authorizer| denies_peer(authorizer, service, &peer.trust_domain, &clients);
-                authorizers.iter().any(denies)
-            });
-            (!peers.is_empty()).then(|| Self {
-                service: service.name.clone(),
-                peers: peers.iter().map(|peer| peer.region.clone()).collect(),
-            })
-        })
+        let (service, peers) = find_affected_peers(view, parsed, services, PeerAccess::Less)?;
+        Some(Self { service, peers })
     }
 }
 
-/// Whether one of the peer's `clients` would get more access to the service if the peer were the same mesh.
-fn denies_peer(authorizer: &Authorizer, service: &Service, peer: &TrustDomain, clients: &BTreeSet<String>) -> bool {
-    let same_mesh = authorizer.with_same_mesh(peer);
+/// A policy that denies a client of this region, but not the same workload of a peer that the service is exported to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DenyBypass {
+    service: ServiceName,
+    peers: Vec<RegionId>,
+}
+
+impl fmt::Display for DenyBypass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let peers: Vec<_> = self.peers.iter().map(RegionId::as_str).collect();
+        write!(
+            f,
+            "does not stop the clients of {} that call {}, because cluster.local does not include them; \
+             name them with serviceAccounts or trust domains, or run `isthmus peer same-mesh {}`",
+            peers.join(", "),
+            self.service,
+            peers.join(" "),
+        )
+    }
+}
+
+impl DenyBypass {
+    /// Returns the bypass for the first of `services` that has one, if `parsed` is an AuthorizationPolicy of this region.
+    /// `view` must hold the endpoints.
+    #[must_use]
+    pub fn find<'a>(
+        view: &View,
+        parsed: &ParsedObject,
+        services: impl IntoIterator<Item = &'a Service>,
+    ) -> Option<Self> {
+        let (service, peers) = find_affected_peers(view, parsed, services, PeerAccess::More)?;
+        Some(Self { service, peers })
+    }
+}
+
+/// The access that a peer's clients have, compared with what they would have if the peer were the same mesh.
+#[derive(Clone, Copy)]
+enum PeerAccess {
+    Less,
+    More,
+}
+
+/// Returns the first of `services` to which `cluster.local` in a policy gives some peers such `access`, and those peers.
+fn find_affected_peers<'a>(
+    view: &View,
+    parsed: &ParsedObject,
+    services: impl IntoIterator<Item = &'a Service>,
+    access: PeerAccess,
+) -> Option<(ServiceName, Vec<RegionId>)> {
+    let (id, Spec::Policy(policy)) = (&parsed.object.id, &parsed.rule) else {
+        return None;
+    };
+    let clients = match access {
+        PeerAccess::Less => policy.admitted_local_clients(id.namespace()),
+        PeerAccess::More => policy.denied_local_clients(id.namespace()),
+    };
+    if clients.is_empty() || Some(id.region()) != view.region() {
+        return None;
+    }
+    let is_in_scope =
+        |service: &&Service| service.name.namespace() == id.namespace() || is_root_namespace(id.namespace());
+    services.into_iter().filter(is_in_scope).find_map(|service| {
+        let is_client = |peer: &RegionStatus| peer.region != *id.region() && service.exported_to.includes(&peer.region);
+        let mut peers: Vec<_> = view.regions().filter(|peer| is_client(peer)).collect();
+        let entry = view.entry_of(&service.name).filter(|_| !peers.is_empty())?;
+        let selected = entry
+            .endpoints
+            .values()
+            .filter(|endpoint| endpoint.locality.region == *id.region() && endpoint.labels.has_all(&policy.selector));
+        let workloads = group_by_workload(selected, |endpoint| PolicyWorkload::from_endpoint(endpoint));
+        let authorizers = workloads
+            .iter()
+            .map(|(workload, _)| Authorizer::compile(view, workload));
+        let authorizers: Vec<_> = authorizers.collect();
+        peers.retain(|peer| {
+            authorizers.iter().any(|current| {
+                let (domain, same_mesh) = (&peer.trust_domain, current.with_same_mesh(&peer.trust_domain));
+                match access {
+                    PeerAccess::Less => is_stricter(current, &same_mesh, service, domain, &clients),
+                    PeerAccess::More => is_stricter(&same_mesh, current, service, domain, &clients),
+                }
+            })
+        });
+        let peers: Vec<_> = peers.iter().map(|peer| peer.region.clone()).collect();
+        (!peers.is_empty()).then(|| (service.name.clone(), peers))
+    })
+}
+
+/// Whether `authorizer` gives one of the peer's `clients` less access to the service than `other` does.
+fn is_stricter(
+    authorizer: &Authorizer,
+    other: &Authorizer,
+    service: &Service,
+    peer: &TrustDomain,
+    clients: &BTreeSet<String>,
+) -> bool {
     let (path, headers) = (NormalizedPath::new(""), HeaderMap::new());
     let any_request = HttpAttributes {
         method: "",
@@ -113,7 +173,7 @@ fn denies_peer(authorizer: &Authorizer, service: &Service, peer: &TrustDomain, c
             unsaid: UnspecifiedMode::For,
             ..AccessRequest::default()
         };
-        match (authorizer.predict(&call), same_mesh.predict(&call)) {
+        match (authorizer.predict(&call), other.predict(&call)) {
             (_, AccessPrediction::Sure(AccessDecision::Refused(_))) => false,
             (AccessPrediction::Sure(AccessDecision::Refused(_)), _) => true,
             (before @ AccessPrediction::Open(_), after) => before != after,

@@ -6,6 +6,7 @@ mod regions;
 
 use std::collections::{HashMap, HashSet};
 
+pub use self::regions::{find_excluded_services, find_unknown_regions};
 use super::{ClientAttributes, claim::RouteConflictFinder, find_subset, table::has_undefined_subset};
 use crate::{
     access::find_rate_limit_domain,
@@ -112,7 +113,7 @@ impl<'a> ObjectReviewer<'a> {
         match &parsed.rule {
             Spec::Routes(routes) => self.check_routes(parsed, routes),
             Spec::Destinations(rule) => self.check_destination_rule(rule),
-            Spec::Failover(policy) => self.check_failover_policy(policy),
+            Spec::Failover(policy) => self.check_failover_policy(parsed, policy),
             Spec::Objective(objective) if self.is_unregistered(&objective.service) => {
                 let service = &objective.service;
                 let text = format!("service {service} is not registered; no requests are counted until it is");

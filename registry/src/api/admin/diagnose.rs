@@ -7,7 +7,11 @@ mod reach;
 
 use std::time::Duration;
 
-use mesh::{model::Timestamp, runtime::clock};
+use mesh::{
+    model::Timestamp,
+    route::{find_excluded_services, find_unknown_regions},
+    runtime::clock,
+};
 use proto::admin::v1 as pb;
 
 use super::{
@@ -50,6 +54,7 @@ impl AdminHandler {
             reach::probe_connectivity(parts, state),
         );
         let view = parts.views.load();
+        let exported = policies::list_exported_services(&view);
         Ok(pb::NodeFacts {
             position: Some(reading.position),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -75,7 +80,10 @@ impl AdminHandler {
             stalled: list_ineffective_objects(parts),
             unreadable: policies::list_unreadable_objects(parts),
             unmatched_selectors: policies::list_unmatched_selectors(parts),
-            failover_denials: policies::list_failover_denials(&view, &policies::list_exported_services(&view)),
+            failover_denials: policies::list_failover_denials(&view, &exported),
+            deny_bypasses: policies::list_deny_bypasses(&view, &exported),
+            unknown_regions: policies::list_field_findings(&view, find_unknown_regions),
+            excluded_services: policies::list_field_findings(&view, find_excluded_services),
             unserved: list_unavailable_services(state),
             enforcement_gaps: legacy_gaps::list_enforcement_gaps(parts),
             objectives: parts.objectives.list(&parts.views.load(), parts.now()),

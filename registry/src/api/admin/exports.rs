@@ -91,7 +91,8 @@ impl AdminHandler {
         let export = state.export(service).map(|export| export_to_proto(export));
         // The view may not have this export yet.
         let (view, exported) = (self.parts.views.load(), state.service(service));
-        let warnings = policies::list_failover_denials(&view, exported.as_ref().as_slice());
+        let mut warnings = policies::list_failover_denials(&view, exported.as_ref().as_slice());
+        warnings.extend(policies::list_deny_bypasses(&view, exported.as_ref().as_slice()));
         Ok(pb::ExportChanged {
             position,
             export,

@@ -17,7 +17,7 @@ use mesh::{
     route::ObjectReviewer,
     rules::{
         self, FieldFinding, FindingSeverity, ObjectKind, Spec,
-        access::{FailoverDenial, WorkloadIndex},
+        access::{DenyBypass, FailoverDenial, WorkloadIndex},
     },
     traffic::TrafficEdge,
 };
@@ -273,10 +273,13 @@ fn cross_validate_objects(preview: &ChangePreview, steps: &mut [ApplyStep], poli
         if let Some(warning) = policy_warning.filter(|_| parsed.rule.inbound_selector().is_some()) {
             step.warn("spec", warning);
         }
-        if matches!(parsed.rule, Spec::Policy(_))
-            && let Some(denial) = FailoverDenial::find(&preview.after, parsed, exported.iter().copied())
-        {
-            step.warn("spec.rules", &denial.to_string());
+        if matches!(parsed.rule, Spec::Policy(_)) {
+            if let Some(denial) = FailoverDenial::find(&preview.after, parsed, exported.iter().copied()) {
+                step.warn("spec.rules", &denial.to_string());
+            }
+            if let Some(bypass) = DenyBypass::find(&preview.after, parsed, exported.iter().copied()) {
+                step.warn("spec.rules", &bypass.to_string());
+            }
         }
         let has_selector = parsed.rule.inbound_selector().is_some_and(|labels| !labels.is_empty());
         let unmatched = has_selector.then(|| workloads.check_selector(parsed)).flatten();

@@ -1,8 +1,9 @@
 //! Admin calls that join, list, repair and remove peer regions.
 
 use mesh::{
-    identity::{JoinToken, TokenKind},
+    identity::{JoinToken, TokenKind, TrustDomain},
     model::RegionId,
+    rules::access::same_mesh_domains,
     runtime::clock,
 };
 use proto::admin::v1 as pb;
@@ -24,7 +25,7 @@ impl AdminHandler {
         self.log_audit(&format!("peer {region}"), "none", "joined");
         let state = self.latest_state().await?;
         let peer = state.peer(&region).ok_or(RegistryApiError::Unexpected)?;
-        Ok(self.peer_status(&state, peer))
+        Ok(self.peer_status(&state, peer, &same_mesh_domains(&self.parts.views.load())))
     }
 
     pub(crate) async fn list_peers(&self, options: pb::ReadOptions) -> ApiResult<pb::PeerList> {
@@ -46,10 +47,14 @@ impl AdminHandler {
     }
 
     pub(super) fn peer_statuses(&self, state: &CatalogState) -> Vec<pb::Peer> {
-        state.peers().map(|peer| self.peer_status(state, peer)).collect()
+        let same_mesh = same_mesh_domains(&self.parts.views.load());
+        state
+            .peers()
+            .map(|peer| self.peer_status(state, peer, &same_mesh))
+            .collect()
     }
 
-    fn peer_status(&self, state: &CatalogState, peer: &PeerImportState) -> pb::Peer {
+    fn peer_status(&self, state: &CatalogState, peer: &PeerImportState, same_mesh: &[TrustDomain]) -> pb::Peer {
         let record = &peer.record;
         let link = self.parts.federation.status(&record.region);
         let finding = state.finding(&DivergenceSubject::Peer(record.region.clone()));
@@ -66,6 +71,7 @@ impl AdminHandler {
             last_error: link.last_error,
             version: link.version,
             clock_ahead_ms: link.clock_ahead_ms,
+            same_mesh: same_mesh.contains(record.bundle.trust_domain()),
             import: Some(import_policy_to_proto(&record.region, &record.import)),
             divergence: finding.map_or_else(String::new, |found| {
                 format!("{} since r{}", part_names(&found.parts), found.revision)

@@ -1,4 +1,4 @@
-//! Checks for unparsable objects, selectors that match nothing, and policies that break failover.
+//! Checks for unparsable objects, selectors that match nothing, and policies that break failover or miss a peer.
 //! Deterministic, no I/O.
 
 use std::collections::BTreeMap;
@@ -33,8 +33,15 @@ pub(super) fn check_policies(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         let next = "correct the selector, or start the workload with these labels";
         findings.add_warning("selector-unmatched", seen, next);
     }
-    for denial in &best.facts.failover_denials {
-        let (seen, next) = denial.split_once("; ").unwrap_or((denial, "correct the policy"));
-        findings.add_warning("failover-denied", seen, next);
+    for (name, descriptions) in [
+        ("failover-denied", &best.facts.failover_denials),
+        ("deny-bypassed", &best.facts.deny_bypasses),
+        ("region-unknown", &best.facts.unknown_regions),
+        ("all-regions-excluded", &best.facts.excluded_services),
+    ] {
+        for text in descriptions {
+            let (seen, next) = text.split_once("; ").unwrap_or((text, "correct the policy"));
+            findings.add_warning(name, seen, next);
+        }
     }
 }

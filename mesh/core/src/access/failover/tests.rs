@@ -186,3 +186,46 @@ fn report_follows_exports_same_mesh_selectors_and_other_rules() {
     other_workload["spec"]["selector"] = json!({"matchLabels": {"app": "cart"}});
     assert_eq!(denied(&[other_workload]), "");
 }
+
+/// The peers whose clients the first object fails to stop.
+fn bypassing_peers(objects: &[Value], exported_to: ExportAudience) -> String {
+    let view = view_with_peers(objects);
+    let policy = view.objects().find(|parsed| parsed.object.id.name() == "clients");
+    let bypass = DenyBypass::find(&view, policy.unwrap(), [&pay_service(exported_to)]);
+    let peers = bypass.into_iter().flat_map(|bypass| bypass.peers);
+    peers.map(|peer| peer.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn policy_is_reported_if_it_stops_only_the_local_workload() {
+    for (action, source, expected) in [
+        ("DENY", json!({"principals": [WEB]}), "ap us"),
+        ("ALLOW", json!({"notPrincipals": [WEB]}), "ap us"),
+        ("DENY", json!({"principals": [WEB, "us.test/ns/shop/sa/web"]}), "ap"),
+        ("DENY", json!({"principals": ["eu/ns/shop/sa/web"]}), ""),
+        ("DENY", json!({"serviceAccounts": ["shop/web"]}), ""),
+        ("DENY", json!({"notPrincipals": [WEB]}), ""),
+        ("ALLOW", json!({"principals": [WEB]}), ""),
+    ] {
+        let peers = bypassing_peers(&[source_policy(action, &source)], ExportAudience::Everybody);
+        assert_eq!(peers, expected, "{action} {source}");
+    }
+}
+
+#[test]
+fn bypass_report_follows_exports_same_mesh_paths_and_other_policies() {
+    let mut policy = source_policy("DENY", &json!({"principals": [WEB]}));
+    assert_eq!(
+        bypassing_peers(std::slice::from_ref(&policy), ExportAudience::Nobody),
+        ""
+    );
+    let bypassing = |objects: &[Value]| bypassing_peers(objects, ExportAudience::Everybody);
+    assert_eq!(bypassing(&[policy.clone(), same_mesh(&["us"])]), "ap");
+    let only_eu = json!({"rules": [{"from": [{"source": {"trustDomains": ["eu"]}}]}]});
+    assert_eq!(
+        bypassing(&[policy.clone(), build_policy("shop", "only-eu", only_eu)]),
+        ""
+    );
+    policy["spec"]["rules"][0]["to"] = json!([{"operation": {"paths": ["/admin"]}}]);
+    assert_eq!(bypassing(&[policy]), "ap us");
+}

@@ -272,3 +272,56 @@ fn review_warns_about_unknown_regions_and_services() {
         assert!(finding.starts_with(start), "{finding}");
     }
 }
+
+#[test]
+fn review_warns_when_every_region_with_endpoints_is_excluded() {
+    let review = |mesh: TestMesh| {
+        let view = mesh.view();
+        let findings = view.objects().flat_map(|parsed| review_object(&view, parsed));
+        let summaries = findings.map(|finding| {
+            assert!(finding.text.contains("may serve pay.shop and"), "{}", finding.text);
+            format!("{} {}", finding.path, finding.text.split(", so").next().unwrap())
+        });
+        let mut summaries: Vec<_> = summaries.collect();
+        summaries.sort();
+        summaries.join("; ")
+    };
+    for (endpoints, namespace, spec, expected) in [
+        (
+            "us-a ap-a",
+            ROOT,
+            json!({"localOnly": true}),
+            "spec.localOnly excludes ap, us",
+        ),
+        (
+            "us-a us-b",
+            "shop",
+            json!({"service": "pay", "allowedRegions": ["eu"]}),
+            "spec.allowedRegions excludes us",
+        ),
+        (
+            "us-a",
+            "shop",
+            json!({"deniedRegions": ["us"]}),
+            "spec.deniedRegions excludes us",
+        ),
+        ("us-a ap-a", "shop", json!({"deniedRegions": ["us"]}), ""),
+        ("us-a", "shop", json!({"service": "front", "localOnly": true}), ""),
+        ("us-a", "blog", json!({"localOnly": true}), ""),
+        ("", "shop", json!({"localOnly": true}), ""),
+    ] {
+        assert_eq!(
+            review(TestMesh::new(endpoints).policy(namespace, &spec)),
+            expected,
+            "{endpoints} {spec}"
+        );
+    }
+    let together = TestMesh::new("us-a ap-a")
+        .policy(ROOT, &json!({"deniedRegions": ["ap"]}))
+        .policy("shop", &json!({"deniedRegions": ["us"]}))
+        .policy("shop", &json!({"deniedRegions": ["eu"]}));
+    assert_eq!(
+        review(together),
+        "spec.deniedRegions excludes ap; spec.deniedRegions excludes us"
+    );
+}

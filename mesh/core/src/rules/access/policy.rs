@@ -42,16 +42,25 @@ pub struct AuthorizationPolicySpec {
 
 impl AuthorizationPolicySpec {
     /// The ID paths of example clients that the policy admits by `cluster.local`. `namespace` is the policy's.
-    pub(crate) fn local_client_paths(&self, namespace: &Namespace) -> BTreeSet<String> {
-        let is_allow = self.action == PolicyAction::Allow;
-        let is_enforced = !self.is_dry && (is_allow || self.action == PolicyAction::Deny);
+    pub(crate) fn admitted_local_clients(&self, namespace: &Namespace) -> BTreeSet<String> {
+        self.local_client_paths(self.action == PolicyAction::Deny, namespace)
+    }
+
+    /// The ID paths of example clients that the policy keeps out by `cluster.local`. `namespace` is the policy's.
+    pub(crate) fn denied_local_clients(&self, namespace: &Namespace) -> BTreeSet<String> {
+        self.local_client_paths(self.action == PolicyAction::Allow, namespace)
+    }
+
+    /// `is_negated` selects fields such as `notPrincipals` instead of `principals`.
+    fn local_client_paths(&self, is_negated: bool, namespace: &Namespace) -> BTreeSet<String> {
+        let is_enforced = !self.is_dry && matches!(self.action, PolicyAction::Allow | PolicyAction::Deny);
         let conditions = self
             .rules
             .iter()
             .filter(|_| is_enforced)
             .flat_map(PolicyRule::all_conditions);
         conditions
-            .flat_map(|condition| condition.local_client_paths(is_allow, namespace))
+            .flat_map(|condition| condition.local_client_paths(is_negated, namespace))
             .collect()
     }
 }

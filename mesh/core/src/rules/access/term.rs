@@ -158,12 +158,12 @@ impl PolicyCondition {
         (self.attribute == PolicyAttribute::Path).then(|| PathPrefixFilter::common(self.values.iter().map(stem)))
     }
 
-    /// An example ID path for each `cluster.local` value that admits clients: the values in an ALLOW, and the excluded
-    /// values in a DENY. Wildcards are filled in with `namespace` and the default service account.
-    pub(super) fn local_client_paths(&self, is_allow: bool, namespace: &Namespace) -> impl Iterator<Item = String> {
-        let admitting = if is_allow { &self.values } else { &self.not_values };
+    /// An example ID path for each `cluster.local` value in the values or, if `is_negated`, in the excluded
+    /// values. Wildcards are filled in with `namespace` and the default service account.
+    pub(super) fn local_client_paths(&self, is_negated: bool, namespace: &Namespace) -> impl Iterator<Item = String> {
+        let matchers = if is_negated { &self.not_values } else { &self.values };
         let example = format!("/ns/{namespace}/sa/default");
-        admitting.iter().filter_map(move |matcher| match matcher {
+        matchers.iter().filter_map(move |matcher| match matcher {
             ValueMatcher::LocalDomain(path) if path.matches(&example) => Some(example.clone()),
             ValueMatcher::LocalDomain(PolicyStringMatch::Exact(path)) => Some(path.to_string()),
             ValueMatcher::LocalDomain(PolicyStringMatch::Prefix(start)) => Some(format!("{start}default")),

@@ -41,10 +41,19 @@ impl FailoverPolicySpec {
     /// Whether `region` must never serve the service. `own` is the region of the policy.
     #[must_use]
     pub fn excludes(&self, region: &RegionId, own: &RegionId) -> bool {
-        let allowed = self.allowed_regions.as_ref();
-        self.is_local_only && region != own
-            || self.denied_regions.contains(region)
-            || allowed.is_some_and(|allowed| !allowed.contains(region))
+        self.excluding_field(region, own).is_some()
+    }
+
+    /// Returns the key of the first field that excludes `region`. `own` is the region of the policy.
+    pub(crate) fn excluding_field(&self, region: &RegionId, own: &RegionId) -> Option<&'static str> {
+        if self.is_local_only && region != own {
+            return Some("localOnly");
+        }
+        if self.denied_regions.contains(region) {
+            return Some("deniedRegions");
+        }
+        let allowed = self.allowed_regions.as_ref()?;
+        (!allowed.contains(region)).then_some("allowedRegions")
     }
 
     /// Whether the policy can exclude any region.

@@ -1,13 +1,16 @@
-//! Finds policies that are not enforced as written: those that this node or its proxies cannot parse, and those that
-//! select no workload.
+//! Finds policies that are not enforced as written: those that this node or its proxies cannot parse, those that
+//! select no workload, and those that treat peers in a way that is probably not intended.
 
 use std::collections::BTreeMap;
 
 use mesh::{
     model::{ExportAudience, Service, View},
-    rules::access::{
-        FailoverDenial, WorkloadIndex,
-        unreadable::{UnreadableFallback, describe_unreadable},
+    rules::{
+        FieldFinding, ParsedObject,
+        access::{
+            DenyBypass, FailoverDenial, WorkloadIndex,
+            unreadable::{UnreadableFallback, describe_unreadable},
+        },
     },
 };
 use proto::{admin::v1::TrafficRequest, registry::v1 as pb};
@@ -107,6 +110,24 @@ pub(crate) fn list_failover_denials(view: &View, services: &[&Service]) -> Vec<S
         Some(format!("{} {denial}", parsed.object.id))
     });
     denials.take(LISTED_MAX).collect()
+}
+
+/// Policies that deny a local client of one of `services`, but not the same workload of a peer, each with the fix.
+pub(crate) fn list_deny_bypasses(view: &View, services: &[&Service]) -> Vec<String> {
+    let bypasses = view.objects().filter_map(|parsed| {
+        let bypass = DenyBypass::find(view, parsed, services.iter().copied())?;
+        Some(format!("{} {bypass}", parsed.object.id))
+    });
+    bypasses.take(LISTED_MAX).collect()
+}
+
+/// The findings of `check` for all objects, each with its object and field.
+pub(crate) fn list_field_findings(view: &View, check: fn(&View, &ParsedObject) -> Vec<FieldFinding>) -> Vec<String> {
+    let findings = view.objects().flat_map(|parsed| {
+        let describe = move |finding: FieldFinding| format!("{}: {}: {}", parsed.object.id, finding.path, finding.text);
+        check(view, parsed).into_iter().map(describe)
+    });
+    findings.take(LISTED_MAX).collect()
 }
 
 #[cfg(test)]
