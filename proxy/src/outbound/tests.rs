@@ -10,6 +10,7 @@ mod forgery;
 mod http;
 mod internet;
 mod messages;
+mod outcomes;
 mod pool;
 mod stale_endpoints;
 mod tcp_failover;

@@ -181,6 +181,30 @@ async fn server_that_speaks_first_fails_over_and_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn retry_stays_in_region_under_max_remote_percent() {
+    let mut world = ProxyTestMesh::new();
+    let _dead = add_dead_db(&mut world).await;
+    let (application, _accepted) = start_manual_application(&world).await;
+    let remote = add_remote_db(&mut world, application).await;
+    world.put_object(
+        "isthmus.dev/v1",
+        "FailoverPolicy",
+        "all",
+        &json!({"maxRemotePercent": 0}),
+    );
+    let (_client, listener) = start_db_client(&mut world);
+    assert_new_connection_is_reset(listener).await;
+    let accepted = || remote.application.requests.load(Ordering::Relaxed);
+    assert_eq!(accepted(), 0);
+    eventually("the limit ends when the region has no healthy endpoint", async || {
+        let _connection = TcpStream::connect(listener).await;
+        accepted() > 0
+    })
+    .await;
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn client_is_reset_if_no_application_accepts() {
     let mut world = ProxyTestMesh::new();
     let _dead = add_dead_db(&mut world).await;

@@ -34,7 +34,7 @@ pub(super) fn build_test_object(kind: &str, group: &str, metadata: &Value, spec:
     })
 }
 
-fn build_destination_rule(policy: &Value) -> CatalogResource {
+pub(super) fn build_destination_rule(policy: &Value) -> CatalogResource {
     build_test_object(
         "DestinationRule",
         "networking.istio.io",
@@ -44,7 +44,7 @@ fn build_destination_rule(policy: &Value) -> CatalogResource {
 }
 
 /// Starts an application that holds each request until it is notified.
-async fn start_slow_application(world: &ProxyTestMesh) -> (TestApplication, Arc<Notify>) {
+pub(super) async fn start_slow_application(world: &ProxyTestMesh) -> (TestApplication, Arc<Notify>) {
     let release = Arc::new(Notify::new());
     let released = Arc::clone(&release);
     let application = world.start_custom_application(move |mut stream, requests| {
