@@ -10,15 +10,15 @@ use tokio::time::Instant;
 
 /// How long a proxy's ejection report is kept. Longer than the heartbeat interval.
 const RETENTION: Duration = Duration::from_secs(60);
-/// Limits on the number and length of the IDs from one proxy.
+/// Limits on the number and length of the entries from one proxy. An entry is an ID with an optional condition.
 const IDS_MAX: usize = 256;
-const ID_BYTES_MAX: usize = 63;
+const ID_BYTES_MAX: usize = 96;
 
 /// The endpoints and gateways that one proxy has ejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProxyEjections {
     pub proxy: WorkloadId,
-    /// IDs of the ejected endpoints and gateways.
+    /// The entries of its report; see [`mesh::route::report`].
     pub ids: Vec<String>,
 }
 
@@ -62,7 +62,7 @@ mod tests {
         let [web, pay] = ["web-1", "pay-1"].map(|id| WorkloadId::parse(id).unwrap());
         let ids = |ids: &[&str]| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
         ejected.record(&web, &ids(&["ep-1"]));
-        ejected.record(&web, &ids(&["ep-2", "us-gateway", &"x".repeat(64)]));
+        ejected.record(&web, &ids(&["ep-2", "us-gateway", &"x".repeat(ID_BYTES_MAX + 1)]));
         ejected.record(&pay, &ids(&["ep-2"]));
         ejected.record(&pay, &[]);
         let all = ejected.list();

@@ -5,7 +5,7 @@ use std::{
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -35,26 +35,32 @@ pub struct TestApplication {
     pub http: SocketAddr,
     /// The TCP listen address. The server reads until EOF and echoes the input in uppercase.
     pub tcp: SocketAddr,
-    requests: Arc<AtomicU64>,
+    state: Arc<ApplicationState>,
+}
+
+/// The request count and the injected faults, which outlive a restart.
+#[derive(Default)]
+struct ApplicationState {
+    requests: AtomicU64,
     /// Every nth request gets a 500; 0 disables failures.
-    fails_every: Arc<AtomicU64>,
+    fails_every: AtomicU64,
+    is_hung: AtomicBool,
 }
 
 impl TestApplication {
     pub(crate) fn new(name: &str, http: SocketAddr, tcp: SocketAddr) -> Self {
-        let requests = Arc::new(AtomicU64::new(0));
+        let state = Arc::new(ApplicationState::default());
         let name_body: Arc<str> = name.into();
-        let fails_every = Arc::new(AtomicU64::new(0));
-        let (counted, failing) = (Arc::clone(&requests), Arc::clone(&fails_every));
+        let shared = Arc::clone(&state);
         let part = TestComponent::new(format!("{name}-app"), (http, "/"), move |_stop| {
-            let (name_body, counted, failing) = (Arc::clone(&name_body), Arc::clone(&counted), Arc::clone(&failing));
+            let (name_body, state) = (Arc::clone(&name_body), Arc::clone(&shared));
             async move {
                 let (http, tcp) = (bind_listener(http).await?, bind_listener(tcp).await?);
                 let tasks = TaskSupervisor::default();
                 tasks.spawn(
                     "http",
                     ExitPolicy::Ignore,
-                    serve_http(http, name_body, (counted, failing), tasks.clone()),
+                    serve_http(http, name_body, state, tasks.clone()),
                 );
                 let life = async move {
                     serve_tcp(tcp, tasks).await;
@@ -63,24 +69,23 @@ impl TestApplication {
                 Ok(Box::pin(life) as _)
             }
         });
-        Self {
-            part,
-            http,
-            tcp,
-            requests,
-            fails_every,
-        }
+        Self { part, http, tcp, state }
     }
 
     /// Makes the application fail every `n`th request from now on.
     pub fn fail_every_nth(&self, n: u64) {
-        self.fails_every.store(n, Ordering::Relaxed);
+        self.state.fails_every.store(n, Ordering::Relaxed);
+    }
+
+    /// Sets whether new HTTP requests never get a response. The application still accepts connections.
+    pub fn set_hung(&self, is_hung: bool) {
+        self.state.is_hung.store(is_hung, Ordering::Relaxed);
     }
 
     /// The number of requests served, including health and readiness checks.
     #[must_use]
     pub fn request_count(&self) -> u64 {
-        self.requests.load(Ordering::Relaxed)
+        self.state.requests.load(Ordering::Relaxed)
     }
 }
 
@@ -88,15 +93,9 @@ async fn bind_listener(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).await.with_context(|| format!("{address}"))
 }
 
-async fn serve_http(
-    listener: TcpListener,
-    name_body: Arc<str>,
-    (requests, fails_every): (Arc<AtomicU64>, Arc<AtomicU64>),
-    tasks: TaskSupervisor,
-) {
+async fn serve_http(listener: TcpListener, name_body: Arc<str>, state: Arc<ApplicationState>, tasks: TaskSupervisor) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (name_body, requests, fails_every) =
-            (Arc::clone(&name_body), Arc::clone(&requests), Arc::clone(&fails_every));
+        let (name_body, state) = (Arc::clone(&name_body), Arc::clone(&state));
         tasks.spawn("connection", ExitPolicy::Ignore, async move {
             // Disable Nagle's algorithm, so that small responses do not wait for the peer's ACK.
             let _ = stream.set_nodelay(true);
@@ -105,10 +104,14 @@ async fn serve_http(
                 return;
             }
             let service = service_fn(move |request| {
-                let number = requests.fetch_add(1, Ordering::Relaxed) + 1;
-                let is_failing = number.checked_rem(fails_every.load(Ordering::Relaxed)) == Some(0);
+                let number = state.requests.fetch_add(1, Ordering::Relaxed) + 1;
+                let is_failing = number.checked_rem(state.fails_every.load(Ordering::Relaxed)) == Some(0);
+                let is_hung = state.is_hung.load(Ordering::Relaxed);
                 let name_body = Arc::clone(&name_body);
                 async move {
+                    if is_hung {
+                        std::future::pending::<()>().await;
+                    }
                     let mut response = handle_request(&name_body, request).await;
                     if is_failing {
                         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;

@@ -11,6 +11,7 @@ mod stories {
     mod config_faults;
     mod dashboard;
     mod data_path;
+    mod diversion;
     mod dns;
     mod doctor;
     mod drill;

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tests::{TestFederation, TestSidecarSpec, eventually, http};
+use tests::{TestFederation, TestSidecar, TestSidecarSpec, eventually, http};
 
 const PAGE: &str = "docs/reference/metrics.md";
 const HEAD: &str = "\
@@ -94,6 +94,19 @@ fn format_reference_row(name: &str, exposed: &ExposedMetric) -> String {
         by.join(", "),
         exposed.help
     )
+}
+
+/// Checks the reference's row for a proxy metric that only another story triggers.
+pub(super) async fn assert_proxy_metric_is_documented(proxy: &TestSidecar, name: &str) {
+    let (_, page) = http::fetch_admin_page(proxy.pages, "/metrics").await.unwrap();
+    let mut exposed = BTreeMap::new();
+    collect_metrics(&page, "proxy", &mut exposed);
+    let row = format_reference_row(name, &exposed[name]);
+    let reference = fs::read_to_string(find_workspace_root().join(PAGE)).unwrap();
+    assert!(
+        reference.lines().any(|line| line == row),
+        "{PAGE} lacks this row: {row}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

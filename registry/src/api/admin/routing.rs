@@ -77,7 +77,8 @@ impl AdminHandler {
             (entry, hidden) = (Arc::new(shown), others);
         }
         let query = build_route_query(&view, &entry, &target, &source);
-        let explanation = route::explain_routing(&query, &target, &question.attributes(), None, |_| &ejected);
+        let evidence = |target: &route::RouteTarget| ejected.for_route(&view, &source, target);
+        let explanation = route::explain_routing(&query, &target, &question.attributes(), None, evidence);
         let order = order_peer_regions(&explanation.rows);
         let endpoint = |row: &route::ExplanationRow| view.service(&row.service)?.1.endpoints.get(&row.endpoint);
         let candidate = |row: &route::ExplanationRow| pb::Candidate {
@@ -97,6 +98,7 @@ impl AdminHandler {
             ..pb::Candidate::default()
         });
         let mut verdict = explanation.verdict.clone();
+        verdict.extend(ejected.describe_errors_everywhere(&explanation.rows));
         if origin != own {
             verdict += &format!(
                 "; {own} has only a partial view of {origin}: run the command against that region's registry, too"
