@@ -4,7 +4,9 @@
 use super::{EvidenceKinds, RouteQuery, policy::policy_for_port};
 use crate::{
     model::{Namespace, ObjectId, RegionId, ServiceName},
-    rules::{BasisPoints, FailoverPolicySpec, ParsedObject, Spec, TrafficDistribution, access::ROOT_NAMESPACES},
+    rules::{
+        BasisPoints, FailoverPolicySpec, LbAlgorithm, ParsedObject, Spec, TrafficDistribution, access::ROOT_NAMESPACES,
+    },
     view::View,
 };
 
@@ -94,6 +96,8 @@ pub(super) struct FailoverSettings<'a> {
     pub(super) prefer: Vec<RegionId>,
     pub(super) evidence: EvidenceKinds,
     pub(super) leave_max: f64,
+    /// Whether consistent hashing applies. The zones of the client's region are then steered as one tier.
+    pub(super) is_hashed: bool,
     /// The policies of the service, and those of the service whose route led to it.
     policies: [FailoverPolicies<'a>; 2],
 }
@@ -109,12 +113,14 @@ impl<'a> FailoverSettings<'a> {
             })
         };
         let policies = policies_of(service);
-        let rule = service.and_then(|service| {
+        let balance = service.and_then(|service| {
             let target = (service, query.port, query.subset);
-            policy_for_port(entry, query.view.region(), target, &query.source.client)
-                .balance?
-                .locality
+            policy_for_port(entry, query.view.region(), target, &query.source.client).balance
         });
+        let is_hashed = balance
+            .as_ref()
+            .is_some_and(|it| matches!(it.choice, LbAlgorithm::Hash(_)));
+        let rule = balance.and_then(|balance| balance.locality);
         let distribution = rule.as_ref().map(|rule| rule.distribution_for(client));
         let distribution = policies.with_rule(distribution, |spec| spec.distribution.clone());
         let order = rule.map(|rule| rule.order_for(&client.region));
@@ -124,6 +130,7 @@ impl<'a> FailoverSettings<'a> {
             prefer: order.iter().flatten().chain(query.prefer).cloned().collect(),
             evidence: policies.evidence(),
             leave_max: policies.leave_max(),
+            is_hashed,
             policies: [policies, policies_of(query.routed_from)],
         }
     }
@@ -135,7 +142,7 @@ impl<'a> FailoverSettings<'a> {
 }
 
 #[cfg(test)]
-mod fixture;
+pub(super) mod fixture;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]

@@ -20,8 +20,10 @@ pub(super) struct TierInput {
     pub(super) is_remote: bool,
     /// Adjacent tiers with the same number share traffic by weight.
     pub(super) level: usize,
-    /// The index of the first tier with the same key. `steering` applies to those tiers together.
+    /// The index of the first tier that is steered together with it. `steering` applies to the sum of their shares.
     pub(super) locality: usize,
+    /// The index of the first tier in the same region.
+    pub(super) region: usize,
     /// Its weight within its level.
     pub(super) weight: f64,
     /// Its weight within its level if all its endpoints were healthy.
@@ -47,6 +49,7 @@ pub(super) fn compute_shares(tiers: &[TierInput], leave_max: f64) -> Vec<TierSha
         share_max: tier.steering.keep,
         level: tier.level,
         locality: tier.locality,
+        region: tier.region,
         weight: tier.weight,
     };
     let for_sessions = |tier: &TierInput| WeightedTier {

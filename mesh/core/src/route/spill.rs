@@ -28,6 +28,7 @@ pub fn distribute_traffic(tiers: &[TierCapacity]) -> Vec<f64> {
         share_max: 1.0,
         level: at,
         locality: at,
+        region: at,
         weight: 1.0,
     };
     distribute_weighted(&tiers.iter().enumerate().map(on_own_level).collect::<Vec<_>>())
@@ -43,6 +44,8 @@ pub(super) struct WeightedTier {
     /// Fraction of all traffic that the tiers with this `locality` take together, while others can take the rest.
     pub(super) share_max: f64,
     pub(super) locality: usize,
+    /// Tiers with the same number are in one region, and have the same `keep`.
+    pub(super) region: usize,
     /// Adjacent tiers with the same number share traffic by `weight`.
     pub(super) level: usize,
     /// Always positive.
@@ -50,12 +53,13 @@ pub(super) struct WeightedTier {
 }
 
 /// Like [`distribute_traffic`], with weights. What a tier cannot take goes to the healthy tiers of its level, then to
-/// the next levels, then to any tier that has room.
+/// the next levels, then to any tier that has room. Drills apply to the resulting shares.
 pub(super) fn distribute_weighted(tiers: &[WeightedTier]) -> Vec<f64> {
     let mut traffic = TrafficSplit {
         tiers,
         shares: vec![0.0; tiers.len()],
         left: 1.0,
+        is_evacuated: vec![false; tiers.len()],
     };
     let mut capacities = Vec::with_capacity(tiers.len());
     for level in tiers.chunk_by(|one, next| one.level == next.level) {
@@ -64,12 +68,13 @@ pub(super) fn distribute_weighted(tiers: &[WeightedTier]) -> Vec<f64> {
         for (at, tier) in range.clone().zip(level) {
             let part = tier.weight / sum;
             capacities.push((part * tier.can).min(tier.share_max));
-            traffic.give(at, (part * tier.can.min(offered)).min(traffic.room(at)) * tier.keep);
+            traffic.give(at, (part * tier.can.min(offered)).min(traffic.room(at)));
         }
         traffic.fill(range.filter(|at| tiers[*at].can >= 1.0).collect());
     }
     traffic.fill((0..tiers.len()).collect());
     traffic.spread_excess(&capacities);
+    traffic.apply_drills(&capacities);
     traffic.shares
 }
 
@@ -79,6 +84,8 @@ struct TrafficSplit<'a> {
     shares: Vec<f64>,
     /// The fraction of all traffic that no tier has taken yet.
     left: f64,
+    /// The tiers that a drill has been applied to. They take no more traffic.
+    is_evacuated: Vec<bool>,
 }
 
 impl TrafficSplit<'_> {
@@ -99,11 +106,11 @@ impl TrafficSplit<'_> {
         }
     }
 
-    /// Spreads what is left by weight over those of the `open` tiers that have room and no drill.
+    /// Spreads what is left by weight over those of the `open` tiers that have room and are not evacuated.
     fn fill(&mut self, mut open: Vec<usize>) {
         // Each round but the last fills at least one tier.
         for _ in 0..open.len() {
-            open.retain(|at| self.tiers[*at].keep >= 1.0 && self.room(*at) > NEGLIGIBLE_SHARE);
+            open.retain(|at| !self.is_evacuated[*at] && self.room(*at) > NEGLIGIBLE_SHARE);
             let (offered, sum) = (self.left, open.iter().map(|at| self.tiers[*at].weight).sum::<f64>());
             for at in &open {
                 self.give(*at, (offered * self.tiers[*at].weight / sum).min(self.room(*at)));
@@ -114,15 +121,39 @@ impl TrafficSplit<'_> {
         }
     }
 
-    /// Spreads what is left by capacity over tiers without a drill, or else over the evacuated ones.
+    /// Spreads what is left by capacity over the tiers that are not evacuated.
     fn spread_excess(&mut self, capacities: &[f64]) {
-        let tiers = self.tiers;
-        for is_evacuated in [false, true] {
-            let eligible = || (0..tiers.len()).filter(move |at| (tiers[*at].keep < 1.0) == is_evacuated);
-            let (offered, sum) = (self.left, eligible().map(|at| capacities[at]).sum::<f64>());
-            if sum > 0.0 {
-                return eligible().for_each(|at| self.give(at, offered * capacities[at] / sum));
+        let open: Vec<_> = (0..self.tiers.len()).filter(|at| !self.is_evacuated[*at]).collect();
+        let (offered, sum) = (self.left, open.iter().map(|at| capacities[*at]).sum::<f64>());
+        if sum > 0.0 {
+            for at in open {
+                self.give(at, offered * capacities[at] / sum);
             }
+        }
+    }
+
+    /// Evacuates the regions that have a drill, in order of preference. All tiers of a region give up their part at
+    /// once, so that none of them takes what another has given up.
+    fn apply_drills(&mut self, capacities: &[f64]) {
+        let tiers = self.tiers;
+        // Some region must take the traffic. If all have a drill, the smallest drills are ignored.
+        let usable = tiers.iter().zip(capacities).filter(|(_, capacity)| **capacity > 0.0);
+        let keep_max = usable.map(|(tier, _)| tier.keep).fold(0.0, f64::max);
+        for (first, drilled) in tiers.iter().enumerate() {
+            if drilled.keep >= keep_max || self.is_evacuated[first] {
+                continue;
+            }
+            for at in (first..tiers.len()).filter(|at| tiers[*at].region == drilled.region) {
+                self.left += self.shares[at] * (1.0 - drilled.keep);
+                self.shares[at] *= drilled.keep;
+                self.is_evacuated[at] = true;
+            }
+            let mut start = 0;
+            for level in tiers.chunk_by(|one, next| one.level == next.level) {
+                self.fill((start..start + level.len()).collect());
+                start += level.len();
+            }
+            self.spread_excess(capacities);
         }
     }
 }

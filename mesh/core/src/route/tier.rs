@@ -27,6 +27,11 @@ impl TierKey {
         matches!(self, Self::Peer(_))
     }
 
+    /// Whether both tiers are in the same region.
+    pub(super) fn is_in_region_of(&self, other: &Self) -> bool {
+        self == other || !self.is_remote() && !other.is_remote()
+    }
+
     /// Returns the tier of an endpoint at `locality` for a client at `source`.
     #[must_use]
     pub fn for_localities(locality: &Locality, source: &Locality) -> Self {

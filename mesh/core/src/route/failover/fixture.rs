@@ -20,17 +20,17 @@ use crate::{
 };
 
 /// Nearest first.
-pub(super) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
+pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct TestMesh {
-    pub(super) endpoints: Vec<Endpoint>,
-    pub(super) resources: Vec<CatalogResource>,
-    pub(super) ejected: Vec<EndpointId>,
-    pub(super) steering: BTreeMap<TierKey, TierSteering>,
-    pub(super) pinned: Option<RegionId>,
-    pub(super) prefer: Vec<RegionId>,
-    pub(super) client_labels: Labels,
+pub(crate) struct TestMesh {
+    pub(crate) endpoints: Vec<Endpoint>,
+    pub(crate) resources: Vec<CatalogResource>,
+    pub(crate) ejected: Vec<EndpointId>,
+    pub(crate) steering: BTreeMap<TierKey, TierSteering>,
+    pub(crate) pinned: Option<RegionId>,
+    pub(crate) prefer: Vec<RegionId>,
+    pub(crate) client_labels: Labels,
 }
 
 impl HealthObservations for TestMesh {
@@ -58,12 +58,12 @@ fn build_locality(region: &str, zone: &str) -> Locality {
     }
 }
 
-pub(super) fn peer_tier(region: &str) -> TierKey {
+pub(crate) fn peer_tier(region: &str) -> TierKey {
     TierKey::Peer(region.parse().unwrap())
 }
 
 /// An endpoint whose ID is `<region>-<zone>`, with an optional suffix.
-pub(super) fn build_endpoint(id: &str) -> Endpoint {
+pub(crate) fn build_endpoint(id: &str) -> Endpoint {
     let parts: Vec<_> = id.split('-').collect();
     Endpoint {
         id: id.parse().unwrap(),
@@ -83,7 +83,7 @@ pub(super) fn build_endpoint(id: &str) -> Endpoint {
     }
 }
 
-fn build_service(name: &str) -> CatalogResource {
+pub(in crate::route) fn build_service(name: &str) -> CatalogResource {
     CatalogResource::Service(Service {
         name: name.parse().unwrap(),
         ports: vec![Port {
@@ -100,7 +100,7 @@ fn build_service(name: &str) -> CatalogResource {
     })
 }
 
-fn peer_region(name: &str, round_trip_ms: u64) -> [CatalogResource; 2] {
+pub(in crate::route) fn peer_region(name: &str, round_trip_ms: u64) -> [CatalogResource; 2] {
     let gateway = Gateway {
         id: name.parse().unwrap(),
         region: name.parse().unwrap(),
@@ -119,7 +119,7 @@ fn peer_region(name: &str, round_trip_ms: u64) -> [CatalogResource; 2] {
     [CatalogResource::Gateway(gateway), CatalogResource::Region(status)]
 }
 
-pub(super) fn build_update(upserts: Vec<CatalogResource>) -> CatalogUpdate {
+pub(crate) fn build_update(upserts: Vec<CatalogResource>) -> CatalogUpdate {
     CatalogUpdate {
         region: "eu".parse().unwrap(),
         held: Cursor::default(),
@@ -131,7 +131,7 @@ pub(super) fn build_update(upserts: Vec<CatalogResource>) -> CatalogUpdate {
 }
 
 impl TestMesh {
-    pub(super) fn new(ids: &str) -> Self {
+    pub(crate) fn new(ids: &str) -> Self {
         let services = [build_service("pay.shop"), build_service("front.shop")];
         Self {
             endpoints: ids.split_whitespace().map(build_endpoint).collect(),
@@ -140,7 +140,7 @@ impl TestMesh {
         }
     }
 
-    pub(super) fn object(mut self, group: &str, kind: &str, namespace: &str, spec: &Value) -> Self {
+    pub(crate) fn object(mut self, group: &str, kind: &str, namespace: &str, spec: &Value) -> Self {
         let name = format!("object-{}", self.resources.len());
         let metadata = json!({"name": name, "namespace": namespace});
         let body = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": metadata, "spec": spec});
@@ -153,33 +153,33 @@ impl TestMesh {
         self
     }
 
-    pub(super) fn policy(self, namespace: &str, spec: &Value) -> Self {
+    pub(crate) fn policy(self, namespace: &str, spec: &Value) -> Self {
         self.object("isthmus.dev", "FailoverPolicy", namespace, spec)
     }
 
-    pub(super) fn locality_lb(self, setting: &Value) -> Self {
+    pub(crate) fn locality_lb(self, setting: &Value) -> Self {
         let spec = json!({"host": "pay", "trafficPolicy": {"loadBalancer": {"localityLbSetting": setting}}});
         self.object("networking.istio.io", "DestinationRule", "shop", &spec)
     }
 
-    pub(super) fn eject(mut self, ids: &str) -> Self {
+    pub(crate) fn eject(mut self, ids: &str) -> Self {
         self.ejected
             .extend(ids.split(' ').map(|id| EndpointId::parse(id).unwrap()));
         self
     }
 
-    pub(super) fn divert(mut self, tier: TierKey, keep: f64) -> Self {
+    pub(crate) fn divert(mut self, tier: TierKey, keep: f64) -> Self {
         let steering = self.steering.entry(tier).or_default();
         (steering.keep, steering.diverted) = (keep, Some(DegradedCause::Errors));
         self
     }
 
-    pub(super) fn trial(mut self, tier: TierKey, share: f64) -> Self {
+    pub(crate) fn trial(mut self, tier: TierKey, share: f64) -> Self {
         self.steering.entry(tier).or_default().trial_share = share;
         self
     }
 
-    pub(super) fn drill(mut self, region: &str, percent: u8) -> Self {
+    pub(crate) fn drill(mut self, region: &str, percent: u8) -> Self {
         self.resources.push(CatalogResource::Override(TrafficOverride {
             id: region.parse().unwrap(),
             region: region.parse().unwrap(),
@@ -191,12 +191,12 @@ impl TestMesh {
         self
     }
 
-    pub(super) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> View {
         let endpoints = self.endpoints.iter().cloned().map(CatalogResource::from);
         View::default().with_update(build_update(endpoints.chain(self.resources.iter().cloned()).collect()))
     }
 
-    fn with_query<T>(&self, service: &str, answer: impl Fn(&RouteQuery<'_>) -> T) -> T {
+    pub(crate) fn with_query<T>(&self, service: &str, answer: impl Fn(&RouteQuery<'_>) -> T) -> T {
         let view = self.view();
         let source = RouteSource {
             locality: build_locality("eu", "a"),
@@ -219,11 +219,11 @@ impl TestMesh {
         })
     }
 
-    pub(super) fn plan(&self) -> FailoverPlan {
+    pub(crate) fn plan(&self) -> FailoverPlan {
         self.with_query("pay.shop", |query| build_plan(query, self))
     }
 
-    pub(super) fn target(&self, service: &str) -> RouteTarget {
+    pub(crate) fn target(&self, service: &str) -> RouteTarget {
         RouteTarget {
             service: service.parse().unwrap(),
             port: 80,
@@ -234,7 +234,7 @@ impl TestMesh {
         }
     }
 
-    pub(super) fn explain(&self, service: &str) -> RouteExplanation {
+    pub(crate) fn explain(&self, service: &str) -> RouteExplanation {
         let request = SampleRequest::new(service, "", "", []).unwrap();
         let target = self.target(service);
         self.with_query(service, |query| {
@@ -243,7 +243,7 @@ impl TestMesh {
     }
 
     /// Formats the endpoints of `pay.shop` that receive traffic as `id percent`, in order.
-    pub(super) fn shares(&self) -> String {
+    pub(crate) fn shares(&self) -> String {
         let rows = self
             .explain("pay.shop")
             .rows

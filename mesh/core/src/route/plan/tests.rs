@@ -1,3 +1,5 @@
+mod drills;
+
 use std::time::Duration;
 
 use super::*;
@@ -407,9 +409,7 @@ fn failover_drill_shifts_traffic_until_it_expires() {
             .contains("drill moves 100 % away")
     );
     assert_eq!(with(100, NOW.0).shares(), "z 100", "the drill has expired");
-    let half = with(50, NOW.0 + 1).plan();
-    let far: f64 = half.tiers.last().unwrap().share;
-    assert!((0.25..=0.5).contains(&far), "{far}");
+    assert_eq!(with(50, NOW.0 + 1).shares(), "z 50, u 50");
     let mut alone = PlanScenario::with_endpoints(&[("z", "eu/a")]);
     alone.other_resources.push(build_drill("eu", 100, NOW.0 + 1));
     assert_eq!(alone.shares(), "z 100", "nobody else can take it");

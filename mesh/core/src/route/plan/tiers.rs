@@ -108,6 +108,7 @@ impl TierBuilder<'_> {
         let available: f64 = pool().map(|other| weight_of(&other.candidates)).sum();
         let ids = self.weights.keys().filter(|(key, group)| is_in_pool(key, *group));
         let first = |is_like: &dyn Fn(&LocalityTier) -> bool| tiers.iter().position(is_like).unwrap_or(at);
+        let region = first(&|other| other.key.is_in_region_of(&tier.key));
         TierInput {
             // Last-resort capacity is unknown, so the first tiers get all traffic.
             health: match self.level {
@@ -118,7 +119,12 @@ impl TierBuilder<'_> {
             steering: tier.steering,
             is_remote: tier.key.is_remote(),
             level: first(&|other| is_same_level(&other.key, other.group)),
-            locality: first(&|other| other.key == tier.key),
+            locality: if self.settings.is_hashed {
+                region
+            } else {
+                first(&|other| other.key == tier.key)
+            },
+            region,
             weight: tier.group.weight() * weight_of(&tier.candidates) / available,
             session_weight: tier.group.weight() * full_of(tier) / pool().map(full_of).sum::<f64>(),
         }
