@@ -15,7 +15,7 @@ use mesh::{
 };
 use thiserror::Error;
 
-use super::{route::OutboundRoute, route_cache::RouteCache, steering::steered_tier};
+use super::{route::OutboundRoute, route_cache::RouteCache};
 use crate::{
     outbound::{
         policy::traffic_policy::TrafficPolicyState,
@@ -23,7 +23,7 @@ use crate::{
             dial::{TrackedGateway, UpstreamEndpoint},
             endpoint::{LocalityTierMetrics, RouteEndpoint},
             health::{EndpointStats, HealthTracker},
-            load_balancer::{self, LoadBalancer, RouteTier},
+            load_balancer::{LoadBalancer, RouteTier},
             outlier_detection::{self, OutlierDetector},
             pool::EndpointPool,
         },
@@ -136,9 +136,10 @@ impl RouteBuilder {
         steering.set_plan(&plan, view, is_hashed);
         let keeps_retries_in_region = steering.has_errors_everywhere();
         if is_hashed {
-            load_balancer::merge_zone_into_region(&mut plan);
+            plan.merge_zone_into_region();
         }
         let balancer = self.build_balancer(
+            &query,
             &plan,
             algorithm,
             self.endpoint_factory(cache, view, &target, &plan, (policy, outliers)),
@@ -155,6 +156,7 @@ impl RouteBuilder {
             built_from,
             backends,
             level: plan.level,
+            exclusion_reason: super::route::describe_exclusions(&plan),
             balancer,
             can_spill: plan.evidence.capacity && plan.candidates().nth(1).is_some(),
             keeps_retries_in_region,
@@ -166,6 +168,7 @@ impl RouteBuilder {
 
     fn build_balancer(
         &self,
+        query: &RouteQuery<'_>,
         plan: &FailoverPlan,
         algorithm: Option<&LbAlgorithm>,
         mut member: impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint>,
@@ -175,15 +178,11 @@ impl RouteBuilder {
         let limit = if is_hashed { usize::MAX } else { self.endpoints_max };
         let mut members = |candidates| self.limit_candidates(candidates, limit).map(&mut member).collect();
         let reserve = members(&plan.reserve);
+        let absent = is_hashed.then(|| plan.absent_session_owners(query));
+        let mut absent = absent.into_iter().flatten();
         let mut tiers = Vec::new();
         for tier in &plan.tiers {
-            let is_absent =
-                |other: &&RouteCandidate| is_hashed && steered_tier(&other.tier, true) == steered_tier(&tier.key, true);
-            let absent = plan
-                .reserve
-                .iter()
-                .filter(is_absent)
-                .map(|candidate| &*candidate.endpoint);
+            let absent = absent.next().into_iter().flatten();
             tiers.push(RouteTier::new(tier, members(&tier.candidates), absent, algorithm));
         }
         LoadBalancer::new(plan, tiers, reserve)
