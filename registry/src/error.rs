@@ -76,9 +76,9 @@ pub(crate) enum RegistryApiError {
         id: String,
         nearest: String,
     },
-    /// A failover drill would leave services without endpoints.
+    /// A failover drill could not move the traffic of these services, each listed with the reason.
     #[error(
-        "CAPACITY_CHECK_FAILED: only region {region} has ready endpoints of {}; start them elsewhere, or use --force",
+        "CAPACITY_CHECK_FAILED: traffic cannot leave region {region} for {}; fix the cause, or use --force",
         services.join(", ")
     )]
     Capacity { region: String, services: Vec<String> },

@@ -18,7 +18,7 @@ use mesh::{
     runtime::clock,
 };
 use proto::{
-    admin::v1::{ListObjectsRequest, ServiceRow, TrafficRequest},
+    admin::v1::{ListEndpointsRequest, ListObjectsRequest, ReadOptions, ServiceRow, TrafficRequest},
     registry::v1::Endpoint,
 };
 
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     args::AccessCommand,
-    connect::RegistryAdminClient,
+    connect::{RegistryAdminClient, rpc},
     failure::{CliExitCode, CliResult, OrFail},
 };
 
@@ -57,7 +57,7 @@ async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliRes
     let client = context.connect_client().await?;
     let objects = super::objects::fetch_objects(&client, ListObjectsRequest::default()).await?;
     let services = services::fetch_services(&client, client.read_options(), String::new()).await?;
-    let listed = pair_services_with_endpoints(&client, services.services).await?;
+    let listed = pair_services_with_endpoints(&client, client.read_options(), services.services).await?;
     let region = objects.position.unwrap_or_default().region;
     let rows = objects.objects.into_iter().filter(|row| row.region == region);
     let parsed = rows.filter_map(|row| {
@@ -89,11 +89,15 @@ async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliRes
 }
 
 /// Pairs each service with its endpoints. One call lists them all; a registry before 0.3.0 needs a call per service.
-async fn pair_services_with_endpoints(
+pub(super) async fn pair_services_with_endpoints(
     client: &RegistryAdminClient,
+    read: Option<ReadOptions>,
     rows: Vec<ServiceRow>,
 ) -> CliResult<Vec<(ServiceRow, Vec<Endpoint>)>> {
-    let list = async |service: String| CliResult::Ok(services::fetch_endpoints(client, &service).await?.endpoints);
+    let list = async |service: String| {
+        let listed = rpc!(client.list_endpoints(ListEndpointsRequest { read, service })).await?;
+        CliResult::Ok(listed.endpoints)
+    };
     let name = |row: &ServiceRow| {
         row.service
             .as_ref()

@@ -1,6 +1,7 @@
 //! `isthmus drill`: a failover drill, which shifts traffic away from a region on purpose. The shift lasts only while
 //! this command renews its lease, so traffic returns however the command exits.
 
+mod catalog;
 pub(crate) mod guards;
 pub(crate) mod report;
 pub(crate) mod survey;
@@ -9,12 +10,11 @@ use std::{io::IsTerminal, time::Duration};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mesh::{
-    model::View,
+    route,
     runtime::{Shutdown, clock},
 };
 use proto::admin::v1::{
-    Drill, DrillList, EndDrillRequest, ListObjectsRequest, ReadOptions, RenewDrillRequest, ServiceRow,
-    StartDrillRequest,
+    Drill, DrillList, EndDrillRequest, ReadOptions, RenewDrillRequest, ServiceRow, StartDrillRequest,
 };
 use tokio::time::Instant;
 
@@ -24,9 +24,7 @@ use self::{
     survey::{FailoverPrediction, find_services_without_failover},
 };
 use super::{
-    CommandContext,
-    objects::{build_catalog_view, config_object_from_row},
-    services,
+    CommandContext, services,
     top::{
         format_missing_nodes,
         gather::{build_per_callee_query, fetch_traffic},
@@ -36,7 +34,7 @@ use crate::{
     args::{DrillCommand, EvacuateArgs},
     connect::{RegistryAdminClient, rpc},
     daemon,
-    failure::{CliError, CliExitCode, CliResult},
+    failure::{CliError, CliExitCode, CliResult, OrFail},
     render::{TextTable, format_duration, format_millis, print_stderr, saturating_millis},
 };
 
@@ -82,8 +80,13 @@ pub(crate) fn build_drill_table(list: &DrillList) -> TextTable {
     table
 }
 
-/// Predicts which services could not fail over from `region`, as far as the queried region knows.
-pub(crate) async fn predict_failover(client: &RegistryAdminClient, region: &str) -> CliResult<FailoverPrediction> {
+/// Predicts which services could not move `percent` of their traffic out of `region`, as far as the queried region
+/// knows.
+pub(crate) async fn predict_failover(
+    client: &RegistryAdminClient,
+    region: &str,
+    percent: u8,
+) -> CliResult<FailoverPrediction> {
     let listed = services::fetch_services(client, Some(ReadOptions { local: true }), String::new());
     let minute = fetch_traffic(client, build_per_callee_query(Duration::from_secs(60)));
     let (listed, minute) = tokio::try_join!(listed, minute)?;
@@ -95,33 +98,22 @@ pub(crate) async fn predict_failover(client: &RegistryAdminClient, region: &str)
             .with_hint("check the name with `isthmus peer list`, or run the command in that region"));
     }
     let load = minute.by_service();
-    // A region's policies govern only its own clients, and other regions do not know them.
-    let policies = match region == own {
-        true => fetch_failover_policies(client, region).await?,
-        false => View::default(),
-    };
+    let (view, unreachable) = Box::pin(catalog::fetch_routing_view(client, &own, &listed.services)).await?;
+    let predictions =
+        route::predict_evacuation(&view, &region.parse().or_fail()?, percent, &unreachable, clock::wall());
     Ok(FailoverPrediction {
         exported_only: region != own,
-        stuck: find_services_without_failover(&listed.services, &load, region, &policies),
+        stuck: find_services_without_failover(&listed.services, &load, &predictions),
         room: survey::build_capacity_table(&listed.services, &load, region),
         unanswered: minute.unanswered,
     })
 }
 
-async fn fetch_failover_policies(client: &RegistryAdminClient, region: &str) -> CliResult<View> {
-    let request = ListObjectsRequest {
-        kind: "FailoverPolicy".to_owned(),
-        read: Some(ReadOptions { local: true }),
-        ..ListObjectsRequest::default()
-    };
-    let listed = rpc!(client.list_objects(request)).await?;
-    build_catalog_view(region, listed.objects.iter().filter_map(config_object_from_row))
-}
-
 async fn evacuate_region(context: &CommandContext, args: EvacuateArgs) -> CliResult {
     let region = &args.region;
     if args.dry_run {
-        let survey = predict_failover(&context.connect_client().await?, region).await?;
+        let percent = u8::try_from(args.percent).unwrap_or(100);
+        let survey = predict_failover(&context.connect_client().await?, region, percent).await?;
         let none = format!("the other regions can take over all services of {region}");
         let mut text = survey::build_failover_problem_table(&survey.stuck).render_or(&none)
             + &format_missing_nodes(&survey.unanswered);

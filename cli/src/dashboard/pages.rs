@@ -148,7 +148,7 @@ pub(super) async fn render_request_page(client: &RegistryAdminClient, id: &str) 
 pub(super) async fn render_region_page(client: &RegistryAdminClient) -> CliResult<Markup> {
     let status = status::fetch_status(client).await?;
     let own = status.position.clone().unwrap_or_default().region;
-    let mut survey = drill::predict_failover(client, &own).await?;
+    let mut survey = drill::predict_failover(client, &own, 100).await?;
     survey.room.retain_matching("", ROWS_MAX);
     let mut stuck = drill::survey::build_failover_problem_table(&survey.stuck);
     stuck.retain_matching("", ROWS_MAX);

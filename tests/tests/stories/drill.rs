@@ -85,6 +85,24 @@ async fn slo_violation_aborts_failover_drill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drill_is_rejected_if_a_policy_excludes_the_other_regions() {
+    let (world, _sidecars) = start_two_regions().await;
+    let west = world.west_region();
+    let policy = json!({
+        "apiVersion": "isthmus.dev/v1", "kind": "FailoverPolicy",
+        "metadata": {"name": "local", "namespace": "shop"}, "spec": {"localOnly": true},
+    });
+    west.connect_admin().await.apply_objects(&[policy]).await;
+    let problem = "FailoverPolicy shop/local excludes the other regions";
+    eventually("the dry run names the policy", async || {
+        check_output_line(west, "drill evacuate --region west --dry-run", &["pay.shop", problem])
+    })
+    .await;
+    let (code, _, notes) = run_evacuation_drill(west, "--for 1s").await;
+    assert!(code != 0 && notes.contains("CAPACITY_CHECK_FAILED") && notes.contains(problem));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fallback_does_not_hide_failing_target_region() {
     let (world, [_here, there, web]) = start_two_regions().await;
     there.application.as_ref().unwrap().fail_every_nth(1);

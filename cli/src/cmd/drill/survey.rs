@@ -1,12 +1,9 @@
-//! Predicts whether other regions could take over a region's services. Deterministic, no I/O.
+//! Reports which of a region's services other regions could not take over. Deterministic, no I/O.
 
 use std::collections::BTreeMap;
 
-use mesh::{
-    model::{RegionId, ServiceName, View},
-    route::FailoverPolicies,
-};
-use proto::admin::v1::{ServicePlace, ServiceRow};
+use mesh::{model::ServiceName, route::EvacuationPrediction};
+use proto::admin::v1::ServiceRow;
 use serde::Serialize;
 
 use crate::{
@@ -36,50 +33,42 @@ pub(crate) struct FailoverPrediction {
     pub(crate) unanswered: Vec<String>,
 }
 
-/// The services that other regions cannot take over, busiest first. `load` is each service's measured traffic,
-/// and `policies` holds the region's FailoverPolicies.
+/// The services that other regions cannot take over, busiest first. `load` is each service's measured traffic.
 pub(crate) fn find_services_without_failover(
     services: &[ServiceRow],
     load: &BTreeMap<String, TrafficStats>,
-    region: &str,
-    policies: &View,
+    predictions: &BTreeMap<ServiceName, EvacuationPrediction>,
 ) -> Vec<ServiceWithoutFailover> {
-    let mut stuck = Vec::new();
-    for row in services {
-        let Some(service) = &row.service else { continue };
-        let ready = row.places.iter().filter(|place| place.ready > 0);
-        let (here, mut others): (Vec<_>, Vec<_>) = ready.partition(|place| place.region == region);
-        if here.is_empty() {
-            continue;
-        }
-        let name = format_service_name(service);
-        let requests = load.get(&name).map_or(0.0, |measured| measured.rate);
-        let policies = ServiceName::parse(&name).map(|name| FailoverPolicies::for_service(policies, &name));
-        let policies = policies.unwrap_or_default();
-        let excluded_by = |place: &&ServicePlace| policies.excluded_by(&RegionId::parse(&place.region).ok()?);
-        let excluding = others.iter().find_map(excluded_by);
-        others.retain(|place| excluded_by(place).is_none());
-        let capacity: u64 = others.iter().map(|place| place.capacity_rps).sum();
-        let problem = if let Some(policy) = excluding.filter(|_| others.is_empty()) {
-            format!("{policy} excludes the other regions")
-        } else if others.is_empty() {
-            format!("only {region} has ready endpoints")
-        } else if policies.leave_max() < 1.0 {
-            let percent = policies.leave_max() * 100.0;
-            format!("a FailoverPolicy lets at most {percent:.0} % leave while {region} has a healthy endpoint")
-        } else if others.iter().all(|place| place.capacity_rps > 0) && (capacity as f64) < requests {
-            format!("the other regions can serve {capacity} requests/s, including their own traffic")
-        } else {
-            continue;
-        };
-        stuck.push(ServiceWithoutFailover {
-            service: name,
-            requests_per_second: requests,
-            problem,
-        });
-    }
+    let find_problem = |row: &ServiceRow| {
+        let service = format_service_name(row.service.as_ref()?);
+        let prediction = predictions.get(&ServiceName::parse(&service).ok()?)?;
+        let requests_per_second = load.get(&service).map_or(0.0, |measured| measured.rate);
+        let problem = prediction.problem.clone();
+        Some(ServiceWithoutFailover {
+            problem: problem.or_else(|| describe_capacity_shortage(row, prediction, requests_per_second))?,
+            service,
+            requests_per_second,
+        })
+    };
+    let mut stuck: Vec<_> = services.iter().filter_map(find_problem).collect();
     stuck.sort_by(|one, other| other.requests_per_second.total_cmp(&one.requests_per_second));
     stuck
+}
+
+/// Compares the requests that other regions would get with their capacity, if all of them declare one.
+fn describe_capacity_shortage(
+    row: &ServiceRow,
+    prediction: &EvacuationPrediction,
+    requests_per_second: f64,
+) -> Option<String> {
+    let declared = prediction.remote_shares.keys().map(|region| {
+        let place = row.places.iter().find(|place| place.region == region.as_str())?;
+        Some(place.capacity_rps).filter(|declared| *declared > 0)
+    });
+    let capacity = declared.sum::<Option<u64>>()?;
+    let needed = requests_per_second * prediction.remote_shares.values().sum::<f64>();
+    ((capacity as f64) < needed)
+        .then(|| format!("the other regions can serve {capacity} requests/s, including their own traffic"))
 }
 
 /// Each active service's load next to the other regions' capacity, busiest first.
@@ -119,12 +108,61 @@ pub(crate) fn build_failover_problem_table(stuck: &[ServiceWithoutFailover]) -> 
 
 #[cfg(test)]
 mod tests {
-    use mesh::model::{ConfigObject, ObjectId, Timestamp};
-    use proto::registry::v1::Service;
-    use serde_json::json;
+    use std::collections::BTreeSet;
+
+    use mesh::model::{CatalogResource, CatalogUpdate, Cursor, Endpoint, EndpointState, Gateway, Timestamp, View};
+    use proto::{
+        admin::v1::ServicePlace,
+        registry::v1::{self as pb, Service},
+    };
 
     use super::*;
-    use crate::cmd::objects::build_catalog_view;
+
+    /// Predicts a drill of `eu`, with one endpoint and a gateway in each ready place of `services`.
+    fn list_problems(services: &[ServiceRow], load: &BTreeMap<String, TrafficStats>, percent: u8) -> Vec<String> {
+        let mut upserts = Vec::new();
+        for row in services {
+            let name = &row.service.as_ref().unwrap().name;
+            for place in row.places.iter().filter(|place| place.ready > 0) {
+                let endpoint = Endpoint::try_from(pb::Endpoint {
+                    id: format!("{name}-{}", place.region),
+                    service: name.clone(),
+                    namespace: "shop".into(),
+                    region: place.region.clone(),
+                    cluster: place.region.clone(),
+                    zone: "a".into(),
+                    address: "10.0.0.1".into(),
+                    inbound_port: 15006,
+                    state: pb::EndpointState::Ready.into(),
+                    spiffe_id: "spiffe://td/ns/shop/sa/pay".into(),
+                    ports: vec![80],
+                    ..pb::Endpoint::default()
+                })
+                .unwrap();
+                upserts.push(CatalogResource::Gateway(Gateway {
+                    id: place.region.parse().unwrap(),
+                    region: endpoint.locality.region.clone(),
+                    cluster: endpoint.cluster.clone(),
+                    address: "192.0.2.1:15443".into(),
+                    state: EndpointState::Ready,
+                    identity: endpoint.identity.clone(),
+                }));
+                upserts.push(endpoint.into());
+            }
+        }
+        let view = View::default().with_update(CatalogUpdate {
+            region: "eu".parse().unwrap(),
+            held: Cursor::default(),
+            full: true,
+            upserts,
+            removed: Vec::new(),
+            committed_at: None,
+        });
+        let region = view.region().unwrap();
+        let predictions = mesh::route::predict_evacuation(&view, region, percent, &BTreeSet::new(), Timestamp(0));
+        let table = build_failover_problem_table(&find_services_without_failover(services, load, &predictions));
+        table.rows().iter().map(|row| row.join(" ")).collect()
+    }
 
     fn build_test_service(name: &str, places: &[(&str, u32, u64)]) -> ServiceRow {
         let place = |(region, ready, capacity_rps): &(&str, u32, u64)| ServicePlace {
@@ -165,47 +203,9 @@ mod tests {
             .map(|row| row.join(" "))
             .collect();
         assert_eq!(rooms, ["tight.shop 50.0 2 3 40/s", "safe.shop 50.0 2 3 not declared"]);
-        let table = build_failover_problem_table(&find_services_without_failover(
-            &services,
-            &load,
-            "eu",
-            &View::default(),
-        ));
-        let rows: Vec<_> = table.rows().iter().map(|row| row.join(" ")).collect();
-        assert_eq!(
-            rows,
-            [
-                "tight.shop 50.0 the other regions can serve 40 requests/s, including their own traffic",
-                "alone.shop 0.0 only eu has ready endpoints"
-            ]
-        );
-    }
-
-    #[test]
-    fn failover_policy_can_prevent_a_takeover() {
-        let services = [build_test_service("pay", &[("eu", 2, 0), ("us", 2, 0), ("ap", 2, 0)])];
-        for (spec, expected) in [
-            (json!({"deniedRegions": ["us"]}), None),
-            (
-                json!({"localOnly": true}),
-                Some("FailoverPolicy shop/all excludes the other regions"),
-            ),
-            (
-                json!({"maxRemotePercent": 20}),
-                Some("a FailoverPolicy lets at most 20 % leave while eu has a healthy endpoint"),
-            ),
-        ] {
-            let body = json!({"apiVersion": "isthmus.dev/v1", "kind": "FailoverPolicy",
-                "metadata": {"name": "all", "namespace": "shop"}, "spec": spec});
-            let policy = ConfigObject {
-                id: ObjectId::new("FailoverPolicy", "shop".parse().unwrap(), "all", "eu".parse().unwrap()).unwrap(),
-                body: body.to_string().into(),
-                created_at: Timestamp(0),
-                generation: 1,
-            };
-            let view = build_catalog_view("eu", [policy].into_iter()).unwrap();
-            let gaps = find_services_without_failover(&services, &BTreeMap::new(), "eu", &view);
-            assert_eq!(gaps.first().map(|gap| gap.problem.as_str()), expected, "{spec}");
-        }
+        let tight = "tight.shop 50.0 the other regions can serve 40 requests/s, including their own traffic";
+        let alone = "alone.shop 0.0 only eu has ready endpoints";
+        assert_eq!(list_problems(&services, &load, 100), [tight, alone]);
+        assert_eq!(list_problems(&services, &load, 50), [alone]);
     }
 }

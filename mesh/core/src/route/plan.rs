@@ -1,15 +1,20 @@
 //! Builds the failover plan for one service port: candidate endpoints by locality tier, and the reasons for excluding
 //! the rest. Deterministic, no I/O.
 
+mod evacuation;
 mod groups;
+mod sessions;
 mod tiers;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Serialize, Serializer};
 
-pub use self::groups::EndpointGroup;
 use self::tiers::{TierBuilder, TierId, TierWeight};
+pub use self::{
+    evacuation::{EvacuationPrediction, predict_evacuation},
+    groups::EndpointGroup,
+};
 use super::{
     ClientAttributes, EvidenceKinds, HealthObservations, HealthState, TierKey, TierSteering, eject::FailureKind,
     failover::FailoverSettings,

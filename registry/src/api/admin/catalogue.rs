@@ -23,15 +23,7 @@ impl AdminHandler {
         let state = &reading.state;
         let is_selected = |name: &ServiceName| namespace.as_ref().is_none_or(|it| it == name.namespace());
         let services = state.services().filter(|service| is_selected(&service.name));
-        let is_lost = |region: &RegionId| !self.parts.federation.status(region).connected;
-        let lost = state.peers().map(|peer| peer.record.region.clone()).filter(is_lost);
-        let lost: BTreeSet<_> = lost.collect();
-        // Proxy ejections are needed only for disconnected peer regions; connected ones report readiness themselves.
-        let ejected = if lost.is_empty() {
-            EjectionCounts::default()
-        } else {
-            self.collect_ejections(state, "").await
-        };
+        let (lost, ejected) = self.find_unreachable_targets(state).await;
         let row = |service: mesh::model::Service| {
             let places = count_endpoints_by_region(state, &service.name, (&lost, &ejected));
             pb::ServiceRow {
@@ -46,6 +38,20 @@ impl AdminHandler {
             services: services.map(row).collect(),
             position: Some(reading.position),
         })
+    }
+
+    /// Returns the disconnected peer regions and what local proxies have ejected, for [`is_endpoint_reachable`].
+    pub(super) async fn find_unreachable_targets(&self, state: &CatalogState) -> (BTreeSet<RegionId>, EjectionCounts) {
+        let is_lost = |region: &RegionId| !self.parts.federation.status(region).connected;
+        let lost = state.peers().map(|peer| peer.record.region.clone()).filter(is_lost);
+        let lost: BTreeSet<_> = lost.collect();
+        // Proxy ejections are needed only for disconnected peer regions; connected ones report readiness themselves.
+        let ejected = if lost.is_empty() {
+            EjectionCounts::default()
+        } else {
+            self.collect_ejections(state, "").await
+        };
+        (lost, ejected)
     }
 
     pub(crate) async fn list_endpoints(&self, request: pb::ListEndpointsRequest) -> ApiResult<pb::EndpointList> {
@@ -122,7 +128,11 @@ type UnreachableTargets<'a> = (&'a BTreeSet<RegionId>, &'a EjectionCounts);
 
 /// Whether the endpoint is reachable from this region. A disconnected region cannot report readiness, so local
 /// ejections are used instead.
-fn is_endpoint_reachable(state: &CatalogState, endpoint: &Endpoint, (lost, ejected): UnreachableTargets<'_>) -> bool {
+pub(super) fn is_endpoint_reachable(
+    state: &CatalogState,
+    endpoint: &Endpoint,
+    (lost, ejected): UnreachableTargets<'_>,
+) -> bool {
     let is_up = |standing| matches!(standing, HealthState::Up);
     let mut gateways = state.gateways().filter(|gateway| gateway.cluster == endpoint.cluster);
     !lost.contains(&endpoint.locality.region)

@@ -1,16 +1,16 @@
 //! Failover drills. A drill is a leased routing override, so it ends in all regions if its client stops renewing it.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use mesh::model::{EndpointState, OverrideId, RegionId, ServiceName, TrafficOverride};
+use mesh::{
+    model::{OverrideId, RegionId, TrafficOverride},
+    route,
+};
 use proto::admin::v1 as pb;
 
-use super::{AdminHandler, lookup, saturate_to_u64};
+use super::{AdminHandler, catalogue::is_endpoint_reachable, lookup, saturate_to_u64};
 use crate::{
-    api::fields::{invalid_field, to_strings},
+    api::fields::invalid_field,
     catalog::{CatalogCommand, CatalogState, CommandReply, FailoverDrill},
     context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
@@ -50,7 +50,7 @@ impl AdminHandler {
             lookup::require_peer(&state, &region)?;
         }
         if !request.force {
-            check_failover_capacity(&state, &region)?;
+            self.check_evacuation(&state, &region, percent).await?;
         }
         let now = self.parts.now();
         let ends_at = now.plus(length);
@@ -104,6 +104,29 @@ impl AdminHandler {
         drills.into_values().collect()
     }
 
+    /// Rejects a drill that could not move any traffic of some service.
+    async fn check_evacuation(&self, state: &CatalogState, region: &RegionId, percent: u8) -> ApiResult<()> {
+        let (lost, ejected) = self.find_unreachable_targets(state).await;
+        let unreachable = state
+            .all_endpoints()
+            .filter(|endpoint| !is_endpoint_reachable(state, endpoint, (&lost, &ejected)));
+        let unreachable = unreachable.map(|endpoint| endpoint.id.clone()).collect();
+        let view = self.parts.views.load();
+        let predictions = route::predict_evacuation(&view, region, percent, &unreachable, self.parts.now());
+        let blocked = predictions.into_iter().filter(|(_, it)| it.is_blocked());
+        let blocked = blocked.filter_map(|(service, it)| Some(format!("{service} ({})", it.problem?)));
+        let mut services: Vec<_> = blocked.collect();
+        if services.is_empty() {
+            return Ok(());
+        }
+        if services.len() > NAMED_MAX {
+            let unnamed = services.split_off(NAMED_MAX).len();
+            services.push(format!("{unnamed} more"));
+        }
+        let region = region.to_string();
+        Err(RegistryApiError::Capacity { region, services })
+    }
+
     async fn commit_drill(&self, command: CatalogCommand) -> ApiResult<pb::Drill> {
         match self.propose(command).await?.reply {
             CommandReply::Drill(drill) => Ok(drill_to_proto(&drill)),
@@ -129,63 +152,5 @@ fn override_to_proto(order: &TrafficOverride) -> pb::Drill {
         ends_at_ms: order.expires_at.0,
         lease_ms: 0,
         reason: order.reason.clone(),
-    }
-}
-
-/// Rejects evacuating a region that has the only ready endpoints of some service.
-fn check_failover_capacity(state: &CatalogState, region: &RegionId) -> ApiResult<()> {
-    let ready = state
-        .all_endpoints()
-        .filter(|endpoint| endpoint.state == EndpointState::Ready)
-        .map(|endpoint| (&endpoint.service, &endpoint.locality.region));
-    let alone = find_single_region_services(ready, region);
-    if alone.is_empty() {
-        return Ok(());
-    }
-    let mut services = to_strings(alone.iter().take(NAMED_MAX));
-    if alone.len() > NAMED_MAX {
-        services.push(format!("{} more", alone.len() - NAMED_MAX));
-    }
-    let region = region.to_string();
-    Err(RegistryApiError::Capacity { region, services })
-}
-
-/// The services whose ready endpoints are all in `region`. Pure.
-fn find_single_region_services<'a>(
-    ready: impl Iterator<Item = (&'a ServiceName, &'a RegionId)>,
-    region: &RegionId,
-) -> BTreeSet<&'a ServiceName> {
-    let (mut inside, mut outside) = (BTreeSet::new(), BTreeSet::new());
-    for (service, place) in ready {
-        let side = if place == region { &mut inside } else { &mut outside };
-        side.insert(service);
-    }
-    inside.difference(&outside).copied().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn finds_services_that_exist_in_only_one_region() {
-        let service = |name| ServiceName::parse(name).expect("valid");
-        let region = |name| RegionId::parse(name).expect("valid");
-        let ready = [
-            (service("pay.shop"), region("eu")),
-            (service("pay.shop"), region("us")),
-            (service("cart.shop"), region("eu")),
-            (service("news.shop"), region("us")),
-        ];
-        let pairs = || ready.iter().map(|(service, region)| (service, region));
-        assert_eq!(
-            find_single_region_services(pairs(), &region("eu")),
-            [&service("cart.shop")].into()
-        );
-        assert_eq!(
-            find_single_region_services(pairs(), &region("us")),
-            [&service("news.shop")].into()
-        );
-        assert!(find_single_region_services(pairs(), &region("ap")).is_empty());
     }
 }
