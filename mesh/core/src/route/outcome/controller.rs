@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     compare::{Comparison, SLOW_FACTOR},
     diversion::{Diversion, HOLD_MAX},
-    symptom::{Symptom, detect_delay, detect_errors, loss_rate},
+    symptom::{Symptom, detect_delay, detect_errors, has_spillover, loss_rate},
     trial::{Trial, TrialCooldown},
     window::{AttemptSample, samples_since, success_latency},
 };
@@ -144,6 +144,7 @@ impl OutcomeController {
             let share: f64 = self.tiers.values().map(|tier| tier.steering.trial_share).sum();
             trial.requests += share * rate * elapsed.as_secs_f64();
         }
+        self.probe_spillover_tiers(&merged, now);
         self.update_baseline(&merged, elapsed, now);
         events
     }
@@ -220,8 +221,8 @@ impl OutcomeController {
         config: &OutcomeConfig,
         now: MonotonicTime,
     ) -> Option<Symptom> {
-        let is_usable = (alternative.rank > subject.rank
-            || alternative.rank < subject.rank && subject.evidence.has_share)
+        let is_usable = !subject.samples.is_empty()
+            && (alternative.rank > subject.rank || alternative.rank < subject.rank && subject.evidence.has_share)
             && alternative.evidence.is_available
             && !self.is_diverted(alternative)
             && !self.is_diverted(subject);
@@ -270,10 +271,11 @@ impl OutcomeController {
         let since = now.saturating_sub(REFERENCE_WINDOW);
         let recent = serving.iter().filter(|_| !diverted.is_empty());
         let reference = merge_by_start(recent.map(|tier| samples_since(&tier.samples, since)));
+        let is_spilling = !diverted.is_empty() && is_any_shedding(tiers, now);
         for tier in tiers {
             let state = self.state(tier);
             // Nearer tiers take all requests, so there are none to probe with and the verdict would become stale.
-            let is_unused = tier.evidence.is_available && !tier.evidence.has_share;
+            let is_unused = tier.evidence.is_available && !tier.evidence.has_share && !is_spilling;
             if let Some(diversion) = &mut state.diversion
                 && (diversion.probe(&tier.samples, &reference, probe_share, now) || is_unused)
                 && !diversion.is_held_down(now)
@@ -287,6 +289,16 @@ impl OutcomeController {
                 (None, Some(restored_at)) => config.pace.fraction_at(now.saturating_sub(restored_at)),
                 (None, None) => 1.0,
             };
+        }
+    }
+
+    /// Sends probes as trial requests to the diverted tiers that have no share, but would get spillover if restored.
+    fn probe_spillover_tiers(&mut self, tiers: &[MergedTier<'_>], now: MonotonicTime) {
+        for tier in tiers.iter().filter(|tier| !tier.evidence.has_share) {
+            if self.is_diverted(tier) && is_any_shedding(tiers, now) {
+                let steering = &mut self.state(tier).steering;
+                steering.trial_share = steering.keep;
+            }
         }
     }
 
@@ -436,6 +448,11 @@ impl OutcomeController {
         let weight = elapsed.div_duration_f64(time_constant).min(1.0);
         self.baseline = Some(baseline.mul_f64(1.0 - weight) + observed.mul_f64(weight));
     }
+}
+
+fn is_any_shedding(tiers: &[MergedTier<'_>], now: MonotonicTime) -> bool {
+    let mut endpoints = tiers.iter().flat_map(|tier| &tier.evidence.endpoints);
+    endpoints.any(|(_, samples)| has_spillover(samples, now))
 }
 
 fn merge_by_start<'a>(windows: impl Iterator<Item = &'a [AttemptSample]>) -> Vec<AttemptSample> {

@@ -26,6 +26,8 @@ const ABANDONED_WINDOW: Duration = Duration::from_secs(10);
 /// For this long after a server's proxy has shed a request, latency is left to its concurrency limit. Diverting the
 /// whole tier would waste its capacity.
 const SHEDDING_WINDOW: Duration = Duration::from_secs(5);
+/// For this long after a request was shed, more are expected to spill over to tiers that have no share.
+const SPILLOVER_WINDOW: Duration = Duration::from_secs(15);
 
 /// An unusual number of failed or late requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -102,6 +104,12 @@ pub(super) fn detect_delay(samples: &[AttemptSample], deadline: Duration, now: M
         bad_rate: count.bad_rate(),
         since,
     })
+}
+
+/// Whether a server's proxy has recently returned one of these requests, which the client then sent elsewhere.
+pub(super) fn has_spillover(samples: &[AttemptSample], now: MonotonicTime) -> bool {
+    let recent = samples_since(samples, now.saturating_sub(SPILLOVER_WINDOW));
+    recent.iter().any(|sample| sample.outcome == AttemptOutcome::Shed)
 }
 
 fn is_abnormal(count: OutcomeCount) -> bool {

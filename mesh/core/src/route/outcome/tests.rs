@@ -111,8 +111,9 @@ fn simulate(
             windows[request.tier][request.endpoint].finish(id, outcome, Duration::from_millis(due));
         }
         let now = Duration::from_millis(ms);
-        if random.f64() < rate / 100.0 {
-            let (tier, endpoint) = (pick_tier(&controller, &mut random), random.usize(..ENDPOINTS));
+        let mut next_tier = (random.f64() < rate / 100.0).then(|| pick_tier(&controller, &mut random));
+        while let Some(tier) = next_tier {
+            let endpoint = random.usize(..ENDPOINTS);
             let request = SimRequest {
                 ms,
                 tier,
@@ -125,6 +126,8 @@ fn simulate(
             };
             pending.push((ms + latency, request, windows[tier][endpoint].begin(now), outcome));
             run.requests.push((request, outcome));
+            let takes_spillover = |farther: &usize| controller.steering(&tier_key(*farther)).diverted.is_none();
+            next_tier = (tier + 1..3).find(|farther| outcome == AttemptOutcome::Shed && takes_spillover(farther));
         }
         if ms % 250 == 0 {
             let evidence = [0, 1, 2].map(|tier| TierEvidence {
@@ -399,6 +402,26 @@ fn partly_failing_tier_is_used_again_when_the_others_hang() {
             _ => FAST,
         });
         assert!(run.failed(40_000) <= 0.2, "{} {:?}", run.failed(40_000), run.events);
+    }
+}
+
+#[test]
+fn broken_tier_gets_no_spillover_until_it_recovers() {
+    const RECOVERY_MS: u64 = 40_000;
+    for broken in [HANG, ERROR] {
+        let run = simulate(0, 100.0, 80, TIMEOUT_MS, |request| match request.tier {
+            0 if request.ms > ONSET_MS && request.random < 0.3 => (1, AttemptOutcome::Shed),
+            1 if request.ms < RECOVERY_MS => broken,
+            _ => FAST,
+        });
+        let is_restored_once = matches!(
+            &run.events[..],
+            [
+                (_, OutcomeEvent::Diverted(..)),
+                (RECOVERY_MS.., OutcomeEvent::Restored(_))
+            ]
+        );
+        assert!(is_restored_once, "{:?}", run.events);
     }
 }
 
