@@ -22,6 +22,8 @@ pub mod rendezvous;
 mod review;
 mod sample_request;
 mod shares;
+#[cfg(test)]
+mod simulation;
 mod spill;
 mod table;
 mod tier;

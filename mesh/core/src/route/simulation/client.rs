@@ -1,0 +1,336 @@
+//! Models one route of a client's proxy around the real plan, controller and outlier detection. It mirrors the proxy's
+//! `RouteSteering` and `LoadBalancer`, without hashing, and picks endpoints by weight alone.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use super::scenario::{Fault, REGIONS, REPLICAS, endpoint_index, region_id};
+use crate::{
+    model::{EndpointId, Locality, Timestamp},
+    route::{
+        ClientAttributes, DegradedCause, EvidenceKinds, FailoverPlan, HealthObservations, HealthState, RampConfig,
+        RankReason, RouteCandidate, RouteQuery, RouteSource, TierKey, TierSteering, build_plan,
+        eject::{EjectionConfig, FailureKind, MonotonicTime, OutlierDetector},
+        outcome::{
+            AttemptOutcome, OutcomeConfig, OutcomeController, OutcomeEvent, OutcomeWindow, SampleId, TierEvidence,
+        },
+    },
+    view::View,
+};
+
+/// The proxy's constants of the same names.
+const ACTIVE_TIME: Duration = Duration::from_secs(10);
+const IDLE_TIME: Duration = Duration::from_secs(120);
+const SPILLOVER_ATTEMPTS_PER_TIER: usize = 2;
+
+/// What the client's proxy gets for one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AttemptResult {
+    Success,
+    ServerError,
+    Shed,
+    Refused,
+    TimedOut,
+}
+
+/// A tier of the current plan.
+struct PlannedTier {
+    share: f64,
+    is_diverted: bool,
+    /// Endpoint indexes and weights.
+    members: Vec<(usize, f64)>,
+}
+
+impl PlannedTier {
+    fn choose(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
+        let untried = || self.members.iter().filter(|(endpoint, _)| !tried.contains(endpoint));
+        let mut draw = random.f64() * untried().map(|(_, weight)| weight).sum::<f64>();
+        let drawn = untried().find(|(_, weight)| {
+            draw -= weight;
+            draw <= 0.0
+        });
+        drawn.map(|(endpoint, _)| *endpoint)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct ClientProxy {
+    region: usize,
+    controller: OutcomeController,
+    /// By endpoint index, like `detectors` and `health`.
+    windows: Vec<OutcomeWindow>,
+    /// A bit for each window that has changed since it was copied to `evidence`.
+    changed_windows: u32,
+    detectors: Vec<OutlierDetector>,
+    /// Empty while all endpoints are up.
+    health: Vec<HealthState>,
+    tiers: Vec<PlannedTier>,
+    reserve: Vec<usize>,
+    evidence: Vec<TierEvidence>,
+    evidence_kinds: EvidenceKinds,
+    /// The steering of each tier of `evidence` when the plan was built.
+    planned_steering: Vec<TierSteering>,
+    pub(super) is_plan_stale: bool,
+    /// Requests since the rate was last updated, and when that was.
+    new_requests: u32,
+    rate_updated_at: MonotonicTime,
+    requests_per_second: f64,
+}
+
+impl HealthObservations for ClientProxy {
+    fn endpoint(&self, id: &EndpointId) -> HealthState {
+        self.health.get(endpoint_index(id)).copied().unwrap_or_default()
+    }
+
+    fn steering(&self, tier: &TierKey) -> TierSteering {
+        self.controller.steering(tier)
+    }
+}
+
+impl ClientProxy {
+    pub(super) fn new(region: usize) -> Self {
+        Self {
+            region,
+            windows: vec![OutcomeWindow::default(); REGIONS * REPLICAS],
+            detectors: vec![OutlierDetector::default(); REGIONS * REPLICAS],
+            is_plan_stale: true,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn count_request(&mut self) {
+        self.new_requests += 1;
+    }
+
+    /// Whether the plan sends all requests to the proxy's own region.
+    pub(super) fn is_all_local(&self) -> bool {
+        let is_local = |tier: &&PlannedTier| tier.members[0].0 / REPLICAS == self.region;
+        self.tiers.iter().find(is_local).is_some_and(|tier| tier.share > 0.9999)
+    }
+
+    /// Picks the endpoint for a first attempt, or for a retry after a refused connection.
+    pub(super) fn pick(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
+        let mut draw = random.f64();
+        let drawn = self.tiers.iter().find(|tier| {
+            draw -= tier.share;
+            draw < 0.0
+        });
+        let drawn = drawn.filter(|tier| tried.is_empty() || !tier.is_diverted);
+        let serving = self.tiers.iter().filter(|tier| !tier.is_diverted);
+        let mut tiers = drawn.into_iter().chain(serving).chain(&self.tiers);
+        let found = tiers.find_map(|tier| tier.choose(tried, random));
+        found.or_else(|| self.reserve.iter().copied().find(|endpoint| !tried.contains(endpoint)))
+    }
+
+    /// Picks the endpoint for a request that was shed: in the nearest tier that is neither full nor diverted.
+    pub(super) fn pick_spillover(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
+        let has_room = |tier: &&PlannedTier| {
+            let attempts = tier.members.iter().filter(|(endpoint, _)| tried.contains(endpoint));
+            !tier.is_diverted && attempts.count() < SPILLOVER_ATTEMPTS_PER_TIER
+        };
+        let mut tiers = self.tiers.iter().filter(has_room);
+        tiers.find_map(|tier| tier.choose(tried, random))
+    }
+
+    /// Samples every attempt, since the simulated rates are below the proxy's sampling rate.
+    pub(super) fn begin_attempt(&mut self, endpoint: usize, now: MonotonicTime) -> SampleId {
+        self.changed_windows |= 1 << endpoint;
+        self.windows[endpoint].begin(now)
+    }
+
+    pub(super) fn finish_attempt(
+        &mut self,
+        (endpoint, sample, began): (usize, SampleId, MonotonicTime),
+        result: AttemptResult,
+        now: MonotonicTime,
+    ) {
+        let outcome = match result {
+            AttemptResult::Success => {
+                self.detectors[endpoint].record_success();
+                self.detectors[endpoint].record_last_resort_success(now, began, &RampConfig::default());
+                AttemptOutcome::Succeeded
+            }
+            AttemptResult::ServerError => {
+                if !self.controller.has_errors_everywhere() {
+                    self.record_failure(endpoint, FailureKind::Errors, now);
+                }
+                AttemptOutcome::Failed
+            }
+            AttemptResult::Refused => {
+                // As if the region's gateway were ejected.
+                let first = endpoint - endpoint % REPLICAS;
+                (first..first + REPLICAS).for_each(|endpoint| self.record_failure(endpoint, FailureKind::Connect, now));
+                AttemptOutcome::Ignored
+            }
+            AttemptResult::Shed => AttemptOutcome::Shed,
+            AttemptResult::TimedOut => AttemptOutcome::Abandoned,
+        };
+        self.changed_windows |= 1 << endpoint;
+        self.windows[endpoint].finish(sample, outcome, now);
+    }
+
+    /// Runs the proxy's periodic work, and returns the controller's decisions.
+    pub(super) fn tick(&mut self, view: &View, faults: &[Option<Fault>], now: MonotonicTime) -> Vec<OutcomeEvent> {
+        if !self.health.is_empty() {
+            self.probe_ejected(faults, now);
+        }
+        self.update_rate(now);
+        let idle = now - self.rate_updated_at;
+        if self.evidence.is_empty() || idle > IDLE_TIME || idle > ACTIVE_TIME && self.controller.is_settled() {
+            return Vec::new();
+        }
+        self.refresh_plan(view);
+        self.copy_changed_windows();
+        let config = OutcomeConfig {
+            evidence: self.evidence_kinds,
+            pace: RampConfig::default(),
+        };
+        let events = self
+            .controller
+            .update(&self.evidence, self.requests_per_second, &config, now);
+        events.iter().for_each(|event| self.apply_event(event, now));
+        let mut tiers = self.evidence.iter().zip(&self.planned_steering);
+        self.is_plan_stale |= tiers.any(|(tier, planned)| self.controller.steering(&tier.key) != *planned);
+        events
+    }
+
+    pub(super) fn refresh_plan(&mut self, view: &View) {
+        if !std::mem::take(&mut self.is_plan_stale) {
+            return;
+        }
+        let region = region_id(self.region);
+        let source = RouteSource {
+            cluster: region.as_str().parse().unwrap(),
+            locality: Locality {
+                region,
+                zone: "a".parse().unwrap(),
+            },
+            client: ClientAttributes::default(),
+        };
+        let query = RouteQuery {
+            view,
+            entry: view.entry_of(&"pay.shop".parse().unwrap()).unwrap(),
+            port: 80,
+            subset: None,
+            routed_from: None,
+            region: None,
+            source: &source,
+            prefer: &[],
+            now: Timestamp(0),
+        };
+        let plan = build_plan(&query, &*self);
+        let index = |candidate: &RouteCandidate| endpoint_index(&candidate.endpoint.id);
+        let tiers = plan.tiers.iter().map(|tier| PlannedTier {
+            share: tier.share,
+            is_diverted: tier.steering.diverted.is_some(),
+            members: tier.candidates.iter().map(|one| (index(one), one.weight)).collect(),
+        });
+        self.tiers = tiers.collect();
+        self.reserve = plan.reserve.iter().map(index).collect();
+        self.evidence = plan.order.iter().map(|key| describe_tier(key, &plan, view)).collect();
+        self.planned_steering = plan.order.iter().map(|key| self.controller.steering(key)).collect();
+        (self.evidence_kinds, self.changed_windows) = (plan.evidence, u32::MAX);
+    }
+
+    fn copy_changed_windows(&mut self) {
+        let changed = std::mem::take(&mut self.changed_windows);
+        if changed == 0 {
+            return;
+        }
+        for (id, samples) in self.evidence.iter_mut().flat_map(|tier| &mut tier.endpoints) {
+            let endpoint = endpoint_index(id);
+            if changed & (1 << endpoint) != 0 {
+                *samples = self.windows[endpoint].snapshot();
+            }
+        }
+    }
+
+    fn update_rate(&mut self, now: MonotonicTime) {
+        if self.new_requests > 0 && now > self.rate_updated_at {
+            let seconds = (now - self.rate_updated_at).as_secs_f64();
+            let observed = f64::from(self.new_requests) / seconds;
+            self.requests_per_second += (observed - self.requests_per_second) * seconds.min(1.0);
+            (self.new_requests, self.rate_updated_at) = (0, now);
+        }
+    }
+
+    fn apply_event(&mut self, event: &OutcomeEvent, now: MonotonicTime) {
+        match event {
+            OutcomeEvent::NoBetterTier(..) if self.controller.has_errors_everywhere() => {
+                for (detector, health) in self.detectors.iter_mut().zip(&self.health) {
+                    if matches!(health, HealthState::Out { fault, .. } if *fault == FailureKind::Errors) {
+                        *detector = OutlierDetector::default();
+                    }
+                }
+                self.refresh_health(now);
+            }
+            OutcomeEvent::Outlier(id, cause) => {
+                let failure = match cause {
+                    DegradedCause::Errors => FailureKind::ErrorRate,
+                    DegradedCause::Slow | DegradedCause::Stalled => FailureKind::Stalled,
+                };
+                let endpoint = endpoint_index(id);
+                self.record_failure(endpoint, failure, now);
+                self.windows[endpoint].clear();
+                self.changed_windows |= 1 << endpoint;
+            }
+            OutcomeEvent::NoBetterTier(..) | OutcomeEvent::Diverted(..) | OutcomeEvent::Restored(_) => {}
+        }
+    }
+
+    fn record_failure(&mut self, endpoint: usize, failure: FailureKind, now: MonotonicTime) {
+        if self.detectors[endpoint].record_failure(now, failure, true, 0.0, &EjectionConfig::default()) {
+            self.refresh_health(now);
+        }
+    }
+
+    /// These probes only connect, so they pass whatever the application does.
+    fn probe_ejected(&mut self, faults: &[Option<Fault>], now: MonotonicTime) {
+        let detectors = self.detectors.iter_mut().enumerate();
+        for (endpoint, detector) in detectors.filter(|(_, detector)| detector.is_probe_due(now)) {
+            match faults[endpoint / REPLICAS] {
+                Some(Fault::Dead) => detector.record_probe_failure(now, 0.0, &EjectionConfig::default()),
+                _ => detector.record_probe_success(now),
+            }
+        }
+        self.refresh_health(now);
+    }
+
+    fn refresh_health(&mut self, now: MonotonicTime) {
+        // The time left does not affect the shares, and would make the plan stale at every tick.
+        let (left, pace) = (Duration::ZERO, RampConfig::default());
+        let state_of = |detector: &OutlierDetector| match detector.health_state(now, &pace) {
+            HealthState::Out { fault, .. } => HealthState::Out { left, fault },
+            HealthState::Held { .. } => HealthState::Held { left },
+            state => state,
+        };
+        let mut health: Vec<_> = self.detectors.iter().map(state_of).collect();
+        if health.iter().all(|state| *state == HealthState::Up) {
+            health.clear();
+        }
+        self.is_plan_stale |= health != self.health;
+        self.health = health;
+    }
+}
+
+/// Mirrors the proxy's `RouteSteering::set_plan`.
+fn describe_tier(key: &TierKey, plan: &FailoverPlan, view: &View) -> TierEvidence {
+    let planned = plan.tiers.iter().find(|tier| tier.key == *key);
+    let reserve = plan.reserve.iter().filter(|candidate| candidate.tier == *key);
+    let has_errors = |one: &RouteCandidate| matches!(one.reason, RankReason::Ejected(FailureKind::Errors, _));
+    let is_planned = planned.is_some_and(|tier| tier.keep > 0.0);
+    let is_ejected = !is_planned && reserve.clone().any(has_errors);
+    let round_trip = match key {
+        TierKey::Peer(region) => view.region_status(region).and_then(|status| status.round_trip),
+        TierKey::Zone | TierKey::Region => None,
+    };
+    let members = planned.into_iter().flat_map(|tier| &tier.candidates).chain(reserve);
+    TierEvidence {
+        key: key.clone(),
+        round_trip: round_trip.unwrap_or_default(),
+        is_available: is_planned || is_ejected,
+        has_share: is_ejected || planned.is_some_and(|tier| tier.planned_share > 0.0),
+        endpoints: members.map(|one| (one.endpoint.id.clone(), Vec::new())).collect(),
+    }
+}
