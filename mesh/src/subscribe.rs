@@ -5,6 +5,7 @@ pub mod attach;
 pub mod cache;
 mod contact;
 pub mod demand;
+mod diversions;
 mod interest;
 mod interest_tracker;
 mod lease_holder;

@@ -1,6 +1,7 @@
 //! Calls to the region's other nodes about transient state, which bypasses the Raft log.
 
 mod admin;
+mod diversions;
 mod ejections;
 mod quota;
 

@@ -13,6 +13,7 @@ mod codec;
 mod compat;
 pub mod config;
 mod context;
+mod diversions;
 mod ejections;
 mod error;
 pub mod federation;

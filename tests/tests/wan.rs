@@ -112,3 +112,11 @@ fn same_mesh_peers_accept_a_cluster_local_principal_after_a_failover() {
     ];
     assert_scenario("same-mesh", 6, &checks);
 }
+
+#[test]
+fn quiet_client_follows_a_busy_one_out_of_a_hung_region() {
+    require!(NetworkNamespace, Tool("ip"));
+    // By itself, the client would lose most of these eight requests.
+    let checks = [FailedRequests.at_most(2.0).after(10).of_client(1)];
+    assert_scenario("hang-quiet-client", 18, &checks);
+}

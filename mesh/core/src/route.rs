@@ -19,6 +19,7 @@ mod policy;
 mod precedence;
 mod ramp;
 pub mod rendezvous;
+pub mod report;
 mod review;
 mod sample_request;
 mod shares;
@@ -36,13 +37,17 @@ pub use explain::{ExplanationRow, RouteExplanation, explain_routing};
 pub use failover::FailoverPolicies;
 pub use matcher::{MeshHostName, NameError, RouteTarget, TargetError};
 pub use plan::{
-    CandidateRank, EndpointGroup, EndpointPath, ExcludedEndpoint, FailoverPlan, LocalityTier, PlanAvailability,
-    RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial, group_ready_endpoints,
+    CandidateRank, EndpointGroup, EndpointPath, EvacuationPrediction, ExcludedEndpoint, FailoverPlan, LocalityTier,
+    PlanAvailability, RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial,
+    group_ready_endpoints, predict_evacuation,
 };
 pub use policy::{find_effective_policy, find_subset};
 pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
-pub use review::{ObjectReviewer, explain_ineffective, find_competing_router, review_object};
+pub use review::{
+    ObjectReviewer, explain_ineffective, find_competing_router, find_excluded_services, find_unknown_regions,
+    review_object,
+};
 pub use sample_request::{SampleRequest, SampleRequestError};
 pub use spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};
 pub use table::{RouteDecision, RouteEntry, RouteTable};

@@ -1,7 +1,8 @@
-//! State carried by lease heartbeats: rate limit usage and ejected endpoints go to the registry, and rate caps come
-//! back. Does not enforce tenant quotas itself.
+//! State carried by lease heartbeats: rate limit usage and ejected endpoints go to the registry, and rate caps and
+//! the diversions of other proxies come back. Does not enforce tenant quotas itself.
 
 use std::{
+    collections::BTreeSet,
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
@@ -13,8 +14,11 @@ use tokio::{
     time::Instant,
 };
 
+use super::diversions::DiversionExchange;
 use crate::{
+    model::EndpointId,
     quota::{ReportUrgency, RequestLimitCounters},
+    route::outcome::DiversionReport,
     rules::access::{DescriptorLimit, unreadable::REPORTED_MAX},
     runtime::clock,
 };
@@ -46,6 +50,7 @@ pub struct UsageReporter {
     /// The instant from which the inbound rate limiters measure time.
     begun: Instant,
     ejected: Mutex<Vec<String>>,
+    diversions: DiversionExchange,
     unreadable: Mutex<Vec<pb::UnreadableObject>>,
 }
 
@@ -61,6 +66,7 @@ impl Default for UsageReporter {
             limits: RequestLimitCounters::default(),
             begun: clock::now(),
             ejected: Mutex::default(),
+            diversions: DiversionExchange::default(),
             unreadable: Mutex::default(),
         }
     }
@@ -107,9 +113,22 @@ impl UsageReporter {
         admitted
     }
 
-    /// Sets the IDs of the ejected endpoints and gateways to report in the next heartbeat.
+    /// Sets the ejected endpoints and gateways to report in the next heartbeat, in the form of [`crate::route::report`].
     pub fn set_ejected(&self, ids: Vec<String>) {
         *self.ejected.lock() = ids;
+    }
+
+    /// Sets what the next heartbeats tell and ask the other proxies of the region.
+    pub fn set_diversions(&self, report: DiversionReport) {
+        if self.diversions.set_report(report) {
+            self.due.notify_one();
+        }
+    }
+
+    /// Returns the suspected endpoints that other proxies of the region have diverted.
+    #[must_use]
+    pub fn diverted_by_others(&self) -> BTreeSet<EndpointId> {
+        self.diversions.diverted_by_others()
     }
 
     /// Sets the configuration objects that the proxy cannot parse. Every heartbeat reports the first few.
@@ -128,7 +147,8 @@ impl UsageReporter {
     pub async fn wait_until_due(&self) {
         loop {
             let counted = self.due.notified();
-            let Some(due) = self.tenant_report_urgency().max(self.limits.report_urgency()) else {
+            let usage = self.tenant_report_urgency().max(self.limits.report_urgency());
+            let Some(due) = usage.max(self.diversions.has_unsent().then_some(ReportUrgency::Soon)) else {
                 counted.await;
                 continue;
             };
@@ -170,12 +190,13 @@ impl UsageReporter {
             unreadable: self.unreadable.lock().clone(),
             over_ms: u32::try_from(now.saturating_duration_since(told_at).as_millis()).unwrap_or(u32::MAX),
             limits: self.limits.take_reports(self.begun.elapsed()),
-            ..pb::Heartbeat::default()
+            ..self.diversions.take_heartbeat()
         }
     }
 
-    /// Applies the rate caps from a heartbeat response.
+    /// Applies a heartbeat response: its rate caps, and the diversions of other proxies.
     pub fn apply_caps(&self, response: &pb::Heartbeat) {
+        self.diversions.apply_response(response);
         let read = |cap: f64| (cap > 0.0).then_some(cap);
         self.cap.send_replace(read(response.cap));
         for limit in &response.limits {

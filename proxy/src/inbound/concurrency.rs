@@ -28,11 +28,11 @@ pub(crate) struct CallerClass {
 pub(crate) struct ConcurrencyGate {
     origin: Instant,
     /// A leaf lock.
-    state: Mutex<GateState>,
+    state: Mutex<AdmissionState>,
 }
 
 #[derive(Default)]
-struct GateState {
+struct AdmissionState {
     limit: AdaptiveLimit,
     in_flight: u32,
     /// Waiting requests of local and of remote clients, oldest first. `inbound.streams_max` and
@@ -40,7 +40,7 @@ struct GateState {
     waiters: [VecDeque<oneshot::Sender<AdmittedCall>>; 2],
 }
 
-impl GateState {
+impl AdmissionState {
     fn admit(&mut self, now: Duration) -> AdmittedCall {
         self.in_flight += 1;
         AdmittedCall {
@@ -181,6 +181,8 @@ impl Drop for ConcurrencyPermit<'_> {
         let mut state = self.gate.state.lock();
         if self.has_response {
             state.limit.record_response(self.call, now);
+        } else {
+            state.limit.record_abandoned(self.call, now);
         }
         state.in_flight -= 1;
         state.wake_waiters(now);

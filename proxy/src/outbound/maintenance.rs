@@ -3,12 +3,18 @@
 //! to peers that are no longer trusted.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
 
-use mesh::{route::RouteTarget, runtime::ExitPolicy};
+use mesh::{
+    route::{
+        HealthState, RouteTarget,
+        report::{EndpointCondition, HealthReport, encode_health_report},
+    },
+    runtime::ExitPolicy,
+};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::{debug, info};
 
@@ -46,10 +52,11 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
     let (mut steering_tick, mut activity) = (tokio::time::interval(REFRESH_INTERVAL), SteeringActivity::Idle);
     steering_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let is_time_dependent = shared.routes.refresh(health_changed);
-        if std::mem::take(&mut health_changed) || activity == SteeringActivity::Changed {
-            shared.spending.set_ejected(collect_ejected_ids(&shared));
-        }
+        let is_time_dependent = shared.routes.refresh(std::mem::take(&mut health_changed));
+        // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
+        let report = build_health_report(&shared);
+        let entries = encode_health_report(&report).take(REPORT_ENTRIES_MAX);
+        shared.spending.set_ejected(entries.collect());
         start_due_probes(&shared);
         tokio::select! {
             () = stop.triggered() => {
@@ -96,7 +103,7 @@ async fn wait_for_steering_change(shared: &OutboundState, tick: &mut Interval, a
             *activity = SteeringActivity::Unchanged;
         }
         tick.tick().await;
-        *activity = shared.routes.update_steering();
+        *activity = shared.routes.update_steering(&shared.spending);
         if *activity == SteeringActivity::Changed {
             return;
         }
@@ -116,21 +123,41 @@ pub(crate) fn apply_latest_view(egress: &EgressState) {
     shared.tenant_limiter.update(&view, namespace, metrics, now);
 }
 
-/// Maximum number of ejected endpoints and gateways to report to the registry.
-const EJECTED_MAX: usize = 256;
+/// The registry keeps this many entries of a health report.
+const REPORT_ENTRIES_MAX: usize = 256;
 
-/// The IDs of ejected endpoints and gateways, and of the endpoints of diverted tiers.
-fn collect_ejected_ids(shared: &OutboundState) -> Vec<String> {
+/// Collects the ejected gateways, and the endpoints that are ejected or in a degraded tier.
+fn build_health_report(shared: &OutboundState) -> HealthReport {
     let gateways = shared.routes.gateways();
     let gateways = gateways.iter().filter(|gateway| gateway.stats.is_ejected());
-    let mut ids: BTreeSet<String> = gateways.map(|gateway| gateway.gateway.id.to_string()).collect();
+    let mut report: HealthReport = gateways.map(|gateway| (gateway.gateway.id.to_string(), None)).collect();
+    let id = |member: &RouteEndpoint| member.upstream.endpoint.id.to_string();
+    let now = shared.health.started.elapsed();
     for route in shared.routes.all_route_handles().iter().map(|slot| slot.load()) {
-        let upstreams = route.balancer.all_endpoints().map(|member| &member.upstream);
-        let ejected = upstreams.filter(|upstream| upstream.stats.is_ejected());
-        let ejected = ejected.chain(route.balancer.diverted_members().map(|member| &member.upstream));
-        ids.extend(ejected.map(|upstream| upstream.endpoint.id.to_string()));
+        let tiers = &route.balancer.tiers;
+        if route.keeps_retries_in_region
+            && let Some(serving) = tiers.iter().find(|tier| tier.diverted.is_none())
+        {
+            for member in &serving.members {
+                let condition = Some(EndpointCondition::ErrorsEverywhere);
+                report.entry(id(member)).or_insert(condition);
+            }
+        }
+        for tier in tiers.iter().filter(|tier| tier.diverted.is_some()) {
+            let condition = tier.diverted.map(EndpointCondition::Diverted);
+            report.extend(tier.members.iter().map(|member| (id(member), condition)));
+        }
+        for member in route
+            .balancer
+            .all_endpoints()
+            .filter(|member| member.upstream.stats.is_ejected())
+        {
+            if let HealthState::Out { fault, .. } = member.upstream.stats.health_state(now, &shared.health.pace) {
+                report.insert(id(member), Some(EndpointCondition::Ejected(fault)));
+            }
+        }
     }
-    ids.into_iter().take(EJECTED_MAX).collect()
+    report
 }
 
 /// Returns the routes that carried traffic since the last call.

@@ -284,6 +284,7 @@ impl AgentSession {
                 }
                 Ok(agent_reply::Kind::Heartbeat(pb::Heartbeat {
                     nodes: self.changed_node_addresses(),
+                    diverted: self.exchange_diversions(&heartbeat),
                     ..self.record_usage(heartbeat)
                 }))
             }
@@ -423,6 +424,18 @@ impl AgentSession {
         let (replica, state) = (&self.agents.parts.replica, self.agents.parts.replica.state());
         replica.record_ejections(id, &heartbeat.ejected);
         replica.quota_coordinator().handle_heartbeat(&state, id, heartbeat)
+    }
+
+    /// Records a proxy's diversions, and returns those of its suspected endpoints that others have diverted.
+    fn exchange_diversions(&self, heartbeat: &pb::Heartbeat) -> Vec<String> {
+        let parts = &self.agents.parts;
+        let renewed = parts.replica.diversions().record(&heartbeat.diverted);
+        if !renewed.is_empty() {
+            let node = Arc::clone(parts);
+            let broadcast = async move { node.replica.broadcast_diversions(&renewed).await };
+            parts.tasks.spawn("diversions", ExitPolicy::Ignore, broadcast);
+        }
+        parts.replica.diversions().filter_diverted(&heartbeat.suspected)
     }
 
     fn require_lease(&self) -> ApiResult<&LeaseEpoch> {

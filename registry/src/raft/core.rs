@@ -28,7 +28,7 @@ use super::{
     propose::{PendingProposal, ProposalFailure, ProposalReceiver, ProposeError, RequestOrigin},
     type_config::{Membership, Raft, RaftMetrics},
 };
-use crate::{catalog::CatalogCommand, ejections::EjectionTable, quota::QuotaCoordinator};
+use crate::{catalog::CatalogCommand, diversions::DiversionTable, ejections::EjectionTable, quota::QuotaCoordinator};
 
 /// State shared by all tasks of one Raft replica.
 pub(crate) struct ReplicaCore {
@@ -57,6 +57,8 @@ pub(crate) struct ReplicaCore {
     pub(crate) quotas: QuotaCoordinator,
     /// Outlier ejections reported by this node's proxies.
     pub(crate) ejected: EjectionTable,
+    /// Diversions reported by the proxies of all nodes.
+    pub(crate) diverted: DiversionTable,
 }
 
 /// The current leader, as far as this node knows.

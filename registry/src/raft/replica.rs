@@ -44,6 +44,7 @@ use super::{
 };
 use crate::{
     catalog::{CatalogCommand, CatalogPublisher, CatalogState},
+    diversions::DiversionTable,
     ejections::EjectionTable,
     quota::QuotaCoordinator,
 };
@@ -116,6 +117,7 @@ impl RaftReplica {
             leader_since: Mutex::new(clock::now()),
             quotas: QuotaCoordinator::new(metrics),
             ejected: EjectionTable::default(),
+            diverted: DiversionTable::default(),
         });
         let stop = || tasks.shutdown().clone();
         let batcher = ProposalBatcher::new(Arc::clone(&core), proposal_queue, metrics);

@@ -8,7 +8,7 @@ use super::{
     core::LeaderState,
     wire::{NodeRequestRef, NodeResponse},
 };
-use crate::{ejections::EjectionTable, quota::QuotaCoordinator};
+use crate::{diversions::DiversionTable, ejections::EjectionTable, quota::QuotaCoordinator};
 
 impl RaftReplica {
     #[must_use]
@@ -19,6 +19,11 @@ impl RaftReplica {
     /// The endpoint ejections reported by the proxies connected to this node.
     pub(crate) fn ejections(&self) -> &EjectionTable {
         &self.core.ejected
+    }
+
+    /// The endpoints that the proxies of this region have moved their traffic away from.
+    pub(crate) fn diversions(&self) -> &DiversionTable {
+        &self.core.diverted
     }
 
     /// The current leader, as far as this node knows.

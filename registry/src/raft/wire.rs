@@ -54,6 +54,8 @@ pub(crate) enum NodeRequest {
     Charge(Vec<QuotaUsageReport>),
     /// Queries the endpoints ejected by the receiver's proxies.
     Ejected,
+    /// The endpoints that the sender's proxies have moved their traffic away from.
+    Diverted(Vec<String>),
 }
 
 /// Borrowed form of [`NodeRequest`], with the same encoding.
@@ -68,6 +70,7 @@ pub(crate) enum NodeRequestRef<'a> {
     Level,
     Charge(&'a [QuotaUsageReport]),
     Ejected,
+    Diverted(&'a [String]),
 }
 
 #[derive(Debug)]
@@ -84,6 +87,7 @@ pub(crate) enum NodeResponse {
     Charged(Vec<QuotaGrant>),
     /// Endpoints ejected by the node's proxies.
     Ejected(Vec<ProxyEjections>),
+    Recorded,
 }
 
 #[derive(Debug)]
@@ -102,6 +106,7 @@ tags!(NodeRequest {
     3 => Level,
     4 => Charge(reports),
     5 => Ejected,
+    6 => Diverted(ids),
 });
 
 tags!(NodeResponse {
@@ -112,6 +117,7 @@ tags!(NodeResponse {
     4 => Level(level),
     5 => Charged(standings),
     6 => Ejected(ejections),
+    7 => Recorded,
 });
 
 tags!(ReadIndexResponse {
@@ -141,6 +147,7 @@ mod tests {
             (NodeRequestRef::Elect, NodeRequest::Elect),
             (NodeRequestRef::Level, NodeRequest::Level),
             (NodeRequestRef::Ejected, NodeRequest::Ejected),
+            (NodeRequestRef::Diverted(&[]), NodeRequest::Diverted(Vec::new())),
         ] {
             assert_eq!(
                 encode_with_version("ask", &borrowed).expect("encodes"),

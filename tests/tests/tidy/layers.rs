@@ -17,7 +17,7 @@ const LAYERS: [(&str, &str); 9] = [
     ("mesh/src", "input runtime ops identity net renew subscribe admin dns"),
     (
         "registry/src",
-        "codec tags metrics authz ejections catalog authority legacy quota registration raft watch config \
+        "codec tags metrics authz diversions ejections catalog authority legacy quota registration raft watch config \
          federation error fuzz machine observe context cluster_rpc ingest node monitor rollout api app",
     ),
     (

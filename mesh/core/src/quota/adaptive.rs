@@ -4,6 +4,9 @@
 //! there is no limit until requests show the pattern of a growing queue: even the fastest ones wait for those ahead of
 //! them, and latency and concurrency rise while throughput does not. The limit then halves the concurrency step by step,
 //! down to what Little's law requires. It is lifted as soon as a step does not bring the latency down.
+//!
+//! A queue can outgrow the clients' timeout before that pattern is complete. Responses then stop, while the application
+//! still works off the abandoned requests. These count against the limit until the application can have finished them.
 
 use std::time::Duration;
 
@@ -31,6 +34,8 @@ const LIMIT_RETENTION: Duration = Duration::from_secs(60);
 /// A limit is lifted if nothing completes for this long, or for ten times the unloaded latency. The requests in flight
 /// may be waiting for one that the limit holds back.
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
+/// However many requests clients have abandoned, they count against the limit for at most this long.
+const BACKLOG_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// A request that was passed to the application.
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +59,14 @@ struct WindowStats {
     responses: f64,
 }
 
+impl WindowStats {
+    /// Whether latency and concurrency have both risen clearly since this window.
+    fn is_exceeded_by(&self, latency: f64, concurrency: f64) -> bool {
+        latency >= self.latency * 1.3 + QUEUE_DELAY_MIN
+            && concurrency >= self.concurrency + 4.0 + self.concurrency.sqrt()
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct ActiveLimit {
     /// When the limit was last halved.
@@ -73,6 +86,8 @@ struct ActiveLimit {
     /// The throughput at which a halving step first lowered the latency, which proves that there was a queue. A later
     /// step that fails has then only gone too far, and the limit is corrected once instead of being lifted.
     proven_capacity: Option<f64>,
+    /// When the application can have finished the abandoned requests in its queue.
+    backlog_until: Duration,
 }
 
 impl ActiveLimit {
@@ -87,6 +102,29 @@ impl ActiveLimit {
             needless_windows: 0,
             reached_at: now,
             proven_capacity: None,
+            backlog_until: now,
+        }
+    }
+
+    /// A limit by Little's law, without halving steps.
+    fn for_capacity(capacity: f64, unloaded_latency: f64, now: Duration) -> Self {
+        let requests = limit_for(capacity, unloaded_latency);
+        Self {
+            is_falling: false,
+            ..Self::new(requests, capacity, 2.0 * f64::from(requests) / capacity, now)
+        }
+    }
+
+    fn add_backlog(&mut self, requests: u32, now: Duration) {
+        let work = Duration::try_from_secs_f64(f64::from(requests) / self.throughput).unwrap_or_default();
+        self.backlog_until = (self.backlog_until.max(now) + work).min(self.since + BACKLOG_TIME_MAX);
+    }
+
+    /// The abandoned requests that may still be in the application's queue.
+    fn backlog(&self, now: Duration) -> u32 {
+        match self.backlog_until.checked_sub(now) {
+            Some(left) if !left.is_zero() => round_up(left.as_secs_f64() * self.throughput),
+            _ => 0,
         }
     }
 }
@@ -101,6 +139,9 @@ pub struct AdaptiveLimit {
     /// Latency in seconds and concurrency of the window's first requests.
     samples: Vec<(f64, u32)>,
     last_response: Duration,
+    /// The requests that were abandoned since a later one got a response, and when the newest of them started.
+    abandoned: u32,
+    abandoned_start: Duration,
     /// The window of the unloaded application, smoothed.
     baseline: Option<WindowStats>,
     /// The window with the lowest concurrency since latency rose above the baseline.
@@ -118,15 +159,17 @@ impl AdaptiveLimit {
         if in_flight == 0 {
             self.last_response = now;
         }
-        if in_flight >= active.requests * 3 / 4 {
+        let backlog = active.backlog(now);
+        if in_flight + backlog >= active.requests * 3 / 4 {
             active.reached_at = now;
         }
         let usual = self.baseline.map_or(0.0, |baseline| baseline.mean_latency);
-        let is_stalled = now > self.last_response + STALL_TIME_MIN.max(Duration::from_secs_f64(usual * 10.0));
+        let due = self.last_response.max(active.backlog_until);
+        let is_stalled = now > due + STALL_TIME_MIN.max(Duration::from_secs_f64(usual * 10.0));
         if is_stalled || now > active.reached_at + LIMIT_RETENTION {
             self.active = None;
         }
-        self.active.map(|active| active.requests)
+        self.active.map(|active| active.requests.saturating_sub(backlog))
     }
 
     /// The mean time between two responses at the limit, or `None` without a limit.
@@ -135,9 +178,45 @@ impl AdaptiveLimit {
         Duration::try_from_secs_f64(1.0 / self.active?.throughput).ok()
     }
 
+    /// Records a request that ended without a response, usually because its client left.
+    pub fn record_abandoned(&mut self, call: AdmittedCall, now: Duration) {
+        self.abandoned = self.abandoned.saturating_add(1);
+        self.abandoned_start = self.abandoned_start.max(call.started);
+        match &mut self.active {
+            Some(active) if call.started < active.since => active.add_backlog(1, now),
+            // The limit keeps the queue short, so this client did not leave because of it.
+            Some(_) => {}
+            None => self.detect_queue_beyond_timeout(call, now),
+        }
+    }
+
+    /// Sets a limit if latency was rising until clients began to give up. A hang has no such rise.
+    fn detect_queue_beyond_timeout(&mut self, call: AdmittedCall, now: Duration) {
+        let Some((baseline, anchor)) = self.baseline.zip(self.anchor) else {
+            return;
+        };
+        let latency = now.saturating_sub(call.started).as_secs_f64();
+        if self.abandoned as usize >= RESPONSES_MIN
+            && anchor.is_exceeded_by(latency, f64::from(call.concurrency))
+            && (self.paused_until..anchor.ended + ANCHOR_AGE_MAX).contains(&now)
+        {
+            // The baseline has the throughput of the latest window.
+            let capacity = baseline.throughput.max(anchor.throughput);
+            let mut active = ActiveLimit::for_capacity(capacity, baseline.mean_latency, now);
+            active.proven_capacity = Some(capacity);
+            active.add_backlog(self.abandoned, now);
+            (self.active, self.anchor, self.was_queue) = (Some(active), None, false);
+        }
+    }
+
     pub fn record_response(&mut self, call: AdmittedCall, now: Duration) {
         self.responses += 1;
         self.last_response = now;
+        // A queue is served in order, so the abandoned requests ahead of this one are gone.
+        if self.abandoned > 0 && call.started > self.abandoned_start {
+            self.abandoned = 0;
+            self.active.iter_mut().for_each(|active| active.backlog_until = now);
+        }
         // Requests that were queued before the limit took effect say nothing about it.
         if self.samples.len() < SAMPLES_MAX && self.active.is_none_or(|active| call.started >= active.since) {
             let latency = now.saturating_sub(call.started).as_secs_f64();
@@ -194,9 +273,8 @@ impl AdaptiveLimit {
                 && window.throughput <= anchor.throughput * 2.0
         });
         let anchor = *self.anchor.insert(anchor.unwrap_or(window));
-        let is_queue = window.latency >= anchor.latency * 1.3 + QUEUE_DELAY_MIN
-            && window.latency >= 0.7 * window.mean_latency.max(window.concurrency / window.throughput)
-            && window.concurrency >= anchor.concurrency + 4.0 + anchor.concurrency.sqrt();
+        let is_queue = anchor.is_exceeded_by(window.latency, window.concurrency)
+            && window.latency >= 0.7 * window.mean_latency.max(window.concurrency / window.throughput);
         // One window can look like this by chance.
         if std::mem::replace(&mut self.was_queue, is_queue) && is_queue && window.ended >= self.paused_until {
             let throughput = (window.responses - anchor.responses) / (window.ended - anchor.ended).as_secs_f64();
@@ -220,13 +298,8 @@ impl AdaptiveLimit {
         if is_slow && active.was_slow {
             // Requests are slow even without a queue, so this is the application's new unloaded latency.
             self.baseline = Some(window);
-            self.active = active.proven_capacity.map(|capacity| {
-                let requests = limit_for(capacity, window.mean_latency);
-                ActiveLimit {
-                    is_falling: false,
-                    ..ActiveLimit::new(requests, capacity, 2.0 * f64::from(requests) / capacity, window.ended)
-                }
-            });
+            let correct = |capacity| ActiveLimit::for_capacity(capacity, window.mean_latency, window.ended);
+            self.active = active.proven_capacity.map(correct);
             self.paused_until = window.ended + WRONG_LIMIT_PAUSE;
             return;
         }

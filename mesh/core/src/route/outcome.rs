@@ -11,7 +11,7 @@ mod symptom;
 mod trial;
 mod window;
 
-pub use controller::{OutcomeConfig, OutcomeController, OutcomeEvent, TierEvidence};
+pub use controller::{DiversionReport, OutcomeConfig, OutcomeController, OutcomeEvent, TierEvidence};
 pub use window::{AttemptOutcome, AttemptSample, OutcomeWindow, SampleId};
 
 #[cfg(test)]

@@ -6,9 +6,9 @@ use std::{collections::HashSet, sync::Arc};
 use arc_swap::ArcSwap;
 use mesh::{
     model::{ClusterId, EndpointId, Gateway, ServiceName, View},
-    route::{self, RouteExplanation, RouteTable, RouteTarget, TargetError, matcher},
+    route::{self, RouteExplanation, RouteTable, RouteTarget, TargetError, matcher, outcome::DiversionReport},
     rules::RequestAttributes,
-    subscribe::ViewReader,
+    subscribe::{UsageReporter, ViewReader},
 };
 use parking_lot::Mutex;
 
@@ -140,21 +140,29 @@ impl RouteManager {
         any_time_dependent
     }
 
-    /// Evaluates the outcomes of all routes that have traffic.
-    pub(crate) fn update_steering(&self) -> SteeringActivity {
+    /// Evaluates the outcomes of all routes that have traffic, and exchanges diversions with other proxies through `reporter`.
+    pub(crate) fn update_steering(&self, reporter: &UsageReporter) -> SteeringActivity {
+        let (shared, mut report) = (reporter.diverted_by_others(), DiversionReport::default());
         let RouteCache { slots, steering, .. } = &mut *self.cache.lock();
         let (health, metrics) = (&self.builder.health, &self.builder.metrics);
         let mut activity = SteeringActivity::Idle;
         for (target, steering) in steering {
-            let is_active = slots
-                .get(target)
-                .is_some_and(|slot| steering.update(&slot.load(), slot.total_requests(), health, metrics));
+            let is_active = slots.get(target).is_some_and(|slot| {
+                steering.update(
+                    &slot.load(),
+                    slot.total_requests(),
+                    health,
+                    metrics,
+                    (&shared, &mut report),
+                )
+            });
             activity = activity.max(match is_active {
                 true if steering.is_changed => SteeringActivity::Changed,
                 true => SteeringActivity::Unchanged,
                 false => SteeringActivity::Idle,
             });
         }
+        reporter.set_diversions(report);
         activity
     }
 

@@ -1,7 +1,11 @@
 //! Feeds a route's sampled outcomes to its [`OutcomeController`] and carries out the decisions: ejections, logs and
 //! metrics. The shares take effect when the route is rebuilt.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use mesh::{
     model::{EndpointId, View},
@@ -9,7 +13,7 @@ use mesh::{
     route::{
         DegradedCause, EvidenceKinds, FailoverPlan, RankReason, RouteCandidate, TierKey, TierSteering,
         eject::{FailureKind, MonotonicTime},
-        outcome::{OutcomeConfig, OutcomeController, OutcomeEvent, TierEvidence},
+        outcome::{DiversionReport, OutcomeConfig, OutcomeController, OutcomeEvent, TierEvidence},
     },
 };
 use tracing::{info, warn};
@@ -101,13 +105,15 @@ impl RouteSteering {
         }
     }
 
-    /// Evaluates the samples. `requests` is the route's request count. Returns `false` if the route is idle.
+    /// Evaluates the samples and the endpoints that other proxies have diverted, and adds the route to `report`.
+    /// `requests` is the route's request count. Returns `false` if the route is idle.
     pub(crate) fn update(
         &mut self,
         route: &OutboundRoute,
         requests: u64,
         health: &HealthTracker,
         metrics: &MetricsRegistry,
+        (shared, report): (&BTreeSet<EndpointId>, &mut DiversionReport),
     ) -> bool {
         let now = health.started.elapsed();
         self.update_rate(requests, now);
@@ -134,7 +140,10 @@ impl RouteSteering {
             evidence: self.evidence,
             pace: health.pace,
         };
-        for event in self.controller.update(&tiers, self.requests_per_second, &config, now) {
+        let rate = self.requests_per_second;
+        let mut events = self.controller.update(&tiers, rate, &config, now);
+        events.extend(self.controller.share_diversions(&tiers, rate, shared, &config, report));
+        for event in events {
             self.apply_event(&event, route, health, metrics);
         }
         self.is_changed |= decisions(&self.controller) != before;
@@ -202,7 +211,7 @@ impl RouteSteering {
 }
 
 /// With consistent hashing, the zones of the client's region form one tier.
-pub(super) fn steered_tier(tier: &TierKey, is_hashed: bool) -> &TierKey {
+fn steered_tier(tier: &TierKey, is_hashed: bool) -> &TierKey {
     match tier {
         TierKey::Zone if is_hashed => &TierKey::Region,
         _ => tier,

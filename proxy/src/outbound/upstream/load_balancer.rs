@@ -8,7 +8,7 @@ use std::sync::{
 
 use mesh::{
     model::Endpoint,
-    route::{FailoverPlan, LocalityTier, TierKey, eject::MonotonicTime, pick::AliasTable, rendezvous},
+    route::{DegradedCause, FailoverPlan, LocalityTier, TierKey, eject::MonotonicTime, pick::AliasTable, rendezvous},
     rules::LbAlgorithm,
 };
 
@@ -19,21 +19,6 @@ use super::endpoint::RouteEndpoint;
 const DRAWS_MAX: usize = 6;
 /// A tier counts as full for a request once this many of its endpoints have been tried.
 const SPILLOVER_ATTEMPTS_PER_TIER: usize = 2;
-
-/// Merges the same-zone locality tier into the same-region one, so that a hash key maps to the same endpoint from every
-/// zone.
-pub(crate) fn merge_zone_into_region(plan: &mut FailoverPlan) {
-    if let [zone, region, ..] = plan.tiers.as_mut_slice()
-        && (&zone.key, &region.key) == (&TierKey::Zone, &TierKey::Region)
-        && zone.group == region.group
-    {
-        region.share += zone.share;
-        region.planned_share += zone.planned_share;
-        region.session_share += zone.session_share;
-        region.candidates.append(&mut zone.candidates);
-        plan.tiers.remove(0);
-    }
-}
 
 /// How an endpoint is picked within a locality tier.
 #[derive(Debug)]
@@ -149,14 +134,6 @@ impl LoadBalancer {
         self.tiers.iter().flat_map(|tier| &tier.members).chain(&self.reserve)
     }
 
-    /// The endpoints of the tiers that get only probes.
-    pub(crate) fn diverted_members(&self) -> impl Iterator<Item = &Arc<RouteEndpoint>> {
-        self.tiers
-            .iter()
-            .filter(|tier| tier.is_diverted)
-            .flat_map(|tier| &tier.members)
-    }
-
     /// Picks an endpoint that is not in `tried`. `key` is the consistent hashing key, if any.
     pub(crate) fn pick(
         &self,
@@ -178,7 +155,7 @@ impl LoadBalancer {
             && let Some(tier) = self
                 .tiers
                 .get(first)
-                .filter(|tier| tried.is_empty() || !tier.is_diverted)
+                .filter(|tier| tried.is_empty() || tier.diverted.is_none())
             && let Some(member) = tier.choose(key, is_good)
         {
             return Some(member);
@@ -224,7 +201,7 @@ impl LoadBalancer {
         let usable =
             |member: &RouteEndpoint| !member.upstream.is_ejected() && !was_tried(member) && avoid.allows(member, tried);
         let has_room = |tier: &&RouteTier| {
-            !tier.is_diverted
+            tier.diverted.is_none()
                 && !tier.is_evacuated
                 && tier.members.iter().filter(|member| was_tried(member)).count() < SPILLOVER_ATTEMPTS_PER_TIER
         };
@@ -244,7 +221,7 @@ impl LoadBalancer {
     ) -> Option<&Arc<RouteEndpoint>> {
         let was_tried = |member: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(member));
         let mut tiers: Vec<_> = self.tiers.iter().enumerate().collect();
-        tiers.sort_by_key(|(at, tier)| (tier.is_diverted, *at != first));
+        tiers.sort_by_key(|(at, tier)| (tier.diverted.is_some(), *at != first));
         let tiers = tiers.iter().map(|(_, tier)| *tier);
         for with_ejected in [false, true] {
             let usable = |member: &RouteEndpoint| {
@@ -258,7 +235,7 @@ impl LoadBalancer {
             }
             let preferred = tiers
                 .clone()
-                .filter(|tier| avoid != RetryEndpointExclusion::Nothing && !tier.is_diverted);
+                .filter(|tier| avoid != RetryEndpointExclusion::Nothing && tier.diverted.is_none());
             let preferred = preferred.filter(|tier| !tier.members.iter().any(|member| was_tried(member)));
             let found = preferred.chain(tiers.clone()).find_map(|tier| tier.choose(key, usable));
             if let Some(member) = found.or_else(|| self.reserve.iter().find(|member| usable(member))) {
@@ -276,8 +253,8 @@ pub(crate) struct RouteTier {
     /// The configured load balancing policy; `None` selects power of two choices.
     lb_policy: Option<LbPolicy>,
     is_local: bool,
-    /// Outcomes have moved its traffic elsewhere, and it gets only probes.
-    is_diverted: bool,
+    /// Set if outcomes have moved its traffic elsewhere, so that it gets only probes.
+    pub(crate) diverted: Option<DegradedCause>,
     /// A failover drill moves its traffic elsewhere.
     is_evacuated: bool,
     /// The share of all requests that it gets as probes or trial requests.
@@ -300,7 +277,7 @@ impl RouteTier {
             lb_policy: choice.and_then(|choice| LbPolicy::new(choice, &members)),
             members,
             is_local: !matches!(tier.key, TierKey::Peer(_)),
-            is_diverted,
+            diverted: tier.steering.diverted,
             is_evacuated: tier.keep < 1.0,
             test_share: if is_diverted {
                 tier.share

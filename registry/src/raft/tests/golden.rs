@@ -210,6 +210,7 @@ fn add_request_samples(book: &mut GoldenFile) {
         Level => NodeRequest::Level,
         Charge => NodeRequest::Charge(vec![sample_usage_report()]),
         Ejected => NodeRequest::Ejected,
+        Diverted => NodeRequest::Diverted(vec!["ep-1".to_owned()]),
     });
     for (name, one) in node_requests {
         add_request_sample(book, name, one);
@@ -252,6 +253,7 @@ fn add_response_samples(book: &mut GoldenFile) {
         Changed => NodeResponse::Changed(Ok(())),
         NotLeader => NodeResponse::NotLeader,
         Standing => NodeResponse::Standing,
+        Recorded => NodeResponse::Recorded,
         Level => NodeResponse::Level(2),
         Charged => NodeResponse::Charged(vec![sample_quota_grant()]),
         Ejected => NodeResponse::Ejected(vec![ProxyEjections { proxy: WorkloadId::parse("web-1").unwrap(), ids: vec!["ep-1".to_owned()] }]),

@@ -395,3 +395,13 @@ async fn a_full_disk_refuses_writes_serves_reads_and_recovers() {
     replica.override_free_space(None);
     assert_eq!(allocate_node_id(&replica).await, last + 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diversion_reaches_the_other_nodes_while_one_is_down() {
+    let mut world = RaftTestCluster::start_three_nodes().await;
+    world.stop(2).await;
+    let ids = ["ep-1", "ep-2"].map(String::from);
+    world.replica(1).broadcast_diversions(&ids[..1]).await;
+    let shared = || world.replica(3).diversions().filter_diverted(&ids);
+    eventually("node 3 knows", || (shared() == ["ep-1"]).then_some(())).await;
+}

@@ -18,16 +18,35 @@ struct RunTotals {
     slowest_ms: u64,
     /// Requests shed at any time.
     ever_shed: u32,
+    abandoned: u32,
 }
 
 /// Simulates 40 s. `rate` and `service_ms` get the time in milliseconds, and `service_ms` also a random number.
 fn simulate(seed: u64, workers: usize, rate: impl Fn(u64) -> f64, service_ms: impl Fn(u64, f64) -> f64) -> RunTotals {
+    simulate_with_timeout(seed, workers, Duration::MAX, rate, service_ms)
+}
+
+/// The application works off a request even after its client has left.
+fn simulate_with_timeout(
+    seed: u64,
+    workers: usize,
+    timeout: Duration,
+    rate: impl Fn(u64) -> f64,
+    service_ms: impl Fn(u64, f64) -> f64,
+) -> RunTotals {
     let (mut random, mut limit) = (fastrand::Rng::with_seed(seed), AdaptiveLimit::default());
     let (mut queue, mut running) = (VecDeque::new(), Vec::<(u64, AdmittedCall)>::new());
     let mut totals = RunTotals::default();
     for ms in 0..40_000 {
         let (now, counts) = (Duration::from_millis(ms), u32::from(ms >= 15_000));
-        for (_, call) in running.extract_if(.., |(until, _)| *until <= ms) {
+        let calls = running.iter().map(|(_, call)| call).chain(&queue);
+        for call in calls.filter(|call: &&AdmittedCall| now - call.started == timeout) {
+            limit.record_abandoned(*call, now);
+            totals.abandoned += counts;
+        }
+        let is_awaited = |call: &AdmittedCall| now - call.started < timeout;
+        let finished = running.extract_if(.., |(until, _)| *until <= ms);
+        for (_, call) in finished.filter(|(_, call)| is_awaited(call)) {
             limit.record_response(call, now);
             totals.served += counts;
             if call.started >= Duration::from_secs(15) {
@@ -35,7 +54,8 @@ fn simulate(seed: u64, workers: usize, rate: impl Fn(u64) -> f64, service_ms: im
             }
         }
         if random.f64() < rate(ms) / 1e3 {
-            let in_flight = (queue.len() + running.len()) as u32;
+            let calls = running.iter().map(|(_, call)| call).chain(&queue);
+            let in_flight = calls.filter(|call| is_awaited(call)).count() as u32;
             totals.offered += counts;
             if limit.current(in_flight, now).is_some_and(|limit| in_flight >= limit) {
                 totals.shed += counts;
@@ -177,5 +197,33 @@ fn application_that_becomes_slower_and_overloaded_at_once_is_limited_to_its_new_
             totals.served >= 25 * 100 * 8 / 10 && totals.slowest_ms < 1_000,
             "in seed {seed}: {totals:?}"
         );
+    }
+}
+
+#[test]
+fn queue_that_outgrows_the_timeout_is_limited() {
+    for (workers, service_ms, timeout_ms) in [(2, 100.0, 1_000), (5, 100.0, 1_000), (1, 20.0, 500), (10, 200.0, 2_000)]
+    {
+        let capacity = workers as f64 * 1e3 / service_ms;
+        for (before, after) in [(0.5, 2.0), (0.5, 4.0), (4.0, 4.0)] {
+            for seed in 0..SEEDS {
+                let (timeout, rate) = (Duration::from_millis(timeout_ms), step_at_10s(before, after));
+                let service = |_, random| service_ms * (0.8 + 0.4 * random);
+                let totals = simulate_with_timeout(seed, workers, timeout, |ms| rate(ms) * capacity, service);
+                let case =
+                    format!("{workers} workers, {before} to {after} times the capacity, seed {seed}: {totals:?}");
+                assert!(f64::from(totals.served) >= 25.0 * capacity * 0.8, "{case}");
+                assert!(totals.abandoned * 100 <= totals.offered, "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn hang_is_not_taken_for_overload() {
+    for seed in 0..SEEDS {
+        let service = |ms, _| step_at_10s(20.0, 1e6)(ms);
+        let totals = simulate_with_timeout(seed, usize::MAX, Duration::from_secs(1), |_| 20.0, service);
+        assert_eq!(totals.ever_shed, 0, "seed {seed}");
     }
 }

@@ -1,7 +1,11 @@
 //! Decides, for one service port of one client, which tiers to divert traffic from and which endpoints to eject.
 //! Deterministic, no I/O.
 
+mod sharing;
+
 use std::{collections::BTreeMap, time::Duration};
+
+pub use sharing::DiversionReport;
 
 use super::{
     compare::{Comparison, SLOW_FACTOR},
@@ -81,6 +85,8 @@ pub enum OutcomeEvent {
 struct TierState {
     steering: TierSteering,
     diversion: Option<Diversion>,
+    /// The diversion rests on the comparison of another client.
+    is_following: bool,
     /// When its last diversion ended.
     restored_at: Option<MonotonicTime>,
     relapses: u32,
@@ -90,7 +96,8 @@ struct TierState {
 
 impl TierState {
     fn restore(&mut self, now: MonotonicTime) {
-        (self.diversion, self.restored_at, self.evidence_since) = (None, Some(now), now);
+        (self.diversion, self.is_following) = (None, false);
+        (self.restored_at, self.evidence_since) = (Some(now), now);
     }
 }
 

@@ -26,6 +26,9 @@ const ABANDONED_WINDOW: Duration = Duration::from_secs(10);
 /// For this long after a server's proxy has shed a request, latency is left to its concurrency limit. Diverting the
 /// whole tier would waste its capacity.
 const SHEDDING_WINDOW: Duration = Duration::from_secs(5);
+/// The same for a tier that does not respond at all: its application may be working off requests that clients have
+/// abandoned. If it hangs instead, its proxy stops shedding.
+const STALLED_SHEDDING_WINDOW: Duration = Duration::from_millis(750);
 /// For this long after a request was shed, more are expected to spill over to tiers that have no share.
 const SPILLOVER_WINDOW: Duration = Duration::from_secs(15);
 
@@ -64,7 +67,8 @@ impl Symptom {
 
 pub(super) fn detect_errors(samples: &[AttemptSample], now: MonotonicTime) -> Option<Symptom> {
     let criterion = BadOutcome::Failed;
-    let (count, since) = count_newest(samples, FAILURE_SAMPLES, RECENT, |sample| criterion.is_bad(sample, now))?;
+    let (count, since) =
+        count_bad_among_newest(samples, FAILURE_SAMPLES, RECENT, |sample| criterion.is_bad(sample, now))?;
     is_abnormal(count).then_some(Symptom {
         cause: DegradedCause::Errors,
         bad_rate: count.bad_rate(),
@@ -83,23 +87,23 @@ pub(super) fn detect_delay(samples: &[AttemptSample], deadline: Duration, now: M
     let is_abandoned = |sample: &AttemptSample| {
         Some(is_late(sample)? && sample.outcome == AttemptOutcome::Abandoned && sample.latency > deadline)
     };
-    let late = count_newest(samples, LATENCY_SAMPLES, RECENT, is_late);
+    let late = count_bad_among_newest(samples, LATENCY_SAMPLES, RECENT, is_late);
     let (count, since) = late
         .filter(|(count, _)| count.bad_rate() >= LATE_RATE_MIN)
         .or_else(|| {
-            count_newest(samples, 0, ABANDONED_WINDOW, is_abandoned).filter(|(count, _)| is_abnormal(*count))
+            count_bad_among_newest(samples, 0, ABANDONED_WINDOW, is_abandoned).filter(|(count, _)| is_abnormal(*count))
         })?;
 
     let has_responded = samples.iter().any(|sample| {
         sample.outcome == AttemptOutcome::Succeeded && sample.started + sample.latency > since + (now - since) / 2
     });
-    let recent = samples_since(samples, now.saturating_sub(SHEDDING_WINDOW));
-    let cause = match has_responded {
-        false => DegradedCause::Stalled,
-        true if recent.iter().any(|sample| sample.outcome == AttemptOutcome::Shed) => return None,
-        true => DegradedCause::Slow,
+    let (cause, window) = match has_responded {
+        false => (DegradedCause::Stalled, STALLED_SHEDDING_WINDOW),
+        true => (DegradedCause::Slow, SHEDDING_WINDOW),
     };
-    Some(Symptom {
+    let recent = samples_since(samples, now.saturating_sub(window));
+    let is_shedding = recent.iter().any(|sample| sample.outcome == AttemptOutcome::Shed);
+    (!is_shedding).then_some(Symptom {
         cause,
         bad_rate: count.bad_rate(),
         since,
@@ -118,7 +122,7 @@ fn is_abnormal(count: OutcomeCount) -> bool {
 
 /// Counts the newest samples that `is_bad` classifies: `samples_min` of them, or all within `span` of the newest.
 /// Returns the count and the start of the first bad one, or `None` if too few are bad.
-fn count_newest(
+fn count_bad_among_newest(
     samples: &[AttemptSample],
     samples_min: usize,
     span: Duration,

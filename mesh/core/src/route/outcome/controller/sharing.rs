@@ -1,0 +1,123 @@
+//! Lets a client with little traffic follow the diversions of the other clients in its region, since it would need tens
+//! of seconds to compare the tiers itself. It follows only if one of its own requests to the tier went badly too, so
+//! that no client can move another's healthy traffic. Deterministic, no I/O.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use super::{MergedTier, OutcomeConfig, OutcomeController, OutcomeEvent, PROBE_INTERVAL_MAX, TierEvidence};
+use crate::{
+    model::EndpointId,
+    route::{
+        DegradedCause,
+        eject::MonotonicTime,
+        outcome::{
+            compare::{BadOutcome, Comparison},
+            window::{AttemptOutcome, AttemptSample, samples_since},
+        },
+    },
+};
+
+/// A client with at least this many requests per second decides by itself within a few seconds.
+const QUIET_RATE_MAX: f64 = 10.0;
+/// After a bad request, a client asks about its tier for this long.
+const SUSPICION_TIME: Duration = Duration::from_secs(10);
+/// A diversion is shared for this long after its last bad request, which spans the longest gap between two probes.
+const SHARING_TIME: Duration = PROBE_INTERVAL_MAX.saturating_add(Duration::from_secs(30));
+
+/// What a client tells the other clients of its region, and asks them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiversionReport {
+    /// The endpoints of the tiers that its own comparison has diverted.
+    pub diverted: BTreeSet<EndpointId>,
+    /// The endpoints that it would leave, or stay away from, if other clients have diverted them.
+    pub suspected: BTreeSet<EndpointId>,
+}
+
+impl OutcomeController {
+    /// Follows the diversions of other clients and adds this route to `report`. Call it after [`Self::update`], with
+    /// the same evidence. `shared` holds the suspected endpoints that other clients have diverted.
+    pub fn share_diversions(
+        &mut self,
+        tiers: &[TierEvidence],
+        rate: f64,
+        shared: &BTreeSet<EndpointId>,
+        config: &OutcomeConfig,
+        report: &mut DiversionReport,
+    ) -> Vec<OutcomeEvent> {
+        let (now, mut events) = (self.updated_at, Vec::new());
+        for (rank, evidence) in tiers.iter().enumerate() {
+            let ids = || evidence.endpoints.iter().map(|(id, _)| id.clone());
+            let is_diverted = self.steering(&evidence.key).diverted.is_some();
+            if !is_diverted && rate >= QUIET_RATE_MAX {
+                continue;
+            }
+            // Clients use different subsets of a large tier, so that not all its endpoints need be reported.
+            let is_shared = ids().filter(|id| shared.contains(id)).count() * 2 >= ids().count().max(1);
+            let tier = self.merge_samples(rank, evidence);
+            if !is_diverted {
+                let Some((cause, comparison)) = self.find_suspicion(&tier, tiers, config, now) else {
+                    continue;
+                };
+                report.suspected.extend(ids());
+                if is_shared {
+                    self.divert(&tier, cause, comparison, config, now);
+                    self.state(&tier).is_following = true;
+                    events.push(OutcomeEvent::Diverted(evidence.key.clone(), cause));
+                }
+            } else if self.state(&tier).is_following {
+                report.suspected.extend(ids());
+                let state = self.state(&tier);
+                if !is_shared && state.diversion.as_ref().is_some_and(|it| !it.is_held_down(now)) {
+                    state.restore(now);
+                    events.push(OutcomeEvent::Restored(evidence.key.clone()));
+                }
+            } else {
+                let recent = samples_since(&tier.samples, now.saturating_sub(SHARING_TIME));
+                let late = BadOutcome::LaterThan(self.deadline(evidence.round_trip));
+                if late.count(recent, now).bad > 0 {
+                    report.diverted.extend(ids());
+                }
+            }
+        }
+        events
+    }
+
+    /// Describes the recent bad requests to a tier, if there are any and another tier could take its traffic.
+    fn find_suspicion(
+        &self,
+        tier: &MergedTier<'_>,
+        tiers: &[TierEvidence],
+        config: &OutcomeConfig,
+        now: MonotonicTime,
+    ) -> Option<(DegradedCause, Comparison)> {
+        let alternative = tiers.iter().enumerate().find(|(rank, other)| {
+            (*rank > tier.rank || *rank < tier.rank && tier.evidence.has_share)
+                && other.is_available
+                && self.steering(&other.key).diverted.is_none()
+        });
+        let deadline = self.deadline(tier.evidence.round_trip.max(alternative?.1.round_trip));
+        let recent = samples_since(&tier.samples, now.saturating_sub(SUSPICION_TIME));
+        let cause_of = |sample: &AttemptSample| match sample.outcome {
+            AttemptOutcome::Failed => config.evidence.errors.then_some(DegradedCause::Errors),
+            _ if !config.evidence.latency => None,
+            AttemptOutcome::InFlight if now > sample.started + deadline => Some(DegradedCause::Stalled),
+            AttemptOutcome::Abandoned if sample.latency > deadline => Some(DegradedCause::Stalled),
+            AttemptOutcome::Succeeded if sample.latency > deadline => Some(DegradedCause::Slow),
+            _ => None,
+        };
+        let cause = recent.iter().rev().find_map(cause_of)?;
+        let criterion = match cause {
+            DegradedCause::Errors => BadOutcome::Failed,
+            DegradedCause::Slow | DegradedCause::Stalled => BadOutcome::LaterThan(deadline),
+        };
+        let comparison = Comparison {
+            criterion,
+            subject: criterion.count(recent, now),
+            significance: 0.0,
+        };
+        Some((cause, comparison))
+    }
+}
+
+#[cfg(test)]
+mod tests;
