@@ -207,3 +207,33 @@ async fn diagnosis_names_failover_policy_fields_that_are_wrong() {
     drop(agent);
     eu.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unexport_of_an_existing_service_suggests_no_other() {
+    let eu = TestRegistryRegion::start("").await;
+    let token = eu.create_join_token("shop", "pay", 1).await;
+    let channel = eu.channel_with_svid(eu.redeem_join_token(&token).await.unwrap()).await;
+    let attach = agent_message::Kind::Attach(build_workload("pay-1"));
+    let mut agent = TestAgent::attach(channel, attach).await.unwrap();
+    agent.next().await.unwrap();
+    let mut operator = eu.connect_as_operator().await;
+    let export = admin::SetExportRequest {
+        export: Some(admin::Export {
+            service: "day.shop".into(),
+            to_all: true,
+            ..admin::Export::default()
+        }),
+        force: true,
+        ..admin::SetExportRequest::default()
+    };
+    operator.set_export(export).await.unwrap();
+    for (service, is_typo) in [("pay.shop", false), ("dai.shop", true)] {
+        let request = admin::RemoveExportRequest {
+            service: service.into(),
+            ..admin::RemoveExportRequest::default()
+        };
+        let error = operator.remove_export(request).await.unwrap_err();
+        assert_eq!(error.message().contains("did you mean"), is_typo, "{error}");
+    }
+    eu.shutdown().await;
+}

@@ -56,7 +56,9 @@ impl AdminHandler {
         let from: BTreeSet<RegionId> = parse_set("from", &request.from)?;
         let state = self.latest_state().await?;
         let Some(export) = state.export(&service) else {
-            let exports = state.exports().map(|export| export.service.to_string());
+            // The name of an existing service is no typo, and a suggestion would withdraw another service.
+            let exports = state.exports().filter(|_| !state.is_defined(&service));
+            let exports = exports.map(|export| export.service.to_string());
             let hint = "isthmus exports lists them";
             return Err(lookup::not_found_error("export", &service, exports, hint));
         };
