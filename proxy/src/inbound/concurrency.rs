@@ -233,7 +233,8 @@ mod tests {
             }
         }
         let limit = gate.state.lock().limit.current(1, gate.now());
-        permits.truncate(limit.expect("the overload is detected") as usize);
+        let excess = permits.split_off(limit.expect("the overload is detected") as usize);
+        excess.into_iter().for_each(ConcurrencyPermit::record_response);
         permits
     }
 
@@ -245,7 +246,7 @@ mod tests {
         assert!(queue(&gate, LOCAL).wait().await.is_none());
         let mut waiting = Box::pin(queue(&gate, last_resort(LOCAL)).wait());
         assert!(tokio::time::timeout(HOLD_MAX * 3, &mut waiting).await.is_err());
-        permits.pop_front();
+        permits.pop_front().unwrap().record_response();
         assert!(waiting.await.is_some());
     }
 
@@ -256,7 +257,7 @@ mod tests {
         let mut remote = Box::pin(queue(&gate, last_resort(REMOTE)).wait());
         let abandoned = queue(&gate, last_resort(LOCAL));
         let local = queue(&gate, last_resort(LOCAL));
-        permits.pop_front();
+        permits.pop_front().unwrap().record_response();
         drop(abandoned);
         let permit = local.wait().now_or_never().flatten().unwrap();
         assert!((&mut remote).now_or_never().is_none());

@@ -143,9 +143,9 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
                 report.entry(id(member)).or_insert(condition);
             }
         }
-        for tier in tiers.iter().filter(|tier| tier.diverted.is_some()) {
-            let condition = tier.diverted.map(EndpointCondition::Diverted);
-            report.extend(tier.members.iter().map(|member| (id(member), condition)));
+        for (cause, ids) in &route.diverted_tiers {
+            let condition = Some(EndpointCondition::Diverted(*cause));
+            report.extend(ids.iter().map(|id| (id.to_string(), condition)));
         }
         for member in route
             .balancer

@@ -35,7 +35,7 @@ const LIMIT_RETENTION: Duration = Duration::from_secs(60);
 /// may be waiting for one that the limit holds back.
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// However many requests clients have abandoned, they count against the limit for at most this long.
-const BACKLOG_TIME_MAX: Duration = Duration::from_secs(30);
+const BACKLOG_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A request that was passed to the application.
 #[derive(Clone, Copy, Debug)]
@@ -146,6 +146,8 @@ pub struct AdaptiveLimit {
     baseline: Option<WindowStats>,
     /// The window with the lowest concurrency since latency rose above the baseline.
     anchor: Option<WindowStats>,
+    /// The latency of the latest window without a limit.
+    latest_latency: f64,
     /// Whether the previous window showed a growing queue.
     was_queue: bool,
     active: Option<ActiveLimit>,
@@ -169,7 +171,8 @@ impl AdaptiveLimit {
         if is_stalled || now > active.reached_at + LIMIT_RETENTION {
             self.active = None;
         }
-        self.active.map(|active| active.requests.saturating_sub(backlog))
+        // One request always passes. Its response ends the backlog if the application cancels abandoned requests.
+        self.active.map(|active| active.requests.saturating_sub(backlog).max(1))
     }
 
     /// The mean time between two responses at the limit, or `None` without a limit.
@@ -180,6 +183,10 @@ impl AdaptiveLimit {
 
     /// Records a request that ended without a response, usually because its client left.
     pub fn record_abandoned(&mut self, call: AdmittedCall, now: Duration) {
+        // This one was rejected or cancelled at once, and has not waited in a queue.
+        if now.saturating_sub(call.started).as_secs_f64() < QUEUE_DELAY_MIN {
+            return;
+        }
         self.abandoned = self.abandoned.saturating_add(1);
         self.abandoned_start = self.abandoned_start.max(call.started);
         match &mut self.active {
@@ -197,6 +204,7 @@ impl AdaptiveLimit {
         };
         let latency = now.saturating_sub(call.started).as_secs_f64();
         if self.abandoned as usize >= RESPONSES_MIN
+            && self.latest_latency >= baseline.latency * 2.0 + QUEUE_DELAY_MIN
             && anchor.is_exceeded_by(latency, f64::from(call.concurrency))
             && (self.paused_until..anchor.ended + ANCHOR_AGE_MAX).contains(&now)
         {
@@ -262,8 +270,9 @@ impl AdaptiveLimit {
             mean_latency: blend(baseline.mean_latency, window.mean_latency, BASELINE_RISE * 2.0),
             ..window
         });
+        self.latest_latency = window.latency;
         if window.latency < baseline.latency * 1.5 {
-            (self.anchor, self.was_queue) = (None, false);
+            (self.anchor, self.was_queue, self.abandoned) = (None, false, 0);
             return;
         }
         let anchor = self.anchor.filter(|anchor| {

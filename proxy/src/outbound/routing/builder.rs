@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, vec::IntoIter};
 
 use mesh::{
-    model::{ClusterId, Namespace, RegionId, ServiceEntry, ServiceName, View},
+    model::{ClusterId, EndpointId, Namespace, RegionId, ServiceEntry, ServiceName, View},
     ops::MetricsRegistry,
     route::{
         self, EndpointArrival, EndpointPath, FailoverPlan, RankReason, RouteCandidate, RouteQuery, RouteSource,
@@ -160,6 +160,7 @@ impl RouteBuilder {
             balancer,
             can_spill: plan.evidence.capacity && plan.candidates().nth(1).is_some(),
             keeps_retries_in_region,
+            diverted_tiers: plan.tiers.iter().filter_map(describe_diverted_tier).collect(),
             no_endpoint_edge: self.telemetry.outbound_metrics(&target.service, target.protocol, None),
             is_time_dependent,
             target,
@@ -281,6 +282,11 @@ fn hash_endpoint_id(seed: u64, id: &str) -> u64 {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
     (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
+fn describe_diverted_tier(tier: &route::LocalityTier) -> Option<(route::DegradedCause, Vec<EndpointId>)> {
+    let ids = tier.candidates.iter().map(|candidate| candidate.endpoint.id.clone());
+    Some((tier.steering.diverted?, ids.collect()))
 }
 
 fn plan_is_time_dependent(plan: &FailoverPlan) -> bool {

@@ -9,8 +9,8 @@ use std::sync::{
 
 use arc_swap::ArcSwap;
 use mesh::{
-    model::{Service, ServiceEntry, ServiceName, View},
-    route::{FailoverPlan, PlanAvailability, RouteTable, RouteTarget},
+    model::{EndpointId, Service, ServiceEntry, ServiceName, View},
+    route::{DegradedCause, FailoverPlan, PlanAvailability, RouteTable, RouteTarget},
     rules::TrafficKind,
 };
 
@@ -43,6 +43,8 @@ pub(crate) struct OutboundRoute {
     pub(crate) can_spill: bool,
     /// All tiers fail alike, so retrying an error in another region would only multiply it.
     pub(crate) keeps_retries_in_region: bool,
+    /// The cause and all endpoints of each diverted tier, including those outside this proxy's subset.
+    pub(crate) diverted_tiers: Vec<(DegradedCause, Vec<EndpointId>)>,
     /// Telemetry for requests that fail before any endpoint is tried.
     pub(crate) no_endpoint_edge: Arc<EdgeMetrics>,
     /// Whether the route changes with time alone, as during slow start or an ejection.

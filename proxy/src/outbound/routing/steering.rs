@@ -143,6 +143,12 @@ impl RouteSteering {
         let rate = self.requests_per_second;
         let mut events = self.controller.update(&tiers, rate, &config, now);
         events.extend(self.controller.share_diversions(&tiers, rate, shared, &config, report));
+        // Other proxies use other subsets of a large tier, so report all of it.
+        for (_, ids) in &route.diverted_tiers {
+            if ids.iter().any(|id| report.diverted.contains(id)) {
+                report.diverted.extend(ids.iter().cloned());
+            }
+        }
         for event in events {
             self.apply_event(&event, route, health, metrics);
         }

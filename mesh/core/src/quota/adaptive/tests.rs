@@ -227,3 +227,61 @@ fn hang_is_not_taken_for_overload() {
         assert_eq!(totals.ever_shed, 0, "seed {seed}");
     }
 }
+
+/// Returns a limit that has seen responses every 100 ms with these latencies in milliseconds, eight of each.
+fn after_latencies(latencies: &[u64]) -> (AdaptiveLimit, Duration) {
+    let (mut limit, mut now) = (AdaptiveLimit::default(), Duration::from_secs(1));
+    for latency in latencies.iter().flat_map(|latency| [*latency; RESPONSES_MIN]) {
+        now += Duration::from_millis(100);
+        let started = now - Duration::from_millis(latency);
+        limit.record_response(
+            AdmittedCall {
+                started,
+                concurrency: 1,
+            },
+            now,
+        );
+    }
+    (limit, now)
+}
+
+fn abandon_burst(limit: &mut AdaptiveLimit, started: Duration, wait: Duration) {
+    for concurrency in 1..=50 {
+        limit.record_abandoned(AdmittedCall { started, concurrency }, started + wait);
+    }
+}
+
+#[test]
+fn timeouts_after_slightly_slower_responses_set_no_limit() {
+    let (mut limit, now) = after_latencies(&[20, 20, 35]);
+    abandon_burst(&mut limit, now, Duration::from_secs(1));
+    assert_eq!(limit.current(1, now + Duration::from_secs(1)), None);
+}
+
+#[test]
+fn rejected_requests_are_no_backlog() {
+    let (mut limit, now) = after_latencies(&[200, 200, 600]);
+    abandon_burst(&mut limit, now, Duration::ZERO);
+    let call = AdmittedCall {
+        started: now,
+        concurrency: 50,
+    };
+    limit.record_abandoned(call, now + Duration::from_secs(1));
+    assert_eq!(limit.current(1, now + Duration::from_secs(1)), None);
+}
+
+#[test]
+fn one_response_ends_the_backlog_of_an_application_that_cancels_requests() {
+    let (mut limit, now) = after_latencies(&[200, 200, 600]);
+    abandon_burst(&mut limit, now, Duration::from_secs(1));
+    let (started, ended) = (now + Duration::from_secs(1), now + Duration::from_millis(1_200));
+    assert_eq!(limit.current(0, started), Some(1));
+    limit.record_response(
+        AdmittedCall {
+            started,
+            concurrency: 1,
+        },
+        ended,
+    );
+    assert!(limit.current(0, ended) > Some(3));
+}

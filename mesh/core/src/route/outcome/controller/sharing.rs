@@ -12,6 +12,7 @@ use crate::{
         eject::MonotonicTime,
         outcome::{
             compare::{BadOutcome, Comparison},
+            diversion::HOLD_MAX,
             window::{AttemptOutcome, AttemptSample, samples_since},
         },
     },
@@ -48,10 +49,11 @@ impl OutcomeController {
         for (rank, evidence) in tiers.iter().enumerate() {
             let ids = || evidence.endpoints.iter().map(|(id, _)| id.clone());
             let is_diverted = self.steering(&evidence.key).diverted.is_some();
-            if !is_diverted && rate >= QUIET_RATE_MAX {
+            // A cooldown means that this client's own trial has just found no better tier.
+            if !is_diverted && (rate >= QUIET_RATE_MAX || self.cooldown.is_some()) {
                 continue;
             }
-            // Clients use different subsets of a large tier, so that not all its endpoints need be reported.
+            // A client in another zone groups the same endpoints into other tiers, so half of them are enough.
             let is_shared = ids().filter(|id| shared.contains(id)).count() * 2 >= ids().count().max(1);
             let tier = self.merge_samples(rank, evidence);
             if !is_diverted {
@@ -66,8 +68,10 @@ impl OutcomeController {
                 }
             } else if self.state(&tier).is_following {
                 report.suspected.extend(ids());
+                // The report also ends when the registry is unreachable, so only a good probe shows recovery.
+                let has_recovered = !is_shared && !self.is_newest_bad(evidence, now);
                 let state = self.state(&tier);
-                if !is_shared && state.diversion.as_ref().is_some_and(|it| !it.is_held_down(now)) {
+                if has_recovered && state.diversion.as_ref().is_some_and(|it| !it.is_held_down(now)) {
                     state.restore(now);
                     events.push(OutcomeEvent::Restored(evidence.key.clone()));
                 }
@@ -82,6 +86,15 @@ impl OutcomeController {
         events
     }
 
+    /// Whether the newest request to a tier failed or was late.
+    fn is_newest_bad(&self, tier: &TierEvidence, now: MonotonicTime) -> bool {
+        let late = BadOutcome::LaterThan(self.deadline(tier.round_trip));
+        let samples = tier.endpoints.iter().flat_map(|(_, samples)| samples);
+        let recent = samples.filter(|sample| now < sample.started + HOLD_MAX);
+        let judged = recent.filter_map(|sample| Some((sample.started, late.is_bad(sample, now)?)));
+        judged.max().is_some_and(|(_, is_bad)| is_bad)
+    }
+
     /// Describes the recent bad requests to a tier, if there are any and another tier could take its traffic.
     fn find_suspicion(
         &self,
@@ -94,6 +107,7 @@ impl OutcomeController {
             (*rank > tier.rank || *rank < tier.rank && tier.evidence.has_share)
                 && other.is_available
                 && self.steering(&other.key).diverted.is_none()
+                && !self.is_newest_bad(other, now)
         });
         let deadline = self.deadline(tier.evidence.round_trip.max(alternative?.1.round_trip));
         let recent = samples_since(&tier.samples, now.saturating_sub(SUSPICION_TIME));
@@ -115,7 +129,8 @@ impl OutcomeController {
             subject: criterion.count(recent, now),
             significance: 0.0,
         };
-        Some((cause, comparison))
+        // One slow response is ordinary tail latency.
+        (cause != DegradedCause::Slow || comparison.subject.bad > 1).then_some((cause, comparison))
     }
 }
 

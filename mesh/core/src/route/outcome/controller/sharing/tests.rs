@@ -81,6 +81,8 @@ fn quiet_client_follows_the_others_after_one_bad_request_and_returns_with_them()
             assert_eq!((events, report.suspected), (vec![], local_endpoints()));
             assert!(report.diverted.is_empty(), "followers would confirm each other");
         }
+        assert_eq!(client.tick(&BTreeSet::new()).0, [], "its last request failed");
+        client.send(0, AttemptOutcome::Succeeded);
         let (events, _) = client.tick(&BTreeSet::new());
         assert_eq!(events, [OutcomeEvent::Restored(TierKey::Zone)]);
         assert_eq!(client.tick(&BTreeSet::new()), Default::default());
@@ -88,8 +90,9 @@ fn quiet_client_follows_the_others_after_one_bad_request_and_returns_with_them()
 }
 
 #[test]
-fn client_does_not_follow_if_it_is_busy_or_has_no_alternative() {
-    let changes: [fn(&mut Client); 2] = [
+fn client_does_not_follow_if_it_is_busy_or_has_no_working_alternative() {
+    let changes: [fn(&mut Client); 3] = [
+        |client| client.send(1, AttemptOutcome::InFlight),
         |client| client.rate = 50.0,
         |client| client.tiers[1].is_available = false,
     ];
@@ -97,7 +100,7 @@ fn client_does_not_follow_if_it_is_busy_or_has_no_alternative() {
         let mut client = Client::new();
         change(&mut client);
         client.send(0, AttemptOutcome::Failed);
-        assert_eq!(client.tick(&local_endpoints()), Default::default());
+        assert_eq!(client.tick(&local_endpoints()).0, []);
     }
 }
 
