@@ -57,9 +57,12 @@ struct ScoreboardArgs {
     /// Runs per scenario and proxy
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     runs: u32,
-    /// Concurrent runs; scenarios with high request rates come last and get two cores each
+    /// Concurrent runs
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..))]
     jobs: u32,
+    /// Concurrent runs of the scenarios with high request rates, which come last [default: one per two cores]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    high_rate_jobs: Option<u32>,
     /// Print each run second by second
     #[arg(long)]
     timeline: bool,
@@ -178,7 +181,10 @@ fn run_all(args: &ScoreboardArgs, selected: &[Scenario], proxies: &[ProxyUnderTe
     );
     let board = Mutex::new(Scoreboard::default());
     let mut repeats = run_batch(args, &low_rate, jobs, &board);
-    repeats.extend(run_batch(args, &high_rate, (cores / 2).clamp(1, jobs), &board));
+    let high_rate_jobs = args
+        .high_rate_jobs
+        .map_or((cores / 2).clamp(1, jobs), |jobs| jobs as usize);
+    repeats.extend(run_batch(args, &high_rate, high_rate_jobs, &board));
     run_batch(args, &repeats, 1, &board);
     board.into_inner()
 }
