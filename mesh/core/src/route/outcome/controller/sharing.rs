@@ -1,6 +1,6 @@
 //! Lets a client with little traffic follow the diversions of the other clients in its region, since it would need tens
 //! of seconds to compare the tiers itself. It follows only if one of its own requests to the tier went badly too, so
-//! that no client can move another's healthy traffic. Deterministic, no I/O.
+//! that a false report alone moves nothing. Deterministic, no I/O.
 
 use std::{collections::BTreeSet, time::Duration};
 
