@@ -42,8 +42,6 @@ const ALTERNATIVES_MAX: usize = 3;
 const PROBE_SHARE: f64 = 0.003;
 /// A client with little traffic still probes this often.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// A diverted tier is restored early if the tier in use loses this much more of the requests.
-const LOSS_MARGIN: f64 = 0.25;
 /// Diverted tiers are compared with the samples that the others got in this time.
 const REFERENCE_WINDOW: Duration = Duration::from_secs(5);
 
@@ -132,7 +130,7 @@ impl OutcomeController {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.updated_at, now));
         let rate = rate.max(1e-3);
         self.tiers.retain(|key, _| tiers.iter().any(|tier| tier.key == *key));
-        let merged: Vec<_> = tiers
+        let mut merged: Vec<_> = tiers
             .iter()
             .enumerate()
             .map(|(rank, tier)| self.merge_samples(rank, tier))
@@ -142,6 +140,12 @@ impl OutcomeController {
             self.find_outliers(tier.evidence, config, now, &mut events);
         }
         self.probe_diverted(&merged, rate, config, now, &mut events);
+        // The samples of a tier that was just restored are from its diversion, and must not divert it again.
+        for tier in &mut merged {
+            if self.state(tier).restored_at == Some(now) {
+                tier.samples.clear();
+            }
+        }
         // Ejecting the outliers may be enough.
         if !events.iter().any(|event| matches!(event, OutcomeEvent::Outlier(..))) {
             self.compare_tiers(&merged, rate, config, now, &mut events);
@@ -366,6 +370,11 @@ impl OutcomeController {
             self.trial = Some(trial);
             return;
         }
+        // Ejections for consecutive errors move more requests than the trial itself does.
+        let moved = alternatives
+            .iter()
+            .map(|(other, _)| trial.count_requests(&other.samples));
+        trial.requests = trial.requests.max(moved.sum());
         self.cooldown = Some(trial.into_cooldown(symptom, is_everywhere, rate, now));
         events.push(OutcomeEvent::NoBetterTier(subject.evidence.key.clone(), symptom.cause));
         // The alternatives' samples stop here, and must not look like a symptom later.
@@ -374,7 +383,8 @@ impl OutcomeController {
         }
     }
 
-    /// Restores the diverted tiers that lost fewer requests than the tier in use does now, if it has no other alternative.
+    /// Restores the diverted tiers that lost fewer requests than the tier in use has lost for a whole hold-down, if that
+    /// has no other alternative. A tier that has just become slow looks stalled until its first late responses arrive.
     fn restore_less_degraded(
         &mut self,
         tiers: &[MergedTier<'_>],
@@ -382,21 +392,17 @@ impl OutcomeController {
         now: MonotonicTime,
         events: &mut Vec<OutcomeEvent>,
     ) {
-        let is_comparing = self.trial.is_some() || tiers.iter().all(|tier| !self.is_diverted(tier));
+        let has_diversion = tiers.iter().any(|tier| self.is_diverted(tier));
         let serving = tiers
             .iter()
-            .find(|tier| !is_comparing && tier.evidence.has_share && !self.is_diverted(tier));
+            .find(|tier| has_diversion && tier.evidence.has_share && !self.is_diverted(tier));
         let symptom =
             serving.and_then(|tier| self.detect_symptom(&tier.samples, tier.evidence.round_trip, config, now));
-        let Some(loss) = symptom.map(|symptom| loss_rate(symptom.cause, symptom.bad_rate)) else {
-            return;
-        };
+        let loss = symptom.map_or(0.0, |symptom| loss_rate(symptom.cause, symptom.bad_rate));
         for (key, state) in &mut self.tiers {
-            if state
-                .diversion
-                .as_ref()
-                .is_some_and(|diversion| diversion.loss_rate() + LOSS_MARGIN < loss)
-            {
+            let diversion = state.diversion.as_mut();
+            let better_for = diversion.and_then(|diversion| diversion.track_advantage(loss, now));
+            if self.trial.is_none() && better_for.is_some_and(|time| time >= config.pace.hold) {
                 state.restore(now);
                 self.cooldown = None;
                 events.push(OutcomeEvent::Restored(key.clone()));

@@ -22,6 +22,8 @@ pub(super) const HOLD_MAX: Duration = Duration::from_secs(300);
 /// The tiers in use are no longer better if this many of their samples show less than this significance.
 const REFERENCE_SAMPLES_MIN: u32 = 60;
 const REFERENCE_SIGNIFICANCE: f64 = 2.5;
+/// A diverted tier is the better choice if the tier in use loses this much more of the requests.
+const LOSS_MARGIN: f64 = 0.25;
 
 /// A tier that did worse than an alternative.
 #[derive(Clone, Debug)]
@@ -30,6 +32,8 @@ pub(super) struct Diversion {
     comparison: Comparison,
     since: MonotonicTime,
     hold: Duration,
+    /// Since when the tier in use has done clearly worse than this one did.
+    better_since: Option<MonotonicTime>,
     /// The fraction of its traffic that the tier keeps.
     pub(super) keep: f64,
 }
@@ -51,6 +55,7 @@ impl Diversion {
                 .hold
                 .saturating_mul(1 << relapses.min(16))
                 .min(HOLD_MAX.max(pace.hold)),
+            better_since: None,
             keep: 0.0,
         }
     }
@@ -90,9 +95,12 @@ impl Diversion {
         score >= RECOVERY_SIGNIFICANCE || streak >= RECOVERY_STREAK || is_no_better
     }
 
-    /// The fraction of requests that the tier lost when it was diverted.
-    pub(super) fn loss_rate(&self) -> f64 {
-        loss_rate(self.cause, self.comparison.subject.bad_rate())
+    /// Returns for how long the tier in use, which loses the fraction `loss` of its requests, has done clearly worse than
+    /// this one did when it was diverted.
+    pub(super) fn track_advantage(&mut self, loss: f64, now: MonotonicTime) -> Option<Duration> {
+        let is_better = loss_rate(self.cause, self.comparison.subject.bad_rate()) + LOSS_MARGIN < loss;
+        self.better_since = is_better.then(|| self.better_since.unwrap_or(now));
+        Some(now.saturating_sub(self.better_since?))
     }
 
     pub(super) fn is_held_down(&self, now: MonotonicTime) -> bool {

@@ -406,6 +406,18 @@ fn partly_failing_tier_is_used_again_when_the_others_hang() {
 }
 
 #[test]
+fn failing_tier_stays_diverted_when_the_others_only_become_slow() {
+    for seed in 0..SEEDS {
+        let run = simulate(seed, 100.0, 40, TIMEOUT_MS, |request| match request.tier {
+            0 => with_errors(if request.ms > ONSET_MS { 0.5 } else { 0.0 }, request),
+            _ if request.ms > 12_000 => (2_800, AttemptOutcome::Succeeded),
+            _ => FAST,
+        });
+        assert_eq!(run.diversions_of_home().len(), 1, "{:?}", run.events);
+    }
+}
+
+#[test]
 fn broken_tier_gets_no_spillover_until_it_recovers() {
     const RECOVERY_MS: u64 = 40_000;
     for broken in [HANG, ERROR] {

@@ -66,6 +66,11 @@ impl Trial {
         }
     }
 
+    /// The number of requests that an alternative with these samples got for the comparison.
+    pub(super) fn count_requests(&self, samples: &[AttemptSample]) -> f64 {
+        samples_since(samples, self.evidence_since).len().min(REQUESTS_MAX) as f64
+    }
+
     /// Whether an alternative with these samples has failed more than a stray request.
     pub(super) fn saw_errors(&self, samples: &[AttemptSample], now: MonotonicTime) -> bool {
         BadOutcome::Failed
