@@ -5,6 +5,7 @@ pub mod backoff;
 pub mod clock;
 pub mod executor;
 pub(crate) mod metrics;
+mod process_metrics;
 pub mod queue;
 pub mod ready;
 pub mod shutdown;

@@ -14,6 +14,7 @@ mod publish;
 mod session;
 mod shares;
 mod tap_channel;
+mod traffic_reporter;
 mod traffic_source;
 mod usage;
 

@@ -5,10 +5,12 @@ mod buckets;
 mod context;
 mod edge;
 mod export;
+mod load;
 mod log;
 mod observe;
 mod otlp;
 mod outcome;
+mod overdue;
 mod party;
 mod plan;
 mod settings;
@@ -16,8 +18,9 @@ mod spool;
 mod tally;
 mod taps;
 mod trace;
+mod waiting;
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, Version, request};
@@ -37,15 +40,18 @@ use tokio::time::Instant;
 pub use self::settings::TelemetryConfig;
 pub(crate) use self::{
     edge::EdgeMetrics,
+    load::InboundLoadCounter,
     observe::{CountingBody, ObservedResponder},
     party::{DEPLOYMENT_LABEL, WorkloadLabels},
     trace::RequestTrace,
+    waiting::WaitingGuard,
 };
 use self::{
-    edge::TrafficMetricsTable, log::AccessLogEntry, party::MetricReporter, plan::TelemetryPolicy,
-    spool::TelemetryBuffer, tally::TrafficReportKey, taps::TapRecorder, trace::RequestTracer,
+    edge::TrafficMetricsTable, load::InboundLoadTable, log::AccessLogEntry, outcome::RequestOutcome,
+    overdue::WaitingMonitor, party::MetricReporter, plan::TelemetryPolicy, spool::TelemetryBuffer,
+    tally::TrafficReportKey, taps::TapRecorder, trace::RequestTracer,
 };
-use crate::http::headers::REQUEST_ID;
+use crate::http::{call::ProxyRequest, headers::REQUEST_ID};
 
 #[doc(hidden)]
 pub use crate::compat::telemetry::*;
@@ -54,6 +60,8 @@ pub use crate::compat::telemetry::*;
 pub struct ProxyTelemetry {
     own: WorkloadLabels,
     edges: Arc<TrafficMetricsTable>,
+    waiting: Arc<WaitingMonitor>,
+    load: InboundLoadTable,
     plan: Arc<ArcSwap<TelemetryPolicy>>,
     log: Arc<TelemetryBuffer>,
     /// The metrics for requests whose destination is unknown.
@@ -86,6 +94,9 @@ impl ProxyTelemetry {
         }));
         let (shown, planned) = (Arc::clone(&edges), Arc::clone(&plan));
         metrics.add_renderer(move |text| shown.render(&planned.load_full().objects, text));
+        let waiting = Arc::new(WaitingMonitor::new());
+        let (shown, monitor) = (Arc::clone(&edges), Arc::clone(&waiting));
+        metrics.add_renderer(move |text| monitor.render(&shown.all(), text));
         let unknown = WorkloadLabels::unknown();
         let to = |service, protocol| {
             let labels = party::format_traffic_labels(MetricReporter::Source, &own, &unknown, service, protocol);
@@ -108,6 +119,8 @@ impl ProxyTelemetry {
             plan,
             own,
             edges,
+            waiting,
+            load: InboundLoadTable::default(),
         })
     }
 
@@ -132,13 +145,43 @@ impl ProxyTelemetry {
         self.edges.get(labels, Some((callee, None)))
     }
 
-    /// Takes the traffic counts since the last call, for the registry.
+    /// Counts a request on the thread `worker` as waiting for `edge`, until the guard says otherwise.
+    pub(crate) fn track_waiting(
+        &self,
+        worker: usize,
+        arrival: RequestArrival,
+        call: &ProxyRequest,
+        edge: &EdgeMetrics,
+    ) -> WaitingGuard<'_> {
+        self.waiting.table.begin(worker, arrival.at, call, edge)
+    }
+
+    /// Takes the traffic counts since the last call and adds the requests that are waiting now, for the registry.
     pub(crate) fn take_traffic_report(&self) -> Vec<pb::Traffic> {
         let message = |((callee, caller), counts): (&TrafficReportKey, &RequestStats)| pb::Traffic {
             caller: caller.as_ref().map(ToString::to_string).unwrap_or_default(),
             ..traffic::encode_report(callee, counts)
         };
-        self.edges.take_counts().iter().map(message).collect()
+        let mut counts = self.edges.take_counts();
+        for (callee, waiting) in self.waiting.take_report(&self.edges.all()) {
+            counts.entry((callee, None)).or_default().waiting = waiting;
+        }
+        counts.iter().map(message).collect()
+    }
+
+    /// The counter of all inbound requests to one of this workload's services.
+    pub(crate) fn inbound_load(&self, service: &ServiceName) -> Arc<InboundLoadCounter> {
+        self.load.counter(service)
+    }
+
+    /// Counts an inbound request that a drill delayed or failed.
+    pub(crate) fn count_injected_fault(&self, service: &ServiceName) {
+        self.load.counter(service).count_injected_fault();
+    }
+
+    /// Takes the inbound load since the last call. `served` maps each service to its learned capacity, or 0.
+    pub(crate) fn take_load_report(&self, served: &BTreeMap<ServiceName, f64>) -> Vec<pb::InboundLoad> {
+        self.load.take_report(served)
     }
 
     /// The metrics for a client's traffic to this workload. `remote_caller` is set for a client in another region: its
@@ -219,11 +262,12 @@ impl ProxyTelemetry {
         let duration = request.began.at.elapsed();
         let (edge, received, response) = (request.edge, request.received, &request.response);
         let outcome = response.outcome(request.is_grpc, request.aborted_by);
+        let failure = request.failure(outcome);
         if request.is_tunnel && response.is_success() {
             edge.flow.record_connection(received, response.bytes);
         } else {
             let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-            edge.record_for_registry(outcome, duration_us);
+            edge.record_for_registry(failure, duration_us);
             if plan.objects.side(side).has_enabled_metrics() {
                 edge.record_request(outcome, duration_us, (received, response.bytes));
             }
@@ -231,7 +275,10 @@ impl ProxyTelemetry {
         let is_logged = plan.should_log(side, outcome, || {
             trace.is_some() || plan.should_sample(side, request.head.headers.get(REQUEST_ID))
         });
-        let is_tapped = !request.is_tunnel && self.taps.may_capture(request, outcome, duration, trace.is_some());
+        let is_tapped = !request.is_tunnel
+            && self
+                .taps
+                .may_capture(request, failure.is_some(), duration, trace.is_some());
         if !is_logged && !is_tapped && trace.is_none() {
             return;
         }
@@ -248,12 +295,22 @@ impl ProxyTelemetry {
                 duration,
                 details: &parties,
                 trace: id.as_deref(),
+                destination_version: self.destination_version(side, parties.upstream),
             };
             self.log.add(|line| entry.write(line));
         }
         if let Some(trace) = trace {
             trace.finish(request, outcome, &parties);
         }
+    }
+
+    /// The version that served a request, as in the metrics; `None` if it reached no endpoint.
+    fn destination_version<'a>(&'a self, side: ReporterSide, upstream: Option<&'a Endpoint>) -> Option<&'a str> {
+        if side == ReporterSide::Server {
+            return Some(&self.own.version);
+        }
+        let version = upstream?.labels.get("version").filter(|version| !version.is_empty());
+        Some(version.unwrap_or(party::DEFAULT_VERSION))
     }
 }
 
@@ -293,6 +350,13 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) response: observe::ResponseSummary,
     /// The side that aborted the request, if any.
     pub(crate) aborted_by: Option<AbortingPeer>,
+}
+
+impl CompletedRequest<'_> {
+    /// Why the request counts as failed, or `None` if it does not.
+    fn failure(&self, outcome: RequestOutcome) -> Option<&'static str> {
+        tally::classify_failure(outcome, self.response.reason(self.aborted_by))
+    }
 }
 
 /// The side that aborted a request.

@@ -151,8 +151,8 @@ pub struct BoundedAcceptor {
 
 impl BoundedAcceptor {
     /// Allows `connections_max` concurrent connections. `name` is the `listener` label of the metrics
-    /// `isthmus_connections`, `isthmus_accepted_total`, `isthmus_accept_refused_total`, `isthmus_accept_failed_total`
-    /// and `isthmus_newcomers_evicted_total`.
+    /// `isthmus_connections`, `isthmus_connections_limit`, `isthmus_accepted_total`, `isthmus_accept_refused_total`,
+    /// `isthmus_accept_failed_total` and `isthmus_newcomers_evicted_total`.
     #[must_use]
     pub fn new(listener: TcpListener, name: &'static str, connections_max: usize, metrics: &MetricsRegistry) -> Self {
         let label = [("listener", name)];
@@ -160,6 +160,8 @@ impl BoundedAcceptor {
         let refused = "connections refused because the listener was full";
         let failed = "failed attempts to accept a connection, for example because no file descriptors are left";
         let evicted = "unauthenticated connections evicted by new ones";
+        let limit = metrics.gauge("isthmus_connections_limit", "limit on open connections", &label);
+        limit.set(connections_max as f64);
         Self {
             name,
             listener,

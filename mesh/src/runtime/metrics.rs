@@ -79,6 +79,11 @@ impl MetricsRegistry {
         self.renderers.lock().push(Box::new(render));
     }
 
+    /// Adds the CPU, memory and file descriptor metrics of the process. Call it on one registry per daemon.
+    pub fn add_process_metrics(&self) {
+        self.add_renderer(super::process_metrics::render_process_metrics);
+    }
+
     /// Moves histogram samples into their buckets until dropped. Run it as a task, else samples pile up.
     pub async fn run_upkeep(self) {
         let mut tick = tokio::time::interval(UPKEEP_INTERVAL);

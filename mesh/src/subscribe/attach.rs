@@ -15,10 +15,7 @@ use metrics::{Counter, Gauge};
 use proto::registry::v1::{
     self as pb, agent_message::Kind, agent_reply::Kind as ReplyKind, register_client::RegisterClient,
 };
-use tokio::{
-    sync::{mpsc, watch},
-    time::Instant,
-};
+use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tracing::{info, warn};
 
@@ -27,9 +24,10 @@ use crate::{
     model::EndpointState,
     net::nodes::RegistryNodes,
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, clock},
+    runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, WallClock},
     subscribe::{
-        TapChannel, TrafficSource, contact::connect_registry, lease_holder::LeaseHolder, usage::UsageReporter,
+        TapChannel, TrafficSource, contact::connect_registry, lease_holder::LeaseHolder,
+        traffic_reporter::TrafficReporter, usage::UsageReporter,
     },
 };
 
@@ -45,10 +43,6 @@ const MESSAGES_MAX: usize = 16;
 /// Bounds on the heartbeat interval, regardless of the lease TTL.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 const HEARTBEAT_MAX: Duration = Duration::from_secs(30);
-/// How often traffic statistics are reported to the registry, which uses them to evaluate rollouts.
-const TRAFFIC_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum traffic entries per message, to stay well below `limits.message_bytes`.
-const CALLEES_MAX: usize = 100;
 /// How long to wait for deregistration, so that an unreachable registry does not block shutdown.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -136,6 +130,11 @@ impl LeaseAttachment {
         let (ids, endpoint_ids) = watch::channel(EndpointIds::new());
         let (attached, detached) = (Arc::new(AtomicBool::new(false)), Shutdown::default());
         let ended_help = "lost connections to the registry that held the lease";
+        let traffic = Arc::new(TrafficReporter::new(
+            config.measured.clone(),
+            WallClock::system(),
+            metrics,
+        ));
         let keeper = LeaseTask {
             config,
             identity,
@@ -148,11 +147,15 @@ impl LeaseAttachment {
             gauge: metrics.gauge("isthmus_attached", "1 while the registry holds the lease", &[]),
             ended: metrics.counter("isthmus_attach_ended_total", ended_help, &[]),
             pending: Some(ready.hold("registered")),
-            reported_at: clock::now(),
+            traffic: Arc::clone(&traffic),
         };
         let (stop, done) = (tasks.shutdown().clone(), detached.clone());
         tasks.spawn("attachment", ExitPolicy::StopProcess, async move {
-            stop.run_until_triggered(keeper.run()).await;
+            tokio::select! {
+                biased; // A fixed order keeps simulations reproducible.
+                _ = stop.run_until_triggered(keeper.run()) => {}
+                () = traffic.run() => {}
+            }
             done.trigger();
             // After an explicit detach the process keeps running, so this task must not exit before shutdown.
             stop.triggered().await;
@@ -232,8 +235,7 @@ struct LeaseTask {
     gauge: Gauge,
     ended: Counter,
     pending: Option<ReadinessGuard>,
-    /// When traffic statistics were last collected.
-    reported_at: Instant,
+    traffic: Arc<TrafficReporter>,
 }
 
 impl LeaseTask {
@@ -316,13 +318,7 @@ impl LeaseTask {
         let spending = self.config.spending.clone().unwrap_or_default();
         // Discard the rate limit usage counted while disconnected: it is stale.
         spending.take_heartbeat();
-        if self.reported_at.elapsed() > TRAFFIC_REPORT_INTERVAL * 2 {
-            self.take_traffic_stats();
-        }
-        let mut measure = tokio::time::interval(TRAFFIC_REPORT_INTERVAL);
-        measure.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut measured = Vec::new();
-        let tapped = Arc::clone(&self.config.tapped);
+        let (traffic, tapped) = (Arc::clone(&self.traffic), Arc::clone(&self.config.tapped));
         tapped.reset().await;
         // Send captured requests only after the registry has sent tap filters: an older registry cannot decode them.
         let mut is_tapped = false;
@@ -355,20 +351,11 @@ impl LeaseTask {
                     beat.reset();
                     Kind::Heartbeat(spending.take_heartbeat())
                 }
-                _ = measure.tick(), if measured.is_empty() => {
-                    measured = self.take_traffic_stats();
-                    continue;
-                }
-                () = std::future::ready(()), if !measured.is_empty() => {
-                    let part = measured.split_off(measured.len().saturating_sub(CALLEES_MAX));
-                    add_traffic_stats(part, spending.take_heartbeat())
-                }
+                part = traffic.next_part() => Kind::Heartbeat(part.add_to(spending.take_heartbeat())),
                 seen = tapped.next_captured_batch(), if is_tapped => Kind::Sightings(seen),
                 Ok(()) = self.changes.changed(), if is_acknowledged => {
                     if self.changes.borrow().detach {
-                        // Flush the final statistics: for a short-lived job they are the only ones.
-                        measured.extend(self.take_traffic_stats());
-                        return self.send_detach(&messages, replies, &measured).await;
+                        return self.send_detach(&messages, replies).await;
                     }
                     let before = self.last_sent.1.clone();
                     let kind = build_update_message(&before, &self.next_definition());
@@ -386,12 +373,6 @@ impl LeaseTask {
             let sent = timely.map_err(|_| AttachError::TimedOut)?;
             sent.map_err(|_| AttachError::Closed)?;
         }
-    }
-
-    /// Takes the traffic statistics collected since the last call.
-    fn take_traffic_stats(&mut self) -> Vec<pb::Traffic> {
-        self.reported_at = clock::now();
-        self.config.measured.as_ref().map_or(Vec::new(), TrafficSource::take)
     }
 
     /// Records a successful registration and returns the heartbeat interval.
@@ -424,10 +405,10 @@ impl LeaseTask {
         &mut self,
         messages: &mpsc::Sender<pb::AgentMessage>,
         mut replies: tonic::Streaming<pb::AgentReply>,
-        measured: &[pb::Traffic],
     ) -> Result<(), AttachError> {
-        let beats = measured.chunks(CALLEES_MAX);
-        let beats = beats.map(|part| add_traffic_stats(part.to_vec(), pb::Heartbeat::default()));
+        // For a short-lived job, the final statistics are the only ones.
+        let parts = self.traffic.flush().into_iter();
+        let beats = parts.map(|part| Kind::Heartbeat(part.add_to(pb::Heartbeat::default())));
         let goodbye = async {
             for kind in beats.chain([Kind::Detach(pb::Detach {})]) {
                 if messages.send(wrap_agent_message(kind)).await.is_err() {
@@ -454,17 +435,6 @@ fn build_update_message(sent: &LeaseHolder, desired: &LeaseHolder) -> Kind {
     } else {
         desired.clone().into_message()
     }
-}
-
-/// Adds traffic statistics to a heartbeat. Inbound traffic goes in a separate field, because an older registry would
-/// count it as outbound.
-fn add_traffic_stats(measured: Vec<pb::Traffic>, heartbeat: pb::Heartbeat) -> Kind {
-    let (traffic, received) = measured.into_iter().partition(|sent| sent.caller.is_empty());
-    Kind::Heartbeat(pb::Heartbeat {
-        traffic,
-        received,
-        ..heartbeat
-    })
 }
 
 fn wrap_agent_message(kind: Kind) -> pb::AgentMessage {

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -50,6 +50,8 @@ pub struct UsageReporter {
     /// The instant from which the inbound rate limiters measure time.
     begun: Instant,
     ejected: Mutex<Vec<String>>,
+    /// Whether `ejected` has changed since the last heartbeat.
+    is_ejected_unsent: AtomicBool,
     diversions: DiversionExchange,
     unreadable: Mutex<Vec<pb::UnreadableObject>>,
 }
@@ -66,6 +68,7 @@ impl Default for UsageReporter {
             limits: RequestLimitCounters::default(),
             begun: clock::now(),
             ejected: Mutex::default(),
+            is_ejected_unsent: AtomicBool::new(false),
             diversions: DiversionExchange::default(),
             unreadable: Mutex::default(),
         }
@@ -114,8 +117,14 @@ impl UsageReporter {
     }
 
     /// Sets the ejected endpoints and gateways to report in the next heartbeat, in the form of [`crate::route::report`].
+    /// A change makes that heartbeat due within a second.
     pub fn set_ejected(&self, ids: Vec<String>) {
-        *self.ejected.lock() = ids;
+        let mut ejected = self.ejected.lock();
+        if *ejected != ids {
+            *ejected = ids;
+            self.is_ejected_unsent.store(true, Ordering::Relaxed);
+            self.due.notify_one();
+        }
     }
 
     /// Sets what the next heartbeats tell and ask the other proxies of the region.
@@ -148,7 +157,8 @@ impl UsageReporter {
         loop {
             let counted = self.due.notified();
             let usage = self.tenant_report_urgency().max(self.limits.report_urgency());
-            let Some(due) = usage.max(self.diversions.has_unsent().then_some(ReportUrgency::Soon)) else {
+            let has_unsent = self.diversions.has_unsent() || self.is_ejected_unsent.load(Ordering::Relaxed);
+            let Some(due) = usage.max(has_unsent.then_some(ReportUrgency::Soon)) else {
                 counted.await;
                 continue;
             };
@@ -183,6 +193,7 @@ impl UsageReporter {
     pub fn take_heartbeat(&self) -> pb::Heartbeat {
         let now = clock::now();
         let told_at = std::mem::replace(&mut *self.reported_at.lock(), now);
+        self.is_ejected_unsent.store(false, Ordering::Relaxed);
         pb::Heartbeat {
             used: self.used.swap(0, Ordering::Relaxed),
             refused: self.refused.swap(0, Ordering::Relaxed),
@@ -208,6 +219,17 @@ impl UsageReporter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn changed_health_report_is_due_within_a_second() {
+        let reporter = UsageReporter::default();
+        for (ids, is_due) in [(&["ep-1"][..], true), (&["ep-1"][..], false), (&[][..], true)] {
+            reporter.set_ejected(ids.iter().map(|id| (*id).to_owned()).collect());
+            let due = tokio::time::timeout(REPORT_EVERY + REPORT_GAP, reporter.wait_until_due()).await;
+            assert_eq!(due.is_ok(), is_due, "{ids:?}");
+            assert_eq!(reporter.take_heartbeat().ejected, ids);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn report_is_due_every_second_or_at_ten_percent_of_limit() {

@@ -118,6 +118,11 @@ impl ConcurrencyGate {
         })
     }
 
+    /// See [`AdaptiveLimit::learned_capacity`].
+    pub(crate) fn learned_capacity(&self) -> Option<f64> {
+        self.state.lock().limit.learned_capacity()
+    }
+
     fn now(&self) -> Duration {
         clock::now().duration_since(self.origin)
     }

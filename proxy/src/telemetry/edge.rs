@@ -6,15 +6,16 @@ use std::{
     fmt::Write,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicU32, AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use mesh::{
     model::Protocol,
     ops::MetricsRegistry,
     rules::telemetry::{IstioMetric, ReporterSide, TelemetrySpec},
-    traffic::RequestStats,
+    traffic::{RequestStats, TrafficCallee},
 };
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -23,7 +24,8 @@ use super::{
     buckets::{FixedHistogram, HistogramUnit},
     outcome::RequestOutcome,
     party::{MetricReporter, UNKNOWN, WorkloadLabels, format_traffic_labels},
-    tally::{TrafficReportCounters, TrafficReportKey},
+    tally::{self, TrafficReportCounters, TrafficReportKey},
+    waiting::EDGE_IDS,
 };
 use crate::http::relay::TcpTrafficCounters;
 
@@ -67,6 +69,8 @@ impl OutcomeCounts {
 /// The metrics for traffic between one client workload and one destination.
 #[derive(Debug)]
 pub(crate) struct EdgeMetrics {
+    /// Identifies the edge in the slots of waiting requests.
+    pub(super) id: u32,
     labels: String,
     durations: FixedHistogram,
     received: FixedHistogram,
@@ -80,8 +84,9 @@ pub(crate) struct EdgeMetrics {
 }
 
 impl EdgeMetrics {
-    fn new(labels: String, report_key: Option<TrafficReportKey>) -> Self {
+    pub(super) fn new(id: u32, labels: String, report_key: Option<TrafficReportKey>) -> Self {
         Self {
+            id,
             labels,
             report: report_key.map(TrafficReportCounters::new),
             durations: FixedHistogram::new(HistogramUnit::Duration),
@@ -101,10 +106,41 @@ impl EdgeMetrics {
     }
 
     /// Counts a request in the report for the registry.
-    pub(super) fn record_for_registry(&self, outcome: RequestOutcome, duration_us: u64) {
+    pub(super) fn record_for_registry(&self, failure: Option<&str>, duration_us: u64) {
         if let Some(tally) = &self.report {
-            tally.count(outcome, duration_us);
+            tally.count(failure, duration_us);
         }
+    }
+
+    /// Counts a TCP connection as a request in the report for the registry, once it is established or has failed with
+    /// this reason code.
+    pub(crate) fn record_connect_result(&self, result: Result<(), &str>, duration: Duration) {
+        let failure = result.err().map(|reason| tally::classify_reason_code(reason, 0));
+        self.record_for_registry(failure, u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
+    }
+
+    /// Counts a request that went to another region, because this edge's endpoints had no capacity for it.
+    pub(crate) fn record_spilled(&self) {
+        if let Some(tally) = &self.report {
+            tally.count_spilled();
+        }
+    }
+
+    /// Records how long an attempt waited for its response headers, if it succeeded.
+    pub(crate) fn record_response_start(&self, waited: Duration, is_success: impl FnOnce() -> bool) {
+        if let Some(tally) = &self.report {
+            tally.record_response_start(waited, is_success);
+        }
+    }
+
+    pub(super) fn take_slowest_response_start(&self) -> Option<Duration> {
+        self.report.as_ref()?.take_slowest_response_start()
+    }
+
+    /// The destination, if this edge is this workload's traffic to a mesh service.
+    pub(super) fn outbound_callee(&self) -> Option<&TrafficCallee> {
+        let (callee, caller) = &self.report.as_ref()?.key;
+        caller.is_none().then_some(callee)
     }
 
     /// Records a request's outcome, duration and body sizes.
@@ -141,6 +177,8 @@ pub(super) struct TrafficMetricsTable {
     /// The overflow series, shared by all client-destination pairs beyond `EDGES_MAX`.
     overflow: Arc<EdgeMetrics>,
     overflowed: Counter,
+    /// The number of edges created so far.
+    created: AtomicU32,
 }
 
 impl TrafficMetricsTable {
@@ -150,7 +188,8 @@ impl TrafficMetricsTable {
         let help = "label sets merged because the cardinality limit was reached";
         Self {
             known: Mutex::default(),
-            overflow: Arc::new(EdgeMetrics::new(labels, None)),
+            overflow: Arc::new(EdgeMetrics::new(0, labels, None)),
+            created: AtomicU32::new(0),
             overflowed: metrics.counter("isthmus_telemetry_overflow_total", help, &[]),
         }
     }
@@ -169,14 +208,19 @@ impl TrafficMetricsTable {
             self.overflowed.increment(1);
             return Arc::clone(&self.overflow);
         }
-        let edge = Arc::new(EdgeMetrics::new(labels.clone(), report_key));
+        let id = self.created.fetch_add(1, Ordering::Relaxed) % (EDGE_IDS - 1) + 1;
+        let edge = Arc::new(EdgeMetrics::new(id, labels.clone(), report_key));
         known.insert(labels, Arc::clone(&edge));
         edge
     }
 
+    pub(super) fn all(&self) -> Vec<Arc<EdgeMetrics>> {
+        self.known.lock().values().cloned().collect()
+    }
+
     /// Takes the counts since the last call, by destination and client.
     pub(super) fn take_counts(&self) -> BTreeMap<TrafficReportKey, RequestStats> {
-        let edges: Vec<_> = self.known.lock().values().cloned().collect();
+        let edges = self.all();
         let mut taken: BTreeMap<TrafficReportKey, RequestStats> = BTreeMap::new();
         for (report_key, counts) in edges.iter().filter_map(|edge| edge.report.as_ref()?.take()) {
             taken.entry(report_key.clone()).or_default().merge(&counts);
@@ -268,7 +312,7 @@ mod tests {
 
     #[test]
     fn outcome_cardinality_is_bounded() {
-        let edge = EdgeMetrics::new(String::new(), None);
+        let edge = EdgeMetrics::new(0, String::new(), None);
         for code in 200..900 {
             let outcome = RequestOutcome {
                 code,

@@ -36,6 +36,8 @@ pub(super) struct AccessLogEntry<'a> {
     pub(super) duration: Duration,
     pub(super) details: &'a RequestDetails<'a>,
     pub(super) trace: Option<&'a str>,
+    /// The `version` label of the workload that served the request.
+    pub(super) destination_version: Option<&'a str>,
 }
 
 /// Spawns the writer task and returns its queue. Writes to standard output if `file` is `None`.
@@ -122,7 +124,7 @@ impl AccessLogEntry<'_> {
             "response_code": write_json_value(Some(outcome.code)),
             "grpc_status": write_json_value(outcome.grpc),
             "response_flags": write_plain_string(Some(outcome.flags)),
-            "response_code_details": write_plain_string(Some(request.response.reason(request.aborted_by)).filter(|word| !word.is_empty())),
+            "response_code_details": write_plain_string(Some(request.response.details(request.aborted_by)).filter(|word| !word.is_empty())),
             "upstream_transport_failure_reason": write_escaped_string(details.last_error),
             "bytes_received": write_json_value(Some(request.received)),
             "bytes_sent": write_json_value(Some(request.response.bytes)),
@@ -134,6 +136,7 @@ impl AccessLogEntry<'_> {
             "service": write_escaped_string(Some(details.service)),
             "upstream_host": write_socket_address(upstream.map(|endpoint| SocketAddr::new(endpoint.address, endpoint.inbound_port))),
             "upstream_region": write_plain_string(upstream.map(|endpoint| endpoint.locality.region.as_str())),
+            "destination_version": write_escaped_string(self.destination_version),
             "caller": write_escaped_string(Some(&*details.caller)),
             "route_name": write_escaped_string(details.rule),
             "tries": write_json_value(Some(details.attempts)),

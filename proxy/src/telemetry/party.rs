@@ -14,6 +14,8 @@ pub(crate) const DEPLOYMENT_LABEL: &str = "isthmus.dev/deployment";
 
 /// Placeholder for missing values, since tools skip series with empty labels.
 pub(super) const UNKNOWN: &str = "unknown";
+/// The version of a workload without a `version` label.
+pub(super) const DEFAULT_VERSION: &str = "latest";
 
 /// The telemetry labels of a source or destination workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +23,7 @@ pub(crate) struct WorkloadLabels {
     workload: String,
     namespace: String,
     app: String,
-    version: String,
+    pub(super) version: String,
     pub(super) region: String,
     /// The workload's SPIFFE ID.
     pub(super) principal: String,
@@ -40,7 +42,7 @@ impl WorkloadLabels {
         let workload = workload.map_or(account, str::to_owned);
         Self {
             app: label("app").map_or_else(|| workload.clone(), str::to_owned),
-            version: label("version").unwrap_or("latest").to_owned(),
+            version: label("version").unwrap_or(DEFAULT_VERSION).to_owned(),
             region: region.to_string(),
             principal: id.to_string(),
             workload,
@@ -55,7 +57,7 @@ impl WorkloadLabels {
             workload: unknown(),
             namespace: unknown(),
             app: unknown(),
-            version: "latest".to_owned(),
+            version: DEFAULT_VERSION.to_owned(),
             region: unknown(),
             principal: unknown(),
         }

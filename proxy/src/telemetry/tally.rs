@@ -1,14 +1,19 @@
 //! Traffic counts reported to the registry, reset on each report. A successful request costs one atomic addition, a
 //! failed one two.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::{
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
 
-use mesh::traffic::{BUCKET_COUNT, LatencyHistogram, RequestStats, TrafficCallee, TrafficCaller, bucket_index};
+use mesh::traffic::{
+    BUCKET_COUNT, LatencyHistogram, REASONS_MAX, RequestStats, TrafficCallee, TrafficCaller, bucket_index,
+};
 
 use super::outcome::RequestOutcome;
 
 /// The failure reasons, each counted separately for every client-destination pair.
-const FAILURE_REASONS: [&str; 24] = [
+const FAILURE_REASONS: [&str; 26] = [
     "unreachable",
     "over-capacity",
     "application-down",
@@ -17,7 +22,9 @@ const FAILURE_REASONS: [&str; 24] = [
     "unknown-service",
     "no-backend",
     "fault-injected",
+    "denied",
     "over-quota",
+    "over-limit",
     "bad-request",
     "caller-left",
     "no-answer",
@@ -34,10 +41,13 @@ const FAILURE_REASONS: [&str; 24] = [
     "grpc-data-loss",
     "other",
 ];
+const _: () = assert!(FAILURE_REASONS.len() < REASONS_MAX);
 
-/// Why a request counts as failed, or `None` if it does not. Client errors are not failures.
-pub(super) fn classify_failure(RequestOutcome { code, grpc, flags }: RequestOutcome) -> Option<&'static str> {
-    let grpc = match grpc {
+/// Why a request counts as failed, or `None` if it does not. `reason` is the `x-isthmus-reason` code, which only a proxy
+/// can set, or says who aborted the request. An application's own 4xx responses are not failures.
+pub(super) fn classify_failure(outcome: RequestOutcome, reason: &str) -> Option<&'static str> {
+    let RequestOutcome { code, grpc, flags } = outcome;
+    let grpc_failure = match grpc {
         Some(2) => Some("grpc-unknown"),
         Some(4) => Some("grpc-deadline-exceeded"),
         Some(12) => Some("grpc-unimplemented"),
@@ -47,28 +57,44 @@ pub(super) fn classify_failure(RequestOutcome { code, grpc, flags }: RequestOutc
         _ => None,
     };
     // A response that was cut off (`UC`) may have a success status.
-    let is_failed = code == 0 || code >= 500 || flags == "UC" || grpc.is_some();
-    let word = match (flags, code) {
-        ("UH", _) => "unreachable",
-        ("UO", _) => "over-capacity",
-        ("UF", _) => "application-down",
-        ("UC", _) => "broken-off",
-        ("UT", _) => "timed-out",
-        ("NR", _) => "unknown-service",
-        ("NC", _) => "no-backend",
-        ("FI", _) => "fault-injected",
-        ("RL", _) => "over-quota",
-        ("DPE", _) => "bad-request",
-        ("DC", _) => "caller-left",
-        (_, 0) => "no-answer",
-        (_, 500) => "500",
-        (_, 502) => "502",
-        (_, 503) => "503",
-        (_, 504) => "504",
-        (_, 501 | 505..) => "5xx",
-        _ => grpc.unwrap_or("other"),
-    };
-    is_failed.then_some(word)
+    let is_failed = code == 0 || code >= 500 || flags == "UC" || grpc_failure.is_some();
+    if reason.is_empty() {
+        return is_failed.then(|| match code {
+            0 => "no-answer",
+            500 => "500",
+            502 => "502",
+            503 => "503",
+            504 => "504",
+            501 | 505.. => "5xx",
+            _ => grpc_failure.unwrap_or("other"),
+        });
+    }
+    let word = classify_reason_code(reason, code);
+    // An authorization provider may redirect to a login page, which is no failure.
+    let is_rejected = matches!(word, "denied" | "over-quota" | "over-limit") && (code >= 400 || grpc.is_some());
+    (is_failed || is_rejected).then_some(word)
+}
+
+/// Maps a reason code to a failure reason. The status decides for a code that a later release has added.
+pub(super) fn classify_reason_code(reason: &str, code: u16) -> &'static str {
+    match (reason, code) {
+        ("access-denied" | "bad-token" | "refused-by-provider" | "provider-down", _) => "denied",
+        ("egress-denied" | "not-allowed" | "not-exported", _) => "denied",
+        ("over-quota", _) => "over-quota",
+        ("over-limit", _) => "over-limit",
+        ("over-capacity" | "overflow", _) => "over-capacity",
+        ("application-down" | "application-closing" | "outside", _) => "application-down",
+        ("broken-off" | "application-broke-off", _) => "broken-off",
+        ("timed-out", _) => "timed-out",
+        ("unknown-service" | "no-rule", _) => "unknown-service",
+        ("no-backend" | "endpoints-unknown", _) => "no-backend",
+        ("fault-injected", _) => "fault-injected",
+        ("bad-request" | "wrong-protocol" | "no-upgrade" | "loop", _) => "bad-request",
+        ("caller-left", _) => "caller-left",
+        (_, 401 | 403) => "denied",
+        (_, 429) => "over-limit",
+        _ => "unreachable",
+    }
 }
 
 /// Identifies reported traffic: the destination, and the client if it is not this proxy's workload.
@@ -77,10 +103,13 @@ pub(super) type TrafficReportKey = (TrafficCallee, Option<TrafficCaller>);
 /// The request counts of one client-destination pair since the last report to the registry.
 #[derive(Debug)]
 pub(super) struct TrafficReportCounters {
-    key: TrafficReportKey,
+    pub(super) key: TrafficReportKey,
     latency_buckets: Box<[AtomicU32]>,
     failed: [AtomicU32; FAILURE_REASONS.len()],
     retries: AtomicU32,
+    spilled: AtomicU32,
+    /// The longest time to the headers of a successful response in milliseconds, plus 1; 0 if there was none.
+    slowest_start: AtomicU32,
 }
 
 impl TrafficReportCounters {
@@ -90,12 +119,14 @@ impl TrafficReportCounters {
             latency_buckets: (0..BUCKET_COUNT).map(|_| AtomicU32::new(0)).collect(),
             failed: Default::default(),
             retries: AtomicU32::new(0),
+            spilled: AtomicU32::new(0),
+            slowest_start: AtomicU32::new(0),
         }
     }
 
-    pub(super) fn count(&self, outcome: RequestOutcome, duration_us: u64) {
+    pub(super) fn count(&self, failure: Option<&str>, duration_us: u64) {
         self.latency_buckets[usize::from(bucket_index(duration_us))].fetch_add(1, Ordering::Relaxed);
-        if let Some(reason) = classify_failure(outcome) {
+        if let Some(reason) = failure {
             let at = FAILURE_REASONS.iter().position(|known| *known == reason);
             self.failed[at.unwrap_or(FAILURE_REASONS.len() - 1)].fetch_add(1, Ordering::Relaxed);
         }
@@ -103,6 +134,23 @@ impl TrafficReportCounters {
 
     pub(super) fn count_retries(&self, retries: u32) {
         self.retries.fetch_add(retries, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_spilled(&self) {
+        self.spilled.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Usually costs one load: `is_success` is only called for a response that is the slowest so far.
+    pub(super) fn record_response_start(&self, waited: Duration, is_success: impl FnOnce() -> bool) {
+        let value = u32::try_from(waited.as_millis() + 1).unwrap_or(u32::MAX);
+        if value > self.slowest_start.load(Ordering::Relaxed) && is_success() {
+            self.slowest_start.fetch_max(value, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn take_slowest_response_start(&self) -> Option<Duration> {
+        let ms = self.slowest_start.swap(0, Ordering::Relaxed).checked_sub(1)?;
+        Some(Duration::from_millis(ms.into()))
     }
 
     /// Takes and resets the counts. Returns `None` if all are zero.
@@ -122,6 +170,8 @@ impl TrafficReportCounters {
             times,
             failed: failed.filter(|(_, count)| *count > 0).collect(),
             retries: taken(&self.retries),
+            spilled: taken(&self.spilled),
+            ..RequestStats::default()
         };
         (counts != RequestStats::default()).then_some((&self.key, counts))
     }
@@ -129,29 +179,40 @@ impl TrafficReportCounters {
 
 #[cfg(test)]
 mod tests {
+    use mesh::traffic::FailureClass;
+
     use super::*;
+    use crate::telemetry::observe::RESPONSE_FLAGS;
 
     #[test]
-    fn only_server_and_transport_errors_count_as_failures() {
-        for (code, grpc, flags, expected) in [
-            (200, None, "-", None),
-            (404, None, "-", None),
-            (429, None, "RL", None),
-            (500, None, "-", Some("500")),
-            (501, None, "-", Some("5xx")),
-            (599, None, "-", Some("5xx")),
-            (503, None, "UH", Some("unreachable")),
-            (200, None, "UC", Some("broken-off")),
-            (0, None, "DC", Some("caller-left")),
-            (200, None, "DC", None),
-            (0, None, "-", Some("no-answer")),
-            (200, Some(0), "-", None),
-            (200, Some(5), "-", None),
-            (200, Some(13), "-", Some("grpc-internal")),
-            (200, Some(14), "UH", Some("unreachable")),
+    fn server_errors_and_the_meshs_own_rejections_count_as_failures() {
+        for (code, grpc, flags, reason, expected) in [
+            (200, None, "-", "", None),
+            (403, None, "-", "", None),
+            (429, None, "-", "", None),
+            (200, Some(7), "-", "", None),
+            (403, None, "-", "access-denied", Some("denied")),
+            (401, None, "-", "bad-token", Some("denied")),
+            (200, Some(7), "-", "access-denied", Some("denied")),
+            (302, None, "UAEX", "refused-by-provider", None),
+            (429, None, "RL", "over-quota", Some("over-quota")),
+            (200, Some(8), "RL", "over-limit", Some("over-limit")),
+            (404, None, "NR", "no-rule", None),
+            (500, None, "-", "", Some("500")),
+            (501, None, "-", "", Some("5xx")),
+            (599, None, "-", "", Some("5xx")),
+            (503, None, "UH", "unreachable", Some("unreachable")),
+            (200, None, "UC", "broken-off", Some("broken-off")),
+            (0, None, "DC", "caller-left", Some("caller-left")),
+            (200, None, "DC", "caller-left", None),
+            (0, None, "-", "", Some("no-answer")),
+            (200, Some(0), "-", "", None),
+            (200, Some(5), "-", "", None),
+            (200, Some(13), "-", "", Some("grpc-internal")),
+            (200, Some(14), "UH", "unreachable", Some("unreachable")),
         ] {
-            let found = classify_failure(RequestOutcome { code, grpc, flags });
-            assert_eq!(found, expected, "{code} {grpc:?} {flags}");
+            let found = classify_failure(RequestOutcome { code, grpc, flags }, reason);
+            assert_eq!(found, expected, "{code} {grpc:?} {reason}");
             assert!(
                 found.is_none_or(|reason| FAILURE_REASONS.contains(&reason)),
                 "{found:?} has no counter"
@@ -160,16 +221,33 @@ mod tests {
     }
 
     #[test]
+    fn every_reason_code_has_a_counter_and_the_right_class() {
+        for (reason, _) in RESPONSE_FLAGS.into_iter().chain([("refused", "-")]) {
+            let expected = match reason {
+                "access-denied"
+                | "bad-token"
+                | "refused-by-provider"
+                | "provider-down"
+                | "egress-denied"
+                | "not-allowed"
+                | "not-exported" => FailureClass::Denied,
+                "over-quota" | "over-limit" => FailureClass::RateLimited,
+                // These stand for an application's failure.
+                "broken-off" | "application-broke-off" | "fault-injected" => FailureClass::Error,
+                _ => FailureClass::Unavailable,
+            };
+            let word = classify_reason_code(reason, 503);
+            assert_eq!(FailureClass::from_reason(word), expected, "{reason}");
+            assert!(FAILURE_REASONS.contains(&word), "{word} has no counter");
+        }
+    }
+
+    #[test]
     fn taking_traffic_counts_resets_them() {
         let callee = (TrafficCallee::new("pay.shop".parse().unwrap(), "v2", "eu"), None);
         let tally = TrafficReportCounters::new(callee.clone());
-        let outcome = |code| RequestOutcome {
-            code,
-            grpc: None,
-            flags: "-",
-        };
-        tally.count(outcome(200), 700);
-        tally.count(outcome(500), u64::MAX);
+        tally.count(None, 700);
+        tally.count(Some("500"), u64::MAX);
         let (key, counts) = tally.take().expect("there is something");
         assert_eq!((key, counts.requests(), counts.failures()), (&callee, 2, 1));
         assert_eq!(tally.take(), None);

@@ -27,7 +27,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{CompletedRequest, ReporterSide, RequestDetails, context::TraceContext, outcome::RequestOutcome, tally};
+use super::{CompletedRequest, ReporterSide, RequestDetails, context::TraceContext, outcome::RequestOutcome};
 use crate::http::headers::{REQUEST_ID, get_header_str};
 
 /// Ring buffer sizes for traced, slow and failed requests.
@@ -103,11 +103,10 @@ impl TapRecorder {
     pub(super) fn may_capture(
         &self,
         request: &CompletedRequest<'_>,
-        outcome: RequestOutcome,
+        has_failed: bool,
         duration: Duration,
         is_traced: bool,
     ) -> bool {
-        let has_failed = tally::classify_failure(outcome).is_some();
         let may_fit = |tap: &pb::Tap| {
             (has_failed || !tap.failed)
                 && duration >= Duration::from_millis(tap.slower_than_ms)
@@ -161,7 +160,7 @@ impl TapRecorder {
             rule: sanitized(details.rule),
             request_id: sanitized(get_header_str(&request.head.headers, REQUEST_ID)),
             trace_id: trace.map(str::to_owned).or_else(given).unwrap_or_default(),
-            failed: tally::classify_failure(outcome).is_some(),
+            failed: request.failure(outcome).is_some(),
             ..pb::Sighting::default()
         };
         let mut seen = TappedRequest {

@@ -36,6 +36,8 @@ const LIMIT_RETENTION: Duration = Duration::from_secs(60);
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// However many requests clients have abandoned, they count against the limit for at most this long.
 const BACKLOG_TIME_MAX: Duration = Duration::from_secs(10);
+/// Throughput raises the learned capacity only if it lasts this long, because single windows vary too much.
+const SUSTAINED_TIME: Duration = Duration::from_secs(5);
 
 /// A request that was passed to the application.
 #[derive(Clone, Copy, Debug)]
@@ -152,6 +154,9 @@ pub struct AdaptiveLimit {
     was_queue: bool,
     active: Option<ActiveLimit>,
     paused_until: Duration,
+    learned_capacity: Option<f64>,
+    /// The window from whose end the sustained throughput is measured.
+    sustained_since: Option<WindowStats>,
 }
 
 impl AdaptiveLimit {
@@ -179,6 +184,27 @@ impl AdaptiveLimit {
     #[must_use]
     pub fn response_interval(&self) -> Option<Duration> {
         Duration::try_from_secs_f64(1.0 / self.active?.throughput).ok()
+    }
+
+    /// The responses per second when the application was last confirmed to be saturated, or the highest rate that it
+    /// has sustained since. Outlasts the limit.
+    #[must_use]
+    pub fn learned_capacity(&self) -> Option<f64> {
+        self.learned_capacity
+    }
+
+    fn raise_learned_capacity(&mut self, window: WindowStats) {
+        let since = *self.sustained_since.get_or_insert(window);
+        if window.ended >= since.ended + SUSTAINED_TIME {
+            let throughput = (window.responses - since.responses) / (window.ended - since.ended).as_secs_f64();
+            self.learned_capacity = self.learned_capacity.map(|capacity| capacity.max(throughput));
+            self.sustained_since = Some(window);
+        }
+    }
+
+    fn set_proven_capacity(&mut self, active: &mut ActiveLimit, capacity: f64) {
+        active.proven_capacity = Some(capacity);
+        (self.learned_capacity, self.sustained_since) = (Some(capacity), None);
     }
 
     /// Records a request that ended without a response, usually because its client left.
@@ -211,7 +237,7 @@ impl AdaptiveLimit {
             // The baseline has the throughput of the latest window.
             let capacity = baseline.throughput.max(anchor.throughput);
             let mut active = ActiveLimit::for_capacity(capacity, baseline.mean_latency, now);
-            active.proven_capacity = Some(capacity);
+            self.set_proven_capacity(&mut active, capacity);
             active.add_backlog(self.abandoned, now);
             (self.active, self.anchor, self.was_queue) = (Some(active), None, false);
         }
@@ -232,6 +258,7 @@ impl AdaptiveLimit {
         }
         if now >= self.window_start + WINDOW_MIN && self.samples.len() >= RESPONSES_MIN {
             let (window_start, window) = (self.window_start, self.close_window(now));
+            self.raise_learned_capacity(window);
             match (self.baseline, self.active) {
                 // The application may be overloaded from its first request, so the mean cannot be trusted yet.
                 (None, _) => {
@@ -323,8 +350,9 @@ impl AdaptiveLimit {
         if active.reached_at >= started && is_saturated && !is_slow {
             active.throughput += (window.throughput - active.throughput) * 0.2;
             let target = limit_for(active.throughput, baseline.mean_latency);
-            if active.is_falling {
-                active.proven_capacity.get_or_insert(active.throughput);
+            if active.is_falling && active.proven_capacity.is_none() {
+                let capacity = active.throughput;
+                self.set_proven_capacity(&mut active, capacity);
             }
             if !active.is_falling {
                 active.requests = target;

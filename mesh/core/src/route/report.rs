@@ -17,10 +17,23 @@ pub enum EndpointCondition {
     Diverted(DegradedCause),
     /// Its tier keeps its traffic, because the last trial found errors in the alternatives too.
     ErrorsEverywhere,
+    /// Its tier has a confirmed symptom but keeps its traffic, because no other tier does better or there is none.
+    Degraded(DegradedCause),
+}
+
+impl EndpointCondition {
+    /// Whether the proxy keeps traffic away from the endpoint.
+    #[must_use]
+    pub fn is_avoided(self) -> bool {
+        match self {
+            Self::Ejected(_) | Self::Diverted(_) => true,
+            Self::ErrorsEverywhere | Self::Degraded(_) => false,
+        }
+    }
 }
 
 /// The wire names of the conditions. Never change one.
-const CONDITION_NAMES: [(EndpointCondition, &str); 10] = [
+const CONDITION_NAMES: [(EndpointCondition, &str); 13] = [
     (EndpointCondition::Ejected(FailureKind::Connect), "ejected-connect"),
     (EndpointCondition::Ejected(FailureKind::Lost), "ejected-lost"),
     (EndpointCondition::Ejected(FailureKind::Errors), "ejected-errors"),
@@ -34,6 +47,9 @@ const CONDITION_NAMES: [(EndpointCondition, &str); 10] = [
     (EndpointCondition::Diverted(DegradedCause::Slow), "diverted-slow"),
     (EndpointCondition::Diverted(DegradedCause::Stalled), "diverted-stalled"),
     (EndpointCondition::ErrorsEverywhere, "errors-everywhere"),
+    (EndpointCondition::Degraded(DegradedCause::Errors), "degraded-errors"),
+    (EndpointCondition::Degraded(DegradedCause::Slow), "degraded-slow"),
+    (EndpointCondition::Degraded(DegradedCause::Stalled), "degraded-stalled"),
 ];
 
 /// One proxy's report, by endpoint or gateway ID. `None` means ejected for a cause that is not reported.
@@ -43,7 +59,7 @@ pub type HealthReport = BTreeMap<String, Option<EndpointCondition>>;
 pub fn encode_health_report(report: &HealthReport) -> impl Iterator<Item = String> {
     let avoided = report
         .iter()
-        .filter(|(_, condition)| **condition != Some(EndpointCondition::ErrorsEverywhere));
+        .filter(|(_, condition)| condition.is_none_or(EndpointCondition::is_avoided));
     let conditions = report.iter().filter_map(|(id, condition)| {
         let (_, name) = CONDITION_NAMES.iter().find(|(known, _)| Some(*known) == *condition)?;
         Some(format!("{id}={name}"))
@@ -85,12 +101,22 @@ mod tests {
         let report = HealthReport::from([
             ("ep-1".to_owned(), Some(stalled)),
             ("ep-2".to_owned(), Some(EndpointCondition::ErrorsEverywhere)),
+            (
+                "ep-3".to_owned(),
+                Some(EndpointCondition::Degraded(DegradedCause::Slow)),
+            ),
             ("gw-1".to_owned(), None),
         ]);
         let entries: Vec<_> = encode_health_report(&report).collect();
         assert_eq!(
             entries,
-            ["ep-1", "gw-1", "ep-1=diverted-stalled", "ep-2=errors-everywhere"]
+            [
+                "ep-1",
+                "gw-1",
+                "ep-1=diverted-stalled",
+                "ep-2=errors-everywhere",
+                "ep-3=degraded-slow"
+            ]
         );
     }
 

@@ -101,6 +101,7 @@ impl RequestHandler for OutboundHandler {
         let (began, is_tunnel) = (RequestArrival::record_now(&call.head), call.is_tunnel());
         let (body, respond) = (&mut CountingBody::new(body), &mut ObservedResponder::new(respond));
         let mut context = RequestContext {
+            arrival: Some(began),
             caller: self.caller,
             ..RequestContext::default()
         };
@@ -123,6 +124,7 @@ impl RequestHandler for OutboundHandler {
             aborted_by: context.aborted_by,
         };
         completed.edge.record_attempts(context.tried.len());
+        context.record_spillover();
         context.record_telemetry(&shared.telemetry, &completed, trace);
         handled
     }

@@ -83,9 +83,6 @@ pub(crate) async fn serve_outbound_connection(
         }
         Ok(ConnectionDestination::Service(_, slot)) => {
             slot.record_request();
-            if let Err(refusal) = worker.local.shared.charge_tenant() {
-                return tcp_proxy::refuse_connection(&worker.local, &stream, &refusal);
-            }
             return tcp_proxy::serve_tcp(&worker.local, stream, slot.load()).await;
         }
     };

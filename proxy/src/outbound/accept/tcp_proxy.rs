@@ -4,6 +4,7 @@ use std::{
     pin::Pin,
     sync::{Arc, atomic::Ordering},
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -34,7 +35,11 @@ use crate::{
 
 /// Relays a TCP connection from an upstream's listener or from capture.
 pub(crate) async fn serve_tcp(local: &OutboundWorker, mut client: TcpStream, route: Arc<OutboundRoute>) {
-    let route = match route_connection(local, &client, route).await {
+    let routed = match local.shared.charge_tenant() {
+        Ok(()) => route_connection(local, &client, Arc::clone(&route)).await,
+        Err(refusal) => Err(refusal),
+    };
+    let route = match routed.inspect_err(|refusal| record_refusal(&route, refusal)) {
         Ok(route) => route,
         Err(refusal) => return refuse_connection(local, &client, &refusal),
     };
@@ -43,14 +48,23 @@ pub(crate) async fn serve_tcp(local: &OutboundWorker, mut client: TcpStream, rou
     }
 }
 
+/// Counts a connection that is refused before any endpoint is tried in the traffic report.
+fn record_refusal(route: &OutboundRoute, refusal: &OutboundError) {
+    route
+        .no_endpoint_edge
+        .record_connect_result(Err(refusal.reason_code()), Duration::ZERO);
+}
+
 async fn connect_and_relay(
     shared: &OutboundState,
     client: &mut TcpStream,
     route: &OutboundRoute,
 ) -> Result<(), OutboundError> {
     let mut tried = Vec::new();
-    let mut connector = TunnelConnector::new(shared, route, &mut tried)?;
-    let tunnel = connector.dial_next().await?;
+    let mut connector =
+        TunnelConnector::new(shared, route, &mut tried).inspect_err(|full| record_refusal(route, full))?;
+    let dialed = connector.dial_next().await;
+    let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason_code())))?;
     let Some(mut tunnel) = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await? else {
         return Ok(());
     };

@@ -21,6 +21,7 @@ use crate::{
         body::{BodyTransfer, ReadBody, ResponseWriter, WriteBody},
         call::ProxyRequest,
         exchange::{self, ExchangeError, PendingResponse},
+        headers::REASON,
         http1::{self, Http1Reader, Http1Writer},
         http2,
         memory::FlowControlWindows,
@@ -179,11 +180,15 @@ async fn finish_exchange<W: WriteBody>(
     let mut deadline = RequestDeadline::new(timeout, &call.head.headers);
     let stop = |cx: &mut Context<'_>, _: &_, is_uploaded| deadline.poll(cx, is_uploaded);
     let responded = exchange::await_response(&mut upload, &mut body, &mut to, &mut response, respond, stop);
-    let (head, mut response) = responded.await.map_err(|failed| match failed {
+    let (mut head, mut response) = responded.await.map_err(|failed| match failed {
         ExchangeError::Client(_) => OutboundRequestError::ClientDisconnected,
         ExchangeError::Upstream(error) => peer.failure_error(format_error_chain(&error)).into(),
         ExchangeError::Stopped(waited) => peer.timeout_error(waited).into(),
     })?;
+    if matches!(peer, PassthroughPeer::External { .. }) {
+        // Only the mesh's own proxies may give a reason.
+        head.headers.remove(REASON);
+    }
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
         exchange::start_response(respond, &body, head, response.is_end_stream())
             .map_err(|_| OutboundRequestError::ClientDisconnected)?;

@@ -5,17 +5,23 @@ use std::{net::IpAddr, sync::Arc};
 use super::route::OutboundRoute;
 use crate::{
     outbound::upstream::endpoint::RouteEndpoint,
-    telemetry::{AbortingPeer, CompletedRequest, EdgeMetrics, ProxyTelemetry, RequestDetails, RequestTrace},
+    telemetry::{
+        AbortingPeer, CompletedRequest, EdgeMetrics, ProxyTelemetry, RequestArrival, RequestDetails, RequestTrace,
+    },
 };
 
 /// Per-request state that the stages collect for telemetry.
 #[derive(Default)]
 pub(crate) struct RequestContext {
+    /// `None` for a mirrored request, which no client waits for.
+    pub(crate) arrival: Option<RequestArrival>,
     pub(crate) route: Option<Arc<OutboundRoute>>,
     /// The name of the matched rule.
     pub(crate) rule: Option<Arc<str>>,
     /// The endpoints tried, in order. Any response came from the last one.
     pub(crate) tried: Vec<Arc<RouteEndpoint>>,
+    /// A bit for each of the first entries of `tried`, set if that endpoint had no capacity for the request.
+    pub(crate) shed_attempts: u32,
     /// Why the last failed attempt failed.
     pub(crate) last_error: Option<String>,
     pub(crate) trace: Option<Box<RequestTrace>>,
@@ -34,6 +40,20 @@ impl RequestContext {
             (None, Some(route)) => &route.no_endpoint_edge,
             (None, None) if self.is_outside => telemetry.external_host_metrics(is_tunnel),
             (None, None) => &telemetry.unknown_edge,
+        }
+    }
+
+    /// Counts the request as spilled, once for each region that had no capacity for it and did not serve it later.
+    pub(crate) fn record_spillover(&self) {
+        let Some(last) = self.tried.last().filter(|_| self.shed_attempts != 0) else {
+            return;
+        };
+        let mut counted = vec![last];
+        for (at, member) in (0..u32::BITS).zip(&self.tried) {
+            if self.shed_attempts & (1 << at) != 0 && !counted.iter().any(|other| other.is_in_region_of(member)) {
+                member.edge.record_spilled();
+                counted.push(member);
+            }
         }
     }
 

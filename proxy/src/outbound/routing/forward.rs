@@ -30,7 +30,7 @@ use crate::{
             route_policy::RoutePolicy,
         },
     },
-    telemetry::{AbortingPeer, ReporterSide},
+    telemetry::{AbortingPeer, ReporterSide, WaitingGuard},
 };
 
 /// A service port that a request was resolved to, with the version of its route that the request uses.
@@ -57,6 +57,9 @@ pub(crate) async fn forward_to_service(
         ))
         .await;
     }
+    let (telemetry, edge) = (&local.shared.telemetry, &route.no_endpoint_edge);
+    let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, edge);
+    let waiting = context.arrival.map(track).unwrap_or_default();
     let mut backend = None;
     if let Some(rule) = rule {
         backend = route_action::apply_rule(local, &route.target, rule, call, respond, context).await?;
@@ -74,6 +77,7 @@ pub(crate) async fn forward_to_service(
         budget: &slot.budget,
         route,
         policy,
+        waiting: &waiting,
     };
     router.deliver(call, body, respond, context).await
 }
@@ -136,7 +140,9 @@ pub(crate) async fn finish_request(
                 respond.close_after_response();
             }
             let (head, text) = build_local_reply(shared, &refusal, call.is_grpc);
-            Box::pin(exchange::send_local_reply(respond, head, text)).await.is_ok()
+            let sent = Box::pin(exchange::send_local_reply(respond, head, text)).await;
+            context.aborted_by = sent.is_err().then_some(AbortingPeer::Client);
+            sent.is_ok()
         }
     };
     if is_complete {
@@ -183,6 +189,7 @@ async fn send_mirror(local: &OutboundWorker, target: RouteTarget, mut call: Prox
         budget: &slot.budget,
         route: &route,
         policy: RoutePolicy::default(),
+        waiting: &WaitingGuard::default(),
     };
     let _ = router
         .deliver(&mut call, body, &mut DiscardingResponseWriter, &mut context)

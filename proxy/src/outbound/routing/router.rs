@@ -2,8 +2,11 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use http::{HeaderValue, header::SET_COOKIE};
-use mesh::{route::eject::MonotonicTime, rules::LbAlgorithm};
+use http::{HeaderValue, header::SET_COOKIE, response};
+use mesh::{
+    route::{eject::MonotonicTime, outcome::AttemptOutcome},
+    rules::LbAlgorithm,
+};
 use metrics::Counter;
 
 use super::{context::RequestContext, route::OutboundRoute, state::OutboundWorker};
@@ -34,6 +37,7 @@ use crate::{
             timeout::RequestDeadline,
         },
     },
+    telemetry::WaitingGuard,
 };
 
 /// Forwards requests over one route.
@@ -42,6 +46,7 @@ pub(crate) struct Router<'a> {
     pub(crate) budget: &'a RetryBudget,
     pub(crate) route: &'a OutboundRoute,
     pub(crate) policy: RoutePolicy<'a>,
+    pub(crate) waiting: &'a WaitingGuard<'a>,
 }
 
 impl Router<'_> {
@@ -66,8 +71,10 @@ impl Router<'_> {
             None => None,
         };
         let AffinityKey { hash, cookie } = self.hash_key(call, context.caller);
+        let body = self.waiting.watch_body(body);
         let mut active = ActiveRequest::new(self, call, body, deadline, hash, context);
         active.attempt_with_retries(call, respond).await?;
+        self.waiting.finish();
         let response = active.take_response(call, cookie)?;
         request::forward_to_client(&self.local.upstream, call, response, &mut active.body, respond).await
     }
@@ -97,6 +104,8 @@ struct ActiveRequest<'a, B> {
     body: ReplayBody<B>,
     /// The name of the route rule that matched.
     rule_name: Option<&'a Arc<str>>,
+    /// See [`RequestContext::shed_attempts`].
+    shed_attempts: &'a mut u32,
 }
 
 impl<'a, B: ReadBody> ActiveRequest<'a, B> {
@@ -120,6 +129,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             deadline,
             body: ReplayBody::new(body),
             rule_name: context.rule.as_ref(),
+            shed_attempts: &mut context.shed_attempts,
         }
     }
 
@@ -136,6 +146,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         while let Some(mut member) = next {
             let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
             self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
+            self.router.waiting.set_edge(&member.edge);
             let began = self.router.local.shared.health.started.elapsed();
             let result = self.attempt(&mut member, call, respond).await;
             let Some(retries) = self.on_result(member, result, began)? else {
@@ -222,6 +233,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                     state.record_latency(shared.health.started.elapsed().saturating_sub(began));
                 }
                 self.tracer.on_response(response);
+                self.record_response_head(&member, &response.head, began);
             }
             Err(failed) => outcome::record_failed_attempt(&shared.health, &member, failed),
         }
@@ -242,6 +254,18 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         }
         self.tracer.on_retry(status);
         Ok(Some(retries))
+    }
+
+    /// Records how long the response took to start, or that the endpoint had no capacity.
+    fn record_response_head(&mut self, member: &RouteEndpoint, head: &response::Parts, began: MonotonicTime) {
+        if outcome::is_shed(head) {
+            let at = u32::try_from(self.tries.tried.len()).unwrap_or(u32::MAX);
+            *self.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
+        }
+        // A successful response has just set this time, which saves reading the clock.
+        let waited = member.upstream.stats.last_response_at().saturating_sub(began);
+        let is_success = || matches!(outcome::classify_outcome(head), None | Some(AttemptOutcome::Succeeded));
+        member.edge.record_response_start(waited, is_success);
     }
 
     /// Returns the response for the client, with the route's response headers and the affinity `cookie`, or the error to reply with.

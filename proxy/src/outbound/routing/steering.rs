@@ -57,6 +57,17 @@ impl RouteSteering {
         self.controller.has_errors_everywhere()
     }
 
+    /// The endpoints of `plan` whose tier has a confirmed symptom but keeps its traffic.
+    pub(crate) fn degraded_endpoints(&self, plan: &FailoverPlan) -> Vec<(EndpointId, DegradedCause)> {
+        let describe = |candidate: &RouteCandidate| {
+            let cause = self
+                .controller
+                .degraded_cause(steered_tier(&candidate.tier, self.is_hashed))?;
+            Some((candidate.endpoint.id.clone(), cause))
+        };
+        plan.candidates().filter_map(describe).collect()
+    }
+
     /// Records the tiers of the rebuilt route.
     pub(crate) fn set_plan(&mut self, plan: &FailoverPlan, view: &View, is_hashed: bool) {
         let mut keys: Vec<_> = plan.order.iter().map(|key| steered_tier(key, is_hashed)).collect();
@@ -132,7 +143,8 @@ impl RouteSteering {
                 .unwrap_or_default();
         }
         let decisions = |controller: &OutcomeController| {
-            let steering: Vec<_> = tiers.iter().map(|tier| controller.steering(&tier.key)).collect();
+            let decide = |tier: &TierEvidence| (controller.steering(&tier.key), controller.degraded_cause(&tier.key));
+            let steering: Vec<_> = tiers.iter().map(decide).collect();
             (steering, controller.has_errors_everywhere())
         };
         let before = decisions(&self.controller);

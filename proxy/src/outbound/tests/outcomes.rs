@@ -202,6 +202,8 @@ async fn request_over_declared_capacity_spills_without_using_an_attempt() {
         response.body == "far"
     })
     .await;
+    let counts = super::reports::collect_reports(&client, "eu", |counts| counts.spilled > 0).await;
+    assert_eq!((counts.spilled, counts.failures()), (1, 0));
     world.tasks.shutdown().trigger();
 }
 

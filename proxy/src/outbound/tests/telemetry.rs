@@ -71,6 +71,8 @@ async fn both_proxies_report_istio_standard_metrics() {
         assert_eq!(of("istio_request_bytes_sum", &[]), 900.0);
         assert_eq!(of("istio_response_bytes_sum", &[]), 9.0);
     }
+    let pooled = find_series_value(&text, "isthmus_outbound_pool_connections", &["service=\"pay.shop\""]);
+    assert!(pooled >= 1.0, "{text}");
     let missed = [
         "response_code=\"404\"",
         "response_flags=\"NR\"",
@@ -176,6 +178,7 @@ async fn errors_only_access_log_records_failed_request() {
         assert_eq!(line[key], expected, "{key} in {text}");
     }
     assert_eq!(line["response_code"], 503);
+    assert_eq!(line.get("destination_version"), None, "no endpoint was reached");
     assert!(
         line["request_id"].as_str().unwrap().len() == 36 && line["duration"].as_f64().unwrap() > 0.0,
         "{text}"

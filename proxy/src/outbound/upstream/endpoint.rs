@@ -54,7 +54,7 @@ pub(crate) struct RouteEndpoint {
     pub(crate) edge: Arc<EdgeMetrics>,
     /// The endpoint's load balancing weight, relative to the others in its locality tier.
     pub(crate) weight: f64,
-    /// `None` if the route has no other endpoint to compare it with.
+    /// `None` for a TCP port.
     pub(crate) sampler: Option<Arc<OutcomeSampler>>,
     /// Whether consecutive errors eject it. Not while all tiers are known to fail alike.
     pub(crate) ejects_for_errors: bool,

@@ -179,8 +179,12 @@ impl EndpointStats {
         self.suspect.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn last_response_at(&self) -> MonotonicTime {
+        Duration::from_micros(self.latency_at.load(Ordering::Relaxed))
+    }
+
     pub(crate) fn has_responded_since(&self, then: MonotonicTime) -> bool {
-        Duration::from_micros(self.latency_at.load(Ordering::Relaxed)) > then
+        self.last_response_at() > then
     }
 
     /// Records a sign of life without a latency sample.

@@ -19,6 +19,8 @@ struct RunTotals {
     /// Requests shed at any time.
     ever_shed: u32,
     abandoned: u32,
+    /// At the end of the run.
+    learned_capacity: Option<f64>,
 }
 
 /// Simulates 40 s. `rate` and `service_ms` get the time in milliseconds, and `service_ms` also a random number.
@@ -73,6 +75,7 @@ fn simulate_with_timeout(
             running.push((ms + service_ms(ms, random.f64()) as u64, call));
         }
     }
+    totals.learned_capacity = limit.learned_capacity();
     totals
 }
 
@@ -99,6 +102,17 @@ fn overload_keeps_the_application_busy_and_its_latency_bounded() {
             }
         }
     }
+}
+
+#[test]
+fn capacity_is_learned_under_overload_and_raised_when_more_is_served() {
+    let burst = |ms| if (10_000..20_000).contains(&ms) { 150.0 } else { 20.0 };
+    let learned = simulate(0, 5, burst, |_, _| 100.0).learned_capacity;
+    assert!(learned.is_some_and(|rate| (40.0..60.0).contains(&rate)), "{learned:?}");
+    let speeds_up = |ms, _| if ms < 20_000 { 100.0 } else { 10.0 };
+    let raised = simulate(0, 5, step_at_10s(30.0, 150.0), speeds_up).learned_capacity;
+    assert!(raised.is_some_and(|rate| (125.0..180.0).contains(&rate)), "{raised:?}");
+    assert_eq!(simulate(0, 5, |_| 20.0, |_, _| 10.0).learned_capacity, None);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Decides, for one service port of one client, which tiers to divert traffic from and which endpoints to eject.
 //! Deterministic, no I/O.
 
+mod degraded;
 mod sharing;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -90,6 +91,7 @@ struct TierState {
     relapses: u32,
     /// Earlier samples have led to a decision already, and are not used again.
     evidence_since: MonotonicTime,
+    degradation: Option<degraded::Degradation>,
 }
 
 impl TierState {
@@ -157,6 +159,7 @@ impl OutcomeController {
         }
         self.probe_spillover_tiers(&merged, now);
         self.update_baseline(&merged, elapsed, now);
+        self.track_degradation(&merged, config, now);
         events
     }
 
@@ -177,8 +180,8 @@ impl OutcomeController {
     /// Whether nothing will change until there are new samples.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_steered = |tier: &TierState| tier.steering != TierSteering::default();
-        self.trial.is_none() && self.cooldown.is_none() && !self.tiers.values().any(is_steered)
+        let is_changing = |tier: &TierState| tier.steering != TierSteering::default() || tier.degradation.is_some();
+        self.trial.is_none() && self.cooldown.is_none() && !self.tiers.values().any(is_changing)
     }
 
     fn state(&mut self, tier: &MergedTier<'_>) -> &mut TierState {

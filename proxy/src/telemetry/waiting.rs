@@ -1,0 +1,253 @@
+//! Tracks the outbound requests that have no response headers yet. Each holds one atomic slot with its start and its
+//! destination, which costs one compare-and-swap and plain stores. Reports and scrapes scan the slots.
+
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use mesh::runtime::clock;
+use tokio::time::Instant;
+
+use super::EdgeMetrics;
+use crate::http::{
+    body::{BodyError, BodyFrame, ReadBody},
+    call::ProxyRequest,
+};
+
+/// Worker threads use separate slots, so that they share no cache lines.
+const SHARDS: usize = 16;
+/// A shard allocates the next level when the probes of all earlier ones find no free slot. Powers of two.
+const LEVEL_SLOTS: [usize; 4] = [64, 512, 4_096, 32_768];
+const PROBES_PER_LEVEL: usize = 8;
+
+/// A slot is 0 if it is free. Otherwise it holds, from the lowest bit: the start in milliseconds, three flags, and the
+/// edge's ID.
+const START_MASK: u64 = (1 << 40) - 1;
+const IN_USE: u64 = 1 << 40;
+/// The proxy is waiting for more of the request body, so the delay is the client's.
+const AWAITS_CLIENT: u64 = 1 << 41;
+/// A gRPC call without a deadline.
+const MAY_BE_STREAM: u64 = 1 << 42;
+const EDGE_SHIFT: u32 = 43;
+/// Edge IDs wrap around at this value.
+pub(super) const EDGE_IDS: u32 = 1 << (u64::BITS - EDGE_SHIFT);
+
+/// Younger requests are not reported.
+const AGE_MIN: Duration = Duration::from_millis(100);
+/// A gRPC server stream sends its headers with its first message, and until then looks like a unary call that hangs.
+/// After this long, a call without a deadline is taken to be such a stream.
+const STREAM_AGE_MIN: Duration = Duration::from_secs(30);
+
+type SlotLevels = [OnceLock<Box<[AtomicU64]>>; LEVEL_SLOTS.len()];
+
+/// The slots of all waiting requests of a proxy.
+pub(super) struct WaitingTable {
+    origin: Instant,
+    shards: [SlotLevels; SHARDS],
+}
+
+impl WaitingTable {
+    pub(super) fn new() -> Self {
+        Self {
+            origin: clock::now(),
+            shards: Default::default(),
+        }
+    }
+
+    /// The time since the table was created.
+    pub(super) fn now(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    /// Tracks a request until the guard is finished or dropped. If the shard is full, the request is not tracked.
+    pub(super) fn begin(
+        &self,
+        worker: usize,
+        arrived_at: Instant,
+        call: &ProxyRequest,
+        edge: &EdgeMetrics,
+    ) -> WaitingGuard<'_> {
+        let start_ms = arrived_at.saturating_duration_since(self.origin).as_millis() as u64 & START_MASK;
+        let may_be_stream = call.is_grpc && !call.head.headers.contains_key("grpc-timeout");
+        let flags = if may_be_stream { IN_USE | MAY_BE_STREAM } else { IN_USE };
+        WaitingGuard {
+            slot: self.claim_slot(worker, start_ms | flags | (u64::from(edge.id) << EDGE_SHIFT)),
+            is_finished: AtomicBool::new(false),
+            is_upgrade: call.upgrade.is_some(),
+        }
+    }
+
+    fn claim_slot(&self, worker: usize, value: u64) -> Option<&AtomicU64> {
+        let first = fastrand::u32(..) as usize >> 1;
+        let try_claim = |slot: &&AtomicU64| {
+            slot.load(Ordering::Relaxed) == 0
+                && slot
+                    .compare_exchange(0, value, Ordering::Relaxed, Ordering::Relaxed)
+                    .is_ok()
+        };
+        let mut levels = self.shards[worker % SHARDS].iter().zip(LEVEL_SLOTS);
+        levels.find_map(|(level, size)| {
+            let slots = level.get_or_init(|| (0..size).map(|_| AtomicU64::new(0)).collect());
+            let mut probes = (first..first + PROBES_PER_LEVEL).map(|at| &slots[at & (size - 1)]);
+            probes.find(try_claim)
+        })
+    }
+
+    /// The edge ID and age of each request that is waiting for its service at `now`.
+    pub(super) fn scan(&self, now: Duration) -> impl Iterator<Item = (u32, Duration)> {
+        let levels = self.shards.iter().flatten().filter_map(OnceLock::get);
+        levels.flat_map(|slots| slots.iter()).filter_map(move |slot| {
+            let value = slot.load(Ordering::Relaxed);
+            let age = now.saturating_sub(Duration::from_millis(value & START_MASK));
+            let is_stream = value & MAY_BE_STREAM != 0 && age >= STREAM_AGE_MIN;
+            let is_waiting = value & (IN_USE | AWAITS_CLIENT) == IN_USE && age >= AGE_MIN && !is_stream;
+            is_waiting.then_some(((value >> EDGE_SHIFT) as u32, age))
+        })
+    }
+}
+
+/// Counts a request as waiting. The default tracks nothing, as for a mirrored request.
+#[derive(Default)]
+pub(crate) struct WaitingGuard<'a> {
+    /// Only this guard writes to the slot while it holds it.
+    slot: Option<&'a AtomicU64>,
+    /// Atomic only so that the request's future can share the guard with its body.
+    is_finished: AtomicBool,
+    /// The client of an upgrade sends nothing until it has the response.
+    is_upgrade: bool,
+}
+
+impl WaitingGuard<'_> {
+    /// Attributes the request to the endpoint of its next attempt.
+    pub(crate) fn set_edge(&self, edge: &EdgeMetrics) {
+        self.update(|value| (value & (START_MASK | IN_USE | MAY_BE_STREAM)) | (u64::from(edge.id) << EDGE_SHIFT));
+    }
+
+    /// Ends the wait, because the response headers have arrived.
+    pub(crate) fn finish(&self) {
+        self.update(|_| 0);
+        self.is_finished.store(true, Ordering::Relaxed);
+    }
+
+    /// Wraps the request body, so that the request does not count while the client is slow to send it.
+    pub(crate) fn watch_body<B>(&self, body: B) -> WatchedRequestBody<'_, B> {
+        WatchedRequestBody { body, waiting: self }
+    }
+
+    fn update(&self, change: impl FnOnce(u64) -> u64) {
+        if let Some(slot) = self.slot.filter(|_| !self.is_finished.load(Ordering::Relaxed)) {
+            slot.store(change(slot.load(Ordering::Relaxed)), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for WaitingGuard<'_> {
+    fn drop(&mut self) {
+        self.finish();
+    }
+}
+
+/// A request body that tells a [`WaitingGuard`] whether the proxy is waiting for the client.
+pub(crate) struct WatchedRequestBody<'a, B> {
+    body: B,
+    waiting: &'a WaitingGuard<'a>,
+}
+
+impl<B: ReadBody> ReadBody for WatchedRequestBody<'_, B> {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+        let polled = self.body.poll_frame(cx);
+        let flag = if polled.is_pending() && !self.waiting.is_upgrade {
+            AWAITS_CLIENT
+        } else {
+            0
+        };
+        self.waiting.update(|value| (value & !AWAITS_CLIENT) | flag);
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn is_cheap_to_discard(&self) -> bool {
+        self.body.is_cheap_to_discard()
+    }
+
+    fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.body.poll_disconnected(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+    use crate::http::body::EmptyBody;
+
+    fn build_call(headers: &[(&str, &str)]) -> ProxyRequest {
+        let request = headers.iter().fold(http::Request::builder(), |request, (name, value)| {
+            request.header(*name, *value)
+        });
+        ProxyRequest::new(request.body(()).unwrap().into_parts().0, None)
+    }
+
+    fn build_edge(id: u32) -> EdgeMetrics {
+        EdgeMetrics::new(id, String::new(), None)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_wait_at_their_latest_edge_until_they_finish() {
+        let (table, call, first) = (WaitingTable::new(), build_call(&[]), build_edge(1));
+        let mut guards: Vec<_> = (0..1_000)
+            .map(|_| table.begin(0, clock::now(), &call, &first))
+            .collect();
+        assert_eq!(table.scan(table.now()).count(), 0, "they are too young");
+        let age = Duration::from_secs(2);
+        tokio::time::advance(age).await;
+        assert_eq!(table.scan(table.now()).count(), 1_000);
+        guards.truncate(2);
+        guards[0].finish();
+        guards[0].set_edge(&first);
+        guards[1].set_edge(&build_edge(EDGE_IDS - 1));
+        assert_eq!(Vec::from_iter(table.scan(table.now())), [(EDGE_IDS - 1, age)]);
+    }
+
+    struct StalledBody;
+
+    impl ReadBody for StalledBody {
+        fn poll_frame(&mut self, _: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+            Poll::Pending
+        }
+
+        fn is_end_stream(&self) -> bool {
+            false
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_uploads_and_idle_grpc_streams_do_not_wait() {
+        let (table, grpc) = (WaitingTable::new(), ("content-type", "application/grpc"));
+        let begin = |id, headers: &[(&str, &str)]| table.begin(0, clock::now(), &build_call(headers), &build_edge(id));
+        let (upload, _stream, _unary) = (
+            begin(1, &[]),
+            begin(2, &[grpc]),
+            begin(3, &[grpc, ("grpc-timeout", "5M")]),
+        );
+        let waiting_at = |now| {
+            let mut ids: Vec<_> = table.scan(now).map(|(id, _)| id).collect();
+            ids.sort_unstable();
+            ids
+        };
+        let cx = &mut Context::from_waker(Waker::noop());
+        assert!(upload.watch_body(StalledBody).poll_frame(cx).is_pending());
+        assert_eq!(waiting_at(AGE_MIN), [2, 3]);
+        assert!(upload.watch_body(EmptyBody).poll_frame(cx).is_ready());
+        assert_eq!(waiting_at(STREAM_AGE_MIN), [1, 3]);
+    }
+}
