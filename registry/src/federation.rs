@@ -97,6 +97,20 @@ pub(crate) struct FederationContext {
     pub(crate) tasks: TaskSupervisor,
 }
 
+impl FederationContext {
+    /// Describes the drill with which this region has cut its link to `peer`. Only the drill's origin refuses the stream:
+    /// the peer keeps dialing, because it cannot learn that the drill has ended early.
+    fn find_own_link_cut(&self, peer: &RegionId) -> Option<String> {
+        self.describe_link_cut(self.hub.state().region()?, peer)
+    }
+
+    fn describe_link_cut(&self, origin: &RegionId, peer: &RegionId) -> Option<String> {
+        let state = self.hub.state();
+        let drill = state.find_link_cut(origin, peer, self.clock.wall())?;
+        Some(format!("link cut by drill {drill} of region {origin}"))
+    }
+}
+
 /// Handle to this region's peer streams. Clones share state.
 #[derive(Clone)]
 pub struct FederationHandle {
@@ -184,6 +198,17 @@ impl FederationHandle {
     /// Status of the stream to a peer. Followers report what the leader last committed.
     #[must_use]
     pub fn status(&self, peer: &RegionId) -> PeerStatus {
+        let (shared, mut status) = (&self.shared, self.stream_status(peer));
+        let by_peer = || shared.describe_link_cut(peer, shared.hub.state().region()?);
+        if !status.connected
+            && let Some(reason) = shared.find_own_link_cut(peer).or_else(by_peer)
+        {
+            status.last_error = reason;
+        }
+        status
+    }
+
+    fn stream_status(&self, peer: &RegionId) -> PeerStatus {
         let state = self.shared.hub.state();
         let recorded = state.region_statuses().find(|status| status.region == *peer);
         let recorded = recorded.map_or_else(PeerStatus::default, |status: &Arc<RegionStatus>| PeerStatus {

@@ -1,6 +1,7 @@
 //! The immutable snapshot of the catalog that a daemon routes by. An update produces a new view in time proportional to
 //! the change and shares the rest. A view may have all service names but only some services' endpoints.
 
+mod drills;
 mod replaced;
 pub(crate) mod scope;
 
@@ -92,6 +93,8 @@ pub struct View {
     overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,
     regions: OrdMap<RegionId, Arc<RegionStatus>>,
     objects: OrdMap<ObjectId, Arc<ParsedObject>>,
+    /// Not in `objects`, so that their frequent renewals do not make proxies recompile their policies.
+    drill_effects: OrdMap<ObjectId, Arc<ParsedObject>>,
     /// The FailoverPolicies of this region.
     failover_policies: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
     replaced: PreSnapshotObjects,
@@ -134,12 +137,13 @@ impl View {
         self.coverage.includes(name)
     }
 
-    /// Whether gateways, overrides, regions and failover policies are unchanged from `other`. Compares pointers, so
+    /// Whether gateways, drills, regions and failover policies are unchanged from `other`. Compares pointers, so
     /// false negatives are possible.
     #[must_use]
     pub fn has_same_routing_context(&self, other: &Self) -> bool {
         self.gateways.ptr_eq(&other.gateways)
             && self.overrides.ptr_eq(&other.overrides)
+            && self.drill_effects.ptr_eq(&other.drill_effects)
             && self.regions.ptr_eq(&other.regions)
             && self.failover_policies.ptr_eq(&other.failover_policies)
     }
@@ -212,12 +216,12 @@ impl View {
 
     #[must_use]
     pub fn object(&self, id: &ObjectId) -> Option<&Arc<ParsedObject>> {
-        self.objects.get(id)
+        self.objects.get(id).or_else(|| self.drill_effects.get(id))
     }
 
     /// Iterates over all configuration objects.
     pub fn objects(&self) -> impl Iterator<Item = &Arc<ParsedObject>> {
-        self.objects.values()
+        self.objects.values().chain(self.drill_effects.values())
     }
 
     /// Iterates over the configuration objects of this region, without those of peers.
@@ -239,8 +243,8 @@ impl View {
         policies.flat_map(|policies| policies.values()).map(|parsed| &**parsed)
     }
 
-    /// Whether the configuration objects are unchanged from `other`. Compares pointers, so false negatives are
-    /// possible.
+    /// Whether the configuration objects, except drill effects, are unchanged from `other`. Compares pointers, so false
+    /// negatives are possible.
     #[must_use]
     pub fn has_same_objects(&self, other: &Self) -> bool {
         self.objects.ptr_eq(&other.objects)
@@ -378,7 +382,7 @@ impl View {
             CatalogResource::Region(status) => _ = self.regions.insert(status.region.clone(), status.into()),
             CatalogResource::Object(object) => {
                 let id = object.id.clone();
-                let previous = self.objects.get(&id).or_else(|| self.replaced.get(&id));
+                let previous = self.object(&id).or_else(|| self.replaced.get(&id));
                 let parsed = match previous {
                     Some(same) if same.object == object => Arc::clone(same),
                     _ => Arc::new(ParsedObject::parse_replacement(object, previous.map(Arc::as_ref))),
@@ -399,7 +403,10 @@ impl View {
                     let policies = self.failover_policies.entry(id.namespace().clone()).or_default();
                     policies.insert(id.clone(), Arc::clone(&parsed));
                 }
-                self.objects.insert(id, parsed);
+                match parsed.rule {
+                    Spec::DrillEffect(_) => self.drill_effects.insert(id, parsed),
+                    _ => self.objects.insert(id, parsed),
+                };
             }
         }
     }
@@ -429,7 +436,11 @@ impl View {
     }
 
     fn remove_object(&mut self, id: &ObjectId, touched: &mut BTreeSet<ServiceName>) {
-        let Some(parsed) = self.objects.remove(id) else {
+        // Removing an absent key would copy the map, which then counts as changed.
+        let holder = [&mut self.objects, &mut self.drill_effects]
+            .into_iter()
+            .find(|map| map.contains_key(id));
+        let Some(parsed) = holder.and_then(|map| map.remove(id)) else {
             return;
         };
         for name in parsed.rule.services() {

@@ -265,12 +265,12 @@ impl DnsRecordSearch<'_> {
         members
     }
 
-    /// Ranks an endpoint's locality: 0 is the same zone, 1 the same region, 2 another region, and 3 a region that a
-    /// failover drill evacuates.
+    /// Ranks an endpoint's locality: 0 is the same zone, 1 the same region, 2 another region, and 3 an endpoint that a
+    /// drill fully evacuates or has cut off.
     fn locality_tier(&self, endpoint: &Endpoint) -> u16 {
         let (here, there) = (self.context.from, &endpoint.locality);
-        let evacuated = |order: &crate::model::TrafficOverride| order.region == there.region && order.percent >= 100;
-        if self.view.overrides(self.context.now).any(|order| evacuated(order)) {
+        let (view, now) = (self.view, self.context.now);
+        if view.evacuated_percent(endpoint, now) >= 100 || view.is_data_link_cut(&here.region, &there.region, now) {
             3
         } else if here == there {
             0

@@ -40,7 +40,7 @@ const RETIRED: u8 = 1;
 const UNRESPONSIVE: u8 = 2;
 const CLOSED: u8 = 3;
 
-/// State of a multiplexed connection, shared by its task and its requests.
+/// State of a multiplexed connection or a tunnel, shared by its task and its users.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionStatus {
     phase: AtomicU8,

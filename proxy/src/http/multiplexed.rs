@@ -1,6 +1,6 @@
 //! A multiplexed client connection to a proxy or application, over HTTP/2 or the mux protocol.
 
-use std::pin::Pin;
+use std::{pin::Pin, sync::Arc};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -59,7 +59,7 @@ impl MultiplexedConnection {
         })
     }
 
-    pub(crate) fn status(&self) -> &ConnectionStatus {
+    pub(crate) fn status(&self) -> &Arc<ConnectionStatus> {
         match &self.0 {
             EitherProtocol::Left(connection) => &connection.link,
             EitherProtocol::Right(connection) => &connection.link,

@@ -4,6 +4,7 @@
 use std::{
     io,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -19,7 +20,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use super::{http2::ReadAheadSocket, relay::idle_timeout_error};
+use super::{http2::ReadAheadSocket, keepalive::ConnectionStatus, relay::idle_timeout_error};
 
 /// Opaque TCP in which the server's first byte is a [`TunnelStatus`].
 pub(crate) const ALPN_TUNNEL: Alpn = &[b"isthmus-tcp/1"];
@@ -59,6 +60,8 @@ pub(crate) struct TunnelStream {
     /// activity, so the stream enforces `idle` itself in that state.
     stalled_for: Duration,
     idle: Duration,
+    /// Set if another task may abort the stream.
+    status: Option<Arc<ConnectionStatus>>,
 }
 
 impl TunnelStream {
@@ -69,11 +72,17 @@ impl TunnelStream {
             next_check: None,
             stalled_for: Duration::ZERO,
             idle,
+            status: None,
         };
         limit.enable_keepalive(&stream.tls.get_ref().0.socket);
         // The end of the handshake may be unacknowledged.
         stream.start_checks();
         stream
+    }
+
+    /// Returns a handle that fails the stream as a dead path would.
+    pub(crate) fn abort_handle(&mut self) -> &Arc<ConnectionStatus> {
+        self.status.get_or_insert_default()
     }
 
     /// Whether the server's first byte is a [`TunnelStatus`]. Proxies of earlier releases send none.
@@ -90,6 +99,10 @@ impl TunnelStream {
 
     /// Runs the check if it is due, and schedules a wakeup for the next one.
     fn check_path(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.status.as_ref().is_some_and(|status| status.register_task(cx)) {
+            reset_on_close(&self.tls.get_ref().0.socket);
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "closed by a drill"));
+        }
         while let Some(timer) = &mut self.next_check
             && timer.as_mut().poll(cx).is_ready()
         {

@@ -35,6 +35,8 @@ pub(super) enum InboundConnectionError {
     Caller(#[from] mesh::identity::CertVerifyError),
     #[error("application: {0}")]
     Application(mesh::net::dial::DialError),
+    #[error("error injected by a drill")]
+    Injected,
     #[error("HTTP/2: {0}")]
     Http2(#[from] h2::Error),
     #[error(transparent)]

@@ -4,6 +4,7 @@ pub(crate) mod dial;
 pub(crate) mod endpoint;
 pub(crate) mod health;
 pub(crate) mod load_balancer;
+pub(crate) mod open_connections;
 pub(crate) mod outcome;
 pub(crate) mod outlier_detection;
 pub(crate) mod pool;

@@ -10,9 +10,10 @@ use mesh::{
         CatalogResource, ClusterId, Endpoint, ExportAudience, Gateway, RegionStatus, ResourceKey, Service, ServiceName,
         Tenant, Timestamp, TrafficOverride,
     },
+    rules::drill_effect,
 };
 
-use super::CatalogState;
+use super::{CatalogState, parse_drill_effect};
 
 impl CatalogState {
     /// The resource under `key`, as local subscribers see it.
@@ -74,6 +75,11 @@ impl CatalogState {
                 // A peer must see every referenced service, so that objects never leak the name of an unexported one.
                 let history = self.objects.get(id).filter(|_| self.is_own_region(id.region()))?;
                 let audiences = history.about.iter().map(|service| self.export_audience(service));
+                if id.kind() == drill_effect::KIND {
+                    // An effect that names no service concerns all peers.
+                    let is_shared = !parse_drill_effect(history.object(id)?)?.is_local();
+                    return is_shared.then(|| audiences.fold(ExportAudience::Everybody, ExportAudience::intersection));
+                }
                 audiences.reduce(ExportAudience::intersection)
             }
         }

@@ -117,6 +117,9 @@ impl PeerLink {
 
     /// Tries the peer's nodes until one accepts, then runs the stream until it ends.
     async fn dial(&self) -> Result<(), String> {
+        if let Some(reason) = self.shared.find_own_link_cut(&self.peer) {
+            return Err(reason);
+        }
         let state = self.shared.hub.state();
         let record = state.peer(&self.peer).ok_or("peer was removed")?.record.clone();
         let domain = record.bundle.trust_domain().clone();

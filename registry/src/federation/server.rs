@@ -103,6 +103,9 @@ pub(super) fn accept_peer_stream(
     let state = shared.hub.state();
     let own = state.region().ok_or_else(uninitialized_status)?;
     let peer = authenticate_peer(caller, &state)?;
+    if let Some(reason) = shared.find_own_link_cut(&peer) {
+        return Err(Status::unavailable(reason));
+    }
     if !shared.home.is_leader() {
         return Err(not_leader_status(shared));
     }

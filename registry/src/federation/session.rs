@@ -5,6 +5,7 @@
 
 mod exports;
 mod imports;
+mod link_cut;
 
 use std::{sync::Arc, time::Duration};
 
@@ -73,6 +74,8 @@ pub(super) enum PeerSessionError {
     PolicyChanged,
     #[error("a repair was requested; a snapshot is needed")]
     Repair,
+    #[error("{0}")]
+    LinkCut(String),
     #[error("this node is no longer the leader")]
     NotLeader,
     #[error("another stream took over, or this node is stopping")]
@@ -209,6 +212,7 @@ impl PeerSession {
         let ended: PeerSessionResult = tokio::select! {
             () = self.slot_guard.stop.triggered() => Err(PeerSessionError::Stopped),
             ended = self.receive_loop(incoming, channels) => ended,
+            ended = self.watch_for_link_cut(acked.clone()) => ended,
             ended = self.export_loop(&handshake, acked, shown.clone()) => ended,
             ended = self.import_loop(&handshake, imports, shown.clone()) => ended,
             ended = self.track_peer_addresses(moved) => ended,

@@ -1,5 +1,6 @@
 //! Federation tests with real sockets and certificates. Each region has one node and no Raft.
 
+mod drills;
 mod failures;
 mod partitions;
 mod streams;

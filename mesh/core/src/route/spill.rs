@@ -44,7 +44,7 @@ pub(super) struct WeightedTier {
     /// Fraction of all traffic that the tiers with this `locality` take together, while others can take the rest.
     pub(super) share_max: f64,
     pub(super) locality: usize,
-    /// Tiers with the same number are in one region, and have the same `keep`.
+    /// Tiers with the same number are in one region.
     pub(super) region: usize,
     /// Adjacent tiers with the same number share traffic by `weight`.
     pub(super) level: usize,
@@ -132,8 +132,8 @@ impl TrafficSplit<'_> {
         }
     }
 
-    /// Evacuates the regions that have a drill, in order of preference. All tiers of a region give up their part at
-    /// once, so that none of them takes what another has given up.
+    /// Evacuates the tiers that have a drill, in order of preference. Those of a region with the same `keep` give up their
+    /// part at once, so that none of them takes what another has given up.
     fn apply_drills(&mut self, capacities: &[f64]) {
         let tiers = self.tiers;
         // Some region must take the traffic. If all have a drill, the smallest drills are ignored.
@@ -143,7 +143,10 @@ impl TrafficSplit<'_> {
             if drilled.keep >= keep_max || self.is_evacuated[first] {
                 continue;
             }
-            for at in (first..tiers.len()).filter(|at| tiers[*at].region == drilled.region) {
+            let is_alike = |tier: &WeightedTier| {
+                tier.region == drilled.region && (tier.keep - drilled.keep).abs() < NEGLIGIBLE_SHARE
+            };
+            for at in (first..tiers.len()).filter(|at| is_alike(&tiers[*at])) {
                 self.left += self.shares[at] * (1.0 - drilled.keep);
                 self.shares[at] *= drilled.keep;
                 self.is_evacuated[at] = true;

@@ -213,7 +213,7 @@ pub(crate) async fn connect_to_pod(
     let upstream = UpstreamEndpoint {
         endpoint: Arc::clone(&pod.endpoint),
         stats: shared.routes.endpoint_stats(&pod.endpoint.id),
-        gateways: gateways.ok_or_else(|| unreachable(format!("no gateway of cluster {cluster} is known")))?,
+        gateways: gateways.ok_or_else(|| unreachable(format!("no gateway of cluster {cluster} is known, or a drill has cut it off")))?,
         has_others: false,
         allows_fallback: false,
         connect_timeout: None,
@@ -225,12 +225,11 @@ pub(crate) async fn connect_to_pod(
     let opened = opened.await.map_err(|error| unreachable(error.to_string()))?;
     let edge = telemetry.outbound_metrics(&pod.service, Protocol::Tcp, Some(&pod.endpoint));
     let settings = shared.settings.load();
+    let path = upstream.path_via(opened.gateway.as_ref(), None);
+    let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
+    shared.pool.connections.add(path, stream.abort_handle());
     Ok(DirectConnection {
-        io: Box::new(TunnelStream::new(
-            opened.stream,
-            settings.tunnel_silence_max,
-            settings.tunnel_idle,
-        )),
+        io: Box::new(stream),
         flow: Arc::clone(&edge.flow),
         guard: Box::new((in_use, edge)),
     })

@@ -36,15 +36,19 @@ pub(crate) struct OutboundRoute {
     /// The other services that this route's rules send traffic to, with their catalog entries when the route was built.
     pub(crate) backends: Vec<(ServiceName, Option<Arc<ServiceEntry>>)>,
     pub(crate) level: PlanAvailability,
-    /// The reason to give clients if no endpoint is usable and a FailoverPolicy excludes some.
+    /// The reason to give clients if no endpoint is usable and a FailoverPolicy or a drill excludes some.
     pub(crate) exclusion_reason: Option<String>,
     pub(crate) balancer: LoadBalancer,
     /// Whether a server's proxy may return requests that exceed the capacity it has learned.
     pub(crate) can_spill: bool,
+    /// Whether a client whose connection a drill closes would get another endpoint.
+    pub(crate) can_take_drained_clients: bool,
     /// All tiers fail alike, so retrying an error in another region would only multiply it.
     pub(crate) keeps_retries_in_region: bool,
     /// The cause and all endpoints of each diverted tier, including those outside this proxy's subset.
     pub(crate) diverted_tiers: Vec<(DegradedCause, Vec<EndpointId>)>,
+    /// The endpoints of the tiers that have a confirmed symptom but keep their traffic.
+    pub(crate) degraded_endpoints: Vec<(EndpointId, DegradedCause)>,
     /// Telemetry for requests that fail before any endpoint is tried.
     pub(crate) no_endpoint_edge: Arc<EdgeMetrics>,
     /// Whether the route changes with time alone, as during slow start or an ejection.
@@ -84,12 +88,12 @@ impl OutboundRoute {
     }
 }
 
-/// Names the FailoverPolicies that exclude endpoints of a plan, if it has no usable endpoint left.
+/// Names the FailoverPolicies and drills that exclude endpoints of a plan, if it has no usable endpoint left.
 pub(super) fn describe_exclusions(plan: &FailoverPlan) -> Option<String> {
     if plan.level != PlanAvailability::Nobody {
         return None;
     }
-    let exclusions = Vec::from_iter(plan.policy_exclusions());
+    let exclusions = Vec::from_iter(plan.policy_exclusions().into_iter().chain(plan.drill_exclusions()));
     (!exclusions.is_empty()).then(|| format!("it has no usable endpoint; {}", exclusions.join("; ")))
 }
 

@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use mesh::{
-    model::{ClusterId, EndpointId, Gateway, GatewayId, ServiceName, View},
+    model::{ClusterId, EndpointId, Gateway, GatewayId, ServiceName, Timestamp, View},
     route::{
         self, HealthObservations, HealthState, RampConfig, RouteTarget, TierKey, TierRecoveryTracker, TierSteering,
         eject::{FailureKind, MonotonicTime},
@@ -59,8 +59,13 @@ impl RouteCache {
         Some(state)
     }
 
-    pub(crate) fn cluster_gateways(&mut self, view: &View, cluster: &ClusterId) -> Arc<[TrackedGateway]> {
-        let gateways = route::gateways_to_dial(view, cluster, &route::NoObservations);
+    pub(crate) fn cluster_gateways(
+        &mut self,
+        view: &View,
+        cluster: &ClusterId,
+        now: Timestamp,
+    ) -> Arc<[TrackedGateway]> {
+        let gateways = route::reachable_gateways(view, cluster, now);
         let with_state = |gateway: Arc<Gateway>| {
             let (stats, usage) = self.gateways.entry(gateway.id.clone()).or_default().clone();
             TrackedGateway { gateway, stats, usage }

@@ -35,6 +35,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
     health::{EndpointStats, HealthTracker},
+    open_connections::ConnectionPath,
     outlier_detection::OutlierDetector,
 };
 use crate::http::{http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, tunnel::ALPN_TUNNEL_CLIENT};
@@ -103,6 +104,15 @@ pub(crate) struct UpstreamEndpoint {
 }
 
 impl UpstreamEndpoint {
+    /// Describes a connection to this endpoint. `port` is `None` if the client asked for this pod.
+    pub(crate) fn path_via(&self, gateway: Option<&TrackedGateway>, port: Option<u16>) -> ConnectionPath {
+        ConnectionPath {
+            endpoint: Arc::clone(&self.endpoint),
+            gateway: gateway.map(|tracked| Arc::clone(&tracked.gateway)),
+            port,
+        }
+    }
+
     /// Whether the endpoint is ejected, or all its gateways are.
     pub(crate) fn is_ejected(&self) -> bool {
         let is_ignored = || self.outliers.as_ref().is_some_and(|outliers| outliers.is_panic_mode);

@@ -191,6 +191,17 @@ impl TestMesh {
         self
     }
 
+    /// Adds the effect of a drill that `origin` runs. `action` is its spec without the expiry.
+    pub(crate) fn effect(mut self, origin: &str, action: &Value) -> Self {
+        let mut spec = action.clone();
+        spec["expiresAtMs"] = 1_000.into();
+        self = self.object("isthmus.dev", "DrillEffect", "isthmus-system", &spec);
+        if let Some(CatalogResource::Object(ConfigObject { id, .. })) = self.resources.last_mut() {
+            *id = ObjectId::new(id.kind(), id.namespace().clone(), id.name(), origin.parse().unwrap()).unwrap();
+        }
+        self
+    }
+
     pub(crate) fn view(&self) -> View {
         let endpoints = self.endpoints.iter().cloned().map(CatalogResource::from);
         View::default().with_update(build_update(endpoints.chain(self.resources.iter().cloned()).collect()))

@@ -137,6 +137,28 @@ fn generate_mesh() -> impl Strategy<Value = TestMesh> {
     })
 }
 
+/// Returns the origin and the action of a drill that is no evacuation of a whole region.
+fn generate_effect() -> impl Strategy<Value = (&'static str, Value)> {
+    let region = || sample::select(REGIONS.to_vec());
+    let percent = sample::select(vec![30, 100]);
+    (region(), region(), "[abc]", percent, 0..5_usize).prop_map(|(origin, other, zone, percent, kind)| {
+        let action = match kind {
+            0 => json!({"gateway": {"id": origin}}),
+            1 => json!({"cutLink": {"peer": other, "data": true}}),
+            2 => json!({"evacuate": {"region": other, "service": "pay.shop", "percent": percent}}),
+            _ => json!({"evacuate": {"region": other, "zone": zone, "percent": percent}}),
+        };
+        (origin, action)
+    })
+}
+
+fn generate_mesh_with_effects() -> impl Strategy<Value = TestMesh> {
+    (generate_mesh(), vec(generate_effect(), 0..3)).prop_map(|(mesh, effects)| {
+        let add = |mesh: TestMesh, (origin, action): &(&str, Value)| mesh.effect(origin, action);
+        effects.iter().fold(mesh, add)
+    })
+}
+
 fn plan_with(mesh: &TestMesh, policies: &[RandomPolicy]) -> FailoverPlan {
     let apply = |mesh: TestMesh, policy: &RandomPolicy| mesh.policy(policy.namespace, &policy.spec);
     policies.iter().fold(mesh.clone(), apply).plan()
@@ -144,7 +166,10 @@ fn plan_with(mesh: &TestMesh, policies: &[RandomPolicy]) -> FailoverPlan {
 
 proptest! {
     #[test]
-    fn exactly_the_forbidden_regions_are_excluded(mesh in generate_mesh(), policies in vec(generate_policy(), 1..3)) {
+    fn exactly_the_forbidden_regions_are_excluded(
+        mesh in generate_mesh_with_effects(),
+        policies in vec(generate_policy(), 1..3),
+    ) {
         let plan = plan_with(&mesh, &policies);
         let is_forbidden = |endpoint: &Endpoint| {
             policies.iter().any(|policy| policy.forbidden.contains(&endpoint.locality.region.as_str()))
@@ -159,7 +184,10 @@ proptest! {
     }
 
     #[test]
-    fn shares_add_up_and_stay_within_the_remote_limit(mesh in generate_mesh(), policies in vec(generate_policy(), 0..2)) {
+    fn shares_add_up_and_stay_within_the_remote_limit(
+        mesh in generate_mesh_with_effects(),
+        policies in vec(generate_policy(), 0..2),
+    ) {
         let plan = plan_with(&mesh, &policies);
         let kinds: [fn(&LocalityTier) -> f64; 3] = [|it| it.share, |it| it.planned_share, |it| it.session_share];
         for share in kinds.into_iter().filter(|_| !plan.tiers.is_empty()) {

@@ -1,4 +1,5 @@
 mod drills;
+mod effects;
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery};
+use super::{EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills};
 use crate::route::{
     HealthObservations, OVERPROVISIONING, TierKey,
     failover::FailoverSettings,
@@ -57,15 +57,6 @@ impl TierBuilder<'_> {
 
     pub(super) fn build(&self, id: &TierId, candidates: Vec<RouteCandidate>) -> LocalityTier {
         let (key, group) = id.clone();
-        let region = match &key {
-            TierKey::Peer(region) => region,
-            TierKey::Zone | TierKey::Region => &self.query.source.locality.region,
-        };
-        let drills = self.query.view.overrides(self.query.now);
-        let evacuated = drills
-            .filter(|drill| drill.region == *region)
-            .map(|drill| drill.percent)
-            .max();
         let health = match self.level {
             PlanAvailability::Healthy => weight_of(&candidates) / self.full_weight(id),
             PlanAvailability::LastResort | PlanAvailability::Nobody => 0.0,
@@ -76,17 +67,25 @@ impl TierBuilder<'_> {
             session_share: 0.0,
             steering: self.evidence.steering(&key),
             health,
-            keep: 1.0 - f64::from(evacuated.unwrap_or(0).min(100)) / 100.0,
+            keep: drills::tier_keep(self.query, &candidates),
             key,
             group,
             candidates,
         }
     }
 
-    pub(super) fn assign_shares(&self, tiers: &mut [LocalityTier], leave_max: f64) {
-        let inputs: Vec<_> = (0..tiers.len()).map(|at| self.share_input(tiers, at)).collect();
+    /// Also splits the tiers of which a drill evacuates only a part.
+    pub(super) fn assign_shares(&self, tiers: &mut Vec<LocalityTier>, leave_max: f64) {
+        let mut inputs: Vec<_> = (0..tiers.len()).map(|at| self.share_input(tiers, at)).collect();
         for (tier, shares) in tiers.iter_mut().zip(compute_shares(&inputs, leave_max)) {
             (tier.share, tier.planned_share, tier.session_share) = (shares.actual, shares.planned, shares.sessions);
+        }
+        if tiers.iter().any(|tier| drills::is_partly_evacuated(self.query, tier)) {
+            inputs.iter_mut().for_each(|input| input.keep = 1.0);
+            let whole = std::iter::zip(std::mem::take(tiers), compute_shares(&inputs, leave_max));
+            tiers.extend(whole.flat_map(|(tier, normal)| drills::split_tier(self.query, tier, normal)));
+        }
+        for tier in tiers {
             let sum = weight_of(&tier.candidates);
             for candidate in &mut tier.candidates {
                 candidate.percent = 100.0 * tier.share * candidate.weight / sum;
