@@ -1,0 +1,104 @@
+//! Predicts where traffic would go if some endpoints were down or evacuated. Deterministic, no I/O.
+//!
+//! Each region plans the routes of its own clients with [`forecast_region`], because only it has their policies and
+//! observations. The destinations say whether they would admit those clients. [`combine_forecasts`] then applies
+//! capacity to the demand of all regions.
+
+mod access;
+mod capacity;
+mod combine;
+mod faults;
+mod forecast;
+mod placement;
+mod spillover;
+#[cfg(test)]
+mod tests;
+
+use proto::admin::v1::{EndpointScope, PredictedProblem, WhatIfRequest};
+
+pub use self::{
+    access::{AccessCheck, add_denials, evaluate_access},
+    combine::combine_forecasts,
+    faults::ObservedFaults,
+    forecast::{ClientDemand, ForecastInputs, forecast_region},
+};
+use super::scope_contains;
+use crate::model::Endpoint;
+
+/// The values of `PredictedProblem::cause`.
+pub const PROBLEM_CAUSES: [&str; 9] = [
+    "no-endpoint",
+    "not-exported",
+    "unreachable",
+    "residency",
+    "denied",
+    "overloaded",
+    "failing",
+    "partial",
+    "unproven",
+];
+
+/// Smaller shares and rates are rounding errors.
+const TOLERANCE: f64 = 1e-6;
+
+/// The failure or drill to predict.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scenario {
+    pub scope: EndpointScope,
+    /// The share of the scope's traffic that a drill moves, 1 to 100. `None` if the scope is down.
+    pub evacuated_percent: Option<u8>,
+}
+
+impl Scenario {
+    #[must_use]
+    pub fn from_request(request: &WhatIfRequest) -> Self {
+        let percent = u8::try_from(request.percent.min(100)).ok();
+        Self {
+            scope: request.scope.clone().unwrap_or_default(),
+            evacuated_percent: percent.filter(|percent| *percent > 0),
+        }
+    }
+
+    fn contains(&self, endpoint: &Endpoint) -> bool {
+        scope_contains(&self.scope, endpoint)
+    }
+
+    /// Whether the endpoint should get no traffic at all.
+    fn removes(&self, endpoint: &Endpoint) -> bool {
+        self.evacuated_percent.is_none_or(|percent| percent == 100) && self.contains(endpoint)
+    }
+}
+
+/// Names a scope, such as "eu" or "pay.shop in zone a of eu".
+#[must_use]
+pub fn describe_scope(scope: &EndpointScope) -> String {
+    let mut text = scope.region.clone();
+    for (kind, name) in [("cluster", &scope.cluster), ("zone", &scope.zone)] {
+        if !name.is_empty() {
+            text = format!("{kind} {name} of {text}");
+        }
+    }
+    match scope.service.as_str() {
+        "" => text,
+        service => format!("{service} in {text}"),
+    }
+}
+
+fn build_problem(cause: &str, region: &str, text: String, blocks: bool) -> PredictedProblem {
+    PredictedProblem {
+        cause: cause.to_owned(),
+        region: region.to_owned(),
+        text,
+        blocks,
+    }
+}
+
+/// Keeps one problem of each cause and region, preferring one that blocks.
+fn add_problem(problems: &mut Vec<PredictedProblem>, new: PredictedProblem) {
+    let is_same = |known: &&mut PredictedProblem| known.cause == new.cause && known.region == new.region;
+    match problems.iter_mut().find(is_same) {
+        Some(known) if new.blocks && !known.blocks => *known = new,
+        Some(_) => {}
+        None => problems.push(new),
+    }
+}

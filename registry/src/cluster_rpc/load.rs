@@ -1,0 +1,36 @@
+//! Collects the current load of the region's workloads from all nodes.
+
+use mesh::runtime::clock;
+use proto::admin::v1::{self as pb, admin_client::AdminClient};
+
+use super::NodeClients;
+use crate::{context::NodeContext, observe::load::complete_endpoint_loads};
+
+/// The load that this node's proxies report.
+pub(crate) fn node_loads(parts: &NodeContext, request: &pb::EndpointLoadRequest) -> pb::EndpointLoadList {
+    let now = clock::now().into_std();
+    parts.loads.list(&parts.replica.state(), parts.node, request, now)
+}
+
+/// The load that the proxies of all responding nodes report.
+pub(crate) async fn region_loads(
+    parts: &NodeContext,
+    nodes: &mut NodeClients,
+    request: pb::EndpointLoadRequest,
+) -> pb::EndpointLoadList {
+    let call = |mut admin: AdminClient<_>| async move { admin.list_endpoint_load(request).await };
+    let others = nodes.query_all(parts, call).await;
+    let mut all = node_loads(parts, &request);
+    for list in others {
+        all.endpoints.extend(list.endpoints);
+        all.clients.extend(list.clients);
+        all.is_truncated |= list.is_truncated;
+    }
+    all
+}
+
+/// The inbound load of the region's endpoints, including ready ones that have reported none.
+pub(crate) async fn region_endpoint_loads(parts: &NodeContext, nodes: &mut NodeClients) -> Vec<pb::EndpointLoad> {
+    let reported = region_loads(parts, nodes, pb::EndpointLoadRequest::default()).await;
+    complete_endpoint_loads(&parts.replica.state(), reported.endpoints)
+}

@@ -1,0 +1,89 @@
+//! Predicts where traffic would go if some endpoints were down or evacuated. Gathers the inputs of `mesh::route::what_if`
+//! from this region and its peers, within three seconds. What it cannot get in time is listed as missing.
+
+mod forecast;
+mod inputs;
+mod peers;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join;
+use mesh::{
+    model::{ClusterId, RegionId, ServiceName, WireError, Zone},
+    route::what_if::{Scenario, combine_forecasts},
+};
+use proto::admin::v1 as pb;
+use tokio::time::timeout;
+use tracing::debug;
+
+pub(crate) use self::peers::serve_peer_query;
+use crate::{
+    cluster_rpc::connect_to_leader,
+    context::{ApiResult, NodeContext},
+    error::check_parsed_field,
+};
+
+/// How long a follower waits for the leader, which may itself wait for a silent peer.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(2_800);
+/// After this time, a follower also starts its own prediction, so that it is ready when the leader's times out.
+const FALLBACK_DELAY: Duration = Duration::from_millis(1_500);
+
+/// Predicts on any node. Only the leader can ask peers, so followers forward the request to it.
+pub(crate) async fn predict(parts: &NodeContext, request: &pb::WhatIfRequest) -> ApiResult<pb::Prediction> {
+    validate_request(request)?;
+    if parts.replica.position().is_leader {
+        return predict_on_this_node(parts, request).await;
+    }
+    let mut forwarded = Box::pin(forward_to_leader(parts, request));
+    let (of_leader, own) = match timeout(FALLBACK_DELAY, &mut forwarded).await {
+        Ok(Some(prediction)) => return Ok(prediction),
+        Ok(None) => (None, predict_on_this_node(parts, request).await),
+        Err(_) => join(forwarded, predict_on_this_node(parts, request)).await,
+    };
+    of_leader.map_or(own, Ok)
+}
+
+async fn forward_to_leader(parts: &NodeContext, request: &pb::WhatIfRequest) -> Option<pb::Prediction> {
+    let call = async {
+        let reply = connect_to_leader(parts).await?.what_if(request.clone()).await;
+        reply.map_err(|status| status.message().to_owned())
+    };
+    let reply = timeout(LEADER_TIMEOUT, call).await.ok()?;
+    let log = |error: &String| debug!(error, "cannot get a prediction from the leader");
+    Some(reply.inspect_err(log).ok()?.into_inner())
+}
+
+/// On a follower, all peers are missing from the result.
+pub(crate) async fn predict_on_this_node(
+    parts: &NodeContext,
+    request: &pb::WhatIfRequest,
+) -> ApiResult<pb::Prediction> {
+    let own = Box::pin(forecast::forecast_own_region(parts, request, None));
+    let (own, of_peers) = join(own, Box::pin(peers::fetch_forecasts(parts, request))).await;
+    let mut forecasts = BTreeMap::from_iter(of_peers);
+    forecasts.insert(parts.config.region.clone(), own?);
+    Ok(pb::Prediction {
+        request: Some(request.clone()),
+        predicted_at_ms: parts.now().0,
+        ..combine_forecasts(&Scenario::from_request(request), &parts.config.region, &forecasts)
+    })
+}
+
+/// Checks the syntax of a request, and returns its region and service.
+pub(crate) fn validate_request(request: &pb::WhatIfRequest) -> ApiResult<(RegionId, Option<ServiceName>)> {
+    let scope = request.scope.clone().unwrap_or_default();
+    if request.percent > 100 {
+        return Err(WireError::new("percent", "must be 1 to 100, or 0 for endpoints that are down").into());
+    }
+    if !scope.cluster.is_empty() {
+        check_parsed_field("scope.cluster", scope.cluster.parse::<ClusterId>())?;
+    }
+    if !scope.zone.is_empty() {
+        check_parsed_field("scope.zone", scope.zone.parse::<Zone>())?;
+    }
+    let service = (!scope.service.is_empty()).then(|| scope.service.parse::<ServiceName>());
+    Ok((
+        check_parsed_field("scope.region", scope.region.parse::<RegionId>())?,
+        check_parsed_field("scope.service", service.transpose())?,
+    ))
+}
