@@ -195,7 +195,7 @@ fn format_next_steps(args: &DemoArgs) -> String {
     };
     format!(
         "where to look next\n  isthmus demo --hold         leaves the regions running, so that you can look around\n  {dir}\n  isthmus init registry       a commented configuration to begin with\n  \
-         isthmus drill --help        move a region's traffic away on purpose, with a lease\n  \
+         isthmus drill --help        cause a failure on purpose, and get a report\n  \
          README.md, ARCHITECTURE.md  first steps, and how a request is routed"
     )
 }

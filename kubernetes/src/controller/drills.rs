@@ -1,12 +1,10 @@
-//! Reconciles Drill objects, which describe failover drills. Each runs once and shifts traffic away from a region until
-//! it expires, is deleted or breaches an SLO guard. A drill also ends when it is no longer renewed, for example if the
-//! controller or cluster is down.
+//! Reconciles Drill objects. Each runs once, and the registry judges it. A drill ends early when its object is deleted,
+//! or when it is no longer renewed, for example if the controller or cluster is down.
 
-mod guards;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use kube::{
@@ -14,14 +12,13 @@ use kube::{
     core::{ApiResource, DynamicObject},
     runtime::reflector::Store,
 };
-use mesh::rules::parse_go_duration;
+use mesh::rules::drill::{describe_drill, parse_drill_spec};
 use proto::admin::v1 as pb;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tonic::Code;
 use tracing::warn;
 
-use self::guards::DrillSloGuards;
 use super::{
     follow::run_kind_reconciler,
     kinds::KindsByGroup,
@@ -30,16 +27,19 @@ use super::{
 };
 
 const KINDS: &KindsByGroup = &[("isthmus.dev", &["Drill"])];
-/// How often a failover drill's lease is renewed. The drill expires a few seconds after its last renewal.
+/// How often a drill's lease is renewed and its verdict is polled. It expires a few seconds after its last renewal.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The duration of a drill without `spec.for`, as for `isthmus drill`.
+const SECONDS_DEFAULT: u64 = 60;
+/// How often in a row the registry must not find a drill's record. A lagging node may miss a new one.
+const NOT_FOUND_MAX: u32 = 3;
 
-/// The registry calls that failover drills need.
+/// The registry calls that drills need.
 trait DrillApi {
-    async fn start(&self, request: pb::StartDrillRequest) -> RegistryCallResult<pb::Drill>;
-    async fn renew(&self, id: String) -> RegistryCallResult<pb::Drill>;
+    async fn start(&self, request: pb::RunDrillRequest) -> RegistryCallResult<pb::DrillRun>;
+    async fn fetch(&self, id: String) -> RegistryCallResult<pb::DrillRun>;
+    async fn renew(&self, id: String) -> RegistryCallResult<()>;
     async fn end(&self, id: String) -> RegistryCallResult<()>;
-    async fn list_objectives(&self) -> RegistryCallResult<Vec<pb::Objective>>;
-    async fn fetch_traffic(&self, request: pb::TrafficRequest) -> RegistryCallResult<pb::TrafficReply>;
 }
 
 /// Registry client that reuses its connection, because dialing past a dead node on every renewal could outlast the
@@ -68,30 +68,24 @@ impl RegistryDrillClient<'_> {
 }
 
 impl DrillApi for RegistryDrillClient<'_> {
-    async fn start(&self, request: pb::StartDrillRequest) -> RegistryCallResult<pb::Drill> {
-        let started = self.call(|mut admin| async move { admin.start_drill(request).await });
+    async fn start(&self, request: pb::RunDrillRequest) -> RegistryCallResult<pb::DrillRun> {
+        let started = self.call(|mut admin| async move { admin.run_drill(request).await });
         started.await
     }
 
-    async fn renew(&self, id: String) -> RegistryCallResult<pb::Drill> {
-        self.call(|mut admin| async move { admin.renew_drill(pb::RenewDrillRequest { id }).await })
-            .await
+    async fn fetch(&self, id: String) -> RegistryCallResult<pb::DrillRun> {
+        let run = self.call(|mut admin| async move { admin.get_drill_run(pb::GetDrillRunRequest { id }).await });
+        run.await
+    }
+
+    async fn renew(&self, id: String) -> RegistryCallResult<()> {
+        let renewed = self.call(|mut admin| async move { admin.renew_drill(pb::RenewDrillRequest { id }).await });
+        renewed.await.map(drop)
     }
 
     async fn end(&self, id: String) -> RegistryCallResult<()> {
         let ended = self.call(|mut admin| async move { admin.end_drill(pb::EndDrillRequest { id }).await });
         ended.await.map(drop)
-    }
-
-    async fn list_objectives(&self) -> RegistryCallResult<Vec<pb::Objective>> {
-        let request = pb::ListObjectivesRequest { whole_region: false };
-        let listed = self.call(|mut admin| async move { admin.list_objectives(request).await });
-        Ok(listed.await?.objectives)
-    }
-
-    async fn fetch_traffic(&self, request: pb::TrafficRequest) -> RegistryCallResult<pb::TrafficReply> {
-        self.call(|mut admin| async move { admin.get_traffic(request).await })
-            .await
     }
 }
 
@@ -120,7 +114,7 @@ async fn reconcile_drills(client: &Client, registry: &impl DrillApi, interval: D
                         interval,
                         object,
                     };
-                    active.push(drill.run());
+                    active.push(Box::pin(drill.run()));
                 }
             }
             tokio::select! {
@@ -149,64 +143,75 @@ struct DrillRunner<'a, R> {
 }
 
 impl<R: DrillApi> DrillRunner<'_, R> {
-    /// Runs the drill, writes its final status and returns the object's UID.
+    /// Runs the drill, writes its status and returns the object's UID. Unless that status is final, the reconciler
+    /// tries again.
     async fn run(self) -> Option<String> {
         match self.execute().await {
-            Ok(ending) => self.write_status(&ending).await,
-            Err(error) => {
-                warn!(%error, drill = self.object.metadata.name, "cannot start the drill; retrying");
-                tokio::time::sleep(self.interval).await;
-            }
+            Ok(status) => self.write_status(&status).await,
+            Err(error) => warn!(%error, drill = self.object.metadata.name, "cannot start the drill; retrying"),
         }
+        tokio::time::sleep(self.interval).await;
         self.object.metadata.uid.clone()
     }
 
-    /// Starts the drill or takes it over from another replica, and runs it to the end. Returns its final status.
+    /// Starts the drill or takes it over from another controller, and follows it to the end. Returns its status.
     async fn execute(&self) -> RegistryCallResult<Value> {
-        let refused = |message: &str| json!({"phase": "Refused", "message": message});
-        let guards = DrillSloGuards::from_spec(&self.object.data["spec"]);
-        let (request, mut guards) = match (start_request_from_spec(&self.object), guards) {
-            (Ok(request), Ok(guards)) => (request, guards),
-            (Err(fault), _) | (_, Err(fault)) => return Ok(refused(&fault)),
-        };
         let mut running = self.object.data["status"].clone();
-        let started = if let Some(id) = running["id"].as_str() {
-            let renewed = match self.registry.renew(id.to_owned()).await {
-                Err(error) if is_not_found(&error) => return Ok(json!({"phase": "Ended"})),
-                renewed => renewed?,
+        if !running["id"].is_string() {
+            let request = match build_run_request(&self.object) {
+                Ok(request) => request,
+                Err(fault) => return Ok(json!({"phase": "Refused", "message": fault})),
             };
-            guards.take_over(self.registry, &running).await?;
-            renewed
-        } else {
-            let broken = guards.load_baseline(self.registry).await?;
-            let started = match self.registry.start(request).await {
-                Err(RegistryCallError::Status(status)) if status.code() != Code::Unavailable => {
-                    return Ok(refused(status.message()));
+            running = match self.registry.start(request).await {
+                Err(RegistryCallError::Status(status)) if status.code() == Code::Unimplemented => {
+                    let message = "the registry cannot run this drill until all its nodes are upgraded";
+                    return Ok(json!({"phase": "Pending", "message": message}));
                 }
-                started => started?,
+                Err(RegistryCallError::Status(status)) if status.code() != Code::Unavailable => {
+                    return Ok(json!({"phase": "Refused", "message": status.message()}));
+                }
+                started => build_status(&started?),
             };
-            running = json!({"phase": "Running", "id": started.id, "endsAt": pending_write::format_rfc3339(started.ends_at_ms), "brokenBefore": broken});
-            started
-        };
+        }
+        let id = running["id"].as_str().unwrap_or_default();
         let ending = tokio::select! {
-            _ = async { tokio::join!(self.write_status(&running), self.renew_until_ended(&started.id)) } => json!({"phase": "Ended"}),
-            message = guards.wait_for_breach(self.registry, &started.region, self.interval) => json!({"phase": "Failed", "message": message}),
+            ((), never) = async { tokio::join!(self.write_status(&running), self.renew_forever(id)) } => match never {},
+            ending = self.wait_for_verdict(id) => ending,
         };
+        if let Some(run) = ending {
+            return Ok(build_status(&run));
+        }
         // Ignore a failure to end the drill: without renewals it expires shortly.
-        let _ = self.registry.end(started.id).await;
-        Ok(ending)
+        let _ = self.registry.end(id.to_owned()).await;
+        let message = "the registry has no report of this drill, for example because an older controller started it";
+        Ok(json!({"phase": "Ended", "outcome": "INTERRUPTED", "message": message}))
     }
 
-    /// Renews the drill until it expires, is ended, or its object is deleted.
-    async fn renew_until_ended(&self, id: &str) {
-        while self.latest_object().is_some() {
-            match self.registry.renew(id.to_owned()).await {
-                Ok(_) => {}
-                Err(error) if is_not_found(&error) => return,
-                Err(error) => warn!(%error, id, "cannot renew the drill; it will expire"),
+    async fn renew_forever(&self, id: &str) -> Infallible {
+        loop {
+            // A drill that is not found has ended, and its verdict follows.
+            if let Err(error) = self.registry.renew(id.to_owned()).await
+                && !is_not_found(&error)
+            {
+                warn!(%error, id, "cannot renew the drill; it will expire");
             }
             tokio::time::sleep(self.interval).await;
         }
+    }
+
+    /// Returns the finished run, or `None` if the object is deleted or the registry has no record of the drill.
+    async fn wait_for_verdict(&self, id: &str) -> Option<pb::DrillRun> {
+        let mut not_found = 0;
+        while self.latest_object().is_some() && not_found < NOT_FOUND_MAX {
+            match self.registry.fetch(id.to_owned()).await {
+                Ok(run) if run.outcome != "RUNNING" => return Some(run),
+                Ok(_) => not_found = 0,
+                Err(error) if is_not_found(&error) => not_found += 1,
+                Err(error) => warn!(%error, id, "cannot get the state of the drill; retrying"),
+            }
+            tokio::time::sleep(self.interval).await;
+        }
+        None
     }
 
     /// Writes the status, retrying until the object shows it or is deleted.
@@ -226,23 +231,36 @@ impl<R: DrillApi> DrillRunner<'_, R> {
     }
 }
 
+/// An older registry, which does not implement the call, has no records of drills either.
 fn is_not_found(error: &RegistryCallError) -> bool {
-    matches!(error, RegistryCallError::Status(status) if status.code() == Code::NotFound)
+    matches!(error, RegistryCallError::Status(status) if matches!(status.code(), Code::NotFound | Code::Unimplemented))
 }
 
-fn start_request_from_spec(drill: &DynamicObject) -> Result<pb::StartDrillRequest, String> {
-    let spec = &drill.data["spec"];
-    let length = spec["for"].as_str().unwrap_or("60s");
-    let length = parse_go_duration(length)
-        .ok_or_else(|| format!("spec.for: {length:?} is not a duration; use a value such as 10m"))?;
-    let name = drill.metadata.name.as_deref().unwrap_or_default();
-    let percent = spec["percent"].as_u64().and_then(|percent| percent.try_into().ok());
-    let reason = spec["reason"].as_str();
-    Ok(pb::StartDrillRequest {
-        region: spec["region"].as_str().unwrap_or_default().to_owned(),
-        percent: percent.unwrap_or(100),
-        for_seconds: length.as_secs(),
-        reason: reason.map_or_else(|| format!("object {name}"), str::to_owned),
-        force: spec["force"] == true,
+fn build_run_request(drill: &DynamicObject) -> Result<pb::RunDrillRequest, String> {
+    let mut spec = parse_drill_spec(&drill.data["spec"])?;
+    if spec.for_seconds == 0 {
+        spec.for_seconds = SECONDS_DEFAULT;
+    }
+    if spec.reason.is_empty() {
+        spec.reason = format!("object {}", drill.metadata.name.as_deref().unwrap_or_default());
+    }
+    Ok(pb::RunDrillRequest {
+        spec: Some(spec),
+        attached: true,
+        dry_run: false,
     })
+}
+
+fn build_status(run: &pb::DrillRun) -> Value {
+    let phase = match run.outcome.as_str() {
+        "RUNNING" => "Running",
+        "SUCCEEDED" | "INTERRUPTED" => "Ended",
+        _ => "Failed",
+    };
+    let message = match &run.verdict {
+        Some(verdict) => verdict.text.clone(),
+        None => run.spec.as_ref().map(describe_drill).unwrap_or_default(),
+    };
+    let ends_at = pending_write::format_rfc3339(run.ends_at_ms);
+    json!({"phase": phase, "outcome": run.outcome, "id": run.id, "endsAt": ends_at, "message": message})
 }

@@ -1,193 +1,267 @@
-//! A failover drill's outcome and the traffic measured during it. Deterministic, no I/O.
+//! The contents of a drill's report, which the text and the HTML share, and its text.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
-use mesh::traffic::{TrafficBucket, guard::GuardBreach};
-use serde::Serialize;
+use mesh::{
+    rules::drill::describe_drill,
+    runtime::clock,
+    traffic::{FailureClass, count_failed, count_total},
+};
+use proto::admin::v1 as pb;
 
+use super::{RUNNING, SKIPPED};
 use crate::{
-    cmd::top::{format_latency_ms, format_missing_nodes, format_shares, gather::RegionTraffic, latency_percentile_ms},
-    failure::CliError,
-    render::{TextTable, format_millis, format_thousands, non_empty_or},
+    cmd::{
+        events::format_utc,
+        top::{format_latency_ms, format_shares},
+    },
+    render::{TextTable, format_millis, format_named_counts, format_thousands, join_items, non_empty_or, pluralize},
 };
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE", tag = "outcome", content = "cause")]
-pub(crate) enum DrillOutcome {
-    /// The drill ran for its full duration.
-    Succeeded,
-    /// An operator ended the drill early.
-    Interrupted,
-    Failed(DrillFailureCause),
+/// Maximum services and guards in the text.
+const ROWS_MAX: usize = 20;
+
+pub(super) fn render_text(run: &pb::DrillRun) -> String {
+    let (id, outcome, held) = (&run.id, &run.outcome, format_millis(measure_held_ms(run)));
+    let head = match outcome.as_str() {
+        RUNNING => format!("drill {id} {outcome} for {held}"),
+        SKIPPED => format!("drill {id} {outcome}"),
+        _ => format!("drill {id} {outcome} after {held}"),
+    };
+    let verdict = run.verdict.as_ref().map_or("", |verdict| &verdict.text);
+    let facts = list_facts(run).into_iter();
+    let facts = facts.map(|(label, value)| format!("{label:<15}{value}"));
+    let mut sections = vec![format!("{head}\n{verdict}"), join_items(facts, "\n")];
+    if let Some(measured) = &run.measurements {
+        sections.push(build_loss_table(measured).render_or(""));
+        sections.push(render_first_rows(build_service_table(measured)));
+        sections.push(render_first_rows(build_guard_table(measured)));
+    }
+    sections.push(build_timeline_table(run).render_or(""));
+    sections.push(join_items(list_gaps(run).iter().map(|gap| format!("! {gap}")), "\n"));
+    let sections = sections.iter().map(|section| section.trim_end());
+    join_items(sections.filter(|section| !section.is_empty()), "\n\n")
 }
 
-impl DrillOutcome {
-    pub(crate) fn as_str(&self) -> &'static str {
-        match self {
-            Self::Succeeded => "SUCCEEDED",
-            Self::Interrupted => "INTERRUPTED",
-            Self::Failed(_) => "FAILED",
-        }
+fn render_first_rows(mut table: TextTable) -> String {
+    let more = table.rows().len().saturating_sub(ROWS_MAX);
+    table.retain_matching("", ROWS_MAX);
+    match more {
+        0 => table.render_or(""),
+        _ => format!("{}and {more} more, in the JSON and HTML reports", table.render_or("")),
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case", tag = "kind")]
-pub(crate) enum DrillFailureCause {
-    Breach(GuardBreach),
-    /// No traffic data was available to check the SLO guards.
-    NoMeasurements,
-    /// The lease that keeps the failover drill running could not be renewed in time.
-    LeaseExpired,
+/// How long the drill was in effect, or has been so far.
+pub(super) fn measure_held_ms(run: &pb::DrillRun) -> u64 {
+    let end = match run.ended_at_ms {
+        0 if run.outcome == RUNNING => clock::wall().0.min(run.ends_at_ms),
+        ended => ended,
+    };
+    u64::try_from(end.saturating_sub(run.started_at_ms)).unwrap_or(0)
 }
 
-impl DrillFailureCause {
-    /// Converts to a CLI error with a suggested next command.
-    pub(crate) fn to_cli_error(&self) -> CliError {
-        let (text, next) = match self {
-            Self::Breach(GuardBreach { guard, service, measured, limit_ms }) => (
-                format!("{service} violated the guard {guard}: {measured}"),
-                match limit_ms {
-                    None => format!("isthmus tap {service} --failed --last 10m"),
-                    Some(_) => format!("isthmus top {service} --edges --last 10m"),
-                },
-            ),
-            Self::NoMeasurements => (
-                "cannot check the guards: the registry does not report requests".to_owned(),
-                "isthmus doctor".to_owned(),
-            ),
-            Self::LeaseExpired => (
-                "cannot keep the drill running".to_owned(),
-                "`isthmus drill list` shows whether it is still running, `isthmus status` whether the registry has a leader".to_owned(),
-            ),
+/// What was done and by whom, and the totals.
+pub(super) fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
+    let spec = run.spec.clone().unwrap_or_default();
+    let mut facts = vec![
+        ("drill", describe_drill(&spec)),
+        ("reason", spec.reason),
+        (
+            "started",
+            format!("{} UTC in {}", format_utc(run.started_at_ms), run.origin),
+        ),
+        ("operator", run.by.clone()),
+        ("schedule", run.schedule.clone()),
+        ("planned for", format_millis(spec.for_seconds.saturating_mul(1_000))),
+    ];
+    if spec.force {
+        facts.push(("forced", "predicted problems were ignored".to_owned()));
+    }
+    if spec.guards.is_some_and(|guards| guards.disabled) {
+        facts.push(("guards", "disabled".to_owned()));
+    }
+    if let Some(measured) = &run.measurements {
+        if spec.evacuate.is_some() {
+            let moved = measured
+                .moved_percent
+                .map_or_else(|| "unknown".to_owned(), format_share);
+            facts.push(("moved", format!("{moved} (target {}%)", run.percent)));
+            let shift = measured
+                .shift_ms
+                .map_or_else(|| "not reached".to_owned(), format_millis);
+            facts.push(("time to shift", shift));
+        }
+        let outcomes = measured.outcomes.unwrap_or_default();
+        facts.extend([
+            ("requests", format_thousands(count_total(&outcomes))),
+            ("lost", describe_failures(&outcomes)),
+            ("p99", format_latency_ms(measured.p99_ms)),
+            ("served by", describe_regions(measured)),
+        ]);
+    }
+    facts.retain(|(_, value)| !value.is_empty());
+    facts
+}
+
+/// What the report does not cover.
+pub(super) fn list_gaps(run: &pb::DrillRun) -> Vec<String> {
+    let Some(measured) = &run.measurements else {
+        return vec!["no requests were measured".to_owned()];
+    };
+    let mut gaps: Vec<_> = measured
+        .missing
+        .iter()
+        .map(|text| format!("not measured: {text}"))
+        .collect();
+    if measured.services_omitted > 0 {
+        let omitted = pluralize(measured.services_omitted.into(), "more service");
+        gaps.push(format!(
+            "not listed, but included in the totals and the verdict: {omitted}"
+        ));
+    }
+    gaps
+}
+
+pub(super) fn build_loss_table(measured: &pb::DrillMeasurements) -> TextTable {
+    let mut reasons: Vec<_> = measured.failed.iter().collect();
+    reasons.sort_by_key(|(_, count)| Reverse(**count));
+    let mut table = TextTable::new("LOST | REASON | MEANING");
+    for (reason, count) in reasons {
+        let meaning = match FailureClass::from_reason(reason) {
+            FailureClass::Error => "the application failed",
+            FailureClass::Denied => "the mesh responded with 401 or 403",
+            FailureClass::RateLimited => "the mesh responded with 429",
+            FailureClass::Unavailable => "the mesh responded with 502, 503 or 504",
+            FailureClass::Abandoned => "the client disconnected before the response",
         };
-        CliError::failed(text).with_hint(next)
+        table.add_row(&[&format_thousands(*count), reason, &meaning]);
+    }
+    let waiting = measured.outcomes.unwrap_or_default().waiting;
+    if waiting > 0 {
+        table.add_row(&[&format_thousands(waiting), &"waiting", &"still without a response"]);
+    }
+    table
+}
+
+pub(super) fn build_service_table(measured: &pb::DrillMeasurements) -> TextTable {
+    let mut table = TextTable::new("SERVICE | REQUESTS | LOST | P99 | MOVED | LOAD AND CAPACITY | PROBLEM");
+    for service in &measured.services {
+        let outcomes = service.outcomes.unwrap_or_default();
+        table.add_row(&[
+            &service.service,
+            &format_thousands(count_total(&outcomes)),
+            &format_thousands(count_failed(&outcomes)),
+            &format_latency_ms(service.p99_ms),
+            &service.moved_percent.map(format_share).unwrap_or_default(),
+            &join_items(service.regions.iter().map(describe_load), ", "),
+            &service.problem,
+        ]);
+    }
+    table
+}
+
+fn describe_load(load: &pb::PredictedLoad) -> String {
+    let (region, rate) = (name_region(&load.region), load.requests_per_second);
+    match load.capacity_rps {
+        Some(capacity) => format!("{region} {rate:.1}/s of {capacity:.0}/s"),
+        None if load.region.is_empty() => format!("{region} {rate:.1}/s"),
+        None => format!("{region} {rate:.1}/s of unknown"),
     }
 }
 
-/// The requests to all services during a failover drill.
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct DrillTraffic {
-    requests: u64,
-    failed: u64,
-    p99_ms: Option<f64>,
-    /// Requests by the region that served them.
-    regions: BTreeMap<String, u64>,
-    /// Registry nodes that did not respond. Their proxies' requests are missing.
-    unanswered: Vec<String>,
+pub(super) fn build_guard_table(measured: &pb::DrillMeasurements) -> TextTable {
+    let mut guards: Vec<_> = measured.guards.iter().collect();
+    guards.sort_by_key(|guard| guard.state != "breached");
+    let mut table = TextTable::new("GUARD | STATE | MEASURED");
+    for guard in guards {
+        table.add_row(&[&guard.name, &guard.state, &guard.text]);
+    }
+    table
 }
 
-impl DrillTraffic {
-    pub(crate) fn new(sum: &TrafficBucket, unanswered: &[String]) -> Self {
-        let regions = sum.regions.iter();
-        let regions = regions.map(|(region, count)| (non_empty_or(region, "nobody").to_owned(), *count));
-        Self {
-            requests: sum.counts.requests(),
-            failed: sum.counts.failures(),
-            p99_ms: latency_percentile_ms(&sum.counts, 0.99),
-            regions: regions.collect(),
-            unanswered: unanswered.to_vec(),
-        }
+/// The charts refer to the events by their numbers.
+pub(super) fn build_timeline_table(run: &pb::DrillRun) -> TextTable {
+    let mut table = TextTable::new("# | TIME (UTC) | AFTER | EVENT");
+    for (number, event) in (1..).zip(&run.timeline) {
+        let after = u64::try_from(event.at_ms.saturating_sub(run.started_at_ms)).unwrap_or(0);
+        table.add_row(&[&number, &format_utc(event.at_ms), &format_millis(after), &event.text]);
     }
+    table
+}
 
-    pub(super) fn from_region_traffic(gathered: &RegionTraffic) -> Self {
-        let mut sum = TrafficBucket::default();
-        for (edge, measured) in &gathered.edges {
-            sum.counts.merge(&measured.counts);
-            *sum.regions.entry(edge.callee.region.clone()).or_default() += measured.counts.requests();
-        }
-        Self::new(&sum, &gathered.unanswered)
-    }
-
-    /// A warning if the failover drill saw no traffic, or moved less than half of the requested `percent`.
-    pub(super) fn inconclusive_warning(&self, region: &str, percent: u32) -> Option<String> {
-        let stayed = self.regions.get(region).copied().unwrap_or_default();
-        match self.requests {
-            0 => {
-                Some("! no request was measured, so this proves nothing; run it for longer, and under load".to_owned())
-            }
-            all if all.saturating_sub(stayed) * 200 < all * u64::from(percent) => Some(format!(
-                "! {region} still served {stayed} of {all} requests; `isthmus top` shows which services did not move"
-            )),
-            _ => None,
-        }
-    }
-
-    /// Formats four table cells: request count, failures, p99 latency and serving regions.
-    pub(crate) fn table_cells(&self) -> [String; 4] {
-        [
-            format_thousands(self.requests),
-            format_thousands(self.failed),
-            format_latency_ms(self.p99_ms),
-            format_shares(&self.regions, self.requests),
-        ]
+/// Formats the failed requests by class: `10 (errors 4, denied 6)`.
+pub(super) fn describe_failures(outcomes: &pb::RequestOutcomes) -> String {
+    let classes = [
+        ("errors", outcomes.errors),
+        ("denied", outcomes.denied),
+        ("rate-limited", outcomes.rate_limited),
+        ("unavailable", outcomes.unavailable),
+        ("abandoned", outcomes.abandoned),
+        ("waiting", outcomes.waiting),
+    ];
+    let classes = classes.into_iter().filter(|(_, count)| *count > 0);
+    let classes = format_named_counts(classes.map(|(class, count)| (class, format_thousands(count))));
+    match count_failed(outcomes) {
+        0 => "0".to_owned(),
+        failed => format!("{} ({classes})", format_thousands(failed)),
     }
 }
 
-#[derive(Clone, Debug, Serialize)]
-pub(crate) struct DrillReport {
-    pub(crate) id: String,
-    #[serde(flatten)]
-    pub(crate) ending: DrillOutcome,
-    pub(super) held_ms: u64,
-    /// The traffic during the failover drill; `None` if the registry reported none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) traffic: Option<DrillTraffic>,
+pub(super) fn describe_regions(measured: &pb::DrillMeasurements) -> String {
+    let regions = count_by_region(measured);
+    non_empty_or(&format_shares(&regions, regions.values().sum()), "no region").to_owned()
 }
 
-impl DrillReport {
-    /// The report for a failover drill that another process ran and this command ended.
-    pub(super) fn interrupted(id: &str) -> Self {
-        Self {
-            id: id.to_owned(),
-            ending: DrillOutcome::Interrupted,
-            held_ms: 0,
-            traffic: None,
-        }
-    }
+pub(super) fn count_by_region(measured: &pb::DrillMeasurements) -> BTreeMap<String, u64> {
+    let regions = measured.regions.iter();
+    regions
+        .map(|(region, count)| (name_region(region).to_owned(), *count))
+        .collect()
+}
 
-    pub(super) fn render_text(&self) -> String {
-        let (word, held) = (self.ending.as_str(), format_millis(self.held_ms));
-        let head = format!("drill {} {word} after {held}; traffic returns", self.id);
-        let Some(traffic) = &self.traffic else {
-            return format!("{head}\n! the registry did not report the requests; try `isthmus top`");
-        };
-        let mut table = TextTable::new("REQUESTS | FAILED | P99 | SERVED BY");
-        let [requests, failed, p99, regions] = traffic.table_cells();
-        table.add_row(&[&requests, &failed, &p99, &regions]);
-        let missing = format_missing_nodes(&traffic.unanswered);
-        format!("{head}\n\n{}{missing}", table.render_or(""))
-    }
+/// Requests for which no endpoint was found have no region.
+pub(super) fn name_region(region: &str) -> &str {
+    non_empty_or(region, "nobody")
+}
+
+/// Rounds down, so that `100%` means all.
+pub(super) fn format_share(percent: f64) -> String {
+    format!("{:.0}%", percent.floor())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{super::testing::build_failed_run, *};
 
     #[test]
-    fn warns_when_little_traffic_moved() {
-        let mut traffic = DrillTraffic::new(&TrafficBucket::default(), &[]);
-        assert!(
-            traffic
-                .inconclusive_warning("eu", 100)
-                .unwrap()
-                .contains("proves nothing")
-        );
-        (traffic.requests, traffic.regions) = (100, [("eu".to_owned(), 80)].into());
-        assert!(traffic.inconclusive_warning("eu", 100).unwrap().contains("80 of 100"));
-        assert_eq!(traffic.inconclusive_warning("eu", 20), None);
+    fn text_has_the_verdict_losses_capacity_guards_timeline_and_gaps() {
+        let text = render_text(&build_failed_run());
+        let words = join_items(text.split_whitespace(), " ");
+        for part in [
+            "drill d1 FAILED after 3.0s pay.shop violated the guard",
+            "moved 80% (target 100%) time to shift 1.2s",
+            "lost 15 (errors 4, denied 6, waiting 5)",
+            "6 denied the mesh responded with 401 or 403",
+            "pay.shop 105 15 46ms 80% us 48.0/s of 40/s",
+            "--min-success 99 breached",
+            "3.0s traffic returned",
+            "! not measured: the clients of ap",
+        ] {
+            assert!(words.contains(part), "{part}\n{text}");
+        }
     }
 
     #[test]
-    fn outcomes_have_the_documented_names() {
-        let mut report = DrillReport::interrupted("d1");
-        let json = serde_json::to_string(&report).unwrap();
-        assert_eq!(json, r#"{"id":"d1","outcome":"INTERRUPTED","held_ms":0}"#);
-        report.ending = DrillOutcome::Failed(DrillFailureCause::LeaseExpired);
-        let json = serde_json::to_string(&report).unwrap();
+    fn text_stays_short_with_many_services() {
+        let mut run = build_failed_run();
+        let measured = run.measurements.as_mut().unwrap();
+        measured.services = vec![measured.services[0].clone(); 200];
+        measured.services_omitted = 1_800;
+        let text = render_text(&run);
         assert!(
-            json.contains(r#""outcome":"FAILED","cause":{"kind":"lease-expired"}"#),
-            "{json}"
+            text.contains("and 180 more") && text.contains("1,800 more services"),
+            "{text}"
         );
     }
 }

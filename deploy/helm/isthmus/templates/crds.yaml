@@ -645,6 +645,145 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  name: drillschedules.isthmus.dev
+  annotations: {helm.sh/resource-policy: keep}
+spec:
+  group: isthmus.dev
+  scope: Namespaced
+  names: {kind: DrillSchedule, listKind: DrillScheduleList, plural: drillschedules, singular: drillschedule}
+  versions:
+    - name: v1
+      served: true
+      storage: true
+      subresources: {status: {}}
+      additionalPrinterColumns:
+        - {name: Every, type: string, jsonPath: .spec.every}
+        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
+        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
+        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+      schema:
+        openAPIV3Schema:
+          description: Repeats a drill within allowed windows. Create it in isthmus-system. `isthmus drill history` lists its runs.
+          type: object
+          required: [spec]
+          properties:
+            apiVersion: {type: string}
+            kind: {type: string}
+            metadata: {type: object}
+            spec:
+              type: object
+              required: [every, drill]
+              properties:
+                every:
+                  description: Minimum time between two runs, for example 168h.
+                  type: string
+                windows:
+                  description: When a drill may run. Defaults to any time.
+                  type: array
+                  items:
+                    type: object
+                    required: [from, to]
+                    properties:
+                      days:
+                        description: Defaults to every day.
+                        type: array
+                        items: {type: string, enum: [Mon, Tue, Wed, Thu, Fri, Sat, Sun]}
+                      from: {type: string}
+                      to: {type: string}
+                utcOffset:
+                  description: The offset of the windows' times from UTC, for example +02:00.
+                  type: string
+                drill:
+                  description: The drill to run, as in the spec of a Drill.
+                  type: object
+                  properties:
+                    region:
+                      description: The region to evacuate. Set exactly one of region, cutLink, gateway and fault.
+                      type: string
+                    cluster:
+                      description: Evacuates only the endpoints in this cluster.
+                      type: string
+                    zone:
+                      description: Evacuates only the endpoints in this zone.
+                      type: string
+                    service:
+                      description: Evacuates only the endpoints of this service, such as pay.shop.
+                      type: string
+                    percent:
+                      description: Percentage of the traffic to move. Defaults to 100.
+                      type: integer
+                      minimum: 1
+                      maximum: 100
+                    steps:
+                      description: Instead of percent, ascending percentages that each last equally long.
+                      type: array
+                      maxItems: 10
+                      items: {type: integer, minimum: 1, maximum: 100}
+                    drain:
+                      description: Also closes long-lived streams and TCP connections to the evacuated endpoints.
+                      type: boolean
+                    cutLink:
+                      description: Disconnects this region's registry from a peer's. With data, requests cannot cross either.
+                      type: object
+                      required: [peer]
+                      properties:
+                        peer: {type: string}
+                        data: {type: boolean}
+                    gateway:
+                      description: Takes one of this region's gateways out of use. With drain, its connections are closed.
+                      type: object
+                      required: [id]
+                      properties:
+                        id: {type: string}
+                        drain: {type: boolean}
+                    fault:
+                      description: Adds a delay, errors or both to a service's endpoints in this region.
+                      type: object
+                      required: [service]
+                      properties:
+                        service: {type: string}
+                        delay: {type: string}
+                        errorPercent: {type: integer, minimum: 1, maximum: 100}
+                        status: {type: integer, minimum: 500, maximum: 599}
+                    for:
+                      description: Maximum duration, up to one day. Defaults to 5m.
+                      type: string
+                    reason: {type: string}
+                    force:
+                      description: Start even if requests are predicted to fail, or could not move.
+                      type: boolean
+                    minSuccess:
+                      description: Ends the drill if any service's success rate falls below this percentage. ServiceLevelObjectives also act as guards.
+                      type: number
+                      minimum: 1
+                      maximum: 100
+                    maxP99:
+                      description: Ends the drill if any service's p99 latency exceeds this, for example 300ms.
+                      type: string
+                    noGuards:
+                      description: Disables the guards, so the drill continues even if clients are affected.
+                      type: boolean
+            status:
+              type: object
+              properties:
+                conditions:
+                  type: array
+                  x-kubernetes-list-type: map
+                  x-kubernetes-list-map-keys: [type]
+                  items:
+                    type: object
+                    required: [type, status]
+                    properties:
+                      type: {type: string}
+                      status: {type: string}
+                      reason: {type: string}
+                      message: {type: string}
+                      observedGeneration: {type: integer, format: int64}
+                      lastTransitionTime: {type: string, format: date-time}
+---
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata:
   name: drills.isthmus.dev
   annotations: {helm.sh/resource-policy: keep}
 spec:
@@ -660,11 +799,12 @@ spec:
         - {name: Region, type: string, jsonPath: .spec.region}
         - {name: Percent, type: integer, jsonPath: .spec.percent}
         - {name: Phase, type: string, jsonPath: .status.phase}
+        - {name: Outcome, type: string, jsonPath: .status.outcome}
         - {name: Ends, type: string, jsonPath: .status.endsAt}
         - {name: Message, type: string, jsonPath: .status.message}
       schema:
         openAPIV3Schema:
-          description: Moves traffic away from a region, once, while this object exists. Deleting it restores the traffic.
+          description: Runs a drill, once, while this object exists. Deleting it restores the traffic.
           type: object
           required: [spec]
           properties:
@@ -673,24 +813,63 @@ spec:
             metadata: {type: object}
             spec:
               type: object
-              required: [region]
               x-kubernetes-validations:
                 - {rule: self == oldSelf, message: a drill cannot be changed; delete it and create another one}
               properties:
                 region:
-                  description: The region to evacuate.
+                  description: The region to evacuate. Set exactly one of region, cutLink, gateway and fault.
                   type: string
-                for:
-                  description: Maximum duration, up to one day. Defaults to 60s.
+                cluster:
+                  description: Evacuates only the endpoints in this cluster.
+                  type: string
+                zone:
+                  description: Evacuates only the endpoints in this zone.
+                  type: string
+                service:
+                  description: Evacuates only the endpoints of this service, such as pay.shop.
                   type: string
                 percent:
-                  description: Percentage of the region's traffic to move. Defaults to 100.
+                  description: Percentage of the traffic to move. Defaults to 100.
                   type: integer
                   minimum: 1
                   maximum: 100
+                steps:
+                  description: Instead of percent, ascending percentages that each last equally long.
+                  type: array
+                  maxItems: 10
+                  items: {type: integer, minimum: 1, maximum: 100}
+                drain:
+                  description: Also closes long-lived streams and TCP connections to the evacuated endpoints.
+                  type: boolean
+                cutLink:
+                  description: Disconnects this region's registry from a peer's. With data, requests cannot cross either.
+                  type: object
+                  required: [peer]
+                  properties:
+                    peer: {type: string}
+                    data: {type: boolean}
+                gateway:
+                  description: Takes one of this region's gateways out of use. With drain, its connections are closed.
+                  type: object
+                  required: [id]
+                  properties:
+                    id: {type: string}
+                    drain: {type: boolean}
+                fault:
+                  description: Adds a delay, errors or both to a service's endpoints in this region.
+                  type: object
+                  required: [service]
+                  properties:
+                    service: {type: string}
+                    delay: {type: string}
+                    errorPercent: {type: integer, minimum: 1, maximum: 100}
+                    status: {type: integer, minimum: 500, maximum: 599}
+                for:
+                  description: Maximum duration, up to one day. Defaults to 60s.
+                  type: string
                 reason: {type: string}
                 force:
-                  description: Start even if the other regions may not have the capacity.
+                  description: Start even if requests are predicted to fail, or could not move.
                   type: boolean
                 minSuccess:
                   description: Ends the drill if any service's success rate falls below this percentage. ServiceLevelObjectives also act as guards.
@@ -701,20 +880,23 @@ spec:
                   description: Ends the drill if any service's p99 latency exceeds this, for example 300ms.
                   type: string
                 noGuards:
-                  description: Disables the guards, so the drill continues even if clients are affected. For a real evacuation.
+                  description: Disables the guards, so the drill continues even if clients are affected.
                   type: boolean
             status:
               type: object
               properties:
                 phase:
-                  description: Running, Ended, Failed (a guard ended it) or Refused.
+                  description: Pending, Running, Ended, Failed (the outcome is FAILED or INCONCLUSIVE) or Refused.
+                  type: string
+                outcome:
+                  description: RUNNING, or the verdict, which is SUCCEEDED, FAILED, INCONCLUSIVE or INTERRUPTED.
                   type: string
                 id:
                   description: The drill's ID, as shown by isthmus drill list.
                   type: string
                 endsAt: {type: string, format: date-time}
                 brokenBefore:
-                  description: Services that already missed a guard before the drill began.
+                  description: Deprecated. Only older controllers write it.
                   type: array
                   items: {type: string}
                 message: {type: string}

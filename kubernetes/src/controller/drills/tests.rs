@@ -1,68 +1,60 @@
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
-use mesh::traffic::{RequestStats, TrafficCallee, encode_report};
 use tonic::Status;
 
 use super::{super::testing::MockApiServer, *};
 
 const GROUP: &str = "apis/isthmus.dev/v1";
 
-/// A fake registry in which 5 % of requests to `pay.shop` fail during a drill. A drill expires after ten renewals.
+/// A fake registry with at most one drill, which runs until it has an `outcome`.
 #[derive(Default)]
 struct FakeDrillRegistry {
-    slo_percent: f64,
-    starts: Cell<u32>,
-    renewals_left: Cell<u32>,
+    is_outdated: Cell<bool>,
+    started: RefCell<Vec<pb::RunDrillRequest>>,
+    has_run: Cell<bool>,
+    outcome: Cell<Option<&'static str>>,
+    renewals: Cell<u32>,
+    is_ended: Cell<bool>,
 }
 
 impl DrillApi for FakeDrillRegistry {
-    async fn start(&self, _: pb::StartDrillRequest) -> Result<pb::Drill, RegistryCallError> {
-        self.starts.update(|starts| starts + 1);
-        self.renewals_left.set(11);
-        self.renew("d1".to_owned()).await
+    async fn start(&self, request: pb::RunDrillRequest) -> RegistryCallResult<pb::DrillRun> {
+        if self.is_outdated.get() {
+            return Err(Status::unimplemented("").into());
+        }
+        self.started.borrow_mut().push(request);
+        self.has_run.set(true);
+        self.fetch("d1".to_owned()).await
     }
 
-    async fn renew(&self, id: String) -> Result<pb::Drill, RegistryCallError> {
-        let left = self.renewals_left.get().checked_sub(1);
-        self.renewals_left.set(left.ok_or_else(|| Status::not_found("over"))?);
-        Ok(pb::Drill {
+    async fn fetch(&self, id: String) -> RegistryCallResult<pb::DrillRun> {
+        let verdict = pb::DrillVerdict {
+            text: "the evidence".into(),
+            ..pb::DrillVerdict::default()
+        };
+        let run = self.has_run.get().then(|| pb::DrillRun {
             id,
-            ..pb::Drill::default()
-        })
+            outcome: self.outcome.get().unwrap_or("RUNNING").into(),
+            verdict: self.outcome.get().map(|_| verdict),
+            ..pb::DrillRun::default()
+        });
+        Ok(run.ok_or_else(|| Status::not_found(""))?)
     }
 
-    async fn end(&self, _: String) -> Result<(), RegistryCallError> {
-        self.renewals_left.set(0);
+    async fn renew(&self, _: String) -> RegistryCallResult<()> {
+        self.renewals.update(|renewals| renewals + 1);
         Ok(())
     }
 
-    async fn list_objectives(&self) -> Result<Vec<pb::Objective>, RegistryCallError> {
-        Ok(vec![pb::Objective {
-            name: "shop/pay".into(),
-            service: "pay.shop".into(),
-            percent: self.slo_percent,
-            ..pb::Objective::default()
-        }])
-    }
-
-    async fn fetch_traffic(&self, _: pb::TrafficRequest) -> Result<pb::TrafficReply, RegistryCallError> {
-        let mut counts = RequestStats::default();
-        counts.times.add_to_bucket(0, 1_000);
-        if self.renewals_left.get() > 0 {
-            counts.failed.insert("503".into(), 50);
-        }
-        let mut message = encode_report(&TrafficCallee::new("pay.shop".parse().unwrap(), "v1", "us"), &counts);
-        message.caller = "shop/web".into();
-        Ok(pb::TrafficReply {
-            traffic: vec![message],
-            ..pb::TrafficReply::default()
-        })
+    async fn end(&self, _: String) -> RegistryCallResult<()> {
+        self.is_ended.set(true);
+        Ok(())
     }
 }
 
 impl FakeDrillRegistry {
-    /// Runs a controller until the object is in this phase.
-    async fn run_until_phase(&self, mut object: Value, phase: &str) -> Value {
+    /// Runs a controller over this Drill object while `story` runs.
+    async fn run_controller(&self, mut object: Value, story: impl AsyncFnOnce(&MockApiServer)) {
         let server = MockApiServer::start().await;
         server.install_crd("isthmus.dev/v1", "Drill", "drills");
         (object["apiVersion"], object["kind"]) = ("isthmus.dev/v1".into(), "Drill".into());
@@ -71,50 +63,86 @@ impl FakeDrillRegistry {
         let client = server.client();
         tokio::select! {
             () = Box::pin(reconcile_drills(&client, self, Duration::from_millis(20))) => panic!("the controller ended"),
-            object = server.wait_for(GROUP, "drills", "friday", |object| object["status"]["phase"] == phase) => object,
+            () = Box::pin(story(&server)) => {}
         }
     }
 }
 
+/// Returns the status.
+async fn wait_for_phase(server: &MockApiServer, phase: &str) -> Value {
+    let object = server.wait_for(GROUP, "drills", "friday", |object| object["status"]["phase"] == phase);
+    object.await["status"].take()
+}
+
 #[tokio::test]
-async fn takeover_ignores_services_that_were_already_failing() {
-    for (broken, phase) in [
-        (json!([]), "Failed"),
-        (json!(["pay.shop"]), "Ended"),
-        (Value::Null, "Ended"),
+async fn drill_runs_once_and_gets_the_verdict_of_the_registry() {
+    for (outcome, phase) in [
+        ("SUCCEEDED", "Ended"),
+        ("INTERRUPTED", "Ended"),
+        ("FAILED", "Failed"),
+        ("INCONCLUSIVE", "Failed"),
     ] {
-        let region = FakeDrillRegistry {
-            slo_percent: 99.0,
-            renewals_left: 10.into(),
-            ..FakeDrillRegistry::default()
+        let registry = FakeDrillRegistry::default();
+        let story = async |server: &MockApiServer| {
+            assert_eq!(wait_for_phase(server, "Running").await["id"], "d1");
+            registry.outcome.set(Some(outcome));
+            let status = wait_for_phase(server, phase).await;
+            assert_eq!([&status["outcome"], &status["message"]], [outcome, "the evidence"]);
         };
-        let status = json!({"phase": "Running", "id": "d1", "brokenBefore": broken});
-        region
-            .run_until_phase(json!({"spec": {}, "status": status}), phase)
-            .await;
-        assert_eq!(region.starts.get(), 0);
+        registry.run_controller(json!({"spec": {"region": "eu"}}), story).await;
+        let [request] = registry.started.take().try_into().unwrap();
+        let spec = request.spec.unwrap();
+        assert!(request.attached && registry.renewals.get() > 0);
+        assert_eq!((spec.for_seconds, &*spec.reason), (60, "object friday"));
     }
 }
 
 #[tokio::test]
-async fn drill_runs_once_and_fails_on_guard_breach() {
-    for (slo_percent, spec, phase, text) in [
-        (90.0, json!({}), "Ended", ""),
-        (99.0, json!({}), "Failed", "ServiceLevelObjective shop/pay"),
-        (90.0, json!({"minSuccess": 99}), "Failed", "minSuccess 99"),
-        (99.0, json!({"noGuards": true}), "Ended", ""),
-        (99.0, json!({"maxP99": "soon"}), "Refused", "spec.maxP99"),
-    ] {
-        let region = FakeDrillRegistry {
-            slo_percent,
+async fn invalid_drill_is_refused() {
+    let registry = FakeDrillRegistry::default();
+    let story = async |server: &MockApiServer| {
+        let status = wait_for_phase(server, "Refused").await;
+        assert!(status.to_string().contains("spec.maxP99"), "{status}");
+    };
+    let object = json!({"spec": {"region": "eu", "maxP99": "soon"}});
+    registry.run_controller(object, story).await;
+    assert!(registry.started.take().is_empty());
+}
+
+#[tokio::test]
+async fn drill_waits_for_an_upgraded_registry_and_ends_when_deleted() {
+    let registry = FakeDrillRegistry::default();
+    registry.is_outdated.set(true);
+    let story = async |server: &MockApiServer| {
+        assert!(wait_for_phase(server, "Pending").await.to_string().contains("upgraded"));
+        registry.is_outdated.set(false);
+        assert!(!wait_for_phase(server, "Running").await.to_string().contains("upgraded"));
+        server.delete(GROUP, "drills", "", "friday");
+        let ended = async {
+            while !registry.is_ended.get() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
+    };
+    let object = json!({"spec": {"cutLink": {"peer": "us"}}});
+    registry.run_controller(object, story).await;
+}
+
+#[tokio::test]
+async fn restarted_controller_resumes_a_run_and_ends_a_drill_of_an_older_controller() {
+    for (has_run, outcome) in [(true, "SUCCEEDED"), (false, "INTERRUPTED")] {
+        let registry = FakeDrillRegistry {
+            has_run: has_run.into(),
+            outcome: Some("SUCCEEDED").into(),
             ..FakeDrillRegistry::default()
         };
-        let object = region.run_until_phase(json!({"spec": spec}), phase).await;
-        assert!(object["status"].to_string().contains(text), "{object}");
-        assert_eq!(
-            (region.starts.get(), region.renewals_left.get()),
-            (u32::from(phase != "Refused"), 0),
-            "{spec}"
-        );
+        let story = async |server: &MockApiServer| {
+            assert_eq!(wait_for_phase(server, "Ended").await["outcome"], outcome);
+        };
+        let object = json!({"spec": {"region": "eu"}, "status": {"phase": "Running", "id": "d1"}});
+        registry.run_controller(object, story).await;
+        assert!(registry.started.take().is_empty());
+        assert_eq!(registry.is_ended.get(), !has_run);
     }
 }

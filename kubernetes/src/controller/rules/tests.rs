@@ -281,12 +281,25 @@ fn build_example_objects() -> BTreeMap<&'static str, Value> {
             "to": [{"operation": {"paths": ["/pay"]}}], "when": [{"key": "request.headers[x-batch]", "notValues": ["*"]}]}]})),
         ("ExternalAuthorization", json!({"address": "127.0.0.1:9191", "timeout": "1s", "failOpen": true})),
         ("Tenant", json!({"namespaces": ["shop"], "requestsPerSecond": 100, "burst": 200, "services": 10, "endpoints": 100})),
+        ("DrillSchedule", json!({"every": "168h", "utcOffset": "+01:00", "windows": [{"days": ["Tue"], "from": "10:00", "to": "16:00"}],
+            "drill": {"region": "eu", "cluster": "a", "zone": "a", "service": "pay.shop", "steps": [10, 100], "drain": true, "for": "10m",
+                "reason": "weekly", "force": true, "minSuccess": 99, "maxP99": "300ms", "noGuards": false}})),
         ("ServiceLevelObjective", json!({"service": "pay", "successRate": 99.9, "latency": {"percentile": 99, "limit": "300ms"}, "days": 28})),
         ("Rollout", json!({"service": "pay", "regions": ["eu"], "from": "v1", "to": "v2", "onBreach": "pause",
             "steps": [{"headers": {"a": {"exact": "x"}, "b": {"prefix": "x"}, "c": {"regex": "x"}}, "hold": "1m"}, {"weight": 10, "hold": "1m"}],
             "objectives": {"successRate": 99.5, "latency": {"percentile": 99, "limit": "300ms"}, "minimumRequests": 10}})),
     ]
     .into()
+}
+
+/// Drills with the fields that cannot be combined with those of the DrillSchedule example.
+fn build_exclusive_drills() -> [Value; 4] {
+    [
+        json!({"region": "eu", "percent": 50}),
+        json!({"cutLink": {"peer": "us", "data": true}}),
+        json!({"gateway": {"id": "g1", "drain": true}}),
+        json!({"fault": {"service": "pay.shop", "delay": "1s", "errorPercent": 10, "status": 503}}),
+    ]
 }
 
 /// Collects the paths of all schema fields, with `*` for map keys.
@@ -345,17 +358,24 @@ fn crd_schemas_match_the_parsed_fields() {
         }
         assert_eq!(rules::ObjectKind::find(names["plural"].as_str().unwrap()), Some(kind));
         let spec = examples.remove(kind.name).unwrap();
-        let object =
-            json!({"apiVersion": "isthmus.dev/v1", "kind": kind.name, "metadata": {"name": "pay"}, "spec": spec});
-        let (read, findings) = rules::parse_object(&object);
-        assert!(read.is_some(), "{findings:?}");
+        let mut specs = vec![spec];
+        let mut metadata = json!({"name": "pay"});
+        if kind.name == "DrillSchedule" {
+            metadata["namespace"] = "isthmus-system".into();
+            specs.extend(build_exclusive_drills().map(|drill| json!({"every": "24h", "drill": drill})));
+        }
         let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
         let (mut known, mut used) = (BTreeSet::new(), BTreeSet::new());
         fields_of_schema(schema, "", &mut known);
-        fields_of_value(&spec, schema, "", &mut used);
+        for spec in specs {
+            let object = json!({"apiVersion": "isthmus.dev/v1", "kind": kind.name, "metadata": metadata, "spec": spec});
+            let (read, findings) = rules::parse_object(&object);
+            assert!(read.is_some(), "{findings:?}");
+            fields_of_value(&spec, schema, "", &mut used);
+        }
         assert_eq!(known, used, "{}", kind.name);
     }
     assert!(examples.is_empty(), "no definition: {examples:?}");
     let own = KINDS.iter().filter(|(group, _)| *group == "isthmus.dev");
-    assert_eq!(own.count(), 7, "each watched kind has a CRD");
+    assert_eq!(own.count(), 8, "each watched kind has a CRD");
 }

@@ -1,0 +1,222 @@
+//! Starts a drill of any kind from its command line.
+
+use std::time::Duration;
+
+use mesh::rules::drill::describe_drill;
+use proto::admin::v1 as pb;
+
+use super::{
+    build_outdated_registry_error, dry_run,
+    follow::{FollowRole, ReconnectingRegistry, follow_drill},
+    leased::{self, LeasedDrill},
+    print_report,
+    summary::DrillSummary,
+    try_start_run,
+};
+use crate::{
+    args::{DrillKind, DrillOptions},
+    cmd::CommandContext,
+    connect::RegistryAdminClient,
+    daemon,
+    failure::{CliError, CliResult},
+    render::{format_millis, print_stderr, sanitize_text, saturating_millis},
+};
+
+/// Maximum predicted problems that are printed at the start.
+const WARNINGS_MAX: usize = 10;
+
+pub(super) async fn start_drill(context: &CommandContext, client: RegistryAdminClient, kind: DrillKind) -> CliResult {
+    let (spec, options) = build_spec(kind);
+    if options.dry_run {
+        return dry_run::predict_drill(context, &client, spec).await;
+    }
+    let stop = daemon::stop_on_signals()?;
+    let request = pb::RunDrillRequest {
+        spec: Some(spec.clone()),
+        attached: !options.detach,
+        dry_run: false,
+    };
+    let not_started = |error: CliError| error.context("the drill did not start");
+    let (run, registry) = match try_start_run(&client, request).await.map_err(not_started)? {
+        Some(run) if options.detach => return print_detached(context, &run),
+        Some(run) => {
+            print_start(&run, "Ctrl-C ends it");
+            let registry = ReconnectingRegistry::new(context, client, &run.id);
+            let run = Box::pin(follow_drill(&registry, run, FollowRole::Owner, &stop)).await?;
+            (run, registry)
+        }
+        None => {
+            let request = leased::build_request(&spec).filter(|_| !options.detach);
+            let request = request.ok_or_else(|| build_outdated_registry_error("run this drill"))?;
+            let started = Box::pin(LeasedDrill::start(context, client, request, spec)).await;
+            let (drill, run) = started.map_err(not_started)?;
+            print_stderr("! the registry is not upgraded yet, so this command checks the guards; no report is stored");
+            print_start(&run, "Ctrl-C ends it");
+            let run = Box::pin(follow_drill(&drill, run, FollowRole::Owner, &stop)).await?;
+            (run, drill.registry)
+        }
+    };
+    let unanswered = match context.printer.is_json() {
+        true => Box::pin(registry.fetch_recent_traffic(Duration::from_secs(1)))
+            .await
+            .ok(),
+        false => None,
+    };
+    print_report(context, &run, unanswered.map(|traffic| traffic.unanswered))
+}
+
+fn print_detached(context: &CommandContext, run: &pb::DrillRun) -> CliResult {
+    print_start(run, "it continues without this command");
+    let id = &run.id;
+    let next = format!("  next: `isthmus drill watch {id}` follows it; `isthmus drill end {id}` ends it");
+    print_stderr(&context.printer.hints.add_to_hints(&next));
+    context.print_output(&DrillSummary::new(run), |_| id.clone())
+}
+
+fn print_start(run: &pb::DrillRun, note: &str) {
+    let spec = run.spec.clone().unwrap_or_default();
+    let mut lines = run.prediction.as_ref().map(list_warnings).unwrap_or_default();
+    let (what, length) = (
+        describe_drill(&spec),
+        format_millis(spec.for_seconds.saturating_mul(1_000)),
+    );
+    lines.push(format!("drill {}: {what}, for {length}; {note}", run.id));
+    if spec.guards.is_some_and(|guards| guards.disabled) {
+        lines.push("no guards: the drill continues even if requests fail".to_owned());
+    }
+    print_stderr(&sanitize_text(&lines.join("\n")));
+}
+
+/// The predicted problems that did not keep the drill from starting, and the gaps in the prediction.
+fn list_warnings(prediction: &pb::Prediction) -> Vec<String> {
+    let problems = prediction.services.iter().flat_map(|one| {
+        let problems = one.problems.iter();
+        problems.map(|problem| format!("! predicted for {}: {}", one.service, problem.text))
+    });
+    let missing = prediction.missing.iter().map(|text| format!("! not predicted: {text}"));
+    let mut lines: Vec<_> = problems.chain(missing).collect();
+    if lines.len() > WARNINGS_MAX {
+        let more = lines.split_off(WARNINGS_MAX).len();
+        lines.push(format!("! and {more} more; --dry-run shows the whole prediction"));
+    }
+    lines
+}
+
+fn build_spec(kind: DrillKind) -> (pb::DrillSpec, DrillOptions) {
+    let mut spec = pb::DrillSpec::default();
+    let options = match kind {
+        DrillKind::Evacuate {
+            region,
+            cluster,
+            zone,
+            service,
+            percent,
+            steps,
+            drain,
+            options,
+        } => {
+            let [cluster, zone, service] = [cluster, zone, service].map(Option::unwrap_or_default);
+            let scope = Some(pb::EndpointScope {
+                region,
+                cluster,
+                zone,
+                service,
+            });
+            let steps = if steps.is_empty() { vec![percent] } else { steps };
+            spec.evacuate = Some(pb::Evacuation { scope, steps, drain });
+            options
+        }
+        DrillKind::CutLink { peer, data, options } => {
+            spec.cut_link = Some(pb::LinkCut { peer, data });
+            options
+        }
+        DrillKind::Gateway { id, drain, options } => {
+            spec.gateway = Some(pb::GatewayOutage { id, drain });
+            options
+        }
+        DrillKind::Fault {
+            service,
+            delay,
+            errors,
+            status,
+            options,
+        } => {
+            spec.fault = Some(pb::FaultInjection {
+                service,
+                delay_ms: to_millis_or_zero(delay),
+                error_percent: errors.unwrap_or(0),
+                status: status.unwrap_or(0),
+            });
+            options
+        }
+    };
+    spec.for_seconds = options.hold.as_secs().max(1);
+    (spec.reason, spec.force) = (options.reason.clone(), options.force);
+    spec.guards = Some(pb::DrillGuards {
+        min_success: options.min_success.unwrap_or(0.0),
+        max_p99_ms: to_millis_or_zero(options.max_p99),
+        disabled: options.no_guards,
+    });
+    (spec, options)
+}
+
+/// Zero means unset, so a duration below a millisecond is rounded up.
+fn to_millis_or_zero(duration: Option<Duration>) -> u64 {
+    duration.map_or(0, |duration| saturating_millis(duration).max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::{super::testing::build_failed_run, *};
+    use crate::args::{Cli, CliCommand, DrillCommand};
+
+    fn parse_spec(line: &str) -> Option<pb::DrillSpec> {
+        let cli = Cli::try_parse_from(["isthmus", "drill"].into_iter().chain(line.split(' '))).ok()?;
+        let CliCommand::Drill(DrillCommand::Start(kind)) = cli.command else {
+            panic!("{line} starts no drill");
+        };
+        Some(build_spec(*kind).0)
+    }
+
+    #[test]
+    fn flags_of_each_kind_reach_the_spec() {
+        let spec = parse_spec("evacuate --region eu --zone a --steps 10,100 --drain --max-p99 300ms").unwrap();
+        let evacuation = spec.evacuate.unwrap();
+        assert_eq!((evacuation.steps, evacuation.drain), (vec![10, 100], true));
+        assert_eq!(evacuation.scope.unwrap().zone, "a");
+        assert_eq!((spec.for_seconds, spec.guards.unwrap().max_p99_ms), (60, 300));
+        let partial = parse_spec("evacuate --region eu --percent 20").unwrap();
+        assert_eq!(partial.evacuate.unwrap().steps, [20]);
+        assert!(parse_spec("cut-link us --data").unwrap().cut_link.unwrap().data);
+        assert_eq!(parse_spec("gateway g1").unwrap().gateway.unwrap().id, "g1");
+        let fault = parse_spec("fault pay.shop --delay 1s --errors 20 --status 503");
+        let fault = fault.unwrap().fault.unwrap();
+        assert_eq!((fault.delay_ms, fault.error_percent, fault.status), (1_000, 20, 503));
+    }
+
+    #[test]
+    fn contradictory_or_incomplete_flags_are_rejected() {
+        for line in [
+            "evacuate --region eu --percent 20 --steps 10,100",
+            "evacuate --region eu --steps 0,100",
+            "cut-link us --no-guards --min-success 99",
+            "fault pay.shop",
+            "fault pay.shop --delay 1s --status 503",
+        ] {
+            assert_eq!(parse_spec(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn predicted_problems_are_listed_up_to_a_limit() {
+        let mut prediction = build_failed_run().prediction.unwrap();
+        assert_eq!(
+            list_warnings(&prediction),
+            ["! predicted for pay.shop: us would be overloaded"]
+        );
+        prediction.missing = vec!["ap did not respond".into(); 12];
+        assert!(list_warnings(&prediction)[WARNINGS_MAX].contains("3 more"));
+    }
+}
