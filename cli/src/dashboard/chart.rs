@@ -1,41 +1,52 @@
-//! SVG chart of request rate, failures and p99 latency, with markers for changes.
+//! The data of the traffic charts, which `assets/charts.js` draws, and the list of events below them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use maud::{Markup, html};
 use mesh::{runtime::clock, traffic::TrafficBucket};
-use proto::admin::v1::{Event, EventList};
-use serde::Deserialize;
+use proto::admin::v1::{Event, EventList, RequestOutcomes};
+use serde::{Deserialize, Serialize};
 
-use super::page;
+use super::{
+    health::{RegionColors, count_failures_by_class, format_serving_region},
+    page,
+};
 use crate::{
     cmd::{
         events,
-        top::{gather::RegionTraffic, latency_percentile_ms},
+        top::{
+            gather::{RegionTraffic, fetch_time_series},
+            latency_percentile_ms,
+        },
     },
-    render::format_millis,
+    connect::RegistryAdminClient,
+    failure::CliResult,
 };
 
-/// Default time range.
-pub(super) const SPAN: Duration = Duration::from_secs(3_600);
-/// Selectable time ranges.
-const SPANS: [(&str, Duration); 4] = [
-    ("1h", SPAN),
+const HOUR: Duration = Duration::from_secs(3_600);
+/// Selectable time ranges. The first is the default.
+const RANGES: [(&str, Duration); 6] = [
+    ("5m", Duration::from_secs(300)),
+    ("30m", Duration::from_secs(1_800)),
+    ("1h", HOUR),
     ("6h", Duration::from_secs(6 * 3_600)),
     ("1d", Duration::from_secs(86_400)),
     ("7d", Duration::from_secs(7 * 86_400)),
 ];
-/// Minimum divisor for the rate of the newest, incomplete bucket, to keep it from jumping.
-const RATE_WINDOW_MIN: Duration = Duration::from_secs(10);
+/// An interval that began more recently lacks the reports of many proxies, and is left out.
+const INTERVAL_AGE_MIN: Duration = Duration::from_secs(10);
+/// Maximum intervals of a chart: six hours in minutes.
+const INTERVALS_MAX: u64 = 360;
+const REGIONS_MAX: usize = 12;
+/// Maximum events in the list, markers in a chart, and events per marker.
 const EVENTS_MAX: usize = 12;
-/// Maximum changes listed in one marker's tooltip.
-const MARKED_MAX: usize = 10;
-/// Chart width and maximum bar height, in pixels.
-const WIDTH: f64 = 720.0;
-const HEIGHT: f64 = 120.0;
-/// Margins: above for markers, below for axis labels.
-const TOP: f64 = 24.0;
-const BOTTOM: f64 = 20.0;
+const MARKERS_MAX: usize = 30;
+const MARKER_EVENTS_MAX: usize = 4;
+/// In the order of `count_failures_by_class`. Waiting requests have no history.
+const FAILURE_COLORS: [&str; 5] = ["failing", "degraded", "drill", "region-3", "no-data"];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -44,148 +55,255 @@ pub(super) struct TimeRangeQuery {
 }
 
 impl TimeRangeQuery {
-    pub(super) fn span(&self) -> Duration {
-        let asked = SPANS.iter().find(|(name, _)| *name == self.last);
-        asked.map_or(SPAN, |(_, span)| *span)
+    fn span(&self) -> Duration {
+        RANGES
+            .iter()
+            .find(|(name, _)| *name == self.last)
+            .unwrap_or(&RANGES[0])
+            .1
     }
 }
 
-fn format_time_range(span: Duration) -> &'static str {
-    let found = SPANS.iter().find(|(_, known)| *known == span);
-    found.map_or("", |(name, _)| name)
+/// The traffic and events of a time range.
+pub(super) struct TrafficHistory {
+    span: Duration,
+    /// Finest first.
+    series: Vec<RegionTraffic>,
+    /// Covers at least an hour, to show when the current problems began.
+    pub(super) events: EventList,
+    pub(super) now_ms: i64,
 }
 
-/// Renders the chart and, below it, recent changes and outages, newest first. `page` is the page's relative URL.
-pub(super) fn render_chart_section(page: &str, series: &[RegionTraffic], changes: EventList) -> Markup {
-    let Some(whole) = series.last() else { return html! {} };
-    let (now, mut events) = (clock::wall().0, changes.events);
-    let chart = render_chart(whole, &events, now);
-    events.extend(events::find_outages(series, now));
-    events.sort_by_key(|event| std::cmp::Reverse(event.at_ms));
-    events.truncate(EVENTS_MAX);
-    html! {
-        nav aria-label="Time range" {
-            @for (name, span) in SPANS {
-                a href={ (page) "?last=" (name) } aria-current=[(span == whole.window).then_some("true")] { (name) }
+/// The types are described in `assets/charts.js`.
+#[derive(Serialize)]
+struct ChartGroup {
+    times: Vec<i64>,
+    step: u64,
+    events: BTreeMap<usize, Vec<String>>,
+    charts: [Chart; 3],
+}
+
+#[derive(Serialize)]
+struct Chart {
+    title: &'static str,
+    kind: &'static str,
+    empty: &'static str,
+    series: Vec<ChartSeries>,
+}
+
+#[derive(Serialize)]
+struct ChartSeries {
+    label: String,
+    color: String,
+    values: Vec<Option<f64>>,
+}
+
+impl TrafficHistory {
+    /// An empty `service` selects all services.
+    pub(super) async fn fetch(client: &RegistryAdminClient, range: &TimeRangeQuery, service: &str) -> CliResult<Self> {
+        let span = range.span();
+        let (series, events) = tokio::try_join!(
+            fetch_time_series(client, span, service),
+            events::fetch_events(client, span.max(HOUR), service)
+        )?;
+        Ok(Self {
+            span,
+            series,
+            events,
+            now_ms: clock::wall().0,
+        })
+    }
+
+    /// `path` is the page's relative URL.
+    pub(super) fn render_charts(&self, path: &str, colors: &RegionColors) -> Markup {
+        let group = self
+            .series
+            .last()
+            .map(|traffic| build_charts(traffic, &self.events.events, colors, self.now_ms));
+        let content = html! {
+            nav aria-label="Time range" {
+                @for (name, span) in RANGES {
+                    a href={ (path) "?last=" (name) } aria-current=[(span == self.span).then_some("true")] { (name) }
+                }
+                span.weak { "UTC · ▼ marks events" }
             }
-        }
-        (chart)
-        (page::render_table(&events::build_event_table(&events), "No changes."))
-        @if changes.since_ms > now - whole.window.as_millis() as i64 {
-            p.weak { "Changes from before " (events::format_utc(changes.since_ms)) " may be missing." }
-        }
-    }
-}
-
-/// Draws the chart, with the newest bucket on the right.
-fn render_chart(traffic: &RegionTraffic, events: &[Event], now: i64) -> Markup {
-    let (course, over, step) = (&traffic.time_series, &traffic.window, &traffic.step);
-    let rate =
-        |slot: &TrafficBucket| slot.counts.requests() as f64 / slot.age.clamp(RATE_WINDOW_MIN, *step).as_secs_f64();
-    let slow = |slot: &TrafficBucket| latency_percentile_ms(&slot.counts, 0.99).unwrap_or(0.0);
-    let highest = |of: &dyn Fn(&TrafficBucket) -> f64| course.values().map(of).fold(0.0, f64::max);
-    let (busiest, slowest) = (highest(&rate), highest(&slow));
-    if busiest == 0.0 {
-        return html! { p.weak { "no requests in the last " (format_time_range(*over)) } };
-    }
-    let bar_width = WIDTH * step.as_secs_f64() / over.as_secs_f64();
-    let columns = course.iter().filter_map(|(ago, slot)| {
-        let x = WIDTH - (*ago + 1) as f64 * bar_width;
-        (x > -0.1).then_some((x, slot))
-    });
-    let line = columns.clone().map(|(x, slot)| {
-        let y = TOP + HEIGHT - slow(slot) / slowest.max(0.001) * HEIGHT;
-        format!("{:.1},{y:.1}", x + bar_width / 2.0)
-    });
-    html! {
-        svg viewBox={ "0 0 " (WIDTH) " " (TOP + HEIGHT + BOTTOM) } role="img" aria-label={ "Requests of the last " (format_time_range(*over)) } {
-            @for (x, slot) in columns.clone() {
-                @let (height, failed) = (rate(slot) / busiest * HEIGHT, 1.0 - slot.counts.success_rate());
-                g {
-                    title { (format_bucket_tooltip(slot)) }
-                    (render_bar("good", x, bar_width, height))
-                    (render_bar("bad", x, bar_width, height * failed))
+            @if let Some(group) = group {
+                div.charts data-keep data-charts=(serde_json::json!(group)) {
+                    @for chart in &group.charts { figure aria-label=(chart.title) {} }
                 }
             }
-            polyline.slow points=(line.collect::<Vec<_>>().join(" ")) {}
-            line.axis x1="0" x2=(WIDTH) y1=(TOP + HEIGHT) y2=(TOP + HEIGHT) {}
-            @for (ago, events) in group_event_markers(events, *step, now) {
-                @let x = WIDTH - (ago as f64 + 0.5) * bar_width;
-                path.mark d={ "M" (format!("{x:.1}")) " 20l-4 -8h8z" } { title { (events.join("\n")) } }
+        };
+        page::render_section("Traffic", &content)
+    }
+
+    /// Lists the range's events and outages, newest first.
+    pub(super) fn render_events(&self) -> Markup {
+        let start_ms = self.now_ms - self.span.as_millis() as i64;
+        let events = self
+            .events
+            .events
+            .iter()
+            .filter(|event| event.at_ms >= start_ms)
+            .cloned();
+        let mut events: Vec<_> = events.chain(events::find_outages(&self.series, self.now_ms)).collect();
+        events.sort_by_key(|event| std::cmp::Reverse(event.at_ms));
+        let content = html! {
+            (page::render_table(&events::build_event_table(&events[..events.len().min(EVENTS_MAX)]), "No events in this time range."))
+            (page::render_omitted(events.len(), EVENTS_MAX, "event"))
+            @if self.events.since_ms > start_ms {
+                p.weak { "Events from before " (events::format_utc(self.events.since_ms)) " may be missing." }
             }
-            text x="0" y=(TOP + HEIGHT + 15.0) { (format_time_range(*over)) " ago" }
-            text x=(WIDTH) y=(TOP + HEIGHT + 15.0) text-anchor="end" { "now" }
-            text x=(WIDTH / 2.0) y=(TOP + HEIGHT + 15.0) text-anchor="middle" {
-                "up to " (format!("{busiest:.1}")) " requests/s, p99 up to " (format_millis(slowest.round() as u64))
-            }
-        }
+        };
+        page::render_section("Events", &content)
     }
 }
 
-/// Groups event descriptions by how many buckets ago they happened.
-fn group_event_markers(events: &[Event], step: Duration, now: i64) -> BTreeMap<u64, Vec<String>> {
-    let mut marks = BTreeMap::<u64, Vec<String>>::new();
-    for event in events {
-        let ago = u64::try_from(now.saturating_sub(event.at_ms)).unwrap_or(0) / step.as_millis().max(1) as u64;
-        let texts = marks.entry(ago).or_default();
+/// Divides the range into equal intervals. One without requests has no values, so that it never looks like a success.
+fn build_charts(traffic: &RegionTraffic, events: &[Event], colors: &RegionColors, now_ms: i64) -> ChartGroup {
+    let step = traffic.step.max(Duration::from_secs(1));
+    let step_ms = step.as_millis() as i64;
+    let count = (traffic.window.as_secs() / step.as_secs()).clamp(2, INTERVALS_MAX);
+    let buckets = (0..count).rev().map(|ago| traffic.time_series.get(&ago));
+    let buckets = buckets.map(|bucket| bucket.filter(|bucket| bucket.age >= INTERVAL_AGE_MIN.min(step)));
+    let buckets: Vec<_> = buckets.collect();
+    // How long ago the newest interval began.
+    let phase_ms = traffic
+        .time_series
+        .values()
+        .next()
+        .map_or(0, |bucket| bucket.age.as_millis() as i64 % step_ms);
+    let start_ms = now_ms - phase_ms - (count as i64 - 1) * step_ms;
+    let series = |label: &str, color: &str, value: &dyn Fn(&TrafficBucket) -> Option<f64>| ChartSeries {
+        label: label.to_owned(),
+        color: color.to_owned(),
+        values: buckets
+            .iter()
+            .map(|bucket| Some((value((*bucket)?)? * 1e3).round() / 1e3))
+            .collect(),
+    };
+    let rate = |bucket: &TrafficBucket, requests: u64| Some(requests as f64 / bucket.age.min(step).as_secs_f64());
+    let regions: BTreeSet<_> = buckets
+        .iter()
+        .flatten()
+        .flat_map(|bucket| bucket.regions.keys())
+        .collect();
+    let mut regions: Vec<_> = regions.into_iter().collect();
+    regions.sort_by_key(|region| {
+        colors
+            .regions()
+            .position(|known| known == &***region)
+            .unwrap_or(usize::MAX)
+    });
+    let served = regions.into_iter().take(REGIONS_MAX).map(|region| {
+        let value = |bucket: &TrafficBucket| rate(bucket, bucket.regions.get(region).copied().unwrap_or(0));
+        series(format_serving_region(region), &colors.color(region), &value)
+    });
+    let classes = count_failures_by_class(&RequestOutcomes::default())
+        .into_iter()
+        .zip(FAILURE_COLORS);
+    let failed = classes.enumerate().map(|(at, ((class, _), color))| {
+        series(class, color, &|bucket| {
+            rate(bucket, count_failures_by_class(&bucket.counts.outcomes())[at].1)
+        })
+    });
+    let latencies = [("p99", "text", 0.99), ("p50", "link", 0.5)];
+    let latencies = latencies.map(|(label, color, quantile)| {
+        series(label, color, &|bucket| latency_percentile_ms(&bucket.counts, quantile))
+    });
+    let no_requests = "No finished requests in this time range";
+    let no_failures = match buckets.iter().any(Option::is_some) {
+        true => "No finished request failed in this time range",
+        false => no_requests,
+    };
+    let chart = |title, kind, empty, mut series: Vec<ChartSeries>| {
+        series.retain(|one| one.values.iter().flatten().any(|value| *value > 0.0));
+        Chart {
+            title,
+            kind,
+            empty,
+            series,
+        }
+    };
+    ChartGroup {
+        times: (0..count as i64)
+            .map(|at| (start_ms + at * step_ms + step_ms / 2) / 1_000)
+            .collect(),
+        step: step.as_secs(),
+        events: group_events(events, start_ms, step_ms, buckets.len()),
+        charts: [
+            chart(
+                "Requests by the region that served",
+                "rate",
+                no_requests,
+                served.collect(),
+            ),
+            chart("Failures by class", "rate", no_failures, failed.collect()),
+            chart("Latency", "latency", no_requests, latencies.into()),
+        ],
+    }
+}
+
+/// Groups the newest events by the index of their interval. `events` are oldest first.
+fn group_events(events: &[Event], start_ms: i64, step_ms: i64, intervals: usize) -> BTreeMap<usize, Vec<String>> {
+    let mut markers = BTreeMap::<usize, Vec<String>>::new();
+    for event in events.iter().filter(|event| event.at_ms >= start_ms) {
+        let at = ((event.at_ms - start_ms) / step_ms) as usize;
+        let texts = markers.entry(at.min(intervals - 1)).or_default();
         match texts.len() {
-            0..MARKED_MAX => texts.push(format!("{}: {}", event.name, event.text)),
-            MARKED_MAX => texts.push("and more".to_owned()),
+            0..MARKER_EVENTS_MAX => texts.push(format!("{} {}: {}", event.kind, event.name, event.text)),
+            MARKER_EVENTS_MAX => texts.push("and more".to_owned()),
             _ => {}
         }
     }
-    marks
-}
-
-fn render_bar(class: &str, x: f64, width: f64, height: f64) -> Markup {
-    html! {
-        @if height > 0.0 {
-            rect class=(class) x=(format!("{x:.1}")) width=(format!("{:.1}", width * 0.85))
-                y=(format!("{:.1}", TOP + HEIGHT - height)) height=(format!("{height:.1}")) {}
-        }
-    }
-}
-
-fn format_bucket_tooltip(slot: &TrafficBucket) -> String {
-    let failed = slot.counts.failed.iter();
-    let failed = failed.map(|(reason, count)| format!(", {reason} {count}"));
-    format!("{} requests{}", slot.counts.requests(), failed.collect::<String>())
+    markers.into_iter().rev().take(MARKERS_MAX).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
-    fn failures_and_changes_are_drawn_at_their_time() {
-        let minute = Duration::from_secs(60);
-        let mut slot = TrafficBucket {
-            age: minute * 30,
-            ..TrafficBucket::default()
+    fn charts_have_rates_by_region_and_class_with_gaps_and_events() {
+        let build_bucket = |age| {
+            let mut bucket = TrafficBucket {
+                age: Duration::from_secs(age),
+                regions: [("us".into(), 75), ("eu".into(), 25)].into(),
+                ..TrafficBucket::default()
+            };
+            bucket
+                .counts
+                .times
+                .add_to_bucket(mesh::traffic::bucket_index(30_000), 100);
+            bucket.counts.failed.insert("denied".into(), 50);
+            bucket
         };
-        slot.counts
-            .times
-            .add_to_bucket(mesh::traffic::bucket_index(30_000), 100);
-        slot.counts.failed.insert("503".into(), 50);
-        let event = Event {
-            at_ms: 1_800_000,
-            name: "VirtualService shop/pay".into(),
-            text: "changed".into(),
-            ..Event::default()
-        };
-        let hour = RegionTraffic {
-            window: SPAN,
-            step: minute,
-            time_series: [(30, slot)].into(),
+        let traffic = RegionTraffic {
+            window: Duration::from_secs(15),
+            step: Duration::from_secs(5),
+            time_series: [(0, build_bucket(2)), (1, build_bucket(7))].into(),
             ..RegionTraffic::default()
         };
-        let chart = render_chart(&hour, &[event], 3_600_000).into_string();
-        // The chart's scale is twelve pixels per minute.
-        let bar = r#"class="bad" x="348.0" width="10.2" y="84.0" height="60.0""#;
-        assert!(chart.contains(bar), "{chart}");
-        assert!(
-            chart.contains("M354.0 20") && chart.contains("100 requests, 503 50"),
-            "{chart}"
+        let events = [1_000, 96_000].map(|at_ms| Event {
+            at_ms,
+            kind: "failover".into(),
+            name: "pay.shop".into(),
+            text: "to us".into(),
+            ..Event::default()
+        });
+        let group = json!(build_charts(&traffic, &events, &RegionColors::new("eu", &[]), 102_000));
+        assert_eq!(group["times"], json!([92, 97, 102]));
+        assert_eq!(group["events"], json!({"1": ["failover pay.shop: to us"]}));
+        let [served, failed] = [0, 1].map(|at| &group["charts"][at]["series"]);
+        assert_eq!(
+            served[0],
+            json!({"label": "eu", "color": "region-0", "values": [null, 5.0, null]})
+        );
+        assert_eq!(served[1]["values"], json!([null, 15.0, null]));
+        assert_eq!(
+            *failed,
+            json!([{"label": "denied", "color": "drill", "values": [null, 10.0, null]}])
         );
     }
 }

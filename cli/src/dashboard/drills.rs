@@ -1,79 +1,49 @@
-//! Failover drills started from the dashboard. As with `isthmus drill evacuate`, this process renews each drill's
-//! lease, so traffic returns when the process exits for any reason.
+//! The drills page: a form that starts an evacuation drill, the running drills, and the registry's stored runs.
 
-use std::{sync::Arc, time::Duration};
+mod attached;
+mod runs;
+
+use std::sync::Arc;
 
 use axum::{
     Form,
-    extract::{Path, State},
-    response::{IntoResponse, Redirect, Response},
+    extract::{Path, Query, State},
+    http::{StatusCode, header::CONTENT_SECURITY_POLICY},
+    response::{Html, IntoResponse, Redirect, Response},
 };
-use futures_util::{StreamExt, stream::FuturesUnordered};
 use maud::{Markup, html};
-use mesh::runtime::Shutdown;
-use proto::admin::v1::{Drill, StartDrillRequest};
+use mesh::runtime::clock;
+use proto::admin::v1::{DrillGuards, DrillSpec, EndpointScope, Evacuation, RunDrillRequest};
 use serde::Deserialize;
-use tokio::sync::{mpsc, watch};
 
-use super::{DashboardState, DashboardStateExtractor, earlier, pages, region::RegionConnection};
+pub(super) use self::attached::AttachedDrills;
+use super::{
+    DashboardState, DashboardStateExtractor,
+    chart::{TimeRangeQuery, TrafficHistory},
+    frame::{self, PageContext},
+    page::{self, PageShell},
+};
 use crate::{
-    args::{DrillSloGuardArgs, parse_duration, parse_percentage},
-    cmd::{
-        drill::{self, guards::SloGuardMonitor, report::DrillReport},
-        status,
-    },
-    connect::rpc,
-    failure::{CliError, CliResult},
+    args::{parse_duration, parse_percentage},
+    cmd::drill,
+    failure::{CliError, CliExitCode, CliResult},
+    render::saturating_millis,
 };
 
-/// Capacity of the queue of started failover drills. A region runs only one drill at a time.
-const STARTED_MAX: usize = 8;
+/// A report is one file with inline styles. It may load nothing and run no script.
+const REPORT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'";
 
-/// The queue of started failover drills, and the reports of finished ones.
-pub(super) struct FailoverDrillSupervisor {
-    started: mpsc::Sender<StartedDrill>,
-    /// The reports of finished failover drills, newest first.
-    reports: watch::Sender<Vec<DrillReport>>,
-}
-
-/// A started failover drill, queued for the task that renews its lease and checks its SLO guards.
-pub(super) type StartedDrill = (Arc<RegionConnection>, Drill, Duration, SloGuardMonitor);
-
-impl FailoverDrillSupervisor {
-    pub(super) fn new() -> (Self, mpsc::Receiver<StartedDrill>) {
-        let (started, waiting) = mpsc::channel(STARTED_MAX);
-        let reports = watch::Sender::default();
-        (Self { started, reports }, waiting)
-    }
-
-    /// Renews and monitors each failover drill until it ends, and ends all of them at shutdown.
-    pub(super) async fn supervise_all(&self, mut started: mpsc::Receiver<StartedDrill>, stop: &Shutdown) {
-        let mut held = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                () = stop.triggered() => break,
-                Some(drill) = started.recv() => held.push(self.supervise(drill, stop)),
-                Some(()) = held.next() => {}
-            }
-        }
-        while held.next().await.is_some() {}
-    }
-
-    async fn supervise(&self, (connection, order, time, guards): StartedDrill, stop: &Shutdown) {
-        // Ignore a failure to end the drill: it ends anyway when its lease expires.
-        let (report, _) = Box::pin(drill::run_drill(&connection.client, &order, time, &guards, stop)).await;
-        self.reports.send_modify(|reports| {
-            reports.insert(0, report);
-            reports.truncate(earlier::SHOWN_MAX);
-        });
-    }
-}
-
-#[derive(Clone, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 pub(super) struct DrillForm {
     region: String,
     percent: u32,
     minutes: u64,
+    #[serde(default)]
+    cluster: String,
+    #[serde(default)]
+    zone: String,
+    #[serde(default)]
+    service: String,
     #[serde(default)]
     reason: String,
     #[serde(default)]
@@ -96,16 +66,61 @@ impl DrillForm {
         }
     }
 
-    fn parse_guards(&self) -> CliResult<DrillSloGuardArgs> {
-        let guards = DrillSloGuardArgs {
-            min_success: parse_optional_field("minimum success", &self.min_success, parse_percentage)?,
-            max_p99: parse_optional_field("maximum p99", &self.max_p99, parse_duration)?,
-            no_guards: self.no_guards,
-        };
-        if guards.no_guards && (guards.min_success.is_some() || guards.max_p99.is_some()) {
+    fn build_request(&self) -> CliResult<RunDrillRequest> {
+        let min_success = parse_optional_field("minimum success", &self.min_success, parse_percentage)?;
+        let max_p99 = parse_optional_field("maximum p99", &self.max_p99, parse_duration)?;
+        if self.no_guards && (min_success.is_some() || max_p99.is_some()) {
             return Err(CliError::usage("fill in guards or tick \"No guards\", not both"));
         }
-        Ok(guards)
+        let scope = EndpointScope {
+            region: self.region.clone(),
+            cluster: self.cluster.trim().to_owned(),
+            zone: self.zone.trim().to_owned(),
+            service: self.service.trim().to_owned(),
+        };
+        let spec = DrillSpec {
+            evacuate: Some(Evacuation {
+                scope: Some(scope),
+                steps: vec![self.percent],
+                drain: false,
+            }),
+            for_seconds: self.minutes.saturating_mul(60),
+            reason: self.reason.clone(),
+            force: self.force,
+            guards: Some(DrillGuards {
+                min_success: min_success.unwrap_or(0.0),
+                // Zero would mean no guard.
+                max_p99_ms: max_p99.map_or(0, |limit| saturating_millis(limit).max(1)),
+                disabled: self.no_guards,
+            }),
+            ..DrillSpec::default()
+        };
+        Ok(RunDrillRequest {
+            spec: Some(spec),
+            attached: true,
+            dry_run: false,
+        })
+    }
+
+    fn render(&self, context: &PageContext) -> Markup {
+        html! {
+            p.weak { "A drill sends the requests of some endpoints elsewhere, as if they had failed. It ends early when a service \
+                violates its ServiceLevelObjective or a guard that you set here, and when you stop this dashboard." }
+            form.fields method="post" action="drills" data-keep {
+                label { "Region" select name="region" { (context.render_region_options(&self.region)) } }
+                label { "Cluster" input name="cluster" size="8" placeholder="all" value=(self.cluster); }
+                label { "Zone" input name="zone" size="8" placeholder="all" value=(self.zone); }
+                label { "Service" input name="service" size="12" placeholder="all" value=(self.service); }
+                label { "Percent" input name="percent" type="number" min="1" max="100" value=(self.percent) required; }
+                label { "Minutes" input name="minutes" type="number" min="1" max="1440" value=(self.minutes) required; }
+                label { "Minimum success, %" input name="min_success" size="8" placeholder="e.g. 99" value=(self.min_success); }
+                label { "Maximum p99" input name="max_p99" size="10" placeholder="e.g. 300ms" value=(self.max_p99); }
+                label { "Reason" input name="reason" value=(self.reason); }
+                label { "No guards" input name="no_guards" type="checkbox" value="true" checked[self.no_guards]; }
+                label { "Force" input name="force" type="checkbox" value="true"; }
+                button { "Start" }
+            }
+        }
     }
 }
 
@@ -115,82 +130,96 @@ fn parse_optional_field<T>(name: &str, text: &str, read: fn(&str) -> Result<T, S
     read.map_err(|error| CliError::usage(format!("{name}: {error}")))
 }
 
-pub(super) async fn serve_drills_page(State(state): DashboardStateExtractor) -> Response {
-    render_drills_page(&state, &DrillForm::prefilled(), None).await
+pub(super) async fn serve_drills_page(
+    State(state): DashboardStateExtractor,
+    Query(range): Query<TimeRangeQuery>,
+) -> Response {
+    frame::stream_page(state, PageShell::new("drills"), |context| {
+        render_drills(context, DrillForm::prefilled(), range)
+    })
 }
 
-pub(super) async fn handle_start_drill(
-    State(state): DashboardStateExtractor,
-    Form(order): Form<DrillForm>,
-) -> Response {
-    let time = Duration::from_secs(order.minutes.saturating_mul(60));
-    let request = StartDrillRequest {
-        region: order.region.clone(),
-        percent: order.percent,
-        for_seconds: time.as_secs(),
-        reason: order.reason.clone(),
-        force: order.force,
-    };
-    let started = state.region.with_connection(async |connection| {
-        let (client, wanted) = (&connection.client, order.parse_guards()?);
-        let guards = SloGuardMonitor::load_baseline(client, &wanted).await?;
-        let drill = rpc!(client.start_drill(request)).await?;
-        let started = (Arc::clone(connection), drill, time, guards);
-        // Queueing fails only at shutdown. The drill then ends when its lease expires.
-        let _ = state.drills.started.send(started).await;
+pub(super) async fn handle_start_drill(State(state): DashboardStateExtractor, Form(form): Form<DrillForm>) -> Response {
+    let started = async {
+        let request = form.build_request()?;
+        let run = state
+            .region
+            .with_client(|client| async move { drill::start_run(&client, request).await });
+        state.drills.attach(run.await?).await;
         Ok(())
-    });
-    redirect_or_show_error(&state, &order, started.await).await
+    };
+    let started = started.await;
+    redirect_or_show_error(state, form, started)
 }
 
 pub(super) async fn handle_end_drill(State(state): DashboardStateExtractor, Path(id): Path<String>) -> Response {
-    let query = async |connection: &Arc<RegionConnection>| drill::end_drill(&connection.client, id).await;
-    let ended = state.region.with_connection(query).await;
-    redirect_or_show_error(&state, &DrillForm::prefilled(), ended).await
+    let ended = state
+        .region
+        .with_client(|client| async move { drill::end_drill(&client, id).await })
+        .await;
+    redirect_or_show_error(state, DrillForm::prefilled(), ended)
 }
 
-/// Redirects to the list of failover drills on success, or shows the form with the error.
-async fn redirect_or_show_error(state: &Arc<DashboardState>, order: &DrillForm, done: CliResult) -> Response {
-    match done {
-        Ok(()) => Redirect::to(&format!("{}drills", state.base)).into_response(),
-        Err(failure) => render_drills_page(state, order, Some(failure.to_string())).await,
-    }
-}
-
-async fn render_drills_page(state: &DashboardState, order: &DrillForm, refused: Option<String>) -> Response {
-    let regions = state.region.with_connection(async |connection| {
-        let peers = status::fetch_status(&connection.client).await?.peers;
-        Ok(peers.into_iter().map(|peer| peer.region).collect::<Vec<_>>())
-    });
-    let peers = regions.await.unwrap_or_default();
-    let form = render_drill_form(&state.region.name, &peers, order, refused.as_deref());
-    let held = state.drills.reports.borrow().clone();
-    let query = async |connection: &Arc<RegionConnection>| {
-        Box::pin(pages::render_drill_tables(&connection.client, &held)).await
-    };
-    state.render_page("drills", state.region.with_connection(query).await, &form)
-}
-
-fn render_drill_form(own: &str, peers: &[String], order: &DrillForm, refused: Option<&str>) -> Markup {
-    html! {
-        h1 { "Drills" }
-        p { "A drill sends a region's requests to the others, as if it had failed. They return when it ends." }
-        p { "It ends early when a service violates a guard: its ServiceLevelObjective, or a limit that \
-            you set here for all services." }
-        @if let Some(refused) = refused { pre.fault { (refused) } }
-        form method="post" action="drills" {
-            label { "Region" select name="region" {
-                option { (own) }
-                @for peer in peers { option selected[*peer == order.region] { (peer) } }
-            } }
-            label { "Percent" input name="percent" type="number" min="1" max="100" value=(order.percent) required; }
-            label { "Minutes" input name="minutes" type="number" min="1" max="1440" value=(order.minutes) required; }
-            label { "Minimum success, %" input name="min_success" size="8" placeholder="e.g. 99" value=(order.min_success); }
-            label { "Maximum p99" input name="max_p99" size="10" placeholder="e.g. 300ms" value=(order.max_p99); }
-            label { "No guards" input name="no_guards" type="checkbox" value="true" checked[order.no_guards]; }
-            label { "Reason" input name="reason" value=(order.reason); }
-            label { "Force" input name="force" type="checkbox" value="true"; }
-            button { "Start" }
+pub(super) async fn serve_drill_report(State(state): DashboardStateExtractor, Path(id): Path<String>) -> Response {
+    match state
+        .region
+        .with_client(|client| async move { drill::fetch_run(&client, &id).await })
+        .await
+    {
+        Ok(run) => (
+            [(CONTENT_SECURITY_POLICY, REPORT_POLICY)],
+            Html(drill::html::render_report(&run)),
+        )
+            .into_response(),
+        Err(failure) => {
+            let code = match failure.exit {
+                CliExitCode::NotFound => StatusCode::NOT_FOUND,
+                _ => StatusCode::BAD_GATEWAY,
+            };
+            (code, page::render_plain_page("No report", &failure.to_string())).into_response()
         }
     }
+}
+
+/// Redirects to the drills page on success, or shows the form with the error.
+fn redirect_or_show_error(state: Arc<DashboardState>, form: DrillForm, done: CliResult) -> Response {
+    let Err(failure) = done else {
+        return Redirect::to(&format!("{}drills", state.base)).into_response();
+    };
+    let shell = PageShell {
+        notice: page::render_error(&failure),
+        ..PageShell::new("drills")
+    };
+    frame::stream_page(state, shell, |context| {
+        render_drills(context, form, TimeRangeQuery::default())
+    })
+}
+
+async fn render_drills(context: PageContext, form: DrillForm, range: TimeRangeQuery) -> CliResult<Markup> {
+    let history = async {
+        match context.drills.is_empty() {
+            true => None,
+            false => TrafficHistory::fetch(&context.client, &range, "").await.ok(),
+        }
+    };
+    // Ending a drill must work even if the runs or the traffic are unavailable.
+    let (list, history) = tokio::join!(drill::fetch_runs(&context.client), history);
+    let now_ms = clock::wall().0;
+    let stored = list.as_ref().map_or(&[][..], |list| &list.runs);
+    Ok(html! {
+        h1 { "Drills" }
+        @for drill in context.drills.iter().take(page::ROWS_MAX) {
+            (runs::render_running(drill, stored.iter().find(|run| run.id == drill.id), context.region(), now_ms))
+        }
+        @if context.drills.is_empty() { p.weak { "No drills running." } }
+        @if let Some(history) = history { (history.render_charts("drills", &context.colors)) }
+        @match &list {
+            Ok(list) => {
+                (page::render_section("Start a drill", &form.render(&context)))
+                (page::render_section("Last proven", &runs::render_proofs(&list.proofs, now_ms)))
+                (page::render_section("History", &runs::render_history(&list.runs)))
+            }
+            Err(failure) => (page::render_unavailable("earlier drills or start one", failure)),
+        }
+    })
 }

@@ -11,7 +11,6 @@ use parking_lot::Mutex;
 use proto::registry::v1::{Sighting, Tap};
 use tokio::time::Instant;
 
-use super::chart;
 use crate::{
     cmd::tap::{self, TapPoller},
     connect::RegistryAdminClient,
@@ -20,6 +19,8 @@ use crate::{
 };
 
 const SHOWN_MAX: usize = 20;
+/// How far back to ask for the failed requests that proxies have retained.
+const RETAINED_FOR: Duration = Duration::from_secs(3_600);
 /// How long an unused tap is kept: just under the 10 s after which the registry drops an unpolled tap.
 const TAP_IDLE_TIMEOUT: Duration = Duration::from_secs(9);
 
@@ -39,7 +40,7 @@ impl FailedRequestTaps {
                 id: fastrand::u64(1..),
                 service: service.to_owned(),
                 failed: true,
-                kept_ms: chart::SPAN.as_millis() as u64,
+                kept_ms: RETAINED_FOR.as_millis() as u64,
                 ..Tap::default()
             };
             SharedServiceTap::new((TapPoller::with_peers(tap), None).into())

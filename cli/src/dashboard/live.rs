@@ -1,5 +1,5 @@
-//! Live updates by server-sent events. A page requested as an event stream is re-rendered and sent whenever it changes,
-//! so updates always match a reload.
+//! Live updates by server-sent events. A page requested as an event stream is rendered again and again, so updates
+//! always match a reload.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -11,31 +11,33 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::{StreamExt, stream};
-use mesh::runtime::Shutdown;
+use mesh::runtime::{Shutdown, clock};
 use serde_json::json;
 
-const EVENTS: &str = "text/event-stream";
-const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Ends the stream before the server's one-minute connection limit. The browser then reconnects.
-const EVENTS_MAX: usize = 20;
+use super::page::RefreshInterval;
 
-/// Each event is the page as a JSON string, or `null` if it is unchanged.
+const EVENTS: &str = "text/event-stream";
+/// Ends the stream before the server's one-minute connection limit. The browser then reconnects.
+const STREAM_DURATION: Duration = Duration::from_secs(45);
+
+/// Each event is a JSON object with the page and the server's time.
 pub(super) async fn stream_page_updates(State(stop): State<Shutdown>, request: Request, pages: Next) -> Response {
     if request.method() != Method::GET || request.headers().get(header::ACCEPT).is_none_or(|kind| kind != EVENTS) {
         return pages.run(request).await;
     }
     let head = request.into_parts().0;
-    let events = stream::unfold(None, move |last| {
+    let events = stream::unfold(Duration::ZERO, move |pause| {
         let page = pages.clone().run(Request::from_parts(head.clone(), Body::empty()));
         async move {
-            tokio::time::sleep(REFRESH_INTERVAL).await;
-            let page = to_bytes(page.await.into_body(), usize::MAX).await.ok()?;
-            let news = (last.as_ref() != Some(&page)).then(|| String::from_utf8_lossy(&page));
-            let event = format!("retry: 500\ndata: {}\n\n", json!(news));
-            Some((Ok::<_, Infallible>(event), Some(page)))
+            tokio::time::sleep(pause).await;
+            let page = page.await;
+            let RefreshInterval(pause) = *page.extensions().get()?;
+            let page = to_bytes(page.into_body(), usize::MAX).await.ok()?;
+            let data = json!({"nowMs": clock::wall().0, "page": String::from_utf8_lossy(&page)});
+            Some((Ok::<_, Infallible>(format!("retry: 500\ndata: {data}\n\n")), pause))
         }
     });
-    let stopped = async move { stop.triggered().await };
-    let body = Body::from_stream(events.take(EVENTS_MAX).take_until(stopped));
+    let ended = async move { tokio::time::timeout(STREAM_DURATION, stop.triggered()).await };
+    let body = Body::from_stream(events.take_until(ended));
     ([(header::CONTENT_TYPE, EVENTS), (header::CONNECTION, "close")], body).into_response()
 }

@@ -1,59 +1,287 @@
-//! SVG map of the regions that serve this region's requests. Deterministic, no I/O.
+//! SVG map of the flows from the clients' regions to the regions that serve them. Deterministic, no I/O.
 
-use std::collections::BTreeMap;
-
-use maud::{Markup, html};
-use proto::admin::v1::Peer;
-
-use crate::{
-    cmd::top::{format_percent, gather::TrafficStats},
-    render::format_millis,
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
 
-/// Height of a peer's row, in pixels.
-const ROW: usize = 64;
+use maud::{Markup, html};
+use mesh::traffic::{RequestStats, TrafficCaller};
+use proto::admin::v1::{Drill, Peer, ServiceHealth};
 
-/// Draws the map of regions. `served` holds the rate and counts of the requests that each region served, including the
-/// local one.
-pub(super) fn render_region_map(own: &str, peers: &[Peer], served: &BTreeMap<String, TrafficStats>) -> Markup {
-    let height = ROW * peers.len().max(1);
-    let middle = height / 2;
-    html! {
-        svg viewBox={ "0 0 720 " (height) } role="img" aria-label="Where requests are served" {
-            @for (row, peer) in peers.iter().enumerate() {
-                @let y = row * ROW + ROW / 2;
-                @let traffic = served.get(&peer.region).filter(|traffic| traffic.rate > 0.0);
-                @let way = format!("M170 {middle}C330 {middle} 330 {y} 500 {y}");
-                @if let Some(TrafficStats { rate, counts }) = traffic {
-                    path class=(if counts.success_rate() < 0.99 { "flow bad" } else { "flow" }) d=(way) stroke-width=(format_stroke_width(*rate)) {}
-                } @else {
-                    path.idle d=(way) {}
-                }
-                rect.box x="500" y=(y - 24) width="170" height="48" rx="6" {}
-                text.name x="512" y=(y - 4) { (peer.region) }
-                text x="512" y=(y + 13) { (format_link_status(peer)) }
-                text x="490" y=(y - 8) text-anchor="end" { (traffic.map(format_traffic_label).unwrap_or_default()) }
+use super::{
+    frame::is_standing_evacuation,
+    health::{HealthState, format_optional_percent, format_rate, format_serving_region},
+    page,
+};
+use crate::{
+    cmd::top::{format_percent, gather::RegionTraffic},
+    render::{format_millis, pluralize},
+};
+
+/// The period whose requests the map and the graph show: three reports of the proxies.
+pub(super) const FLOW_WINDOW: Duration = Duration::from_secs(15);
+/// Maximum boxes per column.
+const REGIONS_MAX: usize = 12;
+/// In pixels: the map's width, a row's height, where flows begin and end, and the widest flow.
+const WIDTH: f64 = 560.0;
+const ROW: f64 = 84.0;
+const FLOW_START: f64 = 126.0;
+const FLOW_END: f64 = 342.0;
+const FLOW_WIDTH_MAX: f64 = 30.0;
+
+pub(super) struct RegionMap<'a> {
+    pub(super) own: &'a str,
+    pub(super) peers: &'a [Peer],
+    pub(super) drills: &'a [Drill],
+    pub(super) services: &'a [ServiceHealth],
+    pub(super) traffic: &'a RegionTraffic,
+    /// False if `traffic` is summed over callers, so that the clients' regions are unknown.
+    pub(super) has_callers: bool,
+}
+
+/// The requests of some clients to some endpoints, with the worst state among them.
+#[derive(Clone, Default)]
+pub(super) struct TrafficFlow {
+    pub(super) rate: f64,
+    pub(super) counts: RequestStats,
+    pub(super) state: HealthState,
+}
+
+impl TrafficFlow {
+    pub(super) fn add(&mut self, rate: f64, counts: &RequestStats, state: HealthState) {
+        self.rate += rate;
+        self.counts.merge(counts);
+        self.state = self.state.max(state);
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let (rate, success) = (
+            format_rate(self.rate),
+            format_optional_percent(self.counts.success_percent()),
+        );
+        format!("{}, {rate}, success: {success}", self.state.label())
+    }
+}
+
+impl<'a> RegionMap<'a> {
+    fn find_client_region(&self, caller: &TrafficCaller) -> &'a str {
+        match caller {
+            _ if !self.has_callers => "all regions",
+            TrafficCaller::Foreign(id) => {
+                let domain = id.trust_domain();
+                let peer = self.peers.iter().find(|peer| peer.trust_domain == domain.as_str());
+                peer.map_or("other", |peer| &peer.region)
             }
-            rect.box x="2" y=(middle - 24) width="168" height="48" rx="6" {}
-            text.name x="14" y=(middle - 4) { (own) }
-            text x="14" y=(middle + 13) { (served.get(own).map(format_traffic_label).unwrap_or_else(|| "no requests".to_owned())) }
+            TrafficCaller::Account(..) | TrafficCaller::Plain => self.own,
+        }
+    }
+
+    /// The flows by the clients' region and the serving region.
+    fn sum_flows(&self) -> BTreeMap<(&'a str, &'a str), TrafficFlow> {
+        let services: BTreeMap<_, _> = self.services.iter().map(|one| (one.service.as_str(), one)).collect();
+        let mut flows = BTreeMap::<_, TrafficFlow>::new();
+        // Requests that hang have no rate, but still make a flow.
+        let edges = self.traffic.edges.iter();
+        for (edge, measured) in edges.filter(|(_, measured)| measured.counts.success_percent().is_some()) {
+            let region = &*edge.callee.region;
+            let service = services.get(edge.callee.service.to_string().as_str());
+            let state = service.map(|service| HealthState::of_endpoints(service, region));
+            let flow = flows
+                .entry((self.find_client_region(&edge.caller), region))
+                .or_default();
+            flow.add(measured.rate, &measured.counts, state.unwrap_or_default());
+        }
+        flows
+    }
+
+    /// The state of a region's box and the line that explains it.
+    fn assess_region(&self, region: &str, served: &TrafficFlow) -> (HealthState, String) {
+        let peer = self.peers.iter().find(|peer| peer.region == region);
+        if let Some(peer) = peer.filter(|peer| !peer.connected) {
+            let since = peer.age_ms.map(|age| format!(" for {}", format_millis(age)));
+            return (
+                HealthState::Failing,
+                format!("disconnected{}", since.unwrap_or_default()),
+            );
+        }
+        let problems = self.services.iter();
+        let problems = problems.filter_map(|service| service.problems.iter().find(|problem| problem.region == region));
+        let problems: Vec<_> = problems.collect();
+        if let Some(worst) = problems.iter().min_by_key(|problem| !problem.affects_clients) {
+            let affected = pluralize(problems.len() as u64, "service");
+            let has_one_cause = problems.iter().all(|problem| problem.cause == worst.cause);
+            let cause = if has_one_cause { &worst.cause } else { "problems" };
+            return (HealthState::of_problem(worst), format!("{affected}: {cause}"));
+        }
+        let text = match served.counts.success_percent() {
+            Some(percent) => format!("{} succeed", format_percent(percent)),
+            None => "no requests".to_owned(),
+        };
+        (served.state, text)
+    }
+
+    pub(super) fn render(&self) -> Markup {
+        let flows = self.sum_flows();
+        let total: f64 = flows.values().map(|flow| flow.rate).sum();
+        let mut clients = self.order_regions(flows.keys().map(|(from, _)| *from));
+        if clients.is_empty() {
+            clients.push(self.own);
+        }
+        let known = self.peers.iter().map(|peer| peer.region.as_str()).chain([self.own]);
+        let servers = self.order_regions(flows.keys().map(|(_, to)| *to).chain(known));
+        let height = ROW * clients.len().max(servers.len()) as f64;
+        let middle = |column: &[&str], region: &str| {
+            let row = column.iter().position(|other| *other == region)?;
+            Some((height / column.len() as f64 * (row as f64 + 0.5)).round())
+        };
+        let sum = |is_included: &dyn Fn(&(&str, &str)) -> bool| {
+            let mut sum = TrafficFlow::default();
+            for (_, flow) in flows.iter().filter(|(ends, _)| is_included(ends)) {
+                sum.add(flow.rate, &flow.counts, flow.state);
+            }
+            sum
+        };
+        // The flows at one box lie side by side, in the order of their other ends.
+        let offset = |column: &[&str], other: &str, rate_of: &dyn Fn(&str) -> Option<f64>| {
+            let width = |region: &&str| rate_of(region).map_or(0.0, |rate| scale_flow_width(rate, total));
+            let above: f64 = column.iter().take_while(|region| **region != other).map(width).sum();
+            above + width(&other) / 2.0 - column.iter().map(width).sum::<f64>() / 2.0
+        };
+        let rate = |from: &str, to: &str| {
+            flows
+                .iter()
+                .find(|(ends, _)| **ends == (from, to))
+                .map(|(_, flow)| flow.rate)
+        };
+        html! {
+            svg.map viewBox={ "0 -18 " (WIDTH) " " (height + 18.0) } role="img" aria-label="Requests from the clients' regions to the regions that serve them" {
+                text x="2" y="-4" { "Clients in" }
+                text x=(FLOW_END) y="-4" { "Served by" }
+                @for ((from, to), flow) in &flows {
+                    @if let (Some(start), Some(end)) = (middle(&clients, from), middle(&servers, to)) {
+                        @let start = start + offset(&servers, to, &|to| rate(from, to));
+                        @let end = end + offset(&clients, from, &|from| rate(from, to));
+                        (render_flow(&format!("{from} → {}", format_serving_region(to)), flow, (start, end), total))
+                    }
+                }
+                @for region in &clients {
+                    g transform={ "translate(1 " (middle(&clients, region).unwrap_or(0.0)) ")" } {
+                        rect.box y="-28" width=(FLOW_START - 1.0) height="56" rx="8" {}
+                        text.name x="12" y="-4" { (region) }
+                        text x="12" y="14" { (format_rate(sum(&|(from, _)| from == region).rate)) }
+                    }
+                }
+                @for region in &servers {
+                    (self.render_server(region, &sum(&|(_, to)| to == region), total, middle(&servers, region).unwrap_or(0.0)))
+                }
+            }
+            (page::render_omitted(self.peers.len() + 1, REGIONS_MAX, "region"))
+        }
+    }
+
+    /// This region first, and requests without an endpoint last.
+    fn order_regions(&self, regions: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+        let mut regions: Vec<_> = regions.collect::<BTreeSet<_>>().into_iter().collect();
+        regions.sort_by_key(|region| (*region != self.own, region.is_empty()));
+        regions.truncate(REGIONS_MAX);
+        regions
+    }
+
+    fn render_server(&self, region: &str, served: &TrafficFlow, total: f64, y: f64) -> Markup {
+        let (state, text) = self.assess_region(region, served);
+        let peer = self.peers.iter().find(|peer| peer.region == region);
+        let drill = self
+            .drills
+            .iter()
+            .find(|drill| drill.region == region && !region.is_empty());
+        let is_disconnected = peer.is_some_and(|peer| !peer.connected);
+        html! {
+            g class={ (state.class()) @if is_disconnected { " disconnected" } } transform={ "translate(" (FLOW_END) " " (y) ")" } {
+                rect.box y="-35" width=(WIDTH - FLOW_END - 2.0) height="70" rx="8" {}
+                text.name x="12" y="-14" { (format_serving_region(region)) }
+                @if let Some(drill) = drill {
+                    text.state.drill x=(WIDTH - FLOW_END - 12.0) y="-14" text-anchor="end" {
+                        @if is_standing_evacuation(drill) { "◆ evacuated" } @else { "◆ drill" }
+                    }
+                }
+                text x="12" y="4" {
+                    (format_rate(served.rate))
+                    @if total > 0.0 { " · " (format_percent(served.rate / total * 100.0)) }
+                    @if let Some(peer) = peer.filter(|peer| peer.connected) { " · RTT " (format_millis(peer.round_trip_us.div_ceil(1_000))) }
+                }
+                text.state x="12" y="23" { (state.symbol()) " " (text) }
+            }
         }
     }
 }
 
-/// Returns the width of a flow's line, which doubles for every tenfold increase in rate.
-fn format_stroke_width(rate: f64) -> String {
-    format!("{:.1}", 1.5 * 2_f64.powf(rate.max(0.1).log10()))
+/// The width is proportional to the rate, but small flows stay visible.
+fn scale_flow_width(rate: f64, total: f64) -> f64 {
+    (rate / total.max(f64::MIN_POSITIVE) * FLOW_WIDTH_MAX).max(3.0)
 }
 
-fn format_traffic_label(TrafficStats { rate, counts }: &TrafficStats) -> String {
-    format!("{rate:.1}/s, {} good", format_percent(counts.success_rate() * 100.0))
+fn render_flow(name: &str, flow: &TrafficFlow, (start, end): (f64, f64), total: f64) -> Markup {
+    let bend = (FLOW_START + FLOW_END) / 2.0;
+    let path = format!("M{FLOW_START} {start:.1}C{bend} {start:.1} {bend} {end:.1} {FLOW_END} {end:.1}");
+    html! {
+        g class={ "flow " (flow.state.class()) @if flow.rate == 0.0 { " idle" } } data-key=(name) {
+            title { (name) ": " (flow.describe()) }
+            path d=(path) stroke-width=(format!("{:.1}", scale_flow_width(flow.rate, total))) {}
+            @if flow.rate > 0.0 { path.motion d=(path) {} }
+        }
+    }
 }
 
-fn format_link_status(peer: &Peer) -> String {
-    match (peer.connected, peer.age_ms) {
-        (true, _) => format!("connected, {}", format_millis(peer.round_trip_us.div_ceil(1_000))),
-        (false, Some(age)) => format!("no contact for {}", format_millis(age)),
-        (false, None) => "no contact yet".to_owned(),
+#[cfg(test)]
+mod tests {
+    use mesh::traffic::{TrafficCallee, TrafficEdge};
+
+    use super::{super::health::tests::build_service_health, *};
+    use crate::cmd::top::gather::TrafficStats;
+
+    #[test]
+    fn map_shows_hanging_requests_failover_and_disconnected_region() {
+        let mut traffic = RegionTraffic::default();
+        for (caller, region, finished, overdue) in [
+            ("shop/web", "eu", 0, 12),
+            ("shop/web", "us", 30, 0),
+            ("spiffe://us.test/ns/shop/sa/web", "us", 10, 0),
+        ] {
+            let mut measured = TrafficStats::default();
+            measured.counts.times.add_to_bucket(10, finished);
+            (measured.counts.waiting.overdue, measured.rate) = (overdue, finished.into());
+            let edge = TrafficEdge {
+                callee: TrafficCallee::new("pay.shop".parse().unwrap(), "", region),
+                caller: caller.parse().unwrap(),
+            };
+            traffic.edges.insert(edge, measured);
+        }
+        let peers = [("ap", false), ("us", true)].map(|(region, connected)| Peer {
+            region: region.into(),
+            trust_domain: format!("{region}.test"),
+            connected,
+            age_ms: Some(20_000),
+            ..Peer::default()
+        });
+        let map = RegionMap {
+            own: "eu",
+            peers: &peers,
+            drills: &[],
+            services: &[build_service_health("pay.shop", HealthState::Failing)],
+            traffic: &traffic,
+            has_callers: true,
+        };
+        let shown = map.render().into_string();
+        for part in [
+            "eu → eu: failing, 0.0/s",
+            "eu → us: healthy, 30.0/s",
+            "us → us: healthy, 10.0/s",
+            "stroke-width=\"22.5\"",
+            "✕ 1 service: hanging",
+            "✕ disconnected for 20s",
+        ] {
+            assert!(shown.contains(part), "{part} in {shown}");
+        }
     }
 }

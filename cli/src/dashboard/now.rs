@@ -1,216 +1,269 @@
-//! The overview page: current problems, services served by other regions, and recent changes.
+//! The front page: what is wrong, where the traffic is now, and why.
 
-use std::{collections::BTreeMap, time::Duration};
-
-use futures_util::future::join_all;
+use axum::{
+    extract::{Query, State},
+    response::Response,
+};
 use maud::{Markup, html};
-use mesh::traffic::{RequestStats, TrafficBucket, TrafficCaller};
-use proto::admin::v1::{Candidate, Status};
+use proto::admin::v1::{Peer, ServiceHealthList};
 
-use super::{chart, map, page};
+use super::{
+    DashboardStateExtractor,
+    chart::{TimeRangeQuery, TrafficHistory},
+    frame::{self, PageContext},
+    health::{self, HealthState},
+    map::{FLOW_WINDOW, RegionMap},
+    page::{self, PageShell},
+    region::DoctorRun,
+    service_list,
+};
 use crate::{
     cmd::{
-        doctor::{DoctorResults, FindingSeverity},
-        events::{self, describe_failures},
-        status,
+        doctor::{DoctorFinding, FindingSeverity},
+        health::fetch_health,
         top::{
             self,
-            gather::{RegionTraffic, build_per_callee_query, fetch_time_series, fetch_traffic},
+            gather::{build_per_callee_query, build_traffic_request, fetch_traffic},
         },
-        why,
     },
-    connect::RegistryAdminClient,
     failure::CliResult,
-    render::{TextTable, format_duration, join_items, pluralize},
+    render::{format_millis, format_thousands, pluralize},
 };
 
-const MINUTE: Duration = Duration::from_secs(60);
-/// Row limits for two tables: services served by other regions, and the busiest services.
-const REMOTE_SERVICES_MAX: usize = 10;
-const BUSIEST_MAX: usize = 20;
-/// Maximum number of failing services to list, and likewise of `isthmus doctor` findings.
-const PROBLEMS_MAX: usize = 10;
+const PROBLEMS_MAX: usize = 6;
+const FINDINGS_MAX: usize = 10;
+const SERVICES_MAX: usize = 15;
+/// With more services, the map does not tell the clients' regions apart, which takes a count per caller.
+const CALLERS_UP_TO_SERVICES: u64 = 500;
+/// A node that has not heard from the leader for longer may not know the current endpoints.
+const CATALOG_AGE_MS_MAX: u64 = 10_000;
 
-pub(super) async fn render_overview(
-    client: &RegistryAdminClient,
-    span: Duration,
-    checkup: Option<&DoctorResults>,
-) -> CliResult<Markup> {
-    let (status, minute, course, changes) = tokio::try_join!(
-        status::fetch_status(client),
-        fetch_traffic(client, build_per_callee_query(MINUTE)),
-        fetch_time_series(client, span, ""),
-        events::fetch_events(client, span, ""),
-    )?;
-    let own = status.position.clone().unwrap_or_default().region;
-    let away = render_remote_services(client, &own, &minute).await;
-    let served = minute.sum_by(|callee| callee.region.to_string());
-    let (failing, unanswered) = (find_failing_services(&minute), minute.unanswered.clone());
-    let mut busiest = top::build_traffic_table(&top::build_top_report(minute, top::TrafficGrouping::Service));
-    busiest.retain_matching("", BUSIEST_MAX);
-    Ok(html! {
-        (render_health_summary(&own, &status, checkup, &failing))
-        @for node in &unanswered { p.warning { (top::format_missing_node(node)) } }
-        (page::render_section("Served by other regions", &away))
-        (page::render_section("Requests and changes", &chart::render_chart_section("", &course, changes)))
-        (page::render_section("Where requests are served", &map::render_region_map(&own, &status.peers, &served)))
-        (page::render_section("Busiest services", &page::render_table(&busiest, "No requests in the last minute.")))
-    })
+pub(super) async fn serve_overview_page(
+    State(state): DashboardStateExtractor,
+    Query(range): Query<TimeRangeQuery>,
+) -> Response {
+    frame::stream_page(state, PageShell::new("."), |context| render_overview(context, range))
 }
 
-fn render_health_summary(
-    own: &str,
-    status: &Status,
-    checkup: Option<&DoctorResults>,
-    failing: &[(String, RequestStats)],
-) -> Markup {
-    let mut findings: Vec<_> = checkup.iter().flat_map(|checkup| &checkup.findings).collect();
-    findings.retain(|finding| finding.level >= FindingSeverity::Warning);
-    let number = |level| findings.iter().filter(|finding| finding.level == level).count() as u64;
-    let (faults, warnings) = (number(FindingSeverity::Fault), number(FindingSeverity::Warning));
-    html! {
-        h1 {
-            (own) ": "
-            @if !failing.is_empty() { span.fault { (pluralize(failing.len() as u64, "service")) " with failing requests" } }
-            @else if faults > 0 { span.fault { (pluralize(faults, "fault")) } }
-            @else if warnings > 0 { span.warning { (pluralize(warnings, "warning")) } }
-            @else if checkup.is_none() { "checking …" }
-            @else { "no problems found" }
-        }
-        p.weak {
-            (pluralize(status.nodes.len() as u64, "registry node")) ", "
-            (pluralize(status.services, "service")) ", "
-            (pluralize(status.endpoints, "endpoint"))
-        }
-        dl {
-            @for (service, counts) in failing.iter().take(PROBLEMS_MAX) {
-                dt.fault { (page::render_service_link(service)) ": " (describe_failures(counts)) " in the last minute" }
-                dd { "next: " code { "isthmus why " (own) " " (service) } }
-            }
-            @if let Some(more @ 1..) = failing.len().checked_sub(PROBLEMS_MAX) {
-                dt.fault { "and " (pluralize(more as u64, "more service")) }
-                dd { "next: " code { "isthmus top" } }
-            }
-            @for finding in findings.iter().take(PROBLEMS_MAX) {
-                dt class=(finding.level.as_str()) { (finding.name) ": " (finding.seen) }
-                @if !finding.next.is_empty() { dd { "next: " code { (finding.next) } } }
-            }
-            @if let Some(more @ 1..) = findings.len().checked_sub(PROBLEMS_MAX) {
-                dt { "and " (pluralize(more as u64, "more finding")) }
-                dd { "next: " code { "isthmus doctor" } }
-            }
-        }
-    }
-}
-
-/// Lists services whose local callers are served by other regions: the share, the duration and the reason.
-async fn render_remote_services(client: &RegistryAdminClient, own: &str, minute: &RegionTraffic) -> Markup {
-    let mut services = BTreeMap::<String, BTreeMap<String, u64>>::new();
-    let here = minute.edges.iter();
-    let here = here.filter(|(edge, _)| matches!(edge.caller, TrafficCaller::Account(..)));
-    for (edge, measured) in here {
-        let regions = services.entry(edge.callee.service.to_string()).or_default();
-        *regions.entry(edge.callee.region.to_string()).or_default() += measured.counts.requests();
-    }
-    let is_elsewhere = |region: &String| !region.is_empty() && region != own;
-    services.retain(|_, regions| regions.keys().any(is_elsewhere));
-    let mut services: Vec<_> = services.into_iter().collect();
-    services.sort_by_key(|(_, regions)| std::cmp::Reverse(regions.values().sum::<u64>()));
-    let more = services.len().saturating_sub(REMOTE_SERVICES_MAX);
-    services.truncate(REMOTE_SERVICES_MAX);
-    let rows = services.into_iter().map(async |(service, regions)| {
-        let since = fetch_failover_duration(client, own, &service);
-        let (since, why) = tokio::join!(since, fetch_failover_reason(client, own, &service));
-        let all: u64 = regions.values().sum();
-        let share = |part: u64| top::format_percent(part as f64 / all as f64 * 100.0);
-        let remote = regions.iter().filter(|(region, _)| is_elsewhere(region));
-        let shares = join_items(remote.map(|(region, part)| format!("{region} {}", share(*part))), ", ");
-        [service, shares, since.unwrap_or_default(), why.unwrap_or_default()]
-    });
-    let mut table = TextTable::new("SERVICE | SERVED BY | FOR | WHY");
-    for [service, shares, since, why] in join_all(rows).await {
-        table.add_row(&[&service, &shares, &since, &why]);
-    }
-    html! {
-        (page::render_table(&table, "Callers here use endpoints of this region only."))
-        @if more > 0 { p { "and " (pluralize(more as u64, "more service")) "; " code { "isthmus top" } " shows all" } }
-    }
-}
-
-/// How long the service has been continuously served by other regions.
-async fn fetch_failover_duration(client: &RegistryAdminClient, own: &str, service: &str) -> CliResult<String> {
-    let scales = fetch_time_series(client, chart::SPAN, service).await?;
-    let is_away = |slot: &TrafficBucket| slot.regions.keys().any(|region| !region.is_empty() && **region != *own);
-    for (at, gathered) in scales.iter().enumerate() {
-        let is_last = at + 1 == scales.len();
-        let slots = gathered.time_series.values();
-        let course: Vec<_> = slots.filter(|slot| !slot.regions.is_empty()).collect();
-        let away = course.iter().take_while(|slot| is_away(slot)).count();
-        match course[..away].last().map(|oldest| format_duration(oldest.age)) {
-            Some(age) if away < course.len() => return Ok(age),
-            Some(age) if is_last => return Ok(format!("{age} or longer")),
-            Some(_) => {}
-            None => break,
-        }
-    }
-    Ok(String::new())
-}
-
-/// Explains why a service failed over: why the region's own endpoints are not serving it.
-async fn fetch_failover_reason(client: &RegistryAdminClient, own: &str, service: &str) -> CliResult<String> {
-    let reply = why::explain_route(client, own, service).await?;
-    let is_here = |candidate: &Candidate| {
-        let endpoint = candidate.endpoint.as_ref();
-        candidate.percent > 0.0 && endpoint.is_some_and(|endpoint| endpoint.region == own)
+async fn render_overview(context: PageContext, range: TimeRangeQuery) -> CliResult<Markup> {
+    let (client, status) = (&context.client, &context.status);
+    let doctor = context.state.region.current_doctor_run();
+    let has_callers = status.services <= CALLERS_UP_TO_SERVICES;
+    let flows = match has_callers {
+        true => build_traffic_request(FLOW_WINDOW, ""),
+        false => build_per_callee_query(FLOW_WINDOW),
     };
-    Ok(match reply.verdict.split_once("; ") {
-        Some((_, why)) => why.to_owned(),
-        None if reply.candidates.iter().any(is_here) => "served here again".to_owned(),
-        None => reply.verdict,
+    let (health, traffic, history) = tokio::join!(
+        fetch_health(client, ""),
+        fetch_traffic(client, flows),
+        TrafficHistory::fetch(client, &range, ""),
+    );
+    let (traffic, history) = (traffic?, history?);
+    let services = health.as_ref().map_or(&[][..], |health| &health.services);
+    let findings = doctor.as_deref().map(select_findings);
+    let (state, verdict) = summarize_region(health.as_ref().ok(), &status.peers, findings.as_deref());
+    let map = RegionMap {
+        own: context.region(),
+        peers: &status.peers,
+        drills: &context.drills,
+        services,
+        traffic: &traffic,
+        has_callers,
+    };
+    let map = map.render();
+    let problems = html! {
+        @match &health {
+            Ok(health) => {
+                @for gap in list_data_gaps(health) { p.warning { (gap) } }
+                @if services.iter().all(|service| service.problems.is_empty()) { p.weak { (describe_absent_problems(health)) } }
+                (health::render_problems(services, &history.events.events, history.now_ms, PROBLEMS_MAX))
+            }
+            Err(failure) => (page::render_unavailable("the health of services", failure)),
+        }
+        @for peer in &traffic.silent { p.warning { (top::format_disconnected_peer(peer)) } }
+    };
+    let list = match &health {
+        Ok(health) => service_list::render_health_page(
+            health,
+            &service_list::ServiceListQuery::default(),
+            SERVICES_MAX,
+            &context.colors,
+        ),
+        Err(_) => {
+            let table = top::build_traffic_table(&top::build_top_report(traffic, top::TrafficGrouping::Service));
+            page::render_table(&table, "No requests.")
+        }
+    };
+    Ok(html! {
+        div.summary data-key="summary" {
+            h1 {
+                (context.region()) ": "
+                span.when-current { (state.render_with_text(&verdict)) }
+                span.when-outdated { "current state unknown" }
+            }
+            p.weak {
+                (pluralize(status.services, "service"))
+                @for state in [HealthState::Failing, HealthState::Degraded, HealthState::Healthy, HealthState::NoData] {
+                    @let count = health.as_ref().map_or(0, |health| count_services(health, state));
+                    @if count > 0 { " · " (state.render()) " " (format_thousands(count)) }
+                }
+                " · " (pluralize(status.endpoints, "endpoint")) " · " (pluralize(status.nodes.len() as u64, "registry node"))
+            }
+        }
+        div.columns data-key="now" {
+            (page::render_section("Problems", &problems))
+            (page::render_section("Where the traffic is", &html! { div.wide { (map) } }))
+        }
+        @if findings.as_ref().is_some_and(|findings| !findings.is_empty()) {
+            (frame::render_doctor_section("Findings of isthmus doctor", doctor.as_deref(), &render_findings(findings.as_deref().unwrap_or_default())))
+        }
+        (history.render_charts(".", &context.colors))
+        (page::render_section("Services, worst first", &list))
+        (history.render_events())
     })
 }
 
-/// Services with failed requests in the last minute, the worst first.
-fn find_failing_services(minute: &RegionTraffic) -> Vec<(String, RequestStats)> {
-    let services = minute.by_service().into_iter();
-    let services = services.map(|(service, measured)| (service, measured.counts));
-    let mut failing: Vec<_> = services
-        .filter(|(_, counts)| events::exceeds_outage_threshold(counts))
-        .collect();
-    failing.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.failures()));
-    failing
+/// The doctor's warnings and faults, worst first. Those about services' health are left out: the page has newer data.
+fn select_findings(run: &DoctorRun) -> Vec<&DoctorFinding> {
+    let mut findings: Vec<_> = run.results.findings.iter().collect();
+    findings.retain(|finding| finding.level >= FindingSeverity::Warning && finding.check != "services");
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
+    findings
+}
+
+fn count_services(health: &ServiceHealthList, state: HealthState) -> u64 {
+    let services = health.services.iter();
+    services
+        .filter(|service| HealthState::of_service(service) == state)
+        .count() as u64
+}
+
+/// Why an assessment may have missed a problem.
+pub(super) fn list_data_gaps(health: &ServiceHealthList) -> Vec<String> {
+    let age_ms = health.position.as_ref().map_or(0, |position| position.age_ms);
+    let outdated = (age_ms > CATALOG_AGE_MS_MAX).then(|| {
+        format!(
+            "this registry node last heard from the leader {} ago: endpoints may have changed",
+            format_millis(age_ms)
+        )
+    });
+    let missing = health.unanswered.iter().map(|node| top::format_missing_node(node));
+    missing.chain(outdated).collect()
+}
+
+fn describe_absent_problems(health: &ServiceHealthList) -> String {
+    let period = format_millis(health.over_ms);
+    match count_services(health, HealthState::Healthy) {
+        0 => format!("No requests were measured in the last {period}."),
+        healthy => format!(
+            "{} served requests without a problem in the last {period}.",
+            pluralize(healthy, "service")
+        ),
+    }
+}
+
+/// The headline. It is "no problems found" only if requests were measured and no source of problems is missing.
+fn summarize_region(
+    health: Option<&ServiceHealthList>,
+    peers: &[Peer],
+    findings: Option<&[&DoctorFinding]>,
+) -> (HealthState, String) {
+    let services = |state| health.map_or(0, |health| count_services(health, state));
+    let found = |level| {
+        findings
+            .unwrap_or_default()
+            .iter()
+            .filter(|finding| finding.level == level)
+            .count() as u64
+    };
+    let disconnected = peers.iter().filter(|peer| !peer.connected).count() as u64;
+    let problems = [
+        (
+            HealthState::Failing,
+            services(HealthState::Failing),
+            "service",
+            " with failing requests",
+        ),
+        (HealthState::Failing, found(FindingSeverity::Fault), "fault", ""),
+        (
+            HealthState::Degraded,
+            services(HealthState::Degraded),
+            "service",
+            " degraded",
+        ),
+        (HealthState::Degraded, disconnected, "region", " disconnected"),
+        (HealthState::Degraded, found(FindingSeverity::Warning), "warning", ""),
+    ];
+    let problems: Vec<_> = problems.into_iter().filter(|(_, count, ..)| *count > 0).collect();
+    if let Some((worst, ..)) = problems.first() {
+        let texts = problems
+            .iter()
+            .map(|(_, count, noun, rest)| pluralize(*count, noun) + rest);
+        return (*worst, texts.collect::<Vec<_>>().join(", "));
+    }
+    let unknown = match health {
+        None => "health of services unknown",
+        Some(health) if !list_data_gaps(health).is_empty() => "data is incomplete",
+        Some(_) if services(HealthState::Healthy) == 0 => "no requests measured",
+        Some(_) if findings.is_none() => "requests succeed; checking the region …",
+        Some(_) => return (HealthState::Healthy, "no problems found".to_owned()),
+    };
+    (HealthState::NoData, unknown.to_owned())
+}
+
+fn render_findings(findings: &[&DoctorFinding]) -> Markup {
+    html! {
+        ul.problems {
+            @for finding in findings.iter().take(FINDINGS_MAX) {
+                @let state = if finding.level == FindingSeverity::Fault { HealthState::Failing } else { HealthState::Degraded };
+                li class=(state.class()) {
+                    span.tag { (state.symbol()) " " (finding.name) } " " (finding.seen)
+                    @if !finding.next.is_empty() { p.weak { "next: " code { (finding.next) } } }
+                }
+            }
+        }
+        (page::render_omitted(findings.len(), FINDINGS_MAX, "finding"))
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use mesh::traffic::{TrafficCallee, TrafficEdge};
+    use super::{super::health::tests::build_service_health, *};
 
-    use super::*;
-    use crate::cmd::top::gather::TrafficStats;
+    fn build_health(states: &[HealthState]) -> ServiceHealthList {
+        ServiceHealthList {
+            services: states
+                .iter()
+                .map(|state| build_service_health("pay.shop", *state))
+                .collect(),
+            ..ServiceHealthList::default()
+        }
+    }
 
     #[test]
-    fn failing_services_are_sorted_and_single_failure_is_ignored() {
-        let mut minute = RegionTraffic::default();
-        for (service, failed) in [("pay.shop", 40), ("cart.shop", 1), ("orders.shop", 90)] {
-            let mut measured = TrafficStats::default();
-            measured.counts.times.add_to_bucket(10, 100);
-            measured.counts.failed.insert("503".into(), failed);
-            let edge = TrafficEdge {
-                callee: TrafficCallee::new(service.parse().unwrap(), "", "eu"),
-                caller: TrafficCaller::Account("shop".parse().unwrap(), "web".parse().unwrap()),
-            };
-            minute.edges.insert(edge, measured);
+    fn no_problems_found_needs_complete_and_current_data() {
+        let healthy = build_health(&[HealthState::Healthy, HealthState::NoData]);
+        let summary = summarize_region(Some(&healthy), &[], Some(&[]));
+        assert_eq!(summary, (HealthState::Healthy, "no problems found".to_owned()));
+        let partial = ServiceHealthList {
+            unanswered: vec!["10.0.0.2:15012".into()],
+            ..healthy.clone()
+        };
+        for (state, text) in [
+            summarize_region(None, &[], Some(&[])),
+            summarize_region(Some(&healthy), &[], None),
+            summarize_region(Some(&partial), &[], Some(&[])),
+            summarize_region(Some(&build_health(&[HealthState::NoData])), &[], Some(&[])),
+        ] {
+            assert_eq!(state, HealthState::NoData, "{text}");
         }
-        let names: Vec<_> = find_failing_services(&minute)
-            .into_iter()
-            .map(|(name, _)| name)
-            .collect();
-        assert_eq!(names, ["orders.shop", "pay.shop"]);
-        let shown =
-            render_health_summary("eu", &Status::default(), None, &find_failing_services(&minute)).into_string();
-        assert!(
-            shown.contains("2 services with failing requests") && shown.contains("40.0%"),
-            "{shown}"
-        );
+    }
+
+    #[test]
+    fn headline_counts_failing_services_first_without_waiting_for_doctor() {
+        let health = build_health(&[HealthState::Failing, HealthState::Failing, HealthState::Degraded]);
+        let text = "2 services with failing requests, 1 service degraded, 1 region disconnected";
+        let summary = summarize_region(Some(&health), &[Peer::default()], None);
+        assert_eq!(summary, (HealthState::Failing, text.to_owned()));
     }
 }

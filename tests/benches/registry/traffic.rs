@@ -224,9 +224,10 @@ async fn load_dashboard_page(address: SocketAddr, path: &str) -> anyhow::Result<
         page.contains("services with failing requests"),
         "the page does not show the outage: {page}"
     );
-    Ok((
-        frame,
-        whole,
-        page.len() + style + file("live.js").await? + file("icon.svg").await?,
-    ))
+    let mut bytes = page.len() + style;
+    let vendored = ["vendor/uPlot.min.css", "vendor/uPlot.iife.min.js"];
+    for name in ["live.js", "patch.js", "charts.js", "icon.svg"].iter().chain(&vendored) {
+        bytes += file(name).await?;
+    }
+    Ok((frame, whole, bytes))
 }

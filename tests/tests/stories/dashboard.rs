@@ -6,6 +6,7 @@ mod browser;
 use std::{net::SocketAddr, process::Stdio};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::Request;
 use http_body_util::Full;
 use proto::admin::v1::ReadOptions;
@@ -18,6 +19,8 @@ use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},
 };
+
+use super::drill::run_under_load;
 
 async fn count_drills(admin: &TestOperator) -> usize {
     let read = ReadOptions::default();
@@ -115,18 +118,29 @@ async fn pages_show_traffic_rules_and_registry_state() {
     let web = region.start_client_sidecar(TestSidecarSpec::new("web")).await;
     pay.application.as_ref().unwrap().fail_every_nth(2);
     let dashboard = DashboardProcess::open(region).await;
-    for _ in 0..100 {
-        web.send_get("pay.shop").await.unwrap();
+    run_under_load(&web, async {
+        let problem = [
+            "1 service with failing requests",
+            "pay.shop</a> in <b>west",
+            "✕ errors",
+            "west → west: failing",
+        ];
+        dashboard.wait_for_text("", &problem).await;
+        let service = ["✕ errors", "shop/web", "1 of 1 ready in west", "data-charts"];
+        dashboard.wait_for_text("service/pay.shop?last=1h", &service).await;
+        dashboard
+            .wait_for_text("graph?focus=shop", &["shop/web → pay.shop: failing"])
+            .await;
+        dashboard
+            .wait_for_text("what-if?service=pay.shop", &["1 service would fail"])
+            .await;
+    })
+    .await;
+    for list in ["services?q=pa", "services?view=catalog"] {
+        dashboard
+            .wait_for_text(list, &["1 of 1 shown", "service/pay.shop"])
+            .await;
     }
-    dashboard
-        .wait_for_text("", &["1 service with failing requests", "50.0% failed: 500 50"])
-        .await;
-    dashboard
-        .wait_for_text("service/pay.shop", &["shop/web", "1 of 1 ready in west", "<svg"])
-        .await;
-    dashboard
-        .wait_for_text("services?q=pa", &["1 of 1 shown", "service/pay.shop"])
-        .await;
     dashboard.wait_for_text("service/pey.shop", &["pay.shop"]).await;
     dashboard.wait_for_text("certificates", &["authority"]).await;
 
@@ -138,6 +152,8 @@ async fn pages_show_traffic_rules_and_registry_state() {
     ];
     region.connect_admin().await.apply_objects(&objects).await;
     let page = dashboard.fetch_page("service/pay.shop").await;
+    let sections = ["What clients experience", "Where requests went", "Routing plan"];
+    assert!(sections.map(|title| page.find(title).unwrap()).is_sorted(), "{page}");
     let rules = page.split_once("<h2>Rules").unwrap().1;
     assert_eq!(
         ["shop/own", "shop/all", "shop/other"].map(|name| rules.contains(name)),
@@ -152,6 +168,30 @@ async fn pages_show_traffic_rules_and_registry_state() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn front_page_names_a_service_whose_requests_hang() {
+    let world = TestFederation::start_registry("west", 1).await;
+    let region = world.west_region();
+    let _pay = region.start_workload(TestSidecarSpec::http_server("pay-1")).await;
+    let web = region.start_client_sidecar(TestSidecarSpec::new("web")).await;
+    let dashboard = DashboardProcess::open(region).await;
+    web.wait_until_served_by("pay.shop", "its endpoint", |_| true).await;
+    web.responder_names("pay.shop", 50).await;
+    let hang = |_| {
+        let request = Request::get("/after/600").header("host", "pay.shop");
+        web.send_request(request.body(Full::<Bytes>::default()).unwrap())
+    };
+    let problem = [
+        "1 service with failing requests",
+        "pay.shop</a> in <b>west",
+        "✕ hanging",
+    ];
+    tokio::select! {
+        _ = join_all((0..10).map(hang)) => panic!("the requests ended before the dashboard showed them"),
+        () = dashboard.wait_for_text("", &problem) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn browser_gets_live_updates_and_reaches_every_page() {
     test_support::require!(Tool("chromium"));
     let world = TestFederation::start_registry("west", 1).await;
@@ -162,12 +202,20 @@ async fn browser_gets_live_updates_and_reaches_every_page() {
     let web = region.start_client_sidecar(TestSidecarSpec::new("web")).await;
     let dashboard = DashboardProcess::open(region).await;
     let browser = browser::HeadlessBrowser::open(&dashboard.url).await;
-    browser.wait_for_text("No requests in the last minute").await;
+    browser.wait_for_text("No requests were measured").await;
+    let focus_link = "(window.focused = document.querySelector('section nav a')).focus(), 'done'";
+    browser.wait_for_script_result(focus_link, "done").await;
     pay.application.as_ref().unwrap().fail_every_nth(2);
-    for _ in 0..100 {
-        web.send_get("pay.shop").await.unwrap();
-    }
-    browser.wait_for_text("50.0% failed: 500 50").await;
+    run_under_load(&web, async {
+        browser.wait_for_text("1 service with failing requests").await;
+        browser
+            .wait_for_script_result("`${document.querySelectorAll('canvas').length} charts`", "3 charts")
+            .await;
+    })
+    .await;
+    browser
+        .wait_for_script_result("`${window.focused === document.activeElement}`", "true")
+        .await;
     region
         .connect_admin()
         .await
@@ -178,16 +226,19 @@ async fn browser_gets_live_updates_and_reaches_every_page() {
         ("service/pay.shop", "Versions"),
         ("request/", "(callee)"),
         ("services", "1 of 1 shown"),
+        ("graph", "services and clients shown"),
+        ("what-if", "If west failed now"),
         ("drills", "No drills running"),
         ("tenants", "777"),
         ("certificates", "lose connectivity"),
-        ("region", "only west has ready endpoints"),
+        ("region", "Registry nodes"),
     ] {
         browser.click(link).await;
         browser.wait_for_text(text).await;
     }
     region.first_node().part.kill().await;
     browser.wait_for_text("s old: ").await;
+    browser.wait_for_text("stale: ").await;
     browser.wait_for_text("leader").await;
 }
 
@@ -219,7 +270,13 @@ async fn failover_drill_requires_key_and_origin_and_ends_when_dashboard_exits() 
         "{}",
         started.text()
     );
-    dashboard.wait_for_text("drills", &["End drill-"]).await;
+    dashboard.wait_for_text("", &["◆ Drill"]).await;
+    dashboard.wait_for_text("drills", &["End drill-", "<progress"]).await;
+    let page = dashboard.fetch_page("drills").await;
+    let id = page.split_once(">End ").unwrap().1.split_once('<').unwrap().0;
+    dashboard
+        .wait_for_text(&format!("drills/{id}/report"), &[id, "<style"])
+        .await;
     let pid = i32::try_from(dashboard.process.id().unwrap()).unwrap();
     rustix::process::kill_process(
         rustix::process::Pid::from_raw(pid).unwrap(),

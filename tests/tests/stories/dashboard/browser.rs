@@ -77,7 +77,7 @@ impl HeadlessBrowser {
         }
     }
 
-    async fn wait_for_script_result(&self, script: &str, text: &str) {
+    pub(super) async fn wait_for_script_result(&self, script: &str, text: &str) {
         eventually(&format!("{script} gives {text}"), async || {
             let result = self
                 .call_devtools("Runtime.evaluate", json!({ "expression": script }))
