@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use proto::admin::v1::Objective;
+use proto::admin::v1::{self as pb, Objective};
 use serde::Serialize;
 
 use super::{RequestStats, TrafficEdge, budget::MISSED_MIN};
@@ -15,7 +15,7 @@ use crate::rules::{
 #[doc(hidden)]
 pub use crate::compat::traffic_guard::*;
 
-/// How often a failover drill's SLO guards are evaluated. Proxies report every 5 s, unsynchronized.
+/// How often a client evaluates the SLO guards of a drill that the registry does not judge.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A failover drill with SLO guards is aborted after this long without measurements.
 pub const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,10 +24,14 @@ pub const NO_DATA_TIMEOUT: Duration = Duration::from_secs(30);
 pub const BASELINE_WINDOWS: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)];
 /// Minimum requests needed to evaluate an SLO guard. Lower than for rollouts, because failing endpoints are ejected
 /// after a few requests.
-const REQUESTS_MIN: u64 = 20;
+pub const REQUESTS_MIN: u64 = 20;
 /// A service that already missed an SLO guard before a failover drill aborts the drill only if its miss rate grows, or
 /// its success rate shrinks, by this factor. Smaller changes are noise.
 const DEGRADATION_FACTOR: f64 = 2.0;
+/// The length of [`GuardWindow::Recent`]: two reports of each proxy.
+pub const RECENT_WINDOW: Duration = Duration::from_secs(2);
+/// The miss rate that [`GuardWindow::Recent`] tolerates under any guard. A few seconds say nothing about lower rates.
+const RECENT_MISS_RATE_MIN: f64 = 0.01;
 
 /// Request statistics by service name.
 pub type StatsByService = BTreeMap<String, RequestStats>;
@@ -55,6 +59,86 @@ pub struct GuardBreach {
     pub limit_ms: Option<u128>,
 }
 
+impl GuardBreach {
+    #[must_use]
+    pub fn to_verdict(&self, cause: &str) -> pb::DrillVerdict {
+        pb::DrillVerdict {
+            cause: cause.to_owned(),
+            text: format!("{} violated the guard {}: {}", self.service, self.guard, self.measured),
+            service: self.service.clone(),
+            guard: self.guard.clone(),
+            limit_ms: self.limit_ms.map_or(0, |limit| limit as u64),
+        }
+    }
+}
+
+/// The period that statistics cover, which decides how much evidence a breach needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GuardWindow {
+    /// Since the start of the drill.
+    Whole,
+    /// The last [`RECENT_WINDOW`]. It is evaluated many times, so only a clear violation counts.
+    Recent,
+    /// The finished drill. Every miss counts.
+    Final,
+}
+
+/// The requests during a drill, per service.
+#[derive(Clone, Debug, Default)]
+pub struct DrillStats {
+    pub all: StatsByService,
+    /// The part served outside the evacuated region. It is checked separately, because requests that fall back to that
+    /// region would hide failures elsewhere.
+    outside: StatsByService,
+    evacuated: Option<String>,
+    /// A service that no guard applies to, because the drill makes it fail.
+    exempt: Option<String>,
+}
+
+impl DrillStats {
+    #[must_use]
+    pub fn for_drill(spec: &pb::DrillSpec) -> Self {
+        let scope = spec.evacuate.as_ref().and_then(|evacuation| evacuation.scope.as_ref());
+        Self {
+            evacuated: scope.map(|scope| scope.region.clone()),
+            exempt: spec.fault.as_ref().map(|fault| fault.service.clone()),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the requests that `region` served; an empty one means that no endpoint was found.
+    pub fn add(&mut self, service: &str, region: &str, counts: &RequestStats) {
+        self.all.entry(service.to_owned()).or_default().merge(counts);
+        if !region.is_empty() && self.evacuated.as_ref().is_some_and(|evacuated| evacuated != region) {
+            self.outside.entry(service.to_owned()).or_default().merge(counts);
+        }
+    }
+
+    fn is_guarded(&self, service: &str) -> bool {
+        self.exempt.as_deref() != Some(service)
+    }
+}
+
+/// The guards of `--min-success` and `--max-p99`.
+#[must_use]
+pub fn build_flag_guards(flags: &pb::DrillGuards) -> Vec<DrillGuard> {
+    let mut guards = Vec::new();
+    if flags.min_success > 0.0 {
+        let name = format!("--min-success {}", flags.min_success);
+        guards.push(DrillGuard::for_all_services(name, flags.min_success, None));
+    }
+    if flags.max_p99_ms > 0 {
+        let name = match flags.max_p99_ms {
+            ms @ 0..1_000 => format!("--max-p99 {ms}ms"),
+            ms @ 1_000..10_000 => format!("--max-p99 {:.1}s", ms as f64 / 1e3),
+            ms => format!("--max-p99 {}s", ms / 1_000),
+        };
+        let limit = Duration::from_millis(flags.max_p99_ms);
+        guards.push(DrillGuard::for_all_services(name, 99.0, Some(limit)));
+    }
+    guards
+}
+
 /// Sums the statistics of service graph edges per destination service.
 pub fn sum_by_service<'a>(edges: impl Iterator<Item = (&'a TrafficEdge, &'a RequestStats)>) -> StatsByService {
     let mut services = StatsByService::new();
@@ -74,19 +158,28 @@ pub fn find_breach<'a>(
     since: impl Iterator<Item = (&'a TrafficEdge, &'a RequestStats)> + Clone,
     evacuated: &str,
 ) -> Option<GuardBreach> {
-    evaluate_guards(guards, before, &sum_by_service(since.clone())).or_else(|| {
-        let moved = since.filter(|(edge, _)| !["", evacuated].contains(&&*edge.callee.region));
-        let mut breach = evaluate_guards(guards, before, &sum_by_service(moved))?;
-        breach.measured.insert_str(0, &format!("outside {evacuated}, "));
-        Some(breach)
-    })
+    let mut stats = DrillStats {
+        evacuated: Some(evacuated.to_owned()),
+        ..DrillStats::default()
+    };
+    for (edge, counts) in since {
+        stats.add(&edge.callee.service.to_string(), &edge.callee.region, counts);
+    }
+    find_breach_in(guards, before, &stats, GuardWindow::Whole)
 }
 
-fn evaluate_guards(guards: &[DrillGuard], before: &[StatsByService], since: &StatsByService) -> Option<GuardBreach> {
-    guards.iter().find_map(|guard| {
-        let mut guarded = guard.guarded_services(since);
-        guarded.find_map(|(service, counts)| guard.check_service(service, before, counts))
-    })
+/// Returns the first guard that `stats` violate.
+#[must_use]
+pub fn find_breach_in(
+    guards: &[DrillGuard],
+    before: &[StatsByService],
+    stats: &DrillStats,
+    window: GuardWindow,
+) -> Option<GuardBreach> {
+    let mut breaches = guards
+        .iter()
+        .flat_map(|guard| guard.find_breaches(before, stats, window));
+    breaches.next()
 }
 
 impl From<&Objective> for DrillGuard {
@@ -120,6 +213,52 @@ impl DrillGuard {
         services.filter(|service| self.baseline_miss_ratio(service, before).is_some())
     }
 
+    /// One breach for each service that violates this guard.
+    pub fn find_breaches<'a>(
+        &'a self,
+        before: &'a [StatsByService],
+        stats: &'a DrillStats,
+        window: GuardWindow,
+    ) -> impl Iterator<Item = GuardBreach> + 'a {
+        let services = self.guarded_services(&stats.all);
+        let services = services.filter(|(service, _)| stats.is_guarded(service));
+        services.filter_map(move |(service, counts)| {
+            let breach = self.check_service(service, before, counts, window);
+            let breach = breach.or_else(|| self.check_stall(service, before, counts, window));
+            let mut breach = breach.or_else(|| {
+                // The part outside may be a handful of requests, of which one failure proves nothing.
+                let window = match window {
+                    GuardWindow::Final => GuardWindow::Whole,
+                    other => other,
+                };
+                let (evacuated, counts) = (stats.evacuated.as_ref()?, stats.outside.get(service)?);
+                let mut breach = self.check_service(service, before, counts, window)?;
+                breach.measured.insert_str(0, &format!("outside {evacuated}, "));
+                Some(breach)
+            })?;
+            if window == GuardWindow::Recent {
+                let prefix = format!("in the last {} s, ", RECENT_WINDOW.as_secs());
+                breach.measured.insert_str(0, &prefix);
+            }
+            Some(breach)
+        })
+    }
+
+    /// Describes the service with the highest miss rate, or returns `None` if no guarded service had requests.
+    #[must_use]
+    pub fn describe_worst(&self, stats: &DrillStats) -> Option<String> {
+        let limit = self.promise.limit;
+        let services = self.guarded_services(&stats.all);
+        let services = services.map(|(service, counts)| (service, counts.slo_misses(limit), counts.slo_total(limit)));
+        let (service, misses, total) = services
+            .filter(|(service, _, total)| *total > 0 && stats.is_guarded(service))
+            .max_by(|a, b| (a.1 as f64 / a.2 as f64).total_cmp(&(b.1 as f64 / b.2 as f64)))?;
+        let missed = limit.map_or("failed".to_owned(), |limit| {
+            format!("took longer than {} ms", limit.as_millis())
+        });
+        Some(format!("{service}: {misses} of {total} requests {missed}"))
+    }
+
     fn guarded_services<'a>(
         &self,
         services: &'a StatsByService,
@@ -132,21 +271,51 @@ impl DrillGuard {
 
     /// The service's worst ratio of failed or slow requests before the failover drill, if that violated the SLO guard.
     fn baseline_miss_ratio(&self, service: &str, before: &[StatsByService]) -> Option<f64> {
+        let limit = self.promise.limit;
         let spans = before.iter().filter_map(|span| span.get(service));
-        let spans = spans.filter(|counts| counts.slo_misses(self.promise.limit) >= MISSED_MIN);
-        let parts = spans.map(|counts| counts.slo_misses(self.promise.limit) as f64 / counts.requests().max(1) as f64);
+        let spans = spans.filter(|counts| counts.slo_misses(limit) >= MISSED_MIN);
+        let parts = spans.map(|counts| counts.slo_misses(limit) as f64 / counts.slo_total(limit) as f64);
         parts.reduce(f64::max).filter(|part| *part > 1.0 - self.promise.part)
     }
 
-    fn check_service(&self, service: &str, before: &[StatsByService], counts: &RequestStats) -> Option<GuardBreach> {
+    /// Detects a busy service whose requests all hang. Clients that wait for each response then send no more, so the
+    /// misses may never reach [`MISSED_MIN`].
+    fn check_stall(
+        &self,
+        service: &str,
+        before: &[StatsByService],
+        counts: &RequestStats,
+        window: GuardWindow,
+    ) -> Option<GuardBreach> {
+        let usual = before.last()?.get(service)?;
+        let was_busy = usual.requests() >= REQUESTS_MIN && usual.waiting.overdue == 0;
+        let is_stalled = counts.requests() == 0 && counts.waiting.overdue > 0;
+        let waiting = counts.slo_misses(self.promise.limit);
+        (window == GuardWindow::Recent && was_busy && is_stalled && waiting > 0).then(|| {
+            let measured = format!("no request finished, with {waiting} still without a response");
+            self.build_breach(service, measured)
+        })
+    }
+
+    fn check_service(
+        &self,
+        service: &str,
+        before: &[StatsByService],
+        counts: &RequestStats,
+        window: GuardWindow,
+    ) -> Option<GuardBreach> {
         let SloTarget { part, limit } = self.promise;
-        if counts.slo_misses(limit) < MISSED_MIN {
+        let misses = counts.slo_misses(limit);
+        if misses < if window == GuardWindow::Final { 1 } else { MISSED_MIN } {
             return None;
         }
         let missed = self.baseline_miss_ratio(service, before);
         let part = missed.map_or(part, |missed| {
             (1.0 - missed * DEGRADATION_FACTOR).max((1.0 - missed) / DEGRADATION_FACTOR)
         });
+        if window == GuardWindow::Recent && !is_clear_violation(misses, counts.slo_total(limit), 1.0 - part) {
+            return None;
+        }
         let objectives = RolloutObjectives {
             success: if limit.is_none() { part } else { 0.0 },
             latency: limit.map(|limit| LatencyObjective { part, limit }),
@@ -158,13 +327,25 @@ impl DrillGuard {
         if let Some(missed) = missed {
             measured += &format!(", because {:.1} % failed before the drill", missed * 100.0);
         }
-        Some(GuardBreach {
+        Some(self.build_breach(service, measured))
+    }
+
+    fn build_breach(&self, service: &str, measured: String) -> GuardBreach {
+        GuardBreach {
             guard: self.name.clone(),
             service: service.to_owned(),
             measured,
-            limit_ms: limit.map(|limit| limit.as_millis()),
-        })
+            limit_ms: self.promise.limit.map(|limit| limit.as_millis()),
+        }
     }
+}
+
+/// Whether `misses` exceed twice the `allowed` rate by three standard deviations.
+fn is_clear_violation(misses: u64, total: u64, allowed: f64) -> bool {
+    let rate = (allowed * DEGRADATION_FACTOR).min(f64::midpoint(allowed, 1.0));
+    let rate = rate.clamp(RECENT_MISS_RATE_MIN, 1.0);
+    let expected = rate * total as f64;
+    misses as f64 > expected + 3.0 * (expected * (1.0 - rate)).sqrt()
 }
 
 #[cfg(test)]
@@ -180,6 +361,45 @@ mod tests {
         pay.failed.insert("503".into(), failed);
         cart.times.add_to_bucket(bucket_index(1_000), 1_000_000);
         [("pay.shop".to_owned(), pay), ("cart.shop".to_owned(), cart)].into()
+    }
+
+    fn evaluate_guards(guards: &[DrillGuard], before: &[StatsByService], all: &StatsByService) -> Option<GuardBreach> {
+        let stats = DrillStats {
+            all: all.clone(),
+            ..DrillStats::default()
+        };
+        find_breach_in(guards, before, &stats, GuardWindow::Whole)
+    }
+
+    #[test]
+    fn recent_window_needs_a_clear_violation() {
+        for (part, failed, ends) in [
+            (0.99, 25, false),
+            (0.99, 40, true),
+            (0.9999, 12, false),
+            (0.5, 1_000, true),
+        ] {
+            let stats = DrillStats {
+                all: sample_stats(failed, 0),
+                ..DrillStats::default()
+            };
+            let breach = find_breach_in(&[build_guard(None, part, None)], &[], &stats, GuardWindow::Recent);
+            assert_eq!(breach.is_some(), ends, "{failed} failed, {part} required");
+        }
+    }
+
+    #[test]
+    fn one_hanging_request_breaches_only_if_it_stalls_a_busy_service() {
+        let mut hanging = RequestStats::default();
+        hanging.waiting.ages.record(Duration::from_secs(2));
+        hanging.waiting.overdue = 1;
+        let mut stats = DrillStats::default();
+        stats.add("pay.shop", "us", &hanging);
+        let (guards, busy) = ([build_guard(None, 0.99, None)], [sample_stats(0, 0)]);
+        assert!(find_breach_in(&guards, &busy, &stats, GuardWindow::Recent).is_some());
+        assert_eq!(find_breach_in(&guards, &[], &stats, GuardWindow::Recent), None);
+        stats.add("pay.shop", "us", &busy[0]["pay.shop"]);
+        assert_eq!(find_breach_in(&guards, &busy, &stats, GuardWindow::Recent), None);
     }
 
     fn build_guard(service: Option<&str>, part: f64, limit_ms: Option<u64>) -> DrillGuard {

@@ -1,0 +1,265 @@
+//! The verdict of a drill that ran to its end. It succeeds only with evidence that it took effect and that clients were
+//! served. Deterministic, no I/O.
+
+mod movement;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use proto::admin::v1 as pb;
+
+pub use self::movement::{EvacuationStep, Movement, TRANSITION, find_unmoved};
+use super::{
+    RequestStats,
+    budget::MISSED_MIN,
+    count_failed, count_total,
+    guard::{DrillGuard, DrillStats, GuardBreach, GuardWindow, REQUESTS_MIN, StatsByService},
+};
+
+pub const SUCCEEDED: &str = "SUCCEEDED";
+pub const FAILED: &str = "FAILED";
+pub const INCONCLUSIVE: &str = "INCONCLUSIVE";
+
+/// The success rate that a service needs unless one of its guards allows less.
+const SUCCESS_PERCENT_DEFAULT: f64 = 99.0;
+/// The share of a faulty service's requests that must escape the fault. Proxies keep probing its endpoints.
+const RECOVERED_SHARE: f64 = 0.95;
+
+/// What was measured during a drill.
+#[derive(Clone, Debug)]
+pub struct DrillEvidence<'a> {
+    pub guards: &'a [DrillGuard],
+    pub baseline: &'a [StatsByService],
+    /// Includes the requests that were waiting at the end.
+    pub stats: &'a DrillStats,
+    pub effect: EffectEvidence,
+    /// Clients that the drill may have affected, but that were not measured.
+    pub unmeasured: Option<String>,
+}
+
+/// What shows that a drill took effect.
+#[derive(Clone, Debug)]
+pub enum EffectEvidence {
+    Evacuation(Vec<EvacuationStep>),
+    GatewayOutage {
+        /// Successful requests from or to this region that crossed a region boundary.
+        crossed: u64,
+    },
+    LinkCut {
+        peer: String,
+        /// The link was up before the drill, went down, and stayed down.
+        was_cut: bool,
+        /// Successful requests over a link that should have carried none.
+        leaked: u64,
+    },
+    Fault {
+        service: String,
+        delay: Duration,
+        injected: u64,
+        /// The service's requests in the last seconds of the drill.
+        at_end: RequestStats,
+    },
+}
+
+/// An outcome and its reason.
+pub type DrillJudgment = (&'static str, pb::DrillVerdict);
+
+fn build_judgment(outcome: &'static str, cause: &str, text: String) -> DrillJudgment {
+    let verdict = pb::DrillVerdict {
+        cause: cause.to_owned(),
+        text,
+        ..pb::DrillVerdict::default()
+    };
+    (outcome, verdict)
+}
+
+/// Judges a finished drill. A measured failure outranks missing measurements.
+#[must_use]
+pub fn judge_drill(evidence: &DrillEvidence<'_>) -> DrillJudgment {
+    let unserved = find_unserved(evidence.guards, evidence.baseline, evidence.stats);
+    let failures = |service: &str| evidence.stats.all.get(service).map(|counts| counts.slo_misses(None));
+    if let Some(worst) = unserved.values().max_by_key(|breach| failures(&breach.service)) {
+        let mut verdict = worst.to_verdict("not-served");
+        if worst.guard.is_empty() {
+            verdict.text = format!("{} was not served: {}", worst.service, worst.measured);
+        }
+        verdict.text += &describe_others(unserved.len());
+        return (FAILED, verdict);
+    }
+    let stats = &evidence.stats.all;
+    let judgment = match &evidence.effect {
+        EffectEvidence::Evacuation(steps) => judge_evacuation(steps, stats),
+        EffectEvidence::GatewayOutage { crossed } => judge_gateway_outage(*crossed, stats),
+        EffectEvidence::LinkCut { peer, was_cut, leaked } => judge_link_cut(peer, *was_cut, *leaked, stats),
+        EffectEvidence::Fault {
+            service,
+            delay,
+            injected,
+            at_end,
+        } => judge_fault(service, *injected, has_recovered(at_end, *delay), stats),
+    };
+    match &evidence.unmeasured {
+        Some(unmeasured) if judgment.0 != FAILED => {
+            build_judgment(INCONCLUSIVE, "no-measurements", format!("not measured: {unmeasured}"))
+        }
+        _ => judgment,
+    }
+}
+
+/// The services that violated a guard or the default success rate. In the latter case the breach names no guard.
+#[must_use]
+pub fn find_unserved(
+    guards: &[DrillGuard],
+    baseline: &[StatsByService],
+    stats: &DrillStats,
+) -> BTreeMap<String, GuardBreach> {
+    let default = DrillGuard::for_all_services(String::new(), SUCCESS_PERCENT_DEFAULT, None);
+    let is_lenient = |guard: &DrillGuard| guard.promise.limit.is_none() && guard.promise.part <= default.promise.part;
+    let mut unserved = BTreeMap::new();
+    for guard in guards {
+        // Under a stricter guard or a latency limit, a few misses are noise. The default rate still applies.
+        let window = match is_lenient(guard) {
+            true => GuardWindow::Final,
+            false => GuardWindow::Whole,
+        };
+        for breach in guard.find_breaches(baseline, stats, window) {
+            unserved.entry(breach.service.clone()).or_insert(breach);
+        }
+    }
+    for breach in default.find_breaches(baseline, stats, GuardWindow::Final) {
+        let applies = |guard: &DrillGuard| guard.service.as_ref().is_none_or(|service| *service == breach.service);
+        if !guards.iter().any(|guard| is_lenient(guard) && applies(guard)) {
+            unserved.entry(breach.service.clone()).or_insert(breach);
+        }
+    }
+    unserved
+}
+
+fn describe_others(services: usize) -> String {
+    match services {
+        0 | 1 => String::new(),
+        2 => " (and 1 other service)".to_owned(),
+        _ => format!(" (and {} other services)", services - 1),
+    }
+}
+
+fn describe_requests<'a>(services: impl Iterator<Item = &'a RequestStats>) -> String {
+    let outcomes = services.map(RequestStats::outcomes);
+    let (failed, total) = outcomes.fold((0, 0), |sum, it| (sum.0 + count_failed(&it), sum.1 + count_total(&it)));
+    format!("{failed} of {total} requests failed")
+}
+
+fn count_succeeded(counts: &RequestStats) -> u64 {
+    counts.outcomes().succeeded
+}
+
+fn build_too_few(requests: u64, what: &str) -> DrillJudgment {
+    let text = format!("too few {what}: {requests}, and a verdict needs {REQUESTS_MIN}; repeat the drill under load");
+    build_judgment(INCONCLUSIVE, "no-traffic", text)
+}
+
+fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJudgment {
+    let unmoved = find_unmoved(steps);
+    if let Some((service, evidence)) = unmoved.first_key_value() {
+        let text = format!("{service} {evidence}{}", describe_others(unmoved.len()));
+        let (outcome, mut verdict) = build_judgment(FAILED, "not-moved", text);
+        verdict.service.clone_from(service);
+        return (outcome, verdict);
+    }
+    let mut affected = BTreeMap::<&str, f64>::new();
+    for (service, movement) in steps.iter().flat_map(|step| &step.services) {
+        *affected.entry(service).or_default() += movement.affected;
+    }
+    if !stats.is_empty() && affected.values().all(|requests| *requests < 1.0) {
+        let text = "nothing to move: the evacuated endpoints served none of the measured traffic before the drill";
+        return build_judgment(INCONCLUSIVE, "no-traffic", text.to_owned());
+    }
+    // A service that was already failing violates no guard, but its failures prove nothing either.
+    let served = affected.iter().map(|(service, requests)| {
+        let succeeded = stats.get(*service).map_or(0, count_succeeded);
+        succeeded.min(requests.round() as u64)
+    });
+    let served: u64 = served.sum();
+    let Some(last) = steps.last().filter(|_| served >= REQUESTS_MIN) else {
+        return build_too_few(served, "affected requests were served");
+    };
+    let (sum, asked) = (last.sum(), last.percent);
+    match sum.moved_percent().filter(|_| sum.affected >= MISSED_MIN as f64) {
+        Some(moved) if moved >= f64::from(asked) / 2.0 => {
+            let text = format!(
+                "{moved:.0} % of the traffic moved, and {}",
+                describe_requests(stats.values())
+            );
+            build_judgment(SUCCEEDED, "", text)
+        }
+        _ => {
+            let text = format!("too few requests to tell whether {asked} % moved; repeat the drill for longer");
+            build_judgment(INCONCLUSIVE, "no-traffic", text)
+        }
+    }
+}
+
+fn judge_gateway_outage(crossed: u64, stats: &StatsByService) -> DrillJudgment {
+    if crossed < REQUESTS_MIN {
+        return build_too_few(crossed, "requests crossed regions");
+    }
+    let requests = describe_requests(stats.values());
+    let text = format!("{crossed} requests crossed regions without the gateway, and {requests}");
+    build_judgment(SUCCEEDED, "", text)
+}
+
+fn judge_link_cut(peer: &str, was_cut: bool, leaked: u64, stats: &StatsByService) -> DrillJudgment {
+    if leaked > 0 {
+        let text = format!("{leaked} requests still crossed the link to {peer}");
+        return build_judgment(FAILED, "not-moved", text);
+    }
+    if !was_cut {
+        let text = format!("the link to {peer} was already down, or did not stay down during the drill");
+        return build_judgment(INCONCLUSIVE, "no-effect", text);
+    }
+    let served = stats.values().map(count_succeeded).sum();
+    if served < REQUESTS_MIN {
+        return build_too_few(served, "requests were served");
+    }
+    let text = format!("the link to {peer} was down, and {}", describe_requests(stats.values()));
+    build_judgment(SUCCEEDED, "", text)
+}
+
+/// Whether nearly all of a faulty service's last requests were neither failed nor delayed.
+fn has_recovered(at_end: &RequestStats, delay: Duration) -> bool {
+    // Just below the delay, because the histogram bucket that contains a limit does not count as slower.
+    let slow = (!delay.is_zero()).then(|| at_end.slo_misses(Some(delay.mul_f64(0.9))));
+    let (misses, total) = (at_end.slo_misses(None).max(slow.unwrap_or(0)), at_end.slo_total(None));
+    total >= MISSED_MIN && misses as f64 <= (1.0 - RECOVERED_SHARE) * total as f64
+}
+
+fn judge_fault(target: &str, injected: u64, has_recovered: bool, stats: &StatsByService) -> DrillJudgment {
+    if injected == 0 {
+        let text =
+            format!("no fault was injected: {target} got no requests in this region, or its proxies are too old");
+        return build_judgment(INCONCLUSIVE, "no-effect", text);
+    }
+    let others = || stats.iter().filter(|(service, _)| *service != target).map(|(_, it)| it);
+    let others_served: u64 = others().map(count_succeeded).sum();
+    let requests = others_served + stats.get(target).map_or(0, |counts| counts.slo_total(None));
+    if requests < REQUESTS_MIN {
+        return build_too_few(requests, "requests were measured");
+    }
+    let fared = format!(
+        "{injected} faults were injected into {target}; for its clients {}, and at the end they were {}",
+        describe_requests(stats.get(target).into_iter()),
+        if has_recovered { "served" } else { "still affected" }
+    );
+    if others_served > 0 {
+        let text = format!("{fared}; for other services {}", describe_requests(others()));
+        return build_judgment(SUCCEEDED, "", text);
+    }
+    if has_recovered {
+        return build_judgment(SUCCEEDED, "", fared);
+    }
+    let (outcome, mut verdict) = build_judgment(FAILED, "not-served", fared);
+    target.clone_into(&mut verdict.service);
+    (outcome, verdict)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,243 @@
+use mesh::traffic::{bucket_index, count_total};
+use prost::Message;
+use proto::{
+    federation::v1::{DrillTrafficReport, ServiceLoad, TrafficWindow, ZoneRequests},
+    registry::v1::Traffic,
+};
+
+use super::{measurements::STORED_BYTES_MAX, *};
+
+const PAY: &str = "pay.shop";
+const STARTED_AT_MS: i64 = 1_000_000;
+
+fn build_traffic(region: &str, requests: u32, failed: u32) -> Traffic {
+    Traffic {
+        service: PAY.to_owned(),
+        region: region.to_owned(),
+        classes: vec![bucket_index(1_000).into()],
+        counts: vec![requests],
+        failed: [("503".to_owned(), failed)].into(),
+        ..Traffic::default()
+    }
+}
+
+fn build_report(source: u64, traffic: Vec<Traffic>) -> DrillTrafficReport {
+    DrillTrafficReport {
+        source,
+        traffic,
+        ..DrillTrafficReport::default()
+    }
+}
+
+/// An evacuation of `eu` with `--min-success 99`. Before it, `eu` served its own clients.
+struct TestDrill {
+    run: pb::DrillRun,
+    monitor: DrillMonitor,
+    now_ms: u64,
+}
+
+impl TestDrill {
+    fn new(seconds: i64, steps: &[u32]) -> Self {
+        let flags = pb::DrillGuards {
+            min_success: 99.0,
+            ..pb::DrillGuards::default()
+        };
+        let mut monitor = DrillMonitor {
+            guards: Some(build_flag_guards(&flags)),
+            ..DrillMonitor::default()
+        };
+        monitor.tally.scoped.insert(PAY.to_owned());
+        let evacuation = pb::Evacuation {
+            scope: Some(pb::EndpointScope {
+                region: "eu".to_owned(),
+                ..pb::EndpointScope::default()
+            }),
+            steps: steps.to_vec(),
+            drain: false,
+        };
+        let run = pb::DrillRun {
+            origin: "eu".to_owned(),
+            started_at_ms: STARTED_AT_MS,
+            ends_at_ms: STARTED_AT_MS + seconds * 1_000,
+            percent: 100,
+            spec: Some(pb::DrillSpec {
+                evacuate: Some(evacuation),
+                guards: Some(flags),
+                ..pb::DrillSpec::default()
+            }),
+            ..pb::DrillRun::default()
+        };
+        Self {
+            run,
+            monitor,
+            now_ms: 0,
+        }
+    }
+
+    /// Polls a second later, and gets one report from each listed region.
+    fn poll(&mut self, reports: Vec<(&str, DrillTrafficReport)>) -> Option<pb::DrillVerdict> {
+        self.now_ms += 1_000;
+        let answers = reports.into_iter().map(|(region, mut report)| {
+            report.age_ms = self.now_ms;
+            if self.now_ms == 1_000 {
+                let traffic = vec![build_traffic(region, 1_000, 0)];
+                report.baseline = vec![TrafficWindow { traffic }; 2];
+            }
+            let answer = DrillTrafficAnswer {
+                reports: vec![report],
+                ..DrillTrafficAnswer::default()
+            };
+            (region.to_owned(), answer)
+        });
+        let answers: Vec<_> = answers.collect();
+        self.monitor
+            .add_answers(&self.run, self.now_ms, &answers, !answers.is_empty())
+    }
+
+    fn poll_own(&mut self, traffic: Vec<Traffic>) -> Option<pb::DrillVerdict> {
+        self.poll(vec![("eu", build_report(1, traffic))])
+    }
+
+    /// Ends the drill, and returns its outcome and cause.
+    fn end(&mut self) -> String {
+        self.run.ended_at_ms = STARTED_AT_MS + self.now_ms as i64;
+        let (outcome, verdict) = self.monitor.verdict(&self.run);
+        format!("{outcome} {}", verdict.cause).trim().to_owned()
+    }
+
+    fn count_requests(&self) -> u64 {
+        count_total(&self.monitor.measurements(&self.run).outcomes.unwrap())
+    }
+}
+
+#[test]
+fn evacuation_is_judged_by_the_share_that_left_the_region() {
+    for (moved, expected) in [(100, "SUCCEEDED"), (22, "FAILED not-moved"), (0, "FAILED not-moved")] {
+        let mut drill = TestDrill::new(10, &[]);
+        for _ in 0..10 {
+            let own = vec![build_traffic("us", moved, 0), build_traffic("eu", 100 - moved, 0)];
+            // The peer's clients never used `eu`, so they must not count as moved.
+            let peer = vec![build_traffic("us", 5_000, 0)];
+            assert_eq!(
+                drill.poll(vec![("eu", build_report(1, own)), ("us", build_report(2, peer))]),
+                None
+            );
+        }
+        assert_eq!(drill.end(), expected);
+        let measured = drill.monitor.measurements(&drill.run);
+        assert_eq!(measured.moved_percent.map(f64::round), Some(f64::from(moved)));
+        assert_eq!(measured.shift_ms, (moved == 100).then_some(1_000));
+        assert_eq!((drill.count_requests(), measured.series.len()), (51_000, 10));
+    }
+}
+
+#[test]
+fn each_step_is_judged_by_its_own_requests() {
+    for (first, second, expected) in [(50, 100, "SUCCEEDED"), (50, 50, "FAILED not-moved")] {
+        let mut drill = TestDrill::new(20, &[50, 100]);
+        for moved in [[first; 10], [second; 10]].concat() {
+            drill.poll_own(vec![build_traffic("us", moved, 0), build_traffic("eu", 100 - moved, 0)]);
+        }
+        assert_eq!(drill.end(), expected);
+    }
+}
+
+#[test]
+fn zone_evacuation_is_judged_by_the_load_of_its_endpoints() {
+    for (stayed, expected) in [(0, "SUCCEEDED"), (39, "FAILED not-moved")] {
+        let mut drill = TestDrill::new(10, &[]);
+        let evacuation = drill.run.spec.as_mut().unwrap().evacuate.as_mut().unwrap();
+        evacuation.scope.as_mut().unwrap().zone = "a".to_owned();
+        let region = drill.monitor.tally.regions.entry("eu".to_owned()).or_default();
+        region.set_loads(&[ServiceLoad {
+            service: PAY.to_owned(),
+            requests_per_second: 100.0,
+            evacuated_rps: 50.0,
+            ..ServiceLoad::default()
+        }]);
+        let mut report = build_report(1, vec![build_traffic("eu", 100, 0)]);
+        for (zone, requests) in [("a", stayed), ("b", 100 - stayed)] {
+            report.inbound.push(ZoneRequests {
+                service: PAY.to_owned(),
+                zone: zone.to_owned(),
+                requests,
+                ..ZoneRequests::default()
+            });
+        }
+        for _ in 0..10 {
+            drill.poll(vec![("eu", report.clone())]);
+        }
+        assert_eq!(drill.end(), expected);
+    }
+}
+
+#[test]
+fn hanging_requests_of_a_peer_end_a_long_drill_at_once() {
+    let mut drill = TestDrill::new(3_600, &[]);
+    for second in 0..600 {
+        let failed = if second % 50 == 49 { 3 } else { 0 };
+        assert_eq!(drill.poll_own(vec![build_traffic("us", 100, failed)]), None);
+    }
+    let mut hanging = build_report(2, Vec::new());
+    hanging.waiting.push(Traffic {
+        waiting_classes: vec![bucket_index(2_000_000).into()],
+        waiting_counts: vec![40],
+        overdue: 40,
+        ..build_traffic("us", 0, 0)
+    });
+    let verdict = drill.poll(vec![("us", hanging)]).unwrap();
+    assert_eq!((&*verdict.cause, &*verdict.service), ("breach", PAY));
+    let measured = drill.monitor.measurements(&drill.run);
+    assert_eq!(measured.guards[0].state, "breached");
+    assert!((60..=120).contains(&measured.series.len()), "{}", measured.series.len());
+    assert_eq!(measured.series[9].regions["us"].round(), 100.0);
+}
+
+#[test]
+fn guarded_drill_ends_without_measurements() {
+    let mut drill = TestDrill::new(300, &[]);
+    let verdict = (0..40).find_map(|_| drill.poll(Vec::new())).unwrap();
+    assert_eq!((&*verdict.cause, drill.now_ms), ("no-measurements", 32_000));
+}
+
+#[test]
+fn silent_peer_is_listed_and_decides_only_if_relevant() {
+    for (is_relevant, expected) in [(true, "INCONCLUSIVE no-measurements"), (false, "SUCCEEDED")] {
+        let mut drill = TestDrill::new(1, &[]);
+        let peer = drill.monitor.tally.regions.entry("us".to_owned()).or_default();
+        peer.is_relevant = is_relevant;
+        drill.poll_own(vec![build_traffic("us", 100, 0)]);
+        assert_eq!(drill.end(), expected);
+        assert_eq!(drill.monitor.measurements(&drill.run).missing.len(), 1);
+    }
+}
+
+#[test]
+fn new_leader_neither_loses_nor_doubles_the_counts_of_2000_services() {
+    let build_full = |source, requests| {
+        let traffic = (0..2_000).map(|number| Traffic {
+            service: format!("service-{number}.shop"),
+            ..build_traffic("us", requests, if source == 1 && number == 1_999 { 4 } else { 0 })
+        });
+        let mut report = build_report(source, traffic.collect());
+        report.is_full = true;
+        ("eu", report)
+    };
+    let mut drill = TestDrill::new(10, &[]);
+    drill.poll(vec![build_full(1, 10), build_full(2, 10)]);
+    drill.poll(vec![build_full(1, 10), build_full(2, 20)]);
+    let checkpoint = drill.monitor.checkpoint();
+    assert!(checkpoint.len() <= STORED_BYTES_MAX, "{}", checkpoint.len());
+    drill.monitor = DrillMonitor::resume(&checkpoint).unwrap();
+    assert_eq!(drill.count_requests(), 60_000);
+    // Node 1 died with the only failures.
+    drill.poll(vec![build_full(2, 30)]);
+    assert_eq!((drill.count_requests(), &*drill.end()), (80_000, "FAILED not-served"));
+    let measured = drill.monitor.measurements(&drill.run);
+    assert!(measured.encoded_len() <= STORED_BYTES_MAX);
+    assert_eq!(
+        (&*measured.services[0].service, measured.services_omitted),
+        ("service-1999.shop", 1_950)
+    );
+    assert!(DrillMonitor::resume(&[]).is_none());
+}
