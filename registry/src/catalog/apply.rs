@@ -3,6 +3,7 @@
 
 mod account;
 mod drill;
+mod drill_run;
 mod export;
 mod finding;
 mod import;
@@ -202,6 +203,8 @@ impl BatchTransaction<'_> {
             CatalogCommand::ChangeObject(change) => self.change_object(change),
             CatalogCommand::ImportObjects { peer, objects, removed } => self.import_objects(peer, objects, removed),
             CatalogCommand::AdoptWorkload(lease) => Ok(self.grant_legacy_workload(lease)),
+            CatalogCommand::PutDrillRun { id, expected, run } => self.put_drill_run(id, *expected, run),
+            CatalogCommand::LeaseDrillRun { id, lease, ends_at } => self.lease_drill_run(id, *lease, *ends_at),
         }
     }
 

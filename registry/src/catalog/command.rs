@@ -11,16 +11,16 @@ use mesh::{
     identity::{TrustBundle, TrustDomain},
     model::{
         ConfigObject, Cursor, Endpoint, EndpointId, EndpointState, Export, ExportAudience, Gateway, GatewayId,
-        ImportPolicy, Incarnation, Namespace, NodeId, ObjectId, OverrideId, RegionId, Service, ServiceAccount,
-        ServiceName, Tenant, TenantId, Timestamp, TrafficOverride, WorkloadId,
+        ImportPolicy, Incarnation, Namespace, NodeId, ObjectId, OverrideId, RegionId, Revision, Service,
+        ServiceAccount, ServiceName, Tenant, TenantId, Timestamp, TrafficOverride, WorkloadId,
     },
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, GatewayLease, LeaseHolderId, ObjectChange,
-    RotateStep, WorkloadAccount, WorkloadLease,
+    AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunState, GatewayLease,
+    LeaseHolderId, ObjectChange, RotateStep, WorkloadAccount, WorkloadLease,
 };
 
 /// A change to the catalog, replicated through Raft. Each `epoch` is the one that [`CommandReply::Attached`] returned.
@@ -169,6 +169,19 @@ pub enum CatalogCommand {
     },
     /// Grants a workload the services that it declares. For workloads that were stopped during the upgrade from release 0.1.0.
     AdoptWorkload(Arc<WorkloadLease>),
+    /// Stores a drill that the registry runs, and drops the oldest reports.
+    PutDrillRun {
+        id: OverrideId,
+        /// Compare-and-swap: the revision of the stored record, or `None` for a new drill.
+        expected: Option<Revision>,
+        run: Box<DrillRunState>,
+    },
+    /// Grants or extends the lease of an active drill, up to `ends_at`. Rejected once the lease has expired.
+    LeaseDrillRun {
+        id: OverrideId,
+        lease: Duration,
+        ends_at: Timestamp,
+    },
 }
 
 /// SHA-256 of a token's secret: the secret itself is never stored.

@@ -7,6 +7,7 @@
 //! - 4: account permissions.
 //! - 5: objects.
 //! - 6: records over 128 KiB, log entries over 1 MiB, objects over 64 KiB.
+//! - 7: drills that the registry runs, and their reports.
 
 use mesh::model::Timestamp;
 
@@ -14,7 +15,7 @@ use super::{CatalogCommand, CatalogState};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 6;
+pub const LEVEL: u32 = 7;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
@@ -71,8 +72,10 @@ impl CatalogCommand {
             Self::RaiseLevel(_) => 1,
             Self::ChangeExport { .. } | Self::RemoveService(_) | Self::SetMaintenance { .. } => 3,
             Self::SetAccount { .. } => 4,
-            Self::Together(_) | Self::ChangeObject(_) | Self::ImportObjects { .. } => 5,
+            Self::Together(commands) => commands.iter().map(Self::level).fold(5, u32::max),
+            Self::ChangeObject(_) | Self::ImportObjects { .. } => 5,
             Self::AdoptWorkload(_) => 6,
+            Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => 7,
         }
     }
 }

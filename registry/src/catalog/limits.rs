@@ -110,6 +110,7 @@ fn may_grow_records(state: &CatalogState, command: &CatalogCommand) -> bool {
         | CatalogCommand::PutPeerStatus { .. }
         | CatalogCommand::Checkpoint(_)
         | CatalogCommand::AllocateNode
+        | CatalogCommand::LeaseDrillRun { .. }
         | CatalogCommand::Sweep => false,
         CatalogCommand::Import { .. } | CatalogCommand::ImportObjects { .. } => !state.has_large_records(),
         CatalogCommand::AttachWorkload(lease) => !state.has_large_records() || lease.services.iter().any(adds_port),

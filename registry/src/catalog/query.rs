@@ -125,6 +125,15 @@ impl CatalogState {
         self.objects.get(id)
     }
 
+    /// The objects of one kind that have not been removed, without scanning the other kinds.
+    pub fn objects_of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = ConfigObject> + 'a {
+        // The name "0" sorts before every other name.
+        let first = || ObjectId::new(kind, "0".parse().ok()?, "0", "0".parse().ok()?).ok();
+        let objects = first().into_iter().flat_map(|first| self.objects.range(first..));
+        let objects = objects.take_while(move |(id, _)| id.kind() == kind);
+        objects.filter_map(|(id, history)| history.object(id))
+    }
+
     /// Number of present (or removed) objects of a region.
     pub(super) fn object_count(&self, region: &RegionId, is_present: bool) -> usize {
         let histories = self.objects.iter().filter(|(id, _)| id.region() == region);

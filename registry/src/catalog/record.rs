@@ -133,6 +133,8 @@ impl CatalogState {
             RecordKey::Account(account) => encode_value(out, self.accounts.get(account)?),
             RecordKey::Object(id) => encode_value(out, self.objects.get(id)?),
             RecordKey::UpgradedAt => encode_value(out, self.upgraded_at.as_ref()?),
+            RecordKey::DrillRun(id) => encode_value(out, self.drill_runs.get(id)?),
+            RecordKey::DrillLease(id) => encode_value(out, self.drill_leases.get(id)?),
             RecordKey::Retired(key) => Some([&out[..], &self.retired.get(key)?[..]].concat()),
         }
     }
@@ -178,6 +180,8 @@ impl CatalogState {
             map_record_keys(&self.accounts, RecordKey::Account),
             map_record_keys(&self.objects, RecordKey::Object),
             single(RecordKey::UpgradedAt),
+            map_record_keys(&self.drill_runs, RecordKey::DrillRun),
+            map_record_keys(&self.drill_leases, RecordKey::DrillLease),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
         kinds.into_iter().flatten()
@@ -251,6 +255,10 @@ impl CatalogState {
             RecordKey::Account(account) => decode_into_map(&mut self.accounts, account, key, bytes)?,
             RecordKey::Object(id) => decode_into_map(&mut self.objects, id, key, bytes)?,
             RecordKey::UpgradedAt => self.upgraded_at = Some(decode_value(key, bytes)?),
+            RecordKey::DrillRun(id) => decode_into_map(&mut self.drill_runs, id, key, bytes)?,
+            RecordKey::DrillLease(id) => {
+                self.drill_leases.insert(id, decode_value(key, bytes)?);
+            }
             RecordKey::Retired(key) => {
                 self.retired.insert(key, bytes.into());
             }

@@ -50,6 +50,8 @@ pub(super) enum RecordKey {
     Account(WorkloadAccount),
     Object(ObjectId),
     UpgradedAt,
+    DrillRun(OverrideId),
+    DrillLease(OverrideId),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -113,6 +115,8 @@ impl RecordKey {
             Self::Account(WorkloadAccount { namespace, name }) => join_key_parts(29, &[namespace, name]),
             Self::Object(id) => join_key_parts(30, &[&id.kind(), id.namespace(), &id.name(), id.region()]),
             Self::UpgradedAt => vec![31],
+            Self::DrillRun(id) => join_key_parts(32, &[id]),
+            Self::DrillLease(id) => join_key_parts(33, &[id]),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -162,6 +166,8 @@ impl RecordKey {
                 Self::Object(ObjectId::new(kind, namespace, name, part()?.parse().ok()?).ok()?)
             }
             31 => Self::UpgradedAt,
+            32 => Self::DrillRun(part()?.parse().ok()?),
+            33 => Self::DrillLease(part()?.parse().ok()?),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

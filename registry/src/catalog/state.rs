@@ -13,9 +13,9 @@ use mesh::{
 };
 
 use super::{
-    AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, FailoverDrill,
-    GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition, TokenDigest, TokenRecord,
-    WorkloadAccount, WorkloadLeaseRecord,
+    AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
+    FailoverDrill, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition, TokenDigest,
+    TokenRecord, WorkloadAccount, WorkloadLeaseRecord,
     digest::{CatalogDigests, RejectedImports},
     entry::RegionMetadata,
     record_key::RecordKey,
@@ -56,6 +56,9 @@ pub struct CatalogState {
     pub(super) objects: OrdMap<ObjectId, Arc<ObjectHistory>>,
     /// When the region was upgraded from release 0.1.0, if it was.
     pub(super) upgraded_at: Option<Timestamp>,
+    pub(super) drill_runs: OrdMap<OverrideId, Arc<DrillRunRecord>>,
+    /// When each active drill of `drill_runs` expires.
+    pub(super) drill_leases: OrdMap<OverrideId, Timestamp>,
     /// Encoded records of release 0.1.0's quota leases, by key. Kept at level 2 for snapshots that nodes of that release install.
     pub(super) retired: OrdMap<Vec<u8>, Arc<[u8]>>,
     /// This field and the following ones are derived, not stored.

@@ -2,8 +2,8 @@
 //! Deterministic, no I/O.
 
 use super::{
-    CatalogCommand, CommandRejection, CommandReply, DivergenceSubject, LeaseHolderId, RotateStep, RotationStage,
-    TokenGrant, digest::DigestCategory,
+    CatalogCommand, CommandRejection, CommandReply, DivergenceSubject, DrillPhase, LeaseHolderId, RotateStep,
+    RotationStage, TokenGrant, digest::DigestCategory,
 };
 use crate::tags::tags;
 
@@ -49,6 +49,16 @@ tags!(CatalogCommand {
     37 => ChangeObject(change),
     38 => ImportObjects { peer, objects, removed },
     39 => AdoptWorkload(lease),
+    40 => PutDrillRun { id, expected, run },
+    41 => LeaseDrillRun { id, lease, ends_at },
+});
+
+tags!(DrillPhase {
+    0 => Preparing,
+    1 => InEffect,
+    2 => Settling,
+    3 => Finished,
+    4 => NotStarted,
 });
 
 tags!(LeaseHolderId {

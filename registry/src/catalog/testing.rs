@@ -300,6 +300,18 @@ pub(crate) fn build_drill(name: &str, region: &str, origin: &str) -> FailoverDri
     }
 }
 
+pub(crate) fn build_drill_run(phase: super::DrillPhase, target: &str) -> super::DrillRunState {
+    super::DrillRunState {
+        phase,
+        target: target.to_owned(),
+        proves: None,
+        schedule: None,
+        term: 3,
+        report: b"\x0a\x02d1".to_vec(),
+        checkpoint: vec![1, 2],
+    }
+}
+
 pub(crate) fn region_trust_domain(region: &str) -> TrustDomain {
     parse_id(&format!("{region}.test"))
 }

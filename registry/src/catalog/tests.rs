@@ -2,6 +2,7 @@
 
 mod accounts;
 mod digests;
+mod drill_runs;
 pub(crate) mod golden;
 mod leases;
 mod objects;

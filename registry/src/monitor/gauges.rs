@@ -7,13 +7,13 @@ use std::{
 };
 
 use mesh::{
-    model::{EndpointState, OverrideId, RegionId, Timestamp},
+    model::{EndpointState, RegionId, Timestamp},
     ops::MetricsRegistry,
     runtime::clock,
 };
 use tokio::time::Instant;
 
-use crate::{catalog::CatalogState, context::NodeContext, machine::delayed_interval};
+use crate::{catalog::CatalogState, context::NodeContext, drill, machine::delayed_interval};
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,8 +21,8 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct GaugeUpdater {
     parts: Arc<NodeContext>,
     metrics: MetricsRegistry,
-    /// Active failover drills, with the time that this node first saw each.
-    drills: BTreeMap<OverrideId, Instant>,
+    /// The IDs of the running drills, with the time that this node first saw each.
+    drills: BTreeMap<String, Instant>,
     /// Every peer seen since startup. Gauges cannot be unregistered, so those of removed peers are set to 0.
     known_peers: BTreeSet<RegionId>,
 }
@@ -91,7 +91,17 @@ impl GaugeUpdater {
     }
 
     fn update_drill_gauges(&mut self, state: &CatalogState, now: Timestamp) {
-        let running: Vec<OverrideId> = state.overrides(now).map(|order| order.id.clone()).collect();
+        let mut active = drill::list_active_drills(state, now);
+        let evacuations = active.extract_if(.., |it| it.kind == drill::EVACUATION_KIND).count();
+        self.parts.metrics.evacuations.set(evacuations as f64);
+        for region in self.known_peers.iter().chain([&self.parts.config.region]) {
+            let name = "isthmus_registry_region_proven_timestamp_seconds";
+            let help = "when a full evacuation of the region last succeeded in a drill of this region, unix seconds; 0 = never";
+            let proven_at_ms = state.drill_proof(region).map_or(0, |(_, record)| record.updated_at.0);
+            let gauge = self.metrics.gauge(name, help, &[("region", region.as_str())]);
+            gauge.set(proven_at_ms as f64 / 1e3);
+        }
+        let running: Vec<_> = active.into_iter().map(|drill| drill.id).collect();
         self.drills.retain(|id, _| running.contains(id));
         for id in running {
             self.drills.entry(id).or_insert_with(clock::now);

@@ -118,6 +118,8 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         | CatalogCommand::StartDrill(_)
         | CatalogCommand::RenewDrill(_)
         | CatalogCommand::EndDrill(_)
+        | CatalogCommand::PutDrillRun { .. }
+        | CatalogCommand::LeaseDrillRun { .. }
         | CatalogCommand::Init { .. }
         | CatalogCommand::RemoveExport(_)
         | CatalogCommand::ChangeExport { .. }

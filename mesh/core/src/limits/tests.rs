@@ -3,7 +3,7 @@ use std::{fs, path::Path};
 use super::*;
 
 /// Limits that are private constants in other files, as (name on the reference page, file, constant).
-const CONSTANTS: [(&str, &str, &str); 21] = [
+const CONSTANTS: [(&str, &str, &str); 24] = [
     ("name-length", "mesh/core/src/names/id.rs", "LABEL_BYTES_MAX"),
     (
         "regex-length",
@@ -59,7 +59,18 @@ const CONSTANTS: [(&str, &str, &str); 21] = [
     ("token-size", "mesh/src/identity/token.rs", "TOKEN_BYTES_MAX"),
     ("csr-size", "registry/src/api/certificate.rs", "CSR_BYTES_MAX"),
     ("peer-addresses", "registry/src/federation/export.rs", "ADDRESSES_MAX"),
-    ("drill-reason", "registry/src/api/admin/drills.rs", "REASON_CHARS_MAX"),
+    ("drill-reason", "registry/src/drill/validate.rs", "REASON_CHARS_MAX"),
+    ("drill-steps", "mesh/core/src/rules/isthmus/drill.rs", "STEPS_MAX"),
+    (
+        "running-drills",
+        "registry/src/catalog/drill_run.rs",
+        "RUNNING_DRILLS_MAX",
+    ),
+    (
+        "drill-reports",
+        "registry/src/catalog/drill_run.rs",
+        "DRILL_REPORTS_MAX",
+    ),
     ("admin-request-size", "mesh/src/net/grpc.rs", "MESSAGE_BYTES_MAX"),
 ];
 

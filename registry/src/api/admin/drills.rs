@@ -1,87 +1,86 @@
-//! Failover drills. A drill is a leased routing override, so it ends in all regions if its client stops renewing it.
-
-use std::{collections::BTreeMap, time::Duration};
+//! Starts drills that their client judges, and renews, ends and lists drills of every kind. Such a drill is a leased
+//! traffic override, so it ends in all regions if its client stops renewing it.
 
 use mesh::{
-    model::{OverrideId, RegionId, TrafficOverride},
-    route,
+    model::{OverrideId, RegionId},
+    rules::drill::drill_length,
 };
 use proto::admin::v1 as pb;
 
-use super::{AdminHandler, catalogue::is_endpoint_reachable, lookup, saturate_to_u64};
+use super::AdminHandler;
 use crate::{
     api::fields::invalid_field,
-    catalog::{CatalogCommand, CatalogState, CommandReply, FailoverDrill},
+    catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply},
     context::ApiResult,
+    drill,
     error::{RegistryApiError, check_parsed_field},
 };
-
-/// Lease TTL of a failover drill. If the operator's CLI dies, the drill ends within this time.
-const LEASE: Duration = Duration::from_secs(10);
-const DURATION_DEFAULT: Duration = Duration::from_secs(300);
-const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
-const REASON_CHARS_MAX: usize = 200;
-/// Maximum number of services listed in a capacity error.
-const NAMED_MAX: usize = 20;
 
 impl AdminHandler {
     pub(crate) async fn start_drill(&self, request: pb::StartDrillRequest) -> ApiResult<pb::Drill> {
         let region: RegionId = check_parsed_field("region", request.region.parse())?;
         let percent = match request.percent {
             0 => 100,
-            percent => u8::try_from(percent).unwrap_or(u8::MAX),
+            percent @ 1..=100 => percent,
+            _ => return Err(invalid_field("percent", "must be 1 to 100")),
         };
-        if percent > 100 {
-            return Err(invalid_field("percent", "must be 1 to 100"));
-        }
-        let length = match request.for_seconds {
-            0 => DURATION_DEFAULT,
-            seconds => Duration::from_secs(seconds),
+        let evacuation = pb::Evacuation {
+            scope: Some(pb::EndpointScope {
+                region: request.region,
+                ..pb::EndpointScope::default()
+            }),
+            steps: vec![percent],
+            drain: false,
         };
-        if length > DURATION_MAX {
-            return Err(invalid_field(
-                "for_seconds",
-                format!("exceeds {} (a day)", DURATION_MAX.as_secs()),
-            ));
-        }
+        let mut spec = pb::DrillSpec {
+            evacuate: Some(evacuation),
+            for_seconds: request.for_seconds,
+            reason: request.reason,
+            force: request.force,
+            ..pb::DrillSpec::default()
+        };
         let state = self.latest_state().await?;
-        let own = &self.parts.config.region;
-        if region != *own {
-            lookup::require_peer(&state, &region)?;
-        }
-        if !request.force {
-            self.check_evacuation(&state, &region, percent).await?;
-        }
-        let now = self.parts.now();
-        let ends_at = now.plus(length);
-        let id = format!("drill-{:08x}", fastrand::u32(..));
-        let order = TrafficOverride {
-            id: check_parsed_field("id", id.parse())?,
-            region,
-            percent,
-            expires_at: now.plus(LEASE).min(ends_at),
-            origin: own.clone(),
-            reason: request.reason.chars().take(REASON_CHARS_MAX).collect(),
-        };
-        let drill = FailoverDrill {
-            order,
-            ends_at,
-            lease: LEASE,
-        };
-        self.commit_drill(CatalogCommand::StartDrill(drill)).await
+        drill::check_drill(&self.parts, &state, &mut spec).await?;
+        let (id, own) = (drill::generate_drill_id("drill"), &self.parts.config.region);
+        let ends_at = self.parts.now().plus(drill_length(&spec));
+        let order = drill::build_override(id, (region, percent), own, &spec.reason, ends_at);
+        self.commit_drill(CatalogCommand::StartDrill(order)).await
     }
 
     pub(crate) async fn renew_drill(&self, request: pb::RenewDrillRequest) -> ApiResult<pb::Drill> {
-        self.commit_drill(CatalogCommand::RenewDrill(check_parsed_field(
-            "id",
-            request.id.parse(),
-        )?))
-        .await
+        let id: OverrideId = check_parsed_field("id", request.id.parse())?;
+        if self.is_drill_run(&id).await? {
+            return drill::renew_run(&self.parts, &id).await;
+        }
+        self.commit_drill(CatalogCommand::RenewDrill(id)).await
     }
 
     pub(crate) async fn end_drill(&self, request: pb::EndDrillRequest) -> ApiResult<pb::Committed> {
         let id: OverrideId = check_parsed_field("id", request.id.parse())?;
-        self.commit(CatalogCommand::EndDrill(id)).await
+        if !self.is_drill_run(&id).await? {
+            return self.commit(CatalogCommand::EndDrill(id)).await;
+        }
+        let revision = drill::end_run(&self.parts, &id, &self.operator).await?;
+        let mut position = self.read_position(&self.parts.replica.state(), self.parts.replica.position(), true);
+        position.revision = revision.0;
+        let position = Some(position);
+        Ok(pb::Committed { position })
+    }
+
+    /// Whether the registry runs this drill. Fails if a peer does.
+    async fn is_drill_run(&self, id: &OverrideId) -> ApiResult<bool> {
+        let state = self.latest_state().await?;
+        if state.drill_run(id).is_some() {
+            return Ok(true);
+        }
+        let listed = self.active_drills(&state).into_iter().find(|it| it.id == id.as_str());
+        match listed.and_then(|listed| listed.origin.parse::<RegionId>().ok()) {
+            Some(owner) if owner != self.parts.config.region => {
+                let what = format!("drill {id}");
+                Err(CommandRejection::NotOwner { what, owner }.into())
+            }
+            _ => Ok(false),
+        }
     }
 
     pub(crate) async fn list_drills(&self, options: pb::ReadOptions) -> ApiResult<pb::DrillList> {
@@ -92,65 +91,15 @@ impl AdminHandler {
         })
     }
 
-    /// All active failover drills, including those started by peer regions.
+    /// All drills and evacuations that are in effect, including those started by peer regions.
     pub(super) fn active_drills(&self, state: &CatalogState) -> Vec<pb::Drill> {
-        let now = self.parts.now();
-        let overrides = state.overrides(now).map(|it| (it.id.clone(), override_to_proto(it)));
-        let mut drills: BTreeMap<_, _> = overrides.collect();
-        // For failover drills started here, use the full record instead of only the routing override.
-        for drill in state.drills().filter(|drill| drill.order.is_active(now)) {
-            drills.insert(drill.order.id.clone(), drill_to_proto(drill));
-        }
-        drills.into_values().collect()
-    }
-
-    /// Rejects a drill that could not move any traffic of some service.
-    async fn check_evacuation(&self, state: &CatalogState, region: &RegionId, percent: u8) -> ApiResult<()> {
-        let (lost, ejected) = self.find_unreachable_targets(state).await;
-        let unreachable = state
-            .all_endpoints()
-            .filter(|endpoint| !is_endpoint_reachable(state, endpoint, (&lost, &ejected)));
-        let unreachable = unreachable.map(|endpoint| endpoint.id.clone()).collect();
-        let view = self.parts.views.load();
-        let predictions = route::predict_evacuation(&view, region, percent, &unreachable, self.parts.now());
-        let blocked = predictions.into_iter().filter(|(_, it)| it.is_blocked());
-        let blocked = blocked.filter_map(|(service, it)| Some(format!("{service} ({})", it.problem?)));
-        let mut services: Vec<_> = blocked.collect();
-        if services.is_empty() {
-            return Ok(());
-        }
-        if services.len() > NAMED_MAX {
-            let unnamed = services.split_off(NAMED_MAX).len();
-            services.push(format!("{unnamed} more"));
-        }
-        let region = region.to_string();
-        Err(RegistryApiError::Capacity { region, services })
+        drill::list_active_drills(state, self.parts.now())
     }
 
     async fn commit_drill(&self, command: CatalogCommand) -> ApiResult<pb::Drill> {
         match self.propose(command).await?.reply {
-            CommandReply::Drill(drill) => Ok(drill_to_proto(&drill)),
+            CommandReply::Drill(order) => Ok(drill::describe_own_override(&order)),
             _ => Err(RegistryApiError::Unexpected),
         }
-    }
-}
-
-fn drill_to_proto(drill: &FailoverDrill) -> pb::Drill {
-    pb::Drill {
-        ends_at_ms: drill.ends_at.0,
-        lease_ms: saturate_to_u64(drill.lease.as_millis()),
-        ..override_to_proto(&drill.order)
-    }
-}
-
-/// Describes a failover drill from its routing override alone. Only the region that runs it knows its lease.
-fn override_to_proto(order: &TrafficOverride) -> pb::Drill {
-    pb::Drill {
-        id: order.id.to_string(),
-        region: order.region.to_string(),
-        percent: order.percent.into(),
-        ends_at_ms: order.expires_at.0,
-        lease_ms: 0,
-        reason: order.reason.clone(),
     }
 }

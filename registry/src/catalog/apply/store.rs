@@ -14,9 +14,10 @@ use mesh::{
 
 use super::{super::record_key::RecordKey, BatchTransaction, collect_matching_keys};
 use crate::catalog::{
-    AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, FailoverDrill, GatewayLease,
-    GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition, TokenDigest, TokenRecord,
-    WorkloadAccount, WorkloadLease, WorkloadLeaseRecord, digest::RejectedImports, entry::RegionMetadata,
+    AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
+    FailoverDrill, GatewayLease, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition,
+    TokenDigest, TokenRecord, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord, digest::RejectedImports,
+    entry::RegionMetadata,
 };
 
 /// Maximum hash probes when assigning a virtual IP. Even 20,000 services fill only a quarter of the range, so this is
@@ -301,6 +302,16 @@ impl BatchTransaction<'_> {
     pub(super) fn set_drill(&mut self, id: &OverrideId, drill: Option<FailoverDrill>) {
         set_map_entry(&mut self.state.drills, id, drill.map(Arc::new));
         self.mark_written(RecordKey::Drill(id.clone()));
+    }
+
+    pub(super) fn set_drill_run(&mut self, id: &OverrideId, record: Option<DrillRunRecord>) {
+        set_map_entry(&mut self.state.drill_runs, id, record.map(Arc::new));
+        self.mark_written(RecordKey::DrillRun(id.clone()));
+    }
+
+    pub(super) fn set_drill_lease(&mut self, id: &OverrideId, expires_at: Option<Timestamp>) {
+        set_map_entry(&mut self.state.drill_leases, id, expires_at);
+        self.mark_written(RecordKey::DrillLease(id.clone()));
     }
 
     pub(super) fn set_override(&mut self, id: &OverrideId, order: Option<TrafficOverride>) {

@@ -9,8 +9,9 @@ use mesh::model::{
 use crate::{
     catalog::{
         AuthorityRecord, CatalogCommand, CatalogState, CommandRejection, CommandReply, DigestCheckpoint,
-        DivergenceFinding, DivergenceSubject, FailoverDrill, ImportSet, LEVEL, LeaseHolderId, NextRoot, RotateStep,
-        TokenGrant, TokenRecord, digest::DigestCategory, record_key::RecordKey, testing::*,
+        DivergenceFinding, DivergenceSubject, DrillPhase, DrillRunState, FailoverDrill, ImportSet, LEVEL,
+        LeaseHolderId, NextRoot, RotateStep, TokenGrant, TokenRecord, digest::DigestCategory, record_key::RecordKey,
+        testing::*,
     },
     golden::{GoldenFile, samples},
 };
@@ -126,7 +127,27 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
             removed: vec![build_config_object("cart", "us").id],
         },
         AdoptWorkload => CatalogCommand::AdoptWorkload(Arc::new(sample_workload())),
+        PutDrillRun => sample_drill_run(Some(Revision(40))),
+        LeaseDrillRun => sample_drill_lease(),
     })
+}
+
+fn sample_drill_run(expected: Option<Revision>) -> CatalogCommand {
+    let run = Box::new(DrillRunState {
+        proves: Some(parse_id("eu")),
+        schedule: Some(build_config_object("weekly", "eu").id),
+        ..build_drill_run(DrillPhase::InEffect, "region eu")
+    });
+    let id = parse_id("d-1");
+    CatalogCommand::PutDrillRun { id, expected, run }
+}
+
+fn sample_drill_lease() -> CatalogCommand {
+    CatalogCommand::LeaseDrillRun {
+        id: parse_id("d-1"),
+        lease: Duration::from_secs(10),
+        ends_at: Timestamp(1_700_000_000_005),
+    }
 }
 
 fn sample_checkpoint() -> CatalogCommand {
@@ -227,6 +248,8 @@ fn build_full_catalog() -> CatalogState {
             weight_max: 200,
         },
         change_object_command("pay", Some("{}")),
+        sample_drill_run(None),
+        sample_drill_lease(),
     ];
     for command in commands {
         let reply = world.apply_command(command.clone());
@@ -263,11 +286,13 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Account(_) => "Account",
         RecordKey::Object(_) => "Object",
         RecordKey::UpgradedAt => "UpgradedAt",
+        RecordKey::DrillRun(_) => "DrillRun",
+        RecordKey::DrillLease(_) => "DrillLease",
         RecordKey::Retired(_) => unreachable!("only release 0.1.0 wrote these; its samples are in golden::releases"),
     }
 }
 
-const KINDS: usize = 25;
+const KINDS: usize = 27;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

@@ -9,7 +9,7 @@ use crate::{
     error::RegistryApiError,
 };
 
-pub(super) fn require_peer(state: &CatalogState, region: &RegionId) -> ApiResult<()> {
+pub(crate) fn require_peer(state: &CatalogState, region: &RegionId) -> ApiResult<()> {
     if state.peer(region).is_some() {
         return Ok(());
     }
@@ -18,7 +18,7 @@ pub(super) fn require_peer(state: &CatalogState, region: &RegionId) -> ApiResult
 }
 
 /// Requires a service that this region defines or still exports.
-pub(super) fn require_local_service(state: &CatalogState, name: &ServiceName) -> ApiResult<()> {
+pub(crate) fn require_local_service(state: &CatalogState, name: &ServiceName) -> ApiResult<()> {
     let is_own = |name: &ServiceName| state.own_definition(name).is_some() || state.export(name).is_some();
     if is_own(name) {
         return Ok(());
@@ -33,7 +33,7 @@ pub(super) fn require_local_service(state: &CatalogState, name: &ServiceName) ->
 }
 
 /// Requires a service that some region defines.
-pub(super) fn require_service(state: &CatalogState, name: &ServiceName) -> ApiResult<()> {
+pub(crate) fn require_service(state: &CatalogState, name: &ServiceName) -> ApiResult<()> {
     if state.is_defined(name) {
         return Ok(());
     }
@@ -42,7 +42,7 @@ pub(super) fn require_service(state: &CatalogState, name: &ServiceName) -> ApiRe
 }
 
 /// Builds a not-found error, suggesting the closest of the `known` names if there is one.
-pub(super) fn not_found_error(
+pub(crate) fn not_found_error(
     what: &'static str,
     id: impl ToString,
     known: impl Iterator<Item = String>,
