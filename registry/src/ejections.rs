@@ -11,8 +11,8 @@ use tokio::time::Instant;
 /// How long a proxy's ejection report is kept. Longer than the heartbeat interval.
 const RETENTION: Duration = Duration::from_secs(60);
 /// Limits on the number and length of the entries from one proxy. An entry is an ID with an optional condition.
-const IDS_MAX: usize = 256;
-const ID_BYTES_MAX: usize = 96;
+pub(crate) const IDS_MAX: usize = 256;
+pub(crate) const ID_BYTES_MAX: usize = 96;
 
 /// The endpoints and gateways that one proxy has ejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! `isthmus events`: a region's changes and outages on one timeline, to show what preceded a failure.
+//! `isthmus events`: a region's changes, failovers and outages on one timeline, to show what preceded a failure.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -67,11 +67,6 @@ pub(crate) async fn fetch_events(
         service: service.to_owned(),
     };
     rpc!(client.list_events(request)).await
-}
-
-/// Whether both the number and the rate of failures reach the outage thresholds.
-pub(crate) fn exceeds_outage_threshold(counts: &RequestStats) -> bool {
-    counts.failures() >= MISSED_MIN && (1.0 - counts.success_rate()) * 100.0 >= FAILURES_PERCENT
 }
 
 /// Formats the failure rate and its reasons: `4.2% failed: 503 40, timed-out 2`.

@@ -18,7 +18,7 @@ use super::{
     CommandContext,
     objects::{self, object_name_from_args},
     top::{
-        format_missing_node, format_percent,
+        format_missing_node, format_success,
         gather::{RegionTraffic, TrafficStats, build_traffic_request, fetch_traffic},
         latency_percentile_ms,
     },
@@ -59,7 +59,7 @@ struct RolloutSummary {
 struct VersionMetrics {
     version: String,
     requests: u64,
-    success_percent: f64,
+    success_percent: Option<f64>,
     p99_ms: Option<f64>,
 }
 
@@ -219,7 +219,7 @@ fn summarize_rollout(
     let versions = versions.map(|(version, TrafficStats { counts, .. })| VersionMetrics {
         version,
         requests: counts.requests(),
-        success_percent: counts.success_rate() * 100.0,
+        success_percent: counts.success_percent(),
         p99_ms: latency_percentile_ms(&counts, 0.99),
     });
     RolloutSummary {
@@ -257,11 +257,11 @@ fn render_rollout(summary: &RolloutSummary) -> String {
     text += &format!("\n{reason}\n\n");
     let mut table = TextTable::new("VERSION | REQUESTS | SUCCESS | P99");
     for version in &summary.versions {
-        let success = format_percent(version.success_percent);
+        let success = format_success(version.success_percent);
         let p99 = version.p99_ms.map(|ms| format!("{ms:.0}ms")).unwrap_or_default();
         table.add_row(&[&version.version, &version.requests, &success, &p99]);
     }
-    text += &table.render_or("no requests measured yet\n");
+    text += &table.render_or("no data: no requests measured yet\n");
     for node in &summary.unanswered {
         text += &format!("! {}\n", format_missing_node(node));
     }

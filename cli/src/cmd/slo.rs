@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::{
     CommandContext,
-    top::{format_missing_nodes, format_percent},
+    top::{format_missing_nodes, format_success},
 };
 use crate::{
     connect::{RegistryAdminClient, rpc},
@@ -52,7 +52,7 @@ impl From<Objective> for SloRow {
             burn: budget.burn,
             state: match spans.iter().any(|span| span.requests > 0) {
                 true => format_budget_status(&budget, Duration::from_secs(86_400) * objective.days),
-                false => "no requests".to_owned(),
+                false => "no data".to_owned(),
             },
             standing: budget,
             objective,
@@ -141,7 +141,7 @@ pub(crate) fn build_slo_table(rows: &[SloRow]) -> TextTable {
             &row.objective.name,
             &row.objective.service,
             &format_slo_target(&row.objective),
-            &hour.map_or_else(String::new, |span| format_percent(kept(span.requests, span.missed))),
+            &format_success(hour.map(|span| kept(span.requests, span.missed))),
             &match row.objective.spans.last() {
                 Some(whole) if whole.requests > 0 => format!("{:.0}%", row.budget_left_percent),
                 _ => String::new(),

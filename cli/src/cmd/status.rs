@@ -2,20 +2,40 @@
 
 mod watch;
 
-use proto::admin::v1::{Status, StatusRequest};
+use proto::admin::v1::{ServiceHealthList, Status, StatusRequest};
+use serde::Serialize;
 
-use super::{CommandContext, peer};
+use super::{CommandContext, health, peer};
 use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
     render::{TextTable, format_millis, pluralize},
 };
 
+/// The output of `isthmus status`.
+#[derive(Serialize)]
+struct StatusReport {
+    #[serde(flatten)]
+    status: Status,
+    /// Only the services that have problems; `None` if the registry has no assessment.
+    health: Option<ServiceHealthList>,
+}
+
 pub(super) async fn run(context: &CommandContext, watch: bool) -> CliResult {
     if watch {
         return watch::run(context).await;
     }
-    context.print_output(&fetch_status(&context.connect_client().await?).await?, render_status)
+    let client = context.connect_client().await?;
+    let report = add_health(&client, fetch_status(&client).await?).await;
+    context.print_output(&report, render_status)
+}
+
+async fn add_health(client: &RegistryAdminClient, status: Status) -> StatusReport {
+    let mut health = health::fetch_health_or_warn(client, "").await;
+    if let Some(health) = &mut health {
+        health.services.retain(|service| !service.problems.is_empty());
+    }
+    StatusReport { status, health }
 }
 
 pub(crate) async fn fetch_status(client: &RegistryAdminClient) -> CliResult<Status> {
@@ -23,7 +43,7 @@ pub(crate) async fn fetch_status(client: &RegistryAdminClient) -> CliResult<Stat
     rpc!(client.get_status(StatusRequest { read })).await
 }
 
-fn render_status(status: &Status) -> String {
+fn render_status(StatusReport { status, health }: &StatusReport) -> String {
     let position = status.position.clone().unwrap_or_default();
     let consistency = if position.linearizable { "linearizable" } else { "local" };
     let mut text = format!(
@@ -40,10 +60,19 @@ fn render_status(status: &Status) -> String {
     if status.unverified_endpoints > 0 {
         text += &format!("{} unverified\n\n", pluralize(status.unverified_endpoints, "endpoint"));
     }
+    for peer in status
+        .peers
+        .iter()
+        .filter(|it| !it.connected && it.imported_endpoints > 0)
+    {
+        let (endpoints, region) = (pluralize(peer.imported_endpoints, "endpoint"), &peer.region);
+        text += &format!("{endpoints} of {region} stale: the region is disconnected\n\n");
+    }
     text += &(build_node_table(status).render_or("no nodes") + "\n");
     text += &(peer::build_peer_table(&status.peers).render_or("no peers\n") + "\n");
     text += &(build_gateway_table(status).render_or("no gateways\n") + "\n");
     text += &build_subscriber_table(status).render_or("no subscribers on this node\n");
+    text += &health::format_problem_lines(health.iter().flat_map(|health| &health.services));
     for warning in &status.warnings {
         text += &format!("\n! {warning}");
     }
@@ -74,7 +103,17 @@ pub(crate) fn build_gateway_table(status: &Status) -> TextTable {
     let mut table = TextTable::new("GATEWAY | REGION | CLUSTER | ADDRESS | STATE");
     for gateway in &status.gateways {
         let state = gateway.state().as_str_name().trim_start_matches("ENDPOINT_STATE_");
-        let state = state.to_ascii_lowercase();
+        let is_silent = status
+            .peers
+            .iter()
+            .any(|it| it.region == gateway.region && !it.connected);
+        let state = if status.unreachable_gateways.contains(&gateway.id) {
+            "unreachable".to_owned()
+        } else if is_silent {
+            "stale".to_owned()
+        } else {
+            state.to_ascii_lowercase()
+        };
         table.add_row(&[&gateway.id, &gateway.region, &gateway.cluster, &gateway.address, &state]);
     }
     table
@@ -91,9 +130,37 @@ pub(crate) fn build_subscriber_table(status: &Status) -> TextTable {
 
 #[cfg(test)]
 mod tests {
-    use proto::admin::v1::{Node, Position};
+    use proto::admin::v1::{Node, Peer, Position};
+    use proto::registry::v1::{EndpointState, Gateway};
 
     use super::*;
+
+    #[test]
+    fn silent_region_is_not_shown_as_ready() {
+        let gateway = |(id, region): (&str, &str)| Gateway {
+            id: id.into(),
+            region: region.into(),
+            state: EndpointState::Ready.into(),
+            ..Gateway::default()
+        };
+        let status = Status {
+            peers: vec![Peer {
+                region: "us".into(),
+                imported_endpoints: 3,
+                ..Peer::default()
+            }],
+            gateways: [("eu-1", "eu"), ("us-1", "us"), ("us-2", "us")].map(gateway).into(),
+            unreachable_gateways: vec!["us-2".into()],
+            ..Status::default()
+        };
+        let table = build_gateway_table(&status);
+        let states: Vec<_> = table.rows().iter().map(|row| &row[4]).collect();
+        assert_eq!(states, ["ready", "stale", "unreachable"]);
+        let health = Some(health::build_hanging_service());
+        let text = render_status(&StatusReport { status, health });
+        assert!(text.contains("3 endpoints of us stale"), "{text}");
+        assert!(text.contains("\n! pay.shop  hanging in eu: "), "{text}");
+    }
 
     #[test]
     fn status_names_leader_dead_node_and_warnings() {
@@ -114,7 +181,7 @@ mod tests {
             warnings: vec!["node 2 is down: replace it with `isthmus registry node-token`".into()],
             ..Status::default()
         };
-        let text = render_status(&status);
+        let text = render_status(&StatusReport { status, health: None });
         assert!(text.starts_with("region eu"), "{text}");
         assert!(text.contains("revision 41 (local"), "{text}");
         let row = |start: &str| {

@@ -9,11 +9,11 @@ use std::{
 };
 
 use mesh::traffic::{RequestStats, TrafficEdge};
-use proto::admin::v1::{SilentPeer, TrafficRequest};
+use proto::admin::v1::{RequestOutcomes, ServiceHealthList, SilentPeer, TrafficRequest};
 use serde::Serialize;
 
 use self::gather::{RegionTraffic, TrafficStats, build_traffic_request, fetch_traffic};
-use super::CommandContext;
+use super::{CommandContext, health};
 use crate::{
     args::TopArgs,
     failure::CliResult,
@@ -26,6 +26,18 @@ use crate::{
 const REFRESH: Duration = Duration::from_secs(2);
 /// Maximum number of versions or regions listed per row.
 const PARTS_MAX: usize = 5;
+
+/// A column with the failed requests of one kind: its heading and its count.
+type FailureColumn = (&'static str, fn(&RequestOutcomes) -> u64);
+
+const FAILURE_COLUMNS: [FailureColumn; 6] = [
+    ("ERRORS", |outcomes| outcomes.errors),
+    ("DENIED", |outcomes| outcomes.denied),
+    ("RATE-LIMITED", |outcomes| outcomes.rate_limited),
+    ("UNAVAILABLE", |outcomes| outcomes.unavailable),
+    ("ABANDONED", |outcomes| outcomes.abandoned),
+    ("WAITING", |outcomes| outcomes.waiting),
+];
 
 /// How traffic is grouped into rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +60,8 @@ pub(crate) struct TopReport {
     unanswered: Vec<String>,
     silent: Vec<SilentPeer>,
     untold: BTreeSet<String>,
+    /// The assessment of the last seconds; `None` if the registry has none.
+    health: Option<ServiceHealthList>,
 }
 
 /// Aggregated traffic of one group.
@@ -61,7 +75,9 @@ pub(crate) struct TrafficRow {
     requests_per_second: f64,
     /// The number of retries: attempts after each request's first.
     retries: u32,
-    success_percent: f64,
+    /// `None` if no request has ended or is overdue.
+    success_percent: Option<f64>,
+    outcomes: RequestOutcomes,
     p50_ms: Option<f64>,
     p95_ms: Option<f64>,
     p99_ms: Option<f64>,
@@ -111,8 +127,10 @@ async fn fetch_top_report(context: &CommandContext, args: &TopArgs) -> CliResult
         callees: !by_edge,
         ..build_traffic_request(args.last, &args.service)
     };
-    let traffic = fetch_traffic(&context.connect_client().await?, request).await?;
-    Ok(build_top_report(traffic, by))
+    let client = context.connect_client().await?;
+    let report = build_top_report(fetch_traffic(&client, request).await?, by);
+    let health = health::fetch_health_or_warn(&client, &args.service).await;
+    Ok(TopReport { health, ..report })
 }
 
 pub(crate) fn build_top_report(gathered: RegionTraffic, by: TrafficGrouping) -> TopReport {
@@ -140,6 +158,7 @@ pub(crate) fn build_top_report(gathered: RegionTraffic, by: TrafficGrouping) -> 
         unanswered: gathered.unanswered,
         silent: gathered.silent,
         untold: gathered.unreported_domains,
+        health: None,
     }
 }
 
@@ -165,7 +184,8 @@ fn aggregate_traffic_row(edges: &[(TrafficEdge, TrafficStats)], by_edge: bool) -
         requests: sum.counts.requests(),
         requests_per_second: sum.rate,
         retries: sum.counts.retries,
-        success_percent: sum.counts.success_rate() * 100.0,
+        success_percent: sum.counts.success_percent(),
+        outcomes: sum.counts.outcomes(),
         p50_ms: percentile(0.5),
         p95_ms: percentile(0.95),
         p99_ms: percentile(0.99),
@@ -184,7 +204,7 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
         let rate = format!("{:.1}/s", row.requests_per_second);
         let [p50, p95, p99] = [row.p50_ms, row.p95_ms, row.p99_ms].map(format_latency_ms);
         let service = non_empty_or(&row.service, "several");
-        let success = format_percent(row.success_percent);
+        let success = format_success(row.success_percent);
         if by_edge {
             let caller = row.caller.as_deref().unwrap_or_default();
             let [versions, regions] = [&row.versions, &row.regions].map(|parts| join_items(parts.keys(), ","));
@@ -197,7 +217,19 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
             table.add_row(&[&service, &rate, &success, &p50, &p95, &p99, &versions, &regions]);
         }
     }
+    let after_success = table.headings().iter().take_while(|it| **it != "SUCCESS").count() + 1;
+    for (heading, count) in FAILURE_COLUMNS.into_iter().rev() {
+        let counts = top.rows.iter().map(|row| count(&row.outcomes));
+        if counts.clone().any(|count| count > 0) {
+            table.insert_column(after_success, heading, counts);
+        }
+    }
     table
+}
+
+/// Formats a success rate, or says that there is none.
+pub(crate) fn format_success(percent: Option<f64>) -> String {
+    percent.map_or_else(|| "no data".to_owned(), format_percent)
 }
 
 /// Formats the retry count and the load that it adds: `40 (+20%)`.
@@ -214,6 +246,10 @@ fn render_top_report(top: &TopReport) -> String {
     let mut text = format!("region {}, last {window}\n\n", top.region);
     text +=
         &build_traffic_table(top).render_or("no requests; proxies report their applications' calls every 5 seconds");
+    let problems = health::format_problem_lines(top.health.iter().flat_map(|health| &health.services));
+    if !problems.is_empty() {
+        text += &format!("{problems}\n");
+    }
     // Metrics do not record request paths, so suggest `isthmus tap`: proxies keep their most recent failed requests.
     let failures = |row: &&TrafficRow| row.failed.values().map(|count| u64::from(*count)).sum::<u64>();
     if let Some(row) = top.rows.iter().max_by_key(failures).filter(|row| failures(row) > 0) {
@@ -365,6 +401,34 @@ mod tests {
         let text = render_top_report(&top);
         let row = text.lines().find(|line| line.contains("v2")).unwrap();
         assert!(row.contains("90.0%") && row.ends_with("503 5"), "{row}");
+    }
+
+    #[test]
+    fn kinds_of_failures_have_columns_and_problems_follow_the_table() {
+        let mut traffic = build_sample_traffic();
+        let counts = &mut traffic.edges.values_mut().next().unwrap().counts;
+        counts.failed.insert("over-quota".into(), 45);
+        counts.waiting.overdue = 1_000;
+        let mut top = build_top_report(traffic, TrafficGrouping::Service);
+        top.health = Some(health::build_hanging_service());
+        let table = build_traffic_table(&top);
+        assert_eq!(
+            table.headings()[2..7],
+            ["SUCCESS", "ERRORS", "RATE-LIMITED", "WAITING", "P50"]
+        );
+        assert_eq!(table.rows()[0][2..6], ["47.5%", "5", "45", "1000"]);
+        let text = render_top_report(&top);
+        assert!(text.contains("\n! pay.shop  hanging in eu: "), "{text}");
+    }
+
+    #[test]
+    fn row_without_finished_requests_has_no_success_rate() {
+        let mut traffic = RegionTraffic::default();
+        traffic
+            .add_reply(&build_node_reply(60_000, &[("web", "v1", "eu", 0, 0)]))
+            .unwrap();
+        let table = build_traffic_table(&build_top_report(traffic, TrafficGrouping::Service));
+        assert_eq!(table.rows()[0][2], "no data");
     }
 
     #[test]

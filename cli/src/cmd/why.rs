@@ -1,9 +1,10 @@
-//! `isthmus why`: shows the endpoints that a request could be routed to, their shares and the deciding rule. Uses the
-//! same code as real routing.
+//! `isthmus why`: shows where requests really went and why, then the plan: the endpoints that a request could be routed
+//! to, their shares and the deciding rule. The plan uses the same code as real routing.
 
 mod live;
+mod observed;
 
-use proto::admin::v1::{WhyReply, WhyRequest};
+use proto::admin::v1::{ServiceHealth, WhyReply, WhyRequest};
 use serde::Serialize;
 
 use self::live::LiveTrafficSplit;
@@ -21,6 +22,8 @@ struct RouteExplanation {
     #[serde(flatten)]
     reply: WhyReply,
     live: Option<LiveTrafficSplit>,
+    /// What the clients of the destination experience. Empty if the source is a peer region.
+    health: Vec<ServiceHealth>,
 }
 
 pub(super) async fn run(context: &CommandContext, args: WhyArgs) -> CliResult {
@@ -28,15 +31,23 @@ pub(super) async fn run(context: &CommandContext, args: WhyArgs) -> CliResult {
     let request = WhyRequest {
         read: client.read_options(),
         source: args.source.clone(),
-        destination: args.destination,
+        destination: args.destination.clone(),
         method: args.method,
         path: args.path,
         headers: args.headers,
         caller: args.caller,
     };
     let reply = rpc!(client.why(request)).await?;
-    let live = live::fetch_live_split(&client, &args.source, &reply).await;
-    context.print_output(&RouteExplanation { reply, live }, render_explanation)
+    let (live, health) = match live::is_peer_source(&client, &args.source, &reply).await {
+        // Only a peer's requests to this region are known, and not where its others went.
+        Some(true) => (Some(LiveTrafficSplit::default()), Vec::new()),
+        Some(false) => tokio::join!(
+            live::fetch_live_split(&client, &reply),
+            observed::fetch_destination_health(&client, &args.destination, &reply)
+        ),
+        None => (None, Vec::new()),
+    };
+    context.print_output(&RouteExplanation { reply, live, health }, render_explanation)
 }
 
 /// Explains the route of any request from `region` to `service`.
@@ -69,7 +80,7 @@ pub(crate) fn build_candidate_table(reply: &WhyReply) -> TextTable {
     table
 }
 
-fn render_explanation(RouteExplanation { reply, live }: &RouteExplanation) -> String {
+fn render_explanation(RouteExplanation { reply, live, health }: &RouteExplanation) -> String {
     let rows = build_candidate_table(reply).render_or("no candidates");
     let position = reply.position.clone().unwrap_or_default();
     let rule = match reply.rule.as_str() {
@@ -84,8 +95,9 @@ fn render_explanation(RouteExplanation { reply, live }: &RouteExplanation) -> St
     };
     let callers = render_authorization(reply);
     let live = live::render_live_split(live.as_ref(), &position.region);
+    let observed = observed::render_observed_traffic(health);
     format!(
-        "{rule}{}\n{callers}\n{rows}{live}as region {} sees it at revision {}, {} old",
+        "{observed}{rule}{}\n{callers}\n{rows}{live}as region {} sees it at revision {}, {} old",
         reply.verdict,
         position.region,
         position.revision,
@@ -156,10 +168,38 @@ mod tests {
             }],
             ..WhyReply::default()
         };
-        let text = render_explanation(&RouteExplanation { reply, live: None });
+        let text = render_explanation(&RouteExplanation {
+            reply,
+            live: None,
+            health: Vec::new(),
+        });
         assert!(text.contains("no live shares"), "{text}");
         assert!(text.starts_with("same region has 2 ready endpoints"), "{text}");
         assert!(text.contains("excluded") && text.contains("drill d1"), "{text}");
+    }
+
+    #[test]
+    fn real_traffic_and_its_evidence_come_before_the_plan() {
+        let reply = WhyReply {
+            verdict: "same zone 100 %".into(),
+            ..WhyReply::default()
+        };
+        let health = crate::cmd::health::build_hanging_service().services;
+        let text = render_explanation(&RouteExplanation {
+            reply,
+            live: None,
+            health,
+        });
+        assert_eq!(
+            text.lines().take(5).collect::<Vec<_>>(),
+            [
+                "pay.shop is served by us 87.0%, eu 13.0%; 99.50% of recent requests succeeded",
+                "! pay.shop  hanging in eu: 3 of 3 endpoints stopped responding; us serves 87 %",
+                "",
+                "plan:",
+                "same zone 100 %",
+            ]
+        );
     }
 
     #[test]

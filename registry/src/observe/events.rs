@@ -1,5 +1,5 @@
-//! A log of recent changes in the region, for `isthmus events`. Each node derives it from the catalog and saves it
-//! locally, so all nodes agree except for gaps around restarts. Read-only, and never blocks other tasks.
+//! A log of recent changes in the region, for `isthmus events`. Each node derives it from the catalog and the health
+//! assessment and saves it locally, so all nodes agree except for gaps around restarts. Never blocks other tasks.
 
 mod describe;
 mod log;
@@ -14,7 +14,7 @@ use mesh::{
 use parking_lot::Mutex;
 use proto::admin::v1 as pb;
 
-use self::log::EventLog;
+use self::log::{EventDetail, EventLog};
 use crate::watch::{CatalogVersion, WatchHub};
 
 /// Minimum interval between catalog comparisons. Changes that are undone within it produce no event.
@@ -35,6 +35,13 @@ impl EventRecorder {
     /// Events since `from`, oldest first. With `service`, only those that affect it or all services.
     pub(crate) fn list(&self, from: Timestamp, service: Option<&ServiceName>) -> Vec<pb::Event> {
         self.log.lock().list(from, service)
+    }
+
+    /// Records a change of a service's health.
+    pub(crate) fn record_health_event(&self, kind: &'static str, service: &str, text: String, at: Timestamp) {
+        let mut event = describe::new_event(kind, &service, EventDetail::Text(text), at);
+        event.services.extend(ServiceName::parse(service));
+        self.log.lock().put(event);
     }
 
     /// Records the changes that the hub publishes. Never returns.
@@ -66,7 +73,9 @@ impl EventRecorder {
         let keys = keys.collect();
         let mut log = self.log.lock();
         log.cursor = (incarnation, cursor.max(after.revision));
-        for event in describe::diff_events(&before.state, &after.state, keys) {
+        let mut events = describe::diff_events(&before.state, &after.state, keys);
+        events.extend(describe::verdict_events(&before.state, &after.state, cursor));
+        for event in events {
             log.put(event);
         }
     }

@@ -117,12 +117,18 @@ impl SloTracker {
         }
     }
 
-    /// The counts of every SLO target, from this node's proxies.
-    pub(crate) fn list(&self, view: &View, now: Timestamp) -> Vec<pb::Objective> {
+    /// The counts of every SLO target, from this node's proxies. Overdue requests count in every span while they wait,
+    /// and enter the history when they end.
+    pub(crate) fn list(&self, view: &View, now: Timestamp, traffic: &TrafficStore) -> Vec<pb::Objective> {
+        let waiting = traffic.list_waiting(|_| true);
         let records = self.records.lock();
         let show = |(id, objective, target): (ObjectId, Arc<SloSpec>, SloTarget)| {
             let whole = DAY * objective.days;
             let record = records.get(&slo_history_key(&id, &objective, &target));
+            let own = waiting
+                .iter()
+                .filter(|(edge, _)| edge.callee.service == objective.service);
+            let overdue: u64 = own.map(|(_, counts)| counts.slo_misses(target.limit)).sum();
             let spans = BURN_WINDOWS.into_iter().filter(|span| *span < whole).chain([whole]);
             let spans = spans.map(|over| {
                 let BudgetWindow { requests, missed, .. } = record
@@ -130,8 +136,8 @@ impl SloTracker {
                     .unwrap_or_default();
                 pb::Span {
                     over_ms: over.as_millis() as u64,
-                    requests,
-                    missed,
+                    requests: requests + overdue,
+                    missed: missed + overdue,
                 }
             });
             pb::Objective {

@@ -2,30 +2,39 @@
 //! replicated: region-wide queries fan out to all nodes. The caller's identity comes from its certificate, and unknown
 //! services are ignored.
 
+mod gauges;
 mod history;
 mod peer_outbox;
 mod questions;
+mod recent;
 mod saved;
 pub(crate) mod taps;
 mod unreadable;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use mesh::{
     identity::SpiffeId,
     model::{RegionId, ServiceName, WorkloadId},
     runtime::clock,
-    traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge, decode_report},
+    traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge, WaitingRequests, decode_report},
 };
 use parking_lot::Mutex;
-use proto::registry::v1 as pb;
+use proto::{admin::v1::RecentTraffic, federation::v1::Visits, registry::v1 as pb};
 use tokio::time::Instant;
 use tracing::debug;
 
-pub(crate) use self::taps::ActiveTaps;
 use self::{
-    history::TrafficHistory, peer_outbox::PeerTrafficOutbox, questions::PendingPeerQueries,
+    gauges::{GaugeReporter, RequestGauges},
+    history::TrafficHistory,
+    peer_outbox::PeerTrafficOutbox,
+    questions::PendingPeerQueries,
+    recent::RecentTrafficWindow,
     unreadable::UnreadableReports,
+};
+pub(crate) use self::{
+    recent::{HEALTH_LOOK_BACK, HEALTH_WINDOW},
+    taps::ActiveTaps,
 };
 use crate::catalog::{CatalogState, WorkloadLease};
 
@@ -47,6 +56,10 @@ pub(crate) struct TrafficStore {
     /// Server-side counts of plaintext and cross-region callers. Kept separate because the caller's region may report
     /// the same requests, including transit failures and latency.
     external_callers: Mutex<TrafficHistory>,
+    /// Waiting and spilled requests, which the histories leave out.
+    gauges: Mutex<RequestGauges>,
+    /// The input to the health assessment.
+    recent: Mutex<RecentTrafficWindow>,
     /// Counts waiting to be sent to peer regions.
     outbox: Mutex<PeerTrafficOutbox>,
     /// Active taps on individual requests.
@@ -68,6 +81,14 @@ pub(crate) fn remote_serving_region(state: &CatalogState, service: &ServiceName,
     origins.find(|origin| is_nowhere || origin.as_str() == region)
 }
 
+/// Adds the finished requests of a report to a history.
+fn record_finished(history: &mut TrafficHistory, edge: TrafficEdge, mut counts: RequestStats, now: Duration) {
+    (counts.waiting, counts.spilled) = (WaitingRequests::default(), 0);
+    if counts != RequestStats::default() {
+        history.record(edge, &counts, now);
+    }
+}
+
 impl TrafficStore {
     fn now(&self) -> Duration {
         let (at, wall) = self.loaded_at;
@@ -75,7 +96,13 @@ impl TrafficStore {
     }
 
     /// Records a proxy's outbound traffic report.
-    pub(crate) fn record_outbound(&self, caller: Option<&SpiffeId>, state: &CatalogState, reports: &[pb::Traffic]) {
+    pub(crate) fn record_outbound(
+        &self,
+        proxy: Option<&WorkloadId>,
+        caller: Option<&SpiffeId>,
+        state: &CatalogState,
+        reports: &[pb::Traffic],
+    ) {
         let Some((namespace, account)) = caller.and_then(SpiffeId::workload).filter(|_| !reports.is_empty()) else {
             return;
         };
@@ -103,10 +130,46 @@ impl TrafficStore {
             }
         }
         // Lock only after validation, so other proxies do not wait for it.
+        self.record_edges(proxy.cloned().map(GaugeReporter::Proxy), edges);
+    }
+
+    /// Records validated client-side counts. Without a reporter, they enter only the history.
+    fn record_edges(&self, reporter: Option<GaugeReporter>, mut edges: Vec<(TrafficEdge, RequestStats)>) {
+        let now = self.now();
+        if let Some(reporter) = reporter {
+            for (edge, counts) in &mut edges {
+                self.gauges.lock().record(&reporter, edge, counts, now);
+                counts.waiting = WaitingRequests::default();
+                if *counts != RequestStats::default() {
+                    self.recent.lock().record(edge, counts, now);
+                }
+            }
+        }
         let (mut history, now) = (self.history.lock(), self.now());
         for (edge, counts) in edges {
-            history.record(edge, &counts, now);
+            record_finished(&mut history, edge, counts, now);
         }
+    }
+
+    /// Records the endpoint conditions in a proxy's heartbeat. They stay valid until after the next one is due.
+    pub(crate) fn record_conditions(&self, entries: &[String], lease_ttl: Duration) {
+        if !entries.is_empty() {
+            let validity = (lease_ttl / 2).clamp(HEALTH_WINDOW, HEALTH_LOOK_BACK);
+            self.recent.lock().record_conditions(entries, validity, self.now());
+        }
+    }
+
+    /// This node's input to the health assessment.
+    pub(crate) fn summarize_recent(&self) -> RecentTraffic {
+        let waiting = self.list_waiting(|_| true);
+        self.recent.lock().summarize(&waiting, self.now())
+    }
+
+    /// The requests that are waiting now on the selected edges, once per reporter and edge.
+    pub(crate) fn list_waiting(&self, is_selected: impl Fn(&TrafficEdge) -> bool) -> Vec<(TrafficEdge, RequestStats)> {
+        let gauges = self.gauges.lock();
+        let waiting = gauges.waiting(self.now()).filter(|(edge, _)| is_selected(edge));
+        waiting.map(|(edge, counts)| (edge.clone(), counts)).collect()
     }
 
     /// Records which objects a proxy cannot read.
@@ -120,21 +183,25 @@ impl TrafficStore {
         self.unreadable.lock().list(clock::now().into_std())
     }
 
-    /// Drains the counts of local callers' requests to a peer's services.
-    pub(crate) fn take_peer_reports(&self, peer: &RegionId) -> Vec<pb::Traffic> {
-        let edges = self.outbox.lock().take(peer);
+    /// Drains the counts of local callers' requests to a peer's services, and adds those that are waiting now. An edge
+    /// can appear more than once.
+    pub(crate) fn take_peer_reports(&self, peer: &RegionId, state: &CatalogState) -> Vec<pb::Traffic> {
+        let mut edges = self.outbox.lock().take(peer);
+        edges.extend(self.list_waiting(|TrafficEdge { callee, caller }| {
+            matches!(caller, TrafficCaller::Account(..))
+                && remote_serving_region(state, &callee.service, &callee.region).as_ref() == Some(peer)
+        }));
         edges.iter().map(|(edge, counts)| edge.to_proto(counts)).collect()
     }
 
     /// Records a peer's report of its calls to services exported to it. These count like local callers.
-    pub(crate) fn record_peer_report(&self, peer: &RegionId, state: &CatalogState, reports: &[pb::Traffic]) {
+    pub(crate) fn record_peer_report(&self, peer: &RegionId, state: &CatalogState, visits: &Visits) {
         let (Some(known), Some(own)) = (state.peer(peer), state.region()) else {
             return;
         };
         let domain = known.record.bundle.trust_domain();
-        let now = self.now();
-        let mut history = self.history.lock();
-        for message in reports.iter().take(REPORT_EDGES_MAX) {
+        let mut edges = Vec::new();
+        for message in visits.traffic.iter().take(REPORT_EDGES_MAX) {
             let Ok((TrafficEdge { callee, caller }, counts)) = TrafficEdge::from_proto(message) else {
                 debug!(%peer, "ignoring an invalid traffic report");
                 continue;
@@ -144,9 +211,10 @@ impl TrafficStore {
             let is_here = callee.region.is_empty() || *callee.region == *own.as_str();
             if let (TrafficCaller::Account(namespace, account), true) = (caller, is_shown && is_here) {
                 let caller = TrafficCaller::Foreign(domain.workload_id(&namespace, &account));
-                history.record(TrafficEdge { callee, caller }, &counts, now);
+                edges.push((TrafficEdge { callee, caller }, counts));
             }
         }
+        self.record_edges((!visits.delayed).then(|| GaugeReporter::Peer(peer.clone())), edges);
     }
 
     /// Records a workload's inbound traffic from cross-region and plaintext callers.
@@ -177,7 +245,7 @@ impl TrafficStore {
             let is_served = own.services.iter().any(|service| service.name == callee.service);
             if is_served && is_external(&caller) {
                 let callee = TrafficCallee::new(callee.service, version, &region);
-                visitors.record(TrafficEdge { callee, caller }, &counts, now);
+                record_finished(&mut visitors, TrafficEdge { callee, caller }, counts, now);
             }
         }
     }
@@ -188,15 +256,46 @@ impl TrafficStore {
         within.sum()
     }
 
+    /// The requests that finished or spilled within `span`, and those that are waiting now.
     pub(crate) fn counts_by_edge(&self, span: Duration, service: Option<&ServiceName>) -> TrafficWindowTotals {
         let within = self.history.lock().copy_time_window(span, service, self.now());
-        within.sum()
+        self.add_gauges(within.sum(), span, service, Clone::clone)
     }
 
     /// Like [`Self::counts_by_edge`], but sums all callers of each callee.
     pub(crate) fn counts_by_callee(&self, span: Duration, service: Option<&ServiceName>) -> TrafficWindowTotals {
         let within = self.history.lock().copy_time_window(span, service, self.now());
-        within.sum_by_callee()
+        self.add_gauges(within.sum_by_callee(), span, service, |edge| edge.callee.clone())
+    }
+
+    /// Adds the waiting and spilled requests to the totals that have the same `key`.
+    fn add_gauges<K: Ord>(
+        &self,
+        (over, mut totals): TrafficWindowTotals,
+        span: Duration,
+        service: Option<&ServiceName>,
+        key: fn(&TrafficEdge) -> K,
+    ) -> TrafficWindowTotals {
+        let mut current = BTreeMap::<K, (TrafficEdge, RequestStats)>::new();
+        let (gauges, now) = (self.gauges.lock(), self.now());
+        for (edge, counts) in gauges.waiting(now).chain(gauges.spills(span, now)) {
+            if service.is_none_or(|service| edge.callee.service == *service) {
+                let sum = current.entry(key(edge));
+                sum.or_insert_with(|| (edge.clone(), RequestStats::default()))
+                    .1
+                    .merge(&counts);
+            }
+        }
+        drop(gauges);
+        if !current.is_empty() {
+            for (edge, counts) in &mut totals {
+                if let Some((_, gauges)) = current.remove(&key(edge)) {
+                    counts.merge(&gauges);
+                }
+            }
+            totals.extend(current.into_values());
+        }
+        (over, totals)
     }
 
     /// The newest counts of a service; see [`TrafficHistory::counts_since`].
@@ -236,6 +335,76 @@ mod tests {
             failed: [("503".to_owned(), failed)].into(),
             ..pb::Traffic::default()
         }
+    }
+
+    fn build_visits(traffic: &[pb::Traffic]) -> Visits {
+        Visits {
+            traffic: traffic.to_vec(),
+            delayed: false,
+        }
+    }
+
+    /// A report of requests to `pay.shop` in `eu` that are overdue, and of one that spilled.
+    fn build_waiting_report(caller: &str, overdue: u32) -> pb::Traffic {
+        pb::Traffic {
+            service: "pay.shop".into(),
+            caller: caller.into(),
+            region: "eu".into(),
+            waiting_classes: vec![300],
+            waiting_counts: vec![overdue],
+            overdue,
+            spilled: 1,
+            ..pb::Traffic::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_requests_are_summed_over_reporters_but_not_over_time() {
+        let mut eu = TestCatalog::new("eu");
+        eu.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+        eu.apply_command(CatalogCommand::AttachWorkload(Arc::new(build_workload_lease(
+            "pay-1",
+            &["pay.shop"],
+        ))));
+        eu.apply_command(export_command("pay.shop", ExportAudience::Everybody));
+        let (traffic, web) = (build_test_store(), "spiffe://eu.test/ns/shop/sa/web".parse().unwrap());
+        let report = |proxy: &str, overdue| {
+            let proxy = proxy.parse().unwrap();
+            traffic.record_outbound(
+                Some(&proxy),
+                Some(&web),
+                &eu.state,
+                &[build_waiting_report("", overdue)],
+            );
+        };
+        let count = || {
+            let (_, totals) = traffic.counts_by_callee(Duration::from_secs(60), None);
+            let totals = totals
+                .iter()
+                .map(|(_, counts)| (counts.waiting.overdue, counts.spilled));
+            totals.collect::<Vec<_>>()
+        };
+        let mut visits = build_visits(&[build_waiting_report("shop/web", 100)]);
+        for _ in 0..2 {
+            report("web-1", 5);
+            report("web-2", 20);
+            traffic.record_peer_report(&parse_region("us"), &eu.state, &visits);
+        }
+        assert_eq!(count(), [(125, 6)]);
+        let recent = traffic.summarize_recent();
+        assert_eq!((recent.local[0].overdue, recent.remote[0].overdue), (25, 100));
+        report("web-2", 0);
+        assert_eq!(count(), [(105, 7)]);
+
+        tokio::time::advance(Duration::from_secs(15)).await;
+        visits.delayed = true;
+        traffic.record_peer_report(&parse_region("us"), &eu.state, &visits);
+        assert_eq!(
+            count(),
+            [(0, 7)],
+            "silent reporters expire, and a backlog is not the present"
+        );
+        assert_eq!(traffic.time_series(Duration::from_secs(60), None).1, []);
     }
 
     fn build_test_store() -> TrafficStore {
@@ -302,11 +471,11 @@ mod tests {
             build_traffic_report("cart.shop", "", "eu", 0),
             build_traffic_report("cart.shop", "", "", 7),
         ];
-        there.record_outbound(Some(&web), &eu.state, &all);
-        let visits = there.take_peer_reports(&parse_region("us"));
+        there.record_outbound(None, Some(&web), &eu.state, &all);
+        let visits = there.take_peer_reports(&parse_region("us"), &eu.state);
         assert_eq!(visits.len(), 2, "{visits:?}");
-        assert!(there.take_peer_reports(&parse_region("us")).is_empty());
-        here.record_peer_report(&parse_region("eu"), &us.state, &visits);
+        assert!(there.take_peer_reports(&parse_region("us"), &eu.state).is_empty());
+        here.record_peer_report(&parse_region("eu"), &us.state, &build_visits(&visits));
         tokio::time::advance(Duration::from_secs(10)).await;
         let (_, heard) = here.counts_by_edge(Duration::from_secs(60), None);
         let failures: Vec<_> = heard.iter().map(|(_, counts)| counts.failures()).collect();
@@ -333,7 +502,12 @@ mod tests {
         eu.apply_command(export_command("pay.shop", build_export_audience(&["us"])));
         let (traffic, us) = (build_test_store(), parse_region("us"));
         let web = "spiffe://eu.test/ns/shop/sa/web".parse().unwrap();
-        traffic.record_outbound(Some(&web), &eu.state, &[build_traffic_report("pay.shop", "", "eu", 1)]);
+        traffic.record_outbound(
+            None,
+            Some(&web),
+            &eu.state,
+            &[build_traffic_report("pay.shop", "", "eu", 1)],
+        );
         let lies = [
             build_traffic_report("secret.shop", "shop/web", "eu", 7),
             build_traffic_report("nobody.shop", "shop/web", "eu", 7),
@@ -343,11 +517,11 @@ mod tests {
             build_traffic_report("pay.shop", "shop/web", "us", 7),
             build_traffic_report("pay.shop", "shop/web", "ap", 7),
         ];
-        traffic.record_peer_report(&us, &eu.state, &lies);
+        traffic.record_peer_report(&us, &eu.state, &build_visits(&lies));
         traffic.record_peer_report(
             &parse_region("ap"),
             &eu.state,
-            &[build_traffic_report("pay.shop", "shop/web", "eu", 7)],
+            &build_visits(&[build_traffic_report("pay.shop", "shop/web", "eu", 7)]),
         );
         tokio::time::advance(Duration::from_secs(10)).await;
         assert_eq!(traffic.counts_by_edge(Duration::from_secs(60), None).1.len(), 1);
@@ -359,7 +533,7 @@ mod tests {
                 counts: vec![u32::MAX],
                 ..build_traffic_report("pay.shop", &format!("shop/c{part}-{at}"), "eu", u32::MAX)
             });
-            traffic.record_peer_report(&us, &eu.state, &many.collect::<Vec<_>>());
+            traffic.record_peer_report(&us, &eu.state, &build_visits(&many.collect::<Vec<_>>()));
         }
         tokio::time::advance(Duration::from_secs(10)).await;
         let (_, heard) = traffic.counts_by_edge(Duration::from_secs(60), None);

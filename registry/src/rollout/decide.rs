@@ -135,7 +135,7 @@ impl RolloutInputs<'_> {
         };
         // Skip regions with little traffic: their requests are often final retries that would fail anywhere.
         let regions = seen.by_region.iter().filter(|(region, _)| !region.is_empty());
-        let mut regions = regions.filter(|(_, counts)| counts.requests() >= plan.objectives.requests_min);
+        let mut regions = regions.filter(|(_, counts)| counts.slo_total(None) >= plan.objectives.requests_min);
         let in_region = regions.find_map(|(region, counts)| Some(format!("in {region}, {}", breach(counts)?)));
         let breach = match seen.ready.1 {
             0 => Some("it has no ready endpoint".to_owned()),

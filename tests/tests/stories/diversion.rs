@@ -29,9 +29,13 @@ async fn run_under_load(web: &TestSidecar, story: impl Future<Output = ()>) {
 
 /// Waits until one output of `isthmus why` has, for each of `lines`, a line with all its parts.
 async fn wait_for_explanation(region: &InProcessRegion, source: &str, lines: &[&[&str]]) {
-    eventually(&format!("why {source} shows {lines:?}"), async || {
-        let command = ["why", source, "pay.shop"].map(str::to_owned);
-        let arguments: Vec<_> = command.into_iter().chain(region.cli_flags(0)).collect();
+    wait_for_output(region, &format!("why {source} pay.shop"), lines).await;
+}
+
+async fn wait_for_output(region: &InProcessRegion, command: &str, lines: &[&[&str]]) {
+    eventually(&format!("{command} shows {lines:?}"), async || {
+        let words = command.split(' ').map(str::to_owned);
+        let arguments: Vec<_> = words.chain(region.cli_flags(0)).collect();
         // The load runs on this task, so the command must not block it.
         let output = tokio::task::spawn_blocking(|| run_isthmus(arguments)).await.unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -46,7 +50,7 @@ async fn wait_for_explanation(region: &InProcessRegion, source: &str, lines: &[&
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn why_names_a_hang_and_the_region_that_takes_over() {
+async fn commands_name_a_hang_and_the_region_that_takes_over() {
     let (world, [here, _there, web]) = start_two_regions().await;
     // The proxy learns the service's usual latency.
     web.responder_names("pay.shop", 20).await;
@@ -60,6 +64,11 @@ async fn why_names_a_hang_and_the_region_that_takes_over() {
         for source in ["west", &web.id] {
             wait_for_explanation(world.west_region(), source, &expected).await;
         }
+        for command in ["top", "why west pay.shop", "doctor", "status"] {
+            wait_for_output(world.west_region(), command, &[&["pay.shop  hanging in west: "]]).await;
+        }
+        let event = ["failover", "pay.shop", "hanging in west: "];
+        wait_for_output(world.west_region(), "events pay.shop", &[&event]).await;
         eventually("east serves the requests", async || {
             // A probe still hangs.
             let called = tokio::time::timeout(CLIENT_TIMEOUT, web.call_service("pay.shop")).await;

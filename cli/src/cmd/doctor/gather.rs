@@ -10,10 +10,11 @@ use mesh::{
     net::grpc::{self, ClientCredentials, ReachError},
     runtime::clock,
 };
-use proto::admin::v1::{DiagnoseRequest, Node, NodeFacts};
+use proto::admin::v1::{DiagnoseRequest, DrillRunList, ListDrillRunsRequest, Node, NodeFacts, ServiceHealthList};
 
 use crate::{
     args::GlobalOptions,
+    cmd::health::fetch_health_if_supported,
     connect::{RegistryAdminClient, find_registry_addresses, load_credentials, load_fallback_addresses, rpc},
     failure::CliResult,
 };
@@ -31,6 +32,10 @@ pub(super) struct DoctorInputs {
     pub(super) credentials: CredentialStatus,
     /// Every address that was probed, configured ones first.
     pub(super) probes: Vec<NodeProbe>,
+    /// The assessment of all services, or why it failed. `None` if no responding node has one.
+    pub(super) health: Option<Result<ServiceHealthList, String>>,
+    /// `None` without a quorum, or if the registry keeps no drill reports.
+    pub(super) drills: Option<DrillRunList>,
 }
 
 #[derive(Debug)]
@@ -95,12 +100,41 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
     let more = probe_all_nodes(others.into_iter(), identity.as_ref(), global).await;
     probes.extend(more);
     assign_node_ids(&mut probes);
-    Ok(DoctorInputs {
+    let mut inputs = DoctorInputs {
         now: clock::wall(),
         version: env!("CARGO_PKG_VERSION"),
         credentials,
         probes,
-    })
+        health: None,
+        drills: None,
+    };
+    if let Some(identity) = identity {
+        Box::pin(add_region_reports(&mut inputs, &identity, global.timeout)).await;
+    }
+    Ok(inputs)
+}
+
+/// Adds the reports that cover the whole region, from the first node that has them. Prefers nodes with a quorum.
+async fn add_region_reports(inputs: &mut DoctorInputs, identity: &LocalIdentity, timeout: Duration) {
+    let nodes = inputs.probes.iter();
+    let nodes = nodes.filter_map(|probe| Some((probe.facts()?.no_quorum.is_none(), probe.address.clone())));
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by_key(|(has_quorum, _)| !has_quorum);
+    for (has_quorum, address) in nodes {
+        let fetched = async {
+            let client = RegistryAdminClient::dial(&[address], identity.clone(), timeout).await?;
+            let health = fetch_health_if_supported(&client, "").await?;
+            if has_quorum && health.is_some() {
+                inputs.drills = rpc!(client.list_drill_runs(ListDrillRunsRequest::default())).await.ok();
+            }
+            CliResult::Ok(health)
+        };
+        let health = fetched.await.map_err(|failure| failure.to_string()).transpose();
+        inputs.health = health.or(inputs.health.take());
+        if matches!(inputs.health, Some(Ok(_))) {
+            return;
+        }
+    }
 }
 
 impl NodeProbe {

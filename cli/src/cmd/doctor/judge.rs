@@ -10,6 +10,7 @@ mod objectives;
 mod peers;
 mod policies;
 mod ports;
+mod services;
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -58,6 +59,12 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
         let passed = "all are readable, and every selector matches a workload";
         run("policies", policies::check_policies, passed);
         run("objectives", objectives::check_objectives, "");
+        if inputs.health.is_some() {
+            run("services", services::check_services, "");
+        }
+        if inputs.drills.is_some() {
+            run("drills", services::check_drills, "no region to evacuate");
+        }
     }
     all
 }

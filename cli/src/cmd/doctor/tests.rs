@@ -1,3 +1,5 @@
+mod services;
+
 use mesh::{
     identity::{CertVerifyError, SpiffeId},
     model::Timestamp,
@@ -96,6 +98,8 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
             not_after: Timestamp(NOW + HOUR),
         },
         probes,
+        health: None,
+        drills: None,
     }
 }
 

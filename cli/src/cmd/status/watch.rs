@@ -4,11 +4,11 @@
 use std::{io::IsTerminal, time::Duration};
 
 use mesh::runtime::clock;
-use proto::admin::v1::{ReadOptions, Status, StatusRequest};
+use proto::admin::v1::{ReadOptions, StatusRequest};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::render_status;
+use super::{StatusReport, add_health, render_status};
 use crate::{
     cmd::CommandContext,
     connect::{RegistryAdminClient, rpc},
@@ -19,7 +19,7 @@ use crate::{
 /// Refresh interval: slow enough to read, fast enough to follow a Raft election.
 const REFRESH: Duration = Duration::from_secs(1);
 /// Fields that change continuously and are ignored when detecting changes.
-const VOLATILE_FIELDS: [&str; 8] = [
+const VOLATILE_FIELDS: [&str; 16] = [
     "age_ms",
     "lag_ms",
     "lag",
@@ -28,6 +28,14 @@ const VOLATILE_FIELDS: [&str; 8] = [
     "acknowledged_revision",
     "held_revision",
     "node",
+    "measured_at_ms",
+    "outcomes",
+    "requests_per_second",
+    "success_percent",
+    "p50_ms",
+    "p99_ms",
+    "regions",
+    "text",
 ];
 
 pub(super) async fn run(context: &CommandContext) -> CliResult {
@@ -55,7 +63,7 @@ pub(super) async fn run(context: &CommandContext) -> CliResult {
 
 /// Fetches the status over the existing connection, or reconnects to any reachable node. Without a quorum, falls back
 /// to a local read and adds a warning.
-async fn poll_status(context: &CommandContext, client: &mut Option<RegistryAdminClient>) -> CliResult<Status> {
+async fn poll_status(context: &CommandContext, client: &mut Option<RegistryAdminClient>) -> CliResult<StatusReport> {
     let current = match client.take() {
         Some(current) => current,
         None => context.connect_client().await?,
@@ -71,8 +79,9 @@ async fn poll_status(context: &CommandContext, client: &mut Option<RegistryAdmin
         }
         result => result?,
     };
+    let report = add_health(&current, status).await;
     *client = Some(current);
-    Ok(status)
+    Ok(report)
 }
 
 fn first_error_line(failure: &CliError) -> String {
@@ -83,14 +92,14 @@ fn first_error_line(failure: &CliError) -> String {
 #[derive(Default)]
 struct StatusPrinter {
     redraws: bool,
-    last: Option<Status>,
+    last: Option<StatusReport>,
     /// The last JSON line printed, without volatile fields.
     shown: Option<Value>,
     unreachable_since: Option<Instant>,
 }
 
 impl StatusPrinter {
-    fn show(&mut self, status: Status) -> CliResult {
+    fn show(&mut self, status: StatusReport) -> CliResult {
         self.unreachable_since = None;
         if self.redraws {
             redraw_terminal(&render_status(&status))?;
@@ -141,7 +150,7 @@ fn strip_volatile_fields(value: Value) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use proto::admin::v1::{Peer, Position};
+    use proto::admin::v1::{Peer, Position, Status};
 
     use super::*;
 

@@ -7,18 +7,15 @@ use std::{
 
 use futures_util::future::try_join_all;
 use mesh::traffic::{TrafficCallee, TrafficCaller};
-use proto::admin::v1::{Peer, WhyReply};
+use proto::admin::v1::{ReadOptions, WhyReply};
 use serde::Serialize;
 
 use crate::{
-    cmd::{
-        status,
-        top::{
-            format_missing_node,
-            gather::{RegionTraffic, build_traffic_request, fetch_traffic},
-        },
+    cmd::top::{
+        format_missing_node,
+        gather::{RegionTraffic, build_traffic_request, fetch_traffic},
     },
-    connect::RegistryAdminClient,
+    connect::{RegistryAdminClient, rpc},
     failure::CliResult,
     render::{TextTable, format_thousands, non_empty_or},
 };
@@ -44,29 +41,23 @@ struct CalleeTrafficShare {
     requests: u64,
 }
 
+/// Whether the source is a peer region. Returns `None` if the query fails or times out.
+pub(super) async fn is_peer_source(client: &RegistryAdminClient, source: &str, reply: &WhyReply) -> Option<bool> {
+    let from = source.split_once('/').map_or(source, |(region, _)| region);
+    if reply.position.as_ref().is_some_and(|position| position.region == from) {
+        return Some(false);
+    }
+    let listed = tokio::time::timeout(FETCH_TIMEOUT, rpc!(client.list_peers(ReadOptions { local: true }))).await;
+    Some(listed.ok()?.ok()?.peers.iter().any(|peer| peer.region == from))
+}
+
 /// Returns `None` if the query fails or times out.
-pub(super) async fn fetch_live_split(
-    client: &RegistryAdminClient,
-    source: &str,
-    reply: &WhyReply,
-) -> Option<LiveTrafficSplit> {
-    let measured = tokio::time::timeout(FETCH_TIMEOUT, measure_live_split(client, source, reply)).await;
+pub(super) async fn fetch_live_split(client: &RegistryAdminClient, reply: &WhyReply) -> Option<LiveTrafficSplit> {
+    let measured = tokio::time::timeout(FETCH_TIMEOUT, measure_live_split(client, reply)).await;
     measured.ok()?.ok()
 }
 
-async fn measure_live_split(
-    client: &RegistryAdminClient,
-    source: &str,
-    reply: &WhyReply,
-) -> CliResult<LiveTrafficSplit> {
-    let from = source.split_once('/').map_or(source, |(region, _)| region);
-    let is_own = reply.position.as_ref().is_some_and(|position| position.region == from);
-    // If the source is a peer region, only its requests to this region are known, so its traffic split cannot be
-    // computed.
-    let is_source = |peer: &Peer| peer.region == from;
-    if !is_own && status::fetch_status(client).await?.peers.iter().any(is_source) {
-        return Ok(LiveTrafficSplit::default());
-    }
+async fn measure_live_split(client: &RegistryAdminClient, reply: &WhyReply) -> CliResult<LiveTrafficSplit> {
     let planned = collect_planned_shares(reply);
     let services: BTreeSet<_> = planned.iter().map(|(callee, _)| callee.service.to_string()).collect();
     let fetch = |service: &String| fetch_traffic(client, build_traffic_request(MINUTE, service));

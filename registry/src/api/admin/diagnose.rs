@@ -86,7 +86,7 @@ impl AdminHandler {
             excluded_services: policies::list_field_findings(&view, find_excluded_services),
             unserved: list_unavailable_services(state),
             enforcement_gaps: legacy_gaps::list_enforcement_gaps(parts),
-            objectives: parts.objectives.list(&parts.views.load(), parts.now()),
+            objectives: parts.objectives.list(&parts.views.load(), parts.now(), &parts.traffic),
         })
     }
 

@@ -9,9 +9,10 @@ use crate::{cluster_rpc::NodeClients, context::ApiResult};
 impl AdminHandler {
     pub(crate) async fn list_objectives(&self, request: pb::ListObjectivesRequest) -> ApiResult<pb::ObjectiveList> {
         let reading = self.read_local().await?;
+        let parts = &self.parts;
         let mut list = pb::ObjectiveList {
             position: Some(reading.position),
-            objectives: self.parts.objectives.list(&self.parts.views.load(), self.parts.now()),
+            objectives: parts.objectives.list(&parts.views.load(), parts.now(), &parts.traffic),
             unanswered: Vec::new(),
         };
         if request.whole_region {

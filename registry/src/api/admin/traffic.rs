@@ -6,6 +6,7 @@ use mesh::traffic::TrafficBucket;
 use prost::Message;
 use proto::{
     admin::v1::{self as pb},
+    federation::v1::{DrillTrafficQuery, DrillTrafficReport},
     registry::v1::Traffic,
 };
 
@@ -36,6 +37,10 @@ impl AdminHandler {
             return Ok(reply);
         }
         let traffic = &self.parts.traffic;
+        if request.recent_only {
+            reply.recent = Some(traffic.summarize_recent());
+            return Ok(reply);
+        }
         if request.course {
             let (step, course) = traffic.time_series(span, service.as_ref());
             reply.step_ms = saturate_to_u64(step.as_millis());
@@ -52,7 +57,7 @@ impl AdminHandler {
                 edges.extend(visits.into_iter().map(|edge| (edge, true)));
             }
             reply.over_ms = saturate_to_u64(over.as_millis());
-            edges.sort_by_cached_key(|((_, counts), _)| std::cmp::Reverse(counts.requests()));
+            edges.sort_by_cached_key(|((_, counts), _)| std::cmp::Reverse(counts.slo_total(None)));
             let mut bytes_left = RESPONSE_BYTES_MAX;
             let shown = edges.iter().map(|((edge, counts), by_callee)| Traffic {
                 by_callee: *by_callee,
@@ -82,10 +87,17 @@ impl AdminHandler {
         Ok(reply)
     }
 
+    pub(crate) async fn get_drill_traffic(&self, query: DrillTrafficQuery) -> ApiResult<DrillTrafficReport> {
+        Ok(self.parts.report_drill_traffic(&query))
+    }
+
     pub(crate) async fn take_visits(&self, request: pb::TakeVisitsRequest) -> ApiResult<pb::TrafficReply> {
         let region = check_parsed_field("region", request.region.parse())?;
         Ok(pb::TrafficReply {
-            traffic: self.parts.traffic.take_peer_reports(&region),
+            traffic: self
+                .parts
+                .traffic
+                .take_peer_reports(&region, &self.parts.replica.state()),
             ..pb::TrafficReply::default()
         })
     }

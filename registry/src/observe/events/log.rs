@@ -15,8 +15,10 @@ use mesh::{
 use proto::admin::v1 as pb;
 use serde::{Deserialize, Serialize};
 
-/// Maximum events in each of the two queues; about 1 MB in total.
+/// Maximum events in each of the three queues; about 1.5 MB in total.
 const EVENTS_MAX: usize = 2_000;
+/// The kinds of the events about a service's health.
+const HEALTH_KINDS: [&str; 6] = ["failover", "spill", "ejection", "failback", "failing", "recovered"];
 /// An event that affects more services is treated as affecting all.
 const SERVICES_MAX: usize = 32;
 /// Endpoint changes at most this far apart are merged.
@@ -88,11 +90,12 @@ impl ChangeEvent {
     }
 }
 
-/// Recent events in two separately bounded queues: operator actions, and changes caused by workloads or the controller.
-/// Workload churn therefore cannot evict an operator's change.
+/// Recent events in three separately bounded queues: operator actions, changes of health, and changes caused by
+/// workloads or the controller. An incident or workload churn therefore cannot evict an operator's change.
 #[derive(Clone, Debug, Default)]
 pub(super) struct EventLog {
     operator_events: VecDeque<ChangeEvent>,
+    health_events: VecDeque<ChangeEvent>,
     /// Events caused by workloads or the controller, by sequence number.
     caused: BTreeMap<u64, ChangeEvent>,
     /// The name and the sequence number of each event in `caused`, so that merging does not scan the events of other services.
@@ -118,9 +121,12 @@ impl EventLog {
         let dropped = if is_caused {
             self.push_automatic_event(event)
         } else {
-            self.operator_events.push_back(event);
-            let is_full = self.operator_events.len() > EVENTS_MAX;
-            is_full.then(|| self.operator_events.pop_front()).flatten()
+            let queue = match HEALTH_KINDS.contains(&&*event.kind) {
+                true => &mut self.health_events,
+                false => &mut self.operator_events,
+            };
+            queue.push_back(event);
+            (queue.len() > EVENTS_MAX).then(|| queue.pop_front()).flatten()
         };
         if let Some(oldest) = dropped {
             self.since = self.since.max(oldest.until);
@@ -175,7 +181,8 @@ impl EventLog {
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = &ChangeEvent> {
-        self.operator_events.iter().chain(self.caused.values())
+        let changes = self.operator_events.iter().chain(self.caused.values());
+        changes.chain(&self.health_events)
     }
 
     /// Events since `from` that affect `service`, oldest first.
@@ -201,6 +208,18 @@ impl EventLog {
 mod tests {
     use super::*;
     use crate::{catalog::testing::parse_id, observe::events::describe::new_event};
+
+    #[test]
+    fn health_events_evict_no_others() {
+        let mut log = EventLog::default();
+        let event = |kind| new_event(kind, &"pay.shop", EventDetail::Text(String::new()), Timestamp(1));
+        log.put(event("object"));
+        log.put(event("service"));
+        (0..EVENTS_MAX * 2).for_each(|_| log.put(event("failover")));
+        let kinds: Vec<_> = log.all().map(|event| &*event.kind).collect();
+        assert_eq!(kinds[..3], ["object", "service", "failover"]);
+        assert_eq!(kinds.len(), EVENTS_MAX + 2);
+    }
 
     #[test]
     fn merging_visits_only_the_events_of_one_service() {

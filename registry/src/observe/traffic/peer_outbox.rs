@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mesh::{
     model::RegionId,
-    traffic::{RequestStats, TrafficCallee, TrafficCaller, TrafficEdge},
+    traffic::{RequestStats, TrafficCallee, TrafficCaller, TrafficEdge, WaitingRequests},
 };
 
 /// Maximum callees per caller, since a caller can invent any number of service versions.
@@ -24,15 +24,20 @@ struct UnsentCounts {
 }
 
 impl PeerTrafficOutbox {
-    /// Queues counts for `region`. New edges over the limits are dropped.
+    /// Queues counts for `region`. New edges over the limits are dropped. Waiting requests are left out, because
+    /// they must not be summed over time.
     pub(super) fn add(&mut self, region: RegionId, edge: &TrafficEdge, counts: &RequestStats) {
         let TrafficEdge { callee, caller } = edge;
+        let counts = RequestStats {
+            waiting: WaitingRequests::default(),
+            ..counts.clone()
+        };
         let sums = self.0.entry(region).or_default();
         let callees = sums.callers.entry(caller.clone()).or_default();
         if let Some(sum) = callees.get_mut(callee) {
-            sum.merge(counts);
+            sum.merge(&counts);
         } else if callees.len() < CALLEES_PER_CALLER && sums.edges < EDGES_MAX {
-            callees.insert(callee.clone(), counts.clone());
+            callees.insert(callee.clone(), counts);
             sums.edges += 1;
         }
     }

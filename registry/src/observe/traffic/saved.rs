@@ -86,6 +86,8 @@ impl TrafficStore {
             loaded_at: (clock::now(), now),
             history: load_history(&directory.join(CALLERS), TrafficHistory::new, now),
             external_callers: load_history(&directory.join(VISITORS), TrafficHistory::for_external_callers, now),
+            gauges: Mutex::default(),
+            recent: Mutex::default(),
             outbox: Mutex::default(),
             taps: ActiveTaps::default(),
             pending_queries: PendingPeerQueries::default(),

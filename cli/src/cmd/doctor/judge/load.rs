@@ -136,7 +136,8 @@ pub(super) fn check_catalog(case: &DiagnosisContext<'_>, findings: &mut DoctorCh
             findings.add_warning("subscriber-lag", &text, next);
         }
     }
-    if !facts.unserved.is_empty() {
+    // The check of services names each of them, if the registry assesses them.
+    if !facts.unserved.is_empty() && !matches!(case.inputs.health, Some(Ok(_))) {
         let services = abbreviate_names(&facts.unserved.iter().collect());
         let text = format!("no endpoint is ready in any region: {services}");
         let next =

@@ -41,7 +41,10 @@ pub(super) fn check_policies(case: &DiagnosisContext<'_>, findings: &mut DoctorC
     ] {
         for text in descriptions {
             let (seen, next) = text.split_once("; ").unwrap_or((text, "correct the policy"));
-            findings.add_warning(name, seen, next);
+            match name {
+                "all-regions-excluded" => findings.add_fault(name, seen, next),
+                _ => findings.add_warning(name, seen, next),
+            }
         }
     }
 }

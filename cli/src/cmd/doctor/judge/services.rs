@@ -1,0 +1,108 @@
+//! Checks what the clients of each service experience, and when each region's evacuation was last proven.
+//! Deterministic, no I/O.
+
+use std::time::Duration;
+
+use mesh::{
+    health::{ProblemCause, state},
+    model::Timestamp,
+};
+use proto::admin::v1::{DrillRun, HealthProblem, ServiceHealth};
+
+use super::{DiagnosisContext, DoctorCheckFindings};
+use crate::{cmd::health::format_problem, render::pluralize};
+
+const DAY_SECONDS: u64 = 86_400;
+/// An evacuation that was last proven longer ago says little about today's services.
+const PROOF_VALIDITY: Duration = Duration::from_secs(90 * DAY_SECONDS);
+
+pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    let health = match &case.inputs.health {
+        Some(Ok(health)) => health,
+        Some(Err(error)) => return findings.add_unknown(error),
+        None => return,
+    };
+    for service in &health.services {
+        let is_unserved = service.regions.iter().all(|region| region.ready == 0);
+        for problem in &service.problems {
+            let (seen, next) = (format_problem(service, problem), suggest_next_step(service, problem));
+            if is_unserved && problem.cause == ProblemCause::NoEndpoints.as_str() {
+                findings.add_fault("no-endpoint", &seen, &next);
+            } else if problem.affects_clients {
+                findings.add_fault("service-failing", &seen, &next);
+            } else {
+                findings.add_warning("service-degraded", &seen, &next);
+            }
+        }
+    }
+    if !health.unanswered.is_empty() {
+        let nodes = health.unanswered.join(", ");
+        findings.add_unknown(&format!("the requests of the proxies on {nodes} are missing"));
+    }
+    if findings.is_empty() {
+        let healthy = health.services.iter().filter(|it| it.state == state::HEALTHY).count();
+        let (all, idle) = (health.services.len(), health.services.len() - healthy);
+        let services = pluralize(all as u64, "service");
+        findings.add_ok(&format!("{services}: {healthy} healthy, {idle} with no data"));
+    }
+}
+
+fn suggest_next_step(service: &ServiceHealth, problem: &HealthProblem) -> String {
+    let (name, region) = (&service.service, &problem.region);
+    let has_endpoints = service
+        .regions
+        .iter()
+        .any(|it| it.region == *region && it.endpoints > 0);
+    let is = |cause: ProblemCause| problem.cause == cause.as_str();
+    if is(ProblemCause::NoEndpoints) && !has_endpoints {
+        format!(
+            "start it; if it was retired or scaled to zero on purpose, run in {region}: isthmus services remove {name}"
+        )
+    } else if is(ProblemCause::NoEndpoints) || is(ProblemCause::Unreachable) {
+        format!("`isthmus endpoints {name}` shows their state; check their proxies, and the network to {region}")
+    } else if is(ProblemCause::Evacuated) {
+        "isthmus drill list".to_owned()
+    } else if is(ProblemCause::Overloaded) {
+        format!("add replicas in {region}; `isthmus top {name} --edges` shows who sends the load")
+    } else if is(ProblemCause::Slow) || is(ProblemCause::Hanging) {
+        format!("isthmus tap {name} --slower 300ms --last 10m")
+    } else {
+        format!("isthmus tap {name} --failed --last 10m")
+    }
+}
+
+pub(super) fn check_drills(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    let Some(drills) = &case.inputs.drills else { return };
+    let mut summaries = Vec::new();
+    for proof in &drills.proofs {
+        let region = &proof.region;
+        let age = case.now().since(Timestamp(proof.proven_at_ms));
+        let days = pluralize(age.as_secs() / DAY_SECONDS, "day");
+        let is_judged = |run: &&DrillRun| ["SUCCEEDED", "FAILED"].contains(&run.outcome.as_str());
+        let mut runs = drills.runs.iter().filter(is_judged);
+        let last = runs.find(|run| evacuated_region(run) == Some(region));
+        let command = format!("isthmus drill evacuate --region {region}");
+        if let Some(run) = last.filter(|run| run.outcome == "FAILED") {
+            let seen = format!("the last drill that evacuated {region} failed: {}", run.id);
+            let next = format!("fix what `isthmus drill report {}` shows, then run: {command}", run.id);
+            findings.add_warning("drill-failed", &seen, &next);
+        } else if proof.proven_at_ms == 0 {
+            summaries.push(format!("{region} was never proven (try {command})"));
+        } else if age > PROOF_VALIDITY {
+            let seen = format!("the evacuation of {region} was last proven {days} ago");
+            findings.add_warning("drill-overdue", &seen, &command);
+        } else {
+            summaries.push(format!("{region} was proven {days} ago"));
+        }
+    }
+    if !summaries.is_empty() {
+        findings.add_ok(&summaries.join("; "));
+    }
+}
+
+/// The region that a drill evacuated as a whole.
+fn evacuated_region(run: &DrillRun) -> Option<&String> {
+    let scope = run.spec.as_ref()?.evacuate.as_ref()?.scope.as_ref()?;
+    let is_whole = scope.cluster.is_empty() && scope.zone.is_empty() && scope.service.is_empty();
+    is_whole.then_some(&scope.region)
+}

@@ -1,0 +1,90 @@
+//! Assesses a service by what its clients experience. Commands, events, alerts and the dashboard all show this one
+//! assessment; `docs/design/operations.md` lists its thresholds. Deterministic, no I/O.
+
+mod assess;
+mod evidence;
+mod findings;
+#[cfg(test)]
+mod tests;
+
+use proto::admin::v1 as pb;
+
+pub use assess::assess_service;
+pub use evidence::{QUIET_REQUESTS_MAX, RegionEvidence, ServiceEvidence};
+
+/// The values of `ServiceHealth.state`.
+pub mod state {
+    pub const FAILING: &str = "failing";
+    pub const DEGRADED: &str = "degraded";
+    pub const HEALTHY: &str = "healthy";
+    pub const NO_DATA: &str = "no-data";
+}
+
+/// What is wrong with a service in one region, most important first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProblemCause {
+    NoEndpoints,
+    Unreachable,
+    Hanging,
+    Errors,
+    Denied,
+    RateLimited,
+    Overloaded,
+    Slow,
+    Evacuated,
+}
+
+impl ProblemCause {
+    /// The value of `HealthProblem.cause`.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::NoEndpoints => "no-endpoints",
+            Self::Unreachable => "unreachable",
+            Self::Hanging => "hanging",
+            Self::Errors => "errors",
+            Self::Denied => "denied",
+            Self::RateLimited => "rate-limited",
+            Self::Overloaded => "overloaded",
+            Self::Slow => "slow",
+            Self::Evacuated => "evacuated",
+        }
+    }
+}
+
+/// What proxies do about a problem, weakest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mitigation {
+    /// They avoid endpoints or gateways, and no other region replaces them.
+    Ejection,
+    /// They send the excess elsewhere.
+    Spill,
+    /// They have moved the traffic.
+    Failover,
+}
+
+impl Mitigation {
+    /// The value of `HealthProblem.mitigation`, which is also the kind of its event.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ejection => "ejection",
+            Self::Spill => "spill",
+            Self::Failover => "failover",
+        }
+    }
+}
+
+/// Formats a problem as `hanging in eu: ...`.
+#[must_use]
+pub fn describe_problem(problem: &pb::HealthProblem) -> String {
+    format!("{} in {}: {}", problem.cause, problem.region, problem.text)
+}
+
+/// Sorts services worst first. Equal ones keep their order.
+pub fn sort_worst_first(services: &mut [pb::ServiceHealth]) {
+    let order = [state::FAILING, state::DEGRADED, state::HEALTHY];
+    let rank = |service: &pb::ServiceHealth| order.iter().take_while(|state| **state != service.state).count();
+    let success = |service: &pb::ServiceHealth| service.success_percent.unwrap_or(100.0);
+    services.sort_by(|a, b| rank(a).cmp(&rank(b)).then(success(a).total_cmp(&success(b))));
+}

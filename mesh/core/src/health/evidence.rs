@@ -1,0 +1,87 @@
+//! The input of an assessment. Deterministic, no I/O.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{route::report::EndpointCondition, traffic::RequestStats};
+
+/// A service with fewer recent requests is also judged by its earlier ones.
+const RECENT_REQUESTS_MIN: u64 = 10;
+/// A service with more requests in the look-back is not quiet: its clients have stopped, and its past is not shown.
+pub const QUIET_REQUESTS_MAX: u64 = 50;
+
+/// What one region knows about a service.
+#[derive(Clone, Debug, Default)]
+pub struct ServiceEvidence {
+    /// `<name>.<namespace>`
+    pub service: String,
+    /// The region that assesses.
+    pub own_region: String,
+    /// The period of the recent requests.
+    pub window: Duration,
+    /// The period of the recent and the earlier requests together.
+    pub look_back: Duration,
+    /// By region. The empty key holds the requests for which no endpoint was found.
+    pub regions: BTreeMap<String, RegionEvidence>,
+}
+
+/// A service's endpoints in one region, and the requests to them.
+#[derive(Clone, Debug, Default)]
+pub struct RegionEvidence {
+    /// Whether the region defines the service. It still does for a while after its last endpoint has gone.
+    pub is_origin: bool,
+    pub endpoints: u32,
+    /// The endpoints that can get new requests.
+    pub ready: u32,
+    /// For each ready endpoint that proxies report, its conditions. `None` means ejected for an unknown cause.
+    pub conditions: Vec<Vec<Option<EndpointCondition>>>,
+    /// The ready endpoints whose cluster has no gateway that is ready and reachable.
+    pub without_gateway: u32,
+    /// The declared capacity of the ready endpoints, if all declare one.
+    pub capacity_rps: Option<u64>,
+    /// Whether the registry has lost its connection to this peer.
+    pub is_disconnected: bool,
+    pub round_trip: Duration,
+    /// The percentages of their traffic that drills move away from the ready endpoints, summed over those.
+    pub evacuated_percents: u32,
+    /// The recent requests of the assessing region's clients.
+    pub local: RequestStats,
+    /// The recent requests of peers' clients.
+    pub remote: RequestStats,
+    /// The requests of local clients before the recent ones.
+    pub earlier: RequestStats,
+}
+
+impl ServiceEvidence {
+    /// Adds the earlier requests to the recent ones if those are too few to judge. Recent requests that all succeeded
+    /// stand alone, so that a problem clears soon.
+    pub(super) fn extend_window_if_quiet(&mut self) {
+        let (mut recent, mut failed, mut earlier) = (0, 0, 0);
+        for region in self.regions.values() {
+            recent += region.local.slo_total(None) + region.remote.slo_total(None);
+            failed += region.local.slo_misses(None);
+            earlier += region.earlier.requests();
+        }
+        let is_quiet = recent < RECENT_REQUESTS_MIN && (1..=QUIET_REQUESTS_MAX).contains(&earlier);
+        if is_quiet && (recent == 0 || failed > 0) {
+            self.window = self.look_back;
+            for region in self.regions.values_mut() {
+                region.local.merge(&region.earlier);
+            }
+        }
+    }
+}
+
+impl RegionEvidence {
+    /// The requests of all clients.
+    pub(super) fn all_requests(&self) -> RequestStats {
+        let mut sum = self.local.clone();
+        sum.merge(&self.remote);
+        sum
+    }
+
+    /// The number of endpoints that have a matching condition.
+    pub(super) fn count_endpoints(&self, is_match: impl Fn(Option<EndpointCondition>) -> bool) -> u32 {
+        let matching = self.conditions.iter().filter(|all| all.iter().copied().any(&is_match));
+        u32::try_from(matching.count()).unwrap_or(u32::MAX)
+    }
+}

@@ -1,0 +1,182 @@
+//! The inputs that the WAN lab's scenarios produce in the client's region, `eu`.
+
+use std::time::Duration;
+
+use super::{RegionEvidence, ServiceEvidence, assess_service, describe_problem, sort_worst_first};
+use crate::{
+    route::{
+        DegradedCause::{Errors, Slow, Stalled},
+        eject::FailureKind,
+        report::EndpointCondition::{self, Degraded, Diverted, Ejected, ErrorsEverywhere},
+    },
+    traffic::bucket_index,
+};
+
+/// A fact about one region. By default, `eu`, `us` and `ap` have three ready endpoints each.
+#[derive(Clone, Copy)]
+enum Fact {
+    /// This many requests succeeded, and took this many milliseconds.
+    Served(u32, u64),
+    Failed(u32, &'static str),
+    FailedEarlier(u32),
+    FailedForPeers(u32),
+    Waiting(u32),
+    Spilled(u32),
+    Reported(usize, EndpointCondition),
+    /// Ready and all endpoints.
+    Endpoints(u32, u32),
+    NeverDefined,
+    NoGateway,
+    Disconnected,
+    Capacity(u64),
+    Evacuated,
+}
+use Fact::*;
+
+/// The name, the facts by region, and the expected state and problems.
+type Scenario = (&'static str, &'static [(&'static str, Fact)], &'static str);
+
+const ALL: Fact = Served(1_000, 20);
+const REMOTE: Fact = Served(1_000, 100);
+const GONE: Fact = Endpoints(0, 0);
+
+fn build_evidence(facts: &[(&str, Fact)]) -> ServiceEvidence {
+    let region = |(name, round_trip_ms): (&str, u64)| {
+        let evidence = RegionEvidence {
+            is_origin: true,
+            endpoints: 3,
+            ready: 3,
+            round_trip: Duration::from_millis(round_trip_ms),
+            ..RegionEvidence::default()
+        };
+        (name.to_owned(), evidence)
+    };
+    let mut evidence = ServiceEvidence {
+        service: "pay.shop".into(),
+        own_region: "eu".into(),
+        window: Duration::from_secs(10),
+        look_back: Duration::from_secs(60),
+        regions: [("eu", 0), ("us", 80), ("ap", 150)].map(region).into(),
+    };
+    for (name, fact) in facts {
+        let region = evidence.regions.entry((*name).to_owned()).or_default();
+        let fail = |stats: &mut crate::traffic::RequestStats, count, reason: &str| {
+            stats.times.add_to_bucket(bucket_index(20_000), count);
+            stats.failed.insert(reason.into(), count);
+        };
+        match *fact {
+            Served(count, ms) => region.local.times.add_to_bucket(bucket_index(ms * 1_000), count),
+            Failed(count, reason) => fail(&mut region.local, count, reason),
+            FailedEarlier(count) => fail(&mut region.earlier, count, "500"),
+            FailedForPeers(count) => fail(&mut region.remote, count, "500"),
+            Waiting(count) => region.local.waiting.overdue = count,
+            Spilled(count) => region.local.spilled = count,
+            Reported(count, condition) => region.conditions.extend(vec![vec![Some(condition)]; count]),
+            Endpoints(ready, all) => (region.ready, region.endpoints) = (ready, all),
+            NeverDefined => *region = RegionEvidence::default(),
+            NoGateway => region.without_gateway = region.ready,
+            Disconnected => region.is_disconnected = true,
+            Capacity(rps) => region.capacity_rps = Some(rps),
+            Evacuated => region.evacuated_percents = 300,
+        }
+    }
+    evidence
+}
+
+fn check_scenarios(scenarios: &[Scenario]) {
+    for (name, facts, expected) in scenarios {
+        let health = assess_service(build_evidence(facts));
+        let mut summary = health.state.clone();
+        for problem in &health.problems {
+            summary += format!(", {} in {} {}", problem.cause, problem.region, problem.mitigation).trim_end();
+        }
+        assert_eq!(summary, *expected, "{name}: {:?}", health.problems);
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn each_fault_is_named_with_its_region_and_cause() {
+    const CONNECT: EndpointCondition = Ejected(FailureKind::Connect);
+    check_scenarios(&[
+        ("hang", &[("eu", Reported(3, Diverted(Stalled))), ("us", REMOTE)], "degraded, hanging in eu failover"),
+        ("hang, first report", &[("eu", Served(400, 20)), ("eu", Failed(100, "caller-left")), ("eu", Reported(3, Diverted(Stalled))), ("us", Served(400, 100))],
+            "failing, hanging in eu failover"),
+        ("hang without an alternative", &[("eu", Served(100, 20)), ("eu", Waiting(800))], "failing, hanging in eu"),
+        ("errors-15, before the failover", &[("eu", Served(850, 20)), ("eu", Failed(150, "500"))], "failing, errors in eu"),
+        ("errors-15", &[("eu", Reported(3, Diverted(Errors))), ("eu", Failed(2, "500")), ("us", REMOTE)], "degraded, errors in eu failover"),
+        ("grpc-unavailable", &[("eu", Reported(3, Ejected(FailureKind::Errors))), ("us", REMOTE)], "degraded, errors in eu failover"),
+        ("slow", &[("eu", Reported(3, Diverted(Slow))), ("us", REMOTE)], "degraded, slow in eu failover"),
+        ("everywhere-slow", &[("eu", Served(1_000, 500)), ("eu", Reported(3, Degraded(Slow)))], "degraded, slow in eu"),
+        ("everywhere-broken", &[("eu", Failed(1_000, "500")), ("eu", Reported(3, ErrorsEverywhere))], "failing, errors in eu"),
+        ("bad-client", &[("eu", ALL), ("eu", Failed(500, "500"))], "failing, errors in eu"),
+        ("overload-1.5x", &[("eu", Served(1_500, 200)), ("eu", Reported(3, Degraded(Slow))), ("eu", Spilled(750)), ("us", Served(750, 200))],
+            "degraded, overloaded in eu spill"),
+        ("overload-zone", &[("eu", ALL), ("eu", Spilled(500))], "degraded, overloaded in eu spill"),
+        ("overload-sudden", &[("eu", Served(400, 300)), ("eu", Failed(100, "caller-left")), ("eu", Spilled(900)), ("us", Served(900, 200))],
+            "failing, overloaded in eu spill"),
+        ("declared-full", &[("eu", Capacity(30)), ("eu", Served(300, 20)), ("us", Served(300, 100)), ("ap", Served(1_400, 170))],
+            "degraded, overloaded in eu spill"),
+        ("replicas-lost", &[("eu", Reported(2, CONNECT)), ("eu", Served(500, 120)), ("eu", Spilled(500)), ("us", Served(500, 200))],
+            "degraded, unreachable in eu ejection, overloaded in eu spill"),
+        ("power-off", &[("eu", Reported(3, Ejected(FailureKind::Lost))), ("us", REMOTE)], "degraded, unreachable in eu failover"),
+        ("kill-9", &[("eu", GONE), ("us", REMOTE)], "degraded, no-endpoints in eu failover"),
+        ("tcp-application-dies", &[("eu", Endpoints(0, 3)), ("us", Served(200, 80))], "degraded, no-endpoints in eu failover"),
+        ("black-hole", &[("eu", NeverDefined), ("us", NoGateway), ("us", Disconnected), ("us", Reported(3, Diverted(Stalled))), ("ap", REMOTE)],
+            "degraded, unreachable in us failover"),
+        ("flapping", &[("eu", NeverDefined), ("us", NoGateway), ("ap", REMOTE)], "degraded, unreachable in us failover"),
+        ("same-mesh", &[("eu", GONE), ("us", REMOTE), ("us", Failed(50, "denied"))], "failing, denied in us, no-endpoints in eu failover"),
+        ("quota", &[("eu", Served(470, 20)), ("", Failed(530, "over-quota"))], "failing, rate-limited in eu"),
+        ("drill", &[("eu", Evacuated), ("us", REMOTE)], "degraded, evacuated in eu failover"),
+        ("peers' clients fail", &[("eu", FailedForPeers(100))], "failing, errors in eu"),
+        ("only replica stopped", &[("eu", GONE), ("us", NeverDefined), ("ap", NeverDefined)], "degraded, no-endpoints in eu"),
+        ("only replica stopped, one call", &[("eu", GONE), ("us", NeverDefined), ("ap", NeverDefined), ("", Failed(1, "unreachable"))],
+            "failing, no-endpoints in eu"),
+        ("quiet service fails", &[("eu", Failed(1, "500")), ("eu", FailedEarlier(4))], "failing, errors in eu"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn healthy_scenarios_have_no_problem() {
+    check_scenarios(&[
+        ("healthy", &[("eu", ALL)], "healthy"),
+        ("healthy-busy", &[("eu", Served(1_000, 110)), ("eu", Spilled(4)), ("eu", Capacity(150))], "healthy"),
+        ("long-polls", &[("eu", Served(400, 20)), ("eu", Waiting(160)), ("eu", Reported(3, Degraded(Slow)))], "healthy"),
+        ("distribute", &[("eu", Served(1_400, 20)), ("us", Served(600, 100))], "healthy"),
+        ("policy-weights", &[("eu", NeverDefined), ("us", Served(600, 100)), ("ap", Served(1_400, 170))], "healthy"),
+        ("jitter, packet-loss", &[("eu", NeverDefined), ("us", Served(1_000, 190)), ("us", Reported(3, Degraded(Slow)))], "healthy"),
+        ("stale-endpoints", &[("eu", NeverDefined), ("us", REMOTE), ("us", Disconnected)], "healthy"),
+        ("stray failures", &[("eu", Served(20, 20)), ("eu", Failed(2, "500"))], "healthy"),
+        ("some clients cancel", &[("eu", ALL), ("eu", Failed(50, "caller-left"))], "healthy"),
+        ("a peer retired its endpoints", &[("eu", ALL), ("us", GONE)], "healthy"),
+        ("quiet service has recovered", &[("eu", Served(2, 20)), ("eu", FailedEarlier(10))], "healthy"),
+        ("idle", &[], "no-data"),
+        ("idle, with an old report", &[("eu", Reported(3, Diverted(Errors)))], "no-data"),
+        ("failing clients have stopped", &[("eu", FailedEarlier(500))], "no-data"),
+        ("one request, which failed", &[("eu", Failed(1, "500"))], "no-data"),
+    ]);
+}
+
+#[test]
+fn problem_has_its_evidence_and_where_the_traffic_is() {
+    let facts = [
+        ("eu", Served(91, 20)),
+        ("eu", Failed(39, "500")),
+        ("us", Served(870, 100)),
+    ];
+    let health = assess_service(build_evidence(&facts));
+    assert_eq!(
+        describe_problem(&health.problems[0]),
+        "errors in eu: 39 of 130 requests (30 %) failed; us serves 87 %"
+    );
+    let shares: Vec<_> = health.regions.iter().map(|it| (&*it.region, it.percent)).collect();
+    assert_eq!(shares, [("us", 87.0), ("eu", 13.0), ("ap", 0.0)]);
+    assert_eq!(health.requests_per_second, 100.0);
+
+    let idle = assess_service(build_evidence(&[]));
+    assert_eq!(idle.success_percent, None);
+    let mut all = [idle, assess_service(build_evidence(&[("eu", ALL)])), health];
+    sort_worst_first(&mut all);
+    assert_eq!(all.map(|it| it.state), ["failing", "healthy", "no-data"]);
+}

@@ -1,0 +1,79 @@
+//! Collects the recent requests and endpoint conditions from all nodes of the region.
+
+use std::{sync::Arc, time::Duration};
+
+use mesh::{
+    health::RegionEvidence,
+    route::report::decode_health_report,
+    runtime::clock,
+    traffic::{RequestStats, decode_report},
+};
+use proto::{admin::v1 as pb, registry::v1::Traffic};
+
+use crate::{
+    cluster_rpc::NodeClients,
+    context::NodeContext,
+    observe::{health_cache::HealthMeasurements, traffic::HEALTH_WINDOW},
+};
+
+/// Measurements are reused for this long.
+const CACHE_VALIDITY: Duration = Duration::from_secs(1);
+
+/// Returns the region's measurements, from the cache if they are fresh.
+pub(super) async fn measure_region(parts: &NodeContext, nodes: &mut NodeClients) -> Arc<HealthMeasurements> {
+    let mut cache = parts.health_cache.lock().await;
+    if let Some((_, measurements)) = cache.as_ref().filter(|(at, _)| at.elapsed() < CACHE_VALIDITY) {
+        return Arc::clone(measurements);
+    }
+    nodes.retry_unresponsive_nodes();
+    let members = parts.replica.nodes().into_iter();
+    let down = members.filter(|member| member.reachable == Some(false));
+    nodes.unresponsive.extend(down.map(|member| member.node.api_address));
+    let request = pb::TrafficRequest {
+        recent_only: true,
+        // An older node responds with its finished requests of the same period.
+        within_ms: HEALTH_WINDOW.as_secs() * 1_000,
+        callees: true,
+        ..pb::TrafficRequest::default()
+    };
+    let replies = Box::pin(nodes.query_traffic(parts, &request)).await;
+    let mut measurements = HealthMeasurements {
+        measured_at: parts.now(),
+        unanswered: nodes.unresponsive.iter().cloned().collect(),
+        ..HealthMeasurements::default()
+    };
+    add_node_report(&mut measurements, parts.traffic.summarize_recent());
+    for reply in replies {
+        let legacy = pb::RecentTraffic {
+            local: reply.traffic,
+            ..pb::RecentTraffic::default()
+        };
+        add_node_report(&mut measurements, reply.recent.unwrap_or(legacy));
+    }
+    let measurements = Arc::new(measurements);
+    *cache = Some((clock::now(), Arc::clone(&measurements)));
+    measurements
+}
+
+pub(super) fn add_node_report(measurements: &mut HealthMeasurements, report: pb::RecentTraffic) {
+    let mut add = |messages: &[Traffic], field: fn(&mut RegionEvidence) -> &mut RequestStats| {
+        for (callee, counts) in messages.iter().filter_map(|message| decode_report(message).ok()) {
+            let regions = measurements.requests.entry(callee.service).or_default();
+            field(regions.entry(callee.region.into()).or_default()).merge(&counts);
+        }
+    };
+    add(&report.local, |region| &mut region.local);
+    add(&report.remote, |region| &mut region.remote);
+    add(&report.earlier, |region| &mut region.earlier);
+    // The entries come from many proxies, so one ID can have several conditions.
+    for entry in report.conditions {
+        for (id, condition) in decode_health_report([entry]) {
+            let known = measurements.conditions.entry(id).or_default();
+            // A plain ID accompanies each condition, and matters only without one.
+            known.retain(Option::is_some);
+            if known.is_empty() || condition.is_some() && !known.contains(&condition) {
+                known.push(condition);
+            }
+        }
+    }
+}
