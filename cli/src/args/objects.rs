@@ -1,6 +1,6 @@
 //! Arguments of the commands that manage rules and other objects.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 
@@ -19,6 +19,9 @@ pub(crate) struct ObjectFileArgs {
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
     pub(crate) from: ObjectFileArgs,
+    /// Undo the change after this long: restore the previous version of each object, or delete a new one
+    #[arg(long = "for", value_name = "DURATION", value_parser = super::parse_duration)]
+    pub(crate) lifetime: Option<Duration>,
     /// Change nothing; show what would change, including the effect on requests
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -13,9 +13,10 @@ mod walk;
 use mesh::{
     input::one_line,
     model::{CatalogResource, CatalogUpdate, ConfigObject, Cursor, ObjectId, Timestamp, View},
-    rules::{ObjectKind, Spec, parse_stored_object},
+    rules::{ObjectKind, Spec, expiry, parse_stored_object},
+    runtime::clock,
 };
-use proto::admin::v1::{ApplyReply, ApplyRequest, ObjectName, ObjectRow};
+use proto::admin::v1::{ApplyReply, ApplyRequest, ObjectName, ObjectRow, StatusRequest};
 
 use self::{
     files::ObjectFromFile,
@@ -31,16 +32,32 @@ use crate::{
     args::{ApplyArgs, DeleteArgs, ObjectArgs, ObjectFileArgs},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult, OrFail},
-    render::{join_items, non_empty_or},
+    render::{join_items, non_empty_or, print_stderr},
 };
 
 /// Namespace of objects that specify none, as in Kubernetes.
 const NAMESPACE_DEFAULT: &str = "default";
+/// From this feature level on, all nodes of a region undo expired changes.
+const EXPIRY_LEVEL: u32 = 7;
 
 pub(super) async fn apply_objects(context: &CommandContext, args: ApplyArgs) -> CliResult {
-    let sources = files::read_source_objects(&args.from.files, args.from.namespace.as_deref())?;
-    let reply = send_apply(&context.connect_client().await?, &sources, args.dry_run).await?;
-    print_outcomes(context, &reply, &sources, args.dry_run)
+    let mut sources = files::read_source_objects(&args.from.files, args.from.namespace.as_deref())?;
+    let client = context.connect_client().await?;
+    let Some(lifetime) = args.lifetime else {
+        let reply = send_apply(&client, &sources, args.dry_run).await?;
+        return print_outcomes(context, &reply, &sources, args.dry_run);
+    };
+    // An older registry would keep the change forever.
+    let status = rpc!(client.get_status(StatusRequest::default())).await?;
+    if status.level < EXPIRY_LEVEL {
+        return Err(CliError::failed("--for needs a newer registry").with_hint("upgrade all nodes of the region"));
+    }
+    let expires_at = clock::wall().plus(lifetime);
+    send::add_expiry(&mut sources, expires_at);
+    let reply = send_apply(&client, &sources, args.dry_run).await?;
+    print_outcomes(context, &reply, &sources, args.dry_run)?;
+    print_stderr(&format!("the change is undone at {}", expiry::format_time(expires_at)));
+    Ok(())
 }
 
 async fn send_apply(client: &RegistryAdminClient, sources: &[ObjectFromFile], dry_run: bool) -> CliResult<ApplyReply> {

@@ -65,6 +65,44 @@ fn assert_output_contains(text: &str, parts: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn temporary_changes_are_undone() {
+    let world = TestFederation::start_registry("west", 1).await;
+    let cli = ConfigObjectCli {
+        region: world.west_region(),
+        dir: world.dir().to_owned(),
+    };
+    let tenant = |name: &str, rate: u32| {
+        let spec = format!("{{namespaces: [{name}], requestsPerSecond: {rate}}}");
+        format!("---\napiVersion: isthmus.dev/v1\nkind: Tenant\nmetadata: {{name: {name}}}\nspec: {spec}\n")
+    };
+    let apply = |text: String, flags: &[&str]| {
+        let file = cli.write_file("objects.yaml", &text);
+        cli.run(0, &[&["apply", "-f", &file], flags].concat())
+    };
+    apply(SUBSETS.to_owned() + &tenant("acme", 111), &[]);
+    apply(tenant("acme", 222) + &tenant("kept", 444), &["--for", "1h"]);
+    apply(tenant("kept", 444), &[]);
+    let temporary = SUBSETS.replace("v2}}", "v3}}") + &render_routes_yaml(10) + &tenant("acme", 333);
+    assert_output_contains(
+        &apply(temporary, &["--for", "4s"]),
+        &["VirtualService shop/pay created"],
+    );
+
+    let is_over = async || cli.run(0, &["get", "expiry"]).contains("no objects");
+    tests::eventually("all changes have expired", is_over).await;
+    let stored = cli.run(0, &["get", "-o", "yaml"]);
+    assert_output_contains(&stored, &["111", "444", "version: v2"]);
+    assert!(
+        !stored.contains("VirtualService") && !stored.contains("expires-at"),
+        "{stored}"
+    );
+
+    let annotated = "{name: acme, annotations: {isthmus.dev/expires-at: '2020-01-01T00:00:00Z'}}";
+    let expired = apply(tenant("acme", 555).replace("{name: acme}", annotated), &[]);
+    assert_output_contains(&expired, &["skipped", "has passed"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn apply_is_atomic_and_changes_can_be_rolled_back() {
     let world = TestFederation::start_registry("west", 1).await;
     let _pay = world

@@ -1,7 +1,10 @@
 //! Builds the `apply` and `delete` requests for objects read from files. Objects of other tools, which may be Secrets,
 //! are never sent.
 
-use mesh::rules::ObjectOwner;
+use mesh::{
+    model::Timestamp,
+    rules::{ObjectOwner, expiry},
+};
 use proto::admin::v1::{ApplyReply, ApplyRequest, ObjectFinding, ObjectOutcome};
 
 use super::files::ObjectFromFile;
@@ -13,6 +16,17 @@ pub(super) fn build_apply_request(sources: &[ObjectFromFile], dry_run: bool) -> 
         objects: sent.map(|source| source.body.clone()).collect(),
         removed: Vec::new(),
         dry_run,
+    }
+}
+
+/// Annotates the objects with the time at which they expire.
+pub(super) fn add_expiry(sources: &mut [ObjectFromFile], expires_at: Timestamp) {
+    for source in sources {
+        // Skipped objects have no body.
+        if let Ok(mut object) = serde_json::from_str(&source.body) {
+            expiry::set_expiry(&mut object, Some(expires_at));
+            source.body = object.to_string();
+        }
     }
 }
 

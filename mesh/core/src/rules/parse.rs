@@ -14,13 +14,13 @@ use serde_json::Value;
 use self::kinds::KindDefinition;
 use super::{
     FieldFinding, FindingCollector, ObjectKind, ObjectMetadata, ObjectOwner, Spec, SpecField, access,
-    isthmus::{cluster_kinds, records},
+    isthmus::{cluster_kinds, expiry, records},
     notes::UNKNOWN_FIELD,
 };
 use crate::model::{ConfigObject, Labels, Namespace, ObjectId};
 
 /// The known annotations under `isthmus.dev/`.
-const ANNOTATIONS: [&str; 3] = ["collector", "faults", "hedge"];
+const ANNOTATIONS: [&str; 4] = ["collector", "expires-at", "faults", "hedge"];
 
 /// Parses and validates a new object of any kind. Returns its metadata and spec unless it is rejected, and all
 /// findings.
@@ -76,13 +76,16 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
         return None;
     };
     let spec = object.get("spec");
+    let annotations = || object.get("metadata").get("annotations");
+    if metadata.annotations.get(expiry::ANNOTATION).is_some() {
+        expiry::read_time(&annotations().get(expiry::ANNOTATION));
+    }
     let definition = KindDefinition::find(&metadata.group, &metadata.kind);
     if let Some(definition) = definition.filter(|definition| definition.is_catalog_record()) {
         let rule = (definition.parse)(object, &spec, &metadata);
-        records::check_metadata(object, definition.kind.has_namespace);
+        records::check_metadata(object, &metadata, definition.kind.has_namespace);
         return Some((metadata, rule?));
     }
-    let annotations = || object.get("metadata").get("annotations");
     if metadata.kind != "AuthorizationPolicy" && metadata.annotations.get(access::policy::DRY_RUN).is_some() {
         annotations().reject("has a dry run, which only an AuthorizationPolicy supports");
     }

@@ -101,10 +101,10 @@ pub(in crate::rules) fn read_export(
 }
 
 /// Reports object metadata that would be lost, because a catalog record cannot store it.
-pub(in crate::rules) fn check_metadata(object: &SpecField<'_>, has_namespace: bool) {
+pub(in crate::rules) fn check_metadata(object: &SpecField<'_>, metadata: &ObjectMetadata, has_namespace: bool) {
     let fields = object.get("metadata");
-    for key in ["labels", "annotations"] {
-        if fields.get(key).is_some() {
+    for (key, entries) in [("labels", &metadata.labels), ("annotations", &metadata.annotations)] {
+        if entries.iter().any(|(name, _)| name != super::expiry::ANNOTATION) {
             fields
                 .get(key)
                 .warn_keep_checking("is not stored for objects of this kind");
