@@ -11,6 +11,7 @@ mod link;
 mod manifests;
 mod namespace;
 mod network;
+mod operator;
 mod processes;
 mod recording;
 pub mod report;
@@ -19,8 +20,9 @@ mod scenario;
 mod topology;
 mod versions;
 
-pub use catalog::scenarios;
+pub use catalog::{drill_scenarios, scenarios, with_tool_checks};
 pub use check::{Bar, Check, Metric};
+pub use operator::{OutputMetric, Tool};
 pub use recording::Recording;
 pub use run::{ProxyUnderTest, run_scenario};
 pub use scenario::Scenario;

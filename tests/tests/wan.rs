@@ -4,12 +4,13 @@
 use lab::wan::{
     Check,
     Metric::{
-        AddedFailures, Amplification, CapacityUsed, FailedPercent, FailedRequests, PercentOutside, ReceivedIn,
+        AddedFailures, Amplification, CapacityUsed, FailedPercent, FailedRequests, Output, PercentOutside, ReceivedIn,
         ReceivedOutside, SessionsMoved,
     },
+    OutputMetric::{ExitCode, ReportError, SecondsToName},
     ProxyUnderTest,
     Region::{Ap, Eu, Us},
-    report, run_scenario, scenarios,
+    Scenario, drill_scenarios, report, run_scenario, scenarios, with_tool_checks,
 };
 use parking_lot::Mutex;
 use test_support::require;
@@ -20,13 +21,36 @@ static ONE_RUN_AT_A_TIME: Mutex<()> = Mutex::new(());
 /// Runs a scenario for this many seconds after its event, and fails with its timeline unless all checks pass.
 #[track_caller]
 fn assert_scenario(name: &str, seconds: u32, checks: &[Check]) {
-    let _turn = ONE_RUN_AT_A_TIME.lock();
-    let scenario = scenarios().into_iter().find(|scenario| scenario.name == name);
-    let mut scenario = scenario.expect("the scenario is in the catalog");
+    let mut scenario = find_scenario(name);
     scenario.seconds = seconds;
+    assert_checks(&scenario, checks);
+}
+
+fn find_scenario(name: &str) -> Scenario {
+    let mut all = scenarios().into_iter().chain(drill_scenarios());
+    all.find(|scenario| scenario.name == name)
+        .expect("the scenario is in the catalog")
+}
+
+/// Also has the operator use every tool. Each must be right at some time; how soon is for the scoreboard to measure.
+#[track_caller]
+fn assert_scenario_and_tools(name: &str, seconds: u32, checks: &[Check]) {
+    let mut scenario = with_tool_checks(find_scenario(name));
+    scenario.seconds = seconds;
+    let without_time_limit = |check: &Check| match check.metric {
+        Output(SecondsToName(..)) => check.metric.at_most(f64::MAX),
+        _ => *check,
+    };
+    let tools = scenario.checks.iter().map(without_time_limit);
+    assert_checks(&scenario, &tools.chain(checks.iter().copied()).collect::<Vec<_>>());
+}
+
+#[track_caller]
+fn assert_checks(scenario: &Scenario, checks: &[Check]) {
+    let _turn = ONE_RUN_AT_A_TIME.lock();
     let dir = tempfile::tempdir().expect("the temporary directory is writable");
     let isthmus = ProxyUnderTest::Isthmus(tests::find_isthmus_binary());
-    let recording = run_scenario(&scenario, &isthmus, dir.path()).expect("the lab runs");
+    let recording = run_scenario(scenario, &isthmus, dir.path()).expect("the lab runs");
     let misses = report::explain_misses(checks, &recording);
     assert!(misses.is_empty(), "{misses:#?}\n{}", report::timeline(&recording));
 }
@@ -34,9 +58,9 @@ fn assert_scenario(name: &str, seconds: u32, checks: &[Check]) {
 #[test]
 fn healthy_service_sends_no_request_across_regions() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario(
+    assert_scenario_and_tools(
         "healthy",
-        10,
+        15,
         &[ReceivedOutside(Eu).at_most(0.0), FailedRequests.at_most(0.0)],
     );
 }
@@ -44,13 +68,13 @@ fn healthy_service_sends_no_request_across_regions() {
 #[test]
 fn traffic_leaves_a_region_whose_application_hangs() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario("hang", 20, &[FailedPercent.at_most(5.0).after(10)]);
+    assert_scenario_and_tools("hang", 20, &[FailedPercent.at_most(5.0).after(10)]);
 }
 
 #[test]
 fn traffic_leaves_a_region_that_fails_some_requests() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario("errors-15", 25, &[FailedPercent.at_most(5.0).after(15)]);
+    assert_scenario_and_tools("errors-15", 25, &[FailedPercent.at_most(5.0).after(15)]);
 }
 
 #[test]
@@ -60,7 +84,7 @@ fn overload_spills_and_keeps_local_capacity_in_use() {
         FailedPercent.at_most(5.0).after(15),
         CapacityUsed(Eu, 150.0).at_least(50.0).after(15),
     ];
-    assert_scenario("overload-1.5x", 25, &checks);
+    assert_scenario_and_tools("overload-1.5x", 25, &checks);
 }
 
 #[test]
@@ -119,4 +143,11 @@ fn quiet_client_follows_a_busy_one_out_of_a_hung_region() {
     // By itself, the client would lose most of these eight requests.
     let checks = [FailedRequests.at_most(2.0).after(10).of_client(1)];
     assert_scenario("hang-quiet-client", 18, &checks);
+}
+
+#[test]
+fn drill_report_counts_the_requests_of_all_regions() {
+    require!(NetworkNamespace, Tool("ip"));
+    let checks = [Output(ExitCode).at_most(0.0), Output(ReportError).at_most(5.0)];
+    assert_scenario("drill-region", 28, &checks);
 }

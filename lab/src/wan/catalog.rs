@@ -1,7 +1,11 @@
 //! The scenarios of the scoreboard, with their bars.
 
+mod drills;
+mod tools;
+
 use std::time::Duration;
 
+pub use self::{drills::drill_scenarios, tools::with_tool_checks};
 use super::{
     application::{Behavior, FAILING_PATH},
     check::Metric::{
@@ -290,7 +294,7 @@ fn policies() -> Vec<Scenario> {
             "eu is killed; policies allow client 1 as cluster.local, not client 2",
             10,
         )
-        .with(|s| s.same_mesh = true)
+        .with(|s| (s.has_policy, s.same_mesh) = (true, true))
         .with(|s| s.clients.push(denied_client))
         .at(0, Kill(In(Eu)))
         .check(FailedGets.at_most(0.0))

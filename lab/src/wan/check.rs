@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt, ops::Range};
 
 use super::{
+    operator::OutputMetric,
     recording::{Outcome, Recording, Sample, median},
     topology::{Region, Replica},
 };
@@ -44,6 +45,8 @@ pub enum Metric {
     SessionsMoved(u8),
     /// The seconds until the last long-lived connection has ended.
     SecondsToDisconnect,
+    /// How true the output of a tool or command was.
+    Output(OutputMetric),
 }
 
 /// The limit that a metric must meet.
@@ -148,6 +151,7 @@ impl Check {
                 count_moved_sessions(&recording.clients[self.client], Replica { region, number })
             }
             Metric::SecondsToDisconnect => seconds_to_disconnect(&recording.clients[self.client]),
+            Metric::Output(metric) => metric.measure(recording, window.start),
         }
     }
 }
@@ -245,6 +249,7 @@ impl fmt::Display for Check {
             Metric::Swings(region) => write!(f, "swings of the share of {region}"),
             Metric::SessionsMoved(_) => write!(f, "sessions moved off a healthy replica"),
             Metric::SecondsToDisconnect => write!(f, "seconds until open connections end"),
+            Metric::Output(metric) => write!(f, "{metric}"),
         }?;
         if self.from_second > 0 {
             write!(f, " after {} s", self.from_second)?;
@@ -276,7 +281,7 @@ mod tests {
             arrivals: vec![(-6.0, Region::Us), (1.0, Region::Ap), (11.0, Region::Us)],
             start: -4.0,
             end: 10.0,
-            lab_cpu: None,
+            ..Recording::default()
         };
         assert_eq!(Metric::ReceivedIn(Region::Us).at_most(0.0).measure(&recording), 2.0);
     }

@@ -1,6 +1,8 @@
 //! Runs Isthmus in the WAN lab. It uses the command line only, so that any version can be measured, and sets nothing but
 //! names and addresses unless the scenario says so.
 
+mod operations;
+
 use std::{fs, net::SocketAddr, path::Path, process::Command, time::Duration};
 
 use anyhow::ensure;
@@ -99,11 +101,13 @@ impl IsthmusDeployment<'_> {
             let file = self.write("rule.json", &routing_manifest(rule).to_string())?;
             self.run_cli(Eu, &["apply", "--file", &file]).await?;
         }
-        if self.scenario.same_mesh {
-            let file = self.write("policy.json", &authorization_policy().to_string())?;
-            for (region, [one, other]) in [(Eu, [Us, Ap]), (Us, [Eu, Ap]), (Ap, [Eu, Us])] {
+        for (region, [one, other]) in [(Eu, [Us, Ap]), (Us, [Eu, Ap]), (Ap, [Eu, Us])] {
+            if self.scenario.same_mesh {
                 self.run_cli(region, &["peer", "same-mesh", one.name(), other.name()])
                     .await?;
+            }
+            if self.scenario.has_policy {
+                let file = self.write("policy.json", &authorization_policy().to_string())?;
                 self.run_cli(region, &["apply", "--file", &file]).await?;
             }
         }
@@ -206,12 +210,17 @@ impl IsthmusDeployment<'_> {
         Ok(())
     }
 
-    async fn run_cli(&self, region: Region, arguments: &[&str]) -> anyhow::Result<String> {
+    fn cli_command(&self, region: Region, arguments: &[&str]) -> Command {
         let credentials = self.processes.path(&format!("{region}-registry/operator"));
-        let mut command = tokio::process::Command::new(self.executable(region, ProcessRole::Infrastructure));
+        let mut command = Command::new(self.executable(region, ProcessRole::Infrastructure));
         // The user's environment may select another region.
         command.env_clear().env("ISTHMUS_CREDENTIALS", credentials);
         command.arg("--die-with-parent").args(arguments);
+        command
+    }
+
+    async fn run_cli(&self, region: Region, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut command = self.cli_command(region, arguments).into();
         self.network.namespace(region).run(&mut command).await
     }
 

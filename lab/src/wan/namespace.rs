@@ -1,6 +1,11 @@
 //! An unnamed network namespace. The kernel removes it with its last process and descriptor, so a crash leaves nothing behind.
 
-use std::{fs::File, io, os::fd::AsFd, process::Stdio};
+use std::{
+    fs::File,
+    io,
+    os::fd::AsFd,
+    process::{Output, Stdio},
+};
 
 use anyhow::{Context, ensure};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space};
@@ -30,16 +35,25 @@ impl NetworkNamespace {
         Ok(socket)
     }
 
-    /// Runs a command to its end and returns its trimmed output.
-    pub(super) async fn run(&self, command: &mut Command) -> anyhow::Result<String> {
+    /// Runs a command to its end, whatever its exit code.
+    pub(super) async fn output(&self, command: &mut Command) -> anyhow::Result<Output> {
         command.stdin(Stdio::null()).kill_on_drop(true);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let description = format!("{:?}", command.as_std());
         let child = self.enter(|| command.spawn());
-        let child = child.with_context(|| format!("cannot start {description}"))?;
-        let output = child.wait_with_output().await?;
+        let child = child.with_context(|| format!("cannot start {:?}", command.as_std()))?;
+        Ok(child.wait_with_output().await?)
+    }
+
+    /// Runs a command that must succeed, and returns its trimmed output.
+    pub(super) async fn run(&self, command: &mut Command) -> anyhow::Result<String> {
+        let output = self.output(command).await?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{description} failed: {}", stderr.trim());
+        ensure!(
+            output.status.success(),
+            "{:?} failed: {}",
+            command.as_std(),
+            stderr.trim()
+        );
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 

@@ -4,7 +4,10 @@ use std::{ops::Range, time::Duration};
 
 use tokio::time::Instant;
 
-use super::topology::{Region, Replica};
+use super::{
+    operator::OperationOutput,
+    topology::{Region, Replica},
+};
 
 /// One request, as its client saw it.
 #[derive(Clone, Debug)]
@@ -50,7 +53,7 @@ impl Sample {
 }
 
 /// The requests of one run, as seen by the clients and by the applications.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Recording {
     /// The samples of each client.
     pub(super) clients: Vec<Vec<Sample>>,
@@ -62,9 +65,16 @@ pub struct Recording {
     pub(super) end: f64,
     /// The CPU time of the lab's own clients, relay and applications, if the kernel reports it.
     pub(super) lab_cpu: Option<Duration>,
+    pub(super) outputs: Vec<OperationOutput>,
+    /// Second 0 in Unix milliseconds.
+    pub(super) origin_ms: i64,
 }
 
 impl Recording {
+    pub(super) fn seconds_at(&self, unix_ms: i64) -> f64 {
+        (unix_ms - self.origin_ms) as f64 / 1_000.0
+    }
+
     pub(super) fn samples(&self, client: usize, window: &Range<f64>) -> Vec<&Sample> {
         let samples = self.clients[client].iter();
         samples.filter(|sample| window.contains(&sample.sent)).collect()

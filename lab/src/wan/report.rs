@@ -280,7 +280,7 @@ mod tests {
             arrivals: Vec::new(),
             start: 0.0,
             end: 10.0,
-            lab_cpu: None,
+            ..Recording::default()
         }
     }
 

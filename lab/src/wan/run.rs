@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, ensure};
-use futures_util::future::{join_all, try_join, try_join_all};
+use futures_util::future::{join_all, try_join_all, try_join3};
 use mesh::runtime::{TaskSupervisor, clock};
 use parking_lot::Mutex;
 use rustix::process::{Resource, Signal, getrlimit, setrlimit};
@@ -24,6 +24,7 @@ use super::{
     envoy::start_envoy,
     isthmus::IsthmusDeployment,
     network::WanNetwork,
+    operator::OperationOutput,
     processes::ProcessSet,
     recording::{Recording, seconds_since},
     scenario::{Event, Replicas, Scenario},
@@ -114,6 +115,7 @@ impl ScenarioRun<'_> {
         try_join_all(Region::ALL.map(|region| self.start_region(region))).await?;
         if let Some(isthmus) = self.isthmus() {
             isthmus.federate().await?;
+            isthmus.start_dashboard_if_used().await?;
         }
         let mut clients = Vec::new();
         for index in 0..self.scenario.clients.len() {
@@ -189,9 +191,11 @@ impl ScenarioRun<'_> {
     async fn record(&self, clients: &[LoadClient]) -> anyhow::Result<Recording> {
         let cpu_before = thread_cpu_time();
         let origin = clock::now() + seconds(self.scenario.warm_up_seconds);
+        let origin_ms = clock::wall().plus(seconds(self.scenario.warm_up_seconds)).0;
         let end = origin + seconds(self.scenario.seconds);
         let load = async { anyhow::Ok(join_all(clients.iter().map(|client| client.run(origin, end))).await) };
-        let (samples, ()) = try_join(load, self.apply_events(origin, &clients[0])).await?;
+        let events = self.apply_events(origin, &clients[0]);
+        let (samples, (), outputs) = try_join3(load, events, self.operate(origin)).await?;
         let lab_cpu = thread_cpu_time().zip(cpu_before).map(|(after, before)| after - before);
         self.processes.check_no_crashes()?;
         ensure!(!self.tasks.shutdown().is_triggered(), "the packet relay failed");
@@ -213,7 +217,26 @@ impl ScenarioRun<'_> {
             start: -f64::from(self.scenario.warm_up_seconds),
             end: f64::from(self.scenario.seconds),
             lab_cpu,
+            outputs,
+            origin_ms,
         })
+    }
+
+    async fn operate(&self, origin: Instant) -> anyhow::Result<Vec<OperationOutput>> {
+        let Some(isthmus) = &self.isthmus() else {
+            return Ok(Vec::new());
+        };
+        let operations = self.scenario.operations.iter().map(async |&(second, operation)| {
+            sleep_until(origin + seconds(second)).await;
+            let (exit_code, text) = isthmus.operate(second, operation).await?;
+            anyhow::Ok(OperationOutput {
+                operation,
+                ended: seconds_since(origin, clock::now()),
+                exit_code,
+                text,
+            })
+        });
+        try_join_all(operations).await
     }
 
     async fn apply_events(&self, origin: Instant, client: &LoadClient) -> anyhow::Result<()> {

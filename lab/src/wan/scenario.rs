@@ -5,6 +5,7 @@ use super::{
     check::Check,
     client::ClientSpec,
     link::Impairment,
+    operator::Operation,
     topology::{Protocol, Region, Replica},
 };
 
@@ -85,12 +86,15 @@ pub struct Scenario {
     /// The `capacity_rps` of each replica, by region; 0 leaves it unset.
     pub(super) declared_capacity: [u32; 3],
     pub(super) rule: Option<RoutingRule>,
-    /// All regions are declared the same mesh, and have an AuthorizationPolicy that allows only the default client's
-    /// `cluster.local` principal.
+    /// All regions have an AuthorizationPolicy that allows only the default client's `cluster.local` principal.
+    pub(super) has_policy: bool,
+    /// All regions are declared the same mesh.
     pub(super) same_mesh: bool,
     pub(super) clients: Vec<ClientSpec>,
     /// In order, each with its second.
     pub(super) events: Vec<(u32, Event)>,
+    /// What the operator does, each with its second.
+    pub(super) operations: Vec<(u32, Operation)>,
 }
 
 impl Scenario {
@@ -109,9 +113,11 @@ impl Scenario {
             behaviors: [Behavior::HEALTHY; 3],
             declared_capacity: [0; 3],
             rule: None,
+            has_policy: false,
             same_mesh: false,
             clients: vec![ClientSpec::DEFAULT],
             events: Vec::new(),
+            operations: Vec::new(),
         }
     }
 
@@ -122,6 +128,11 @@ impl Scenario {
 
     pub(super) fn at(mut self, second: u32, event: Event) -> Self {
         self.events.push((second, event));
+        self
+    }
+
+    pub(super) fn operate(mut self, second: u32, operation: Operation) -> Self {
+        self.operations.push((second, operation));
         self
     }
 
@@ -144,7 +155,7 @@ impl Scenario {
 
     /// Whether the scenario's AuthorizationPolicy denies this client.
     pub(super) fn denies(&self, client: &ClientSpec) -> bool {
-        self.same_mesh && client.service_account != ClientSpec::DEFAULT.service_account
+        self.has_policy && client.service_account != ClientSpec::DEFAULT.service_account
     }
 
     /// The replicas that a region starts with.

@@ -1,0 +1,57 @@
+//! The matrix of scenarios and tools: what each tool must say about each scenario.
+
+use crate::wan::{
+    check::Metric::Output,
+    operator::{
+        Operation::Ask,
+        OutputMetric::{Findings, SecondsToName},
+        Tool,
+    },
+    scenario::Scenario,
+    topology::Region::{self, Eu, Us},
+};
+
+/// Each tool must name an incident within this many seconds.
+const SECONDS_MAX: u32 = 15;
+/// The seconds between two uses of each tool.
+const INTERVAL_SECONDS: usize = 4;
+
+/// A dead replica is unreachable until its lease ends, and missing after that.
+const DEAD: &[&str] = &["unreachable", "no-endpoints"];
+
+/// The region and the acceptable causes of a scenario's incident. `None` if its clients notice nothing.
+fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static str])> {
+    Some(match scenario.name {
+        "hang" | "hang-zones" | "hang-quiet-client" | "residency" => (Eu, &["hanging"]),
+        name if name.contains("errors") => (Eu, &["errors"]),
+        "grpc-unavailable" | "everywhere-broken" | "bad-client" => (Eu, &["errors"]),
+        "slow" | "everywhere-slow" => (Eu, &["slow"]),
+        name if name.starts_with("overload") => (Eu, &["overloaded"]),
+        "declared-full" => (Eu, &["overloaded"]),
+        "replicas-lost" | "tcp-application-dies" | "sticky-sessions" | "same-mesh" => (Eu, DEAD),
+        "power-off" | "kill-9" | "failback" => (Eu, DEAD),
+        "black-hole" | "black-hole-one-way" | "tcp-black-hole" | "flapping" => (Us, &["unreachable"]),
+        _ => return None,
+    })
+}
+
+/// Makes an operator use every tool during a scenario, and replaces its checks with checks of their output.
+#[must_use]
+pub fn with_tool_checks(mut scenario: Scenario) -> Scenario {
+    let incident = expected_incident(&scenario);
+    scenario.applies_to_envoy = false;
+    scenario.seconds = match incident {
+        Some(_) => SECONDS_MAX,
+        None => scenario.seconds.max(SECONDS_MAX),
+    };
+    scenario.events.retain(|(second, _)| *second < scenario.seconds);
+    let seconds = (1..scenario.seconds).step_by(INTERVAL_SECONDS);
+    let operations = seconds.flat_map(|second| Tool::ALL.map(|tool| (second, Ask(tool))));
+    scenario.operations = operations.collect();
+    let check = |tool| match incident {
+        Some((region, causes)) => Output(SecondsToName(tool, region, causes)).at_most(SECONDS_MAX.into()),
+        None => Output(Findings(tool)).at_most(0.0),
+    };
+    scenario.checks = Tool::ALL.map(check).into();
+    scenario
+}
