@@ -5,11 +5,16 @@ use std::{env, error::Error, fs, path::Path};
 #[path = "build/samples.rs"]
 mod samples;
 
-const FILES: [&str; 5] = [
+const FILES: [&str; 10] = [
     "isthmus/registry/v1/resource.proto",
     "isthmus/registry/v1/registry.proto",
+    "isthmus/federation/v1/drill_traffic.proto",
+    "isthmus/federation/v1/what_if_query.proto",
     "isthmus/federation/v1/federation.proto",
     "isthmus/raft/v1/raft.proto",
+    "isthmus/admin/v1/health.proto",
+    "isthmus/admin/v1/what_if.proto",
+    "isthmus/admin/v1/drill.proto",
     "isthmus/admin/v1/admin.proto",
 ];
 

@@ -10,22 +10,25 @@ pub(crate) use daemon::{
     CaptureArgs, CaptureCommand, DaemonArgs, GatewayArgs, LogArgs, ProxyArgs, RegistryArgs, RegistryCommand,
     SnapshotCommand,
 };
+pub(crate) use drill::{DrillCommand, DrillKind, DrillOptions, EvacuateArgs, parse_percentage};
 pub(crate) use inject::InjectArgs;
 pub(crate) use install::InstallArgs;
 pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};
 pub(crate) use objects::{ApplyArgs, DeleteArgs, GetArgs, LintArgs, ObjectArgs, ObjectFileArgs, RollbackArgs};
 pub(crate) use operator::{
-    AccountsArgs, AccountsCommand, CaCommand, DrillCommand, DrillSloGuardArgs, EndpointsArgs, EndpointsCommand,
-    EvacuateArgs, ExportArgs, OperatorsCommand, PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs,
-    TenantsCommand, TokenArgs, UnexportArgs, WhyArgs, parse_percentage,
+    AccountsArgs, AccountsCommand, CaCommand, EndpointsArgs, EndpointsCommand, ExportArgs, OperatorsCommand,
+    PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs, UnexportArgs,
+    WhyArgs,
 };
 pub(crate) use traffic::{DashboardArgs, EventsArgs, RolloutArgs, RolloutCommand, TapArgs, TopArgs};
+pub(crate) use what_if::{WhatIfArgs, WhatIfEvent};
 
 pub(crate) use self::settings::ConfigSource;
 
 mod access;
 mod daemon;
+mod drill;
 mod inject;
 mod install;
 mod kind;
@@ -34,6 +37,7 @@ mod objects;
 mod operator;
 mod settings;
 mod traffic;
+mod what_if;
 
 /// Where a registry node run by systemd writes the operator credentials.
 pub(crate) const DEFAULT_CREDENTIALS: &str = "/var/lib/isthmus/registry/operator";
@@ -232,9 +236,14 @@ pub(crate) enum CliCommand {
     Doctor,
     /// Explain where requests from SOURCE go, and why
     Why(WhyArgs),
-    /// Run failover drills
+    /// Predict where traffic would go if a region, cluster, zone or service failed. Exits with 1 if a service would not
+    /// fail over
+    WhatIf(WhatIfArgs),
+    /// Run drills, and show their reports
     #[command(subcommand)]
     Drill(DrillCommand),
+    /// Move a region's traffic away in an outage, until it is undone
+    Evacuate(EvacuateArgs),
     /// Redirect an application's connections to its proxy, so the application needs no configuration
     #[command(subcommand)]
     Capture(CaptureCommand),

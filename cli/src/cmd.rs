@@ -8,8 +8,10 @@ mod capture;
 mod describe;
 pub(crate) mod doctor;
 pub(crate) mod drill;
+mod evacuate;
 pub(crate) mod events;
 mod exports;
+pub(crate) mod health;
 pub(crate) mod init;
 mod inject;
 mod install;
@@ -27,6 +29,7 @@ pub(crate) mod tap;
 pub(crate) mod tenants;
 mod token;
 pub(crate) mod top;
+pub(crate) mod what_if;
 pub(crate) mod why;
 
 use clap::CommandFactory;
@@ -139,7 +142,9 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Rollout(command) => rollout::run(context, command).await,
         CliCommand::Doctor => doctor::run(context).await,
         CliCommand::Why(args) => why::run(context, args).await,
+        CliCommand::WhatIf(args) => what_if::run(context, args).await,
         CliCommand::Drill(command) => drill::run(context, command).await,
+        CliCommand::Evacuate(args) => evacuate::run(context, args).await,
         CliCommand::Capture(command) => capture::run(&command),
         CliCommand::Reload(args) => reload::run(args.admin, "/reload").await,
         CliCommand::Drain(args) => reload::run(args.admin, "/drain").await,

@@ -11,7 +11,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("Kubernetes", "install check inject coredns kind"),
     ("Object", "apply get describe diff delete lint history rollback"),
     ("Service", "services endpoints resolve rollout tenants"),
-    ("Multi-Region", "peer export unexport exports drill"),
+    ("Multi-Region", "peer export unexport exports what-if drill evacuate"),
     ("Monitoring", "status top slo events dashboard"),
     ("Troubleshooting", "doctor why tap trace"),
     ("Security", "token accounts operators access ca"),

@@ -96,6 +96,14 @@ impl TextTable {
         }
     }
 
+    /// Inserts a column at index `at`, with one cell for each row.
+    pub(crate) fn insert_column(&mut self, at: usize, heading: &'static str, cells: impl Iterator<Item = u64>) {
+        self.head.insert(at, heading);
+        for (row, cell) in self.rows.iter_mut().zip(cells) {
+            row.insert(at, cell.to_string());
+        }
+    }
+
     /// Adds a row; a missing or empty cell is shown as `-`.
     pub(crate) fn add_row(&mut self, cells: &[&dyn Display]) {
         // A newline in a cell must not start a new row.

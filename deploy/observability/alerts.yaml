@@ -122,6 +122,22 @@ groups:
         annotations:
           summary: '{{ $labels.objective }} in region {{ $labels.mesh_region }} is burning its error budget faster than the sustainable rate'
           runbook_url: docs/runbooks/budget-shrinks.md
+      - alert: IsthmusServiceFailing
+        expr: 'max by (mesh_region, service, region, cause) (isthmus_service_failing) == 1'
+        for: 30s
+        labels:
+          severity: critical
+        annotations:
+          summary: 'requests to {{ $labels.service }} fail: {{ $labels.cause }} in {{ $labels.region }}'
+          runbook_url: docs/runbooks/service-failing.md
+      - alert: IsthmusServiceDegraded
+        expr: 'max by (mesh_region, service, region, cause) (isthmus_service_problem{cause!="evacuated"}) == 1 unless max by (mesh_region, service, region, cause) (isthmus_service_failing) == 1'
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.service }} is degraded: {{ $labels.cause }} in {{ $labels.region }}'
+          runbook_url: docs/runbooks/service-degraded.md
       - alert: IsthmusRegionOut
         expr: 'sum by (mesh_region, region) (rate(isthmus_outbound_requests_total{code="failed"}[1m])) / sum by (mesh_region, region) (rate(isthmus_outbound_requests_total[1m])) > 0.5'
         for: 15s
@@ -226,6 +242,14 @@ groups:
         annotations:
           summary: 'queue {{ $labels.queue }} of {{ $labels.instance }} is full'
           runbook_url: docs/runbooks/queue-full.md
+      - alert: IsthmusMemoryNearLimit
+        expr: 'max by (mesh_region, instance) (isthmus_cgroup_memory_usage_bytes / isthmus_cgroup_memory_limit_bytes) > 0.85'
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit'
+          runbook_url: docs/runbooks/memory-near-limit.md
       - alert: IsthmusConnectionsRefused
         expr: 'sum by (mesh_region, instance, listener) (increase(isthmus_accept_refused_total[5m])) > 0'
         for: 1m

@@ -22,6 +22,59 @@ tests:
               summary: 'region eu has no quorum and cannot commit changes'
               runbook_url: docs/runbooks/no-quorum.md
 
+  # The sidecar of pay grows to 90 % of its limit; that of web stays at half.
+  - interval: 10s
+    input_series:
+      - series: 'isthmus_cgroup_memory_usage_bytes{mesh_region="eu", instance="pay-1"}'
+        values: '500x6 900x12'
+      - series: 'isthmus_cgroup_memory_limit_bytes{mesh_region="eu", instance="pay-1"}'
+        values: '1000x19'
+      - series: 'isthmus_cgroup_memory_usage_bytes{mesh_region="eu", instance="web-1"}'
+        values: '500x19'
+      - series: 'isthmus_cgroup_memory_limit_bytes{mesh_region="eu", instance="web-1"}'
+        values: '1000x19'
+    alert_rule_test:
+      - eval_time: 90s
+        alertname: IsthmusMemoryNearLimit
+      - eval_time: 3m
+        alertname: IsthmusMemoryNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, instance: pay-1}
+            exp_annotations:
+              summary: 'pay-1 uses 90% of its memory limit'
+              runbook_url: docs/runbooks/memory-near-limit.md
+
+  # A hang makes requests fail for two minutes, and a failover then hides it. Each node reports it. A drill is no alert.
+  - interval: 10s
+    input_series:
+      - series: 'isthmus_service_failing{mesh_region="eu", service="pay.shop", region="eu", cause="hanging", instance="eu-1"}'
+        values: '1x12 stale'
+      - series: 'isthmus_service_problem{mesh_region="eu", service="pay.shop", region="eu", cause="hanging", instance="eu-1"}'
+        values: '1x24'
+      - series: 'isthmus_service_problem{mesh_region="eu", service="pay.shop", region="eu", cause="hanging", instance="eu-2"}'
+        values: '1x24'
+      - series: 'isthmus_service_problem{mesh_region="eu", service="pay.shop", region="eu", cause="evacuated", instance="eu-1"}'
+        values: '1x24'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: IsthmusServiceFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, mesh_region: eu, service: pay.shop, region: eu, cause: hanging}
+            exp_annotations:
+              summary: 'requests to pay.shop fail: hanging in eu'
+              runbook_url: docs/runbooks/service-failing.md
+      - eval_time: 2m
+        alertname: IsthmusServiceDegraded
+      - eval_time: 4m
+        alertname: IsthmusServiceFailing
+      - eval_time: 4m
+        alertname: IsthmusServiceDegraded
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, service: pay.shop, region: eu, cause: hanging}
+            exp_annotations:
+              summary: 'pay.shop is degraded: hanging in eu'
+              runbook_url: docs/runbooks/service-degraded.md
+
   # Attempts from eu to us fail, those to eu itself do not.
   - interval: 10s
     input_series:

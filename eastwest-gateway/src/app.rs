@@ -211,6 +211,7 @@ impl GatewayRuntime {
             ready: Readiness::default(),
             stop,
         };
+        runtime.metrics.add_process_metrics();
         runtime.spawn("metrics-upkeep", runtime.metrics.clone().run_upkeep());
         runtime
     }

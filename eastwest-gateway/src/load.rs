@@ -40,6 +40,12 @@ pub(crate) struct ServiceTunnelCounts {
 impl OpenTunnelTracker {
     /// Creates a tracker that allows `tunnels_max` concurrent tunnels per service.
     pub(crate) fn new(tunnels_max: u32, metrics: &MetricsRegistry) -> Self {
+        let limit = metrics.gauge(
+            "isthmus_gateway_tunnels_limit",
+            "limit on open tunnels per service",
+            &[],
+        );
+        limit.set(tunnels_max);
         Self {
             services: Mutex::default(),
             metrics: metrics.clone(),

@@ -47,7 +47,9 @@ pub(crate) struct MemoryBudgets {
 /// # Errors
 /// Fails if a port is in use or a certificate is permanently unavailable. Nothing is left running.
 pub async fn start(config: Config, stop: Shutdown) -> Result<Running, Error> {
-    start_with_budgets(config, stop, MemoryBudgets::default()).await
+    let running = start_with_budgets(config, stop, MemoryBudgets::default()).await?;
+    running.metrics.add_process_metrics();
+    Ok(running)
 }
 
 /// Starts a proxy that shares memory budgets with others in the same process.
@@ -80,6 +82,12 @@ where
     tasks.spawn(name, on_exit, async move {
         stop.run_until_triggered(work).await.unwrap_or(())
     });
+}
+
+fn build_traffic_source(telemetry: &Arc<ProxyTelemetry>, inbound: &InboundProxy) -> TrafficSource {
+    let (for_traffic, for_load, inbound) = (Arc::clone(telemetry), Arc::clone(telemetry), inbound.clone());
+    TrafficSource::new(move || for_traffic.take_traffic_report())
+        .with_load(move || for_load.take_load_report(&inbound.learned_capacities()))
 }
 
 async fn start_components(
@@ -170,10 +178,9 @@ async fn start_components(
     } else {
         ready.clone()
     };
-    let measured = Arc::clone(&telemetry);
     let attach = attach::AttachConfig {
         spending: Some(spending),
-        measured: Some(TrafficSource::new(move || measured.take_traffic_report())),
+        measured: Some(build_traffic_source(&telemetry, &inbound).with_drills(views.clone())),
         tapped: Arc::clone(&telemetry.tapped),
         ..attach::AttachConfig::new(nodes)
     };

@@ -10,13 +10,14 @@ mod concurrency;
 mod connection;
 mod deliver;
 mod delivery_error;
+mod fault;
 mod listen;
 mod plain;
 mod settings;
 mod tunnel;
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{
         Arc,
@@ -28,7 +29,7 @@ use std::{
 use arc_swap::ArcSwap;
 use mesh::{
     identity::{LocalIdentity, SpiffeId},
-    model::Protocol,
+    model::{Protocol, ServiceName},
     net::{
         keyed_counter::KeyedCounter,
         listen::{BoundedAcceptor, ListenError, listen_tcp as bind},
@@ -43,7 +44,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 use self::{
     access::InboundAuthorizer, admit::AdmissionError, application::ApplicationPool, capacity::LoadShedder,
-    concurrency::ConcurrencyGate, deliver::InboundRequestJob,
+    concurrency::ConcurrencyGate, deliver::InboundRequestJob, fault::FaultInjector,
 };
 use crate::{
     http::{classes::StatusClassCounters, memory::MemoryBudget, task_pool::TaskPool},
@@ -104,6 +105,7 @@ pub(crate) struct InboundState {
     pub(crate) identity: LocalIdentity,
     pub(crate) views: ViewReader,
     pub(crate) authorizer: InboundAuthorizer,
+    faults: FaultInjector,
     pub(crate) served: ArcSwap<Vec<InboundService>>,
     /// Notifies open connections that the workload's services have changed.
     pub(crate) served_changed: watch::Sender<()>,
@@ -208,6 +210,7 @@ impl InboundProxy {
         let shared = Arc::new(InboundState {
             settings,
             authorizer,
+            faults: FaultInjector::new(deps.views.clone(), Arc::clone(&deps.telemetry)),
             identity: deps.identity,
             views: deps.views,
             served: ArcSwap::from_pointee(served),
@@ -234,6 +237,10 @@ impl InboundProxy {
         tasks.spawn("inbound-access", ExitPolicy::StopProcess, async move {
             following.authorizer.watch_policies(following.views.clone(), stop).await;
         });
+        let (following, stop) = (Arc::clone(&shared), tasks.shutdown().clone());
+        tasks.spawn("inbound-faults", ExitPolicy::StopProcess, async move {
+            following.faults.watch_faults(stop).await;
+        });
         let stop = tasks.shutdown().clone();
         tasks.spawn("inbound-tidy", ExitPolicy::StopProcess, async move {
             while let Some(()) = stop.run_until_triggered(tokio::time::sleep(CLEANUP_INTERVAL)).await {
@@ -252,6 +259,17 @@ impl InboundProxy {
     /// Sets the application's capacity in requests per second.
     pub(crate) fn set_capacity(&self, rps: u32) {
         self.shared.capacity.set_rate(rps);
+    }
+
+    /// Returns each served service with the highest capacity learned for one of its ports in requests per second, or 0.
+    pub(crate) fn learned_capacities(&self) -> BTreeMap<ServiceName, f64> {
+        let gates = self.shared.gates.lock().clone();
+        let describe = |served: &InboundService| {
+            let ports = served.ports.iter();
+            let learned = ports.filter_map(|port| gates.get(&port.application)?.learned_capacity());
+            (served.service.clone(), learned.fold(0.0, f64::max))
+        };
+        self.shared.served.load().iter().map(describe).collect()
     }
 
     /// Replaces the served services. Called when the registry assigns endpoint IDs and on reload.

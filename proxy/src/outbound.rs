@@ -10,6 +10,7 @@ mod inspector;
 mod local_reply;
 mod maintenance;
 mod policy;
+mod pool_metrics;
 pub(crate) mod routing;
 mod settings;
 #[cfg(test)]
@@ -125,6 +126,7 @@ impl OutboundProxy {
         let members = PodDirectory::new(deps.pods.clone());
         let shared = Arc::new(build_outbound_state(settings, deps));
         let egress = Arc::new(EgressState::new(Arc::clone(&shared), members));
+        pool_metrics::register_pool_metrics(&shared);
         // Apply tenant limits before the first request arrives.
         maintenance::apply_latest_view(&egress);
         let workers: Arc<[_]> = (0..shared.workers.count())
@@ -304,6 +306,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
             timeout: settings.connect_timeout,
             health: Arc::clone(&health),
         },
+        connections: upstream::open_connections::OpenConnections::default(),
         tasks: deps.tasks.clone(),
         memory: deps.memory,
         keepalive: KeepAliveConfig {

@@ -128,6 +128,7 @@ impl SharedProxy {
     /// Fails if an admin port cannot be bound.
     pub fn new(own: Config, name: String, pods: Arc<dyn PodLookup>) -> Result<Self, Error> {
         let (ready, metrics) = (Readiness::default(), MetricsRegistry::default());
+        metrics.add_process_metrics();
         let admin = own.admin;
         let running_help = "pods without a sidecar that have a proxy here";
         let refused_help = "connections refused because the caller has no proxy; the log has the reason";

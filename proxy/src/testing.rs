@@ -3,6 +3,7 @@
 
 mod application;
 mod client;
+mod drills;
 mod gateway;
 
 use std::{

@@ -12,7 +12,7 @@ mod register;
 mod send_limit;
 pub mod watch;
 
-pub(crate) use admin::{AdminApi, AdminHandler, diagnose::DIAGNOSES_MAX};
+pub(crate) use admin::{AdminApi, AdminHandler, diagnose::DIAGNOSES_MAX, objects::expiry::expire_objects};
 pub(crate) use certificate::CertificateApi;
 pub(crate) use gate::AdmissionInterceptor;
 pub(crate) use http::build_http_router;

@@ -170,6 +170,11 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "RenewDrill" [Operator] ""
         "EndDrill" [Operator] ""
         "ListDrills" [Reader] ""
+        "RunDrill" [Operator] ""
+        "GetDrillRun" [Reader Registry] ""
+        "ListDrillRuns" [Reader] ""
+        "Evacuate" [Operator] ""
+        "WhatIf" [Reader Registry] "each peer reports only the services that it shares with this region"
         "ReleaseUnverified" [Operator] ""
         "SaveSnapshot" [Administrator] "a snapshot contains the CA key, so read access is not enough"
         "ListAccounts" [Reader] ""
@@ -184,6 +189,9 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "TapPeers" [Operator Registry] "each peer decides what it returns"
         "TakeVisits" [Registry] "the leader forwards the submitted data to a peer"
         "ListObjectives" [Reader Registry] ""
+        "GetServiceHealth" [Reader Registry] ""
+        "ListEndpointLoad" [Registry] ""
+        "GetDrillTraffic" [Registry] "the leader filters what it forwards to a peer"
     }
     "raft.v1.Raft" {
         "AppendEntries" [Registry] "same incarnation of the region only"
@@ -212,10 +220,13 @@ pub const HTTP_ENDPOINTS: &[(&str, &str)] = &[
     ("/v1/status", "as `GetStatus`"),
     ("/v1/services", "as `ListServices`"),
     ("/v1/services/{service}/endpoints", "as `ListEndpoints`"),
+    ("/v1/health", "as `GetServiceHealth`"),
     ("/v1/tenants", "as `ListTenants`"),
     ("/v1/exports", "as `ListExports`"),
     ("/v1/peers", "as `ListPeers`"),
     ("/v1/drills", "as `ListDrills`"),
+    ("/v1/drill-runs", "as `ListDrillRuns`"),
+    ("/v1/drill-runs/{id}", "as `GetDrillRun`"),
     ("/v1/resolve", "as `Resolve`"),
     ("/v1/why", "as `Why`"),
 ];

@@ -10,6 +10,8 @@ mod change;
 mod command;
 pub mod digest;
 mod digest_update;
+mod drill_run;
+mod effects;
 mod entry;
 mod finding;
 mod intern;
@@ -40,6 +42,8 @@ pub use command::{
     CatalogCommand, CommandRejection, CommandReply, FailoverDrill, ImportSet, PeerRecord, TokenDigest, TokenGrant,
     TokenRecord,
 };
+pub use drill_run::{DRILL_RUNS_LEVEL, DrillPhase, DrillRunRecord, DrillRunState};
+pub(crate) use effects::parse_drill_effect;
 pub use entry::{GatewayLeaseRecord, PeerImportState, ServiceDefinition, WorkloadLeaseRecord};
 pub use finding::{DigestCheckpoint, DivergenceFinding, DivergenceSubject};
 pub use lease::{GatewayLease, LeaseHolderId, WorkloadLease, WorkloadService};

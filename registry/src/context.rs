@@ -1,17 +1,24 @@
 //! The handles and state that a node's tasks and API handlers share. `app` builds it.
 
 mod addresses;
+mod drill_traffic;
+mod peer_queries;
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+};
 
 use mesh::{
     identity::{LocalIdentity, TrustDomain},
-    model::{NodeId, Timestamp},
+    model::{NodeId, OverrideId, Timestamp},
     runtime::{TaskSupervisor, WallClock},
     subscribe::ViewReader,
 };
-use proto::admin::v1 as admin_pb;
+use parking_lot::Mutex;
+use proto::admin::v1::{self as admin_pb, admin_client::AdminClient};
 use tokio::sync::Semaphore;
+use tonic::transport::Channel;
 
 use crate::{
     authority::PodAuthenticator,
@@ -20,7 +27,10 @@ use crate::{
     error::RegistryApiError,
     federation::{self, FederationHandle},
     metrics::RegistryMetrics,
-    observe::{events::EventRecorder, objectives::SloTracker, traffic::TrafficStore},
+    observe::{
+        drill_traffic::DrillTrafficStore, events::EventRecorder, health_cache::HealthCache, load::LoadStore,
+        objectives::SloTracker, traffic::TrafficStore,
+    },
     raft::{RaftReplica, propose::CommittedProposal, storage::FileSystem},
     registration::DuplicateIdDetector,
     watch::WatchHub,
@@ -44,8 +54,15 @@ pub(crate) struct NodeContext {
     pub(crate) metrics: RegistryMetrics,
     pub(crate) duplicate_ids: DuplicateIdDetector,
     pub(crate) traffic: TrafficStore,
+    pub(crate) loads: LoadStore,
+    pub(crate) drill_traffic: DrillTrafficStore,
+    /// Connections to the other nodes by address, for collecting their `drill_traffic`. A leaf lock.
+    pub(crate) drill_connections: Mutex<BTreeMap<String, AdminClient<Channel>>>,
     pub(crate) objectives: SloTracker,
     pub(crate) events: EventRecorder,
+    pub(crate) health_cache: HealthCache,
+    /// The newest measurements of the drills that this node runs as the leader.
+    pub(crate) live_drills: Mutex<BTreeMap<OverrideId, admin_pb::DrillMeasurements>>,
     pub(crate) tasks: TaskSupervisor,
     /// The replica's data directory.
     pub(crate) files: Arc<dyn FileSystem>,

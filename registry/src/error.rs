@@ -102,6 +102,15 @@ pub(crate) enum RegistryApiError {
          region's nodes run"
     )]
     OutdatedNode { level: u32, region: u32 },
+    /// The region's feature level is too low for a method. Clients fall back as they do with an older registry.
+    #[error(
+        "{method} needs feature level {needs}, but the region is at {level}; upgrade all of its registry nodes first"
+    )]
+    Unsupported {
+        method: &'static str,
+        needs: u32,
+        level: u32,
+    },
     /// The catalog is not initialized yet, because the node is still catching up.
     #[error("this node has no catalogue yet; use another one or try again later")]
     Empty,
@@ -145,7 +154,7 @@ impl RegistryApiError {
             Self::Capacity { .. } | Self::OutdatedNode { .. } => (Code::FailedPrecondition, Never),
             Self::NotAllowed { caller: None, .. } => (Code::Unauthenticated, Never),
             Self::NotAllowed { caller: Some(_), .. } | Self::Denied(_) => (Code::PermissionDenied, Never),
-            Self::MethodDenied(MethodAuthzError::Unknown(_)) => (Code::Unimplemented, Never),
+            Self::MethodDenied(MethodAuthzError::Unknown(_)) | Self::Unsupported { .. } => (Code::Unimplemented, Never),
             Self::MethodDenied(MethodAuthzError::NotYours { caller: None, .. }) => (Code::Unauthenticated, Never),
             Self::MethodDenied(MethodAuthzError::NotYours { caller: Some(_), .. }) => (Code::PermissionDenied, Never),
 

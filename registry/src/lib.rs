@@ -14,14 +14,18 @@ mod compat;
 pub mod config;
 mod context;
 mod diversions;
+mod drill;
+mod drill_monitor;
 mod ejections;
 mod error;
 pub mod federation;
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
+mod health;
 pub mod ingest;
 mod legacy;
+mod lookup;
 mod machine;
 mod metrics;
 mod monitor;
@@ -33,6 +37,7 @@ mod registration;
 mod rollout;
 mod tags;
 pub mod watch;
+mod what_if;
 
 pub use app::{Running, run, start, start_on};
 pub use config::Config;

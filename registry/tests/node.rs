@@ -211,10 +211,12 @@ async fn http_serves_health_metrics_and_read_api() {
     assert_eq!(status["nodes"][0]["leader"], true);
     for path in [
         "/v1/services",
+        "/v1/health",
         "/v1/tenants",
         "/v1/exports",
         "/v1/peers",
         "/v1/drills?local=true",
+        "/v1/drill-runs",
     ] {
         let (code, body) = region.http_get(path).await;
         assert_eq!(code, 200, "{path}: {body}");

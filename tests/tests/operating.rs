@@ -120,6 +120,7 @@ fn every_doctor_finding_is_documented() {
         "objectives",
         "peers",
         "ports",
+        "services",
     ] {
         let source = read_file(&format!("cli/src/cmd/doctor/judge/{file}.rs"));
         for piece in source.split('"').skip(1).step_by(2) {

@@ -15,6 +15,8 @@ mod stories {
     mod dns;
     mod doctor;
     mod drill;
+    mod drill_runner;
+    mod drill_verdicts;
     mod durability;
     mod export;
     mod failover;
@@ -51,4 +53,5 @@ mod stories {
     mod stored_data;
     mod taps;
     mod watch;
+    mod what_if;
 }

@@ -2,10 +2,11 @@
 //! the same code. Other crates use it through the re-exports of `mesh`.
 //!
 //! Layers, lowest first: `input`, `names` < `yaml`, `spiffe` < `model` < `limits`, `rules` < `view`, `traffic`, `quota` <
-//! `access` < `route`.
+//! `access` < `route` < `health`.
 
 pub mod access;
 mod compat;
+pub mod health;
 pub mod input;
 pub mod limits;
 pub mod model;

@@ -28,6 +28,7 @@ mod simulation;
 mod spill;
 mod table;
 mod tier;
+pub mod what_if;
 
 pub use claim::find_route_conflicts;
 pub use client::ClientAttributes;
@@ -37,10 +38,10 @@ pub use explain::{ExplanationRow, RouteExplanation, explain_routing};
 pub use failover::FailoverPolicies;
 pub use matcher::{MeshHostName, NameError, RouteTarget, TargetError};
 pub use plan::{
-    CandidateRank, EndpointGroup, EndpointPath, EvacuationPrediction, ExcludedEndpoint, FailoverPlan, LocalityTier,
-    PlanAvailability, RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial,
-    group_ready_endpoints, predict_evacuation,
+    CandidateRank, EndpointGroup, EndpointPath, ExcludedEndpoint, FailoverPlan, LocalityTier, PlanAvailability,
+    RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial, group_ready_endpoints,
 };
+pub use plan::{reachable_gateways, scope_contains};
 pub use policy::{find_effective_policy, find_subset};
 pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};

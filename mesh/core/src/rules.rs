@@ -22,7 +22,10 @@ pub(crate) mod testing;
 pub mod unreadable;
 
 pub use field::{SpecField, parse_go_duration};
+pub use isthmus::drill;
+pub use isthmus::drill_effect;
 pub use isthmus::egress::{EgressAllowRule, EgressPolicySpec};
+pub use isthmus::expiry;
 pub use isthmus::failover::FailoverPolicySpec;
 pub use isthmus::objective::{SloSpec, SloTarget};
 pub use isthmus::records::{API_VERSION, RecordSpec};

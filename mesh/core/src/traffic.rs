@@ -4,8 +4,11 @@
 pub mod budget;
 pub mod guard;
 mod judge;
+mod outcomes;
+mod overdue;
 pub mod sight;
 mod times;
+pub mod verdict;
 mod wire;
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
@@ -17,6 +20,8 @@ use crate::{
     spiffe::{SpiffeId, TrustDomain},
 };
 
+pub use outcomes::{FailureClass, WaitingRequests, count_failed, count_total, success_percent};
+pub use overdue::ResponseStartHistory;
 pub use times::{BUCKET_COUNT, LatencyHistogram, bucket_index};
 pub use wire::{decode_report, encode_report};
 
@@ -107,16 +112,22 @@ const OTHER: &str = "other";
 pub struct RequestStats {
     /// Latency of all requests, including failed ones.
     pub times: LatencyHistogram,
-    /// Failed requests by reason: a 5xx status, an equivalent gRPC status, or no response.
+    /// Failed requests by reason; see [`FailureClass`].
     pub failed: BTreeMap<Box<str>, u32>,
     /// Retries: attempts after the first. Not serialized with this struct; the storage format of service graph edges
     /// records them separately.
     #[serde(skip)]
     pub retries: u32,
+    /// The requests that have no response yet. Sum it over proxies, but never over time. Not stored.
+    #[serde(skip)]
+    pub waiting: WaitingRequests,
+    /// Requests that went elsewhere because these endpoints had no capacity for them. Not stored.
+    #[serde(skip)]
+    pub spilled: u32,
 }
 
 impl RequestStats {
-    /// Total number of requests.
+    /// Number of finished requests.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.times.count()
@@ -129,27 +140,40 @@ impl RequestStats {
     }
 
     /// Number of requests that violate an SLO: those slower than `limit`, or the failed ones if there is no limit.
+    /// Includes those that are still waiting.
     #[must_use]
     pub fn slo_misses(&self, limit: Option<Duration>) -> u64 {
-        match limit {
+        let finished = match limit {
             // Clamp to the request count, because summed counters may have saturated.
             None => self.failures().min(self.requests()),
             Some(limit) => self.times.longer_than(limit),
-        }
+        };
+        finished + self.waiting.misses(limit)
     }
 
-    /// Success rate from 0 to 1; 1 if there were no requests.
+    /// Number of requests that are known to meet or violate an SLO: the denominator for [`Self::slo_misses`].
+    #[must_use]
+    pub fn slo_total(&self, limit: Option<Duration>) -> u64 {
+        self.requests() + self.waiting.misses(limit)
+    }
+
+    /// Success rate from 0 to 1; 1 if there were no requests. To show a rate, use [`Self::success_percent`].
     #[must_use]
     pub fn success_rate(&self) -> f64 {
-        match self.requests() {
-            0 => 1.0,
-            requests => 1.0 - self.slo_misses(None) as f64 / requests as f64,
-        }
+        self.success_percent().map_or(1.0, |percent| percent / 100.0)
+    }
+
+    /// The share of requests that succeeded, or `None` without requests.
+    #[must_use]
+    pub fn success_percent(&self) -> Option<f64> {
+        success_percent(&self.outcomes())
     }
 
     pub fn merge(&mut self, other: &Self) {
         self.times.merge(&other.times);
         self.retries = self.retries.saturating_add(other.retries);
+        self.spilled = self.spilled.saturating_add(other.spilled);
+        self.waiting.merge(&other.waiting);
         for (reason, count) in &other.failed {
             // Reserve one entry for `other`.
             let is_known = self.failed.len() < REASONS_MAX - 1 || self.failed.contains_key(reason);

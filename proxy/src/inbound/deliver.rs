@@ -14,7 +14,7 @@ use http::{
     response,
 };
 use mesh::{
-    model::Protocol,
+    model::{Protocol, ServiceName},
     rules::access::{JwtClaims, PriorityClass},
 };
 
@@ -25,6 +25,7 @@ use super::{
     capacity::{CapacityPermit, OverloadError},
     concurrency::{CallerClass, ConcurrencyPermit, GateEntry, QueuedRequest},
     delivery_error::DeliveryError,
+    fault,
 };
 use crate::http::{
     body::{BodyError, BodyTransfer, EmptyBody, ReadBody, ResponseWriter},
@@ -36,8 +37,8 @@ use crate::http::{
     task_pool::TaskPoolJob,
 };
 use crate::telemetry::{
-    AbortingPeer, CompletedRequest, CountingBody, EdgeMetrics, ObservedResponder, ReporterSide, RequestArrival,
-    RequestDetails,
+    AbortingPeer, CompletedRequest, CountingBody, EdgeMetrics, InboundLoadCounter, ObservedResponder, ReporterSide,
+    RequestArrival, RequestDetails,
 };
 
 /// The request handler of one admitted inbound connection.
@@ -50,7 +51,10 @@ pub(crate) struct InboundHandler {
     pub(crate) origin: ConnectionAttributes,
     /// The service that the client called, as `service:port`.
     pub(crate) service: String,
+    /// The service whose injected faults apply; `None` for a client outside the mesh.
+    pub(crate) fault_target: Option<ServiceName>,
     pub(crate) edge: Arc<EdgeMetrics>,
+    pub(crate) load: Arc<InboundLoadCounter>,
 }
 
 /// A `stop` callback that never fires: request timeouts are enforced by the client's proxy.
@@ -77,12 +81,17 @@ impl InboundHandler {
         call: &mut ProxyRequest,
         can_spill: bool,
         mut body: impl ReadBody,
-        respond: &mut impl ResponseWriter,
+        respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         self.validate_request(call)?;
         let shared = &self.local.shared;
         let authorized = shared.authorizer.authorize_request(&self.origin, &mut call.head).await;
         let token = authorized.map_err(|refused| DeliveryError::Refused(Box::new(refused)))?;
+        if shared.faults.is_active()
+            && let Some(service) = &self.fault_target
+        {
+            Box::pin(shared.faults.apply_to_request(service, call, &mut body, respond)).await?;
+        }
         let rank = shared
             .authorizer
             .request_priority(&self.origin, &call.head, token.as_ref());
@@ -355,18 +364,23 @@ impl InboundHandler {
         &self,
         call: &mut ProxyRequest,
         body: &mut impl ReadBody,
-        respond: &mut impl ResponseWriter,
+        respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> (ResponseOutcome, Option<AbortingPeer>) {
         let is_grpc = call.is_grpc;
         if self.local.shared.is_draining.load(Ordering::Relaxed) {
             respond.close_after_response();
         }
+        self.load.count_request();
         let can_spill = call.head.headers.remove(SPILLOVER).is_some();
         let Err(error) = self.authorize_and_deliver(call, can_spill, &mut *body, respond).await else {
             return (ResponseOutcome::Complete, None);
         };
+        if error.is_unprocessed() {
+            self.load.count_returned();
+        }
         let (mut head, mut text) = match (error.local_reply(), error) {
             (_, DeliveryError::Refused(refused)) => refused.into_response(is_grpc),
+            (_, DeliveryError::Injected(status)) => fault::build_error_response(status, is_grpc),
             (Some((status, reason_code, text)), error) => {
                 let mut head = exchange::new_response_head(status);
                 head.headers.insert(REASON, HeaderValue::from_static(reason_code));

@@ -25,11 +25,21 @@ pub(super) enum DeliveryError {
     ConnectFailed(DialError),
     /// The application failed before responding.
     NoResponse(BodyError),
+    /// A drill fails the request with this status.
+    Injected(StatusCode),
     ResponseTruncated,
     ClientDisconnected,
 }
 
 impl DeliveryError {
+    /// Whether the request is returned unprocessed, so that its client's proxy can send it elsewhere.
+    pub(super) fn is_unprocessed(&self) -> bool {
+        matches!(
+            self,
+            Self::Unprocessed(_) | Self::Overloaded(_) | Self::ConnectFailed(_)
+        )
+    }
+
     /// The status, `x-isthmus-reason` code and message of the local reply, if this error has one.
     pub(super) fn local_reply(&self) -> Option<(StatusCode, &'static str, String)> {
         let unavailable = |code, text| (StatusCode::SERVICE_UNAVAILABLE, code, text);
@@ -49,7 +59,7 @@ impl DeliveryError {
                 let text = format!("the application did not respond: {error}");
                 (StatusCode::BAD_GATEWAY, "application-broke-off", text)
             }
-            Self::Refused(_) | Self::ResponseTruncated | Self::ClientDisconnected => return None,
+            Self::Refused(_) | Self::Injected(_) | Self::ResponseTruncated | Self::ClientDisconnected => return None,
         })
     }
 }

@@ -64,6 +64,7 @@ pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>
                         local.shared.metrics.record_denied(&fault);
                         info!(%peer, %fault, "connection refused");
                     }
+                    Err(fault @ InboundConnectionError::Injected) => info!(%peer, %fault, "connection refused"),
                     Err(fault) => debug!(%peer, %fault, "connection ended"),
                 }
             }
@@ -130,6 +131,7 @@ async fn serve_inbound_connection(
     let id = let_in.admitted.caller.clone();
     let service = let_in.admitted.service.service.clone();
     let edge = find_client_metrics(shared, &let_in.admitted, let_in.port.protocol);
+    let load = shared.telemetry.inbound_load(&service);
     let origin = let_in.origin;
     let replaced = wait_until_reconfigured(Arc::clone(shared), let_in.admitted.service.clone(), let_in.port.clone());
     let revoked = wait_until_untrusted(Arc::clone(shared), changed, let_in.admitted);
@@ -141,11 +143,13 @@ async fn serve_inbound_connection(
                 client_cert: Some(format_client_cert(&shared.identity.id(), &id)),
                 origin,
                 service: format!("{service}:{}", let_in.port.port),
+                fault_target: Some(service.clone()),
                 edge,
+                load,
             });
             return Box::pin(serve_mesh_http(caller, stream, let_in.windows, replaced)).await;
         }
-        Box::pin(serve_tunnel(shared, stream, &id, &origin, &edge.flow)).await
+        Box::pin(serve_tunnel(shared, stream, &id, &service, &origin, &edge.flow, &load)).await
     };
     tokio::select! {
         served = served => served,

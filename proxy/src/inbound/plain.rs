@@ -94,9 +94,13 @@ async fn serve_plaintext_http(
         local: Arc::clone(local),
         application: local.application_pool(&port),
         client_cert: None,
+        fault_target: None,
         origin,
         service: service.map_or_else(String::new, |service| format!("{service}:{}", port.port)),
         edge: shared.telemetry.plaintext_client_metrics(service, port.protocol),
+        load: service
+            .map(|service| shared.telemetry.inbound_load(service))
+            .unwrap_or_default(),
     });
     let replaced = async {
         match served {
@@ -125,6 +129,9 @@ async fn relay_plaintext(
     // On failure, reset the connection, as the client would see without a proxy.
     let upstream = upstream.inspect_err(|_| reset_on_close(&stream));
     let upstream = upstream.map_err(InboundConnectionError::Application)?;
+    if let Some(service) = service {
+        shared.telemetry.inbound_load(service).count_request();
+    }
     tokio::select! {
         ended = relay_streams(stream, upstream, shared.settings.tunnel_idle, &edge.flow) => debug!(?ended, "connection from outside the mesh ended"),
         because = shared.authorizer.wait_until_revoked(origin, None) => info!(from = ?origin.from, %because, "connection closed"),

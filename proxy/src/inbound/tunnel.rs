@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mesh::{
     identity::SpiffeId,
+    model::ServiceName,
     net::{dial::dial_address, listen::reset_on_close},
 };
 use tokio::{
@@ -20,6 +21,7 @@ use crate::http::{
     relay::{TcpTrafficCounters, is_broken, relay_streams},
     tunnel::{ALPN_TUNNEL, TunnelStatus, TunnelStream},
 };
+use crate::telemetry::InboundLoadCounter;
 
 /// How long a refused client may take to close. Several round trips between distant regions.
 const REFUSAL_LINGER: Duration = Duration::from_secs(2);
@@ -28,11 +30,17 @@ pub(super) async fn serve_tunnel(
     shared: &InboundState,
     mut stream: TlsStream<ReadAheadSocket>,
     caller: &SpiffeId,
+    service: &ServiceName,
     origin: &ConnectionAttributes,
     counters: &TcpTrafficCounters,
+    load: &InboundLoadCounter,
 ) -> Result<(), InboundConnectionError> {
     let settings = &shared.settings;
-    let mut application = match connect_application(shared, caller, origin).await {
+    let connected = connect_application(shared, caller, service, origin).await;
+    if !matches!(connected, Err(InboundConnectionError::Application(_))) {
+        load.count_request();
+    }
+    let mut application = match connected {
         Ok(application) => application,
         Err(error) => {
             refuse_tunnel(&mut stream, &error).await;
@@ -62,10 +70,14 @@ pub(super) async fn serve_tunnel(
 async fn connect_application(
     shared: &InboundState,
     caller: &SpiffeId,
+    service: &ServiceName,
     origin: &ConnectionAttributes,
 ) -> Result<TcpStream, InboundConnectionError> {
     let authorized = shared.authorizer.authorize_connection(origin).await;
     authorized.map_err(|because| AdmissionError::Policy(caller.clone(), because))?;
+    if shared.faults.is_active() && shared.faults.apply_to_connection(service).await {
+        return Err(InboundConnectionError::Injected);
+    }
     let application = dial_address(origin.to, shared.settings.connect_timeout).await;
     application.map_err(InboundConnectionError::Application)
 }
@@ -76,7 +88,7 @@ pub(super) async fn refuse_tunnel(stream: &mut TlsStream<ReadAheadSocket>, error
         return;
     }
     let status = match error {
-        InboundConnectionError::Application(_) => TunnelStatus::ApplicationDown,
+        InboundConnectionError::Application(_) | InboundConnectionError::Injected => TunnelStatus::ApplicationDown,
         InboundConnectionError::Denied(AdmissionError::TooManyConnections(_)) => TunnelStatus::Busy,
         _ => TunnelStatus::Denied,
     };

@@ -1,6 +1,6 @@
 //! The outbound background task. Rebuilds routes on view and health changes, probes ejected endpoints and gateways,
 //! closes idle connections, keeps failover connections warm, reports which services are in use, and closes connections
-//! to peers that are no longer trusted.
+//! to peers that are no longer trusted or that a drill drains.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -21,7 +21,10 @@ use tracing::{debug, info};
 use super::{
     accept::downstream::OutboundListenerWorker,
     egress::connect::EgressState,
-    routing::{route::OutboundRoute, route_table::SteeringActivity, state::OutboundState, tunnel::probe_tunnel},
+    routing::{
+        drill_drain::DrillDrainer, route::OutboundRoute, route_table::SteeringActivity, state::OutboundState,
+        tunnel::probe_tunnel,
+    },
     upstream::{
         dial::{TrackedGateway, UpstreamDialError},
         endpoint::RouteEndpoint,
@@ -49,10 +52,12 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
     let (mut is_watching_views, mut is_watching_bundles) = (true, true);
     let mut counts = HashMap::new();
     let mut health_changed = true;
+    let mut drainer = DrillDrainer::default();
     let (mut steering_tick, mut activity) = (tokio::time::interval(REFRESH_INTERVAL), SteeringActivity::Idle);
     steering_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let is_time_dependent = shared.routes.refresh(std::mem::take(&mut health_changed));
+        let is_draining = drainer.update(&shared);
         // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
         let report = build_health_report(&shared);
         let entries = encode_health_report(&report).take(REPORT_ENTRIES_MAX);
@@ -82,7 +87,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
                 tokio::time::sleep(HEALTH_DEBOUNCE).await;
                 health_changed = true;
             }
-            () = tokio::time::sleep(REFRESH_INTERVAL), if is_time_dependent => {}
+            () = tokio::time::sleep(REFRESH_INTERVAL), if is_time_dependent || is_draining => {}
             () = wait_for_steering_change(&shared, &mut steering_tick, &mut activity) => {}
             _ = tidy.tick() => {
                 workers.iter().for_each(|worker| worker.crew.shrink());
@@ -142,6 +147,10 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
                 let condition = Some(EndpointCondition::ErrorsEverywhere);
                 report.entry(id(member)).or_insert(condition);
             }
+        }
+        for (id, cause) in &route.degraded_endpoints {
+            let condition = Some(EndpointCondition::Degraded(*cause));
+            report.entry(id.to_string()).or_insert(condition);
         }
         for (cause, ids) in &route.diverted_tiers {
             let condition = Some(EndpointCondition::Diverted(*cause));

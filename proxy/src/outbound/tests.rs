@@ -2,6 +2,7 @@
 
 mod connections;
 mod demand;
+mod drills;
 mod endings;
 mod entry_points;
 mod failover;
@@ -12,6 +13,7 @@ mod internet;
 mod messages;
 mod outcomes;
 mod pool;
+mod reports;
 mod stale_endpoints;
 mod tcp_failover;
 mod telemetry;

@@ -35,16 +35,36 @@ pub(crate) struct ResponseSummary {
     grpc: Option<u8>,
     /// For a proxy-generated response, its reason code and Envoy response flags.
     reason: Option<(&'static str, &'static str)>,
+    injected: Option<InjectedFault>,
     pub(super) bytes: u64,
 }
 
+/// What a drill did to a request. Only telemetry tells it from the application's own behavior.
+#[derive(Clone, Copy, Debug)]
+enum InjectedFault {
+    Delay,
+    Error,
+}
+
 impl ResponseSummary {
+    pub(crate) fn mark_injected_delay(&mut self) {
+        self.injected = Some(InjectedFault::Delay);
+    }
+
+    pub(crate) fn mark_injected_error(&mut self) {
+        self.injected = Some(InjectedFault::Error);
+    }
+
     /// The request's outcome. `is_grpc` means that a gRPC status was expected.
     pub(super) fn outcome(&self, is_grpc: bool, aborted_by: Option<AbortingPeer>) -> RequestOutcome {
         let (flags, missing) = match aborted_by {
             Some(AbortingPeer::Client) => ("DC", GRPC_CANCELLED),
             Some(AbortingPeer::Upstream) => ("UC", GRPC_UNKNOWN),
-            None => ("-", GRPC_UNKNOWN),
+            None => match self.injected {
+                Some(InjectedFault::Delay) => ("DI", GRPC_UNKNOWN),
+                Some(InjectedFault::Error) => ("FI", GRPC_UNKNOWN),
+                None => ("-", GRPC_UNKNOWN),
+            },
         };
         RequestOutcome {
             code: self.code,
@@ -63,6 +83,15 @@ impl ResponseSummary {
         }
     }
 
+    /// Like [`Self::reason`], but also names what a drill injected.
+    pub(super) fn details(&self, aborted_by: Option<AbortingPeer>) -> &'static str {
+        match (self.reason, self.injected) {
+            (None, Some(InjectedFault::Error)) => "fault-injected",
+            (None, Some(InjectedFault::Delay)) => "delay-injected",
+            _ => self.reason(aborted_by),
+        }
+    }
+
     /// Whether the status is 2xx.
     pub(super) fn is_success(&self) -> bool {
         self.code / 100 == 2
@@ -74,7 +103,7 @@ impl ResponseSummary {
 }
 
 /// Maps `x-isthmus-reason` codes to the Envoy response flags that operators search for.
-const RESPONSE_FLAGS: [(&str, &str); 28] = [
+pub(super) const RESPONSE_FLAGS: [(&str, &str); 28] = [
     ("unreachable", "UH"),
     ("over-capacity", "UO"),
     ("overflow", "UO"),
@@ -130,7 +159,12 @@ impl<R: ResponseWriter> ResponseWriter for ObservedResponder<'_, R> {
             known.copied().unwrap_or(("refused", "-"))
         });
         self.summary.record_grpc_status(&head.headers);
-        self.respond.send_head(head, end_of_stream)
+        let sent = self.respond.send_head(head, end_of_stream);
+        if sent.is_err() {
+            // The client left before the response.
+            self.summary = ResponseSummary::default();
+        }
+        sent
     }
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -165,5 +199,20 @@ impl<R: ResponseWriter> WriteBody for ObservedResponder<'_, R> {
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         self.respond.poll_flush(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn injected_fault_is_logged_but_counts_as_the_applications_response() {
+        let mut summary = ResponseSummary::default();
+        let describe = |it: &ResponseSummary| (it.outcome(false, None).flags, it.details(None), it.reason(None));
+        summary.mark_injected_delay();
+        assert_eq!(describe(&summary), ("DI", "delay-injected", ""));
+        summary.mark_injected_error();
+        assert_eq!(describe(&summary), ("FI", "fault-injected", ""));
     }
 }

@@ -7,13 +7,14 @@ mod audit_log;
 mod authority;
 mod catalogue;
 pub(crate) mod diagnose;
+mod drill_runs;
 mod drills;
 mod events;
 mod exports;
-mod lookup;
+mod health;
 mod nodes;
 mod objectives;
-mod objects;
+pub(crate) mod objects;
 mod operators;
 mod peers;
 mod routing;
@@ -23,6 +24,7 @@ mod taps;
 mod tenants;
 mod tokens;
 mod traffic;
+mod what_if;
 
 use std::sync::Arc;
 
@@ -38,6 +40,7 @@ use crate::{
     catalog::{CatalogCommand, CatalogState},
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
+    lookup,
     raft::ReplicaPosition,
 };
 
@@ -220,6 +223,14 @@ methods! {
     renew_drill(pb::RenewDrillRequest) -> pb::Drill;
     end_drill(pb::EndDrillRequest) -> pb::Committed;
     list_drills(pb::ReadOptions) -> pb::DrillList;
+    run_drill(pb::RunDrillRequest) -> pb::DrillRun;
+    get_drill_run(pb::GetDrillRunRequest) -> pb::DrillRun;
+    list_drill_runs(pb::ListDrillRunsRequest) -> pb::DrillRunList;
+    evacuate(pb::EvacuateRequest) -> pb::Drill;
+    what_if(pb::WhatIfRequest) -> pb::Prediction;
+    list_endpoint_load(pb::EndpointLoadRequest) -> pb::EndpointLoadList;
+    get_drill_traffic(proto::federation::v1::DrillTrafficQuery) -> proto::federation::v1::DrillTrafficReport;
+    get_service_health(pb::ServiceHealthRequest) -> pb::ServiceHealthList;
     release_unverified(pb::ReleaseUnverifiedRequest) -> pb::Committed;
     list_accounts(pb::ReadOptions) -> pb::AccountList;
     set_account(pb::SetAccountRequest) -> pb::AccountChanged;

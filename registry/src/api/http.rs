@@ -38,10 +38,13 @@ const INDEX: &str = "isthmus registry
 /v1/status                                nodes, peers, subscribers, warnings
 /v1/services?namespace=                   services
 /v1/services/{name}.{namespace}/endpoints endpoints of one
+/v1/health?service=                       what clients experience, worst first
 /v1/tenants                               tenants, their limits and rates
 /v1/exports                               services exported to peers
 /v1/peers                                 peers with lag and age
 /v1/drills                                running drills
+/v1/drill-runs                            drill reports, and when each region was last proven
+/v1/drill-runs/<id>                       one drill's full report
 /v1/resolve?name=&from_region=&from_zone= what a name resolves to
 /v1/why?source=&destination=&path=        why a request goes where it goes
 
@@ -61,10 +64,13 @@ pub(crate) fn build_http_router(
         .route("/v1/status", get(serve_admin_read))
         .route("/v1/services", get(serve_admin_read))
         .route("/v1/services/{service}/endpoints", get(serve_endpoints))
+        .route("/v1/health", get(serve_admin_read))
         .route("/v1/tenants", get(serve_admin_read))
         .route("/v1/exports", get(serve_admin_read))
         .route("/v1/peers", get(serve_admin_read))
         .route("/v1/drills", get(serve_admin_read))
+        .route("/v1/drill-runs", get(serve_admin_read))
+        .route("/v1/drill-runs/{id}", get(serve_admin_read))
         .route("/v1/resolve", get(serve_admin_read))
         .route("/v1/why", get(serve_admin_read))
         .with_state(admin);
@@ -158,6 +164,12 @@ struct ServicesQuery {
 }
 
 #[derive(Deserialize)]
+struct HealthQuery {
+    #[serde(default)]
+    service: String,
+}
+
+#[derive(Deserialize)]
 struct ResolveQuery {
     name: String,
     #[serde(default)]
@@ -182,7 +194,7 @@ struct WhyQuery {
     local: bool,
 }
 
-/// Serves the reads that have no path parameter. They share a handler, because axum compiles much code for each one.
+/// Serves most reads. They share a handler, because axum compiles much code for each one.
 async fn serve_admin_read(State(admin): State<AdminHandler>, uri: Uri) -> Result<Response, QueryRejection> {
     Ok(match uri.path() {
         "/v1/status" => {
@@ -194,10 +206,19 @@ async fn serve_admin_read(State(admin): State<AdminHandler>, uri: Uri) -> Result
             let read = Some(pb::ReadOptions { local });
             json_response(admin.list_services(pb::ListServicesRequest { read, namespace }).await)
         }
+        "/v1/health" => {
+            let Query(HealthQuery { service }) = Query::try_from_uri(&uri)?;
+            json_response(admin.get_service_health(pb::ServiceHealthRequest { service }).await)
+        }
         "/v1/tenants" => json_response(admin.list_tenants(parse_read_options(&uri)?).await),
         "/v1/exports" => json_response(admin.list_exports(parse_read_options(&uri)?).await),
         "/v1/peers" => json_response(admin.list_peers(parse_read_options(&uri)?).await),
         "/v1/drills" => json_response(admin.list_drills(parse_read_options(&uri)?).await),
+        "/v1/drill-runs" => json_response(admin.list_drill_runs(pb::ListDrillRunsRequest {}).await),
+        path if path.starts_with("/v1/drill-runs/") => {
+            let id = path.rsplit('/').next().unwrap_or_default().to_owned();
+            json_response(admin.get_drill_run(pb::GetDrillRunRequest { id }).await)
+        }
         "/v1/resolve" => {
             let Query(query) = Query::<ResolveQuery>::try_from_uri(&uri)?;
             let request = pb::ResolveRequest {

@@ -1,4 +1,4 @@
-//! Handles the traffic reports and tap requests of peer regions. A peer only sees requests that concern it.
+//! Handles the traffic reports and queries of peer regions. A peer only sees requests that concern it.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ use tracing::debug;
 
 use super::AdminHandler;
 use crate::{
-    catalog::CatalogState, context::NodeContext, federation::PeerSideMessage, monitor::peer_traffic::SIGHTINGS_MAX,
-    observe::traffic::remote_serving_region,
+    catalog::CatalogState, context::NodeContext, drill_monitor, federation::PeerSideMessage,
+    monitor::peer_traffic::SIGHTINGS_MAX, observe::traffic::remote_serving_region, what_if,
 };
 
 /// Capacity of the queue of incoming peer messages. When it is full, peer streams wait.
 pub(crate) const PEER_MESSAGES_MAX: usize = 16;
-/// Maximum concurrent tap queries from one peer.
-const QUERIES_PER_PEER: usize = 4;
+/// Maximum concurrent queries from one peer.
+const QUERIES_PER_PEER: usize = 8;
 
 pub(crate) async fn handle_peer_messages(parts: Arc<NodeContext>, mut messages: mpsc::Receiver<PeerSideMessage>) {
     let (mut answers, mut asking) = (FuturesUnordered::new(), Vec::new());
@@ -41,16 +41,14 @@ pub(crate) async fn handle_peer_messages(parts: Arc<NodeContext>, mut messages: 
             }
         };
         match message {
-            Kind::Visits(visits) => parts
-                .traffic
-                .record_peer_report(&peer, &parts.replica.state(), &visits.traffic),
+            Kind::Visits(visits) => parts.traffic.record_peer_report(&peer, &parts.replica.state(), &visits),
             Kind::Answer(answer) => parts.traffic.pending_queries.complete(peer, answer),
             Kind::Question(question) => {
                 let open = asking.iter().filter(|asking| **asking == peer).count();
                 // Excess queries are dropped; the peer reports a timeout.
                 if open < QUERIES_PER_PEER {
                     asking.push(peer.clone());
-                    answers.push(serve_tap_query(&parts, peer, question));
+                    answers.push(serve_query(&parts, peer, question));
                 }
             }
             _ => {}
@@ -58,13 +56,25 @@ pub(crate) async fn handle_peer_messages(parts: Arc<NodeContext>, mut messages: 
     }
 }
 
-/// Serves a peer's tap query, limited to requests that concern that peer.
-async fn serve_tap_query(parts: &Arc<NodeContext>, peer: RegionId, Question { number, tap }: Question) -> RegionId {
-    let tap = tap.unwrap_or_default();
+/// Responds to a peer's query, and returns the peer.
+async fn serve_query(parts: &Arc<NodeContext>, peer: RegionId, query: Question) -> RegionId {
     let mut answer = Answer {
-        number,
+        number: query.number,
         ..Answer::default()
     };
+    if let Some(tap) = query.tap {
+        serve_tap_query(parts, &peer, tap, &mut answer).await;
+    } else if let Some(query) = query.drill_traffic {
+        answer.drill_traffic = Some(drill_monitor::serve_peer_query(parts, &peer, query).await);
+    } else if let Some(query) = query.what_if {
+        answer.what_if = Some(what_if::serve_peer_query(parts, &peer, query).await);
+    }
+    parts.federation.send_to_peer(&peer, Kind::Answer(answer)).await;
+    peer
+}
+
+/// Serves a peer's tap query, limited to requests that concern that peer.
+async fn serve_tap_query(parts: &Arc<NodeContext>, peer: &RegionId, tap: Tap, answer: &mut Answer) {
     // Peers may tap only a specific request ID or failed requests, never all traffic.
     if !tap.request.is_empty() || tap.failed {
         let tap = Tap {
@@ -85,7 +95,7 @@ async fn serve_tap_query(parts: &Arc<NodeContext>, peer: RegionId, Question { nu
                 let state = parts.replica.state();
                 answer.partial = reply.heard < reply.proxies || !reply.unanswered.is_empty();
                 answer.sightings = reply.sightings;
-                answer.sightings.retain(|seen| is_visible_to_peer(&state, &peer, seen));
+                answer.sightings.retain(|seen| is_visible_to_peer(&state, peer, seen));
                 answer.sightings.truncate(SIGHTINGS_MAX);
             }
             Err(error) => {
@@ -94,8 +104,6 @@ async fn serve_tap_query(parts: &Arc<NodeContext>, peer: RegionId, Question { nu
             }
         }
     }
-    parts.federation.send_to_peer(&peer, Kind::Answer(answer)).await;
-    peer
 }
 
 /// Whether a peer may see a request: the service is exported to it, or it served the request or should have.

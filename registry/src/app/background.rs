@@ -15,7 +15,9 @@ use tokio::sync::mpsc;
 use crate::{
     api::peer_messages,
     context::NodeContext,
+    drill,
     federation::PeerSideMessage,
+    health,
     monitor::{consistency::ConsistencyChecker, gauges::GaugeUpdater, legacy_gaps, objectives, peer_traffic, saving},
     node::{self, CaRotationTask, CertificateRenewalTask},
     rollout,
@@ -42,9 +44,12 @@ pub(super) fn spawn_background_tasks(
     spawn("events", StopProcess, recording.boxed());
     CaRotationTask::start(parts);
     rollout::start_rollout_controller(parts);
+    drill::start_drill_runner(parts);
     objectives::start_slo_tracking(parts, metrics);
+    health::start_health_monitor(parts, metrics);
     saving::start_history_saving(parts);
     legacy_gaps::start_enforcement_gap_monitor(parts, metrics);
+    spawn("expiry", StopProcess, crate::api::expire_objects(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
     spawn("announce", Ignore, node::announce_addresses(node()).boxed());
     tasks.spawn("gauges", StopProcess, GaugeUpdater::new(node(), metrics).run());
@@ -57,6 +62,7 @@ pub(super) fn spawn_background_tasks(
     spawn("visits", StopProcess, peer_traffic::send_peer_reports(node()).boxed());
     let listening = peer_messages::handle_peer_messages(node(), words);
     spawn("peers", StopProcess, listening.boxed());
+    metrics.add_process_metrics();
     spawn("metrics-upkeep", Ignore, metrics.clone().run_upkeep().boxed());
 }
 

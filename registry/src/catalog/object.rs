@@ -18,7 +18,7 @@ const GENERATIONS_MAX: usize = 10;
 pub struct ObjectHistory {
     /// When the object was created or last re-created.
     pub created_at: Timestamp,
-    /// The services that determine which peers see the object. If empty, it is not exported.
+    /// The services that determine which peers see the object. If empty, it is not exported, unless it is a DrillEffect.
     pub about: Vec<ServiceName>,
     /// The object's generations, oldest first; never empty.
     pub generations: Vec<ObjectGeneration>,

@@ -90,7 +90,7 @@ pub(crate) async fn connect_to_leader(parts: &NodeContext) -> Result<AdminClient
     connect_to_node(parts, &leader.node.api_address, NODE_TIMEOUT * 3).await
 }
 
-async fn connect_to_node(
+pub(super) async fn connect_to_node(
     parts: &NodeContext,
     address: &str,
     call_timeout: Duration,

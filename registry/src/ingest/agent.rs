@@ -277,10 +277,15 @@ impl AgentSession {
                     self.reverify_lease(state).await;
                 }
                 let (traffic, state) = (&self.agents.parts.traffic, self.agents.parts.replica.state());
-                traffic.record_outbound(self.caller.as_ref(), &state, &heartbeat.traffic);
+                if let Some(hold) = self.workload_id().and_then(|id| state.workload(id)) {
+                    self.agents.parts.record_drill_traffic(&hold.lease, &state, &heartbeat);
+                }
+                traffic.record_outbound(self.workload_id(), self.caller.as_ref(), &state, &heartbeat.traffic);
                 if let Some(hold) = self.workload_id().and_then(|id| state.workload(id)) {
                     traffic.record_inbound(&hold.lease, &state, &heartbeat.received);
                     traffic.record_unreadable(&hold.lease.id, &heartbeat.unreadable);
+                    let loads = &self.agents.parts.loads;
+                    loads.record(&hold.lease, &state, &heartbeat, clock::now().into_std());
                 }
                 Ok(agent_reply::Kind::Heartbeat(pb::Heartbeat {
                     nodes: self.changed_node_addresses(),
@@ -423,6 +428,8 @@ impl AgentSession {
         };
         let (replica, state) = (&self.agents.parts.replica, self.agents.parts.replica.state());
         replica.record_ejections(id, &heartbeat.ejected);
+        let (traffic, ttl) = (&self.agents.parts.traffic, self.agents.parts.config.lease.ttl);
+        traffic.record_conditions(&heartbeat.ejected, ttl);
         replica.quota_coordinator().handle_heartbeat(&state, id, heartbeat)
     }
 

@@ -2,17 +2,24 @@
 //! experience, and tap queries. A peer receives only requests that concern it, and is trusted only about its own
 //! callers.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::join_all;
 use mesh::{
     model::RegionId,
-    traffic::sight::{self, sanitize_to_string},
+    traffic::{
+        RequestStats, TrafficEdge,
+        sight::{self, sanitize_to_string},
+    },
 };
 use proto::{
     admin::v1::{TakeVisitsRequest, TapReply, TapRequest, admin_client::AdminClient},
     federation::v1::{Question, Visits, peer_message::Kind},
-    registry::v1::{Sighting, Tap},
+    registry::v1::{Sighting, Tap, Traffic},
 };
 use tracing::debug;
 
@@ -32,13 +39,19 @@ pub(crate) const SIGHTINGS_MAX: usize = 200;
 /// On the leader, periodically sends each peer the counts of local calls to its services.
 pub(crate) async fn send_peer_reports(parts: Arc<NodeContext>) {
     let (mut others, mut tick) = (NodeClients::default(), delayed_interval(REPORT_INTERVAL));
+    // The peers whose counts have been held back. Every node tracks them, because it may become the leader.
+    let mut delayed_peers = BTreeSet::new();
     loop {
         tick.tick().await;
+        let state = parts.replica.state();
+        let disconnected = state
+            .region_statuses()
+            .filter(|status| !status.connected && status.round_trip.is_some());
+        let were_delayed = std::mem::replace(&mut delayed_peers, disconnected.map(|it| it.region.clone()).collect());
         if !parts.replica.position().is_leader {
             continue;
         }
         others.retry_unresponsive_nodes();
-        let state = parts.replica.state();
         for peer in state.peers().map(|peer| &peer.record.region) {
             // Counts stay queued until the peer reconnects.
             if !parts.federation.status(peer).connected {
@@ -49,10 +62,13 @@ pub(crate) async fn send_peer_reports(parts: Arc<NodeContext>) {
                 async move { admin.take_visits(TakeVisitsRequest { region }).await }
             };
             let told = others.query_all(&parts, ask).await;
-            let mut traffic = parts.traffic.take_peer_reports(peer);
+            let mut traffic = parts.traffic.take_peer_reports(peer, &state);
             traffic.extend(told.into_iter().flat_map(|reply| reply.traffic));
-            for part in traffic.chunks(REPORT_EDGES_MAX) {
-                let report = Kind::Visits(Visits { traffic: part.to_vec() });
+            for part in sum_by_edge(&traffic).chunks(REPORT_EDGES_MAX) {
+                let report = Kind::Visits(Visits {
+                    traffic: part.to_vec(),
+                    delayed: were_delayed.contains(peer),
+                });
                 if !parts.federation.send_to_peer(peer, report).await {
                     debug!(%peer, "cannot send the traffic report to the peer");
                 }
@@ -61,23 +77,25 @@ pub(crate) async fn send_peer_reports(parts: Arc<NodeContext>) {
     }
 }
 
+/// Merges the nodes' reports, because the peer keeps only the last count of waiting requests for each edge.
+fn sum_by_edge(reports: &[Traffic]) -> Vec<Traffic> {
+    let mut sums = BTreeMap::<TrafficEdge, RequestStats>::new();
+    for (edge, counts) in reports.iter().filter_map(|report| TrafficEdge::from_proto(report).ok()) {
+        sums.entry(edge).or_default().merge(&counts);
+    }
+    sums.iter().map(|(edge, counts)| edge.to_proto(counts)).collect()
+}
+
 /// Sends a tap query from the leader to all peers. The reply lists those that did not respond.
 pub(crate) async fn tap_all_peers(parts: &NodeContext, tap: &Tap) -> TapReply {
     let state = parts.replica.state();
     let peers: Vec<_> = state.peers().map(|peer| &peer.record.region).collect();
-    let answers = join_all(peers.iter().map(async |peer| {
-        let number = fastrand::u64(..);
-        let answer = parts.traffic.pending_queries.register(peer, number);
-        let question = Question {
-            number,
-            tap: Some(tap.clone()),
-        };
-        let asked = async {
-            let is_asked = parts.federation.send_to_peer(peer, Kind::Question(question)).await;
-            if is_asked { answer.await.ok() } else { None }
-        };
-        tokio::time::timeout(PEER_QUERY_TIMEOUT, asked).await.ok().flatten()
-    }));
+    let query = Question {
+        tap: Some(tap.clone()),
+        ..Question::default()
+    };
+    let ask = |peer| parts.query_peer(peer, query.clone(), PEER_QUERY_TIMEOUT);
+    let answers = join_all(peers.iter().copied().map(ask));
     let mut reply = TapReply::default();
     for (peer, answer) in peers.iter().zip(answers.await) {
         let Some(answer) = answer else {

@@ -182,7 +182,7 @@ fn violates_metric_conventions(name: &str, exposed: &ExposedMetric) -> bool {
     }
     let counter = exposed.kind == "counter";
     let histogram = exposed.kind == "histogram";
-    !name.starts_with("isthmus_")
+    !(name.starts_with("isthmus_") || name.starts_with("process_"))
         || counter != name.ends_with("_total")
         || histogram && !name.ends_with("_seconds")
         || exposed.help.is_empty()

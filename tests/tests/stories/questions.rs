@@ -80,10 +80,7 @@ async fn failover_is_shown_with_reason_and_measured_traffic_share() {
     web.responder_names("pay.shop", 20).await;
     let dashboard = DashboardProcess::open(world.west_region()).await;
     dashboard
-        .wait_for_text(
-            "",
-            &["pay.shop</a></td><td>east ", "no healthy endpoint in the local region"],
-        )
+        .wait_for_text("", &["pay.shop</a> in <b>west", "no-endpoints", "west → east: "])
         .await;
     eventually(
         "what went to west is shown, though nothing is planned for it",
@@ -106,7 +103,7 @@ async fn failover_drill_dry_run_lists_service_that_runs_in_one_region() {
     let (world, [_here, there, _web]) = start_two_regions().await;
     let check =
         |parts: &[&str]| check_output_line(world.west_region(), "drill evacuate --region west --dry-run", parts);
-    eventually("all is well", async || check(&["can take over all services"])).await;
+    eventually("all is well", async || check(&["the drill would start"])).await;
     there.stop().await;
     eventually("it is named", async || {
         check(&["pay.shop", "only west has ready endpoints"])

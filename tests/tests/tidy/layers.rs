@@ -12,13 +12,13 @@ use crate::{assert_no_violations, read_source_files};
 const LAYERS: [(&str, &str); 9] = [
     (
         "mesh/core/src",
-        "input names yaml spiffe model limits rules view traffic quota access route",
+        "input names yaml spiffe model limits rules view traffic quota access route health",
     ),
     ("mesh/src", "input runtime ops identity net renew subscribe admin dns"),
     (
         "registry/src",
         "codec tags metrics authz diversions ejections catalog authority legacy quota registration raft watch config \
-         federation error fuzz machine observe context cluster_rpc ingest node monitor rollout api app",
+         federation error fuzz machine observe context lookup cluster_rpc ingest node health what_if drill_monitor drill monitor rollout api app",
     ),
     (
         "proxy/src",
@@ -27,7 +27,7 @@ const LAYERS: [(&str, &str); 9] = [
     ),
     (
         "proxy/src/outbound",
-        "settings local_reply inspector upstream policy routing egress accept maintenance",
+        "settings local_reply inspector upstream policy routing egress accept maintenance pool_metrics",
     ),
     (
         "eastwest-gateway/src",

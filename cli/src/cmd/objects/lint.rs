@@ -97,6 +97,10 @@ fn validate_object(value: &Value) -> (Option<(ObjectMetadata, Spec)>, Vec<FieldF
             "kind",
             "is written by the registry only; control it with `isthmus rollout`",
         )),
+        Spec::DrillEffect(_) => Some(build_error_finding(
+            "kind",
+            "is written by the registry only; start a drill with `isthmus drill`",
+        )),
         Spec::Elsewhere => None,
         Spec::Record(record) => check_record_limits(record)
             .err()
@@ -222,6 +226,10 @@ mod tests {
             ),
             (
                 format_test_object("RolloutState", "name: pay", state),
+                "written by the registry only",
+            ),
+            (
+                format_test_object("DrillEffect", "name: a", "expiresAtMs: 1, cutLink: {peer: us}"),
                 "written by the registry only",
             ),
             (tenant("name: a") + &tenant("name: b"), "belongs to tenant a"),

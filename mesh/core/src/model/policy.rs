@@ -24,6 +24,15 @@ pub struct TrafficOverride {
 }
 
 impl TrafficOverride {
+    /// How the ID of an evacuation begins. The ID is the mark because every release stores and forwards it.
+    pub const EVACUATION_PREFIX: &str = "evacuation";
+
+    /// Whether this is no drill, but an evacuation that holds until an operator undoes it.
+    #[must_use]
+    pub fn is_evacuation(&self) -> bool {
+        self.id.as_str().starts_with(Self::EVACUATION_PREFIX)
+    }
+
     /// Whether the override has not expired yet.
     #[must_use]
     pub fn is_active(&self, now: Timestamp) -> bool {

@@ -238,6 +238,12 @@ fn summarize_plan(target: &RouteTarget, query: &RouteQuery<'_>, plan: &FailoverP
                     text.push_str(&format!("; {} is {:.0} % healthy", tier.key, tier.health * 100.0));
                 }
             }
+            for tier in &plan.tiers {
+                if first_of(&tier.key).is_some_and(|first| tier.keep < first.keep) {
+                    let (moved, key) = ((1.0 - tier.keep) * 100.0, &tier.key);
+                    text.push_str(&format!("; a drill moves {moved:.0} % away from a part of {key}"));
+                }
+            }
             if plan.tiers.iter().all(|tier| matches!(tier.key, TierKey::Peer(_))) && query.region.is_none() {
                 text.push_str("; no healthy endpoint in the local region");
             }
@@ -254,11 +260,20 @@ impl FailoverPlan {
         let by_policy = reasons.filter(|reason| matches!(reason, RankReason::RegionExcluded(..)));
         by_policy.map(ToString::to_string).collect()
     }
+
+    /// Describes each region and cluster that a drill has made unreachable.
+    #[must_use]
+    pub fn drill_exclusions(&self) -> BTreeSet<String> {
+        let reasons = self.excluded.iter().map(|excluded| &excluded.reason);
+        let by_drill = reasons.filter(|reason| matches!(reason, RankReason::GatewayOutage(_) | RankReason::LinkCut(_)));
+        by_drill.map(ToString::to_string).collect()
+    }
 }
 
-/// Describes how FailoverPolicies restrict a plan, as clauses to append to its summary.
+/// Describes how FailoverPolicies and drills restrict a plan, as clauses to append to its summary.
 fn describe_policy_limits(plan: &FailoverPlan) -> String {
-    let clauses = plan.policy_exclusions().into_iter().map(|reason| format!("; {reason}"));
+    let exclusions = plan.policy_exclusions().into_iter().chain(plan.drill_exclusions());
+    let clauses = exclusions.map(|reason| format!("; {reason}"));
     let limit =
         (plan.leave_max < 1.0).then(|| format!("; at most {:.0} % may leave the region", plan.leave_max * 100.0));
     clauses.chain(limit).collect()

@@ -1,7 +1,7 @@
 //! Builds the failover plan for one service port: candidate endpoints by locality tier, and the reasons for excluding
 //! the rest. Deterministic, no I/O.
 
-mod evacuation;
+mod drills;
 mod groups;
 mod sessions;
 mod tiers;
@@ -10,11 +10,9 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use serde::{Serialize, Serializer};
 
+pub use self::drills::{reachable_gateways, scope_contains};
+pub use self::groups::EndpointGroup;
 use self::tiers::{TierBuilder, TierId, TierWeight};
-pub use self::{
-    evacuation::{EvacuationPrediction, predict_evacuation},
-    groups::EndpointGroup,
-};
 use super::{
     ClientAttributes, EvidenceKinds, HealthObservations, HealthState, TierKey, TierSteering, eject::FailureKind,
     failover::FailoverSettings,
@@ -128,6 +126,10 @@ pub enum RankReason {
     Maintenance,
     /// In another cluster that has no known gateway.
     NoGateway(ClusterId),
+    /// In another cluster, all of whose gateways a drill has taken out.
+    GatewayOutage(ClusterId),
+    /// A drill has cut the data link to this region.
+    LinkCut(RegionId),
     /// Does not serve the port.
     NotThisPort(u16),
     /// The host name is pinned to another region.
@@ -153,6 +155,8 @@ impl fmt::Display for RankReason {
             Self::Draining => f.write_str("draining"),
             Self::Maintenance => f.write_str("in maintenance"),
             Self::NoGateway(cluster) => write!(f, "no gateway into cluster {cluster} is known"),
+            Self::GatewayOutage(cluster) => write!(f, "a drill has taken out the gateways of cluster {cluster}"),
+            Self::LinkCut(region) => write!(f, "a drill has cut the link to region {region}"),
             Self::NotThisPort(port) => write!(f, "does not serve port {port}"),
             Self::OtherRegion(region) => write!(f, "the name selects region {region} only"),
             Self::RegionExcluded(region, policy) => write!(f, "{policy} excludes region {region}"),
@@ -175,8 +179,8 @@ pub struct RouteCandidate {
     pub percent: f64,
 }
 
-/// The candidates at one locality distance. Zone weights and label priorities split them into several tiers with the
-/// same key.
+/// The candidates at one locality distance. Zone weights, label priorities and drills split them into several tiers
+/// with the same key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LocalityTier {
     pub key: TierKey,
@@ -192,7 +196,7 @@ pub struct LocalityTier {
     pub steering: TierSteering,
     /// Healthy fraction of the tier's weight, 0 to 1.
     pub health: f64,
-    /// Fraction of its traffic that the locality tier keeps while a failover drill evacuates its region; otherwise 1.
+    /// Fraction of its traffic that the locality tier keeps while a drill evacuates its endpoints; otherwise 1.
     pub keep: f64,
     /// The endpoints of this locality tier that receive traffic. Never empty.
     pub candidates: Vec<RouteCandidate>,
@@ -247,7 +251,10 @@ impl FailoverPlan {
 #[must_use]
 pub fn build_plan(query: &RouteQuery<'_>, evidence: &dyn HealthObservations) -> FailoverPlan {
     let settings = FailoverSettings::resolve(query);
-    let mut classified = ClassifiedEndpoints::default();
+    let mut classified = ClassifiedEndpoints {
+        merges_zones: settings.is_hashed && drills::evacuates_part_of_local_region(query),
+        ..ClassifiedEndpoints::default()
+    };
     for endpoint in query.entry.endpoints.values() {
         classified.classify(query, &settings, evidence, endpoint);
     }
@@ -255,6 +262,7 @@ pub fn build_plan(query: &RouteQuery<'_>, evidence: &dyn HealthObservations) -> 
         candidates,
         excluded,
         weights,
+        ..
     } = classified;
     let best = candidates.iter().map(|(_, candidate)| candidate.rank).min();
     let level = match best {
@@ -310,6 +318,8 @@ struct ClassifiedEndpoints {
     candidates: Vec<(TierId, RouteCandidate)>,
     excluded: Vec<ExcludedEndpoint>,
     weights: BTreeMap<TierId, TierWeight>,
+    /// Consistent hashing ignores zones. A drill must split the region as a whole, so that all clients split it alike.
+    merges_zones: bool,
 }
 
 impl ClassifiedEndpoints {
@@ -322,7 +332,10 @@ impl ClassifiedEndpoints {
     ) {
         let tier = TierKey::for_localities(&endpoint.locality, &query.source.locality);
         let id = (
-            tier.clone(),
+            match &tier {
+                TierKey::Zone if self.merges_zones => TierKey::Region,
+                tier => tier.clone(),
+            },
             EndpointGroup::for_endpoint(endpoint, query.source, &settings.distribution),
         );
         let full = f64::from(endpoint.weight.max(1));
@@ -331,7 +344,8 @@ impl ClassifiedEndpoints {
             Err(reason) => {
                 // Endpoints in maintenance or without a gateway count as lost capacity, which spills to other tiers.
                 // Other exclusions do not.
-                if matches!(reason, RankReason::Maintenance | RankReason::NoGateway(_)) {
+                use RankReason::{GatewayOutage, Maintenance, NoGateway};
+                if matches!(reason, Maintenance | NoGateway(_) | GatewayOutage(_)) {
                     self.weights.entry(id).or_default().total += full;
                 }
                 let endpoint = Arc::clone(endpoint);
@@ -387,11 +401,19 @@ fn rank_endpoint(
         EndpointState::Maintenance => return Err(RankReason::Maintenance),
         EndpointState::Ready | EndpointState::Serving | EndpointState::Unhealthy => {}
     }
+    let (view, cluster) = (query.view, &endpoint.cluster);
+    if view.is_data_link_cut(&query.source.locality.region, region, query.now) {
+        return Err(RankReason::LinkCut(region.clone()));
+    }
     let mut gateways_out = false;
     if endpoint.cluster != query.source.cluster {
-        let mut gateways = find_usable_gateways(query.view, &endpoint.cluster).peekable();
+        let is_in_use = |gateway: &Gateway| !view.is_gateway_out(gateway, query.now);
+        let mut gateways = find_usable_gateways(view, cluster, is_in_use).peekable();
         if gateways.peek().is_none() {
-            return Err(RankReason::NoGateway(endpoint.cluster.clone()));
+            return Err(match find_usable_gateways(view, cluster, |_| true).next() {
+                Some(_) => RankReason::GatewayOutage(cluster.clone()),
+                None => RankReason::NoGateway(cluster.clone()),
+            });
         }
         gateways_out = gateways.all(|gateway| matches!(evidence.gateway(&gateway.id), HealthState::Out { .. }));
     }
@@ -414,19 +436,23 @@ fn rank_endpoint(
 }
 
 /// Returns a cluster's gateways in the best available state: ready, else serving, else unhealthy.
-fn find_usable_gateways<'a>(view: &'a View, cluster: &'a ClusterId) -> impl Iterator<Item = &'a Arc<Gateway>> {
-    let in_state = |state| {
+fn find_usable_gateways<'a>(
+    view: &'a View,
+    cluster: &'a ClusterId,
+    is_in_use: impl Fn(&Gateway) -> bool + Copy,
+) -> impl Iterator<Item = &'a Arc<Gateway>> {
+    let in_state = move |state| {
         view.gateways_into(cluster)
-            .filter(move |gateway| Some(gateway.state) == state)
+            .filter(move |gateway| Some(gateway.state) == state && is_in_use(gateway))
     };
     let states = [EndpointState::Ready, EndpointState::Serving, EndpointState::Unhealthy];
     in_state(states.into_iter().find(|state| in_state(Some(*state)).next().is_some()))
 }
 
-/// Returns a cluster's usable gateways that are not ejected, or all of them if all are ejected.
+/// Returns a cluster's usable gateways that are not ejected, or all of them if all are ejected. Ignores drills.
 #[must_use]
 pub fn gateways_to_dial(view: &View, cluster: &ClusterId, evidence: &dyn HealthObservations) -> Vec<Arc<Gateway>> {
-    let all: Vec<_> = find_usable_gateways(view, cluster).cloned().collect();
+    let all: Vec<_> = find_usable_gateways(view, cluster, |_| true).cloned().collect();
     let mut up = all.clone();
     up.retain(|gateway| !matches!(evidence.gateway(&gateway.id), HealthState::Out { .. }));
     if up.is_empty() { all } else { up }

@@ -2,7 +2,10 @@
 //! Deterministic, no I/O.
 
 pub(super) mod cluster_kinds;
+pub mod drill;
+pub mod drill_effect;
 pub(super) mod egress;
+pub mod expiry;
 pub(super) mod failover;
 pub(super) mod objective;
 pub(super) mod open_slo;

@@ -9,6 +9,8 @@ use super::{
         AuthorizationPolicySpec, ExtAuthzProvider, PeerAuthenticationSpec, RateLimitDomain, RateLimitFilter,
         RequestAuthenticationSpec, RequestLimitSpec, RequestPrioritySpec, SameMeshSpec,
     },
+    drill::DrillScheduleSpec,
+    drill_effect::DrillEffectSpec,
     rollout::{RolloutInstruction, RolloutSplit},
     telemetry::TelemetrySpec,
 };
@@ -44,6 +46,7 @@ pub enum Spec {
     Order(RolloutInstruction),
     /// A ServiceLevelObjective or OpenSLO `SLO`.
     Objective(Arc<SloSpec>),
+    DrillSchedule(Arc<DrillScheduleSpec>),
     /// A Telemetry.
     Telemetry(Arc<TelemetrySpec>),
     /// A ServiceSelector.
@@ -61,6 +64,10 @@ pub enum Spec {
     Egress(EgressPolicySpec),
     /// A FailoverPolicy.
     Failover(Arc<FailoverPolicySpec>),
+    /// An ObjectExpiry.
+    Expiry(Arc<super::expiry::ObjectExpiry>),
+    /// A DrillEffect.
+    DrillEffect(Arc<DrillEffectSpec>),
     /// No effect: the kind is unsupported, or the object is unreadable and not security-relevant.
     Nothing,
 }
@@ -134,6 +141,9 @@ impl Spec {
             Self::Destinations(destinations) => vec![&destinations.host],
             Self::Split(split) => return Some(vec![split.progress.service.clone()]),
             Self::Exported(service) => return Some(vec![service.clone()]),
+            Self::DrillEffect(effect) => {
+                return (!effect.is_local()).then(|| effect.service().into_iter().cloned().collect());
+            }
             // Inbound, egress and other region-local policies are never shared.
             Self::Policy(_)
             | Self::PeerMode(_)
@@ -146,6 +156,7 @@ impl Spec {
             | Self::Priorities(_)
             | Self::Rollout(_)
             | Self::Objective(_)
+            | Self::DrillSchedule(_)
             | Self::Telemetry(_)
             | Self::Order(_)
             | Self::Record(_)
@@ -154,6 +165,7 @@ impl Spec {
             | Self::Outside(_)
             | Self::Egress(_)
             | Self::Failover(_)
+            | Self::Expiry(_)
             | Self::Nothing => return None,
         };
         let services: BTreeSet<_> = hosts.into_iter().filter_map(RuleHost::service).cloned().collect();

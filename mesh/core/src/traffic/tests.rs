@@ -55,7 +55,7 @@ proptest! {
         retries in any::<u32>(),
     ) {
         let failed = failed.into_iter().map(|(reason, count)| (reason.into(), count)).collect();
-        let counts = RequestStats { times: build_histogram(&all), failed, retries };
+        let counts = RequestStats { times: build_histogram(&all), failed, retries, ..RequestStats::default() };
         let edge = TrafficEdge {
             callee: TrafficCallee::new(ServiceName::parse("pay.shop").unwrap(), &version, "eu"),
             caller: TrafficCaller::Account("shop".parse().unwrap(), "web".parse().unwrap()),

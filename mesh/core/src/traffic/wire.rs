@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use proto::{admin::v1::TrafficSlot, registry::v1 as pb};
 
-use super::{LatencyHistogram, REASONS_MAX, RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge};
+use super::{
+    LatencyHistogram, REASONS_MAX, RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge,
+    WaitingRequests,
+};
 use crate::model::{RegionId, ServiceName, WireError};
 
 /// Longer version labels are truncated.
@@ -28,6 +31,7 @@ impl TrafficCallee {
 #[must_use]
 pub fn encode_report(callee: &TrafficCallee, counts: &RequestStats) -> pb::Traffic {
     let (classes, bucket_counts) = encode_buckets(&counts.times);
+    let (waiting_classes, waiting_counts) = encode_buckets(&counts.waiting.ages);
     pb::Traffic {
         service: callee.service.to_string(),
         version: callee.version.to_string(),
@@ -38,12 +42,24 @@ pub fn encode_report(callee: &TrafficCallee, counts: &RequestStats) -> pb::Traff
         caller: String::new(),
         by_callee: false,
         retries: counts.retries,
+        waiting_classes,
+        waiting_counts,
+        overdue: counts.waiting.overdue,
+        spilled: counts.spilled,
     }
 }
 
 /// Returns the indexes of the non-empty buckets, and their counts.
 fn encode_buckets(times: &LatencyHistogram) -> (Vec<u32>, Vec<u32>) {
     times.buckets().map(|(at, count)| (u32::from(at), count)).unzip()
+}
+
+fn decode_buckets(classes: &[u32], counts: &[u32]) -> LatencyHistogram {
+    let mut histogram = LatencyHistogram::default();
+    for (class, count) in classes.iter().zip(counts) {
+        histogram.add_to_bucket(u16::try_from(*class).unwrap_or(u16::MAX), *count);
+    }
+    histogram
 }
 
 /// Copies counts by name into a map with another string type as its key.
@@ -69,10 +85,7 @@ impl RequestStats {
             let problem = "has too many reasons or an invalid one";
             return Err(WireError::new("traffic.failed", problem));
         }
-        let mut times = LatencyHistogram::default();
-        for (class, count) in classes.iter().zip(counts) {
-            times.add_to_bucket(u16::try_from(*class).unwrap_or(u16::MAX), *count);
-        }
+        let times = decode_buckets(classes, counts);
         // Cap failures at the request count; otherwise they would cancel other proxies' successes when summed.
         let mut left = u32::try_from(times.count()).unwrap_or(u32::MAX);
         let failed = failed.iter().map(|(reason, count)| {
@@ -84,7 +97,7 @@ impl RequestStats {
         Ok(Self {
             times,
             failed,
-            retries: 0,
+            ..Self::default()
         })
     }
 }
@@ -145,8 +158,12 @@ pub fn decode_report(message: &pb::Traffic) -> Result<(TrafficCallee, RequestSta
     if !message.region.is_empty() {
         RegionId::parse(&message.region).map_err(|error| WireError::new("traffic.region", error))?;
     }
+    let ages = decode_buckets(&message.waiting_classes, &message.waiting_counts);
+    let overdue = message.overdue.min(u32::try_from(ages.count()).unwrap_or(u32::MAX));
     let counts = RequestStats {
         retries: message.retries,
+        waiting: WaitingRequests { ages, overdue },
+        spilled: message.spilled,
         ..RequestStats::decode(&message.classes, &message.counts, &message.failed)?
     };
     Ok((TrafficCallee::new(service, &message.version, &message.region), counts))

@@ -213,7 +213,11 @@ pub(crate) async fn connect_to_pod(
     let upstream = UpstreamEndpoint {
         endpoint: Arc::clone(&pod.endpoint),
         stats: shared.routes.endpoint_stats(&pod.endpoint.id),
-        gateways: gateways.ok_or_else(|| unreachable(format!("no gateway of cluster {cluster} is known, or a drill has cut it off")))?,
+        gateways: gateways.ok_or_else(|| {
+            unreachable(format!(
+                "no gateway of cluster {cluster} is known, or a drill has cut it off"
+            ))
+        })?,
         has_others: false,
         allows_fallback: false,
         connect_timeout: None,

@@ -130,11 +130,12 @@ impl RouteBuilder {
             let group = ids.map(|id| cache.endpoint_stats(id)).collect();
             Arc::new(OutlierDetector::new(rule, group, is_ignored))
         });
-        let is_time_dependent =
-            recovering || is_ignored || plan_is_time_dependent(&plan) || view.overrides(clock::wall()).next().is_some();
+        let has_drill = view.has_routing_drill(&target.service, query.now);
+        let is_time_dependent = recovering || is_ignored || has_drill || plan_is_time_dependent(&plan);
         let steering = cache.steering.entry(target.clone()).or_default();
         steering.set_plan(&plan, view, is_hashed);
         let keeps_retries_in_region = steering.has_errors_everywhere();
+        let degraded_endpoints = steering.degraded_endpoints(&plan);
         if is_hashed {
             plan.merge_zone_into_region();
         }
@@ -142,7 +143,7 @@ impl RouteBuilder {
             &query,
             &plan,
             algorithm,
-            self.endpoint_factory(cache, view, &target, &plan, (policy, outliers)),
+            self.endpoint_factory(cache, &query, &target, &plan, (policy, outliers)),
         );
         cache
             .steering
@@ -159,8 +160,10 @@ impl RouteBuilder {
             exclusion_reason: super::route::describe_exclusions(&plan),
             balancer,
             can_spill: plan.evidence.capacity && plan.candidates().nth(1).is_some(),
+            can_take_drained_clients: plan.can_take_drained_clients(),
             keeps_retries_in_region,
             diverted_tiers: plan.tiers.iter().filter_map(describe_diverted_tier).collect(),
+            degraded_endpoints,
             no_endpoint_edge: self.telemetry.outbound_metrics(&target.service, target.protocol, None),
             is_time_dependent,
             target,
@@ -225,7 +228,7 @@ impl RouteBuilder {
     fn endpoint_factory<'a>(
         &'a self,
         cache: &'a mut RouteCache,
-        view: &'a View,
+        query: &'a RouteQuery<'a>,
         target: &'a RouteTarget,
         plan: &FailoverPlan,
         (policy, outliers): (Option<&'a TrafficPolicyState>, Option<Arc<OutlierDetector>>),
@@ -238,7 +241,7 @@ impl RouteBuilder {
                 EndpointPath::Direct => Arc::default(),
                 EndpointPath::Gateway(cluster) => {
                     let known = gateways.entry(cluster.clone());
-                    Arc::clone(known.or_insert_with(|| cache.cluster_gateways(view, cluster)))
+                    Arc::clone(known.or_insert_with(|| cache.cluster_gateways(query.view, cluster, query.now)))
                 }
             };
             let RouteCandidate { endpoint, tier, .. } = candidate;
@@ -269,7 +272,7 @@ impl RouteBuilder {
                     .telemetry
                     .outbound_metrics(service, target.protocol, Some(endpoint)),
                 weight: candidate.weight,
-                sampler: (has_others && target.protocol.is_http()).then(|| steering.sampler(id)),
+                sampler: target.protocol.is_http().then(|| steering.sampler(id)),
                 ejects_for_errors: uses_errors && !steering.has_errors_everywhere(),
             })
         }

@@ -8,6 +8,7 @@ use mesh::{
     model::{ClusterId, EndpointId, Gateway, ServiceName, View},
     route::{self, RouteExplanation, RouteTable, RouteTarget, TargetError, matcher, outcome::DiversionReport},
     rules::RequestAttributes,
+    runtime::clock,
     subscribe::{UsageReporter, ViewReader},
 };
 use parking_lot::Mutex;
@@ -212,7 +213,8 @@ impl RouteManager {
         if *cluster == self.builder.source.cluster {
             return Some(Arc::default());
         }
-        let gateways = self.cache.lock().cluster_gateways(&self.views.load(), cluster);
+        let (view, now) = (self.views.load(), clock::wall());
+        let gateways = self.cache.lock().cluster_gateways(&view, cluster, now);
         (!gateways.is_empty()).then_some(gateways)
     }
 

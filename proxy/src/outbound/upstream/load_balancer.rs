@@ -211,7 +211,7 @@ impl LoadBalancer {
             .find_map(|tier| tier.choose(key, usable))
     }
 
-    /// The slow path: searches all tiers with the diverted ones last, then the reserve, and finally ejected endpoints.
+    /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.
     fn search_all_tiers(
         &self,
         key: Option<u64>,
@@ -221,7 +221,7 @@ impl LoadBalancer {
     ) -> Option<&Arc<RouteEndpoint>> {
         let was_tried = |member: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(member));
         let mut tiers: Vec<_> = self.tiers.iter().enumerate().collect();
-        tiers.sort_by_key(|(at, tier)| (tier.diverted.is_some(), *at != first));
+        tiers.sort_by_key(|(at, tier)| (tier.diverted.is_some(), *at != first, tier.is_evacuated));
         let tiers = tiers.iter().map(|(_, tier)| *tier);
         for with_ejected in [false, true] {
             let usable = |member: &RouteEndpoint| {

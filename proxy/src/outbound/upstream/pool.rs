@@ -23,7 +23,10 @@ use parking_lot::Mutex;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::oneshot;
 
-use super::dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint, UpstreamTrafficKind};
+use super::{
+    dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint, UpstreamTrafficKind},
+    open_connections::OpenConnections,
+};
 use crate::http::{
     keepalive::{ConnectionStatus, KeepAliveConfig},
     memory::{FlowControlWindows, MemoryBudget},
@@ -37,6 +40,8 @@ const OVERLOAD_FACTOR: u32 = 4;
 /// Configuration and dependencies shared by all endpoint pools.
 pub(crate) struct ConnectionPoolContext {
     pub(crate) dialer: UpstreamDialer,
+    /// Includes tunnels, and connections whose pool has been dropped.
+    pub(crate) connections: OpenConnections,
     pub(crate) tasks: TaskSupervisor,
     pub(crate) memory: MemoryBudget,
     pub(crate) keepalive: KeepAliveConfig,
@@ -44,6 +49,14 @@ pub(crate) struct ConnectionPoolContext {
     pub(crate) age: Duration,
     pub(crate) connections_max: usize,
     pub(crate) requests_per_connection: u32,
+}
+
+impl ConnectionPoolContext {
+    /// How many concurrent requests one pool can carry.
+    pub(crate) fn requests_max(&self) -> usize {
+        let per_connection = self.requests_per_connection.saturating_mul(OVERLOAD_FACTOR);
+        self.connections_max.saturating_mul(per_connection as usize)
+    }
 }
 
 /// Maximum age of a fallback connection, so that the selected endpoint is tried again: the gateway's view may have been
@@ -154,6 +167,10 @@ impl EndpointPool {
             open: ArcSwap::default(),
             dials: Mutex::default(),
         }
+    }
+
+    pub(crate) fn service(&self) -> &ServiceName {
+        &self.service
     }
 
     /// The open connection with the fewest requests, if it has fewer than `below`.
@@ -291,6 +308,8 @@ impl EndpointPool {
             |error| UpstreamDialError::Endpoint(format!("{}: {}", upstream.endpoint.id, format_error_chain(&error)));
         let started = MultiplexedConnection::open(io, protocol, windows, pool.keepalive, &pool.memory, on_unresponsive);
         let (transport, drive) = started.await.map_err(failed)?;
+        let path = upstream.path_via(opened.gateway.as_ref(), Some(port));
+        pool.connections.add(path, transport.status());
         if let Some(gateway) = &opened.gateway {
             gateway.add_connections(1);
         }

@@ -2,6 +2,7 @@
 
 mod calls;
 mod effects;
+pub(crate) mod expiry;
 mod list;
 mod records;
 
@@ -44,6 +45,8 @@ const SUGGESTIONS_MAX: usize = 20;
 struct ApplyStep {
     outcome: pb::ObjectOutcome,
     command: Option<CatalogCommand>,
+    /// Stores or removes the object's ObjectExpiry.
+    expiry_command: Option<CatalogCommand>,
     /// The object as proxies will receive it. `None` for removals, and for tenants, exports and import policies, which
     /// are stored as catalog records.
     object: Option<ConfigObject>,
@@ -67,7 +70,10 @@ impl AdminHandler {
             }
         }
         let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
-        let commands: Vec<_> = steps.iter_mut().filter_map(|step| step.command.take()).collect();
+        let commands = steps
+            .iter_mut()
+            .flat_map(|step| [step.command.take(), step.expiry_command.take()]);
+        let commands: Vec<_> = commands.flatten().collect();
         let position = if is_refused || commands.is_empty() {
             Some(position)
         } else if request.dry_run {
@@ -104,6 +110,7 @@ impl AdminHandler {
         for text in &request.objects {
             let body: Value = check_parsed_field("objects", serde_json::from_str(text))?;
             let mut step = self.plan_put(state, &body);
+            self.plan_expiry(state, &mut step, rules::expiry::find_expiry(&body));
             let name = step.outcome.name.clone().unwrap_or_default();
             // Reject duplicates in the request. Skipped objects are not stored, so they do not count.
             if step.outcome.change != "skipped" && !seen.insert((name.kind, name.namespace, name.name)) {
@@ -122,7 +129,9 @@ impl AdminHandler {
         }
         let is_few = request.removed.len() <= SUGGESTIONS_MAX;
         for name in &request.removed {
-            steps.push(self.plan_removal(state, name.clone(), if is_few { usize::MAX } else { 0 })?);
+            let mut step = self.plan_removal(state, name.clone(), if is_few { usize::MAX } else { 0 })?;
+            self.plan_expiry(state, &mut step, None);
+            steps.push(step);
         }
         let capacity = state.remaining_object_slots(&self.parts.config.region);
         for step in steps.iter_mut().filter(|step| step.is_new_object()).skip(capacity) {
@@ -184,6 +193,13 @@ impl AdminHandler {
         step.outcome.name = Some(object_name_to_proto(&id));
         if let Spec::Split(_) = rule {
             let text = "is written by the registry only; control it with `isthmus rollout`";
+            return step.into_rejected("kind", text);
+        }
+        if let Spec::Expiry(_) = rule {
+            return step.into_rejected("kind", "is written by the registry only; use `isthmus apply --for`");
+        }
+        if let Spec::DrillEffect(_) = rule {
+            let text = "is written by the registry only; start a drill with `isthmus drill`";
             return step.into_rejected("kind", text);
         }
         let hold = state.object_history(&id);

@@ -39,6 +39,12 @@ impl EjectionCounts {
                 Some(EndpointCondition::ErrorsEverywhere) => {
                     format!("kept in use by {proxies}: the alternatives failed requests too")
                 }
+                Some(EndpointCondition::Degraded(cause)) => {
+                    format!(
+                        "kept in use by {proxies}: degraded ({}), but no tier does better",
+                        cause.as_str()
+                    )
+                }
                 _ => format!("ejected by {proxies}"),
             }
         };
@@ -106,7 +112,7 @@ impl EjectionCounts {
 
     fn is_avoided(&self, id: &str) -> bool {
         let mut reported = self.0.get(id).into_iter().flatten();
-        reported.any(|condition| *condition != Some(EndpointCondition::ErrorsEverywhere))
+        reported.any(|condition| condition.is_none_or(EndpointCondition::is_avoided))
     }
 
     fn health_state(&self, id: &str) -> HealthState {

@@ -16,6 +16,7 @@ use crate::{
     api::fields::to_strings,
     catalog::{CatalogState, DivergenceSubject},
     context::{ApiResult, NodeContext},
+    health::list_unreachable_gateways,
     raft::NodeStatus,
 };
 
@@ -29,7 +30,10 @@ impl AdminHandler {
         let reading = self.read_catalog(request.read).await?;
         let (state, parts) = (&reading.state, &self.parts);
         let nodes = parts.replica.probe_nodes().await;
-        let unreadable = policies::collect_policy_warnings(parts, &nodes).await;
+        let (unreadable, unreachable_gateways) = tokio::join!(
+            policies::collect_policy_warnings(parts, &nodes),
+            Box::pin(list_unreachable_gateways(parts))
+        );
         let peers = self.peer_statuses(state);
         let svid = parts.identity.svid();
         let facts = StatusWarningInputs {
@@ -59,6 +63,7 @@ impl AdminHandler {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             trust_domain: parts.trust_domain.to_string(),
             gateways: state.gateways().map(|gateway| (**gateway).clone().into()).collect(),
+            unreachable_gateways,
             position: Some(reading.position),
         })
     }
@@ -144,6 +149,22 @@ struct StatusWarningInputs<'a> {
     stalled: Vec<String>,
 }
 
+fn describe_running_drill(drill: &pb::Drill, now: Timestamp) -> String {
+    let (id, region, origin) = (&drill.id, &drill.region, &drill.origin);
+    if drill.kind == crate::drill::EVACUATION_KIND {
+        return format!("region {region} is evacuated; to end that, run `isthmus evacuate --undo` in region {origin}");
+    }
+    let next = match drill.lease_ms {
+        0 => format!("a peer started it: end it in region {origin}"),
+        _ => format!("end it now: isthmus drill end {id}"),
+    };
+    let seconds = Timestamp(drill.ends_at_ms).since(now).as_secs();
+    format!(
+        "drill {id} ({}) runs for at most {seconds} more s; {next}",
+        drill.summary
+    )
+}
+
 /// Builds the human-readable status warnings. Pure.
 fn build_status_warnings(facts: &StatusWarningInputs<'_>) -> Vec<String> {
     let mut out = Vec::new();
@@ -171,19 +192,12 @@ fn build_status_warnings(facts: &StatusWarningInputs<'_>) -> Vec<String> {
             facts.unverified
         ));
     }
-    for drill in &facts.drills {
-        let next = match drill.lease_ms {
-            0 => "a peer started it: end it there".to_owned(),
-            _ => format!("end it now: isthmus drill end {}", drill.id),
-        };
-        out.push(format!(
-            "drill {} moves {} % of region {}'s traffic elsewhere, for at most {} more s; {next}",
-            drill.id,
-            drill.percent,
-            drill.region,
-            Timestamp(drill.ends_at_ms).since(facts.now).as_secs()
-        ));
-    }
+    out.extend(
+        facts
+            .drills
+            .iter()
+            .map(|drill| describe_running_drill(drill, facts.now)),
+    );
     let (renew_at, ends) = facts.certificate;
     if facts.now > renew_at && facts.now.since(renew_at) > ends.since(renew_at) / 4 {
         out.push(format!(

@@ -6,13 +6,14 @@ use mesh::{
     identity::TrustBundle,
     model::{
         CatalogResource, ConfigObject, EndpointState, ExportAudience, Gateway, ObjectId, RegionId, RegionStatus,
-        ResourceKey, Service, ServiceName, Tenant, Timestamp, TrafficOverride,
+        ResourceKey, Revision, Service, ServiceName, Tenant, Timestamp, TrafficOverride,
     },
+    rules::drill_effect::{self, DrillAction},
 };
 use serde_json::Value;
 
 use super::log::{ChangeEvent, EndpointCounts, EventDetail};
-use crate::catalog::CatalogState;
+use crate::catalog::{CatalogState, parse_drill_effect};
 
 /// Returns the events for the changed `keys`, in time order. A key may appear several times.
 pub(super) fn diff_events(
@@ -78,12 +79,19 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
         (_, Some(CatalogResource::Service(new))) => describe_service(old.as_ref(), new),
         (_, Some(CatalogResource::Gateway(new))) => describe_gateway(old.as_ref(), new),
         (_, Some(CatalogResource::Bundle(new))) => describe_bundle(old.as_ref(), new),
-        (None, Some(CatalogResource::Override(new))) => Some(describe_drill(new)),
+        // A renewal changes only the expiry.
+        (Some(CatalogResource::Override(old)), Some(CatalogResource::Override(new))) if old.percent == new.percent => {
+            None
+        }
+        (_, Some(CatalogResource::Override(new))) => Some(describe_drill(new)),
         (_, Some(CatalogResource::Tenant(new))) => describe_tenant(old.as_ref(), new),
         (_, Some(CatalogResource::Region(new))) if after.region() != Some(&new.region) => {
             describe_peer(old.as_ref(), new)
         }
         (_, Some(CatalogResource::Object(new))) => Some(describe_object(old.is_some(), new)),
+        (Some(CatalogResource::Override(old)), None) if old.is_evacuation() => {
+            Some(format!("evacuation of {} undone", old.region))
+        }
         (Some(CatalogResource::Override(_)), None) => Some("ended".to_owned()),
         (Some(_), None) => Some("removed".to_owned()),
         _ => None,
@@ -101,6 +109,7 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
         ResourceKey::Override(id) => event("drill", id),
         ResourceKey::Tenant(id) => event("tenant", id),
         ResourceKey::Region(region) => event("peer", region),
+        ResourceKey::Object(id) if id.kind() == drill_effect::KIND => describe_effect(id, old, new, at),
         // Kubernetes controllers write these object kinds, so only their effects are reported as events.
         ResourceKey::Object(id) if ["ServiceSelector", "ClusterExport"].contains(&id.kind()) => None,
         ResourceKey::Object(id) => {
@@ -117,6 +126,31 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
         }
         ResourceKey::Endpoint(..) => None,
     }
+}
+
+/// Reports the start, steps and end of a drill's effect, but not its renewals.
+fn describe_effect(
+    id: &ObjectId,
+    old: Option<CatalogResource>,
+    new: Option<CatalogResource>,
+    at: Timestamp,
+) -> Option<ChangeEvent> {
+    let [old, new] = [old, new].map(|resource| match resource? {
+        CatalogResource::Object(object) => parse_drill_effect(object),
+        _ => None,
+    });
+    let effect = new.as_ref().or(old.as_ref())?;
+    let text = match (&old, &new, &effect.action) {
+        // The drill's override has events of its own.
+        (_, _, DrillAction::Evacuate { scope, .. }) if scope.is_whole_region() => return None,
+        (Some(old), Some(_), action) if old.action == *action => return None,
+        (_, Some(_), _) => effect.describe(),
+        (_, None, _) => "ended".to_owned(),
+    };
+    Some(ChangeEvent {
+        services: effect.service().into_iter().cloned().collect(),
+        ..new_event("drill", &id.name(), EventDetail::Text(text), at)
+    })
 }
 
 /// Formats as `VirtualService shop/pay`, plus the region for imported objects.
@@ -173,7 +207,27 @@ fn describe_bundle(old: Option<&CatalogResource>, new: &TrustBundle) -> Option<S
 fn describe_drill(new: &TrafficOverride) -> String {
     let (reason, colon) = (&new.reason, if new.reason.is_empty() { "" } else { ": " });
     let (percent, region) = (new.percent, &new.region);
+    if new.is_evacuation() {
+        return format!(
+            "{region} is evacuated until region {} undoes it{colon}{reason}",
+            new.origin
+        );
+    }
     format!("{percent} % of {region}'s requests go elsewhere{colon}{reason}")
+}
+
+/// Reports the drills that got their verdict after revision `cursor`.
+pub(super) fn verdict_events(before: &CatalogState, after: &CatalogState, cursor: Revision) -> Vec<ChangeEvent> {
+    let finished = after.drill_runs().filter(|(id, record)| {
+        let was_final = || before.drill_run(id).is_some_and(|old| old.run.phase.is_final());
+        record.revision > cursor && record.run.phase.is_final() && !was_final()
+    });
+    let events = finished.map(|(id, record)| {
+        let run = record.run.decode_report();
+        let text = format!("{}: {}", run.outcome, run.verdict.unwrap_or_default().text);
+        new_event("drill", id, EventDetail::Text(text), record.updated_at)
+    });
+    events.collect()
 }
 
 fn describe_tenant(old: Option<&CatalogResource>, new: &Tenant) -> Option<String> {

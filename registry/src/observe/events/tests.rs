@@ -63,6 +63,61 @@ impl EventsFixture {
 }
 
 #[test]
+fn drill_effect_has_events_for_its_steps_but_not_for_renewals() {
+    let mut region = EventsFixture::new();
+    let id = mesh::model::ObjectId::new("DrillEffect", parse_id("isthmus-system"), "d1", parse_id("eu")).unwrap();
+    for (expires_at_ms, percent) in [Some(50), Some(50), Some(100), None].into_iter().enumerate() {
+        let body = serde_json::json!({
+            "apiVersion": "isthmus.dev/v1", "kind": "DrillEffect", "metadata": {"name": "d1"},
+            "spec": {"expiresAtMs": expires_at_ms, "evacuate": {"region": "eu", "zone": "a", "percent": percent}},
+        });
+        region.apply_command(CatalogCommand::ChangeObject(Box::new(crate::catalog::ObjectChange {
+            id: id.clone(),
+            body: percent.map(|_: u8| body.to_string().into()),
+            about: Vec::new(),
+            by: String::new(),
+            expected: None,
+        })));
+    }
+    assert_eq!(
+        region.event_lines(""),
+        [
+            "drill d1: evacuate 50 % of zone a in eu",
+            "drill d1: evacuate 100 % of zone a in eu",
+            "drill d1: ended"
+        ]
+    );
+}
+
+#[test]
+fn verdict_is_reported_once() {
+    use crate::catalog::{DrillPhase, testing::build_drill_run};
+
+    let mut world = TestCatalog::new("eu");
+    let counts = [DrillPhase::Settling, DrillPhase::Finished, DrillPhase::Finished].map(|phase| {
+        let (before, id) = (world.state.clone(), parse_id("d1"));
+        let expected = before.drill_run(&id).map(|record| record.revision);
+        let run = Box::new(build_drill_run(phase, "region eu"));
+        world.apply_command(CatalogCommand::PutDrillRun { id, expected, run });
+        // The second count is that of a node that applies the entry again after a restart.
+        [0, world.revision].map(|cursor| describe::verdict_events(&before, &world.state, Revision(cursor)).len())
+    });
+    assert_eq!(counts, [[0, 0], [1, 0], [0, 0]]);
+}
+
+#[test]
+fn evacuation_is_reported_as_such() {
+    let mut region = EventsFixture::new();
+    region.apply_command(CatalogCommand::StartDrill(build_drill("evacuation-1", "us", "eu")));
+    region.apply_command(CatalogCommand::EndDrill(parse_id("evacuation-1")));
+    let lines = [
+        "drill evacuation-1: us is evacuated until region eu undoes it: a test",
+        "drill evacuation-1: evacuation of us undone",
+    ];
+    assert_eq!(region.event_lines(""), lines);
+}
+
+#[test]
 fn operator_actions_are_listed_in_order() {
     let mut region = EventsFixture::new();
     region.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));

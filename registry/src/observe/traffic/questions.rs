@@ -1,4 +1,4 @@
-//! Matches the responses of peer regions to the tap requests that wait for them.
+//! Matches the responses of peer regions to the queries that wait for them.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use proto::federation::v1::Answer;
 use tokio::sync::oneshot;
 
-/// Tap queries sent to peers and awaiting a response.
+/// Queries sent to peers and awaiting a response.
 #[derive(Default)]
 pub(crate) struct PendingPeerQueries(Mutex<BTreeMap<(RegionId, u64), oneshot::Sender<Answer>>>);
 

@@ -6,7 +6,7 @@ use crate::rules::{
     ObjectMetadata, Spec, SpecField,
     access::{limit, peer, policy, priority, provider, same_mesh, token},
     gateway_api::{GROUP as GATEWAY_API, connection_route, grpc_route, http_route},
-    isthmus::{egress, failover, objective, open_slo, records, rollout, selector},
+    isthmus::{drill, drill_effect, egress, failover, objective, open_slo, records, rollout, selector},
     istio::{destination_rule, service_entry, telemetry, virtual_service},
 };
 
@@ -114,10 +114,14 @@ const DEFINITIONS: &[KindDefinition] = &[
         |_, spec, meta| Some(Spec::Split(rollout::read_state(spec, meta)?.into()))),
     define_kind("RolloutOrder", "roo", &[ISTHMUS], PLAIN,
         |_, spec, _| rollout::read_rollout_order(spec).map(Spec::Order)),
+    define_kind(drill_effect::KIND, "drilleffect", &[ISTHMUS], PLAIN,
+        |_, spec, _| Some(Spec::DrillEffect(drill_effect::read_drill_effect(spec)?.into()))),
     define_kind("ServiceLevelObjective", "slo", &[ISTHMUS], WATCHED,
         |_, spec, meta| Some(Spec::Objective(objective::read_slo(spec, meta)?.into()))),
     define_kind("SLO", "openslo", &["openslo"], PLAIN,
         |object, _, meta| Some(Spec::Objective(open_slo::read_open_slo(object, meta)?.into()))),
+    define_kind("DrillSchedule", "drillschedule", &[ISTHMUS], WATCHED,
+        |object, _, meta| Some(Spec::DrillSchedule(drill::read_drill_schedule(object, meta)?.into()))),
     define_kind("ServiceSelector", "selector", &[ISTHMUS], PLAIN,
         |_, spec, meta| Some(Spec::Selector(selector::read_service_selector(spec, meta)?.into()))),
     define_kind("ClusterExport", "clusterexport", &[ISTHMUS], PLAIN,
@@ -125,6 +129,8 @@ const DEFINITIONS: &[KindDefinition] = &[
             object.get("spec").required().mark_all_read();
             meta.service().map(Spec::Exported)
         }),
+    define_kind("ObjectExpiry", "expiry", &[ISTHMUS], PLAIN,
+        |_, spec, _| Some(Spec::Expiry(crate::rules::expiry::read_object_expiry(spec)?.into()))),
     define_kind("ServiceExport", "export", &[ISTHMUS, "multicluster.x-k8s.io"], RECORD | PROTECTS,
         |object, spec, meta| records::read_export(object, spec, meta).map(Spec::Record)),
     define_kind("Tenant", "tenant", &[ISTHMUS], RECORD | PROTECTS | REGIONAL,
@@ -156,10 +162,10 @@ impl KindDefinition {
     }
 }
 
-/// Whether a kind restricts access. The Drill kind counts too, but is not in the table of kinds because it is never
-/// stored.
+/// Whether a kind restricts access. Drill and DrillSchedule count too, because a lost field would widen a drill or
+/// remove its guards.
 pub(super) fn is_security_kind(name: &str) -> bool {
-    name == "Drill" || kinds_with_flag(PROTECTS).any(|kind| kind.name == name)
+    matches!(name, "Drill" | "DrillSchedule") || kinds_with_flag(PROTECTS).any(|kind| kind.name == name)
 }
 
 fn kinds_with_flag(flag: u8) -> impl Iterator<Item = &'static ObjectKind> {

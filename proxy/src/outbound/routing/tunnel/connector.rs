@@ -43,6 +43,9 @@ pub(crate) struct TunnelConnector<'a> {
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
     stays_in_region: Option<bool>,
     last_error: String,
+    /// The server's proxy has denied the connection.
+    is_denied: bool,
+    began: MonotonicTime,
     _permit: Option<SemaphorePermit<'a>>,
 }
 
@@ -66,6 +69,8 @@ impl<'a> TunnelConnector<'a> {
                 .as_deref()
                 .unwrap_or("it has no usable endpoint")
                 .to_owned(),
+            is_denied: false,
+            began: shared.health.started.elapsed(),
             _permit: permit,
         })
     }
@@ -109,8 +114,32 @@ impl<'a> TunnelConnector<'a> {
     }
 
     /// Forwards the client's first bytes until an application accepts the connection, and moves to another endpoint if
-    /// one does not. Returns `None` if the client disconnects.
+    /// one does not. Returns `None` if the client disconnects. Counts the result in the traffic report.
     pub(crate) async fn confirm_tunnel(
+        &mut self,
+        tunnel: EndpointTunnel,
+        client: &mut impl ReadBody,
+    ) -> Result<Option<EndpointTunnel>, OutboundError> {
+        let confirmed = self.wait_until_accepted(tunnel, client).await;
+        self.record_result(match &confirmed {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => Err("caller-left"),
+            Err(_) if self.is_denied => Err("access-denied"),
+            Err(error) => Err(error.reason_code()),
+        });
+        confirmed
+    }
+
+    /// Counts the connection in the traffic report, for the endpoint that was tried last. An error is a reason code.
+    pub(crate) fn record_result(&self, result: Result<(), &str>) {
+        let edge = self
+            .tried
+            .last()
+            .map_or(&self.route.no_endpoint_edge, |endpoint| &endpoint.edge);
+        edge.record_connect_result(result, self.shared.health.started.elapsed().saturating_sub(self.began));
+    }
+
+    async fn wait_until_accepted(
         &mut self,
         mut tunnel: EndpointTunnel,
         client: &mut impl ReadBody,
@@ -134,7 +163,10 @@ impl<'a> TunnelConnector<'a> {
                     ("its application does not accept connections".to_owned(), true)
                 }
                 Ok(TunnelStatus::Busy) => ("too many connections from this client".to_owned(), true),
-                Ok(TunnelStatus::Denied) => ("access denied; its proxy logs the reason".to_owned(), false),
+                Ok(TunnelStatus::Denied) => {
+                    self.is_denied = true;
+                    ("access denied; its proxy logs the reason".to_owned(), false)
+                }
                 Err(StatusError::Upstream(error)) => {
                     eject();
                     (format!("connection lost: {error}"), early.byte_count() == 0)
@@ -174,13 +206,12 @@ async fn dial_tunnel(
         target.port,
         UpstreamTrafficKind::Tunnel,
     );
-    let stream = opened.await?.stream;
+    let opened = opened.await?;
     let settings = shared.settings.load();
-    Ok(TunnelStream::new(
-        stream,
-        settings.tunnel_silence_max,
-        settings.tunnel_idle,
-    ))
+    let path = endpoint.upstream.path_via(opened.gateway.as_ref(), Some(target.port));
+    let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
+    shared.pool.connections.add(path, stream.abort_handle());
+    Ok(stream)
 }
 
 /// Whether an ejected endpoint of a TCP port has recovered. Its proxy alone does not show that.

@@ -183,9 +183,9 @@ fn decode_bucket(body: &[u8], mut put: impl FnMut(u16, u32)) -> postcard::Result
         class = class.saturating_add(u16::try_from(skipped).unwrap_or(u16::MAX));
     }
     Ok(RequestStats {
-        times: LatencyHistogram::default(),
         failed: BTreeMap::deserialize(&mut from)?,
         retries: from.finalize()?.first_chunk().copied().map_or(0, u32::from_le_bytes),
+        ..RequestStats::default()
     })
 }
 

@@ -332,6 +332,18 @@ spec:
   {service: pay, from: v1, to: v2, generation: 1, phase: progressing, step: 1, since: 0, weight: 50, obeyed: 0, reason: a}
 ---
 apiVersion: isthmus.dev/v1
+kind: ObjectExpiry
+metadata: {name: tenant.acme, namespace: isthmus-system}
+spec: {kind: Tenant, namespace: shop, name: acme, expiresAt: "2030-01-31T18:00:00Z", digest: ab, restore: "{}"}
+---
+apiVersion: isthmus.dev/v1
+kind: DrillEffect
+metadata: {name: drill-1, namespace: isthmus-system}
+spec:
+  expiresAtMs: 1
+  evacuate: {region: eu, cluster: eu-1, zone: a, service: pay.shop, percent: 50, drain: true}
+---
+apiVersion: isthmus.dev/v1
 kind: RolloutOrder
 metadata: {name: pay, namespace: shop}
 spec: {order: pause, at: 1}
@@ -389,6 +401,35 @@ apiVersion: isthmus.dev/v1
 kind: Drill
 metadata: {name: friday}
 spec: {region: eu, for: 10m, percent: 50, reason: practice, force: false, minSuccess: 99, maxP99: 300ms, noGuards: false}
+---
+apiVersion: isthmus.dev/v1
+kind: Drill
+metadata: {name: zone}
+spec: {region: eu, cluster: main, zone: a, service: pay.shop, steps: [10, 100], drain: true}
+---
+apiVersion: isthmus.dev/v1
+kind: Drill
+metadata: {name: link}
+spec: {cutLink: {peer: us, data: true}}
+---
+apiVersion: isthmus.dev/v1
+kind: Drill
+metadata: {name: gateway}
+spec: {gateway: {id: eu-gateway, drain: true}}
+---
+apiVersion: isthmus.dev/v1
+kind: Drill
+metadata: {name: fault}
+spec: {fault: {service: pay.shop, delay: 300ms, errorPercent: 10, status: 503}}
+---
+apiVersion: isthmus.dev/v1
+kind: DrillSchedule
+metadata: {name: weekly, namespace: isthmus-system}
+spec:
+  every: 168h
+  utcOffset: "+02:00"
+  windows: [{days: [Tue, Wed], from: "10:00", to: "16:00"}]
+  drill: {region: eu, for: 10m, minSuccess: 99}
 ---
 apiVersion: isthmus.dev/v1
 kind: Peer
