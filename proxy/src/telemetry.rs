@@ -18,9 +18,10 @@ mod spool;
 mod tally;
 mod taps;
 mod trace;
+mod usual;
 mod waiting;
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, Version, request};
@@ -268,6 +269,10 @@ impl ProxyTelemetry {
         } else {
             let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
             edge.record_for_registry(failure, duration_us);
+            if outcome.grpc == Some(0) {
+                let began = self.waiting.table.time_of(request.began.at);
+                edge.usual.record_grpc_success(request.head.uri.path(), began, duration);
+            }
             if plan.objects.side(side).has_enabled_metrics() {
                 edge.record_request(outcome, duration_us, (received, response.bytes));
             }
@@ -275,10 +280,8 @@ impl ProxyTelemetry {
         let is_logged = plan.should_log(side, outcome, || {
             trace.is_some() || plan.should_sample(side, request.head.headers.get(REQUEST_ID))
         });
-        let is_tapped = !request.is_tunnel
-            && self
-                .taps
-                .may_capture(request, failure.is_some(), duration, trace.is_some());
+        let is_failed = failure.is_some_and(|reason| !edge.is_early_cancellation(reason, duration));
+        let is_tapped = !request.is_tunnel && self.taps.may_capture(request, is_failed, duration, trace.is_some());
         if !is_logged && !is_tapped && trace.is_none() {
             return;
         }
@@ -353,7 +356,12 @@ pub(crate) struct CompletedRequest<'a> {
 }
 
 impl CompletedRequest<'_> {
-    /// Why the request counts as failed, or `None` if it does not.
+    fn is_failed(&self, outcome: RequestOutcome, duration: Duration) -> bool {
+        self.failure(outcome)
+            .is_some_and(|reason| !self.edge.is_early_cancellation(reason, duration))
+    }
+
+    /// Why the request did not succeed, or `None` if it did.
     fn failure(&self, outcome: RequestOutcome) -> Option<&'static str> {
         tally::classify_failure(outcome, self.response.reason(self.aborted_by))
     }

@@ -3,8 +3,9 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use mesh::{
+    health::{has_failing_share, is_failing},
     runtime::clock,
-    traffic::{RequestStats, TrafficBucket, budget::MISSED_MIN},
+    traffic::{RequestStats, TrafficBucket},
 };
 use proto::admin::v1::{Event, ListEventsRequest};
 use serde::Serialize;
@@ -23,8 +24,6 @@ use crate::{
     render::{TextTable, format_duration, format_named_counts, join_items, saturating_millis},
 };
 
-/// Failure rate that counts as an outage. Lower rates are normal.
-const FAILURES_PERCENT: f64 = 1.0;
 /// Maximum services named in one event.
 const SERVICES_MAX: usize = 3;
 
@@ -77,7 +76,7 @@ pub(crate) fn describe_failures(counts: &RequestStats) -> String {
     format!("{share} failed: {}", format_named_counts(failed))
 }
 
-/// One event for each continuous period of elevated failures.
+/// One event for each continuous period that the health assessment would call failing.
 pub(crate) fn find_outages(series: &[RegionTraffic], now: i64) -> Vec<Event> {
     // Combine the time series of all resolutions. Each finer one starts where a bucket of the coarser one ends, so no
     // request is counted twice.
@@ -95,7 +94,7 @@ pub(crate) fn find_outages(series: &[RegionTraffic], now: i64) -> Vec<Event> {
     slots.sort_by_key(|(slot, _)| std::cmp::Reverse(slot.age));
     let mut runs: Vec<(Duration, TrafficBucket)> = Vec::new();
     for (slot, step) in slots {
-        let is_bad = (1.0 - slot.counts.success_rate()) * 100.0 >= FAILURES_PERCENT;
+        let is_bad = has_failing_share(&slot.counts);
         let end = slot.age.saturating_sub(step);
         match runs.last_mut().filter(|(last, _)| *last < slot.age + step) {
             _ if !is_bad => {}
@@ -106,7 +105,7 @@ pub(crate) fn find_outages(series: &[RegionTraffic], now: i64) -> Vec<Event> {
             None => runs.push((end, slot.clone())),
         }
     }
-    runs.retain(|(_, sum)| sum.counts.failures() >= MISSED_MIN);
+    runs.retain(|(_, sum)| is_failing(&sum.counts));
     let event = |(end, sum): (Duration, TrafficBucket)| Event {
         at_ms: now.saturating_sub_unsigned(sum.age.as_millis() as u64),
         kind: "requests".to_owned(),
@@ -217,5 +216,13 @@ mod tests {
             row.starts_with("2023-11-14 22:13:20  object") && row.ends_with("ada"),
             "{row}"
         );
+    }
+
+    #[test]
+    fn outage_has_the_thresholds_of_the_health_assessment() {
+        let count = |slots: &[(u64, u32, u32)]| find_outages(&[build_time_series(5, slots)], 0).len();
+        assert_eq!(count(&[(10, 985, 15)]), 0);
+        assert_eq!(count(&[(10, 980, 20)]), 1);
+        assert_eq!(count(&[(20, 0, 1), (15, 0, 1), (10, 0, 1)]), 1);
     }
 }

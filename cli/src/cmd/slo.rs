@@ -52,7 +52,7 @@ impl From<Objective> for SloRow {
             burn: budget.burn,
             state: match spans.iter().any(|span| span.requests > 0) {
                 true => format_budget_status(&budget, Duration::from_secs(86_400) * objective.days),
-                false => "no data".to_owned(),
+                false => "no requests".to_owned(),
             },
             standing: budget,
             objective,
@@ -208,5 +208,15 @@ mod tests {
             "{text}"
         );
         assert_eq!(text.matches('!').count(), 1);
+    }
+
+    #[test]
+    fn idle_objective_keeps_its_json_state() {
+        let mut objective = build_slo_row(0, 0).objective;
+        objective.spans.iter_mut().for_each(|span| span.requests = 0);
+        assert_eq!(
+            serde_json::to_value(SloRow::from(objective)).unwrap()["state"],
+            "no requests"
+        );
     }
 }

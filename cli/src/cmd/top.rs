@@ -27,16 +27,16 @@ const REFRESH: Duration = Duration::from_secs(2);
 /// Maximum number of versions or regions listed per row.
 const PARTS_MAX: usize = 5;
 
-/// A column with the failed requests of one kind: its heading and its count.
-type FailureColumn = (&'static str, fn(&RequestOutcomes) -> u64);
+/// A class of failed requests: its name, the heading of its column, and its count.
+type FailureColumn = (&'static str, &'static str, fn(&RequestOutcomes) -> u64);
 
-const FAILURE_COLUMNS: [FailureColumn; 6] = [
-    ("ERRORS", |outcomes| outcomes.errors),
-    ("DENIED", |outcomes| outcomes.denied),
-    ("RATE-LIMITED", |outcomes| outcomes.rate_limited),
-    ("UNAVAILABLE", |outcomes| outcomes.unavailable),
-    ("ABANDONED", |outcomes| outcomes.abandoned),
-    ("WAITING", |outcomes| outcomes.waiting),
+pub(crate) const FAILURE_COLUMNS: [FailureColumn; 6] = [
+    ("errors", "ERRORS", |outcomes| outcomes.errors),
+    ("denied", "DENIED", |outcomes| outcomes.denied),
+    ("rate-limited", "RATE-LIMITED", |outcomes| outcomes.rate_limited),
+    ("unavailable", "UNAVAILABLE", |outcomes| outcomes.unavailable),
+    ("abandoned", "ABANDONED", |outcomes| outcomes.abandoned),
+    ("waiting", "WAITING", |outcomes| outcomes.waiting),
 ];
 
 /// How traffic is grouped into rows.
@@ -218,7 +218,7 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
         }
     }
     let after_success = table.headings().iter().take_while(|it| **it != "SUCCESS").count() + 1;
-    for (heading, count) in FAILURE_COLUMNS.into_iter().rev() {
+    for (_, heading, count) in FAILURE_COLUMNS.into_iter().rev() {
         let counts = top.rows.iter().map(|row| count(&row.outcomes));
         if counts.clone().any(|count| count > 0) {
             table.insert_column(after_success, heading, counts);

@@ -46,7 +46,7 @@ const EVENTS_MAX: usize = 12;
 const MARKERS_MAX: usize = 30;
 const MARKER_EVENTS_MAX: usize = 4;
 /// In the order of `count_failures_by_class`. Waiting requests have no history.
-const FAILURE_COLORS: [&str; 5] = ["failing", "degraded", "drill", "region-3", "no-data"];
+const FAILURE_COLORS: [&str; 5] = ["failing", "drill", "region-3", "degraded", "no-data"];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]

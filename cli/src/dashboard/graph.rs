@@ -20,7 +20,7 @@ use self::{
 use super::{
     DashboardStateExtractor,
     frame::{self, PageContext},
-    health::{HealthState, format_optional_percent, format_rate},
+    health::{HealthState, format_rate},
     map::{FLOW_WINDOW, TrafficFlow},
     page::{self, PageShell},
 };
@@ -28,7 +28,7 @@ use crate::{
     cmd::{
         health::fetch_health,
         top::{
-            format_missing_node,
+            format_missing_node, format_success,
             gather::{build_traffic_request, fetch_traffic},
         },
     },
@@ -141,7 +141,7 @@ fn render_node(node: &GraphNode, (x, y): Point, focus: &str) -> Markup {
             format!(
                 "{} · {}",
                 format_rate(service.requests_per_second),
-                format_optional_percent(service.success_percent)
+                format_success(service.success_percent)
             )
         }
         _ if node.is_service => "no data".to_owned(),

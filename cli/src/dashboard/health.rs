@@ -8,7 +8,7 @@ use proto::admin::v1::{Event, HealthProblem, Peer, RequestOutcomes, ServiceHealt
 
 use super::page;
 use crate::{
-    cmd::top::format_percent,
+    cmd::top::{FAILURE_COLUMNS, format_percent, format_success},
     render::{format_millis, format_named_counts, format_thousands, join_items, non_empty_or},
 };
 
@@ -18,8 +18,8 @@ const REGION_COLORS: usize = 6;
 const SHARES_MAX: usize = 3;
 const SHARE_BAR_WIDTH: f64 = 80.0;
 /// The kinds of events with which a problem begins, and those with which it ends.
-const PROBLEM_EVENTS: [&str; 4] = ["failover", "spill", "ejection", "failing"];
-const RECOVERY_EVENTS: [&str; 2] = ["failback", "recovered"];
+const PROBLEM_EVENTS: [&str; 5] = ["failover", "spill", "ejection", "failing", "degraded"];
+const END_EVENTS: [&str; 4] = ["failback", "recovered", "removed", "removed-failing"];
 
 /// Ordered from best known to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -140,20 +140,9 @@ pub(super) fn format_latency(ms: Option<f64>) -> String {
     }
 }
 
-pub(super) fn format_optional_percent(percent: Option<f64>) -> String {
-    percent.map_or_else(|| "no data".to_owned(), format_percent)
-}
-
 /// The failed requests of each class.
 pub(super) fn count_failures_by_class(outcomes: &RequestOutcomes) -> [(&'static str, u64); 6] {
-    [
-        ("errors", outcomes.errors),
-        ("unavailable", outcomes.unavailable),
-        ("denied", outcomes.denied),
-        ("rate-limited", outcomes.rate_limited),
-        ("abandoned", outcomes.abandoned),
-        ("waiting", outcomes.waiting),
-    ]
+    FAILURE_COLUMNS.map(|(name, _, count)| (name, count(outcomes)))
 }
 
 /// Formats the failed requests as `errors 40, waiting 3`.
@@ -188,17 +177,27 @@ pub(super) fn render_shares<'a>(shares: impl Iterator<Item = (&'a str, f64)>, co
     }
 }
 
+/// Says what a problem means for clients. It claims only what requests show.
+fn describe_impact(service: &ServiceHealth, problem: &HealthProblem) -> &'static str {
+    match service.success_percent {
+        _ if problem.affects_clients => "Clients are affected",
+        Some(percent) if percent > 0.0 => "Clients are served",
+        Some(_) => "No request has succeeded",
+        None => "It gets no requests",
+    }
+}
+
 /// Lists at most `most` problems, those that affect clients first. `events` are oldest first.
 pub(super) fn render_problems(services: &[ServiceHealth], events: &[Event], now_ms: i64, most: usize) -> Markup {
     let problems = services.iter();
-    let problems = problems.flat_map(|service| service.problems.iter().map(move |problem| (&service.service, problem)));
+    let problems = problems.flat_map(|service| service.problems.iter().map(move |problem| (service, problem)));
     let mut problems: Vec<_> = problems.collect();
     problems.sort_by_key(|(_, problem)| !problem.affects_clients);
     let mut began = BTreeMap::new();
     for event in events {
         if PROBLEM_EVENTS.contains(&event.kind.as_str()) {
             began.insert(&event.name, event);
-        } else if RECOVERY_EVENTS.contains(&event.kind.as_str()) {
+        } else if END_EVENTS.contains(&event.kind.as_str()) {
             began.remove(&event.name);
         }
     }
@@ -206,14 +205,14 @@ pub(super) fn render_problems(services: &[ServiceHealth], events: &[Event], now_
         ul.problems {
             @for (service, problem) in problems.iter().take(most) {
                 @let state = HealthState::of_problem(problem);
-                li class=(state.class()) data-key={ (service) " " (problem.region) " " (problem.cause) } {
-                    (page::render_service_link(service))
+                li class=(state.class()) data-key={ (service.service) " " (problem.region) " " (problem.cause) } {
+                    (page::render_service_link(&service.service))
                     @if !problem.region.is_empty() { " in " b { (problem.region) } }
                     " " span.tag { (state.symbol()) " " (problem.cause) }
                     p { (problem.text) }
                     span.weak {
-                        @if problem.affects_clients { "Clients are affected" } @else { "Clients are served" }
-                        @if let Some(event) = began.get(service) {
+                        (describe_impact(service, problem))
+                        @if let Some(event) = began.get(&service.service) {
                             " · " (event.kind) " " (format_millis(now_ms.abs_diff(event.at_ms))) " ago"
                         }
                     }
@@ -244,7 +243,7 @@ pub(super) fn render_service_table<'a>(
                             @if let Some(problem) = service.problems.first() { " " span.weak { (problem.cause) } }
                         }
                         td.number { (format_rate(service.requests_per_second)) }
-                        td.number { (format_optional_percent(service.success_percent)) }
+                        td.number { (format_success(service.success_percent)) }
                         td.number { (format_latency(service.p50_ms)) }
                         td.number { (format_latency(service.p99_ms)) }
                         td.shares { (render_shares(service.regions.iter().map(|one| (one.region.as_str(), one.percent)), colors)) }
@@ -308,6 +307,18 @@ pub(super) mod tests {
             "and 1 more problem",
         ] {
             assert!(shown.contains(part), "{part} in {shown}");
+        }
+    }
+
+    #[test]
+    fn clients_are_served_only_if_requests_succeed() {
+        for (success_percent, expected) in [(None, "It gets no requests"), (Some(100.0), "Clients are served")] {
+            let service = ServiceHealth {
+                success_percent,
+                ..build_service_health("pay.shop", HealthState::Degraded)
+            };
+            let shown = render_problems(&[service], &[], 0, 1).into_string();
+            assert!(shown.contains(expected), "{shown}");
         }
     }
 }

@@ -11,11 +11,11 @@ use proto::admin::v1::{Drill, Peer, ServiceHealth};
 
 use super::{
     frame::is_standing_evacuation,
-    health::{HealthState, format_optional_percent, format_rate, format_serving_region},
+    health::{HealthState, format_rate, format_serving_region},
     page,
 };
 use crate::{
-    cmd::top::{format_percent, gather::RegionTraffic},
+    cmd::top::{format_percent, format_success, gather::RegionTraffic},
     render::{format_millis, pluralize},
 };
 
@@ -56,10 +56,7 @@ impl TrafficFlow {
     }
 
     pub(super) fn describe(&self) -> String {
-        let (rate, success) = (
-            format_rate(self.rate),
-            format_optional_percent(self.counts.success_percent()),
-        );
+        let (rate, success) = (format_rate(self.rate), format_success(self.counts.success_percent()));
         format!("{}, {rate}, success: {success}", self.state.label())
     }
 }

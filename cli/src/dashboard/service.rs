@@ -22,7 +22,7 @@ use super::{
     DashboardStateExtractor,
     chart::{TimeRangeQuery, TrafficHistory},
     frame::{self, PageContext},
-    health::{self, HealthState, format_latency, format_optional_percent},
+    health::{self, HealthState, format_latency},
     map::{FLOW_WINDOW, RegionMap},
     now::list_data_gaps,
     page::{self, PageShell},
@@ -32,7 +32,7 @@ use crate::{
         health::fetch_health,
         objects, services, slo,
         top::{
-            self, TrafficGrouping,
+            self, TrafficGrouping, format_success,
             gather::{RegionTraffic, build_traffic_request, fetch_traffic},
         },
         why,
@@ -125,7 +125,7 @@ fn render_experience(health: &ServiceHealthList, history: &TrafficHistory) -> Ma
         @for service in &health.services {
             (health::render_figures(&[
                 ("Rate", health::format_rate(service.requests_per_second)),
-                ("Success", format_optional_percent(service.success_percent)),
+                ("Success", format_success(service.success_percent)),
                 ("p50", format_latency(service.p50_ms)),
                 ("p99", format_latency(service.p99_ms)),
             ]))
@@ -142,7 +142,7 @@ fn build_region_table(service: &ServiceHealth) -> TextTable {
         table.add_row(&[
             &health::format_serving_region(&region.region),
             &top::format_percent(region.percent),
-            &format_optional_percent(region.outcomes.as_ref().and_then(success_percent)),
+            &format_success(region.outcomes.as_ref().and_then(success_percent)),
             &format_latency(region.p99_ms),
             &format!("{} of {}", region.ready, region.endpoints),
             &health::format_failures(region.outcomes.as_ref()),

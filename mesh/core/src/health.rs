@@ -11,6 +11,7 @@ use proto::admin::v1 as pb;
 
 pub use assess::assess_service;
 pub use evidence::{QUIET_REQUESTS_MAX, RegionEvidence, ServiceEvidence};
+pub use findings::{has_failing_share, is_failing, is_hanging};
 
 /// The values of `ServiceHealth.state`.
 pub mod state {
@@ -18,6 +19,18 @@ pub mod state {
     pub const DEGRADED: &str = "degraded";
     pub const HEALTHY: &str = "healthy";
     pub const NO_DATA: &str = "no-data";
+}
+
+/// The kinds of the events about a service's health, besides each [`Mitigation`].
+pub mod event {
+    pub use super::state::{DEGRADED, FAILING};
+
+    pub const FAILBACK: &str = "failback";
+    pub const RECOVERED: &str = "recovered";
+    /// The service was removed while it had a problem.
+    pub const REMOVED: &str = "removed";
+    /// The service was removed while its clients failed. They probably still do, but are no longer measured.
+    pub const REMOVED_FAILING: &str = "removed-failing";
 }
 
 /// What is wrong with a service in one region, most important first.
@@ -79,6 +92,14 @@ impl Mitigation {
 #[must_use]
 pub fn describe_problem(problem: &pb::HealthProblem) -> String {
     format!("{} in {}: {}", problem.cause, problem.region, problem.text)
+}
+
+/// Whether a service has neither endpoints nor requests, like one that is scaled to zero. That is no incident.
+#[must_use]
+pub fn is_dormant(service: &pb::ServiceHealth) -> bool {
+    let lacks_endpoints = |problem: &pb::HealthProblem| problem.cause == ProblemCause::NoEndpoints.as_str();
+    // Each region that has endpoints or requests is listed.
+    service.regions.is_empty() && service.problems.iter().any(lacks_endpoints)
 }
 
 /// Sorts services worst first. Equal ones keep their order.

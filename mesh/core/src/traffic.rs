@@ -21,7 +21,7 @@ use crate::{
 };
 
 pub use outcomes::{FailureClass, WaitingRequests, count_failed, count_total, success_percent};
-pub use overdue::ResponseStartHistory;
+pub use overdue::{ABANDONED_MIN, LatencyHistory, ResponseStartHistory};
 pub use times::{BUCKET_COUNT, LatencyHistogram, bucket_index};
 pub use wire::{decode_report, encode_report};
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use mesh::{
-    model::Protocol,
+    model::{Protocol, ServiceName},
     ops::MetricsRegistry,
     rules::telemetry::{IstioMetric, ReporterSide, TelemetrySpec},
     traffic::{RequestStats, TrafficCallee},
@@ -25,6 +25,7 @@ use super::{
     outcome::RequestOutcome,
     party::{MetricReporter, UNKNOWN, WorkloadLabels, format_traffic_labels},
     tally::{self, TrafficReportCounters, TrafficReportKey},
+    usual::UsualResponses,
     waiting::EDGE_IDS,
 };
 use crate::http::relay::TcpTrafficCounters;
@@ -79,6 +80,7 @@ pub(crate) struct EdgeMetrics {
     /// Request counts to report to the registry. `None` if the client's proxy reports this traffic, or the destination
     /// is not a mesh service.
     report: Option<TrafficReportCounters>,
+    pub(super) usual: Arc<UsualResponses>,
     /// Counters for opaque TCP connections.
     pub(crate) flow: Arc<TcpTrafficCounters>,
 }
@@ -93,6 +95,7 @@ impl EdgeMetrics {
             received: FixedHistogram::new(HistogramUnit::Size),
             sent: FixedHistogram::new(HistogramUnit::Size),
             outcomes: OutcomeCounts::default(),
+            usual: Arc::default(),
             flow: Arc::default(),
         }
     }
@@ -105,8 +108,22 @@ impl EdgeMetrics {
         }
     }
 
-    /// Counts a request in the report for the registry.
+    /// The service and whether the traffic is inbound. Edges for which these are equal share what is usual.
+    fn usual_key(&self) -> Option<(&ServiceName, bool)> {
+        let (callee, caller) = &self.report.as_ref()?.key;
+        Some((&callee.service, caller.is_some()))
+    }
+
+    /// Whether a request ended with `reason` only because its client lost interest, as in a type-ahead search.
+    pub(super) fn is_early_cancellation(&self, reason: &str, waited: Duration) -> bool {
+        reason == "caller-left" && !self.usual.is_abandoned(waited)
+    }
+
+    /// Counts a request in the report for the registry. An early cancellation is neither a success nor a failure.
     pub(super) fn record_for_registry(&self, failure: Option<&str>, duration_us: u64) {
+        if failure.is_some_and(|reason| self.is_early_cancellation(reason, Duration::from_micros(duration_us))) {
+            return;
+        }
         if let Some(tally) = &self.report {
             tally.count(failure, duration_us);
         }
@@ -209,7 +226,14 @@ impl TrafficMetricsTable {
             return Arc::clone(&self.overflow);
         }
         let id = self.created.fetch_add(1, Ordering::Relaxed) % (EDGE_IDS - 1) + 1;
-        let edge = Arc::new(EdgeMetrics::new(id, labels.clone(), report_key));
+        let mut edge = EdgeMetrics::new(id, labels.clone(), report_key);
+        let sibling = edge
+            .usual_key()
+            .and_then(|key| known.values().find(|other| other.usual_key() == Some(key)));
+        if let Some(sibling) = sibling {
+            edge.usual = Arc::clone(&sibling.usual);
+        }
+        let edge = Arc::new(edge);
         known.insert(labels, Arc::clone(&edge));
         edge
     }
@@ -218,12 +242,24 @@ impl TrafficMetricsTable {
         self.known.lock().values().cloned().collect()
     }
 
-    /// Takes the counts since the last call, by destination and client.
+    /// Takes the counts since the last call, by destination and client, and learns from them what is usual.
     pub(super) fn take_counts(&self) -> BTreeMap<TrafficReportKey, RequestStats> {
         let edges = self.all();
         let mut taken: BTreeMap<TrafficReportKey, RequestStats> = BTreeMap::new();
-        for (report_key, counts) in edges.iter().filter_map(|edge| edge.report.as_ref()?.take()) {
+        let mut services = BTreeMap::new();
+        for (edge, (report_key, counts)) in edges
+            .iter()
+            .filter_map(|edge| Some((edge, edge.report.as_ref()?.take()?)))
+        {
             taken.entry(report_key.clone()).or_default().merge(&counts);
+            let service = services.entry(edge.usual_key());
+            service
+                .or_insert_with(|| (&edge.usual, RequestStats::default()))
+                .1
+                .merge(&counts);
+        }
+        for (usual, counts) in services.values() {
+            usual.record_report(counts);
         }
         taken
     }
@@ -325,5 +361,23 @@ mod tests {
         assert!(outcomes.len() <= OUTCOMES_MAX + 9, "{}", outcomes.len());
         let counted: u64 = outcomes.iter().map(|counted| counted.1).sum();
         assert_eq!(counted, 700);
+    }
+
+    #[test]
+    fn only_a_cancellation_after_an_unusual_wait_is_counted() {
+        for (usual_ms, waited_ms, expected) in [(5, 20, 0), (5, 200, 1), (300, 200, 0), (300, 1_000, 1)] {
+            let edges = TrafficMetricsTable::new(&MetricsRegistry::default());
+            let [eu, us] = ["eu", "us"].map(|region| {
+                let callee = TrafficCallee::new("pay.shop".parse().unwrap(), "", region);
+                edges.get(region.to_owned(), Some((callee, None)))
+            });
+            eu.record_for_registry(None, usual_ms * 1_000);
+            edges.take_counts();
+            us.record_for_registry(Some("caller-left"), waited_ms * 1_000);
+            let counts = edges.take_counts();
+            let sums =
+                [RequestStats::requests, RequestStats::failures].map(|count| counts.values().map(count).sum::<u64>());
+            assert_eq!(sums, [expected; 2], "{waited_ms} ms, usually {usual_ms} ms");
+        }
     }
 }

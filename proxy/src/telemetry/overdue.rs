@@ -50,7 +50,13 @@ impl WaitingMonitor {
         let limits = histories
             .iter()
             .map(|(service, history)| (service.clone(), history.overdue_after()));
-        limits.collect()
+        let limits: BTreeMap<_, _> = limits.collect();
+        for edge in edges {
+            if let Some(limit) = edge.outbound_callee().and_then(|callee| limits.get(&callee.service)) {
+                edge.usual.set_overdue_limit(*limit);
+            }
+        }
+        limits
     }
 
     /// The destinations that have waiting requests now.

@@ -160,7 +160,7 @@ impl TapRecorder {
             rule: sanitized(details.rule),
             request_id: sanitized(get_header_str(&request.head.headers, REQUEST_ID)),
             trace_id: trace.map(str::to_owned).or_else(given).unwrap_or_default(),
-            failed: request.failure(outcome).is_some(),
+            failed: request.is_failed(outcome, duration),
             ..pb::Sighting::default()
         };
         let mut seen = TappedRequest {

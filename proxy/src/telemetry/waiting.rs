@@ -31,7 +31,8 @@ const START_MASK: u64 = (1 << 40) - 1;
 const IN_USE: u64 = 1 << 40;
 /// The proxy is waiting for more of the request body, so the delay is the client's.
 const AWAITS_CLIENT: u64 = 1 << 41;
-/// A gRPC call without a deadline.
+/// A gRPC call without a deadline, of a method that is not known to complete promptly. A server stream sends its
+/// headers with its first message, and until then looks like a unary call that hangs.
 const MAY_BE_STREAM: u64 = 1 << 42;
 const EDGE_SHIFT: u32 = 43;
 /// Edge IDs wrap around at this value.
@@ -39,9 +40,6 @@ pub(super) const EDGE_IDS: u32 = 1 << (u64::BITS - EDGE_SHIFT);
 
 /// Younger requests are not reported.
 const AGE_MIN: Duration = Duration::from_millis(100);
-/// A gRPC server stream sends its headers with its first message, and until then looks like a unary call that hangs.
-/// After this long, a call without a deadline is taken to be such a stream.
-const STREAM_AGE_MIN: Duration = Duration::from_secs(30);
 
 type SlotLevels = [OnceLock<Box<[AtomicU64]>>; LEVEL_SLOTS.len()];
 
@@ -64,6 +62,11 @@ impl WaitingTable {
         self.origin.elapsed()
     }
 
+    /// Converts an instant to the time since the table was created.
+    pub(super) fn time_of(&self, at: Instant) -> Duration {
+        at.saturating_duration_since(self.origin)
+    }
+
     /// Tracks a request until the guard is finished or dropped. If the shard is full, the request is not tracked.
     pub(super) fn begin(
         &self,
@@ -72,8 +75,11 @@ impl WaitingTable {
         call: &ProxyRequest,
         edge: &EdgeMetrics,
     ) -> WaitingGuard<'_> {
-        let start_ms = arrived_at.saturating_duration_since(self.origin).as_millis() as u64 & START_MASK;
-        let may_be_stream = call.is_grpc && !call.head.headers.contains_key("grpc-timeout");
+        let start = self.time_of(arrived_at);
+        let start_ms = start.as_millis() as u64 & START_MASK;
+        let may_be_stream = call.is_grpc
+            && !call.head.headers.contains_key("grpc-timeout")
+            && !edge.usual.is_prompt_method(call.head.uri.path(), start);
         let flags = if may_be_stream { IN_USE | MAY_BE_STREAM } else { IN_USE };
         WaitingGuard {
             slot: self.claim_slot(worker, start_ms | flags | (u64::from(edge.id) << EDGE_SHIFT)),
@@ -104,8 +110,7 @@ impl WaitingTable {
         levels.flat_map(|slots| slots.iter()).filter_map(move |slot| {
             let value = slot.load(Ordering::Relaxed);
             let age = now.saturating_sub(Duration::from_millis(value & START_MASK));
-            let is_stream = value & MAY_BE_STREAM != 0 && age >= STREAM_AGE_MIN;
-            let is_waiting = value & (IN_USE | AWAITS_CLIENT) == IN_USE && age >= AGE_MIN && !is_stream;
+            let is_waiting = value & (IN_USE | AWAITS_CLIENT | MAY_BE_STREAM) == IN_USE && age >= AGE_MIN;
             is_waiting.then_some(((value >> EDGE_SHIFT) as u32, age))
         })
     }
@@ -123,9 +128,16 @@ pub(crate) struct WaitingGuard<'a> {
 }
 
 impl WaitingGuard<'_> {
-    /// Attributes the request to the endpoint of its next attempt.
-    pub(crate) fn set_edge(&self, edge: &EdgeMetrics) {
-        self.update(|value| (value & (START_MASK | IN_USE | MAY_BE_STREAM)) | (u64::from(edge.id) << EDGE_SHIFT));
+    /// Attributes the request to the endpoint of its next attempt. A route rule may have changed its service or path.
+    pub(crate) fn set_edge(&self, edge: &EdgeMetrics, call: &ProxyRequest) {
+        self.update(|value| {
+            let may_be_stream = value & MAY_BE_STREAM != 0
+                && !edge
+                    .usual
+                    .is_prompt_method(call.head.uri.path(), Duration::from_millis(value & START_MASK));
+            let flags = if may_be_stream { IN_USE | MAY_BE_STREAM } else { IN_USE };
+            (value & START_MASK) | flags | (u64::from(edge.id) << EDGE_SHIFT)
+        });
     }
 
     /// Ends the wait, because the response headers have arrived.
@@ -213,8 +225,8 @@ mod tests {
         assert_eq!(table.scan(table.now()).count(), 1_000);
         guards.truncate(2);
         guards[0].finish();
-        guards[0].set_edge(&first);
-        guards[1].set_edge(&build_edge(EDGE_IDS - 1));
+        guards[0].set_edge(&first, &call);
+        guards[1].set_edge(&build_edge(EDGE_IDS - 1), &call);
         assert_eq!(Vec::from_iter(table.scan(table.now())), [(EDGE_IDS - 1, age)]);
     }
 
@@ -246,8 +258,22 @@ mod tests {
         };
         let cx = &mut Context::from_waker(Waker::noop());
         assert!(upload.watch_body(StalledBody).poll_frame(cx).is_pending());
-        assert_eq!(waiting_at(AGE_MIN), [2, 3]);
+        assert_eq!(waiting_at(AGE_MIN), [3]);
         assert!(upload.watch_body(EmptyBody).poll_frame(cx).is_ready());
-        assert_eq!(waiting_at(STREAM_AGE_MIN), [1, 3]);
+        assert_eq!(waiting_at(AGE_MIN), [1, 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn grpc_call_of_a_prompt_method_counts_for_as_long_as_it_waits() {
+        let (table, call) = (WaitingTable::new(), build_call(&[("content-type", "application/grpc")]));
+        let (known, unknown) = (build_edge(1), build_edge(2));
+        known
+            .usual
+            .record_grpc_success(call.head.uri.path(), table.now(), Duration::from_millis(5));
+        let guards = [&known, &unknown].map(|edge| table.begin(0, clock::now(), &call, edge));
+        let hour = Duration::from_secs(3_600);
+        assert_eq!(Vec::from_iter(table.scan(hour)), [(1, hour)]);
+        guards[1].set_edge(&known, &call);
+        assert_eq!(table.scan(hour).count(), 2);
     }
 }

@@ -3,6 +3,7 @@
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
 use mesh::{
+    health::is_dormant,
     ops::MetricsRegistry,
     runtime::{ExitPolicy, clock},
 };
@@ -56,7 +57,7 @@ async fn monitor_services(parts: &NodeContext, page: &Mutex<String>) {
     }
 }
 
-/// Renders one series per problem. Service and region names need no escaping.
+/// Renders one series per problem, except for dormant services. Service and region names need no escaping.
 fn render_metrics(services: &[pb::ServiceHealth]) -> String {
     let mut text = String::new();
     for (name, help, only_failing) in [
@@ -75,6 +76,7 @@ fn render_metrics(services: &[pb::ServiceHealth]) -> String {
         let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
         let problems = services
             .iter()
+            .filter(|service| !is_dormant(service))
             .flat_map(|service| service.problems.iter().map(move |problem| (&service.service, problem)));
         let problems = problems.filter(|(_, problem)| problem.affects_clients || !only_failing);
         for (service, pb::HealthProblem { region, cause, .. }) in problems.take(SERIES_MAX) {
@@ -104,7 +106,11 @@ mod tests {
             problems: vec![problem("us", "denied", true), problem("eu", "hanging", false)],
             ..pb::ServiceHealth::default()
         };
-        let text = render_metrics(&[service, pb::ServiceHealth::default()]);
+        let dormant = pb::ServiceHealth {
+            problems: vec![problem("eu", "no-endpoints", false)],
+            ..pb::ServiceHealth::default()
+        };
+        let text = render_metrics(&[service, dormant, pb::ServiceHealth::default()]);
         assert_eq!(
             text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
             [

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use mesh::health::{Mitigation, ProblemCause, describe_problem};
+use mesh::health::{Mitigation, ProblemCause, describe_problem, event, is_dormant};
 use proto::admin::v1 as pb;
 
 /// A problem has ended when it has been absent for this long, so that one that flaps is one event.
@@ -15,7 +15,8 @@ const END_DELAY: Duration = Duration::from_secs(10);
 const STARTUP_DELAY: Duration = Duration::from_secs(5);
 /// Limit on the tracked pairs of service and region. Those of the worst services come first.
 const INCIDENTS_MAX: usize = 10_000;
-const FAILING: &str = "failing";
+/// A service was removed while failing if its clients failed this recently. Some call it only every few minutes.
+const FAILURE_MEMORY: Duration = Duration::from_secs(300);
 
 /// A change of a service's health.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub(super) struct HealthEvent {
 struct Incident {
     began_at: Duration,
     seen_at: Duration,
+    /// When clients were last affected.
+    failed_at: Option<Duration>,
     /// The cause and the kind of each event so far.
     announced: BTreeSet<(String, &'static str)>,
 }
@@ -48,12 +51,20 @@ impl IncidentTracker {
         for service in services {
             for problem in &service.problems {
                 let key = (service.service.clone(), problem.region.clone());
+                if is_dormant(service) {
+                    // Nothing begins, and nothing has recovered.
+                    if let Some(incident) = self.0.get_mut(&key).filter(|it| !it.announced.is_empty()) {
+                        incident.seen_at = now;
+                    }
+                    continue;
+                }
                 if self.0.len() >= INCIDENTS_MAX && !self.0.contains_key(&key) {
                     continue;
                 }
                 let incident = self.0.entry(key).or_insert_with(|| Incident {
                     began_at: now,
                     seen_at: now,
+                    failed_at: None,
                     announced: BTreeSet::new(),
                 });
                 events.extend(incident.observe(problem, now).into_iter().map(|kind| HealthEvent {
@@ -88,9 +99,14 @@ impl Incident {
             // The drill has its own event.
             cause => cause != ProblemCause::Evacuated.as_str(),
         };
-        let is_failing = problem.affects_clients || mitigation.is_none() && !is_announced && is_due;
         self.seen_at = now;
-        let kinds = is_failing.then_some(FAILING).into_iter().chain(mitigation);
+        let state = if problem.affects_clients {
+            self.failed_at = Some(now);
+            Some(event::FAILING)
+        } else {
+            (mitigation.is_none() && !is_announced && is_due).then_some(event::DEGRADED)
+        };
+        let kinds = state.into_iter().chain(mitigation);
         kinds
             .filter(|kind| self.announced.insert((problem.cause.clone(), *kind)))
             .collect()
@@ -102,15 +118,25 @@ impl Incident {
         let causes = Vec::from_iter(causes).join(", ");
         let ended = format!("{causes} in {region} ended");
         let Some(service) = service else {
-            return ("recovered", format!("{ended}: the service was removed"));
+            let removed = format!("{causes} in {region}: the service was removed");
+            return match self.failed_at.is_some_and(|at| at + FAILURE_MEMORY > self.seen_at) {
+                true => (
+                    event::REMOVED_FAILING,
+                    format!("{removed} while its clients failed; they are no longer measured"),
+                ),
+                false => (event::REMOVED, removed),
+            };
         };
         let serves = |row: &&pb::RegionHealth| row.region == region && row.outcomes.is_some_and(|it| it.succeeded > 0);
         let Some(row) = service.regions.iter().find(serves) else {
-            return ("recovered", format!("{ended}: {region} gets no requests to confirm it"));
+            return (
+                event::RECOVERED,
+                format!("{ended}: {region} gets no requests to confirm it"),
+            );
         };
         let moves = [Mitigation::Failover.as_str(), Mitigation::Spill.as_str()];
         let had_moved = self.announced.iter().any(|(_, kind)| moves.contains(kind));
-        let kind = if had_moved { "failback" } else { "recovered" };
+        let kind = if had_moved { event::FAILBACK } else { event::RECOVERED };
         (kind, format!("{ended}: {region} serves {:.0} %", row.percent))
     }
 }
@@ -183,7 +209,34 @@ mod tests {
         assert_eq!(list_events(&[(0, none), (2, none), (12, None)], 0), [""; 0]);
         assert_eq!(
             list_events(&[(0, none), (6, none), (8, none)], 0),
-            ["6 failing no-endpoints in eu: evidence"]
+            ["6 degraded no-endpoints in eu: evidence"]
         );
+    }
+
+    #[test]
+    fn dormant_service_is_no_event_and_a_removed_one_has_not_recovered() {
+        let build_service = |is_called: bool| pb::ServiceHealth {
+            service: "pay.shop".into(),
+            problems: vec![pb::HealthProblem {
+                cause: "no-endpoints".into(),
+                affects_clients: is_called,
+                ..pb::HealthProblem::default()
+            }],
+            regions: Vec::from_iter(is_called.then(pb::RegionHealth::default)),
+            ..pb::ServiceHealth::default()
+        };
+        let cases: [(u64, &[&str]); 3] = [
+            (0, &[]),
+            (60, &["failing", "removed"]),
+            (600, &["failing", "removed-failing"]),
+        ];
+        for (called_until, expected) in cases {
+            let mut tracker = IncidentTracker::default();
+            let events = (0..620).flat_map(|second| {
+                let service = (second < 600).then(|| build_service(second < called_until));
+                tracker.update(service.as_slice(), Duration::from_secs(second))
+            });
+            assert_eq!(Vec::from_iter(events.map(|it| it.kind)), expected);
+        }
     }
 }

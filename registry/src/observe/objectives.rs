@@ -6,18 +6,22 @@ mod record;
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 use mesh::{
+    health::is_hanging,
     identity::write_private_file,
     model::{ObjectId, Timestamp, View},
     ops::{MetricsRegistry, format_error_chain},
     rules::{SloSpec, SloTarget, Spec},
-    traffic::budget::{BURN_WINDOWS, BudgetWindow},
+    traffic::{
+        RequestStats,
+        budget::{BURN_WINDOWS, BudgetWindow},
+    },
 };
 use parking_lot::Mutex;
 use proto::admin::v1 as pb;
 use tracing::warn;
 
 use self::record::SloHistory;
-use super::traffic::TrafficStore;
+use super::traffic::{HEALTH_WINDOW, TrafficStore};
 
 /// Name of the SLO history file in the node's data directory.
 const FILE: &str = "objectives.json";
@@ -53,6 +57,14 @@ fn local_slo_targets(view: &View) -> Vec<(ObjectId, Arc<SloSpec>, SloTarget)> {
         }
     }
     targets
+}
+
+/// The waiting requests among the `latest` that miss a target. A few slow ones count only once they have ended.
+fn count_waiting_misses(latest: &RequestStats, limit: Option<Duration>) -> u64 {
+    match is_hanging(latest) {
+        true => latest.slo_total(limit) - latest.requests(),
+        false => 0,
+    }
 }
 
 impl SloTracker {
@@ -117,18 +129,20 @@ impl SloTracker {
         }
     }
 
-    /// The counts of every SLO target, from this node's proxies. Overdue requests count in every span while they wait,
-    /// and enter the history when they end.
+    /// The counts of every SLO target, from this node's proxies. While a service hangs, its overdue requests count in
+    /// every span. They enter the history when they end.
     pub(crate) fn list(&self, view: &View, now: Timestamp, traffic: &TrafficStore) -> Vec<pb::Objective> {
         let waiting = traffic.list_waiting(|_| true);
         let records = self.records.lock();
         let show = |(id, objective, target): (ObjectId, Arc<SloSpec>, SloTarget)| {
             let whole = DAY * objective.days;
             let record = records.get(&slo_history_key(&id, &objective, &target));
-            let own = waiting
-                .iter()
-                .filter(|(edge, _)| edge.callee.service == objective.service);
-            let overdue: u64 = own.map(|(_, counts)| counts.slo_misses(target.limit)).sum();
+            let mut latest = RequestStats::default();
+            if waiting.iter().any(|(edge, _)| edge.callee.service == objective.service) {
+                let (_, callees) = traffic.counts_by_callee(HEALTH_WINDOW, Some(&objective.service));
+                callees.iter().for_each(|(_, counts)| latest.merge(counts));
+            }
+            let overdue = count_waiting_misses(&latest, target.limit);
             let spans = BURN_WINDOWS.into_iter().filter(|span| *span < whole).chain([whole]);
             let spans = spans.map(|over| {
                 let BudgetWindow { requests, missed, .. } = record
@@ -194,5 +208,19 @@ mod tests {
         assert_eq!((before.len(), after.len()), (1, 2), "those of the own region");
         let pay = after.iter().find(|(id, ..)| id.name() == "pay").unwrap();
         assert!(Arc::ptr_eq(&before[0].1, &pay.1));
+    }
+
+    #[test]
+    fn waiting_requests_burn_the_budget_only_while_the_service_hangs() {
+        for (finished, overdue, expected) in [(98, 2, 0), (100, 40, 0), (100, 100, 100), (0, 3, 3)] {
+            let mut latest = RequestStats::default();
+            latest.times.add_to_bucket(100, finished);
+            latest.waiting.overdue = overdue;
+            assert_eq!(
+                count_waiting_misses(&latest, None),
+                expected,
+                "{overdue} and {finished}"
+            );
+        }
     }
 }

@@ -245,7 +245,12 @@ impl TrafficStore {
             let is_served = own.services.iter().any(|service| service.name == callee.service);
             if is_served && is_external(&caller) {
                 let callee = TrafficCallee::new(callee.service, version, &region);
-                record_finished(&mut visitors, TrafficEdge { callee, caller }, counts, now);
+                let edge = TrafficEdge { callee, caller };
+                // A peer reports its own clients, but nobody else reports those outside the mesh.
+                if edge.caller == TrafficCaller::Plain {
+                    self.recent.lock().record_plaintext(&edge, message, now);
+                }
+                record_finished(&mut visitors, edge, counts, now);
             }
         }
     }
@@ -427,6 +432,8 @@ mod tests {
             reports("cart.shop", "none"),
         ];
         traffic.record_inbound(&build_workload_lease("pay-1", &["pay.shop"]), &eu.state, &all);
+        let recent = traffic.summarize_recent();
+        assert_eq!((&recent.local[0].counts, recent.remote.len()), (&vec![7], 0));
         tokio::time::advance(Duration::from_secs(10)).await;
         let (_, heard) = traffic.external_counts_by_edge(Duration::from_secs(60), None);
         let callers: Vec<_> = heard.iter().map(|(edge, _)| edge.caller.to_string()).collect();

@@ -4,13 +4,21 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh::{
+    health::is_hanging,
     model::{RegionId, Timestamp},
     rules::rollout::{
         BreachAction, CanaryTraffic, ObjectiveResult, RolloutInstruction, RolloutPhase, RolloutProgress, RolloutSpec,
     },
-    traffic::RequestStats,
+    traffic::{RequestStats, WaitingRequests},
 };
 use serde_json::Value;
+
+use crate::observe::traffic::HEALTH_WINDOW;
+
+/// The period of the recent requests.
+pub(super) const RECENT_WINDOW: Duration = Duration::from_secs(60);
+/// How much longer a step may last because of waiting requests. Some services always have a few.
+const EXTRA_HOLD_MAX: Duration = Duration::from_secs(60);
 
 /// The operator's latest command for a rollout.
 #[derive(Clone, Debug)]
@@ -34,6 +42,8 @@ pub(super) struct RolloutObservations {
     pub(super) recent: RequestStats,
     /// Recent requests by serving region, so that a large region cannot mask a small one.
     pub(super) by_region: BTreeMap<Box<str>, RequestStats>,
+    /// The same for the last [`HEALTH_WINDOW`]. Measured only while requests are overdue.
+    pub(super) latest_by_region: BTreeMap<Box<str>, RequestStats>,
     /// The region whose rollout must finish before this one starts, and its progress if this region can see it.
     pub(super) preceding_region: Option<(RegionId, Option<RolloutProgress>)>,
 }
@@ -59,6 +69,14 @@ pub(super) fn next_rollout_state(inputs: &RolloutInputs<'_>) -> RolloutProgress 
     }
     inputs.advance(&mut next);
     next
+}
+
+/// Replaces the waiting requests of `counts`.
+fn with_waiting(counts: &RequestStats, waiting: &WaitingRequests) -> RequestStats {
+    RequestStats {
+        waiting: waiting.clone(),
+        ..counts.clone()
+    }
 }
 
 impl RolloutInputs<'_> {
@@ -123,23 +141,48 @@ impl RolloutInputs<'_> {
         }
     }
 
+    /// The latest requests of the regions whose waiting requests count: those in which the new version hangs, or all if
+    /// it has stalled. A step must have lasted for a window before that window says anything.
+    fn find_hanging_regions(&self, next: &RolloutProgress) -> BTreeMap<&str, &RequestStats> {
+        let (seen, age) = (self.observed, self.now.since(next.since));
+        let has_stalled = age >= RECENT_WINDOW && seen.recent.requests() == 0;
+        let regions = seen.latest_by_region.iter().map(|(region, counts)| (&**region, counts));
+        regions
+            .filter(|(_, counts)| has_stalled || age >= HEALTH_WINDOW && is_hanging(counts))
+            .collect()
+    }
+
     /// Pauses or rolls back the rollout if the new version misses one of its objectives.
     fn check_objectives(&self, next: &mut RolloutProgress) {
         let (plan, seen) = (self.plan, self.observed);
         if next.step == 0 || !matches!(next.phase, RolloutPhase::Progressing | RolloutPhase::Paused) {
             return;
         }
-        let breach = |counts| match plan.objectives.evaluate(counts) {
+        let (hanging, mut latest) = (self.find_hanging_regions(next), RequestStats::default());
+        hanging.values().for_each(|counts| latest.merge(counts));
+        let breach = |counts: &RequestStats, waiting: &WaitingRequests| match plan
+            .objectives
+            .evaluate(&with_waiting(counts, waiting))
+        {
             ObjectiveResult::Breached(why) => Some(why),
             ObjectiveResult::Good | ObjectiveResult::Few => None,
         };
         // Skip regions with little traffic: their requests are often final retries that would fail anywhere.
         let regions = seen.by_region.iter().filter(|(region, _)| !region.is_empty());
         let mut regions = regions.filter(|(_, counts)| counts.slo_total(None) >= plan.objectives.requests_min);
-        let in_region = regions.find_map(|(region, counts)| Some(format!("in {region}, {}", breach(counts)?)));
+        let in_region = regions.find_map(|(region, counts)| {
+            let waiting = hanging.get(&**region).map(|counts| counts.waiting.clone());
+            Some(format!(
+                "in {region}, {}",
+                breach(counts, &waiting.unwrap_or_default())?
+            ))
+        });
         let breach = match seen.ready.1 {
             0 => Some("it has no ready endpoint".to_owned()),
-            _ => breach(&seen.recent).or_else(|| breach(&seen.step)).or(in_region),
+            _ => [&seen.recent, &seen.step, &latest]
+                .into_iter()
+                .find_map(|counts| breach(counts, &latest.waiting))
+                .or(in_region),
         };
         let Some(why) = breach else { return };
         let why = format!("{} in step {}: {why}", plan.to, next.step);
@@ -176,7 +219,20 @@ impl RolloutInputs<'_> {
             return;
         }
         let requests = seen.step.requests();
-        if plan.objectives.evaluate(&seen.step) == ObjectiveResult::Good {
+        let would_breach =
+            |counts: &RequestStats| matches!(plan.objectives.evaluate(counts), ObjectiveResult::Breached(_));
+        let is_in_doubt =
+            would_breach(&seen.step) || would_breach(&seen.recent) || !self.find_hanging_regions(next).is_empty();
+        if is_in_doubt && self.now.since(next.since) < step.hold.saturating_add(EXTRA_HOLD_MAX) {
+            next.reason = format!(
+                "step {} has lasted long enough; it waits for requests to {} that have no response yet",
+                next.step, plan.to
+            );
+        } else if plan
+            .objectives
+            .evaluate(&with_waiting(&seen.step, &WaitingRequests::default()))
+            == ObjectiveResult::Good
+        {
             let why = format!(
                 "{} held step {} for {} with {requests} requests, {} of them failed",
                 plan.to,

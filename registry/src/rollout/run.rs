@@ -15,16 +15,16 @@ use mesh::{
 use proto::admin::v1::TrafficRequest;
 use tracing::{info, warn};
 
-use super::decide::{OperatorCommand, RolloutInputs, RolloutObservations, next_rollout_state};
+use super::decide::{OperatorCommand, RECENT_WINDOW, RolloutInputs, RolloutObservations, next_rollout_state};
 use crate::{
     catalog::{CatalogCommand, CatalogState, ObjectChange, ObjectHistory},
     cluster_rpc::NodeClients,
     context::{ApiResult, NodeContext},
     machine::delayed_interval,
+    observe::traffic::HEALTH_WINDOW,
 };
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
-const RECENT_WINDOW: Duration = Duration::from_secs(60);
 /// The author name under which the rollout controller's writes appear in an object's history.
 const AUTHOR: &str = "rollout";
 
@@ -241,6 +241,9 @@ impl RolloutController {
                 seen.by_region = self.fetch_request_counts(&plan.service, version, RECENT_WINDOW).await;
             }
             seen.by_region.values().for_each(|counts| seen.recent.merge(counts));
+            if seen.recent.waiting.overdue > 0 {
+                seen.latest_by_region = self.fetch_request_counts(&plan.service, version, HEALTH_WINDOW).await;
+            }
         }
         seen
     }

@@ -10,17 +10,22 @@ use mesh::{
     net::grpc::{self, ClientCredentials, ReachError},
     runtime::clock,
 };
-use proto::admin::v1::{DiagnoseRequest, DrillRunList, ListDrillRunsRequest, Node, NodeFacts, ServiceHealthList};
+use proto::admin::v1::{
+    DiagnoseRequest, DrillRunList, Event, ListDrillRunsRequest, Node, NodeFacts, ServiceHealthList,
+};
 
 use crate::{
     args::GlobalOptions,
-    cmd::health::fetch_health_if_supported,
+    cmd::{events::fetch_events, health::fetch_health_if_supported},
     connect::{RegistryAdminClient, find_registry_addresses, load_credentials, load_fallback_addresses, rpc},
     failure::CliResult,
 };
 
 /// Timeout for connecting to a registry node. Waiting for its response is limited by `--timeout` instead.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How far back events are read.
+const EVENTS_WINDOW: Duration = Duration::from_secs(3_600);
 
 /// All inputs to the doctor's checks.
 #[derive(Debug)]
@@ -34,6 +39,8 @@ pub(super) struct DoctorInputs {
     pub(super) probes: Vec<NodeProbe>,
     /// The assessment of all services, or why it failed. `None` if no responding node has one.
     pub(super) health: Option<Result<ServiceHealthList, String>>,
+    /// The last hour's events, oldest first.
+    pub(super) events: Vec<Event>,
     /// `None` without a quorum, or if the registry keeps no drill reports.
     pub(super) drills: Option<DrillRunList>,
 }
@@ -106,6 +113,7 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         credentials,
         probes,
         health: None,
+        events: Vec::new(),
         drills: None,
     };
     if let Some(identity) = identity {
@@ -124,6 +132,9 @@ async fn add_region_reports(inputs: &mut DoctorInputs, identity: &LocalIdentity,
         let fetched = async {
             let client = RegistryAdminClient::dial(&[address], identity.clone(), timeout).await?;
             let health = fetch_health_if_supported(&client, "").await?;
+            if health.is_some() {
+                inputs.events = fetch_events(&client, EVENTS_WINDOW, "").await?.events;
+            }
             if has_quorum && health.is_some() {
                 inputs.drills = rpc!(client.list_drill_runs(ListDrillRunsRequest::default())).await.ok();
             }

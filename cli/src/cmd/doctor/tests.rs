@@ -99,6 +99,7 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
         },
         probes,
         health: None,
+        events: Vec::new(),
         drills: None,
     }
 }

@@ -9,9 +9,10 @@ use proto::admin::v1::{Drill, DrillMeasurements, DrillRun, RegionProof};
 
 use crate::{
     cmd::events::format_utc,
+    cmd::top::format_success,
     dashboard::{
         frame::is_standing_evacuation,
-        health::{self, HealthState, format_latency, format_optional_percent},
+        health::{self, HealthState, format_latency},
         page,
     },
     render::{format_millis, format_thousands, pluralize},
@@ -53,11 +54,11 @@ fn render_measurements(measured: &DrillMeasurements) -> Markup {
     let outcomes = measured.outcomes.as_ref();
     let moved = measured
         .moved_percent
-        .map(|percent| ("Traffic moved", format_optional_percent(Some(percent))));
+        .map(|percent| ("Traffic moved", format_success(Some(percent))));
     let shift = measured.shift_ms.map(|ms| ("Time to shift", format_millis(ms)));
     let figures = moved.into_iter().chain(shift).chain([
         ("Requests", format_thousands(outcomes.map_or(0, count_total))),
-        ("Success", format_optional_percent(outcomes.and_then(success_percent))),
+        ("Success", format_success(outcomes.and_then(success_percent))),
         ("p99", format_latency(measured.p99_ms)),
     ]);
     let failed = health::format_failures(outcomes);

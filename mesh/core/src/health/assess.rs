@@ -153,7 +153,9 @@ impl<'a> ServiceAssessment<'a> {
         if self.local_total == 0 {
             return findings;
         }
-        findings.add_avoided_endpoints(region, is_replaced);
+        let is_served_locally = own.is_some_and(|own| own.local.outcomes().succeeded > 0);
+        let is_needed = is_relied_on || !is_served_locally || self.is_real_traffic(region.local.slo_total(None));
+        findings.add_avoided_endpoints(region, is_replaced, is_needed);
         if region.is_disconnected && findings.is_down() {
             findings.add(ProblemCause::Unreachable, "its registry is disconnected".into(), None);
         }
@@ -189,12 +191,17 @@ impl<'a> ServiceAssessment<'a> {
         best.map(|(name, _)| name)
     }
 
-    /// Says which other regions serve local clients: `us serves 87 %`. Leaves out trials and probes.
+    /// Whether this many of the local clients' requests are more than trials and probes.
+    fn is_real_traffic(&self, count: u64) -> bool {
+        count > 0 && count * 20 >= self.local_total
+    }
+
+    /// Says which other regions serve local clients: `us serves 87 %`.
     fn describe_other_regions(&self, except: &str) -> Option<String> {
         let served = self.named_regions().filter(|(name, _)| *name != except);
         let mut served: Vec<_> = served
             .map(|(name, region)| (region.local.outcomes().succeeded, name))
-            .filter(|(count, _)| *count > 0 && count * 20 >= self.local_total)
+            .filter(|(count, _)| self.is_real_traffic(*count))
             .collect();
         served.sort_by_key(|(count, _)| Reverse(*count));
         let describe =

@@ -43,7 +43,7 @@ pub struct RegionEvidence {
     pub round_trip: Duration,
     /// The percentages of their traffic that drills move away from the ready endpoints, summed over those.
     pub evacuated_percents: u32,
-    /// The recent requests of the assessing region's clients.
+    /// The recent requests of the assessing region's clients, including those outside the mesh.
     pub local: RequestStats,
     /// The recent requests of peers' clients.
     pub remote: RequestStats,

@@ -10,8 +10,8 @@ use crate::{
 
 /// Fewer failed or spilled requests are strays.
 const COUNT_MIN: u64 = 5;
-/// The same, if no other request was measured.
-const COUNT_ALONE_MIN: u64 = 3;
+/// The same, if they are at least half of all requests.
+const COUNT_MAJORITY_MIN: u64 = 3;
 /// The share of failed or spilled requests that is a problem.
 const PERCENT_MIN: u64 = 2;
 /// The same for abandoned requests. It is higher, because clients also cancel for their own reasons.
@@ -42,8 +42,51 @@ pub(super) fn is_significant(count: u64, total: u64) -> bool {
 }
 
 fn reaches_percent(count: u64, total: u64, percent: u64) -> bool {
-    let count_min = if count >= total { COUNT_ALONE_MIN } else { COUNT_MIN };
-    count >= count_min && count.saturating_mul(100) >= total.saturating_mul(percent)
+    let count_min = if reaches_share(count, total, 50) {
+        COUNT_MAJORITY_MIN
+    } else {
+        COUNT_MIN
+    };
+    count >= count_min && reaches_share(count, total, percent)
+}
+
+fn reaches_share(count: u64, total: u64, percent: u64) -> bool {
+    count > 0 && count.saturating_mul(100) >= total.saturating_mul(percent)
+}
+
+/// Tests whether a count of a total reaches a percentage.
+type Threshold = fn(u64, u64, u64) -> bool;
+
+/// Whether enough of these requests failed to call their service failing.
+#[must_use]
+pub fn is_failing(stats: &RequestStats) -> bool {
+    fails_by(stats, reaches_percent)
+}
+
+/// Like [`is_failing`], but however few the requests are. For a part of a period that is then judged as a whole.
+#[must_use]
+pub fn has_failing_share(stats: &RequestStats) -> bool {
+    fails_by(stats, reaches_share)
+}
+
+fn fails_by(stats: &RequestStats, reaches: Threshold) -> bool {
+    reaches(
+        count_failures_by_cause(stats, reaches).values().sum(),
+        stats.slo_total(None),
+        PERCENT_MIN,
+    )
+}
+
+/// Whether the abandoned and waiting requests among those of the last seconds are enough to count as failed.
+#[must_use]
+pub fn is_hanging(stats: &RequestStats) -> bool {
+    hangs_by(stats, reaches_percent)
+}
+
+fn hangs_by(stats: &RequestStats, reaches: Threshold) -> bool {
+    let (total, outcomes) = (stats.slo_total(None), stats.outcomes());
+    reaches(outcomes.abandoned, total, ABANDONED_PERCENT_MIN)
+        || reaches(outcomes.abandoned + outcomes.waiting, total, WAITING_PERCENT_MIN)
 }
 
 impl RegionFindings {
@@ -59,14 +102,15 @@ impl RegionFindings {
     }
 
     /// Adds what proxies avoid, and why. `is_replaced` tells whether another region serves in this one's place.
-    pub(super) fn add_avoided_endpoints(&mut self, region: &RegionEvidence, is_replaced: bool) {
+    /// The gateways of a region that is not `is_needed` are no problem of this service.
+    pub(super) fn add_avoided_endpoints(&mut self, region: &RegionEvidence, is_replaced: bool, is_needed: bool) {
         let ready = region.ready;
         let ejected = region.count_endpoints(|condition| classify_ejection(condition).is_some());
         let ejection = match is_replaced && ejected.max(region.without_gateway) >= ready {
             true => Mitigation::Failover,
             false => Mitigation::Ejection,
         };
-        if region.without_gateway > 0 {
+        if region.without_gateway > 0 && is_needed {
             let text = format!(
                 "no gateway responds for {} of {ready} endpoints",
                 region.without_gateway
@@ -103,7 +147,7 @@ impl RegionFindings {
     /// Adds the causes of failed requests: the largest one, and each that is significant by itself.
     pub(super) fn add_failed_requests(&mut self, region: &RegionEvidence, stats: &RequestStats) {
         let total = stats.slo_total(None);
-        let mut failures = count_failures_by_cause(stats);
+        let mut failures = count_failures_by_cause(stats, reaches_percent);
         let mut move_count = |from, to| {
             if let Some(count) = failures.remove(&from) {
                 *failures.entry(to).or_default() += count;
@@ -178,7 +222,7 @@ fn classify_ejection(condition: Option<EndpointCondition>) -> Option<ProblemCaus
 }
 
 /// Counts failed requests by cause. Abandoned and waiting ones count only above their own thresholds.
-fn count_failures_by_cause(stats: &RequestStats) -> BTreeMap<ProblemCause, u64> {
+fn count_failures_by_cause(stats: &RequestStats, reaches: Threshold) -> BTreeMap<ProblemCause, u64> {
     let mut counts = BTreeMap::<ProblemCause, u64>::new();
     let mut abandoned = 0;
     for (reason, count) in &stats.failed {
@@ -196,11 +240,8 @@ fn count_failures_by_cause(stats: &RequestStats) -> BTreeMap<ProblemCause, u64> 
         };
         *counts.entry(cause).or_default() += u64::from(*count);
     }
-    let (total, waiting) = (stats.slo_total(None), u64::from(stats.waiting.overdue));
-    if reaches_percent(abandoned, total, ABANDONED_PERCENT_MIN)
-        || reaches_percent(abandoned + waiting, total, WAITING_PERCENT_MIN)
-    {
-        *counts.entry(ProblemCause::Hanging).or_default() += abandoned + waiting;
+    if hangs_by(stats, reaches) {
+        *counts.entry(ProblemCause::Hanging).or_default() += abandoned + u64::from(stats.waiting.overdue);
     }
     counts
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{RegionEvidence, ServiceEvidence, assess_service, describe_problem, sort_worst_first};
+use super::{RegionEvidence, ServiceEvidence, assess_service, describe_problem, is_dormant, sort_worst_first};
 use crate::{
     route::{
         DegradedCause::{Errors, Slow, Stalled},
@@ -132,6 +132,10 @@ fn each_fault_is_named_with_its_region_and_cause() {
         ("only replica stopped", &[("eu", GONE), ("us", NeverDefined), ("ap", NeverDefined)], "degraded, no-endpoints in eu"),
         ("only replica stopped, one call", &[("eu", GONE), ("us", NeverDefined), ("ap", NeverDefined), ("", Failed(1, "unreachable"))],
             "failing, no-endpoints in eu"),
+        ("4 of 5 fail", &[("eu", Served(1, 20)), ("eu", Failed(4, "500"))], "failing, errors in eu"),
+        ("3 of 6 fail", &[("eu", Served(3, 20)), ("eu", Failed(3, "500"))], "failing, errors in eu"),
+        ("the reserve is needed", &[("eu", Reported(3, CONNECT)), ("us", NoGateway), ("ap", REMOTE)], "degraded, unreachable in eu failover, unreachable in us ejection"),
+        ("a region with traffic loses its gateway", &[("eu", ALL), ("us", REMOTE), ("us", NoGateway)], "degraded, unreachable in us ejection"),
         ("quiet service fails", &[("eu", Failed(1, "500")), ("eu", FailedEarlier(4))], "failing, errors in eu"),
     ]);
 }
@@ -147,6 +151,8 @@ fn healthy_scenarios_have_no_problem() {
         ("policy-weights", &[("eu", NeverDefined), ("us", Served(600, 100)), ("ap", Served(1_400, 170))], "healthy"),
         ("jitter, packet-loss", &[("eu", NeverDefined), ("us", Served(1_000, 190)), ("us", Reported(3, Degraded(Slow)))], "healthy"),
         ("stale-endpoints", &[("eu", NeverDefined), ("us", REMOTE), ("us", Disconnected)], "healthy"),
+        ("a reserve has no gateway", &[("eu", ALL), ("us", NoGateway), ("us", Disconnected), ("us", Failed(1, "unreachable"))], "healthy"),
+        ("3 of 7 fail", &[("eu", Served(4, 20)), ("eu", Failed(3, "500"))], "healthy"),
         ("stray failures", &[("eu", Served(20, 20)), ("eu", Failed(2, "500"))], "healthy"),
         ("some clients cancel", &[("eu", ALL), ("eu", Failed(50, "caller-left"))], "healthy"),
         ("a peer retired its endpoints", &[("eu", ALL), ("us", GONE)], "healthy"),
@@ -179,4 +185,15 @@ fn problem_has_its_evidence_and_where_the_traffic_is() {
     let mut all = [idle, assess_service(build_evidence(&[("eu", ALL)])), health];
     sort_worst_first(&mut all);
     assert_eq!(all.map(|it| it.state), ["failing", "healthy", "no-data"]);
+}
+
+#[test]
+fn service_is_dormant_only_without_endpoints_and_requests() {
+    let check = |fact| {
+        let facts = [("eu", GONE), ("us", NeverDefined), ("ap", NeverDefined), fact];
+        is_dormant(&assess_service(build_evidence(&facts)))
+    };
+    assert!(check(("eu", GONE)));
+    assert!(!check(("eu", Endpoints(0, 1))));
+    assert!(!check(("", Failed(1, "unreachable"))));
 }

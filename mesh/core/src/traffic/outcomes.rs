@@ -17,7 +17,7 @@ pub enum FailureClass {
     RateLimited,
     /// The mesh responded with a 5xx status, because it got no response from an application.
     Unavailable,
-    /// The client disconnected before the response.
+    /// The client disconnected before the response, after it had waited clearly longer than usual.
     Abandoned,
 }
 

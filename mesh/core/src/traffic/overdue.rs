@@ -1,8 +1,14 @@
-//! Decides when a request without a response is overdue, from how long its service usually takes to start a response.
-//! Deterministic, no I/O.
+//! Decides when a request without a response is overdue, from how long its service usually takes to start a response,
+//! and when one that its client cancels is abandoned. Deterministic, no I/O.
 
 use std::{collections::VecDeque, time::Duration};
 
+use super::RequestStats;
+
+/// An earlier cancellation is never a failure.
+pub const ABANDONED_MIN: Duration = Duration::from_millis(100);
+/// Five minutes of reports.
+const REPORTS_MAX: usize = 60;
 const OVERDUE_MIN: Duration = Duration::from_millis(1_500);
 /// The limit for a service that has not responded yet.
 const OVERDUE_UNKNOWN: Duration = Duration::from_secs(10);
@@ -42,6 +48,32 @@ impl ResponseStartHistory {
     }
 }
 
+/// The 90th percentile of one service's latency in its latest reports. Unlike the slowest response, it ignores outliers.
+#[derive(Clone, Debug, Default)]
+pub struct LatencyHistory(VecDeque<Duration>);
+
+impl LatencyHistory {
+    /// Records a report, unless more than 5 % of its requests failed: a hang must not become usual.
+    pub fn record(&mut self, counts: &RequestStats) {
+        let is_healthy = counts.failures() * 20 <= counts.requests();
+        if let Some(latency) = counts.times.percentile(0.9).filter(|_| is_healthy) {
+            if self.0.len() == REPORTS_MAX {
+                self.0.pop_front();
+            }
+            self.0.push_back(latency);
+        }
+    }
+
+    /// The wait from which a cancelled request is abandoned: twice the median of the reports.
+    #[must_use]
+    pub fn abandoned_after(&self) -> Duration {
+        let mut latencies = Vec::from_iter(self.0.iter().copied());
+        latencies.sort_unstable();
+        let usual = latencies.get(latencies.len().saturating_sub(1) / 2);
+        usual.map_or(ABANDONED_MIN, |usual| usual.saturating_mul(2).max(ABANDONED_MIN))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -63,6 +95,18 @@ mod tests {
                 history.record(Duration::ZERO, WINDOW * index + WINDOW / 2);
             }
             assert_eq!(history.overdue_after(), Duration::from_millis(expected_ms), "{name}");
+        }
+    }
+
+    #[test]
+    fn hang_and_short_slowdown_do_not_become_usual() {
+        let mut history = LatencyHistory::default();
+        for (reports, ms, failed) in [(3, 5, 0), (2, 150, 0), (100, 200, 1)] {
+            let mut counts = RequestStats::default();
+            counts.times.record(Duration::from_millis(ms));
+            counts.failed.insert("caller-left".into(), failed);
+            (0..reports).for_each(|_| history.record(&counts));
+            assert_eq!(history.abandoned_after(), ABANDONED_MIN, "after {ms} ms");
         }
     }
 }

@@ -146,7 +146,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         while let Some(mut member) = next {
             let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
             self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
-            self.router.waiting.set_edge(&member.edge);
+            self.router.waiting.set_edge(&member.edge, call);
             let began = self.router.local.shared.health.started.elapsed();
             let result = self.attempt(&mut member, call, respond).await;
             let Some(retries) = self.on_result(member, result, began)? else {

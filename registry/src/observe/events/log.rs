@@ -18,7 +18,17 @@ use serde::{Deserialize, Serialize};
 /// Maximum events in each of the three queues; about 1.5 MB in total.
 const EVENTS_MAX: usize = 2_000;
 /// The kinds of the events about a service's health.
-const HEALTH_KINDS: [&str; 6] = ["failover", "spill", "ejection", "failback", "failing", "recovered"];
+const HEALTH_KINDS: [&str; 9] = [
+    "failover",
+    "spill",
+    "ejection",
+    "failback",
+    "failing",
+    "degraded",
+    "recovered",
+    "removed",
+    "removed-failing",
+];
 /// An event that affects more services is treated as affecting all.
 const SERVICES_MAX: usize = 32;
 /// Endpoint changes at most this far apart are merged.

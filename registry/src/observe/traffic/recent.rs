@@ -9,9 +9,9 @@ use std::{
 use mesh::{
     health::QUIET_REQUESTS_MAX,
     model::ServiceName,
-    traffic::{RequestStats, TrafficCallee, TrafficCaller, TrafficEdge, encode_report},
+    traffic::{RequestStats, TrafficCallee, TrafficCaller, TrafficEdge, WaitingRequests, decode_report, encode_report},
 };
-use proto::admin::v1 as pb;
+use proto::{admin::v1 as pb, registry::v1::Traffic};
 
 use crate::ejections::{ID_BYTES_MAX, IDS_MAX};
 
@@ -70,6 +70,24 @@ impl RecentTrafficWindow {
             || all.map(RequestStats::requests).sum::<u64>() > QUIET_REQUESTS_MAX;
         if is_busy {
             slots.iter_mut().for_each(|slot| slot.is_quiet = false);
+        }
+    }
+
+    /// Adds a report about clients outside the mesh, without the denied requests: to reject strangers is no problem.
+    pub(super) fn record_plaintext(&mut self, edge: &TrafficEdge, report: &Traffic, now: Duration) {
+        let mut report = report.clone();
+        let mut denied = report.failed.remove("denied").unwrap_or(0);
+        // The buckets are in ascending order, and denials are the fastest responses.
+        for count in &mut report.counts {
+            let removed = denied.min(*count);
+            *count -= removed;
+            denied -= removed;
+        }
+        if let Ok((_, mut counts)) = decode_report(&report)
+            && counts.requests() > 0
+        {
+            (counts.waiting, counts.spilled) = (WaitingRequests::default(), 0);
+            self.record(edge, &counts, now);
         }
     }
 
@@ -175,5 +193,24 @@ mod tests {
         window.record_conditions(&["gw-1".into()], HEALTH_WINDOW, SECOND * 5);
         assert_eq!(window.summarize(&[], SECOND * 10).conditions, ["ep-1", "gw-1"]);
         assert_eq!(window.summarize(&[], SECOND * 11).conditions, ["gw-1"]);
+    }
+
+    #[test]
+    fn plaintext_clients_count_unless_they_are_denied() {
+        let edge = TrafficEdge {
+            callee: TrafficCallee::new("web.shop".parse().unwrap(), "v1", "eu"),
+            caller: TrafficCaller::Plain,
+        };
+        let report = Traffic {
+            service: "web.shop".into(),
+            classes: vec![50, 100],
+            counts: vec![20, 10],
+            failed: [("denied".to_owned(), 22), ("500".to_owned(), 6)].into(),
+            ..Traffic::default()
+        };
+        let mut window = RecentTrafficWindow::default();
+        window.record_plaintext(&edge, &report, SECOND);
+        let (_, counts) = decode_report(&window.summarize(&[], SECOND).local[0]).unwrap();
+        assert_eq!((counts.requests(), counts.failures()), (8, 6));
     }
 }

@@ -336,3 +336,34 @@ fn large_region_does_not_mask_failures_in_small_region() {
     assert_eq!(rollout.advance_secs(2).0, RolloutPhase::RolledBack);
     assert!(rollout.reason().contains("in ap, 50 of 100"), "{}", rollout.reason());
 }
+
+/// A rollout in its first step, with `finished` requests, `latest` of them in the last seconds, and `overdue` more.
+fn start_with_overdue_requests(finished: u32, latest: u32, overdue: u32) -> RolloutFixture {
+    let mut rollout = RolloutFixture::new("rollback");
+    rollout.advance_secs(0);
+    rollout.set_request_counts(finished, 0);
+    let (seen, mut counts) = (&mut rollout.observed, RequestStats::default());
+    counts.times.add_to_bucket(200, latest);
+    for counts in [&mut seen.step, &mut seen.recent, &mut counts] {
+        counts.waiting.overdue = overdue;
+    }
+    seen.latest_by_region.insert("eu".into(), counts);
+    rollout
+}
+
+#[test]
+fn few_overdue_requests_hold_a_step_for_a_while() {
+    let mut rollout = start_with_overdue_requests(100, 20, 2);
+    assert_eq!(rollout.advance_secs(60), (RolloutPhase::Progressing, 1, 0));
+    assert!(rollout.reason().contains("no response yet"), "{}", rollout.reason());
+    assert_eq!(rollout.advance_secs(60), (RolloutPhase::Progressing, 2, 10));
+}
+
+#[test]
+fn hanging_or_stalled_version_is_rolled_back() {
+    for (finished, overdue, seconds) in [(10_000, 8, 10), (0, 2, 60)] {
+        let mut rollout = start_with_overdue_requests(finished, 0, overdue);
+        assert_eq!(rollout.advance_secs(seconds - 1).0, RolloutPhase::Progressing);
+        assert_eq!(rollout.advance_secs(1).0, RolloutPhase::RolledBack);
+    }
+}

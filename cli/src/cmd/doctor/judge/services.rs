@@ -1,16 +1,19 @@
 //! Checks what the clients of each service experience, and when each region's evacuation was last proven.
 //! Deterministic, no I/O.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use mesh::{
-    health::{ProblemCause, state},
+    health::{ProblemCause, event, state},
     model::Timestamp,
 };
 use proto::admin::v1::{DrillRun, HealthProblem, ServiceHealth};
 
 use super::{DiagnosisContext, DoctorCheckFindings};
-use crate::{cmd::health::format_problem, render::pluralize};
+use crate::{
+    cmd::health::format_problem,
+    render::{format_millis, pluralize},
+};
 
 const DAY_SECONDS: u64 = 86_400;
 /// An evacuation that was last proven longer ago says little about today's services.
@@ -35,6 +38,7 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
             }
         }
     }
+    check_removed_services(case, &health.services, findings);
     if !health.unanswered.is_empty() {
         let nodes = health.unanswered.join(", ");
         findings.add_unknown(&format!("the requests of the proxies on {nodes} are missing"));
@@ -44,6 +48,21 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         let (all, idle) = (health.services.len(), health.services.len() - healthy);
         let services = pluralize(all as u64, "service");
         findings.add_ok(&format!("{services}: {healthy} healthy, {idle} with no data"));
+    }
+}
+
+/// Names the services that were removed while they were failing. Proxies report no requests to an unknown name.
+fn check_removed_services(case: &DiagnosisContext<'_>, services: &[ServiceHealth], findings: &mut DoctorCheckFindings) {
+    let removals = case.inputs.events.iter().filter(|it| it.kind == event::REMOVED_FAILING);
+    let mut removals: BTreeMap<_, _> = removals.map(|it| (it.name.as_str(), it.at_ms)).collect();
+    for service in services {
+        removals.remove(service.service.as_str());
+    }
+    for (name, at_ms) in removals {
+        let age = format_millis(case.now().0.abs_diff(at_ms));
+        let seen = format!("{name} was removed {age} ago while its clients failed; they are no longer measured");
+        let next = format!("start it, or stop its clients; `isthmus events {name} --last 2h` shows what happened");
+        findings.add_warning("service-removed", &seen, &next);
     }
 }
 

@@ -1,6 +1,8 @@
 //! The checks of services and drills.
 
-use proto::admin::v1::{DrillRun, DrillRunList, DrillSpec, EndpointScope, Evacuation, RegionProof, ServiceHealth};
+use proto::admin::v1::{
+    DrillRun, DrillRunList, DrillSpec, EndpointScope, Evacuation, Event, RegionProof, ServiceHealth,
+};
 
 use super::*;
 use crate::cmd::health::build_hanging_service;
@@ -94,4 +96,26 @@ fn old_proof_and_failed_drill_are_warnings_but_no_proof_is_not() {
         let findings = run_check("drills", |inputs| inputs.drills = Some(drills));
         assert_eq!(list_problem_names(&findings), expected, "{findings:?}");
     }
+}
+
+#[test]
+fn service_that_was_removed_while_failing_is_named_until_it_returns() {
+    let events = [
+        ("removed-failing", "cart.shop"),
+        ("removed", "job.shop"),
+        ("removed-failing", "pay.shop"),
+    ];
+    let events = events.map(|(kind, name)| Event {
+        at_ms: NOW - HOUR / 2,
+        kind: kind.into(),
+        name: name.into(),
+        ..Event::default()
+    });
+    let mut findings = run_check("services", |inputs| {
+        inputs.health = Some(Ok(build_hanging_service()));
+        inputs.events = events.into();
+    });
+    findings.retain(|finding| finding.name == "service-removed");
+    assert_eq!(findings.len(), 1, "{findings:?}");
+    assert!(findings[0].seen.starts_with("cart.shop was removed"), "{findings:?}");
 }

@@ -1,0 +1,114 @@
+//! What is usual for the responses of one service: which gRPC methods complete promptly, and how long a client has to
+//! wait before its cancellation is a failure. Requests use only atomics.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use mesh::traffic::{ABANDONED_MIN, LatencyHistory, RequestStats};
+use parking_lot::Mutex;
+
+const METHOD_SLOTS: usize = 64;
+/// A method may be in this many slots. If all are taken, it replaces the one that expires first.
+const METHOD_PROBES: usize = 8;
+/// A call that takes longer may be a stream.
+const PROMPT_MAX: Duration = Duration::from_millis(1_500);
+const METHOD_RETENTION: Duration = Duration::from_secs(600);
+const EXPIRY_MASK: u64 = u32::MAX as u64;
+
+/// Shared by all outbound edges of a service, or by all inbound ones.
+#[derive(Debug)]
+pub(super) struct UsualResponses {
+    /// Each slot holds the hash of a path in its upper half, and the second at which it expires in its lower half.
+    prompt_methods: [AtomicU64; METHOD_SLOTS],
+    /// Locked only by reports.
+    latencies: Mutex<LatencyHistory>,
+    abandoned_after_ms: AtomicU64,
+    overdue_after_ms: AtomicU64,
+}
+
+impl Default for UsualResponses {
+    fn default() -> Self {
+        Self {
+            prompt_methods: std::array::from_fn(|_| AtomicU64::new(0)),
+            latencies: Mutex::default(),
+            abandoned_after_ms: AtomicU64::new(ABANDONED_MIN.as_millis() as u64),
+            overdue_after_ms: AtomicU64::new(u64::MAX),
+        }
+    }
+}
+
+/// FNV-1a, in the upper half.
+fn hash_path(path: &str) -> u64 {
+    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+    u64::from(path.bytes().fold(0x811c_9dc5, step)) << 32
+}
+
+impl UsualResponses {
+    /// The slots in which a method may be, with their values.
+    fn probe(&self, hash: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
+        let first = (hash >> 48) as usize;
+        let slots = (first..first + METHOD_PROBES).map(|at| &self.prompt_methods[at % METHOD_SLOTS]);
+        slots.map(|slot| (slot, slot.load(Ordering::Relaxed)))
+    }
+
+    /// Records a gRPC call that succeeded. If two threads take the same slot, a later call repairs the loss.
+    pub(super) fn record_grpc_success(&self, path: &str, began: Duration, duration: Duration) {
+        if duration > PROMPT_MAX {
+            return;
+        }
+        let hash = hash_path(path);
+        let entry = hash | ((began + METHOD_RETENTION).as_secs() & EXPIRY_MASK);
+        let known = self.probe(hash).find(|(_, value)| value & !EXPIRY_MASK == hash);
+        let chosen = known.or_else(|| self.probe(hash).min_by_key(|(_, value)| value & EXPIRY_MASK));
+        if let Some((slot, _)) = chosen.filter(|(_, value)| *value != entry) {
+            slot.store(entry, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a call of this gRPC method has recently completed promptly.
+    pub(super) fn is_prompt_method(&self, path: &str, now: Duration) -> bool {
+        let hash = hash_path(path);
+        self.probe(hash)
+            .any(|(_, value)| value & !EXPIRY_MASK == hash && value & EXPIRY_MASK > now.as_secs())
+    }
+
+    /// Learns from the requests of one report.
+    pub(super) fn record_report(&self, counts: &RequestStats) {
+        let mut latencies = self.latencies.lock();
+        latencies.record(counts);
+        self.abandoned_after_ms
+            .store(latencies.abandoned_after().as_millis() as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_overdue_limit(&self, limit: Duration) {
+        self.overdue_after_ms.store(limit.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Whether a client that left after `waited` had waited clearly longer than usual. The overdue limit matters for
+    /// streams, which last much longer than they take to start.
+    pub(super) fn is_abandoned(&self, waited: Duration) -> bool {
+        let limits = [&self.abandoned_after_ms, &self.overdue_after_ms];
+        limits
+            .iter()
+            .any(|ms| waited >= Duration::from_millis(ms.load(Ordering::Relaxed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn method_is_prompt_for_a_while_after_a_fast_success() {
+        let (usual, now) = (UsualResponses::default(), Duration::ZERO);
+        usual.record_grpc_success("/pay.Pay/Watch", now, PROMPT_MAX * 2);
+        assert!(!usual.is_prompt_method("/pay.Pay/Watch", now));
+        for path in (0..1_000).map(|at| format!("/pay.Pay/Get{at}")) {
+            usual.record_grpc_success(&path, now, PROMPT_MAX);
+            assert!(usual.is_prompt_method(&path, now), "{path}");
+        }
+        assert!(!usual.is_prompt_method("/pay.Pay/Get999", METHOD_RETENTION));
+    }
+}
