@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mesh::{
     model::{EndpointState, RegionId, ServiceName},
-    route::scope_contains,
+    route::{scope_contains, what_if::list_pinned},
     traffic::{
         TrafficCaller,
         guard::{
@@ -114,9 +114,18 @@ impl DrillMonitor {
             guards: self.guards(),
             baseline: &self.tally.baseline,
             stats: &self.tally.whole,
+            latest: &self.tally.latest,
+            pinned: &list_pinned(run.prediction.as_ref()),
             effect: self.collect_effect_evidence(run),
             unmeasured: missing.find(|missing| missing.is_decisive).map(|missing| missing.text),
         })
+    }
+
+    /// Whether the verdict needs the counts of a peer that the drill disconnected, and they have not arrived yet.
+    pub(crate) fn is_awaiting_peer(&self, run: &pb::DrillRun) -> bool {
+        let cut = run.spec.as_ref().and_then(|spec| spec.cut_link.as_ref());
+        let peer = cut.and_then(|cut| self.tally.regions.get(&cut.peer));
+        peer.is_some_and(|peer| peer.is_relevant && peer.complete_at_ms < Some(self.tally.horizon_ms(run)))
     }
 
     fn guards(&self) -> &[DrillGuard] {
@@ -161,7 +170,7 @@ impl DrillMonitor {
         }
     }
 
-    /// Whether a verdict needs the counts of a peer. Those of a peer that the drill disconnects cannot arrive in time.
+    /// Whether a verdict needs the counts of a peer.
     fn is_peer_relevant(
         &self,
         parts: &NodeContext,
@@ -174,7 +183,14 @@ impl DrillMonitor {
             return has_called(parts, peer, &fault.service);
         }
         let cut = run.spec.as_ref().and_then(|spec| spec.cut_link.as_ref());
-        cut.is_none_or(|cut| cut.peer != peer.as_str()) && shared.iter().any(|service| self.is_affected(run, service))
+        match cut.filter(|cut| cut.peer == peer.as_str()) {
+            // A checkpoint may lack the service that made the peer relevant.
+            Some(cut) => {
+                let was_relevant = self.tally.regions.get(&cut.peer).is_some_and(|it| it.is_relevant);
+                cut.data && (was_relevant || shared.iter().any(|service| self.tally.was_called(run, service)))
+            }
+            None => shared.iter().any(|service| self.is_affected(run, service)),
+        }
     }
 
     /// The deterministic part of a poll. `is_measured` says whether a proxy of this region was heard.
@@ -222,14 +238,12 @@ impl DrillMonitor {
             let faults = rows.filter(|(key, _)| key.0 == fault.service).map(|(_, it)| it.1);
             EffectEvidence::Fault {
                 injected: faults.fold(0, u64::saturating_add),
-                delay: Duration::from_millis(fault.delay_ms),
-                at_end: tally.latest.all.get(&fault.service).cloned().unwrap_or_default(),
                 service: fault.service,
             }
         } else if spec.gateway.is_some() {
-            let crossed = tally.iter_sources().map(|(region, source)| {
-                count_crossed(region, &source.traffic, |ends| ends.contains(&run.origin.as_str()))
-            });
+            let crossed = tally
+                .iter_sources()
+                .map(|(region, source)| count_crossed(region, &source.traffic, |[_, server]| server == run.origin));
             EffectEvidence::GatewayOutage { crossed: crossed.sum() }
         } else {
             EffectEvidence::Evacuation(tally.evacuation.clone())

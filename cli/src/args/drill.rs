@@ -28,7 +28,7 @@ pub(crate) enum DrillCommand {
         #[arg(long, value_name = "FILE")]
         html: Option<PathBuf>,
     },
-    /// List this region's earlier drills, and when each region was last proven
+    /// List this region's earlier drills, and when it was last proven
     History,
 }
 

@@ -163,9 +163,10 @@ impl<R: DrillApi> DrillRunner<'_, R> {
                 Err(fault) => return Ok(json!({"phase": "Refused", "message": fault})),
             };
             running = match self.registry.start(request).await {
+                // Waiting would start the drill unattended, whenever the last node is upgraded.
                 Err(RegistryCallError::Status(status)) if status.code() == Code::Unimplemented => {
-                    let message = "the registry cannot run this drill until all its nodes are upgraded";
-                    return Ok(json!({"phase": "Pending", "message": message}));
+                    let message = "the registry cannot run drills until all its nodes are upgraded; create this Drill again afterward";
+                    return Ok(json!({"phase": "Refused", "message": message}));
                 }
                 Err(RegistryCallError::Status(status)) if status.code() != Code::Unavailable => {
                     return Ok(json!({"phase": "Refused", "message": status.message()}));

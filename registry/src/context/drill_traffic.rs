@@ -29,7 +29,9 @@ impl NodeContext {
     pub(crate) fn report_drill_traffic(&self, query: &DrillTrafficQuery) -> DrillTrafficReport {
         self.refresh_drills();
         self.take_drill_baselines(&[]);
-        self.drill_traffic.report(query, clock::now())
+        let report = self.drill_traffic.report(query, clock::now());
+        self.metrics.drill_overflows.increment(report.is_truncated.into());
+        report
     }
 
     fn refresh_drills(&self) {
@@ -39,7 +41,8 @@ impl NodeContext {
         let effects = view.drill_effects(now);
         let effects = effects.map(|(id, _)| (id.region().clone(), id.name().to_owned()));
         let active = overrides.chain(effects).filter(|(_, id)| measured.contains(id));
-        self.drill_traffic.refresh(active.collect(), clock::now());
+        let dropped = self.drill_traffic.refresh(active.collect(), clock::now());
+        self.metrics.drill_overflows.increment(dropped);
     }
 
     fn take_drill_baselines(&self, tags: &[String]) {

@@ -45,7 +45,15 @@ pub(crate) async fn check_drill(
         (Some(outage), _) => find_gateway_problem(state, &outage.id),
         (_, Some(link)) if link.data => {
             let health = health::assess_services(parts, None).await;
-            find_link_problem(state, &link.peer, &health.services)
+            match find_link_problem(state, &link.peer, &health.services) {
+                // For the peer's clients, the cut is an outage of this region.
+                None => {
+                    let mut outage = pb::WhatIfRequest::default();
+                    outage.scope.get_or_insert_default().region = parts.config.region.to_string();
+                    find_peer_problem(&link.peer, &what_if::predict(parts, &outage).await?.services)
+                }
+                problem => problem,
+            }
         }
         _ => None,
     };
@@ -98,4 +106,17 @@ pub(super) fn find_link_problem(state: &CatalogState, peer: &str, services: &[pb
     let lost = called.filter(|health| health.service.parse().is_ok_and(|service| needs_peer(&service)));
     let lost = shorten_list(lost.map(|health| health.service.clone()).collect()).join(", ");
     (!lost.is_empty()).then(|| format!("only {peer} has ready endpoints of {lost}; add some elsewhere, or use --force"))
+}
+
+/// Names the services that the peer's clients would lose, given the prediction for an outage of this region.
+pub(super) fn find_peer_problem(peer: &str, services: &[pb::ServicePrediction]) -> Option<String> {
+    // The region of these two causes is that of the clients.
+    let is_lost = |it: &pb::PredictedProblem| {
+        it.blocks && it.region == peer && matches!(it.cause.as_str(), "no-endpoint" | "residency")
+    };
+    let lost = services.iter().filter(|it| it.problems.iter().any(is_lost));
+    let lost = shorten_list(lost.map(|it| it.service.clone()).collect()).join(", ");
+    (!lost.is_empty()).then(|| {
+        format!("the clients in {peer} can use only this region for {lost}; add endpoints elsewhere, or use --force")
+    })
 }

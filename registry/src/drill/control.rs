@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh::{
-    model::{OverrideId, Revision},
+    model::{OverrideId, RegionId, Revision, Timestamp},
     rules::drill::describe_drill,
 };
 use proto::admin::v1 as pb;
@@ -154,14 +154,14 @@ pub(crate) async fn renew_run(parts: &NodeContext, id: &OverrideId) -> ApiResult
 
 /// Ends an active drill as INTERRUPTED. Returns the command and the drill as it will be stored.
 pub(super) fn build_interruption(
-    parts: &NodeContext,
+    (origin, now): (&RegionId, Timestamp),
     state: &CatalogState,
     id: &OverrideId,
     text: &str,
 ) -> Option<(CatalogCommand, StoredDrill)> {
     let mut ended = StoredDrill::load(state, id).filter(|drill| drill.phase.is_active())?;
-    ended.mark_ended(parts.now(), Some(DrillEnding::new(INTERRUPTED, "ended", text)));
-    let (origin, drill) = (&parts.config.region, &ended);
+    ended.mark_ended(now, Some(DrillEnding::new(INTERRUPTED, "ended", text)));
+    let drill = &ended;
     Some((DrillCommands { state, origin, drill }.end(), ended))
 }
 
@@ -172,7 +172,12 @@ pub(crate) async fn end_run(parts: &NodeContext, id: &OverrideId, by: &str) -> A
         record.ok_or_else(|| inactive_error(id))?;
         // A drill that has already ended by itself keeps its own verdict and end time.
         let is_leased = state.drill_lease(id).is_some_and(|expiry| parts.now() < expiry);
-        let interruption = build_interruption(parts, state, id, &format!("{by} ended the drill"));
+        let interruption = build_interruption(
+            (&parts.config.region, parts.now()),
+            state,
+            id,
+            &format!("{by} ended the drill"),
+        );
         Ok(match interruption.filter(|_| is_leased) {
             Some((command, drill)) => (command, Some(drill)),
             None => (CatalogCommand::Noop, None),

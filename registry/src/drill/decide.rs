@@ -12,7 +12,11 @@ use super::{
 use crate::catalog::DrillPhase;
 
 /// How long the last reports may take to arrive after the effect has ended.
-pub(super) const SETTLE_TIME: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+/// How long the counts of a peer may take after a link cut. It must reconnect first.
+const PEER_SETTLE_TIME: Duration = Duration::from_secs(10);
+/// How long before a step or the end checkpoints are built, so that its commit includes one.
+const CHECKPOINT_LEAD: Duration = Duration::from_secs(1);
 /// How often the leader renews a traffic override. Most of its lease remains for an election.
 const OVERRIDE_RENEWAL: Duration = Duration::from_secs(2);
 const EFFECT_RENEWAL: Duration = Duration::from_secs(5);
@@ -25,7 +29,8 @@ const CHECKPOINTS: u32 = 120;
 #[derive(Clone, Debug, Default)]
 pub(super) struct DrillObservation {
     pub(super) measurements: pb::DrillMeasurements,
-    pub(super) checkpoint: Vec<u8>,
+    /// Built only if [`needs_checkpoint`] holds.
+    pub(super) checkpoint: Option<Vec<u8>>,
     /// The first guard that was missed.
     pub(super) breach: Option<pb::DrillVerdict>,
     /// Set once the last reports have had time to arrive.
@@ -125,9 +130,35 @@ fn find_upkeep(inputs: &DrillInputs<'_>) -> Option<DrillAction> {
     if percent > drill.run.percent {
         return Some(DrillAction::Step(percent));
     }
+    let observed = inputs.observed.filter(|observed| observed.checkpoint.is_some())?;
+    is_checkpoint_due(drill, observed, now).then_some(DrillAction::Checkpoint)
+}
+
+fn is_checkpoint_due(drill: &StoredDrill, observed: &DrillObservation, now: Timestamp) -> bool {
     let interval = (drill_length(&drill.spec) / CHECKPOINTS).clamp(CHECKPOINT_INTERVAL_MIN, CHECKPOINT_INTERVAL_MAX);
-    let is_due = find_new_shift(drill, inputs.observed?).is_some() || now.since(drill.updated_at) >= interval;
-    is_due.then_some(DrillAction::Checkpoint)
+    find_new_shift(drill, observed).is_some() || now.since(drill.updated_at) >= interval
+}
+
+/// Whether the drill's record is about to be stored, so that a checkpoint is worth building.
+pub(super) fn needs_checkpoint(drill: &StoredDrill, observed: &DrillObservation, now: Timestamp) -> bool {
+    let soon = now.plus(CHECKPOINT_LEAD);
+    let is_stepping = planned_percent(&drill.spec, soon.since(Timestamp(drill.run.started_at_ms))) > drill.run.percent;
+    let is_ending = observed.breach.is_some() || soon >= drill.ends_at();
+    match drill.phase {
+        DrillPhase::Preparing => true,
+        DrillPhase::InEffect => is_stepping || is_ending || is_checkpoint_due(drill, observed, now),
+        _ => false,
+    }
+}
+
+/// Whether the last reports have had time to arrive.
+pub(super) fn has_settled(drill: &StoredDrill, is_awaiting_peer: bool, now: Timestamp) -> bool {
+    let needed = if is_awaiting_peer {
+        PEER_SETTLE_TIME
+    } else {
+        SETTLE_TIME
+    };
+    drill.phase == DrillPhase::Settling && now.since(Timestamp(drill.run.ended_at_ms)) >= needed
 }
 
 /// How long the traffic took to move, unless the stored report already says that it has.

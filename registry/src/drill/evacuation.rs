@@ -12,7 +12,7 @@ use super::{
     commands::build_override,
     control::{build_interruption, commit_with_retries, generate_drill_id, log_interruption},
     list::{describe_order, describe_override, describe_own_override},
-    report::region_target,
+    report::StoredDrill,
     validate::{parse_known_region, shorten_reason},
 };
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
 
 const HOLD_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// Evacuates a region. Ends this region's drills there in the same commit. If the region is already evacuated, returns
+/// Evacuates a region. Ends all of this region's drills in the same commit. If the region is already evacuated, returns
 /// that evacuation.
 pub(crate) async fn order_evacuation(
     parts: &NodeContext,
@@ -53,13 +53,7 @@ pub(crate) async fn order_evacuation(
         if let Some(existing) = find_evacuation(state, &region, parts.now()) {
             return Ok((CatalogCommand::Noop, (existing, Vec::new())));
         }
-        let target = region_target(region.as_str());
-        let runs = state.drill_runs().filter(|(_, record)| record.run.target == target);
-        let runs = runs.filter_map(|(id, _)| build_interruption(parts, state, id, &text));
-        let (mut commands, interrupted): (Vec<_>, Vec<_>) = runs.unzip();
-        let orders = state.drills().map(|drill| &drill.order);
-        let others = orders.filter(|order| order.region == region && state.drill_run(&order.id).is_none());
-        commands.extend(others.map(|order| CatalogCommand::EndDrill(order.id.clone())));
+        let (commands, interrupted) = end_all_drills(state, (own, parts.now()), &text);
         let start = CatalogCommand::StartDrill(evacuation.clone());
         // A single command also works at the feature levels before `Together`.
         let command = match commands.is_empty() {
@@ -74,6 +68,22 @@ pub(crate) async fn order_evacuation(
     }
     info!(target: "audit", operator = %by, changed = format!("evacuation of {region}"), from = "off", to = "on");
     Ok(drill)
+}
+
+/// The commands that end every drill of this region, and the interrupted runs. Any drill may take away what the
+/// evacuated traffic needs.
+pub(super) fn end_all_drills(
+    state: &CatalogState,
+    (own, now): (&RegionId, Timestamp),
+    text: &str,
+) -> (Vec<CatalogCommand>, Vec<StoredDrill>) {
+    let runs = state.drill_runs().filter(|(_, record)| record.run.phase.is_active());
+    let runs = runs.filter_map(|(id, _)| build_interruption((own, now), state, id, text));
+    let (mut commands, interrupted): (Vec<_>, Vec<_>) = runs.unzip();
+    let orders = state.drills().map(|drill| &drill.order);
+    let others = orders.filter(|order| !order.is_evacuation() && state.drill_run(&order.id).is_none());
+    commands.extend(others.map(|order| CatalogCommand::EndDrill(order.id.clone())));
+    (commands, interrupted)
 }
 
 fn find_evacuation(state: &CatalogState, region: &RegionId, now: Timestamp) -> Option<pb::Drill> {

@@ -118,7 +118,7 @@ pub(super) fn describe_run(StoredDrill { spec, run, .. }: &StoredDrill) -> pb::D
     }
 }
 
-/// The stored drills without their details, and when each region was last proven.
+/// The stored drills without their details, and when this region was last proven.
 pub(crate) async fn list_runs(parts: &NodeContext) -> pb::DrillRunList {
     try_linearize(parts).await;
     let state = parts.replica.state();
@@ -130,17 +130,14 @@ pub(crate) async fn list_runs(parts: &NodeContext) -> pb::DrillRunList {
         }
         Some(run)
     });
-    let regions = state.region().into_iter();
-    let proofs = regions
-        .chain(state.peers().map(|peer| &peer.record.region))
-        .map(|region| {
-            let proof = state.drill_proof(region);
-            pb::RegionProof {
-                region: region.to_string(),
-                proven_at_ms: proof.map_or(0, |(_, record)| record.updated_at.0),
-                drill: proof.map(|(id, _)| id.to_string()).unwrap_or_default(),
-            }
-        });
+    let proofs = state.region().into_iter().map(|region| {
+        let proof = state.drill_proof(region);
+        pb::RegionProof {
+            region: region.to_string(),
+            proven_at_ms: proof.map_or(0, |(_, record)| record.updated_at.0),
+            drill: proof.map(|(id, _)| id.to_string()).unwrap_or_default(),
+        }
+    });
     pb::DrillRunList {
         runs: runs.collect(),
         proofs: proofs.collect(),

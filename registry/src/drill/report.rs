@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mesh::{
     model::{ObjectId, OverrideId, RegionId, Revision, Timestamp},
+    route::what_if::is_pinned,
     rules::drill::{describe_drill, drill_length},
 };
 use prost::Message as _;
@@ -22,6 +23,8 @@ pub(super) const SKIPPED: &str = "SKIPPED";
 pub(super) const LEASE: Duration = Duration::from_secs(10);
 const TIMELINE_EVENTS_MAX: usize = 50;
 const PREDICTION_BYTES_MAX: usize = 32 << 10;
+/// Further room for the names of the services that stay by policy, which the verdict needs: enough for 2,000.
+const PINNED_BYTES_MAX: usize = 160 << 10;
 const TEXT_CHARS_MAX: usize = 1_000;
 
 /// How a drill ended, and why.
@@ -107,7 +110,8 @@ impl StoredDrill {
         let run = DrillRunState {
             phase: self.phase,
             target: drill_target(&self.spec),
-            proves: evacuated_region(&self.spec).filter(|_| is_proof),
+            // A drill sees only the shared services of another region.
+            proves: evacuated_region(&self.spec).filter(|region| is_proof && region.as_str() == self.run.origin),
             schedule: self.schedule.clone(),
             term: self.term,
             report: self.run.encode_to_vec(),
@@ -148,7 +152,8 @@ impl StoredDrill {
         timeline.insert(index, pb::DrillEvent { at_ms: at.0, text });
     }
 
-    /// Stores as many services of the prediction as fit. Those with problems come first.
+    /// Stores as many services of the prediction as fit. Those with problems come first. Of the others, those that stay
+    /// by policy keep their names.
     pub(super) fn set_prediction(&mut self, mut prediction: pb::Prediction) {
         let mut bytes = 0;
         let fitting = prediction.services.iter().take_while(|service| {
@@ -156,7 +161,22 @@ impl StoredDrill {
             bytes <= PREDICTION_BYTES_MAX
         });
         let kept = fitting.count();
-        let omitted = prediction.services.split_off(kept).len();
+        let (listed, mut bytes) = (prediction.services.len(), 0);
+        let pinned = prediction.services.split_off(kept).into_iter().filter(is_pinned);
+        let pinned = pinned.map(|service| pb::ServicePrediction {
+            service: service.service,
+            problems: vec![pb::PredictedProblem {
+                cause: "residency".to_owned(),
+                text: "stays by policy".to_owned(),
+                ..pb::PredictedProblem::default()
+            }],
+            ..pb::ServicePrediction::default()
+        });
+        prediction.services.extend(pinned.take_while(|service| {
+            bytes += service.encoded_len();
+            bytes <= PINNED_BYTES_MAX
+        }));
+        let omitted = listed - prediction.services.len();
         if omitted > 0 {
             prediction
                 .missing

@@ -1,5 +1,7 @@
 //! Tests of the runner's decisions and commands against a catalog, without a node.
 
+mod admission;
+
 use std::time::Duration;
 
 use mesh::{
@@ -13,7 +15,7 @@ use serde_json::{Value, json};
 use super::{
     admit::{find_gateway_problem, find_link_problem, reject_blocked_services},
     commands::{DrillCommands, build_override},
-    decide::{DrillAction, DrillInputs, DrillObservation, next_action},
+    decide::{DrillAction, DrillInputs, DrillObservation, has_settled, needs_checkpoint, next_action},
     evacuation::{is_served_in, select_evacuation},
     list::list_active_drills,
     report::{DrillEnding, FAILED, INCONCLUSIVE, INTERRUPTED, RUNNING, SKIPPED, SUCCEEDED, StoredDrill},
@@ -114,6 +116,8 @@ fn detached_drill_is_renewed_ends_as_planned_and_proves_the_region() {
     assert_eq!(fixture.action_at(2_000), Some(DrillAction::Renew));
     assert!(fixture.renew_at(2_000));
     assert_eq!(fixture.listed_at(11_999), ["evacuate eu"]);
+    assert_eq!(fixture.action_at(5_000), None, "no checkpoint is built yet");
+    fixture.observed.checkpoint = Some(vec![1]);
     assert_eq!(fixture.action_at(5_000), Some(DrillAction::Checkpoint));
     let end = Timestamp(START + 12_000);
     assert_eq!(fixture.action_at(12_100), Some(DrillAction::End(end, None)));
@@ -125,6 +129,29 @@ fn detached_drill_is_renewed_ends_as_planned_and_proves_the_region() {
     drill.mark_finished(DrillEnding::new(SUCCEEDED, "", "served"));
     assert!(fixture.commit(&drill, |commands| commands.drill.to_command()));
     assert!(fixture.world.state.drill_proof(&parse_id("eu")).is_some());
+}
+
+#[test]
+fn checkpoint_is_built_only_before_a_commit() {
+    let fixture = DrillFixture::start(&json!({"region": "eu", "steps": [10, 100], "for": "8s"}), 0);
+    let mut drill = fixture.drill();
+    let needs = |drill: &StoredDrill, ms| needs_checkpoint(drill, &fixture.observed, Timestamp(START + ms));
+    assert_eq!([500, 2_900, 3_100].map(|ms| needs(&drill, ms)), [false, false, true]);
+    drill.run.percent = 100;
+    assert_eq!([4_900, 5_000].map(|ms| needs(&drill, ms)), [false, true]);
+    drill.updated_at = Timestamp(START + 5_000);
+    assert_eq!([6_900, 7_100].map(|ms| needs(&drill, ms)), [false, true]);
+}
+
+#[test]
+fn verdict_waits_up_to_ten_seconds_for_a_peer() {
+    let mut drill = DrillFixture::start(&json!({"cutLink": {"peer": "us"}}), 0).drill();
+    drill.mark_ended(Timestamp(START), None);
+    let settled = |awaits| [2_999, 3_000, 10_000].map(|ms| has_settled(&drill, awaits, Timestamp(START + ms)));
+    assert_eq!(
+        [settled(false), settled(true)],
+        [[false, true, true], [false, false, true]]
+    );
 }
 
 #[test]

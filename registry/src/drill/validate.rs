@@ -107,6 +107,13 @@ fn validate_scope(state: &CatalogState, scope: &pb::EndpointScope) -> ApiResult<
         }
         endpoints.retain(|it| read(it) == *name);
     }
+    // The effect for one service is sent only where that service is exported.
+    if let Ok(service) = ServiceName::parse(&scope.service) {
+        let is_reached = state.region() == Some(&region) || state.export_audience(&service).includes(&region);
+        let problem =
+            format!("{service} is not exported to {region}, which would not get the drill; run it in {region}");
+        require(is_reached, "evacuate.scope.service", problem)?;
+    }
     Ok(region)
 }
 

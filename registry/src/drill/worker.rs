@@ -9,7 +9,7 @@ use tracing::{debug, warn};
 use super::{
     commands::DrillCommands,
     control::log_verdict,
-    decide::{DrillAction, DrillInputs, DrillObservation, SETTLE_TIME, find_new_shift, next_action},
+    decide::{DrillAction, DrillInputs, DrillObservation, find_new_shift, has_settled, needs_checkpoint, next_action},
     report::{DrillEnding, FAILED, INCONCLUSIVE, SKIPPED, SUCCEEDED, StoredDrill},
 };
 use crate::{
@@ -134,7 +134,9 @@ impl DrillWorker<'_> {
                 drill.add_event(Timestamp(drill.run.started_at_ms).plus(shift), &text);
             }
             drill.run.measurements = Some(observed.measurements.clone());
-            drill.checkpoint.clone_from(&observed.checkpoint);
+            if let Some(checkpoint) = &observed.checkpoint {
+                drill.checkpoint.clone_from(checkpoint);
+            }
         }
         let command = match action {
             DrillAction::Start => {
@@ -189,11 +191,10 @@ impl DrillWorker<'_> {
             if drill.phase != DrillPhase::Preparing {
                 breach = monitor.poll(parts, &run).await.filter(|_| breach.is_none()).or(breach);
             }
-            let has_settled =
-                drill.phase == DrillPhase::Settling && now.since(Timestamp(run.ended_at_ms)) >= SETTLE_TIME;
-            let observed = DrillObservation {
+            let has_settled = has_settled(&drill, monitor.is_awaiting_peer(&run), now);
+            let mut observed = DrillObservation {
                 measurements: monitor.measurements(&run),
-                checkpoint: monitor.checkpoint(),
+                checkpoint: None,
                 breach: breach.clone(),
                 judged: has_settled.then(|| match (breach.clone(), monitor.verdict(&run)) {
                     (Some(verdict), _) => DrillEnding {
@@ -207,6 +208,7 @@ impl DrillWorker<'_> {
                     (None, (outcome, verdict)) => DrillEnding { outcome, verdict },
                 }),
             };
+            observed.checkpoint = needs_checkpoint(&drill, &observed, now).then(|| monitor.checkpoint());
             let live = observed.measurements.clone();
             parts.live_drills.lock().insert(self.id.clone(), live);
             sender.send_replace(Some(Arc::new(observed)));

@@ -14,7 +14,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     DrillMonitor,
-    tally::{REPORT_INTERVAL_MS, SILENCE_MS, p99_ms, sum_stats},
+    tally::{REPORT_INTERVAL_MS, SILENCE_MS, evacuation_scope, p99_ms, sum_stats},
 };
 
 /// Size limit for the encoded measurements, and for a checkpoint. Both are stored in the catalog.
@@ -83,12 +83,13 @@ impl DrillMonitor {
         let mut add = |text: String, is_decisive: bool| missing.push(MissingClients { text, is_decisive });
         for (name, region) in &self.tally.regions {
             let sources = || region.sources.values();
-            if is_silent(region.heard_at_ms) {
-                let spec = run.spec.as_ref().filter(|_| *name != run.origin);
-                let cut = spec.and_then(|spec| spec.cut_link.as_ref());
+            let spec = run.spec.as_ref().filter(|_| *name != run.origin);
+            let cut = spec.and_then(|spec| spec.cut_link.as_ref());
+            let is_cut = cut.is_some_and(|cut| cut.peer == *name);
+            if is_silent(region.heard_at_ms) || is_cut && run.ended_at_ms != 0 && self.is_awaiting_peer(run) {
                 let reason = if spec.is_some_and(|spec| spec.fault.is_some()) {
                     "peers take no part in a fault drill"
-                } else if cut.is_some_and(|cut| cut.peer == *name) {
+                } else if is_cut {
                     "the link was cut"
                 } else {
                     "its registry did not report, or is of an older release"
@@ -119,6 +120,13 @@ impl DrillMonitor {
                 );
             }
         }
+        if let Some(scope) = evacuation_scope(run).filter(|it| it.region != run.origin && it.service.is_empty()) {
+            let (region, origin) = (&scope.region, &run.origin);
+            let text = format!(
+                "the services that {region} does not share with {origin}; only a drill run in {region} proves it"
+            );
+            add(text, false);
+        }
         missing.sort_by_key(|missing| !missing.is_decisive);
         missing
     }
@@ -126,7 +134,12 @@ impl DrillMonitor {
     /// Each service with the reason that it counts against the drill, if any: those with one first, then the busiest.
     pub(super) fn rank_services(&self) -> Vec<(&String, String)> {
         let mut problems = find_unmoved(&self.tally.evacuation);
-        let unserved = find_unserved(self.guards(), &self.tally.baseline, &self.tally.whole);
+        let unserved = find_unserved(
+            self.guards(),
+            &self.tally.baseline,
+            &self.tally.whole,
+            &self.tally.latest,
+        );
         for breach in unserved.values().chain(&self.breach) {
             problems.insert(breach.service.clone(), breach.measured.clone());
         }
@@ -205,7 +218,7 @@ impl DrillMonitor {
     fn list_guard_states(&self, has_ended: bool) -> Vec<pb::DrillGuardStatus> {
         let (baseline, stats) = (&self.tally.baseline, &self.tally.whole);
         // The verdict counts a few misses that would not have ended the drill.
-        let unserved = has_ended.then(|| find_unserved(self.guards(), baseline, stats));
+        let unserved = has_ended.then(|| find_unserved(self.guards(), baseline, stats, &self.tally.latest));
         let describe = |guard: &DrillGuard| {
             let limit_ms = guard.promise.limit.map(|limit| limit.as_millis());
             let mut known = self.breach.iter().chain(unserved.iter().flat_map(BTreeMap::values));

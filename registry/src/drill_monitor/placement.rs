@@ -122,7 +122,7 @@ impl Placement {
                 stayed: self.in_region,
             };
         }
-        // The region's own load shrinks if the traffic leaves the region, but it includes clients without a proxy.
+        // The region's own load shrinks if the traffic leaves the region, but it includes clients that do not report.
         let total = self.expected.max(self.region_load);
         let (affected, margin) = match before.filter(|load| load.requests_per_second > 0.0) {
             Some(load) => {

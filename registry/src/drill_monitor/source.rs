@@ -27,6 +27,8 @@ pub(super) struct SourceCounters {
     pub(super) cursor: u64,
     /// When the last report arrived, since the start of the drill.
     pub(super) heard_at_ms: u64,
+    /// When the last report that followed a silence arrived.
+    pub(super) returned_at_ms: u64,
     pub(super) traffic: CalleeCounts,
     pub(super) waiting: CalleeCounts,
     pub(super) inbound: ZoneCounts,

@@ -6,10 +6,13 @@ use std::{
     time::Duration,
 };
 
-use mesh::traffic::{
-    RequestStats,
-    guard::{BASELINE_WINDOWS, DrillStats, RECENT_WINDOW, REQUESTS_MIN, StatsByService},
-    verdict::{EvacuationStep, TRANSITION},
+use mesh::{
+    route::what_if::list_pinned,
+    traffic::{
+        RequestStats,
+        guard::{BASELINE_WINDOWS, DrillStats, RECENT_WINDOW, REQUESTS_MIN, StatsByService},
+        verdict::{EvacuationStep, TRANSITION},
+    },
 };
 use proto::{
     admin::v1 as pb,
@@ -135,6 +138,12 @@ impl DrillTally {
         regions.flat_map(|(name, region)| region.sources.values().map(move |source| (name.as_str(), source)))
     }
 
+    /// Whether the origin called or served a service before the drill.
+    pub(super) fn was_called(&self, run: &pb::DrillRun, service: &str) -> bool {
+        let load = self.regions.get(&run.origin).and_then(|own| own.loads.get(service));
+        load.is_some_and(|it| it.requests_per_second > 0.0) || self.baseline.iter().any(|it| it.contains_key(service))
+    }
+
     /// Adds one round of answers, by region.
     pub(super) fn add_answers(&mut self, run: &pb::DrillRun, now_ms: u64, answers: &[(String, DrillTrafficAnswer)]) {
         self.now_ms = now_ms;
@@ -173,6 +182,10 @@ impl DrillTally {
         let previous_ms = source.heard_at_ms.max(now_ms.saturating_sub(report.age_ms));
         let was_restored = source.is_restored;
         let new = source.apply_report(report, now_ms);
+        let is_current = now_ms.saturating_sub(previous_ms) <= SILENCE_MS;
+        if !is_current {
+            source.returned_at_ms = now_ms;
+        }
         if !report.baseline.is_empty() {
             region.sum_shares(run);
         }
@@ -193,7 +206,7 @@ impl DrillTally {
                 self.leaked += count_crossed(name, &new.traffic, is_cut);
             }
         }
-        if now_ms.saturating_sub(previous_ms) <= SILENCE_MS {
+        if is_current {
             if let Some((_, _, counts)) = &mut self.step_counts {
                 merge_counts(counts, &new.traffic);
             }
@@ -237,7 +250,8 @@ impl DrillTally {
             if source.heard_at_ms + SILENCE_MS >= horizon_ms {
                 merge_counts(&mut totals, &source.waiting);
             }
-            if source.heard_at_ms == now_ms {
+            // If a source returned after the end, its last requests are unknown, and its gauge would look like a stall.
+            if source.heard_at_ms >= now_ms.min(horizon_ms) && source.returned_at_ms <= horizon_ms {
                 merge_counts(&mut latest, &source.waiting);
             }
             for (sum, window) in baseline.iter_mut().zip(&source.baseline) {
@@ -292,7 +306,9 @@ impl DrillTally {
 
     fn build_step(&self, run: &pb::DrillRun, step: usize, placed: &PlacementByService) -> EvacuationStep {
         let percent = step_percents(run)[step];
-        let services = placed.iter().filter_map(|(service, placement)| {
+        let pinned = BTreeSet::from_iter(list_pinned(run.prediction.as_ref()));
+        let movable = placed.iter().filter(|(service, _)| !pinned.contains(service.as_str()));
+        let services = movable.filter_map(|(service, placement)| {
             let scope = evacuation_scope(run)?;
             let before = self.regions.get(&scope.region).and_then(|it| it.loads.get(service));
             Some((service.clone(), placement.to_movement(scope, percent, before)))

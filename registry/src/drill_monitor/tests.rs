@@ -105,6 +105,12 @@ impl TestDrill {
         format!("{outcome} {}", verdict.cause).trim().to_owned()
     }
 
+    /// Replaces the evacuation.
+    fn with_spec(mut self, spec: &serde_json::Value) -> Self {
+        self.run.spec = Some(mesh::rules::drill::parse_drill_spec(spec).unwrap());
+        self
+    }
+
     fn count_requests(&self) -> u64 {
         count_total(&self.monitor.measurements(&self.run).outcomes.unwrap())
     }
@@ -240,4 +246,95 @@ fn new_leader_neither_loses_nor_doubles_the_counts_of_2000_services() {
         ("service-1999.shop", 1_950)
     );
     assert!(DrillMonitor::resume(&[]).is_none());
+}
+
+#[test]
+fn service_that_stays_by_policy_is_not_unmoved_and_proves_nothing() {
+    for (others, expected) in [(100, "SUCCEEDED"), (0, "INCONCLUSIVE no-traffic")] {
+        let mut drill = TestDrill::new(10, &[]);
+        drill.monitor.tally.scoped.insert("db.shop".to_owned());
+        let mut pinned = pb::ServicePrediction {
+            service: "db.shop".to_owned(),
+            problems: vec![pb::PredictedProblem::default()],
+            ..pb::ServicePrediction::default()
+        };
+        pinned.problems[0].cause = "residency".to_owned();
+        drill.run.prediction.get_or_insert_default().services.push(pinned);
+        let stayed = Traffic {
+            service: "db.shop".to_owned(),
+            ..build_traffic("eu", 100, 0)
+        };
+        for _ in 0..10 {
+            drill.poll_own(vec![stayed.clone(), build_traffic("us", others, 0)]);
+        }
+        assert_eq!(drill.end(), expected);
+        assert!(
+            drill
+                .monitor
+                .verdict(&drill.run)
+                .1
+                .text
+                .ends_with("stayed by policy: db.shop")
+        );
+    }
+}
+
+#[test]
+fn gateway_outage_counts_only_requests_that_enter_the_region() {
+    for (client, server, expected) in [("us", "eu", "SUCCEEDED"), ("eu", "us", "INCONCLUSIVE no-traffic")] {
+        let mut drill = TestDrill::new(1, &[]).with_spec(&serde_json::json!({"gateway": {"id": "gw-1"}}));
+        drill.poll(vec![(client, build_report(1, vec![build_traffic(server, 100, 0)]))]);
+        assert_eq!(drill.end(), expected);
+    }
+}
+
+#[test]
+fn data_cut_waits_for_the_counts_of_the_peer() {
+    for (failed, expected) in [(0, "SUCCEEDED"), (100, "FAILED not-served")] {
+        let mut drill = TestDrill::new(2, &[]).with_spec(&serde_json::json!({"cutLink": {"peer": "us", "data": true}}));
+        (drill.monitor.link.was_up_before, drill.monitor.link.went_down) = (true, true);
+        drill
+            .monitor
+            .tally
+            .regions
+            .entry("us".to_owned())
+            .or_default()
+            .is_relevant = true;
+        drill.poll(vec![("us", build_report(2, Vec::new()))]);
+        drill.poll_own(vec![build_traffic("eu", 100, 0)]);
+        assert!(drill.monitor.tally.was_called(&drill.run, PAY));
+        assert_eq!(drill.end(), "INCONCLUSIVE no-measurements");
+        assert!(drill.monitor.is_awaiting_peer(&drill.run));
+        drill.poll(vec![("us", build_report(2, vec![build_traffic("us", 100, failed)]))]);
+        assert!(!drill.monitor.is_awaiting_peer(&drill.run));
+        assert_eq!(drill.end(), expected);
+    }
+}
+
+#[test]
+fn drill_of_a_peer_region_lists_the_unshared_services_as_missing() {
+    let mut drill = TestDrill::new(1, &[]);
+    drill.run.origin = "us".to_owned();
+    drill.poll_own(vec![build_traffic("us", 100, 0)]);
+    assert_eq!(drill.end(), "SUCCEEDED");
+    assert!(drill.monitor.measurements(&drill.run).missing[0].contains("eu does not share with us"));
+}
+
+#[test]
+fn stored_checkpoint_stays_readable() {
+    let fields: [&[u8]; 6] = [
+        b"\x08\xe8\x07",
+        b"\x12\x0b\x0a\x02eu\x12\x05\x10\xe8\x07\x20\x01",
+        b"\x1a\x12\x0a\x10\x0a\x03a.b\x12\x09\x09\0\0\0\0\0\0\xf0\x3f",
+        b"\x28\xf4\x03",
+        b"\x30\x03",
+        b"\x3a\x04\x08\x01\x10\x01",
+    ];
+    let DrillMonitor { tally, link, .. } = DrillMonitor::resume(&fields.concat()).unwrap();
+    assert_eq!((tally.now_ms, tally.shift_ms, tally.leaked), (1_000, Some(500), 3));
+    let region = &tally.regions["eu"];
+    assert_eq!((region.heard_at_ms, region.is_relevant), (Some(1_000), true));
+    let movement = tally.steps[0]["a.b"].to_movement(&pb::EndpointScope::default(), 100, None);
+    assert_eq!(movement.total.to_string(), "1");
+    assert!(link.was_up_before && link.went_down && !link.came_back);
 }

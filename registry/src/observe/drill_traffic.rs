@@ -23,7 +23,7 @@ use crate::catalog::{CatalogState, WorkloadLease};
 /// Maximum rows in each table of a drill: 2,000 services in four regions or zones.
 pub(crate) const ROWS_MAX: usize = 8_192;
 /// Maximum pairs of a proxy and a callee with waiting requests.
-const GAUGES_MAX: usize = 4 * ROWS_MAX;
+const GAUGES_MAX: usize = 32_768;
 /// Maximum drills of one region. Finished ones are evicted first.
 const DRILLS_PER_ORIGIN_MAX: usize = 8;
 /// How long a finished drill is kept: for its last reports, and to keep it out of the next drill's baseline.
@@ -39,7 +39,7 @@ const GAUGE_TTL: Duration = Duration::from_secs(4);
 
 /// Requests by service and serving region. The version is empty.
 pub(crate) type CalleeCounts = BTreeMap<TrafficCallee, RequestStats>;
-/// Inbound requests and injected faults, by service, cluster and zone.
+/// Inbound requests of mesh callers and injected faults, by service, cluster and zone.
 pub(crate) type ZoneCounts = BTreeMap<(String, String, String), (u64, u64)>;
 
 pub(crate) fn encode_callee_counts(counts: &CalleeCounts) -> Vec<pb::Traffic> {
@@ -101,8 +101,9 @@ impl DrillTrafficStore {
         self.0.lock().refreshed_at.is_none_or(|at| now >= at + REFRESH_INTERVAL)
     }
 
-    /// Starts counting for new drills, and forgets those that ended long ago. `active` lists origins and ids.
-    pub(crate) fn refresh(&self, active: Vec<(RegionId, String)>, now: Instant) {
+    /// Starts counting for new drills, and forgets those that ended long ago. `active` lists origins and ids. Returns
+    /// the number of drills that found no room.
+    pub(crate) fn refresh(&self, active: Vec<(RegionId, String)>, now: Instant) -> u64 {
         let mut known = self.0.lock();
         known.refreshed_at = Some(now);
         let records = &mut known.records;
@@ -112,6 +113,7 @@ impl DrillTrafficStore {
             }
         }
         records.retain(|_, record| now < record.active_at + RETENTION);
+        let mut dropped = 0;
         for key in active {
             if records.contains_key(&key) {
                 continue;
@@ -121,12 +123,14 @@ impl DrillTrafficStore {
                 let finished = siblings().filter(|(_, record)| record.active_at < now);
                 let oldest = finished.min_by_key(|(_, record)| record.active_at);
                 let Some(oldest) = oldest.map(|(key, _)| key.clone()) else {
+                    dropped += 1;
                     continue;
                 };
                 records.remove(&oldest);
             }
             records.insert(key, DrillCounters::new(now));
         }
+        dropped
     }
 
     /// Takes the baseline of new drills, once the proxies have reported what came before, and at the latest before
@@ -262,7 +266,7 @@ impl DrillCounters {
                 continue;
             };
             for (requests, faults) in [total, self.unsent.inbound.entry(key).or_default()] {
-                *requests = requests.saturating_add(load.requests);
+                *requests = requests.saturating_add(load.requests.saturating_sub(load.plaintext_requests));
                 *faults = faults.saturating_add(load.faults_injected);
             }
         }
@@ -277,8 +281,9 @@ impl DrillCounters {
         self.waiting.retain(|_, (at, _)| self.active_at < *at + GAUGE_TTL);
         let mut waiting = CalleeCounts::new();
         for ((_, callee), (_, gauge)) in &self.waiting {
-            if let Some(sum) = find_or_add_row(&mut waiting, callee.clone()) {
-                sum.waiting.merge(gauge);
+            match find_or_add_row(&mut waiting, callee.clone()) {
+                Some(sum) => sum.waiting.merge(gauge),
+                None => self.is_truncated = true,
             }
         }
         let baseline = self.baseline.as_ref().filter(|_| is_full || !self.is_baseline_sent);

@@ -68,10 +68,10 @@ impl Drop for LiveDisplay {
 
 fn list_figures(run: &pb::DrillRun, now_ms: i64) -> Vec<(&'static str, String)> {
     let left = match u64::try_from(run.ends_at_ms - now_ms) {
-        Ok(left) if run.ended_at_ms == 0 => format_millis(left.next_multiple_of(1_000)),
-        _ => "none; waiting for the last measurements".to_owned(),
+        Ok(left) if run.ended_at_ms == 0 => ("time left", format_millis(left.next_multiple_of(1_000))),
+        _ => ("ended;", "waiting for the last measurements".to_owned()),
     };
-    let mut figures = vec![("time left", left)];
+    let mut figures = vec![left];
     let Some(measured) = &run.measurements else {
         figures.push(("requests", "not measured yet".to_owned()));
         return figures;
@@ -124,5 +124,7 @@ mod tests {
             "missing the clients of ap",
         ];
         assert_eq!(lines, expected);
+        let (label, value) = list_figures(&run, run.ends_at_ms + 1).remove(0);
+        assert_eq!(format!("{label} {value}"), "ended; waiting for the last measurements");
     }
 }

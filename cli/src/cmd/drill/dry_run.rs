@@ -130,7 +130,11 @@ fn check_prediction(prediction: &pb::Prediction) -> CliResult {
 }
 
 fn list_stuck_services(prediction: &pb::Prediction) -> Vec<StuckService> {
-    let stuck = prediction.services.iter().filter_map(|one| {
+    let movable = prediction
+        .services
+        .iter()
+        .filter(|one| !mesh::route::what_if::is_pinned(one));
+    let stuck = movable.filter_map(|one| {
         // An unknown capacity is a risk, but no evidence that the service cannot move.
         let problems = one.problems.iter().filter(|problem| problem.cause != "unproven");
         let problem = join_items(problems.map(|problem| &problem.text), "; ");

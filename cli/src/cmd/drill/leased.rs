@@ -259,7 +259,9 @@ impl LeasedDrillJudge {
             guards: &self.guards,
             baseline: &self.baseline,
             stats: &collect_stats(&self.spec, whole),
+            latest: &DrillStats::default(),
             effect: EffectEvidence::Evacuation(vec![step]),
+            pinned: &[],
             unmeasured: whole
                 .unanswered
                 .first()

@@ -3,9 +3,10 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use mesh::{
+    route::what_if::list_pinned,
     rules::drill::describe_drill,
     runtime::clock,
-    traffic::{FailureClass, count_failed, count_total},
+    traffic::{FailureClass, count_failed, count_total, verdict::describe_pinned},
 };
 use proto::admin::v1 as pb;
 
@@ -99,6 +100,10 @@ pub(super) fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
             ("p99", format_latency_ms(measured.p99_ms)),
             ("served by", describe_regions(measured)),
         ]);
+    }
+    let pinned = list_pinned(run.prediction.as_ref());
+    if !pinned.is_empty() {
+        facts.push(("stayed", format!("by policy: {}", describe_pinned(&pinned))));
     }
     facts.retain(|(_, value)| !value.is_empty());
     facts

@@ -110,13 +110,20 @@ async fn invalid_drill_is_refused() {
 }
 
 #[tokio::test]
-async fn drill_waits_for_an_upgraded_registry_and_ends_when_deleted() {
+async fn drill_is_refused_until_the_registry_is_upgraded() {
     let registry = FakeDrillRegistry::default();
     registry.is_outdated.set(true);
     let story = async |server: &MockApiServer| {
-        assert!(wait_for_phase(server, "Pending").await.to_string().contains("upgraded"));
-        registry.is_outdated.set(false);
-        assert!(!wait_for_phase(server, "Running").await.to_string().contains("upgraded"));
+        assert!(wait_for_phase(server, "Refused").await.to_string().contains("upgraded"));
+    };
+    registry.run_controller(json!({"spec": {"region": "eu"}}), story).await;
+}
+
+#[tokio::test]
+async fn drill_ends_when_deleted() {
+    let registry = FakeDrillRegistry::default();
+    let story = async |server: &MockApiServer| {
+        wait_for_phase(server, "Running").await;
         server.delete(GROUP, "drills", "", "friday");
         let ended = async {
             while !registry.is_ended.get() {

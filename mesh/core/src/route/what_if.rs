@@ -14,7 +14,7 @@ mod spillover;
 #[cfg(test)]
 mod tests;
 
-use proto::admin::v1::{EndpointScope, PredictedProblem, WhatIfRequest};
+use proto::admin::v1::{EndpointScope, PredictedProblem, Prediction, ServicePrediction, WhatIfRequest};
 
 pub use self::{
     access::{AccessCheck, add_denials, evaluate_access},
@@ -37,6 +37,9 @@ pub const PROBLEM_CAUSES: [&str; 9] = [
     "partial",
     "unproven",
 ];
+
+/// Starts the text of a problem that exists without the scenario.
+const EXISTING_PREFIX: &str = "already the case: ";
 
 /// Smaller shares and rates are rounding errors.
 const TOLERANCE: f64 = 1e-6;
@@ -82,6 +85,21 @@ pub fn describe_scope(scope: &EndpointScope) -> String {
         "" => text,
         service => format!("{service} in {text}"),
     }
+}
+
+/// Whether a FailoverPolicy keeps the service on the endpoints that a drill evacuates, for all clients that cannot move.
+#[must_use]
+pub fn is_pinned(service: &ServicePrediction) -> bool {
+    let is_policy = |it: &PredictedProblem| it.cause == "residency" && !it.text.starts_with(EXISTING_PREFIX);
+    let is_stuck = |it: &PredictedProblem| it.blocks && it.cause != "overloaded";
+    service.problems.iter().any(is_policy) && !service.problems.iter().any(is_stuck)
+}
+
+/// The names of the services for which [`is_pinned`] holds.
+#[must_use]
+pub fn list_pinned(prediction: Option<&Prediction>) -> Vec<&str> {
+    let services = prediction.into_iter().flat_map(|prediction| &prediction.services);
+    services.filter(|it| is_pinned(it)).map(|it| &*it.service).collect()
 }
 
 fn build_problem(cause: &str, region: &str, text: String, blocks: bool) -> PredictedProblem {

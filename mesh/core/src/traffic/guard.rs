@@ -79,7 +79,7 @@ pub enum GuardWindow {
     Whole,
     /// The last [`RECENT_WINDOW`]. It is evaluated many times, so only a clear violation counts.
     Recent,
-    /// The finished drill. Every miss counts.
+    /// The finished drill. A few misses count if they are most of the requests, and so do a few in the baseline.
     Final,
 }
 
@@ -91,7 +91,7 @@ pub struct DrillStats {
     /// region would hide failures elsewhere.
     outside: StatsByService,
     evacuated: Option<String>,
-    /// A service that no guard applies to, because the drill makes it fail.
+    /// The target of a fault. It cannot end the drill, and is judged by [`DrillGuard::check_fault_target`].
     exempt: Option<String>,
 }
 
@@ -210,7 +210,7 @@ impl DrillGuard {
     pub fn already_violating<'a>(&'a self, before: &'a [StatsByService]) -> impl Iterator<Item = &'a str> {
         let services = before.iter().flat_map(|span| self.guarded_services(span));
         let services = services.map(|(service, _)| service.as_str());
-        services.filter(|service| self.baseline_miss_ratio(service, before).is_some())
+        services.filter(|service| self.baseline_miss_ratio(service, before, None).is_some())
     }
 
     /// One breach for each service that violates this guard.
@@ -226,22 +226,26 @@ impl DrillGuard {
             let breach = self.check_service(service, before, counts, window);
             let breach = breach.or_else(|| self.check_stall(service, before, counts, window));
             let mut breach = breach.or_else(|| {
-                // The part outside may be a handful of requests, of which one failure proves nothing.
-                let window = match window {
-                    GuardWindow::Final => GuardWindow::Whole,
-                    other => other,
-                };
                 let (evacuated, counts) = (stats.evacuated.as_ref()?, stats.outside.get(service)?);
+                // The part outside may be a handful of requests, of which one failure proves nothing.
+                let counts = Some(counts).filter(|it| it.slo_misses(self.promise.limit) >= MISSED_MIN)?;
                 let mut breach = self.check_service(service, before, counts, window)?;
                 breach.measured.insert_str(0, &format!("outside {evacuated}, "));
                 Some(breach)
             })?;
             if window == GuardWindow::Recent {
-                let prefix = format!("in the last {} s, ", RECENT_WINDOW.as_secs());
-                breach.measured.insert_str(0, &prefix);
+                breach.measured = describe_recent(&breach.measured);
             }
             Some(breach)
         })
+    }
+
+    /// Checks the last requests to the target of a fault. Its baseline is no excuse, and every miss counts.
+    pub(super) fn check_fault_target(&self, latest: &DrillStats) -> Option<GuardBreach> {
+        let mut services = self.guarded_services(&latest.all);
+        let (service, counts) = services.find(|(service, _)| !latest.is_guarded(service))?;
+        let measured = self.describe_violation(counts, self.promise.part)?;
+        Some(self.build_breach(service, describe_recent(&measured)))
     }
 
     /// Describes the service with the highest miss rate, or returns `None` if no guarded service had requests.
@@ -270,11 +274,19 @@ impl DrillGuard {
     }
 
     /// The service's worst ratio of failed or slow requests before the failover drill, if that violated the SLO guard.
-    fn baseline_miss_ratio(&self, service: &str, before: &[StatsByService]) -> Option<f64> {
+    /// A baseline with only a few misses counts if the requests of the finished drill are given.
+    fn baseline_miss_ratio(&self, service: &str, before: &[StatsByService], finished: Option<u64>) -> Option<f64> {
         let limit = self.promise.limit;
-        let spans = before.iter().filter_map(|span| span.get(service));
-        let spans = spans.filter(|counts| counts.slo_misses(limit) >= MISSED_MIN);
-        let parts = spans.map(|counts| counts.slo_misses(limit) as f64 / counts.slo_total(limit) as f64);
+        let parts = before.iter().filter_map(|span| {
+            let counts = span.get(service)?;
+            let sample_min = match counts.slo_misses(limit) {
+                0 => return None,
+                // One failed request must not excuse a drill with far more requests.
+                1..MISSED_MIN => (finished? / 10).min(REQUESTS_MIN),
+                _ => 0,
+            };
+            Some(counts.slo_misses(limit) as f64 / counts.slo_total(limit).max(sample_min) as f64)
+        });
         parts.reduce(f64::max).filter(|part| *part > 1.0 - self.promise.part)
     }
 
@@ -305,29 +317,37 @@ impl DrillGuard {
         window: GuardWindow,
     ) -> Option<GuardBreach> {
         let SloTarget { part, limit } = self.promise;
-        let misses = counts.slo_misses(limit);
-        if misses < if window == GuardWindow::Final { 1 } else { MISSED_MIN } {
+        let (misses, total) = (counts.slo_misses(limit), counts.slo_total(limit));
+        let is_final = window == GuardWindow::Final;
+        if misses < MISSED_MIN && !(is_final && misses * 2 > total) {
             return None;
         }
-        let missed = self.baseline_miss_ratio(service, before);
+        let missed = self.baseline_miss_ratio(service, before, is_final.then_some(total));
         let part = missed.map_or(part, |missed| {
             (1.0 - missed * DEGRADATION_FACTOR).max((1.0 - missed) / DEGRADATION_FACTOR)
         });
-        if window == GuardWindow::Recent && !is_clear_violation(misses, counts.slo_total(limit), 1.0 - part) {
+        if window == GuardWindow::Recent && !is_clear_violation(misses, total, 1.0 - part) {
             return None;
         }
+        let mut measured = self.describe_violation(counts, part)?;
+        if let Some(missed) = missed {
+            measured += &format!(", because {:.1} % failed before the drill", missed * 100.0);
+        }
+        Some(self.build_breach(service, measured))
+    }
+
+    /// Describes the misses, if less than `part` of the requests met this guard.
+    fn describe_violation(&self, counts: &RequestStats, part: f64) -> Option<String> {
+        let limit = self.promise.limit;
         let objectives = RolloutObjectives {
             success: if limit.is_none() { part } else { 0.0 },
             latency: limit.map(|limit| LatencyObjective { part, limit }),
             requests_min: REQUESTS_MIN,
         };
-        let ObjectiveResult::Breached(mut measured) = objectives.evaluate(counts) else {
-            return None;
-        };
-        if let Some(missed) = missed {
-            measured += &format!(", because {:.1} % failed before the drill", missed * 100.0);
+        match objectives.evaluate(counts) {
+            ObjectiveResult::Breached(measured) => Some(measured),
+            _ => None,
         }
-        Some(self.build_breach(service, measured))
     }
 
     fn build_breach(&self, service: &str, measured: String) -> GuardBreach {
@@ -340,6 +360,10 @@ impl DrillGuard {
     }
 }
 
+fn describe_recent(measured: &str) -> String {
+    format!("in the last {} s, {measured}", RECENT_WINDOW.as_secs())
+}
+
 /// Whether `misses` exceed twice the `allowed` rate by three standard deviations.
 fn is_clear_violation(misses: u64, total: u64, allowed: f64) -> bool {
     let rate = (allowed * DEGRADATION_FACTOR).min(f64::midpoint(allowed, 1.0));
@@ -349,116 +373,4 @@ fn is_clear_violation(misses: u64, total: u64, allowed: f64) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::traffic::bucket_index;
-
-    /// 1,000 requests to `pay.shop`, plus a million good ones to another service.
-    fn sample_stats(failed: u32, slow: u32) -> StatsByService {
-        let (mut pay, mut cart) = (RequestStats::default(), RequestStats::default());
-        pay.times.add_to_bucket(bucket_index(1_000), 1_000 - slow);
-        pay.times.add_to_bucket(bucket_index(900_000), slow);
-        pay.failed.insert("503".into(), failed);
-        cart.times.add_to_bucket(bucket_index(1_000), 1_000_000);
-        [("pay.shop".to_owned(), pay), ("cart.shop".to_owned(), cart)].into()
-    }
-
-    fn evaluate_guards(guards: &[DrillGuard], before: &[StatsByService], all: &StatsByService) -> Option<GuardBreach> {
-        let stats = DrillStats {
-            all: all.clone(),
-            ..DrillStats::default()
-        };
-        find_breach_in(guards, before, &stats, GuardWindow::Whole)
-    }
-
-    #[test]
-    fn recent_window_needs_a_clear_violation() {
-        for (part, failed, ends) in [
-            (0.99, 25, false),
-            (0.99, 40, true),
-            (0.9999, 12, false),
-            (0.5, 1_000, true),
-        ] {
-            let stats = DrillStats {
-                all: sample_stats(failed, 0),
-                ..DrillStats::default()
-            };
-            let breach = find_breach_in(&[build_guard(None, part, None)], &[], &stats, GuardWindow::Recent);
-            assert_eq!(breach.is_some(), ends, "{failed} failed, {part} required");
-        }
-    }
-
-    #[test]
-    fn one_hanging_request_breaches_only_if_it_stalls_a_busy_service() {
-        let mut hanging = RequestStats::default();
-        hanging.waiting.ages.record(Duration::from_secs(2));
-        hanging.waiting.overdue = 1;
-        let mut stats = DrillStats::default();
-        stats.add("pay.shop", "us", &hanging);
-        let (guards, busy) = ([build_guard(None, 0.99, None)], [sample_stats(0, 0)]);
-        assert!(find_breach_in(&guards, &busy, &stats, GuardWindow::Recent).is_some());
-        assert_eq!(find_breach_in(&guards, &[], &stats, GuardWindow::Recent), None);
-        stats.add("pay.shop", "us", &busy[0]["pay.shop"]);
-        assert_eq!(find_breach_in(&guards, &busy, &stats, GuardWindow::Recent), None);
-    }
-
-    fn build_guard(service: Option<&str>, part: f64, limit_ms: Option<u64>) -> DrillGuard {
-        let limit = limit_ms.map(Duration::from_millis);
-        DrillGuard {
-            name: "guard".to_owned(),
-            service: service.map(str::to_owned),
-            promise: SloTarget { part, limit },
-        }
-    }
-
-    #[test]
-    fn slo_guard_is_evaluated_per_service() {
-        for (guard, failed, slow, ends) in [
-            (build_guard(None, 0.99, None), 10, 500, false),
-            (build_guard(None, 0.99, None), 11, 0, true),
-            (build_guard(None, 0.99, Some(300)), 1_000, 10, false),
-            (build_guard(None, 0.99, Some(300)), 0, 11, true),
-            (build_guard(Some("cart.shop"), 0.99, None), 500, 0, false),
-            (build_guard(Some("pay.shop"), 0.9999, None), 4, 0, false),
-            (build_guard(Some("pay.shop"), 0.9999, None), 5, 0, true),
-        ] {
-            let case = format!("{guard:?}, {failed} failed, {slow} slow");
-            assert_eq!(
-                evaluate_guards(&[guard], &[], &sample_stats(failed, slow)).is_some(),
-                ends,
-                "{case}"
-            );
-        }
-    }
-
-    #[test]
-    fn already_failing_service_breaches_only_when_much_worse() {
-        let guards = [build_guard(None, 0.99, None)];
-        for (before, since, ends) in [
-            ([50, 50], 90, false),
-            ([50, 50], 110, true),
-            ([150, 1_000], 1_000, false),
-            ([600, 600], 1_000, true),
-            ([9, 9], 11, true),
-        ] {
-            let breach = evaluate_guards(
-                &guards,
-                &before.map(|failed| sample_stats(failed, 0)),
-                &sample_stats(since, 0),
-            );
-            assert_eq!(breach.is_some(), ends, "{before:?}, then {since}");
-        }
-        let mut once = RequestStats::default();
-        once.times.add_to_bucket(bucket_index(1_000), 1);
-        once.failed.insert("503".into(), 1);
-        let before = [[("pay.shop".to_owned(), once)].into()];
-        assert!(
-            evaluate_guards(&guards, &before, &sample_stats(20, 0)).is_some(),
-            "a single failure does not relax the baseline"
-        );
-        assert_eq!(
-            guards[0].already_violating(&[sample_stats(50, 0)]).collect::<Vec<_>>(),
-            ["pay.shop"]
-        );
-    }
-}
+mod tests;

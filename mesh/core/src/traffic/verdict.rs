@@ -3,7 +3,7 @@
 
 mod movement;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use proto::admin::v1 as pb;
 
@@ -21,8 +21,8 @@ pub const INCONCLUSIVE: &str = "INCONCLUSIVE";
 
 /// The success rate that a service needs unless one of its guards allows less.
 const SUCCESS_PERCENT_DEFAULT: f64 = 99.0;
-/// The share of a faulty service's requests that must escape the fault. Proxies keep probing its endpoints.
-const RECOVERED_SHARE: f64 = 0.95;
+/// Maximum services that a verdict names as kept by policy.
+const NAMED_MAX: usize = 3;
 
 /// What was measured during a drill.
 #[derive(Clone, Debug)]
@@ -31,7 +31,11 @@ pub struct DrillEvidence<'a> {
     pub baseline: &'a [StatsByService],
     /// Includes the requests that were waiting at the end.
     pub stats: &'a DrillStats,
+    /// The last seconds of `stats`. A few clients that hang are lost among the requests of the whole drill.
+    pub latest: &'a DrillStats,
     pub effect: EffectEvidence,
+    /// The services that a FailoverPolicy keeps on the evacuated endpoints. They are not in `effect`.
+    pub pinned: &'a [&'a str],
     /// Clients that the drill may have affected, but that were not measured.
     pub unmeasured: Option<String>,
 }
@@ -41,7 +45,7 @@ pub struct DrillEvidence<'a> {
 pub enum EffectEvidence {
     Evacuation(Vec<EvacuationStep>),
     GatewayOutage {
-        /// Successful requests from or to this region that crossed a region boundary.
+        /// Successful requests that entered this region from another. Those that leave it use the peer's gateways.
         crossed: u64,
     },
     LinkCut {
@@ -53,10 +57,7 @@ pub enum EffectEvidence {
     },
     Fault {
         service: String,
-        delay: Duration,
         injected: u64,
-        /// The service's requests in the last seconds of the drill.
-        at_end: RequestStats,
     },
 }
 
@@ -75,7 +76,24 @@ fn build_judgment(outcome: &'static str, cause: &str, text: String) -> DrillJudg
 /// Judges a finished drill. A measured failure outranks missing measurements.
 #[must_use]
 pub fn judge_drill(evidence: &DrillEvidence<'_>) -> DrillJudgment {
-    let unserved = find_unserved(evidence.guards, evidence.baseline, evidence.stats);
+    let (outcome, mut verdict) = judge_evidence(evidence);
+    if !evidence.pinned.is_empty() {
+        verdict.text += &format!("; stayed by policy: {}", describe_pinned(evidence.pinned));
+    }
+    (outcome, verdict)
+}
+
+/// Names the first few of the services that a FailoverPolicy keeps in place.
+#[must_use]
+pub fn describe_pinned(services: &[&str]) -> String {
+    match services.split_at_checked(NAMED_MAX) {
+        Some((named, rest)) if !rest.is_empty() => format!("{} and {} more", named.join(", "), rest.len()),
+        _ => services.join(", "),
+    }
+}
+
+fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
+    let unserved = find_unserved(evidence.guards, evidence.baseline, evidence.stats, evidence.latest);
     let failures = |service: &str| evidence.stats.all.get(service).map(|counts| counts.slo_misses(None));
     if let Some(worst) = unserved.values().max_by_key(|breach| failures(&breach.service)) {
         let mut verdict = worst.to_verdict("not-served");
@@ -90,12 +108,7 @@ pub fn judge_drill(evidence: &DrillEvidence<'_>) -> DrillJudgment {
         EffectEvidence::Evacuation(steps) => judge_evacuation(steps, stats),
         EffectEvidence::GatewayOutage { crossed } => judge_gateway_outage(*crossed, stats),
         EffectEvidence::LinkCut { peer, was_cut, leaked } => judge_link_cut(peer, *was_cut, *leaked, stats),
-        EffectEvidence::Fault {
-            service,
-            delay,
-            injected,
-            at_end,
-        } => judge_fault(service, *injected, has_recovered(at_end, *delay), stats),
+        EffectEvidence::Fault { service, injected } => judge_fault(service, *injected, stats, &evidence.latest.all),
     };
     match &evidence.unmeasured {
         Some(unmeasured) if judgment.0 != FAILED => {
@@ -111,7 +124,13 @@ pub fn find_unserved(
     guards: &[DrillGuard],
     baseline: &[StatsByService],
     stats: &DrillStats,
+    latest: &DrillStats,
 ) -> BTreeMap<String, GuardBreach> {
+    let find_breaches = |guard: &DrillGuard, window| -> Vec<GuardBreach> {
+        let whole = guard.find_breaches(baseline, stats, window);
+        let at_end = guard.find_breaches(baseline, latest, GuardWindow::Recent);
+        whole.chain(at_end).chain(guard.check_fault_target(latest)).collect()
+    };
     let default = DrillGuard::for_all_services(String::new(), SUCCESS_PERCENT_DEFAULT, None);
     let is_lenient = |guard: &DrillGuard| guard.promise.limit.is_none() && guard.promise.part <= default.promise.part;
     let mut unserved = BTreeMap::new();
@@ -121,11 +140,11 @@ pub fn find_unserved(
             true => GuardWindow::Final,
             false => GuardWindow::Whole,
         };
-        for breach in guard.find_breaches(baseline, stats, window) {
+        for breach in find_breaches(guard, window) {
             unserved.entry(breach.service.clone()).or_insert(breach);
         }
     }
-    for breach in default.find_breaches(baseline, stats, GuardWindow::Final) {
+    for breach in find_breaches(&default, GuardWindow::Final) {
         let applies = |guard: &DrillGuard| guard.service.as_ref().is_none_or(|service| *service == breach.service);
         if !guards.iter().any(|guard| is_lenient(guard) && applies(guard)) {
             unserved.entry(breach.service.clone()).or_insert(breach);
@@ -160,7 +179,10 @@ fn build_too_few(requests: u64, what: &str) -> DrillJudgment {
 fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJudgment {
     let unmoved = find_unmoved(steps);
     if let Some((service, evidence)) = unmoved.first_key_value() {
-        let text = format!("{service} {evidence}{}", describe_others(unmoved.len()));
+        let text = format!(
+            "{service} {evidence}{}; if it must stay, a FailoverPolicy can declare it local",
+            describe_others(unmoved.len())
+        );
         let (outcome, mut verdict) = build_judgment(FAILED, "not-moved", text);
         verdict.service.clone_from(service);
         return (outcome, verdict);
@@ -200,10 +222,10 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
 
 fn judge_gateway_outage(crossed: u64, stats: &StatsByService) -> DrillJudgment {
     if crossed < REQUESTS_MIN {
-        return build_too_few(crossed, "requests crossed regions");
+        return build_too_few(crossed, "requests came from other regions");
     }
     let requests = describe_requests(stats.values());
-    let text = format!("{crossed} requests crossed regions without the gateway, and {requests}");
+    let text = format!("{crossed} requests came from other regions without the gateway, and {requests}");
     build_judgment(SUCCEEDED, "", text)
 }
 
@@ -224,41 +246,31 @@ fn judge_link_cut(peer: &str, was_cut: bool, leaked: u64, stats: &StatsByService
     build_judgment(SUCCEEDED, "", text)
 }
 
-/// Whether nearly all of a faulty service's last requests were neither failed nor delayed.
-fn has_recovered(at_end: &RequestStats, delay: Duration) -> bool {
-    // Just below the delay, because the histogram bucket that contains a limit does not count as slower.
-    let slow = (!delay.is_zero()).then(|| at_end.slo_misses(Some(delay.mul_f64(0.9))));
-    let (misses, total) = (at_end.slo_misses(None).max(slow.unwrap_or(0)), at_end.slo_total(None));
-    total >= MISSED_MIN && misses as f64 <= (1.0 - RECOVERED_SHARE) * total as f64
-}
-
-fn judge_fault(target: &str, injected: u64, has_recovered: bool, stats: &StatsByService) -> DrillJudgment {
+/// Requires that [`find_unserved`] found nothing.
+fn judge_fault(target: &str, injected: u64, stats: &StatsByService, latest: &StatsByService) -> DrillJudgment {
     if injected == 0 {
         let text =
             format!("no fault was injected: {target} got no requests in this region, or its proxies are too old");
         return build_judgment(INCONCLUSIVE, "no-effect", text);
     }
-    let others = || stats.iter().filter(|(service, _)| *service != target).map(|(_, it)| it);
-    let others_served: u64 = others().map(count_succeeded).sum();
-    let requests = others_served + stats.get(target).map_or(0, |counts| counts.slo_total(None));
+    let requests = stats.get(target).map_or(0, |counts| counts.slo_total(None));
     if requests < REQUESTS_MIN {
-        return build_too_few(requests, "requests were measured");
+        return build_too_few(requests, &format!("requests to {target} were measured"));
     }
-    let fared = format!(
-        "{injected} faults were injected into {target}; for its clients {}, and at the end they were {}",
-        describe_requests(stats.get(target).into_iter()),
-        if has_recovered { "served" } else { "still affected" }
+    if latest.get(target).map_or(0, count_succeeded) < MISSED_MIN {
+        let text =
+            format!("too few requests to tell whether {target} was served at the end; repeat the drill under load");
+        return build_judgment(INCONCLUSIVE, "no-traffic", text);
+    }
+    let mut text = format!(
+        "{injected} faults were injected into {target}; for its clients {}, and at the end they were served",
+        describe_requests(stats.get(target).into_iter())
     );
-    if others_served > 0 {
-        let text = format!("{fared}; for other services {}", describe_requests(others()));
-        return build_judgment(SUCCEEDED, "", text);
+    if stats.len() > 1 {
+        let others = stats.iter().filter(|(service, _)| *service != target).map(|(_, it)| it);
+        text += &format!("; for other services {}", describe_requests(others));
     }
-    if has_recovered {
-        return build_judgment(SUCCEEDED, "", fared);
-    }
-    let (outcome, mut verdict) = build_judgment(FAILED, "not-served", fared);
-    target.clone_into(&mut verdict.service);
-    (outcome, verdict)
+    build_judgment(SUCCEEDED, "", text)
 }
 
 #[cfg(test)]

@@ -158,3 +158,22 @@ fn baseline_leaves_out_an_earlier_drill() {
     node.refresh(23_000, &["d3"]);
     assert_eq!(take(24_000), [20, 10]);
 }
+
+#[test]
+fn drills_beyond_the_limit_are_counted() {
+    let active = (0..DRILLS_PER_ORIGIN_MAX + 2).map(|number| (parse_region("us"), format!("d{number}")));
+    assert_eq!(DrillTrafficStore::default().refresh(active.collect(), clock::now()), 2);
+}
+
+#[test]
+fn plaintext_requests_are_not_counted_for_a_zone() {
+    let (node, mut heartbeat) = (TestNode::with_drill(), build_heartbeat(&["d1"], 0, 0));
+    heartbeat.load.push(pb::InboundLoad {
+        service: "pay.shop".to_owned(),
+        requests: 30,
+        plaintext_requests: 28,
+        ..pb::InboundLoad::default()
+    });
+    node.record(1_000, &heartbeat);
+    assert_eq!(node.report("eu", "d1", None).inbound[0].requests, 2);
+}

@@ -8,7 +8,7 @@ use proto::{
 };
 
 use super::{
-    Scenario, TOLERANCE, add_problem, build_problem,
+    EXISTING_PREFIX, Scenario, TOLERANCE, add_problem, build_problem,
     spillover::{Distribution, distribute_load},
 };
 use crate::model::RegionId;
@@ -58,7 +58,9 @@ pub fn combine_forecasts(
             0 => String::new(),
             count => format!(" and {count} more services"),
         };
-        let text = format!("some requests to {first}{more} come from clients that report no traffic");
+        let text = format!(
+            "some requests to {first}{more} come from clients that report no traffic, or are retries, rejected or only seconds old"
+        );
         prediction.missing.push(text);
     }
     prediction.services.sort_by(|one, other| {
@@ -123,7 +125,7 @@ impl<'a> ServiceForecasts<'a> {
             let excess = distribution.excess.get(region).copied().unwrap_or(0.0);
             if let Some(mut problem) = find_capacity_problem(region, capacity, rps, excess) {
                 if affected < TOLERANCE {
-                    problem.text = format!("already the case: {}", problem.text);
+                    problem.text = format!("{EXISTING_PREFIX}{}", problem.text);
                     problem.blocks = false;
                 }
                 // The scope's region never gets more than it has now, unless a part of it takes over.

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use proto::admin::v1::{EndpointScope, PredictedProblem};
 
 use super::{
-    ObservedFaults, Scenario, TOLERANCE, build_problem, describe_scope,
+    EXISTING_PREFIX, ObservedFaults, Scenario, TOLERANCE, build_problem, describe_scope,
     faults::{health_state, is_connection_fault},
 };
 use crate::{
     model::{CatalogUpdate, EndpointId, EndpointState, GatewayId, RegionId, ResourceKey, ServiceName, Timestamp},
     route::{
         CandidateRank, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate, RouteQuery,
-        RouteSource, build_plan, eject::FailureKind, policy::policy_for_port,
+        RouteSource, build_plan, eject::FailureKind, failover::FailoverPolicies, policy::policy_for_port,
     },
     rules::{LbAlgorithm, Spec},
     view::{ServiceEntry, View},
@@ -136,7 +136,7 @@ impl<'a> ScenarioPlanner<'a> {
             let in_region = |it: &RouteCandidate| it.endpoint.locality.region.as_str() == self.scenario.scope.region;
             let (of_scope, of_region) = (self.scope_share(&baseline), sum_shares(&baseline, in_region));
             placement.scope_fraction = (of_region > TOLERANCE).then(|| of_scope / of_region);
-            placement.problem = self.find_problem(of_scope, &during, &query.source.locality.region);
+            placement.problem = self.find_problem(name, of_scope, &during, &query.source.locality.region);
         }
         placement
     }
@@ -150,12 +150,20 @@ impl<'a> ScenarioPlanner<'a> {
     }
 
     /// `served` is the fraction of the client's requests that the scope serves without the scenario.
-    fn find_problem(&self, served: f64, during: &FailoverPlan, client: &RegionId) -> Option<PredictedProblem> {
+    fn find_problem(
+        &self,
+        name: &ServiceName,
+        served: f64,
+        during: &FailoverPlan,
+        client: &RegionId,
+    ) -> Option<PredictedProblem> {
         let has_survivor = during.candidates().any(|candidate| self.is_survivor(candidate));
         if !has_survivor {
-            let mut problem = self.explain_no_survivor(during, client);
+            let mut problem = self.explain_no_survivor(name, during, client);
+            // In a drill the endpoints keep serving, as the policy intends.
+            problem.blocks = problem.cause != "residency" || self.scenario.evacuated_percent.is_none();
             if served < TOLERANCE {
-                problem.text = format!("already the case: {}", problem.text);
+                problem.text = format!("{EXISTING_PREFIX}{}", problem.text);
                 problem.blocks = false;
             }
             return Some(problem);
@@ -181,21 +189,32 @@ impl<'a> ScenarioPlanner<'a> {
         ))
     }
 
-    fn explain_no_survivor(&self, plan: &FailoverPlan, client: &RegionId) -> PredictedProblem {
+    fn explain_no_survivor(&self, name: &ServiceName, plan: &FailoverPlan, client: &RegionId) -> PredictedProblem {
         let candidates = plan.candidates().map(|it| (&it.endpoint, &it.reason));
-        let mut all = candidates.chain(plan.excluded.iter().map(|it| (&it.endpoint, &it.reason)));
-        let other = all.find(|(it, _)| it.state == EndpointState::Ready && !self.scenario.contains(it));
+        let all = candidates.chain(plan.excluded.iter().map(|it| (&it.endpoint, &it.reason)));
+        let others = all.filter(|(it, _)| it.state == EndpointState::Ready && !self.scenario.contains(it));
+        // A policy is the cause only if it excludes all of them.
+        let other = others.min_by_key(|(_, reason)| matches!(reason, RankReason::RegionExcluded(..)));
         let Some((endpoint, reason)) = other else {
             let place = describe_scope(&EndpointScope {
                 service: String::new(),
                 ..self.scenario.scope.clone()
             });
-            let is_ready = |it: &RouteCandidate| it.endpoint.state == EndpointState::Ready;
-            let text = match plan.candidates().any(is_ready) {
-                true => format!("only {place} has ready endpoints"),
-                false => format!("the clients in {client} have no ready endpoint"),
+            let ready = plan.candidates().find(|it| it.endpoint.state == EndpointState::Ready);
+            let policies = FailoverPolicies::for_service(&self.during, name);
+            let (cause, text) = match ready.map(|it| policies.pinned_by(&it.endpoint.locality.region)) {
+                None => ("no-endpoint", format!("the clients in {client} have no ready endpoint")),
+                Some(Some(policy)) => (
+                    "residency",
+                    format!("{policy} excludes the other regions for the clients in {client}"),
+                ),
+                Some(None) if self.scenario.evacuated_percent.is_some() => (
+                    "no-endpoint",
+                    format!("only {place} has ready endpoints; if it must stay, a FailoverPolicy can declare it local"),
+                ),
+                Some(None) => ("no-endpoint", format!("only {place} has ready endpoints")),
             };
-            return build_problem("no-endpoint", client.as_str(), text, true);
+            return build_problem(cause, client.as_str(), text, true);
         };
         let region = &endpoint.locality.region;
         let (cause, region, text) = match reason {

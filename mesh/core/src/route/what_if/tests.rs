@@ -306,7 +306,7 @@ fn problems_say_why_no_endpoint_would_take_over() {
         (three().report("us", "us-a=diverted-stalled"), "eu", "ap 60"),
         (two().report("eu", "us-a=diverted-errors"), "eu", "us 60, failing! us"),
         (idle(roomy("eu-a")), "eu 100", "no-endpoint! eu"),
-        (idle(local_only()), "eu 100", "residency! eu"),
+        (idle(local_only()), "eu 100", "residency eu"),
         (idle(two().report("eu", "us")), "eu 100", "unreachable! us"),
         (
             idle(roomy("us-a")).with(|it| it.silent = Some("us")),
@@ -315,6 +315,35 @@ fn problems_say_why_no_endpoint_would_take_over() {
         ),
         (idle(two()), "eu 100", ""),
     ]);
+}
+
+#[test]
+fn service_that_a_policy_keeps_blocks_an_outage_but_no_drill() {
+    for policy in [json!({"localOnly": true}), json!({"allowedRegions": ["eu"]})] {
+        for endpoints in ["eu-a us-a", "eu-a"] {
+            let world = roomy(endpoints).policy(&policy);
+            assert_eq!(world.summarize("eu 100"), "eu 60, residency eu");
+            assert_eq!(world.summarize("eu"), "lost 60, residency! eu");
+            assert_eq!(list_pinned(Some(&world.predict("eu 100"))), ["pay.shop"]);
+        }
+    }
+    let undeployed = roomy("eu-a").policy(&json!({"allowedRegions": ["eu", "us"]}));
+    let service = undeployed.predict("eu 100").services.remove(0);
+    assert!(!is_pinned(&service) && service.problems[0].blocks);
+    assert!(
+        service.problems[0]
+            .text
+            .contains("a FailoverPolicy can declare it local")
+    );
+}
+
+#[test]
+fn steady_load_of_local_and_remote_clients_is_fully_reported() {
+    for inbound in [80.0, 100.0, 120.0] {
+        let world = two().with(|it| it.clients.push(("us", "eu", 40.0)));
+        let missing = world.measure("eu-a", inbound, inbound, 0.0).predict("eu 100").missing;
+        assert!(missing.is_empty(), "{missing:?}");
+    }
 }
 
 #[test]

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use super::*;
 use crate::traffic::{bucket_index, guard::build_flag_guards};
 
@@ -44,6 +46,10 @@ fn build_step(percent: u32, services: &[(&str, u32, u32)]) -> EvacuationStep {
 struct Case {
     spec: pb::DrillSpec,
     min_success: f64,
+    max_p99_ms: u64,
+    /// The last requests to `pay.shop`.
+    at_end: RequestStats,
+    pinned: &'static [&'static str],
     before: RequestStats,
     services: Vec<(&'static str, RequestStats)>,
     effect: EffectEvidence,
@@ -55,6 +61,9 @@ impl Case {
         Self {
             spec: pb::DrillSpec::default(),
             min_success: 0.0,
+            max_p99_ms: 0,
+            at_end: RequestStats::default(),
+            pinned: &[],
             before: RequestStats::default(),
             services: vec![(PAY, build_counts(600, 0, "500"))],
             effect: EffectEvidence::Evacuation(vec![build_step(100, &[(PAY, 600, 0)])]),
@@ -67,14 +76,19 @@ impl Case {
         for (service, counts) in &self.services {
             stats.add(service, "us", counts);
         }
+        let mut latest = DrillStats::for_drill(&self.spec);
+        latest.add(PAY, "us", &self.at_end);
         let flags = pb::DrillGuards {
             min_success: self.min_success,
+            max_p99_ms: self.max_p99_ms,
             ..pb::DrillGuards::default()
         };
         judge_drill(&DrillEvidence {
             guards: &build_flag_guards(&flags),
             baseline: &[[(PAY.to_owned(), self.before.clone())].into()],
             stats: &stats,
+            latest: &latest,
+            pinned: self.pinned,
             effect: self.effect.clone(),
             unmeasured: self.unmeasured.clone(),
         })
@@ -94,7 +108,8 @@ fn drill_fails_unless_its_requests_were_served() {
         ("all served", 0.0, 0, errors(0), PASSED),
         ("1 % failed", 0.0, 0, errors(6), PASSED),
         ("more failed", 0.0, 0, errors(7), NOT_SERVED),
-        ("a few of few failed", 0.0, 0, build_counts(30, 3, "500"), NOT_SERVED),
+        ("a few of few failed", 0.0, 0, build_counts(30, 3, "500"), PASSED),
+        ("most of few failed", 0.0, 0, build_counts(4, 3, "500"), NOT_SERVED),
         ("T1: all hang", 99.0, 0, build_hanging(0, 300), NOT_SERVED),
         ("T1 without guards", 0.0, 0, build_hanging(0, 2), NOT_SERVED),
         ("overdue at the end", 0.0, 0, build_hanging(600, 30), NOT_SERVED),
@@ -185,31 +200,73 @@ fn outage_of_a_gateway_or_link_must_take_effect() {
 }
 
 #[test]
-fn fault_must_be_contained_or_failed_over() {
+fn clients_that_hang_at_the_end_fail_a_drill_without_guards() {
+    let mut case = Case::new();
+    case.before = build_counts(600, 0, "500");
+    case.services = vec![(PAY, build_hanging(50_000, 8))];
+    case.at_end = build_hanging(0, 8);
+    case.expect("all hang", NOT_SERVED);
+    case.at_end = build_hanging(2_000, 8);
+    case.expect("the others are served", PASSED);
+}
+
+#[test]
+fn background_errors_do_not_fail_a_drill() {
+    let errors = |(requests, failed)| build_counts(requests, failed, "500");
+    for (what, before, during, expected) in [
+        ("one error", (60, 0), (60, 1), PASSED),
+        ("the rate of a baseline with few errors", (100, 2), (500, 12), PASSED),
+        ("far above that rate", (100, 2), (500, 40), NOT_SERVED),
+        ("a rare request that always fails", (3, 3), (15, 15), NO_TRAFFIC),
+        ("one earlier error is no excuse", (1, 1), (600, 300), NOT_SERVED),
+    ] {
+        let mut case = Case::new();
+        // With an evacuated region, the requests outside it are judged too.
+        case.spec
+            .evacuate
+            .get_or_insert_default()
+            .scope
+            .get_or_insert_default()
+            .region = "eu".to_owned();
+        (case.before, case.services) = (errors(before), vec![(PAY, errors(during))]);
+        case.expect(what, expected);
+    }
+}
+
+#[test]
+fn verdict_names_the_services_that_stayed_by_policy() {
+    let mut case = Case::new();
+    case.pinned = &["a.db", "b.db", "c.db", "d.db"];
+    case.expect("another service moved", PASSED);
+    assert!(
+        case.judge()
+            .1
+            .text
+            .ends_with("; stayed by policy: a.db, b.db, c.db and 1 more")
+    );
+}
+
+#[test]
+fn fault_succeeds_only_if_the_targets_clients_were_served_at_the_end() {
     let errors = |failed| build_counts(100, failed, "500");
     let mut delayed = RequestStats::default();
     delayed.times.add_to_bucket(bucket_index(500_100), 100);
-    for (what, injected, at_end, other, expected) in [
-        ("failover", 50, errors(0), None, PASSED),
-        ("contained", 50, errors(100), Some(errors(0)), PASSED),
-        ("spread", 50, errors(0), Some(errors(40)), NOT_SERVED),
-        ("still failing", 50, errors(100), None, NOT_SERVED),
-        ("still slow", 50, delayed, None, NOT_SERVED),
-        ("not injected", 0, errors(0), Some(errors(0)), NO_EFFECT),
+    for (what, injected, guards, at_end, other_failed, expected) in [
+        ("failover", 50, (0.0, 0), errors(0), 0, PASSED),
+        ("only others are served", 50, (0.0, 0), errors(100), 0, NOT_SERVED),
+        ("below the default", 50, (0.0, 0), errors(3), 0, NOT_SERVED),
+        ("within a lenient guard", 50, (90.0, 0), errors(3), 0, PASSED),
+        ("spread", 50, (0.0, 0), errors(0), 40, NOT_SERVED),
+        ("tolerated delay", 50, (0.0, 0), delayed.clone(), 0, PASSED),
+        ("delay beyond a guard", 50, (0.0, 300), delayed, 0, NOT_SERVED),
+        ("idle at the end", 50, (0.0, 0), RequestStats::default(), 0, NO_TRAFFIC),
+        ("not injected", 0, (0.0, 0), errors(0), 0, NO_EFFECT),
     ] {
-        let mut case = Case::new();
-        case.spec.fault = Some(pb::FaultInjection {
-            service: PAY.to_owned(),
-            ..pb::FaultInjection::default()
-        });
-        case.services = vec![(PAY, errors(50))];
-        case.services.extend(other.map(|counts| ("web.shop", counts)));
-        case.effect = EffectEvidence::Fault {
-            service: PAY.to_owned(),
-            delay: Duration::from_millis(500),
-            injected,
-            at_end,
-        };
+        let (mut case, service) = (Case::new(), PAY.to_owned());
+        case.spec.fault.get_or_insert_default().service.clone_from(&service);
+        (case.min_success, case.max_p99_ms) = guards;
+        case.services = vec![(PAY, errors(50)), ("web.shop", errors(other_failed))];
+        (case.effect, case.at_end) = (EffectEvidence::Fault { service, injected }, at_end);
         case.expect(what, expected);
     }
 }

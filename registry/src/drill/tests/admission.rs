@@ -1,0 +1,69 @@
+//! Tests of what a drill may do to other regions, and of what its record keeps.
+
+use mesh::route::what_if::list_pinned;
+
+use super::{
+    super::{admit::find_peer_problem, evacuation::end_all_drills},
+    *,
+};
+
+fn build_prediction(service: &str, cause: &str, region: &str, blocks: bool) -> pb::ServicePrediction {
+    pb::ServicePrediction {
+        service: service.to_owned(),
+        problems: vec![pb::PredictedProblem {
+            cause: cause.to_owned(),
+            region: region.to_owned(),
+            text: "x".repeat(100),
+            blocks,
+        }],
+        ..pb::ServicePrediction::default()
+    }
+}
+
+#[test]
+fn data_cut_is_rejected_if_the_peers_clients_need_this_region() {
+    let find = |cause, region| find_peer_problem("us", &[build_prediction("pay.shop", cause, region, true)]);
+    assert!(find("no-endpoint", "us").unwrap().contains("for pay.shop;"));
+    assert_eq!([find("no-endpoint", "eu"), find("not-exported", "us")], [None, None]);
+}
+
+#[test]
+fn imported_service_is_evacuated_from_its_own_region() {
+    let spec = parse_drill_spec(&json!({"region": "us", "service": "cart.shop"})).unwrap();
+    let error = validate_drill(&build_mesh().state, &spec, Timestamp(START)).unwrap_err();
+    assert!(error.to_string().contains("run it in us"), "{error}");
+}
+
+#[test]
+fn only_a_drill_of_the_own_region_is_a_proof() {
+    for (region, is_proof) in [("eu", true), ("us", false)] {
+        let mut drill = build_drill("d1", &json!({"region": region}));
+        drill.mark_finished(DrillEnding::new(SUCCEEDED, "", "served"));
+        let CatalogCommand::PutDrillRun { run, .. } = drill.to_command() else {
+            panic!("a drill is stored by PutDrillRun");
+        };
+        assert_eq!(run.proves.is_some(), is_proof);
+    }
+}
+
+#[test]
+fn truncated_prediction_keeps_the_services_that_stay_by_policy() {
+    let services = (0..2_000).map(|it| build_prediction(&format!("service-{it}.shop"), "residency", "eu", false));
+    let mut drill = build_drill("d1", &json!({"region": "eu"}));
+    drill.set_prediction(pb::Prediction {
+        services: services.collect(),
+        ..pb::Prediction::default()
+    });
+    assert_eq!(list_pinned(drill.run.prediction.as_ref()).len(), 2_000);
+    assert!(drill.run.encoded_len() < 150 << 10);
+}
+
+#[test]
+fn evacuation_ends_drills_of_other_targets_but_no_other_evacuation() {
+    let mut fixture = DrillFixture::start(&json!({"gateway": {"id": "gw-1"}}), 0);
+    evacuate(&mut fixture.world, "ap");
+    let (commands, interrupted) = end_all_drills(&fixture.world.state, (&parse_id("eu"), Timestamp(START)), "outage");
+    assert_eq!(interrupted[0].run.outcome, INTERRUPTED);
+    fixture.world.apply(commands);
+    assert_eq!(fixture.listed_at(0), ["evacuate ap until undone"]);
+}
