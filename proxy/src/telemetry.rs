@@ -42,7 +42,8 @@ pub use self::settings::TelemetryConfig;
 pub(crate) use self::{
     edge::EdgeMetrics,
     load::InboundLoadCounter,
-    observe::{CountingBody, ObservedResponder},
+    observe::{CountingBody, DrillClose, ObservedResponder},
+    overdue::StreamGauges,
     party::{DEPLOYMENT_LABEL, WorkloadLabels},
     trace::RequestTrace,
     waiting::WaitingGuard,
@@ -170,6 +171,13 @@ impl ProxyTelemetry {
         counts.iter().map(message).collect()
     }
 
+    /// Sets the streams to evacuated endpoints. Those of an evacuation that has `ended` are reported once more.
+    pub(crate) fn set_stream_gauges(&self, current: StreamGauges, ended: StreamGauges) {
+        let mut streams = self.waiting.streams.lock();
+        streams.0 = current;
+        streams.1.extend(ended);
+    }
+
     /// The counter of all inbound requests to one of this workload's services.
     pub(crate) fn inbound_load(&self, service: &ServiceName) -> Arc<InboundLoadCounter> {
         self.load.counter(service)
@@ -268,7 +276,11 @@ impl ProxyTelemetry {
             edge.flow.record_connection(received, response.bytes);
         } else {
             let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-            edge.record_for_registry(failure, duration_us);
+            if duration < observe::STREAM_MIN && response.closed_by.is_none() {
+                edge.record_for_registry(failure, duration_us);
+            } else {
+                self.record_long_request(request, failure, duration);
+            }
             if outcome.grpc == Some(0) {
                 let began = self.waiting.table.time_of(request.began.at);
                 edge.usual.record_grpc_success(request.head.uri.path(), began, duration);
@@ -304,6 +316,16 @@ impl ProxyTelemetry {
         }
         if let Some(trace) = trace {
             trace.finish(request, outcome, &parties);
+        }
+    }
+
+    /// Counts a request that may be a stream in the report for the registry.
+    #[cold]
+    fn record_long_request(&self, request: &CompletedRequest<'_>, failure: Option<&str>, duration: Duration) {
+        let (edge, path) = (request.edge, request.head.uri.path());
+        let is_unary = request.is_grpc && edge.usual.is_prompt_method(path, self.waiting.table.now());
+        if let Some(latency) = request.response.latency(request.began.at, duration, is_unary) {
+            edge.record_for_registry(failure, u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
         }
     }
 

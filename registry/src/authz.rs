@@ -378,13 +378,24 @@ mod tests {
         for rule in METHOD_PERMISSIONS {
             // Registry nodes may call the measurement methods, because they query each other.
             let is_measured = |method| rule.method.ends_with(method);
-            if rule.method.ends_with("/TakeVisits") {
-                assert_eq!(rule.who, [CallerRole::Registry], "the call is destructive");
-                continue;
-            }
-            if ["/GetTraffic", "/ListObjectives", "/TapRequests", "/TapPeers"]
+            if ["/TakeVisits", "/ListEndpointLoad", "/GetDrillTraffic"]
                 .into_iter()
                 .any(is_measured)
+            {
+                assert_eq!(rule.who, [CallerRole::Registry], "only nodes call it");
+                continue;
+            }
+            if [
+                "/GetTraffic",
+                "/ListObjectives",
+                "/TapRequests",
+                "/TapPeers",
+                "/GetDrillRun",
+                "/WhatIf",
+                "/GetServiceHealth",
+            ]
+            .into_iter()
+            .any(is_measured)
             {
                 assert!(matches!(
                     rule.who,

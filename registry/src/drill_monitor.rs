@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use mesh::{
     model::{EndpointState, RegionId, ServiceName},
     route::{scope_contains, what_if::list_pinned},
+    rules::drill_effect::exported_with,
     traffic::{
         TrafficCaller,
         guard::{
@@ -33,7 +34,7 @@ use self::{
     collect::SharedServices,
     tally::{DrillTally, REPORT_INTERVAL_MS, count_crossed, evacuation_scope, since_start},
 };
-use crate::context::NodeContext;
+use crate::{catalog::CatalogState, context::NodeContext};
 
 /// When endpoint loads are fetched as a baseline: after proxies have reported what came before the drill, and before
 /// the drill itself dominates them.
@@ -92,7 +93,18 @@ impl DrillMonitor {
         for peer in state.peers().map(|peer| &peer.record.region) {
             let shared = SharedServices::with_peer(&state, peer);
             let is_relevant = self.is_peer_relevant(parts, run, peer, &shared);
-            self.tally.regions.entry(peer.to_string()).or_default().is_relevant = is_relevant;
+            let receives = run
+                .spec
+                .as_ref()
+                .is_some_and(|spec| receives_effect(&state, spec, peer));
+            // The clients of a peer feel a fault without learning of it.
+            let is_faulted = is_relevant && run.spec.as_ref().is_some_and(|spec| spec.fault.is_some());
+            if receives || is_faulted {
+                self.tally.regions.entry(peer.to_string()).or_default().is_relevant = is_relevant;
+            }
+            if !receives {
+                continue;
+            }
             peers.push((peer, shared, self.build_query(run, peer.as_str(), now_ms)));
         }
         self.tally.regions.entry(own.clone()).or_default().is_relevant = true;
@@ -117,6 +129,7 @@ impl DrillMonitor {
             latest: &self.tally.latest,
             pinned: &list_pinned(run.prediction.as_ref()),
             effect: self.collect_effect_evidence(run),
+            streams: self.tally.collect_streams(run),
             unmeasured: missing.find(|missing| missing.is_decisive).map(|missing| missing.text),
         })
     }
@@ -249,6 +262,12 @@ impl DrillMonitor {
             EffectEvidence::Evacuation(tally.evacuation.clone())
         }
     }
+}
+
+/// Whether a drill's effect or override is sent to a peer. Other peers have nothing to report.
+fn receives_effect(state: &CatalogState, spec: &pb::DrillSpec, peer: &RegionId) -> bool {
+    let is_exported = |service: &ServiceName| state.export_audience(service).includes(peer);
+    spec.fault.is_none() && exported_with(spec).iter().all(is_exported)
 }
 
 /// Whether a peer has reported requests to this region's endpoints of a service in the last minute.

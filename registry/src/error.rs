@@ -62,6 +62,9 @@ pub(crate) enum RegistryApiError {
     /// Kubernetes did not authenticate the pod's token.
     #[error("pod token: {0}")]
     Pods(#[from] PodAuthError),
+    /// Holds "no region is" or "region eu is not".
+    #[error("{0} evacuated, so there is nothing to undo; isthmus drill list shows what is running")]
+    NotEvacuated(String),
     #[error("{what} {id:?} not found; {hint}")]
     NotFound {
         what: &'static str,
@@ -158,7 +161,7 @@ impl RegistryApiError {
             Self::MethodDenied(MethodAuthzError::NotYours { caller: None, .. }) => (Code::Unauthenticated, Never),
             Self::MethodDenied(MethodAuthzError::NotYours { caller: Some(_), .. }) => (Code::PermissionDenied, Never),
 
-            Self::NotFound { .. } | Self::Mistyped { .. } => (Code::NotFound, Never),
+            Self::NotFound { .. } | Self::Mistyped { .. } | Self::NotEvacuated(_) => (Code::NotFound, Never),
             Self::Limited { .. } | Self::Busy { .. } => (Code::ResourceExhausted, Later),
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),

@@ -80,6 +80,8 @@ metric_handles! {
             "drills that got their verdict on this node, by outcome", ("outcome", "interrupted")),
         drills_skipped: counter("isthmus_registry_drill_runs_total",
             "drills that got their verdict on this node, by outcome", ("outcome", "skipped")),
+        drill_overflows: counter("isthmus_registry_drill_overflow_total",
+            "times that a drill's measurements were incomplete because a table was full"),
         drill_age: gauge("isthmus_registry_drill_age_seconds",
             "how long the oldest drill has been running, as seen by this node"),
         clock: gauge("isthmus_registry_clock_timestamp_seconds",

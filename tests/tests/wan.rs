@@ -32,17 +32,18 @@ fn find_scenario(name: &str) -> Scenario {
         .expect("the scenario is in the catalog")
 }
 
-/// Also has the operator use every tool. Each must be right at some time; how soon is for the scoreboard to measure.
+/// Checks that every tool is right at some time. How soon is for the scoreboard to measure.
 #[track_caller]
-fn assert_scenario_and_tools(name: &str, seconds: u32, checks: &[Check]) {
-    let mut scenario = with_tool_checks(find_scenario(name));
-    scenario.seconds = seconds;
+fn assert_tools(name: &str) {
+    let scenario = with_tool_checks(find_scenario(name));
     let without_time_limit = |check: &Check| match check.metric {
         Output(SecondsToName(..)) => check.metric.at_most(f64::MAX),
         _ => *check,
     };
-    let tools = scenario.checks.iter().map(without_time_limit);
-    assert_checks(&scenario, &tools.chain(checks.iter().copied()).collect::<Vec<_>>());
+    assert_checks(
+        &scenario,
+        &scenario.checks.iter().map(without_time_limit).collect::<Vec<_>>(),
+    );
 }
 
 #[track_caller]
@@ -58,9 +59,9 @@ fn assert_checks(scenario: &Scenario, checks: &[Check]) {
 #[test]
 fn healthy_service_sends_no_request_across_regions() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario_and_tools(
+    assert_scenario(
         "healthy",
-        15,
+        10,
         &[ReceivedOutside(Eu).at_most(0.0), FailedRequests.at_most(0.0)],
     );
 }
@@ -68,13 +69,13 @@ fn healthy_service_sends_no_request_across_regions() {
 #[test]
 fn traffic_leaves_a_region_whose_application_hangs() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario_and_tools("hang", 20, &[FailedPercent.at_most(5.0).after(10)]);
+    assert_scenario("hang", 20, &[FailedPercent.at_most(5.0).after(10)]);
 }
 
 #[test]
 fn traffic_leaves_a_region_that_fails_some_requests() {
     require!(NetworkNamespace, Tool("ip"));
-    assert_scenario_and_tools("errors-15", 25, &[FailedPercent.at_most(5.0).after(15)]);
+    assert_scenario("errors-15", 25, &[FailedPercent.at_most(5.0).after(15)]);
 }
 
 #[test]
@@ -84,7 +85,7 @@ fn overload_spills_and_keeps_local_capacity_in_use() {
         FailedPercent.at_most(5.0).after(15),
         CapacityUsed(Eu, 150.0).at_least(50.0).after(15),
     ];
-    assert_scenario_and_tools("overload-1.5x", 25, &checks);
+    assert_scenario("overload-1.5x", 25, &checks);
 }
 
 #[test]
@@ -150,4 +151,11 @@ fn drill_report_counts_the_requests_of_all_regions() {
     require!(NetworkNamespace, Tool("ip"));
     let checks = [Output(ExitCode).at_most(0.0), Output(ReportError).at_most(5.0)];
     assert_scenario("drill-region", 28, &checks);
+}
+
+#[test]
+fn every_tool_names_a_hang_and_is_quiet_about_long_polls() {
+    require!(NetworkNamespace, Tool("ip"));
+    assert_tools("hang");
+    assert_tools("long-polls");
 }

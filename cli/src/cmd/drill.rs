@@ -47,7 +47,7 @@ pub(super) async fn run(context: &CommandContext, command: DrillCommand) -> CliR
         DrillCommand::History => context.print_output(&fetch_runs(&client).await?, lists::render_history),
         DrillCommand::Watch { id } => {
             let stop = daemon::stop_on_signals()?;
-            let run = fetch_run(&client, &id).await.map_err(add_history_hint)?;
+            let run = fetch_named_run(&client, &id).await?;
             let registry = ReconnectingRegistry::new(context, client, &id);
             let run = Box::pin(follow::follow_drill(&registry, run, FollowRole::Watcher, &stop)).await?;
             print_report(context, &run, None)
@@ -75,7 +75,7 @@ async fn report_drill(
             runs.find(|run| run.outcome != SKIPPED).ok_or_else(none)?.id
         }
     };
-    let run = fetch_run(client, &id).await.map_err(add_history_hint)?;
+    let run = fetch_named_run(client, &id).await?;
     if let Some(path) = html {
         std::fs::write(path, html::render_report(&run)).or_fail_with(format!("cannot write {}", path.display()))?;
         print_stderr(&format!("wrote {}", path.display()));
@@ -90,13 +90,18 @@ fn print_report(context: &CommandContext, run: &pb::DrillRun, unanswered: Option
     summary::require_success(run)
 }
 
-fn add_history_hint(error: CliError) -> CliError {
-    match error.exit {
-        CliExitCode::NotFound => {
-            error.with_hint("`isthmus drill history` lists this region's drills; other regions keep their own")
-        }
-        _ => error,
-    }
+/// Like [`fetch_run`], but says where to look for a drill that this region does not have.
+async fn fetch_named_run(client: &RegistryAdminClient, id: &str) -> CliResult<pb::DrillRun> {
+    let error = match fetch_run(client, id).await {
+        Err(error) if error.exit == CliExitCode::NotFound => error,
+        result => return result,
+    };
+    let running = fetch_drills(client).await.unwrap_or_default();
+    Err(match lists::find_peer_origin(&running, id) {
+        Some(origin) => CliError::not_found(format!("region {origin} runs drill {id} and has its measurements"))
+            .with_hint(format!("run this command in region {origin}")),
+        None => error.with_hint("`isthmus drill history` lists this region's drills; other regions keep their own"),
+    })
 }
 
 pub(crate) async fn fetch_drills(client: &RegistryAdminClient) -> CliResult<pb::DrillList> {

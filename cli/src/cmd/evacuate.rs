@@ -1,9 +1,12 @@
 //! `isthmus evacuate`: moves a region's traffic away in a real outage, until it is undone.
 
-use proto::admin::v1::EvacuateRequest;
+use proto::admin::v1::{EndpointScope, EvacuateRequest, WhatIfRequest};
 
-use super::{CommandContext, drill};
-use crate::{args::EvacuateArgs, failure::CliResult};
+use super::{CommandContext, drill, what_if};
+use crate::{args::EvacuateArgs, connect::RegistryAdminClient, failure::CliResult, render::print_stderr};
+
+/// Maximum services in the warnings.
+const WARNINGS_MAX: usize = 20;
 
 pub(super) async fn run(context: &CommandContext, args: EvacuateArgs) -> CliResult {
     let request = EvacuateRequest {
@@ -33,5 +36,32 @@ pub(super) async fn run(context: &CommandContext, args: EvacuateArgs) -> CliResu
                  `isthmus evacuate --undo {region}` returns it"
             ),
         }
-    })
+    })?;
+    if !args.undo {
+        warn_of_problems(&client, &evacuation.region).await;
+    }
+    Ok(())
+}
+
+/// Prints the predicted problems. This follows the evacuation, so that a silent peer does not delay it.
+async fn warn_of_problems(client: &RegistryAdminClient, region: &str) {
+    let scope = Some(EndpointScope {
+        region: region.to_owned(),
+        ..EndpointScope::default()
+    });
+    let prediction = match what_if::fetch_prediction(client, WhatIfRequest { scope, percent: 100 }).await {
+        Ok(prediction) => prediction,
+        Err(error) => return print_stderr(&format!("warning: cannot predict where the traffic goes: {error}")),
+    };
+    let mut services = prediction.services.iter().filter(|it| !it.problems.is_empty());
+    for service in services.by_ref().take(WARNINGS_MAX) {
+        let problems = what_if::describe_problems(service);
+        print_stderr(&format!("warning: {}: {problems}", service.service));
+    }
+    let more = services.count();
+    if more > 0 {
+        print_stderr(&format!(
+            "warning: {more} more; `isthmus what-if --region {region} evacuated` lists all"
+        ));
+    }
 }

@@ -62,6 +62,9 @@ pub(crate) struct TopReport {
     untold: BTreeSet<String>,
     /// The assessment of the last seconds; `None` if the registry has none.
     health: Option<ServiceHealthList>,
+    /// The selected service, if the registry does not know it.
+    #[serde(skip)]
+    unknown_service: Option<String>,
 }
 
 /// Aggregated traffic of one group.
@@ -130,7 +133,12 @@ async fn fetch_top_report(context: &CommandContext, args: &TopArgs) -> CliResult
     let client = context.connect_client().await?;
     let report = build_top_report(fetch_traffic(&client, request).await?, by);
     let health = health::fetch_health_or_warn(&client, &args.service).await;
-    Ok(TopReport { health, ..report })
+    let is_unknown = !args.service.is_empty() && health.as_ref().is_some_and(|it| it.services.is_empty());
+    Ok(TopReport {
+        health,
+        unknown_service: is_unknown.then(|| args.service.clone()),
+        ..report
+    })
 }
 
 pub(crate) fn build_top_report(gathered: RegionTraffic, by: TrafficGrouping) -> TopReport {
@@ -159,6 +167,7 @@ pub(crate) fn build_top_report(gathered: RegionTraffic, by: TrafficGrouping) -> 
         silent: gathered.silent,
         untold: gathered.unreported_domains,
         health: None,
+        unknown_service: None,
     }
 }
 
@@ -246,6 +255,9 @@ fn render_top_report(top: &TopReport) -> String {
     let mut text = format!("region {}, last {window}\n\n", top.region);
     text +=
         &build_traffic_table(top).render_or("no requests; proxies report their applications' calls every 5 seconds");
+    if let Some(service) = &top.unknown_service {
+        text += &format!("\n! no service {service} is known in this region; `isthmus services` lists them");
+    }
     let problems = health::format_problem_lines(top.health.iter().flat_map(|health| &health.services));
     if !problems.is_empty() {
         text += &format!("{problems}\n");

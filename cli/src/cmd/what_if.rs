@@ -1,6 +1,8 @@
 //! `isthmus what-if`: shows where each service's traffic would go if some endpoints were down or evacuated.
 
-use mesh::route::what_if::describe_scope;
+use std::collections::BTreeSet;
+
+use mesh::route::what_if::{describe_scope, is_already_unserved};
 use proto::admin::v1 as pb;
 
 use super::CommandContext;
@@ -20,13 +22,31 @@ pub(super) async fn run(context: &CommandContext, args: WhatIfArgs) -> CliResult
         let error = CliError::not_found(format!("no endpoints found in {}", describe_place(&prediction)));
         return Err(error.with_hint("isthmus services"));
     }
-    match count_services(&prediction, |problem| problem.blocks) {
+    match count_services(&prediction, would_not_fail_over) {
         0 => Ok(()),
         count => Err(CliError::failed(format!(
             "{} would not fail over",
             pluralize(count, "service")
         ))),
     }
+}
+
+/// Whether the service has a blocking problem, or some of its requests have nowhere to go.
+pub(crate) fn would_not_fail_over(service: &pb::ServicePrediction) -> bool {
+    let is_lost = |load: &pb::PredictedLoad| load.region.is_empty() && load.requests_per_second > 0.0;
+    service.problems.iter().any(|it| it.blocks) || is_already_unserved(service) || service.regions.iter().any(is_lost)
+}
+
+/// A service's problems, without the repetitions for the clients of further regions.
+pub(crate) fn list_distinct_problems(service: &pb::ServicePrediction) -> Vec<&pb::PredictedProblem> {
+    let mut seen = BTreeSet::new();
+    let problems = service.problems.iter();
+    problems.filter(|it| seen.insert((&it.cause, &it.text))).collect()
+}
+
+pub(super) fn describe_problems(service: &pb::ServicePrediction) -> String {
+    let problems = list_distinct_problems(service).into_iter();
+    join_items(problems.map(|it| format!("{}: {}", it.cause, it.text)), "; ")
 }
 
 fn build_request(args: WhatIfArgs) -> CliResult<pb::WhatIfRequest> {
@@ -76,13 +96,12 @@ pub(crate) fn build_prediction_table(prediction: &pb::Prediction) -> TextTable {
                 None => format!("{region} {rps:.0}/unknown"),
             }
         });
-        let problems = service.problems.iter().map(|it| format!("{}: {}", it.cause, it.text));
         table.add_row(&[
             &service.service,
             &format!("{:.1}", service.requests_per_second),
             &join_items(shares, ", "),
             &join_items(loads, ", "),
-            &join_items(problems, "; "),
+            &describe_problems(service),
         ]);
     }
     table
@@ -97,9 +116,8 @@ fn describe_place(prediction: &pb::Prediction) -> String {
     describe_scope(&request_scope(prediction))
 }
 
-fn count_services(prediction: &pb::Prediction, is_counted: impl Fn(&pb::PredictedProblem) -> bool) -> u64 {
-    let services = prediction.services.iter();
-    services.filter(|it| it.problems.iter().any(&is_counted)).count() as u64
+fn count_services(prediction: &pb::Prediction, is_counted: impl Fn(&pb::ServicePrediction) -> bool) -> u64 {
+    prediction.services.iter().filter(|it| is_counted(it)).count() as u64
 }
 
 /// Says that all is well only if nothing is missing and every service has a measured load.
@@ -112,8 +130,8 @@ fn conclude(prediction: &pb::Prediction) -> String {
     };
     let all = pluralize(prediction.services.len() as u64, "service");
     let (blocked, warned) = (
-        count_services(prediction, |it| it.blocks),
-        count_services(prediction, |_| true),
+        count_services(prediction, would_not_fail_over),
+        count_services(prediction, |it| !it.problems.is_empty()),
     );
     let idle = prediction
         .services
@@ -135,6 +153,13 @@ fn conclude(prediction: &pb::Prediction) -> String {
     } else {
         format!("if {event}, other endpoints would take over {all}")
     };
+    let mut unserved = prediction.services.iter().filter(|it| is_already_unserved(it));
+    if let Some(first) = unserved.next() {
+        text += &match unserved.count() {
+            0 => format!("; {} is already without an endpoint", first.service),
+            more => format!("; {} and {more} more are already without an endpoint", first.service),
+        };
+    }
     if !prediction.missing.is_empty() {
         text += "; the prediction is incomplete";
     }
@@ -147,7 +172,8 @@ fn conclude(prediction: &pb::Prediction) -> String {
 }
 
 fn suggest_next_commands(prediction: &pb::Prediction) -> String {
-    let (scope, Some(first)) = (request_scope(prediction), prediction.services.first()) else {
+    let worst = prediction.services.iter().find(|it| would_not_fail_over(it));
+    let (scope, Some(first)) = (request_scope(prediction), worst.or(prediction.services.first())) else {
         return String::new();
     };
     let service = &first.service;
@@ -155,6 +181,7 @@ fn suggest_next_commands(prediction: &pb::Prediction) -> String {
         Some(problem) if problem.cause == "denied" => format!("isthmus access report in {}", problem.region),
         Some(problem) if matches!(&*problem.cause, "unreachable" | "failing") => "isthmus doctor".to_owned(),
         Some(problem) if problem.blocks => format!("isthmus why {} {service}", scope.region),
+        _ if worst.is_some() => "isthmus doctor".to_owned(),
         None if !prediction.missing.is_empty() => "isthmus doctor".to_owned(),
         warning => {
             // A small drill shows the capacity with little risk.
@@ -223,6 +250,20 @@ mod tests {
             "overloaded: details",
         ];
         assert_eq!(table.rows(), [expected]);
+    }
+
+    #[test]
+    fn service_without_an_endpoint_fails_and_gets_no_drill() {
+        let mut prediction = build_prediction(5.0, Some(("no-endpoint", false)), &[]);
+        let service = &mut prediction.services[0];
+        service.problems.push(pb::PredictedProblem {
+            region: "eu".to_owned(),
+            ..service.problems[0].clone()
+        });
+        assert!(would_not_fail_over(service));
+        assert_eq!(describe_problems(service), "no-endpoint: details");
+        assert!(conclude(&prediction).ends_with("would not fail over; pay.shop is already without an endpoint"));
+        assert_eq!(suggest_next_commands(&prediction), "next: isthmus doctor");
     }
 
     #[test]

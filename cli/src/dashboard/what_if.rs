@@ -17,7 +17,7 @@ use super::{
     page::{self, PageShell},
 };
 use crate::{
-    cmd::what_if::fetch_prediction,
+    cmd::what_if::{fetch_prediction, list_distinct_problems, would_not_fail_over},
     failure::CliExitCode,
     render::{join_items, non_empty_or, pluralize},
 };
@@ -96,9 +96,9 @@ async fn render_prediction_section(context: &PageContext, query: &WhatIfQuery, m
 
 /// A service without load is not proven by a prediction, so it has no data.
 fn assess_service(service: &ServicePrediction) -> HealthState {
-    match service.problems.iter().map(|problem| problem.blocks).max() {
-        Some(true) => HealthState::Failing,
-        Some(false) => HealthState::Degraded,
+    match service.problems.first() {
+        _ if would_not_fail_over(service) => HealthState::Failing,
+        Some(_) => HealthState::Degraded,
         None if service.requests_per_second > 0.0 => HealthState::Healthy,
         None => HealthState::NoData,
     }
@@ -141,7 +141,7 @@ fn render_prediction(prediction: &Prediction, colors: &RegionColors, most: usize
                             td.shares { (health::render_shares(service.regions.iter().map(|load| (load.region.as_str(), load.percent)), colors)) }
                             td { @for load in service.regions.iter().filter(|load| !load.region.is_empty()) { div { (format_load(load)) } } }
                             td {
-                                @for problem in &service.problems {
+                                @for problem in list_distinct_problems(service) {
                                     @let state = if problem.blocks { HealthState::Failing } else { HealthState::Degraded };
                                     div { (state.render_with_text(&problem.cause)) " " (problem.text) }
                                 }

@@ -57,7 +57,7 @@ struct ScoreboardArgs {
     /// Run the scenarios with drills and predictions instead of the failures
     #[arg(long, conflicts_with = "no_isthmus")]
     drills: bool,
-    /// Run each scenario for this long instead of its own time
+    /// Run each scenario for this long. With --tools, an incident always lasts 15 s
     #[arg(long, value_name = "N")]
     seconds: Option<u32>,
     /// List the scenarios and exit

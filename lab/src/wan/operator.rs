@@ -1,6 +1,6 @@
 //! What an operator in `eu` runs during a scenario, and measurements of whether the output is true. Deterministic, no I/O.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use serde_json::Value;
 
@@ -64,6 +64,16 @@ pub(super) enum Operation {
     Ask(Tool),
     /// Runs `isthmus` with these arguments, separated by spaces, and `--output=json`.
     Run(&'static str),
+}
+
+impl Operation {
+    /// The delay after its second. Starting all tools at once would take the CPU from the proxies.
+    pub(super) fn offset(self) -> Duration {
+        match self {
+            Self::Ask(tool) => Duration::from_millis(200) * tool as u32,
+            Self::Run(_) => Duration::ZERO,
+        }
+    }
 }
 
 /// The result of an operation.

@@ -227,7 +227,7 @@ impl ScenarioRun<'_> {
             return Ok(Vec::new());
         };
         let operations = self.scenario.operations.iter().map(async |&(second, operation)| {
-            sleep_until(origin + seconds(second)).await;
+            sleep_until(origin + seconds(second) + operation.offset()).await;
             let (exit_code, text) = isthmus.operate(second, operation).await?;
             anyhow::Ok(OperationOutput {
                 operation,

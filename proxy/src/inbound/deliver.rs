@@ -371,12 +371,16 @@ impl InboundHandler {
             respond.close_after_response();
         }
         self.load.count_request();
+        if self.client_cert.is_none() {
+            self.load.add_plaintext(1);
+        }
         let can_spill = call.head.headers.remove(SPILLOVER).is_some();
         let Err(error) = self.authorize_and_deliver(call, can_spill, &mut *body, respond).await else {
             return (ResponseOutcome::Complete, None);
         };
         if error.is_unprocessed() {
             self.load.count_returned();
+            self.load.add_plaintext(-i64::from(self.client_cert.is_none()));
         }
         let (mut head, mut text) = match (error.local_reply(), error) {
             (_, DeliveryError::Refused(refused)) => refused.into_response(is_grpc),

@@ -130,7 +130,9 @@ async fn relay_plaintext(
     let upstream = upstream.inspect_err(|_| reset_on_close(&stream));
     let upstream = upstream.map_err(InboundConnectionError::Application)?;
     if let Some(service) = service {
-        shared.telemetry.inbound_load(service).count_request();
+        let load = shared.telemetry.inbound_load(service);
+        load.count_request();
+        load.add_plaintext(1);
     }
     tokio::select! {
         ended = relay_streams(stream, upstream, shared.settings.tunnel_idle, &edge.flow) => debug!(?ended, "connection from outside the mesh ended"),

@@ -4,6 +4,7 @@
 pub(crate) mod builder;
 pub(crate) mod context;
 pub(crate) mod drill_drain;
+mod drill_streams;
 pub(crate) mod forward;
 pub(crate) mod request_target;
 pub(crate) mod route;

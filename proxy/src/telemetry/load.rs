@@ -18,6 +18,8 @@ use proto::registry::v1 as pb;
 pub(crate) struct InboundLoadCounter {
     /// Negative if a request was returned after the report that counted it.
     requests: AtomicI64,
+    /// The part of `requests` from callers without mutual TLS.
+    plaintext: AtomicI64,
     faults_injected: AtomicU64,
     was_idle: AtomicBool,
 }
@@ -33,6 +35,11 @@ impl InboundLoadCounter {
         self.requests.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Marks counted requests as plaintext, or takes that back with a negative number.
+    pub(crate) fn add_plaintext(&self, requests: i64) {
+        self.plaintext.fetch_add(requests, Ordering::Relaxed);
+    }
+
     pub(super) fn count_injected_fault(&self) {
         self.faults_injected.fetch_add(1, Ordering::Relaxed);
     }
@@ -41,12 +48,15 @@ impl InboundLoadCounter {
     fn take(&self, service: &ServiceName, learned_capacity_rps: f64) -> Option<pb::InboundLoad> {
         let requests = self.requests.load(Ordering::Relaxed).max(0);
         self.requests.fetch_sub(requests, Ordering::Relaxed);
+        let plaintext = self.plaintext.load(Ordering::Relaxed).clamp(0, requests);
+        self.plaintext.fetch_sub(plaintext, Ordering::Relaxed);
         let faults_injected = self.faults_injected.swap(0, Ordering::Relaxed);
         let is_idle = requests == 0 && faults_injected == 0 && learned_capacity_rps <= 0.0;
         let was_idle = self.was_idle.swap(is_idle, Ordering::Relaxed);
         (!is_idle || !was_idle).then(|| pb::InboundLoad {
             service: service.to_string(),
             requests: requests.unsigned_abs(),
+            plaintext_requests: plaintext.unsigned_abs(),
             learned_capacity_rps,
             faults_injected,
             ..pb::InboundLoad::default()
@@ -97,5 +107,9 @@ mod tests {
         counter.count_returned();
         assert_eq!([take(0.0), take(0.0)], [Some((0, 0)), None]);
         assert_eq!([take(50.0), take(50.0)], [Some((0, 0)); 2]);
+        (0..3).for_each(|_| counter.count_request());
+        counter.add_plaintext(1);
+        let load = counter.take(&pay, 0.0).unwrap();
+        assert_eq!((load.requests, load.plaintext_requests), (3, 1));
     }
 }

@@ -1,8 +1,12 @@
 //! Wrappers that observe a request body and its response for telemetry, without changing them.
 
-use std::task::{Context, Poll};
+use std::{
+    task::{Context, Poll},
+    time::Duration,
+};
 
-use http::{HeaderMap, response};
+use http::{HeaderMap, header::CONTENT_LENGTH, response};
+use tokio::time::Instant;
 
 use super::{AbortingPeer, outcome::RequestOutcome};
 use crate::http::{
@@ -15,6 +19,8 @@ use crate::http::{
 const GRPC_UNKNOWN: u8 = 2;
 /// The gRPC status recorded when the client cancels.
 const GRPC_CANCELLED: u8 = 1;
+/// A response of unknown length that stays open for this long is a stream.
+pub(super) const STREAM_MIN: Duration = Duration::from_secs(1);
 
 /// A request body whose bytes are counted as they are read.
 pub(crate) type CountingBody<B> = ObservedBody<B, ByteCounter>;
@@ -37,6 +43,19 @@ pub(crate) struct ResponseSummary {
     reason: Option<(&'static str, &'static str)>,
     injected: Option<InjectedFault>,
     pub(super) bytes: u64,
+    /// The request is known not to be gRPC.
+    pub(crate) is_plain_http: bool,
+    has_length: bool,
+    /// When the headers arrived, as an origin and an offset. Only the client's proxy knows it.
+    pub(crate) headers_at: Option<(Instant, Duration)>,
+    pub(super) closed_by: Option<DrillClose>,
+}
+
+/// Why a drill closed a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DrillClose {
+    Drained,
+    LinkCut,
 }
 
 /// What a drill did to a request. Only telemetry tells it from the application's own behavior.
@@ -47,6 +66,34 @@ enum InjectedFault {
 }
 
 impl ResponseSummary {
+    /// Attributes a broken response to a drill. A drain that left a request without any response has still failed it.
+    pub(crate) fn mark_closed_by(&mut self, cause: DrillClose) {
+        let has_begun = self.code != 0 && self.reason.is_none();
+        let code = match cause {
+            DrillClose::Drained if has_begun => "drained",
+            DrillClose::LinkCut if has_begun || matches!(self.reason, Some(("broken-off", _))) => "link-cut",
+            _ => return,
+        };
+        (self.reason, self.closed_by) = (Some((code, "UC")), Some(cause));
+    }
+
+    /// The latency for traffic reports, which for a stream is the time to its headers. `None` if the request does not count.
+    pub(super) fn latency(&self, began: Instant, duration: Duration, is_unary: bool) -> Option<Duration> {
+        let start = self
+            .headers_at
+            .map(|(origin, at)| (origin + at).saturating_duration_since(began));
+        let may_be_stream = !self.has_length && !is_unary && (101..300).contains(&self.code);
+        match self.closed_by {
+            Some(DrillClose::Drained) => None,
+            Some(DrillClose::LinkCut) => Some(start.unwrap_or_default()),
+            None => Some(
+                start
+                    .filter(|start| may_be_stream && duration >= *start + STREAM_MIN)
+                    .unwrap_or(duration),
+            ),
+        }
+    }
+
     pub(crate) fn mark_injected_delay(&mut self) {
         self.injected = Some(InjectedFault::Delay);
     }
@@ -158,7 +205,11 @@ impl<R: ResponseWriter> ResponseWriter for ObservedResponder<'_, R> {
             let known = RESPONSE_FLAGS.iter().find(|(code, _)| reason == code);
             known.copied().unwrap_or(("refused", "-"))
         });
-        self.summary.record_grpc_status(&head.headers);
+        if self.summary.is_plain_http {
+            self.summary.has_length = head.headers.contains_key(CONTENT_LENGTH);
+        } else {
+            self.summary.record_grpc_status(&head.headers);
+        }
         let sent = self.respond.send_head(head, end_of_stream);
         if sent.is_err() {
             // The client left before the response.
@@ -205,6 +256,7 @@ impl<R: ResponseWriter> WriteBody for ObservedResponder<'_, R> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::telemetry::tally::classify_failure;
 
     #[test]
     fn injected_fault_is_logged_but_counts_as_the_applications_response() {
@@ -214,5 +266,39 @@ mod tests {
         assert_eq!(describe(&summary), ("DI", "delay-injected", ""));
         summary.mark_injected_error();
         assert_eq!(describe(&summary), ("FI", "fault-injected", ""));
+    }
+
+    #[test]
+    fn age_of_a_stream_is_no_latency_and_a_drain_is_no_failure() {
+        let (began, start, age) = (
+            mesh::runtime::clock::now(),
+            Duration::from_millis(5),
+            Duration::from_secs(36),
+        );
+        let stream = ResponseSummary {
+            code: 200,
+            headers_at: Some((began, start)),
+            ..ResponseSummary::default()
+        };
+        let download = ResponseSummary {
+            has_length: true,
+            ..stream
+        };
+        assert_eq!(stream.latency(began, age, false), Some(start));
+        assert_eq!(
+            [stream.latency(began, age, true), download.latency(began, age, false)],
+            [Some(age); 2]
+        );
+        let close = |cause| {
+            let (mut summary, aborted_by) = (stream, Some(AbortingPeer::Upstream));
+            summary.mark_closed_by(cause);
+            let failure = classify_failure(summary.outcome(false, aborted_by), summary.reason(aborted_by));
+            (summary.details(aborted_by), failure, summary.latency(began, age, false))
+        };
+        assert_eq!(close(DrillClose::Drained), ("drained", None, None));
+        assert_eq!(
+            close(DrillClose::LinkCut),
+            ("link-cut", Some("unreachable"), Some(start))
+        );
     }
 }

@@ -15,6 +15,9 @@ use parking_lot::Mutex;
 
 use super::{EdgeMetrics, waiting::WaitingTable};
 
+/// The streams to evacuated endpoints, by destination.
+pub(crate) type StreamGauges = BTreeMap<TrafficCallee, WaitingRequests>;
+
 /// The waiting requests of a proxy, and what is usual for the services that it calls.
 pub(super) struct WaitingMonitor {
     pub(super) table: WaitingTable,
@@ -22,6 +25,8 @@ pub(super) struct WaitingMonitor {
     histories: Mutex<BTreeMap<ServiceName, ResponseStartHistory>>,
     /// The destinations that had waiting requests in the last report.
     reported: Mutex<BTreeSet<TrafficCallee>>,
+    /// Those of the current evacuations, and those that an ended one left for its last report.
+    pub(super) streams: Mutex<(StreamGauges, StreamGauges)>,
 }
 
 impl WaitingMonitor {
@@ -30,6 +35,7 @@ impl WaitingMonitor {
             table: WaitingTable::new(),
             histories: Mutex::default(),
             reported: Mutex::default(),
+            streams: Mutex::default(),
         }
     }
 
@@ -81,6 +87,14 @@ impl WaitingMonitor {
     /// The waiting requests for a traffic report. A destination that no longer has any is listed once more.
     pub(super) fn take_report(&self, edges: &[Arc<EdgeMetrics>]) -> BTreeMap<TrafficCallee, WaitingRequests> {
         let mut waiting = self.summarize(edges);
+        let streams = {
+            let (current, ended) = &mut *self.streams.lock();
+            ended.extend(current.clone());
+            std::mem::take(ended)
+        };
+        for (callee, gauge) in streams {
+            waiting.entry(callee).or_default().merge(&gauge);
+        }
         let before = std::mem::replace(&mut *self.reported.lock(), waiting.keys().cloned().collect());
         for callee in before {
             waiting.entry(callee).or_default();

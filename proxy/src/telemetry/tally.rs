@@ -69,6 +69,9 @@ pub(super) fn classify_failure(outcome: RequestOutcome, reason: &str) -> Option<
             _ => grpc_failure.unwrap_or("other"),
         });
     }
+    if reason == "drained" {
+        return None;
+    }
     let word = classify_reason_code(reason, code);
     // An authorization provider may redirect to a login page, which is no failure.
     let is_rejected = matches!(word, "denied" | "over-quota" | "over-limit") && (code >= 400 || grpc.is_some());

@@ -144,11 +144,10 @@ pub(super) fn select_evacuation(state: &CatalogState, region: &str, now: Timesta
             "region {origin} ordered the evacuation of {region}; run `isthmus evacuate --undo` in region {origin}"
         ))
         .into()),
-        ([], None) => Err(RegistryApiError::NotFound {
-            what: "evacuation of region",
-            id: if region.is_empty() { "any" } else { region }.to_owned(),
-            hint: "isthmus drill list shows the evacuations",
-        }),
+        ([], None) => Err(RegistryApiError::NotEvacuated(match region {
+            "" => "no region is".to_owned(),
+            region => format!("region {region} is not"),
+        })),
         (several, _) => {
             let regions: Vec<_> = several.iter().map(|order| order.region.as_str()).collect();
             Err(WireError::new("region", format!("is missing; name one of {}", regions.join(", "))).into())

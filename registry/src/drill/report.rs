@@ -106,7 +106,9 @@ impl StoredDrill {
 
     /// Stores this copy, unless the record has changed since it was read.
     pub(super) fn to_command(&self) -> CatalogCommand {
-        let is_proof = self.run.outcome == SUCCEEDED && planned_percent(&self.spec, Duration::MAX) == 100;
+        let has_open_streams = self.run.verdict.as_ref().is_some_and(|it| it.open_streams > 0);
+        let is_proof =
+            self.run.outcome == SUCCEEDED && !has_open_streams && planned_percent(&self.spec, Duration::MAX) == 100;
         let run = DrillRunState {
             phase: self.phase,
             target: drill_target(&self.spec),

@@ -129,6 +129,9 @@ fn detached_drill_is_renewed_ends_as_planned_and_proves_the_region() {
     drill.mark_finished(DrillEnding::new(SUCCEEDED, "", "served"));
     assert!(fixture.commit(&drill, |commands| commands.drill.to_command()));
     assert!(fixture.world.state.drill_proof(&parse_id("eu")).is_some());
+    drill.run.verdict.as_mut().unwrap().open_streams = 1;
+    let command = drill.to_command();
+    assert!(matches!(command, CatalogCommand::PutDrillRun { run, .. } if run.proves.is_none()));
 }
 
 #[test]
@@ -383,7 +386,7 @@ fn undo_selects_one_evacuation_or_says_where_to_run_it() {
         Ok(order) => order.id.to_string(),
         Err(error) => error.to_string(),
     };
-    assert!(select(&world, "").contains("not found"));
+    assert!(select(&world, "").starts_with("no region is evacuated"));
     evacuate(&mut world, "eu");
     assert_eq!(select(&world, ""), "evacuation-eu");
     evacuate(&mut world, "us");

@@ -10,7 +10,7 @@ use super::report::drill_target;
 use crate::{
     catalog::{CatalogState, CommandRejection},
     context::ApiResult,
-    error::check_parsed_field,
+    error::{RegistryApiError, check_parsed_field},
     lookup,
 };
 
@@ -59,6 +59,16 @@ pub(super) fn validate_drill(state: &CatalogState, spec: &pb::DrillSpec, now: Ti
     Ok(state
         .check_drill_slot(&drill_target(spec))
         .map_err(CommandRejection::Conflict)?)
+}
+
+/// Says which region, peer, gateway, service, cluster or zone of a drill does not exist now.
+pub(crate) fn find_unknown_target(state: &CatalogState, spec: &pb::DrillSpec, now: Timestamp) -> Option<String> {
+    let error = validate_drill(state, spec, now).err()?;
+    matches!(
+        error,
+        RegistryApiError::NotFound { .. } | RegistryApiError::Mistyped { .. }
+    )
+    .then(|| error.to_string())
 }
 
 fn validate_steps(steps: &[u32], seconds: u64) -> ApiResult<()> {

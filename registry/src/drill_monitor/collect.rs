@@ -41,7 +41,7 @@ impl SharedServices {
     pub(super) fn with_peer(state: &CatalogState, peer: &RegionId) -> Self {
         let mut shared = Self::default();
         for service in state.services() {
-            if state.own_definition(&service.name).is_some() && service.exported_to.includes(peer) {
+            if state.own_definition(&service.name).is_some() && state.export_audience(&service.name).includes(peer) {
                 shared.exported.insert(service.name.to_string());
             }
             if service.origins.contains(peer) {

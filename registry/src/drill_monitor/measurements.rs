@@ -127,6 +127,10 @@ impl DrillMonitor {
             );
             add(text, false);
         }
+        let streams = self.tally.collect_streams(run);
+        if let Some(text) = streams.describe_open().filter(|_| run.ended_at_ms != 0) {
+            add(text, false);
+        }
         missing.sort_by_key(|missing| !missing.is_decisive);
         missing
     }

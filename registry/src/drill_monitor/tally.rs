@@ -11,7 +11,7 @@ use mesh::{
     traffic::{
         RequestStats,
         guard::{BASELINE_WINDOWS, DrillStats, RECENT_WINDOW, REQUESTS_MIN, StatsByService},
-        verdict::{EvacuationStep, TRANSITION},
+        verdict::{EvacuationStep, StreamEvidence, TRANSITION},
     },
 };
 use proto::{
@@ -272,10 +272,34 @@ impl DrillTally {
         self.evacuation = self.build_steps(run);
     }
 
+    /// The connections to the evacuated endpoints, unless a policy keeps their service there.
+    pub(super) fn collect_streams(&self, run: &pb::DrillRun) -> StreamEvidence {
+        let mut streams = StreamEvidence::default();
+        let Some(scope) = evacuation_scope(run).filter(|_| step_percents(run).last() == Some(&100)) else {
+            return streams;
+        };
+        let evacuation = run.spec.as_ref().and_then(|spec| spec.evacuate.as_ref());
+        streams.drain = evacuation.is_some_and(|evacuation| evacuation.drain);
+        let pinned = BTreeSet::from_iter(list_pinned(run.prediction.as_ref()));
+        for (callee, counts) in self.totals.iter().filter(|(it, _)| *it.region == *scope.region) {
+            let service = callee.service.to_string();
+            if pinned.contains(service.as_str()) || !["", service.as_str()].contains(&scope.service.as_str()) {
+                continue;
+            }
+            streams.reopened += u64::from(counts.waiting.reopened_streams);
+            if counts.waiting.open_streams > 0 {
+                streams.open.insert(service, counts.waiting.open_streams.into());
+            }
+        }
+        streams
+    }
+
     fn note_shift(&mut self, run: &pb::DrillRun) {
-        let asked = f64::from(step_percents(run)[0]);
+        let last = step_percents(run).len() - 1;
+        let asked = f64::from(step_percents(run)[last]);
         let moved = || self.recent_moved_percent(run);
-        if self.shift_ms.is_none() && moved().is_some_and(|moved| moved >= asked * SHIFTED_SHARE) {
+        let is_due = self.shift_ms.is_none() && step_at(run, self.now_ms) == last;
+        if is_due && moved().is_some_and(|moved| moved >= asked * SHIFTED_SHARE) {
             self.shift_ms = Some(self.now_ms);
         }
     }

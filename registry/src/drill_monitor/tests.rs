@@ -145,6 +145,8 @@ fn each_step_is_judged_by_its_own_requests() {
             drill.poll_own(vec![build_traffic("us", moved, 0), build_traffic("eu", 100 - moved, 0)]);
         }
         assert_eq!(drill.end(), expected);
+        let shift_ms = drill.monitor.measurements(&drill.run).shift_ms;
+        assert_eq!(shift_ms.map(|ms| ms >= 10_000), (second == 100).then_some(true));
     }
 }
 
@@ -337,4 +339,50 @@ fn stored_checkpoint_stays_readable() {
     let movement = tally.steps[0]["a.b"].to_movement(&pb::EndpointScope::default(), 100, None);
     assert_eq!(movement.total.to_string(), "1");
     assert!(link.was_up_before && link.went_down && !link.came_back);
+}
+
+#[test]
+fn only_peers_that_get_the_effect_are_asked() {
+    use crate::catalog::{
+        CatalogCommand,
+        testing::{
+            TestCatalog, build_export_audience, build_peer_record, build_workload_lease, export_command, parse_region,
+        },
+    };
+    let mut eu = TestCatalog::new("eu");
+    eu.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+    let lease = build_workload_lease("w1", &["open.shop", "own.shop"]);
+    eu.apply_command(CatalogCommand::AttachWorkload(lease.into()));
+    eu.apply_command(export_command("open.shop", build_export_audience(&["us"])));
+    for (service, expected) in [("", true), ("open.shop", true), ("own.shop", false)] {
+        let mut spec = pb::DrillSpec::default();
+        spec.evacuate
+            .get_or_insert_default()
+            .scope
+            .get_or_insert_default()
+            .service = service.to_owned();
+        assert_eq!(super::receives_effect(&eu.state, &spec, &parse_region("us")), expected);
+    }
+}
+
+#[test]
+fn connections_that_stay_in_the_evacuated_region_are_in_the_verdict_and_missing() {
+    let mut drill = TestDrill::new(1, &[100]);
+    let mut report = build_report(1, Vec::new());
+    for region in ["eu", "us"] {
+        report.waiting.push(Traffic {
+            open_streams: 2,
+            ..build_traffic(region, 0, 0)
+        });
+    }
+    drill.poll(vec![("eu", report)]);
+    drill.run.ended_at_ms = drill.run.ends_at_ms;
+    assert_eq!(drill.monitor.verdict(&drill.run).1.open_streams, 2);
+    let missing = drill.monitor.measurements(&drill.run).missing;
+    assert!(
+        missing
+            .iter()
+            .any(|text| text.starts_with("2 connections to pay.shop stayed")),
+        "{missing:?}"
+    );
 }

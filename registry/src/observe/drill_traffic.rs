@@ -235,7 +235,7 @@ impl DrillCounters {
             let mut finished = counts.clone();
             let waiting = std::mem::take(&mut finished.waiting);
             let key = (proxy.clone(), callee.clone());
-            if waiting.ages.count() == 0 {
+            if waiting == WaitingRequests::default() {
                 self.waiting.remove(&key);
             } else if self.waiting.len() < GAUGES_MAX || self.waiting.contains_key(&key) {
                 self.waiting.insert(key, (now, waiting));

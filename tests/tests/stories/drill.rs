@@ -146,9 +146,17 @@ async fn failover_drill_continues_without_slo_guards_or_if_slo_was_already_viola
         sidecar.application.as_ref().unwrap().fail_every_nth(4);
     }
     run_under_load(&web, async {
+        // The baseline must show the failures, and it leaves out earlier drills.
+        eventually("top shows 20 failures", async || {
+            let (_, report, _) = run_command(world.west_region(), "top pay.shop --output=json").await;
+            let top: Value = serde_json::from_str(&report).unwrap();
+            let errors = top["rows"][0]["outcomes"]["errors"].as_u64();
+            (errors >= Some(20)).then_some(()).ok_or(report)
+        })
+        .await;
+        run_drill_despite_failures(world.west_region(), "--min-success=99").await;
         let notes = run_drill_despite_failures(world.west_region(), "--no-guards").await;
         assert!(notes.contains("no guards"));
-        run_drill_despite_failures(world.west_region(), "--min-success=99").await;
     })
     .await;
 }

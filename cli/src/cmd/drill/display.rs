@@ -85,7 +85,7 @@ fn list_figures(run: &pb::DrillRun, now_ms: i64) -> Vec<(&'static str, String)> 
     let outcomes = measured.outcomes.unwrap_or_default();
     let finished = pb::RequestOutcomes { waiting: 0, ..outcomes };
     figures.extend([
-        ("served by", describe_regions(measured)),
+        ("served by", describe_regions(run, measured)),
         ("requests", format_thousands(count_total(&outcomes))),
         ("failed", describe_failures(&finished)),
         ("waiting", format_thousands(outcomes.waiting)),

@@ -8,7 +8,10 @@ use mesh::{
     traffic::{
         RequestStats,
         guard::{self, BASELINE_WINDOWS, DrillGuard, DrillStats, GuardWindow, NO_DATA_TIMEOUT, StatsByService},
-        verdict::{DrillEvidence, DrillJudgment, EffectEvidence, EvacuationStep, INCONCLUSIVE, Movement, judge_drill},
+        verdict::{
+            DrillEvidence, DrillJudgment, EffectEvidence, EvacuationStep, INCONCLUSIVE, Movement, StreamEvidence,
+            judge_drill,
+        },
     },
 };
 use proto::admin::v1 as pb;
@@ -261,6 +264,7 @@ impl LeasedDrillJudge {
             stats: &collect_stats(&self.spec, whole),
             latest: &DrillStats::default(),
             effect: EffectEvidence::Evacuation(vec![step]),
+            streams: StreamEvidence::default(),
             pinned: &[],
             unmeasured: whole
                 .unanswered

@@ -39,6 +39,13 @@ pub(super) fn render_running(list: &pb::DrillList) -> String {
     table.render_or("no drills running")
 }
 
+/// The peer region that runs a drill. `None` for this region's drills, and for evacuations, which have no report.
+pub(super) fn find_peer_origin<'a>(list: &'a pb::DrillList, id: &str) -> Option<&'a str> {
+    let drill = list.drills.iter().find(|it| it.id == id && it.kind != "evacuation")?;
+    let is_peer = !drill.origin.is_empty() && drill.origin != list.position.as_ref()?.region;
+    is_peer.then_some(&drill.origin)
+}
+
 pub(super) fn render_history(list: &pb::DrillRunList) -> String {
     let mut runs = TextTable::new("DRILL | STARTED (UTC) | LASTED | WHAT | OUTCOME | VERDICT");
     for run in &list.runs {
@@ -60,7 +67,8 @@ pub(super) fn render_history(list: &pb::DrillRunList) -> String {
         proofs.add_row(&[&proof.region, &when, &proof.drill]);
     }
     let runs = runs.render_or("no drill has run in this region\n");
-    format!("{runs}\n{}", proofs.render_or(""))
+    let note = "only a drill run in a region proves it; for a peer, run `isthmus drill history` there";
+    format!("{runs}\n{}\n{note}", proofs.render_or("").trim_end())
 }
 
 #[cfg(test)]
@@ -88,6 +96,19 @@ mod tests {
         assert!(render("fault", "eu").contains("  0ms"));
         assert!(render("fault", "us").contains("more than 0ms"));
         assert!(render("evacuation", "us").contains("until undone"));
+    }
+
+    #[test]
+    fn only_a_peers_drill_is_referred_to_its_region() {
+        let mut list = pb::DrillList::default();
+        list.position.get_or_insert_default().region = "eu".into();
+        list.drills.extend(["eu", "us"].map(|origin| pb::Drill {
+            id: format!("of-{origin}"),
+            origin: origin.into(),
+            ..pb::Drill::default()
+        }));
+        let origins = ["of-eu", "of-us", "other"].map(|id| find_peer_origin(&list, id));
+        assert_eq!(origins, [None, Some("us"), None]);
     }
 
     #[test]

@@ -12,10 +12,7 @@ use proto::admin::v1 as pb;
 
 use super::{RUNNING, SKIPPED};
 use crate::{
-    cmd::{
-        events::format_utc,
-        top::{format_latency_ms, format_shares},
-    },
+    cmd::{events::format_utc, top::format_latency_ms},
     render::{TextTable, format_millis, format_named_counts, format_thousands, join_items, non_empty_or, pluralize},
 };
 
@@ -83,14 +80,18 @@ pub(super) fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
         facts.push(("guards", "disabled".to_owned()));
     }
     if let Some(measured) = &run.measurements {
-        if spec.evacuate.is_some() {
+        if let Some(evacuation) = &spec.evacuate {
             let moved = measured
                 .moved_percent
                 .map_or_else(|| "unknown".to_owned(), format_share);
             facts.push(("moved", format!("{moved} (target {}%)", run.percent)));
-            let shift = measured
-                .shift_ms
-                .map_or_else(|| "not reached".to_owned(), format_millis);
+            let shift = match (measured.shift_ms.map(format_millis), evacuation.steps.as_slice()) {
+                (None, _) => "not reached".to_owned(),
+                (Some(time), [_, .., last]) => {
+                    format!("{time} from the start until the last step ({last}%) took effect")
+                }
+                (Some(time), _) => time,
+            };
             facts.push(("time to shift", shift));
         }
         let outcomes = measured.outcomes.unwrap_or_default();
@@ -98,7 +99,7 @@ pub(super) fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
             ("requests", format_thousands(count_total(&outcomes))),
             ("lost", describe_failures(&outcomes)),
             ("p99", format_latency_ms(measured.p99_ms)),
-            ("served by", describe_regions(measured)),
+            ("served by", describe_regions(run, measured)),
         ]);
     }
     let pinned = list_pinned(run.prediction.as_ref());
@@ -213,9 +214,31 @@ pub(super) fn describe_failures(outcomes: &pb::RequestOutcomes) -> String {
     }
 }
 
-pub(super) fn describe_regions(measured: &pb::DrillMeasurements) -> String {
-    let regions = count_by_region(measured);
-    non_empty_or(&format_shares(&regions, regions.values().sum()), "no region").to_owned()
+/// Formats each region's share of all requests, and says so where `moved` covers fewer.
+pub(super) fn describe_regions(run: &pb::DrillRun, measured: &pb::DrillMeasurements) -> String {
+    let mut regions = Vec::from_iter(count_by_region(measured));
+    regions.sort_by_key(|(_, count)| Reverse(*count));
+    let total: u64 = regions.iter().map(|(_, count)| count).sum();
+    let describe = |(name, count): &(String, u64)| {
+        // No region of several has all or none.
+        let percent = (100.0 * *count as f64 / total.max(1) as f64).clamp(0.1, 99.9);
+        format!("{name} {percent:.1}%")
+    };
+    let shares = match regions.as_slice() {
+        [] => return "no region".to_owned(),
+        [(only, _)] => only.clone(),
+        several => join_items(several.iter().map(describe), ", "),
+    };
+    let evacuation = run.spec.as_ref().and_then(|spec| spec.evacuate.as_ref());
+    let scope = evacuation.and_then(|it| it.scope.as_ref());
+    let has_service = scope.is_some_and(|it| !it.service.is_empty());
+    let label = match (has_service, evacuation.is_some_and(|it| it.steps.len() > 1)) {
+        (true, true) => " (all services, all steps)",
+        (true, false) => " (all services)",
+        (false, true) => " (all steps)",
+        (false, false) => "",
+    };
+    shares + label
 }
 
 pub(super) fn count_by_region(measured: &pb::DrillMeasurements) -> BTreeMap<String, u64> {
@@ -255,6 +278,18 @@ mod tests {
         ] {
             assert!(words.contains(part), "{part}\n{text}");
         }
+    }
+
+    #[test]
+    fn figures_say_which_services_and_steps_they_cover() {
+        let mut run = build_failed_run();
+        let evacuation = run.spec.as_mut().unwrap().evacuate.as_mut().unwrap();
+        evacuation.steps = vec![10, 50, 100];
+        evacuation.scope.get_or_insert_default().service = "pay.shop".into();
+        run.measurements.as_mut().unwrap().regions = [("us".into(), 9_924), ("eu".into(), 76)].into();
+        let facts = BTreeMap::from_iter(list_facts(&run));
+        assert_eq!(facts["served by"], "us 99.2%, eu 0.8% (all services, all steps)");
+        assert!(facts["time to shift"].ends_with("until the last step (100%) took effect"));
     }
 
     #[test]

@@ -1,5 +1,15 @@
 //! `isthmus get`: lists configuration objects as a table, YAML or JSON.
 
+use std::fmt::Display;
+
+use mesh::{
+    model::Timestamp,
+    rules::{
+        Spec,
+        expiry::{ObjectExpiry, find_expiry},
+        parse_object,
+    },
+};
 use proto::admin::v1::{ListObjectsRequest, ObjectList, ObjectRow};
 use serde_json::{Value, json};
 
@@ -56,20 +66,68 @@ pub(crate) async fn fetch_objects(client: &RegistryAdminClient, request: ListObj
 }
 
 pub(crate) fn tabulate_config_objects(objects: &[ObjectRow]) -> TextTable {
-    let mut table = TextTable::new("OBJECT | REGION | GENERATION | CHANGED | BY");
-    for row in objects {
+    let expiries: Vec<_> = objects.iter().map(read_expiry).collect();
+    let has_expiry = expiries.iter().any(Option::is_some);
+    let mut table = TextTable::new(match has_expiry {
+        true => "OBJECT | REGION | GENERATION | CHANGED | BY | EXPIRES",
+        false => "OBJECT | REGION | GENERATION | CHANGED | BY",
+    });
+    for (row, expiry) in objects.iter().zip(expiries) {
         // Tenants, exports and import policies have no generation, so leave their cell empty.
         let generation = (row.generation > 0).then(|| row.generation.to_string());
         let (name, changed) = (
             format_object_name(row.name.as_ref()),
             format_change_time(row.changed_at_ms),
         );
-        table.add_row(&[&name, &row.region, &generation.unwrap_or_default(), &changed, &row.by]);
+        let generation = generation.unwrap_or_default();
+        let expires = format_change_time(expiry.map_or(0, |time| time.0));
+        let cells: [&dyn Display; 6] = [&name, &row.region, &generation, &changed, &row.by, &expires];
+        table.add_row(&cells[..cells.len() - usize::from(!has_expiry)]);
     }
     table
+}
+
+/// When an object expires or, for an ObjectExpiry, when its target does.
+fn read_expiry(row: &ObjectRow) -> Option<Timestamp> {
+    let object: Value = serde_json::from_str(&row.body).ok()?;
+    if object["kind"] == ObjectExpiry::KIND
+        && let (Some((_, Spec::Expiry(expiry))), _) = parse_object(&object)
+    {
+        return Some(expiry.expires_at);
+    }
+    find_expiry(&object)
 }
 
 /// Formats Unix milliseconds as UTC (`2026-12-17 18:20:05`); empty if the time is unknown.
 pub(super) fn format_change_time(ms: i64) -> String {
     if ms > 0 { events::format_utc(ms) } else { String::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::rules::expiry::ANNOTATION;
+
+    use super::*;
+
+    #[test]
+    fn expiry_column_appears_only_if_an_object_expires() {
+        let time = "2030-01-31T18:00:00Z";
+        let bodies = [
+            json!({"kind": "Tenant"}),
+            json!({"kind": "Tenant", "metadata": {"annotations": {ANNOTATION: time}}}),
+            json!({
+                "apiVersion": "isthmus.dev/v1", "kind": "ObjectExpiry",
+                "metadata": {"name": "tenant.acme", "namespace": "isthmus-system"},
+                "spec": {"kind": "Tenant", "name": "acme", "digest": "00ff", "expiresAt": time},
+            }),
+        ];
+        let rows = bodies.map(|body| ObjectRow {
+            body: body.to_string(),
+            ..ObjectRow::default()
+        });
+        assert!(!tabulate_config_objects(&rows[..1]).headings().contains(&"EXPIRES"));
+        let text = tabulate_config_objects(&rows).render_or("");
+        assert!(text.contains("EXPIRES"), "{text}");
+        assert_eq!(text.matches("2030-01-31 18:00:00").count(), 2, "{text}");
+    }
 }

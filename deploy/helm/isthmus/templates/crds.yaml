@@ -886,7 +886,7 @@ spec:
               type: object
               properties:
                 phase:
-                  description: Pending, Running, Ended, Failed (the outcome is FAILED or INCONCLUSIVE) or Refused.
+                  description: Running, Ended, Failed (the outcome is FAILED or INCONCLUSIVE) or Refused.
                   type: string
                 outcome:
                   description: RUNNING, or the verdict, which is SUCCEEDED, FAILED, INCONCLUSIVE or INTERRUPTED.

@@ -14,10 +14,12 @@ use crate::wan::{
 /// Each tool must name an incident within this many seconds.
 const SECONDS_MAX: u32 = 15;
 /// The seconds between two uses of each tool.
-const INTERVAL_SECONDS: usize = 4;
+const INTERVAL_SECONDS: usize = 3;
 
 /// A dead replica is unreachable until its lease ends, and missing after that.
 const DEAD: &[&str] = &["unreachable", "no-endpoints"];
+/// On open connections, a machine without power looks like an application that hangs.
+const POWERED_OFF: &[&str] = &["unreachable", "no-endpoints", "hanging"];
 
 /// The region and the acceptable causes of a scenario's incident. `None` if its clients notice nothing.
 fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static str])> {
@@ -28,8 +30,9 @@ fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static 
         "slow" | "everywhere-slow" => (Eu, &["slow"]),
         name if name.starts_with("overload") => (Eu, &["overloaded"]),
         "declared-full" => (Eu, &["overloaded"]),
-        "replicas-lost" | "tcp-application-dies" | "sticky-sessions" | "same-mesh" => (Eu, DEAD),
-        "power-off" | "kill-9" | "failback" => (Eu, DEAD),
+        "tcp-application-dies" | "same-mesh" | "kill-9" | "failback" => (Eu, DEAD),
+        "replicas-lost" | "sticky-sessions" | "power-off" => (Eu, POWERED_OFF),
+        "stale-endpoints" => (Us, &["unreachable"]),
         "black-hole" | "black-hole-one-way" | "tcp-black-hole" | "flapping" => (Us, &["unreachable"]),
         _ => return None,
     })
@@ -45,7 +48,7 @@ pub fn with_tool_checks(mut scenario: Scenario) -> Scenario {
         None => scenario.seconds.max(SECONDS_MAX),
     };
     scenario.events.retain(|(second, _)| *second < scenario.seconds);
-    let seconds = (1..scenario.seconds).step_by(INTERVAL_SECONDS);
+    let seconds = (0..scenario.seconds - 1).step_by(INTERVAL_SECONDS);
     let operations = seconds.flat_map(|second| Tool::ALL.map(|tool| (second, Ask(tool))));
     scenario.operations = operations.collect();
     let check = |tool| match incident {

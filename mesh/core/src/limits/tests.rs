@@ -3,7 +3,7 @@ use std::{fs, path::Path};
 use super::*;
 
 /// Limits that are private constants in other files, as (name on the reference page, file, constant).
-const CONSTANTS: [(&str, &str, &str); 24] = [
+const CONSTANTS: [(&str, &str, &str); 27] = [
     ("name-length", "mesh/core/src/names/id.rs", "LABEL_BYTES_MAX"),
     (
         "regex-length",
@@ -70,6 +70,13 @@ const CONSTANTS: [(&str, &str, &str); 24] = [
         "drill-reports",
         "registry/src/catalog/drill_run.rs",
         "DRILL_REPORTS_MAX",
+    ),
+    ("drill-rows", "registry/src/observe/drill_traffic.rs", "ROWS_MAX"),
+    ("drill-gauges", "registry/src/observe/drill_traffic.rs", "GAUGES_MAX"),
+    (
+        "measured-drills",
+        "registry/src/observe/drill_traffic.rs",
+        "DRILLS_PER_ORIGIN_MAX",
     ),
     ("admin-request-size", "mesh/src/net/grpc.rs", "MESSAGE_BYTES_MAX"),
 ];

@@ -39,7 +39,8 @@ pub struct Timestamp(pub i64);
 
 impl Timestamp {
     /// Parses an RFC 3339 time such as `2026-01-31T18:00:00Z`.
-    pub(crate) fn parse_rfc3339(text: &str) -> Option<Self> {
+    #[must_use]
+    pub fn parse_rfc3339(text: &str) -> Option<Self> {
         let time = humantime::parse_rfc3339(text).ok()?;
         let since_epoch = time.duration_since(std::time::UNIX_EPOCH).ok()?;
         i64::try_from(since_epoch.as_millis()).ok().map(Self)

@@ -50,6 +50,16 @@ impl<'a> FailoverPolicies<'a> {
         found.map(|(id, _)| *id)
     }
 
+    /// Returns the most specific policy that allows no region but `region`.
+    pub(super) fn pinned_by(&self, region: &RegionId) -> Option<&'a ObjectId> {
+        let found = self.ranked.iter().find(|(id, spec)| {
+            let allowed = spec.allowed_regions.as_ref();
+            let allows_one = spec.is_local_only || allowed.is_some_and(|allowed| allowed.len() == 1);
+            allows_one && !spec.excludes(region, id.region())
+        });
+        found.map(|(id, _)| *id)
+    }
+
     /// Whether any policy can exclude a region.
     #[must_use]
     pub fn has_exclusions(&self) -> bool {

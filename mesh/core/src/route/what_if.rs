@@ -95,6 +95,17 @@ pub fn is_pinned(service: &ServicePrediction) -> bool {
     service.problems.iter().any(is_policy) && !service.problems.iter().any(is_stuck)
 }
 
+/// Whether some clients of the service have no endpoint even without the scenario. That blocks no drill or evacuation,
+/// since neither can make it worse.
+#[must_use]
+pub fn is_already_unserved(service: &ServicePrediction) -> bool {
+    service.problems.iter().any(|problem| match problem.cause.as_str() {
+        "no-endpoint" | "not-exported" | "unreachable" => !problem.blocks,
+        "residency" => problem.text.starts_with(EXISTING_PREFIX),
+        _ => false,
+    })
+}
+
 /// The names of the services for which [`is_pinned`] holds.
 #[must_use]
 pub fn list_pinned(prediction: Option<&Prediction>) -> Vec<&str> {

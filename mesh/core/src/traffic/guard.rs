@@ -68,6 +68,7 @@ impl GuardBreach {
             service: self.service.clone(),
             guard: self.guard.clone(),
             limit_ms: self.limit_ms.map_or(0, |limit| limit as u64),
+            open_streams: 0,
         }
     }
 }

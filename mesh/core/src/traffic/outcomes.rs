@@ -36,19 +36,25 @@ impl FailureClass {
     }
 }
 
-/// The requests that have no response at one moment.
+/// The requests that have no response at one moment, and the streams that an evacuation affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WaitingRequests {
     /// How long they have waited. The youngest are left out.
     pub ages: LatencyHistogram,
     /// How many have waited much longer than the service usually takes. They count as failed.
     pub overdue: u32,
+    /// Only during a full evacuation: the TCP connections and long streams that are open to evacuated endpoints.
+    pub open_streams: u32,
+    /// Those that a drain has closed, and their clients have reopened elsewhere.
+    pub reopened_streams: u32,
 }
 
 impl WaitingRequests {
     pub fn merge(&mut self, other: &Self) {
         self.ages.merge(&other.ages);
         self.overdue = self.overdue.saturating_add(other.overdue);
+        self.open_streams = self.open_streams.saturating_add(other.open_streams);
+        self.reopened_streams = self.reopened_streams.saturating_add(other.reopened_streams);
     }
 
     /// How many are older than `limit`, or overdue if there is no limit.

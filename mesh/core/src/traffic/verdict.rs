@@ -2,12 +2,16 @@
 //! served. Deterministic, no I/O.
 
 mod movement;
+mod streams;
 
 use std::collections::BTreeMap;
 
 use proto::admin::v1 as pb;
 
-pub use self::movement::{EvacuationStep, Movement, TRANSITION, find_unmoved};
+pub use self::{
+    movement::{EvacuationStep, Movement, TRANSITION, find_unmoved},
+    streams::StreamEvidence,
+};
 use super::{
     RequestStats,
     budget::MISSED_MIN,
@@ -23,6 +27,8 @@ pub const INCONCLUSIVE: &str = "INCONCLUSIVE";
 const SUCCESS_PERCENT_DEFAULT: f64 = 99.0;
 /// Maximum services that a verdict names as kept by policy.
 const NAMED_MAX: usize = 3;
+const NOTHING_TO_MOVE: &str =
+    "nothing to move: the evacuated endpoints served none of the measured traffic before the drill";
 
 /// What was measured during a drill.
 #[derive(Clone, Debug)]
@@ -34,6 +40,7 @@ pub struct DrillEvidence<'a> {
     /// The last seconds of `stats`. A few clients that hang are lost among the requests of the whole drill.
     pub latest: &'a DrillStats,
     pub effect: EffectEvidence,
+    pub streams: StreamEvidence,
     /// The services that a FailoverPolicy keeps on the evacuated endpoints. They are not in `effect`.
     pub pinned: &'a [&'a str],
     /// Clients that the drill may have affected, but that were not measured.
@@ -76,7 +83,7 @@ fn build_judgment(outcome: &'static str, cause: &str, text: String) -> DrillJudg
 /// Judges a finished drill. A measured failure outranks missing measurements.
 #[must_use]
 pub fn judge_drill(evidence: &DrillEvidence<'_>) -> DrillJudgment {
-    let (outcome, mut verdict) = judge_evidence(evidence);
+    let (outcome, mut verdict) = evidence.streams.amend(judge_evidence(evidence));
     if !evidence.pinned.is_empty() {
         verdict.text += &format!("; stayed by policy: {}", describe_pinned(evidence.pinned));
     }
@@ -105,7 +112,7 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
     }
     let stats = &evidence.stats.all;
     let judgment = match &evidence.effect {
-        EffectEvidence::Evacuation(steps) => judge_evacuation(steps, stats),
+        EffectEvidence::Evacuation(steps) => evidence.streams.or_reopened(judge_evacuation(steps, stats), stats),
         EffectEvidence::GatewayOutage { crossed } => judge_gateway_outage(*crossed, stats),
         EffectEvidence::LinkCut { peer, was_cut, leaked } => judge_link_cut(peer, *was_cut, *leaked, stats),
         EffectEvidence::Fault { service, injected } => judge_fault(service, *injected, stats, &evidence.latest.all),
@@ -192,8 +199,7 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
         *affected.entry(service).or_default() += movement.affected;
     }
     if !stats.is_empty() && affected.values().all(|requests| *requests < 1.0) {
-        let text = "nothing to move: the evacuated endpoints served none of the measured traffic before the drill";
-        return build_judgment(INCONCLUSIVE, "no-traffic", text.to_owned());
+        return build_judgment(INCONCLUSIVE, "no-traffic", NOTHING_TO_MOVE.to_owned());
     }
     // A service that was already failing violates no guard, but its failures prove nothing either.
     let served = affected.iter().map(|(service, requests)| {
@@ -208,7 +214,9 @@ fn judge_evacuation(steps: &[EvacuationStep], stats: &StatsByService) -> DrillJu
     match sum.moved_percent().filter(|_| sum.affected >= MISSED_MIN as f64) {
         Some(moved) if moved >= f64::from(asked) / 2.0 => {
             let text = format!(
-                "{moved:.0} % of the traffic moved, and {}",
+                "{:.0} % of the traffic moved, and {}",
+                // As in the report, so that 100 % means all.
+                moved.floor(),
                 describe_requests(stats.values())
             );
             build_judgment(SUCCEEDED, "", text)

@@ -46,6 +46,8 @@ pub fn encode_report(callee: &TrafficCallee, counts: &RequestStats) -> pb::Traff
         waiting_counts,
         overdue: counts.waiting.overdue,
         spilled: counts.spilled,
+        open_streams: counts.waiting.open_streams,
+        reopened_streams: counts.waiting.reopened_streams,
     }
 }
 
@@ -162,7 +164,12 @@ pub fn decode_report(message: &pb::Traffic) -> Result<(TrafficCallee, RequestSta
     let overdue = message.overdue.min(u32::try_from(ages.count()).unwrap_or(u32::MAX));
     let counts = RequestStats {
         retries: message.retries,
-        waiting: WaitingRequests { ages, overdue },
+        waiting: WaitingRequests {
+            ages,
+            overdue,
+            open_streams: message.open_streams,
+            reopened_streams: message.reopened_streams,
+        },
         spilled: message.spilled,
         ..RequestStats::decode(&message.classes, &message.counts, &message.failed)?
     };

@@ -100,6 +100,7 @@ impl RequestHandler for OutboundHandler {
     ) -> ResponseOutcome {
         let (began, is_tunnel) = (RequestArrival::record_now(&call.head), call.is_tunnel());
         let (body, respond) = (&mut CountingBody::new(body), &mut ObservedResponder::new(respond));
+        respond.summary.is_plain_http = !call.is_grpc;
         let mut context = RequestContext {
             arrival: Some(began),
             caller: self.caller,
@@ -107,9 +108,18 @@ impl RequestHandler for OutboundHandler {
         };
         let result = self.route_and_send(&mut call, &mut *body, respond, &mut context).await;
         let shared = &self.worker.local.shared;
+        let is_failed = result.is_err();
         let handled = forward::finish_request(shared, result, &call, body, respond, &mut context).await;
         if context.is_unpacked {
             return handled;
+        }
+        let (connections, started) = (&shared.pool.connections, shared.health.started);
+        respond.summary.headers_at = context.headers_at.map(|at| (started, at));
+        if is_failed
+            && let Some(member) = context.tried.last()
+            && let Some(cause) = connections.find_close(&member.upstream.endpoint.id, started.elapsed())
+        {
+            respond.summary.mark_closed_by(cause);
         }
         let trace = context.trace.take();
         let completed = CompletedRequest {

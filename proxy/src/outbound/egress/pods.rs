@@ -231,7 +231,7 @@ pub(crate) async fn connect_to_pod(
     let settings = shared.settings.load();
     let path = upstream.path_via(opened.gateway.as_ref(), None);
     let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
-    shared.pool.connections.add(path, stream.abort_handle());
+    shared.pool.connections.add_tunnel(path, stream.abort_handle());
     Ok(DirectConnection {
         io: Box::new(stream),
         flow: Arc::clone(&edge.flow),

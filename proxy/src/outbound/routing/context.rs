@@ -2,6 +2,8 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use mesh::route::eject::MonotonicTime;
+
 use super::route::OutboundRoute;
 use crate::{
     outbound::upstream::endpoint::RouteEndpoint,
@@ -22,6 +24,8 @@ pub(crate) struct RequestContext {
     pub(crate) tried: Vec<Arc<RouteEndpoint>>,
     /// A bit for each of the first entries of `tried`, set if that endpoint had no capacity for the request.
     pub(crate) shed_attempts: u32,
+    /// When the headers of the last response arrived.
+    pub(crate) headers_at: Option<MonotonicTime>,
     /// Why the last failed attempt failed.
     pub(crate) last_error: Option<String>,
     pub(crate) trace: Option<Box<RequestTrace>>,
@@ -43,14 +47,14 @@ impl RequestContext {
         }
     }
 
-    /// Counts the request as spilled, once for each region that had no capacity for it and did not serve it later.
+    /// Counts the request as spilled, once for each zone that had no capacity for it and did not serve it later.
     pub(crate) fn record_spillover(&self) {
         let Some(last) = self.tried.last().filter(|_| self.shed_attempts != 0) else {
             return;
         };
         let mut counted = vec![last];
         for (at, member) in (0..u32::BITS).zip(&self.tried) {
-            if self.shed_attempts & (1 << at) != 0 && !counted.iter().any(|other| other.is_in_region_of(member)) {
+            if self.shed_attempts & (1 << at) != 0 && !counted.iter().any(|other| other.is_in_zone_of(member)) {
                 member.edge.record_spilled();
                 counted.push(member);
             }

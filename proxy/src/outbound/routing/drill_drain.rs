@@ -1,6 +1,6 @@
 //! Applies drills to the connections that are already open. Routes decide only where new requests go.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mesh::{
     model::{ServiceName, Timestamp, View},
@@ -10,8 +10,11 @@ use mesh::{
 };
 use tracing::info;
 
-use super::state::OutboundState;
-use crate::outbound::upstream::open_connections::ConnectionPath;
+use super::{
+    drill_streams::{ConnectionStreams, StreamCounter},
+    state::OutboundState,
+};
+use crate::{outbound::upstream::open_connections::ConnectionPath, telemetry::DrillClose};
 
 /// How long a drained connection stays open, so that ordinary requests finish and only long-lived ones are cut.
 const DRAIN_GRACE: Duration = Duration::from_secs(5);
@@ -27,20 +30,27 @@ enum ConnectionAction {
     Close,
 }
 
-/// Retires and closes connections while a drill asks for it.
+/// Retires and closes connections while a drill asks for it, and counts those that an evacuation leaves open.
 #[derive(Default)]
 pub(crate) struct DrillDrainer {
     was_active: bool,
+    streams: StreamCounter,
 }
 
 impl DrillDrainer {
     /// Call it after routes are rebuilt. Returns whether a drill is active, so that it must be called again soon.
     pub(crate) fn update(&mut self, shared: &OutboundState) -> bool {
         let (view, now) = (shared.views.load(), clock::wall());
-        let is_active = view.drill_effects(now).any(|(_, it)| affects_connections(&it.action));
+        let is_measured = !view.measured_drills(now).is_empty();
+        let is_active = view.drill_effects(now).any(|(_, it)| affects_connections(&it.action))
+            || is_measured && view.overrides(now).any(|it| it.percent >= 100);
         // One more pass after the last drill resets the grace periods.
         if std::mem::replace(&mut self.was_active, is_active) || is_active {
-            apply_to_connections(shared, &view, now);
+            let connections = apply_to_connections(shared, &view, now);
+            let (current, ended) = self
+                .streams
+                .update(connections, |it| is_measured && view.evacuated_percent(it, now) >= 100);
+            shared.telemetry.set_stream_gauges(current, ended);
         }
         is_active
     }
@@ -48,16 +58,16 @@ impl DrillDrainer {
 
 fn affects_connections(action: &DrillAction) -> bool {
     match action {
-        DrillAction::Evacuate { percent, drain, .. } => *drain && *percent >= 100,
+        DrillAction::Evacuate { percent, .. } => *percent >= 100,
         DrillAction::CutLink { data, .. } => *data,
         DrillAction::GatewayOutage { .. } => true,
         DrillAction::Fault(_) => false,
     }
 }
 
-fn apply_to_connections(shared: &OutboundState, view: &View, now: Timestamp) {
+fn apply_to_connections(shared: &OutboundState, view: &View, now: Timestamp) -> Vec<ConnectionStreams> {
     let (replaceable, elapsed) = (find_replaceable_ports(shared), shared.health.started.elapsed());
-    let mut closed = 0_usize;
+    let (mut closed, mut streams) = (0_usize, Vec::new());
     for connection in shared.pool.connections.list() {
         let Some(status) = connection.status.upgrade().filter(|status| !status.is_closed()) else {
             continue;
@@ -71,7 +81,19 @@ fn apply_to_connections(shared: &OutboundState, view: &View, now: Timestamp) {
             *since = (action == ConnectionAction::Drain).then(|| since.unwrap_or(elapsed));
             *since
         };
-        if action == ConnectionAction::Close || since.is_some_and(|since| elapsed >= since + DRAIN_GRACE) {
+        let is_drained = since.is_some_and(|since| elapsed >= since + DRAIN_GRACE);
+        streams.push(ConnectionStreams {
+            endpoint: Arc::clone(&path.endpoint),
+            count: connection.count_streams(&status),
+            is_drained,
+        });
+        if action == ConnectionAction::Close || is_drained {
+            let cause = if is_drained {
+                DrillClose::Drained
+            } else {
+                DrillClose::LinkCut
+            };
+            shared.pool.connections.record_close(&path.endpoint.id, cause, elapsed);
             status.abort();
             closed += 1;
         } else if action != ConnectionAction::Keep {
@@ -81,6 +103,7 @@ fn apply_to_connections(shared: &OutboundState, view: &View, now: Timestamp) {
     if closed > 0 {
         info!(closed, "connections closed by a drill");
     }
+    streams
 }
 
 /// Returns for each service port whether a drained client would find another endpoint. The routes to a port share their
@@ -115,8 +138,6 @@ fn decide_action(view: &View, path: &ConnectionPath, has_other_endpoint: bool, n
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use serde_json::{Value, json};
 
     use super::{ConnectionAction::*, *};

@@ -35,6 +35,8 @@ pub(crate) struct RouteCache {
     pub(crate) memory: HashMap<(ServiceName, Option<Arc<str>>), TierRecoveryTracker>,
     pub(crate) metrics: HashMap<(ServiceName, TierKey), Arc<LocalityTierMetrics>>,
     pub(crate) steering: HashMap<RouteTarget, RouteSteering>,
+    /// The services that a drill injected faults into at the last refresh.
+    pub(crate) faulted: Vec<ServiceName>,
 }
 
 impl RouteCache {

@@ -111,7 +111,9 @@ impl RouteManager {
         let before = self.last_view.swap(Arc::clone(&view));
         let same_surroundings = !health_changed && view.has_same_routing_context(&before);
         let mut cache = self.cache.lock();
-        let mut any_time_dependent = false;
+        self.forget_ended_faults(&mut cache, &view);
+        // A fault can expire without a new view.
+        let mut any_time_dependent = !cache.faulted.is_empty();
         for (target, slot) in cache.slots.clone() {
             let old = slot.load();
             let holds = view.holds_endpoints_of(&target.service);
@@ -139,6 +141,27 @@ impl RouteManager {
         }
         self.prune_cache(&mut cache, &view);
         any_time_dependent
+    }
+
+    /// Returns a service's traffic as soon as a drill's fault has ended. Probes would take minutes at a low request rate.
+    fn forget_ended_faults(&self, cache: &mut RouteCache, view: &View) {
+        let faulted = view.injected_faults(clock::wall()).map(|fault| fault.service.clone());
+        let mut ended = std::mem::replace(&mut cache.faulted, faulted.collect());
+        ended.retain(|service| !cache.faulted.contains(service));
+        if ended.is_empty() {
+            return;
+        }
+        cache.memory.retain(|(service, _), _| !ended.contains(service));
+        for (target, slot) in cache.slots.iter().filter(|(it, _)| ended.contains(&it.service)) {
+            if let Some(steering) = cache.steering.get_mut(target) {
+                steering.reset(self.builder.health.started.elapsed());
+            }
+            for member in slot.load().balancer.all_endpoints() {
+                if member.upstream.endpoint.locality.region == self.builder.source.locality.region {
+                    member.upstream.stats.forget_bad_responses();
+                }
+            }
+        }
     }
 
     /// Evaluates the outcomes of all routes that have traffic, and exchanges diversions with other proxies through `reporter`.

@@ -106,6 +106,7 @@ struct ActiveRequest<'a, B> {
     rule_name: Option<&'a Arc<str>>,
     /// See [`RequestContext::shed_attempts`].
     shed_attempts: &'a mut u32,
+    headers_at: &'a mut Option<MonotonicTime>,
 }
 
 impl<'a, B: ReadBody> ActiveRequest<'a, B> {
@@ -130,6 +131,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             body: ReplayBody::new(body),
             rule_name: context.rule.as_ref(),
             shed_attempts: &mut context.shed_attempts,
+            headers_at: &mut context.headers_at,
         }
     }
 
@@ -263,7 +265,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             *self.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
         }
         // A successful response has just set this time, which saves reading the clock.
-        let waited = member.upstream.stats.last_response_at().saturating_sub(began);
+        let headers_at = *self.headers_at.insert(member.upstream.stats.last_response_at());
+        let waited = headers_at.saturating_sub(began);
         let is_success = || matches!(outcome::classify_outcome(head), None | Some(AttemptOutcome::Succeeded));
         member.edge.record_response_start(waited, is_success);
     }

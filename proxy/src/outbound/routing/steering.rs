@@ -27,6 +27,8 @@ const ACTIVE_TIME: Duration = Duration::from_secs(10);
 const IDLE_TIME: Duration = Duration::from_secs(120);
 /// The request rate is averaged over about this long, or over the time since the previous request if that is longer.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
+/// After a fault drill, other proxies take up to this long to withdraw the diversions that it caused.
+const WITHDRAWAL_TIME: Duration = Duration::from_secs(10);
 
 /// The outcome-based failover state of one route. It outlives rebuilds of the route.
 #[derive(Default)]
@@ -40,6 +42,8 @@ pub(crate) struct RouteSteering {
     /// The route's request count when it last changed, and when that was.
     requests: (u64, MonotonicTime),
     requests_per_second: f64,
+    /// The diversions of other proxies are ignored until then.
+    ignores_shared_until: MonotonicTime,
     /// The route must be rebuilt.
     pub(crate) is_changed: bool,
 }
@@ -105,6 +109,15 @@ impl RouteSteering {
         (self.evidence, self.is_hashed, self.is_changed) = (plan.evidence, is_hashed, false);
     }
 
+    /// Forgets all samples and diversions, because a drill's fault has ended.
+    pub(crate) fn reset(&mut self, now: MonotonicTime) {
+        self.controller = OutcomeController::default();
+        for sampler in self.samplers.values() {
+            sampler.window.lock().clear();
+        }
+        (self.ignores_shared_until, self.is_changed) = (now + WITHDRAWAL_TIME, true);
+    }
+
     /// Forgets the endpoints that the rebuilt route does not use.
     pub(crate) fn retain_samplers(&mut self, balancer: &LoadBalancer) {
         let sampled = balancer.all_endpoints().filter(|member| member.sampler.is_some());
@@ -154,6 +167,8 @@ impl RouteSteering {
         };
         let rate = self.requests_per_second;
         let mut events = self.controller.update(&tiers, rate, &config, now);
+        let none = BTreeSet::new();
+        let shared = if now < self.ignores_shared_until { &none } else { shared };
         events.extend(self.controller.share_diversions(&tiers, rate, shared, &config, report));
         // Other proxies use other subsets of a large tier, so report all of it.
         for (_, ids) in &route.diverted_tiers {

@@ -116,6 +116,7 @@ async fn drain_closes_tcp_and_upgraded_connections_after_a_grace_period() {
     let began = clock::now();
     let action = json!({"evacuate": {"region": "eu", "zone": "a", "percent": 100, "drain": true}});
     world.start_drill("eu", &action, LONG);
+    super::reports::collect_reports(&client, "eu", |sum| sum.waiting.open_streams == 1).await;
     expect_closed(connection).await;
     assert!(began.elapsed() >= Duration::from_secs(5));
     expect_closed(websocket).await;
@@ -231,5 +232,21 @@ async fn injected_tcp_error_refuses_the_connection() {
     eventually("connections are refused", async || connect_db(db).await.is_none()).await;
     world.end_drill();
     eventually("connections are accepted", async || connect_db(db).await.is_some()).await;
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn traffic_returns_as_soon_as_a_fault_ends() {
+    let mut world = ProxyTestMesh::new();
+    let _workloads = (add_region(&mut world, "eu").await, add_region(&mut world, "us").await);
+    let (client, _) = start_client(&mut world);
+    wait_for_responder(&client, "eu").await;
+    let action = json!({"fault": {"service": "pay.shop", "errorPercent": 100, "status": 500}});
+    world.start_drill("eu", &action, LONG);
+    wait_for_responder(&client, "us").await;
+    world.end_drill();
+    wait_for_responder(&client, "eu").await;
+    let responders = collect_responder_names(client.address(), "pay.shop", 10).await;
+    assert_eq!(Vec::from_iter(responders), ["eu"]);
     world.tasks.shutdown().trigger();
 }

@@ -70,6 +70,10 @@ impl RouteEndpoint {
         self.upstream.endpoint.locality.region == other.upstream.endpoint.locality.region
     }
 
+    pub(crate) fn is_in_zone_of(&self, other: &Self) -> bool {
+        self.upstream.endpoint.locality == other.upstream.endpoint.locality
+    }
+
     pub(super) fn is_same_endpoint(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.upstream.stats, &other.upstream.stats)
     }

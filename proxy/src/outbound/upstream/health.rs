@@ -212,6 +212,19 @@ impl EndpointStats {
         });
     }
 
+    /// Forgets errors and slowness, but not that the endpoint is unreachable.
+    pub(crate) fn forget_bad_responses(&self) {
+        self.update_health(|health| {
+            let is_unreachable = matches!(
+                health.health_state(MonotonicTime::ZERO, &RampConfig::default()),
+                HealthState::Out { fault, .. } if !matches!(fault, FailureKind::Errors | FailureKind::ErrorRate | FailureKind::Stalled)
+            );
+            if !is_unreachable {
+                *health = eject::OutlierDetector::default();
+            }
+        });
+    }
+
     /// Returns `true` if a probe is due and none is in progress. The caller must then call `finish_probe`.
     pub(crate) fn try_start_probe(&self, now: MonotonicTime) -> bool {
         let due = self.health.lock().is_probe_due(now) || self.suspect.load(Ordering::Relaxed);

@@ -30,6 +30,7 @@ use super::{AdminHandler, CatalogReadResult, lookup, status::policies};
 use crate::{
     catalog::{CatalogCommand, CatalogState, CommandBatch, CommandRejection, CommandReply, OBJECTS_MAX, ObjectChange},
     context::ApiResult,
+    drill::find_unknown_target,
     error::check_parsed_field,
     legacy,
     monitor::legacy_gaps,
@@ -201,6 +202,11 @@ impl AdminHandler {
         if let Spec::DrillEffect(_) = rule {
             let text = "is written by the registry only; start a drill with `isthmus drill`";
             return step.into_rejected("kind", text);
+        }
+        if let Spec::DrillSchedule(schedule) = &rule
+            && let Some(problem) = find_unknown_target(state, &schedule.drill, self.parts.now())
+        {
+            step.warn("spec.drill", &format!("would be skipped now: {problem}"));
         }
         let hold = state.object_history(&id);
         let held = hold.and_then(|hold| hold.object(&id));

@@ -3,7 +3,7 @@
 use mesh::route::what_if::list_pinned;
 
 use super::{
-    super::{admit::find_peer_problem, evacuation::end_all_drills},
+    super::{admit::find_peer_problem, evacuation::end_all_drills, find_unknown_target},
     *,
 };
 
@@ -66,4 +66,21 @@ fn evacuation_ends_drills_of_other_targets_but_no_other_evacuation() {
     assert_eq!(interrupted[0].run.outcome, INTERRUPTED);
     fixture.world.apply(commands);
     assert_eq!(fixture.listed_at(0), ["evacuate ap until undone"]);
+}
+
+#[test]
+fn unknown_targets_are_named_but_conflicts_are_not() {
+    let mut world = build_mesh();
+    evacuate(&mut world, "eu");
+    let find = |spec: Value| find_unknown_target(&world.state, &parse_drill_spec(&spec).unwrap(), Timestamp(START));
+    for spec in [
+        json!({"region": "mars"}),
+        json!({"region": "eu", "service": "mars.shop"}),
+        json!({"cutLink": {"peer": "mars"}}),
+        json!({"gateway": {"id": "mars"}}),
+        json!({"fault": {"service": "mars.shop", "errorPercent": 5}}),
+    ] {
+        assert!(find(spec).unwrap().contains("mars"));
+    }
+    assert_eq!(find(json!({"region": "eu"})), None);
 }

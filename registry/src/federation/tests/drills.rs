@@ -41,6 +41,9 @@ fn list_effects(state: &CatalogState) -> Vec<String> {
 
 async fn start_peers() -> (FederatedTestRegion, FederatedTestRegion) {
     let (eu, us) = tokio::join!(FederatedTestRegion::start("eu"), FederatedTestRegion::start("us"));
+    for region in [&eu, &us] {
+        region.commit_command(CatalogCommand::RaiseLevel(crate::catalog::LEVEL));
+    }
     us.join(&eu).await;
     tokio::join!(eu.wait_until_connected(&us), us.wait_until_connected(&eu));
     (eu, us)

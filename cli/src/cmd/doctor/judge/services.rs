@@ -7,7 +7,7 @@ use mesh::{
     health::{ProblemCause, event, state},
     model::Timestamp,
 };
-use proto::admin::v1::{DrillRun, HealthProblem, ServiceHealth};
+use proto::admin::v1::{DrillRun, HealthProblem, RegionHealth, ServiceHealth};
 
 use super::{DiagnosisContext, DoctorCheckFindings};
 use crate::{
@@ -25,11 +25,17 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         Some(Err(error)) => return findings.add_unknown(error),
         None => return,
     };
+    let unreachable = list_unreachable_regions(case);
     for service in &health.services {
+        let stranded_in = list_stranded_regions(service, &unreachable).join(", ");
         let is_unserved = service.regions.iter().all(|region| region.ready == 0);
         for problem in &service.problems {
             let (seen, next) = (format_problem(service, problem), suggest_next_step(service, problem));
             if is_unserved && problem.cause == ProblemCause::NoEndpoints.as_str() {
+                findings.add_fault("no-endpoint", &seen, &next);
+            } else if !stranded_in.is_empty() && problem.cause == ProblemCause::NoEndpoints.as_str() {
+                let seen = format!("{seen}; its only ready endpoints are in unreachable {stranded_in}");
+                let next = format!("start it in {}, or restore {stranded_in}", problem.region);
                 findings.add_fault("no-endpoint", &seen, &next);
             } else if problem.affects_clients {
                 findings.add_fault("service-failing", &seen, &next);
@@ -48,6 +54,30 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
         let (all, idle) = (health.services.len(), health.services.len() - healthy);
         let services = pluralize(all as u64, "service");
         findings.add_ok(&format!("{services}: {healthy} healthy, {idle} with no data"));
+    }
+}
+
+/// The disconnected peers, unless all gateways respond: requests do not need a peer's registry.
+fn list_unreachable_regions<'a>(case: &DiagnosisContext<'a>) -> Vec<&'a str> {
+    let Some(best) = case.authoritative_report().filter(|_| case.has_quorum) else {
+        return Vec::new();
+    };
+    let gateways = || best.facts.reach.iter().filter(|reach| reach.kind == "gateway");
+    if gateways().next().is_some() && gateways().all(|reach| reach.fault.is_empty()) {
+        return Vec::new();
+    }
+    let disconnected = best.facts.peers.iter().filter(|peer| !peer.connected);
+    disconnected.map(|peer| peer.region.as_str()).collect()
+}
+
+/// The regions with ready endpoints of a service, if all of them are unreachable and serve no request.
+fn list_stranded_regions<'a>(service: &'a ServiceHealth, unreachable: &[&str]) -> Vec<&'a str> {
+    let ready = || service.regions.iter().filter(|it| it.ready > 0);
+    let is_lost =
+        |it: &RegionHealth| unreachable.contains(&it.region.as_str()) && it.outcomes.unwrap_or_default().succeeded == 0;
+    match ready().all(is_lost) {
+        true => ready().map(|it| it.region.as_str()).collect(),
+        false => Vec::new(),
     }
 }
 

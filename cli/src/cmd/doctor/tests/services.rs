@@ -119,3 +119,33 @@ fn service_that_was_removed_while_failing_is_named_until_it_returns() {
     assert_eq!(findings.len(), 1, "{findings:?}");
     assert!(findings[0].seen.starts_with("cart.shop was removed"), "{findings:?}");
 }
+
+#[test]
+fn idle_service_with_endpoints_only_in_an_unreachable_region_is_a_fault() {
+    for (connected, gateway_fault, expected) in [
+        (false, "refused", "no-endpoint"),
+        (false, "", "service-degraded"),
+        (true, "refused", "service-degraded"),
+    ] {
+        let mut health = build_hanging_service();
+        health.services[0].problems[0].cause = "no-endpoints".into();
+        health.services[0].regions.retain(|it| it.region == "us");
+        let mut facts = build_healthy_node_facts(1, 1);
+        facts.peers = vec![proto::admin::v1::Peer {
+            region: "us".into(),
+            connected,
+            ..Default::default()
+        }];
+        facts.reach.push(proto::admin::v1::Reach {
+            kind: "gateway".into(),
+            fault: gateway_fault.into(),
+            ..Default::default()
+        });
+        let findings = run_check("services", |inputs| {
+            inputs.probes = vec![build_responding_node(facts, 0)];
+            inputs.health = Some(Ok(health));
+        });
+        assert_eq!(findings[0].name, expected);
+        assert_eq!(findings[0].seen.ends_with("unreachable us"), expected == "no-endpoint");
+    }
+}

@@ -19,6 +19,8 @@ const UNPROVEN_FACTOR: f64 = 1.5;
 const EXCESS_FRACTION_MIN: f64 = 0.02;
 /// Inbound and outbound rates cover slightly different periods, so a smaller difference is no unreported load.
 const UNREPORTED_FRACTION_MIN: f64 = 0.25;
+/// Clients count a stream when it ends and servers when it begins, so at low rates they differ by about this much.
+const UNREPORTED_RPS_MIN: f64 = 3.0;
 /// Smaller rates are not worth a warning.
 const NOTABLE_RPS: f64 = 1.0;
 
@@ -48,7 +50,7 @@ pub fn combine_forecasts(
         }
         let service = ServiceForecasts::new(forecasts);
         let scope = service.capacities.get(scenario.scope.region.as_str());
-        if scope.is_some_and(|it| service.unreported_fraction(it) * it.inbound_rps >= NOTABLE_RPS) {
+        if scope.is_some_and(|it| service.has_unreported_clients(it)) {
             unreported.push(name);
         }
         prediction.services.push(service.predict(name, scenario, own));
@@ -104,6 +106,18 @@ impl<'a> ServiceForecasts<'a> {
         } else {
             0.0
         }
+    }
+
+    /// Whether a region clearly serves more than the reporting clients can explain. All requests of its own clients
+    /// count, because after a failback their rates still include the time when other regions served them.
+    fn has_unreported_clients(&self, capacity: &RegionCapacity) -> bool {
+        let mut explained = 0.0;
+        for (&client, forecast) in &self.forecasts {
+            let rates = forecast.current_rps.iter();
+            let rates = rates.filter(|(server, _)| client == capacity.region || **server == capacity.region);
+            explained += rates.map(|(_, rps)| rps).sum::<f64>();
+        }
+        capacity.inbound_rps - explained >= (capacity.inbound_rps * UNREPORTED_FRACTION_MIN).max(UNREPORTED_RPS_MIN)
     }
 
     fn predict(&self, name: &str, scenario: &Scenario, own: &RegionId) -> ServicePrediction {
@@ -227,4 +241,34 @@ fn find_capacity_problem(
     let text =
         format!("{region} would get {rps:.0}/s but can serve {capacity_rps:.0}/s, and the rest fits nowhere else");
     (excess > capacity_rps * EXCESS_FRACTION_MIN).then(|| build_problem("overloaded", region, text, true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_differences_and_a_recent_failback_are_no_unreported_clients() {
+        for (inbound_rps, [in_eu, in_us], expected) in [
+            (4.0, [2.5, 0.0], false),
+            (40.0, [10.0, 30.0], false),
+            (40.0, [10.0, 0.0], true),
+        ] {
+            let forecast = ServiceForecast {
+                current_rps: [("eu".to_owned(), in_eu), ("us".to_owned(), in_us)].into(),
+                ..ServiceForecast::default()
+            };
+            let capacity = RegionCapacity {
+                region: "eu".to_owned(),
+                inbound_rps,
+                ..RegionCapacity::default()
+            };
+            let service = ServiceForecasts::new([("eu", &forecast)].into());
+            assert_eq!(
+                service.has_unreported_clients(&capacity),
+                expected,
+                "{inbound_rps} {in_eu} {in_us}"
+            );
+        }
+    }
 }

@@ -349,6 +349,8 @@ fn steady_load_of_local_and_remote_clients_is_fully_reported() {
 #[test]
 fn scope_that_is_dead_already_blocks_nothing() {
     let service = roomy("us-a").report("eu", "us").with(|it| it.silent = Some("us"));
+    assert!(is_already_unserved(&service.predict("us").services[0]));
+    assert!(!is_already_unserved(&roomy("eu-a").predict("eu").services[0]));
     let problems = service.predict("us 100").services.remove(0).problems;
     assert_eq!(problems.len(), 1);
     assert!(problems[0].text.starts_with("already the case: ") && !problems[0].blocks);

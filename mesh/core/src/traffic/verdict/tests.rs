@@ -53,6 +53,7 @@ struct Case {
     before: RequestStats,
     services: Vec<(&'static str, RequestStats)>,
     effect: EffectEvidence,
+    streams: StreamEvidence,
     unmeasured: Option<String>,
 }
 
@@ -67,6 +68,7 @@ impl Case {
             before: RequestStats::default(),
             services: vec![(PAY, build_counts(600, 0, "500"))],
             effect: EffectEvidence::Evacuation(vec![build_step(100, &[(PAY, 600, 0)])]),
+            streams: StreamEvidence::default(),
             unmeasured: None,
         }
     }
@@ -90,6 +92,7 @@ impl Case {
             latest: &latest,
             pinned: self.pinned,
             effect: self.effect.clone(),
+            streams: self.streams.clone(),
             unmeasured: self.unmeasured.clone(),
         })
     }
@@ -269,4 +272,23 @@ fn fault_succeeds_only_if_the_targets_clients_were_served_at_the_end() {
         (case.effect, case.at_end) = (EffectEvidence::Fault { service, injected }, at_end);
         case.expect(what, expected);
     }
+}
+
+#[test]
+fn open_connections_are_named_and_fail_only_a_drain() {
+    let mut case = Case::new();
+    case.streams.open.insert("db.shop".to_owned(), 2);
+    let stayed = "2 connections to db.shop stayed on the evacuated endpoints; add --drain";
+    let (outcome, verdict) = case.judge();
+    assert_eq!((outcome, verdict.open_streams), (SUCCEEDED, 2));
+    assert!(verdict.text.contains(stayed), "{}", verdict.text);
+    case.effect = EffectEvidence::Evacuation(vec![build_step(100, &[])]);
+    case.expect("only connections", NO_TRAFFIC);
+    assert!(case.judge().1.text.starts_with(stayed));
+    (case.streams.drain, case.streams.reopened) = (true, 1);
+    case.expect("some remain after the drain", NOT_MOVED);
+    case.streams.open.clear();
+    case.expect("reopened", PASSED);
+    case.streams.reopened = 0;
+    case.expect("not reopened", NO_TRAFFIC);
 }

@@ -210,7 +210,7 @@ async fn dial_tunnel(
     let settings = shared.settings.load();
     let path = endpoint.upstream.path_via(opened.gateway.as_ref(), Some(target.port));
     let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
-    shared.pool.connections.add(path, stream.abort_handle());
+    shared.pool.connections.add_tunnel(path, stream.abort_handle());
     Ok(stream)
 }
 
