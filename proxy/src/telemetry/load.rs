@@ -110,6 +110,7 @@ mod tests {
         (0..3).for_each(|_| counter.count_request());
         counter.add_plaintext(1);
         let load = counter.take(&pay, 0.0).unwrap();
-        assert_eq!((load.requests, load.plaintext_requests), (3, 1));
+        // The request that was returned late is subtracted now.
+        assert_eq!((load.requests, load.plaintext_requests), (2, 1));
     }
 }

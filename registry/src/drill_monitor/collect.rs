@@ -195,7 +195,7 @@ mod tests {
         CatalogCommand, ImportSet,
         testing::{
             TestCatalog, build_export_audience, build_import_set, build_peer_record, build_service,
-            build_workload_lease, export_command, import_command, parse_region,
+            build_workload_lease, export_command, grant_services, import_command, parse_region,
         },
     };
 
@@ -203,6 +203,7 @@ mod tests {
     fn regions_exchange_only_the_counters_of_shared_services() {
         let mut eu = TestCatalog::new("eu");
         eu.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+        eu.apply_command(grant_services("shop/pay", &["open.shop", "own.shop"]));
         let lease = build_workload_lease("w1", &["open.shop", "own.shop"]);
         eu.apply_command(CatalogCommand::AttachWorkload(Arc::new(lease)));
         eu.apply_command(export_command("open.shop", build_export_audience(&["us"])));

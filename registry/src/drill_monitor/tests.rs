@@ -225,7 +225,7 @@ fn new_leader_neither_loses_nor_doubles_the_counts_of_2000_services() {
     let build_full = |source, requests| {
         let traffic = (0..2_000).map(|number| Traffic {
             service: format!("service-{number}.shop"),
-            ..build_traffic("us", requests, if source == 1 && number == 1_999 { 4 } else { 0 })
+            ..build_traffic("us", requests, if source == 1 && number == 1_999 { 5 } else { 0 })
         });
         let mut report = build_report(source, traffic.collect());
         report.is_full = true;

@@ -88,7 +88,7 @@ async fn slo_violation_aborts_failover_drill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn drill_is_rejected_if_a_policy_excludes_the_other_regions() {
+async fn service_that_a_policy_keeps_local_stays_and_proves_nothing() {
     let (world, _sidecars) = start_two_regions().await;
     let west = world.west_region();
     let policy = json!({
@@ -102,7 +102,7 @@ async fn drill_is_rejected_if_a_policy_excludes_the_other_regions() {
     })
     .await;
     let (code, _, notes) = run_evacuation_drill(west, "--for 1s").await;
-    assert!(code != 0 && notes.contains("CAPACITY_CHECK_FAILED") && notes.contains(problem));
+    assert!(code == 1 && notes.contains("INCONCLUSIVE") && notes.contains("stayed by policy: pay.shop"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

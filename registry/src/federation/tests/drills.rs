@@ -77,6 +77,7 @@ fn build_link_cut(peer: &str) -> admin::DrillSpec {
 #[tokio::test]
 async fn peer_receives_effects_except_faults_and_those_of_unexported_services() {
     let (eu, us) = start_peers().await;
+    eu.commit_command(crate::catalog::testing::grant_services("shop/pay", &["secret.shop"]));
     eu.attach_workload("w1", &["pay.shop", "secret.shop"]);
     eu.commit_command(export_to("pay.shop", ExportAudience::Everybody));
     let fault = admin::DrillSpec {
