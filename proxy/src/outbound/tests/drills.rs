@@ -4,7 +4,12 @@ use std::{net::SocketAddr, sync::atomic::Ordering, time::Duration};
 
 use http::Request;
 use http_body_util::Full;
-use mesh::{identity::ALPN_HTTP1, model::ServiceName, runtime::clock};
+use mesh::{
+    identity::ALPN_HTTP1,
+    model::{ServiceName, View},
+    runtime::clock,
+    subscribe::ViewPublisher,
+};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -238,7 +243,13 @@ async fn injected_tcp_error_refuses_the_connection() {
 #[tokio::test(flavor = "multi_thread")]
 async fn traffic_returns_as_soon_as_a_fault_ends() {
     let mut world = ProxyTestMesh::new();
-    let _workloads = (add_region(&mut world, "eu").await, add_region(&mut world, "us").await);
+    let _eu = add_region(&mut world, "eu").await;
+    // Peers never receive a fault, so the workloads of `us` keep the view from before the drill.
+    world.publish_catalog_view();
+    let (_publisher, frozen) = ViewPublisher::new(View::clone(&world.views.load()));
+    let live = std::mem::replace(&mut world.views, frozen);
+    let _us = add_region(&mut world, "us").await;
+    world.views = live;
     let (client, _) = start_client(&mut world);
     wait_for_responder(&client, "eu").await;
     let action = json!({"fault": {"service": "pay.shop", "errorPercent": 100, "status": 500}});
