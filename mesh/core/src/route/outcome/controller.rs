@@ -378,6 +378,10 @@ impl OutcomeController {
             .iter()
             .map(|(other, _)| trial.count_requests(&other.samples));
         trial.requests = trial.requests.max(moved.sum());
+        trial.requests += self
+            .cooldown
+            .as_ref()
+            .map_or(0.0, |cooldown| cooldown.remaining_requests(rate, now));
         self.cooldown = Some(trial.into_cooldown(symptom, is_everywhere, rate, now));
         events.push(OutcomeEvent::NoBetterTier(subject.evidence.key.clone(), symptom.cause));
         // The alternatives' samples stop here, and must not look like a symptom later.

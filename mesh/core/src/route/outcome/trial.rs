@@ -108,6 +108,11 @@ pub(super) struct TrialCooldown {
 }
 
 impl TrialCooldown {
+    /// The trial requests that the rest of this pause would have made up for. If it ends early, the next one does.
+    pub(super) fn remaining_requests(&self, rate: f64, now: MonotonicTime) -> f64 {
+        self.until.saturating_sub(now).as_secs_f64() * rate * LONG_TERM_SHARE
+    }
+
     /// Whether `symptom` is still the one that was found everywhere.
     pub(super) fn covers(&self, symptom: &Symptom, now: MonotonicTime) -> bool {
         let is_same = match (self.symptom.cause, symptom.cause) {
@@ -115,5 +120,28 @@ impl TrialCooldown {
             (before, after) => before == after,
         };
         now < self.until && is_same && symptom.bad_rate < self.symptom.bad_rate + WORSENING
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cooldown_knows_the_requests_that_it_has_not_made_up_for() {
+        let (start, cause) = (Duration::ZERO, DegradedCause::Errors);
+        let symptom = Symptom {
+            cause,
+            bad_rate: 0.5,
+            since: start,
+        };
+        let trial = Trial {
+            requests: 60.0,
+            ..Trial::new(&symptom, start)
+        };
+        let cooldown = trial.into_cooldown(symptom, true, 100.0, start);
+        let remaining =
+            [0, 20, 40].map(|second| cooldown.remaining_requests(100.0, Duration::from_secs(second)).round());
+        assert_eq!(remaining, [60.0, 20.0, 0.0]);
     }
 }
