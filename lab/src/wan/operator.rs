@@ -93,6 +93,8 @@ pub enum OutputMetric {
     SecondsToName(Tool, Region, &'static [&'static str]),
     /// How many of a tool's outputs name any problem of the service, or report a failure.
     Findings(Tool),
+    /// How many of a tool's outputs name a problem of the service other than that this region is unreachable.
+    OtherFindings(Tool, Region),
     /// The exit code of the command.
     ExitCode,
     /// The distance in percent between a drill report's request count and the clients' own.
@@ -130,10 +132,22 @@ impl OutputMetric {
                     .next()
                     .map(|_| outputs(tool).filter(is_finding).count() as f64)
             }
+            Self::OtherFindings(tool, cut_off) => {
+                let problems = CAUSES
+                    .iter()
+                    .flat_map(|cause| Region::ALL.map(|region| (*cause, region)));
+                let others: Vec<_> = problems.filter(|it| *it != ("unreachable", cut_off)).collect();
+                let is_wrong = |text: &str| others.iter().any(|(cause, region)| tool.names(text, cause, *region));
+                let wrong = outputs(tool).filter(|output| is_wrong(&output.text));
+                outputs(tool).next().map(|_| wrong.count() as f64)
+            }
             Self::ExitCode => command.and_then(|output| output.exit_code).map(f64::from),
             Self::ReportError => json.and_then(|json| measure_report_error(recording, &json["run"])),
             Self::SecondsToAbort => json.and_then(|json| match json["run"]["verdict"]["cause"].as_str()? {
-                "breach" => Some(recording.seconds_at(json["run"]["ended_at_ms"].as_i64()?) - from),
+                // A drill that ended before the fault shows nothing.
+                "breach" => {
+                    Some(recording.seconds_at(json["run"]["ended_at_ms"].as_i64()?) - from).filter(|it| *it >= 0.0)
+                }
                 _ => Some(f64::INFINITY),
             }),
             Self::PredictionError => json.and_then(|json| measure_prediction_error(recording, &json, from)),
@@ -185,6 +199,7 @@ impl fmt::Display for OutputMetric {
                 write!(f, "seconds until {tool} says {} in {region}", causes.join(" or "))
             }
             Self::Findings(tool) => write!(f, "findings of {tool}"),
+            Self::OtherFindings(tool, region) => write!(f, "findings of {tool} other than unreachable in {region}"),
             Self::ExitCode => write!(f, "exit code"),
             Self::ReportError => write!(f, "% between the report's and the clients' request counts"),
             Self::SecondsToAbort => write!(f, "seconds until the guard ends the drill"),

@@ -4,7 +4,7 @@ use crate::wan::{
     check::Metric::Output,
     operator::{
         Operation::Ask,
-        OutputMetric::{Findings, SecondsToName},
+        OutputMetric::{Findings, OtherFindings, SecondsToName},
         Tool,
     },
     scenario::Scenario,
@@ -21,6 +21,10 @@ const DEAD: &[&str] = &["unreachable", "no-endpoints"];
 /// On open connections, a machine without power looks like an application that hangs.
 const POWERED_OFF: &[&str] = &["unreachable", "no-endpoints", "hanging"];
 
+/// In these scenarios, clients are served over an impaired link to `us`. Whether a proxy ejects an endpoint there is
+/// chance, so the tools may say so, but nothing else.
+const IMPAIRED_LINK: [&str; 3] = ["packet-loss", "registry-stall", "stale-endpoints"];
+
 /// The region and the acceptable causes of a scenario's incident. `None` if its clients notice nothing.
 fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static str])> {
     Some(match scenario.name {
@@ -32,7 +36,6 @@ fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static 
         "declared-full" => (Eu, &["overloaded"]),
         "tcp-application-dies" | "same-mesh" | "kill-9" | "failback" => (Eu, DEAD),
         "replicas-lost" | "sticky-sessions" | "power-off" => (Eu, POWERED_OFF),
-        "stale-endpoints" => (Us, &["unreachable"]),
         "black-hole" | "black-hole-one-way" | "tcp-black-hole" | "flapping" => (Us, &["unreachable"]),
         _ => return None,
     })
@@ -53,6 +56,7 @@ pub fn with_tool_checks(mut scenario: Scenario) -> Scenario {
     scenario.operations = operations.collect();
     let check = |tool| match incident {
         Some((region, causes)) => Output(SecondsToName(tool, region, causes)).at_most(SECONDS_MAX.into()),
+        None if IMPAIRED_LINK.contains(&scenario.name) => Output(OtherFindings(tool, Us)).at_most(0.0),
         None => Output(Findings(tool)).at_most(0.0),
     };
     scenario.checks = Tool::ALL.map(check).into();
