@@ -212,7 +212,9 @@ impl MeshUnderTest {
             let operator = self.new_release_cli(region);
             retry_until_timeout(async || {
                 let mut findings = operator.doctor_findings().await?;
-                findings.retain(|finding| finding["name"] != "disk-slow");
+                // The test itself exceeds the tenants' limits and runs a drill.
+                let is_intended = |seen: &str| seen.contains("rate-limited in") || seen.contains("evacuated in");
+                findings.retain(|it| it["name"] != "disk-slow" && !it["seen"].as_str().is_some_and(is_intended));
                 ensure!(
                     findings.is_empty(),
                     "in {region}: {}",
