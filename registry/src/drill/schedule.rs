@@ -125,7 +125,7 @@ pub(super) fn find_incident(
         return Some(format!("peer {} is disconnected", status.region));
     }
     services.iter().find_map(|health| {
-        // A service that nobody calls, such as one that is scaled to zero, must not block every drill.
+        // A service without clients, such as one that is scaled to zero, must not block every drill.
         let is_called = health.outcomes.is_some_and(|it| it != pb::RequestOutcomes::default());
         let has_failed_over = is_called && health.problems.iter().any(|problem| !problem.affects_clients);
         let what = match health.state.as_str() {

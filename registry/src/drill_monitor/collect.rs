@@ -25,7 +25,7 @@ use crate::{
 /// How long a region waits for its nodes. The rest of `PEER_TIMEOUT` is for the round trip between regions.
 const NODE_TIMEOUT: Duration = Duration::from_millis(450);
 const PEER_TIMEOUT: Duration = Duration::from_millis(900);
-/// Size limit for the reports in an answer, well below the message size at which the stream to the peer fails.
+/// Size limit for the reports in a response, well below the message size at which the stream to the peer fails.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 /// Stands for the serving regions that a peer names but this region does not know.
 pub(super) const OTHER_REGIONS: &str = "other-regions";

@@ -11,7 +11,7 @@ use proto::admin::v1 as pb;
 
 /// A problem has ended when it has been absent for this long, so that one that flaps is one event.
 const END_DELAY: Duration = Duration::from_secs(10);
-/// A service that nobody calls may lack endpoints for this long, as while its first one starts.
+/// A service without clients may have no endpoints for this long, for example while its first one starts.
 const STARTUP_DELAY: Duration = Duration::from_secs(5);
 /// Limit on the tracked pairs of service and region. Those of the worst services come first.
 const INCIDENTS_MAX: usize = 10_000;

@@ -246,7 +246,7 @@ impl TrafficStore {
             if is_served && is_external(&caller) {
                 let callee = TrafficCallee::new(callee.service, version, &region);
                 let edge = TrafficEdge { callee, caller };
-                // A peer reports its own clients, but nobody else reports those outside the mesh.
+                // Peers report their own clients. Only the server's proxy reports clients outside the mesh.
                 if edge.caller == TrafficCaller::Plain {
                     self.recent.lock().record_plaintext(&edge, message, now);
                 }

@@ -26,7 +26,7 @@ const FORECAST_TIMEOUT: Duration = Duration::from_millis(2_500);
 const SERVICES_MAX: usize = 20_000;
 const ITEMS_MAX: usize = 64;
 
-/// Responds to a peer's query. The answer to an invalid one is empty.
+/// Responds to a peer's query. An invalid query gets an empty response.
 pub(crate) async fn serve_peer_query(parts: &Arc<NodeContext>, peer: &RegionId, query: WhatIfQuery) -> WhatIfAnswer {
     let (request, mut answer) = (query.request.unwrap_or_default(), WhatIfAnswer::default());
     let state = parts.replica.state();

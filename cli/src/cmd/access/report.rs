@@ -77,7 +77,7 @@ pub(super) struct ServiceAccessReport {
     pub(super) callers: Vec<PolicyRuleRow>,
     /// Observed callers, busiest first.
     pub(super) called: Vec<CallerRequestCount>,
-    /// Opaque TCP ports, whose connections are not counted.
+    /// Opaque TCP ports. Their callers are unknown, because traffic is not counted by port.
     pub(super) uncounted: Vec<u32>,
     pub(super) exceptions: Vec<OverlyPermissivePolicy>,
     /// The regions that the service is exported to; empty if none.

@@ -156,7 +156,7 @@ impl ChangePreview {
         guarded
     }
 
-    /// Opaque TCP ports that the change affects. Their callers are unknown, because connections are not counted.
+    /// Opaque TCP ports that the change affects. Their callers are unknown, because traffic is not counted by port.
     fn affected_tcp_ports(&self) -> Vec<pb::CutOff> {
         let is_touched = |view: &View, workload: &PolicyWorkload| {
             find_workload_objects(view, workload).any(|parsed| self.changed.contains(&parsed.object.id))
