@@ -21,6 +21,7 @@ pub(crate) use operator::{
     PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs, UnexportArgs,
     WhyArgs,
 };
+pub(crate) use run_ports::{HealthArg, PortArg, UpstreamArg};
 pub(crate) use traffic::{DashboardArgs, EventsArgs, RolloutArgs, RolloutCommand, TapArgs, TopArgs};
 pub(crate) use what_if::{WhatIfArgs, WhatIfEvent};
 
@@ -35,6 +36,7 @@ mod kind;
 mod local;
 mod objects;
 mod operator;
+mod run_ports;
 mod settings;
 mod traffic;
 mod what_if;

@@ -11,13 +11,17 @@ mod client_limits;
 mod external;
 mod forward;
 mod name;
+mod original_server;
+mod resolv_conf;
 mod server;
 mod settings;
 mod source;
 mod zone;
 
 pub use answer::{DnsLookupResult, resolve_for_display, respond_locally};
-pub use forward::{DnsUpstreams, match_upstream_response, parse_resolv_conf};
+pub use forward::{DnsUpstreams, match_upstream_response};
+pub use original_server::original_server_rules;
+pub use resolv_conf::parse_resolv_conf;
 pub use server::{DnsServeError, RunningDnsServer, start_dns_server};
 pub use settings::DnsConfig;
 pub use source::DnsSource;

@@ -57,6 +57,7 @@ pub(crate) mod samples {
             origins: Vec::new(),
             created_at: Timestamp(1),
             conflict: String::new(),
+            peer_ports: Vec::new(),
             exported_to: crate::model::ExportAudience::Nobody,
             headless: false,
         }

@@ -200,6 +200,7 @@ impl ProxyTestMesh {
             origins: Vec::new(),
             created_at: Timestamp(1),
             conflict: String::new(),
+            peer_ports: Vec::new(),
             headless: false,
             exported_to: ExportAudience::Everybody,
         }));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use mesh::model::ServiceName;
 
-use super::LogArgs;
+use super::{HealthArg, LogArgs, PortArg, UpstreamArg};
 
 #[derive(Debug, Args)]
 pub(crate) struct UpArgs {
@@ -29,9 +29,22 @@ pub(crate) struct RunArgs {
     /// The service that the command serves; without it, the command only calls others
     #[arg(long, value_name = "NAME.NAMESPACE", requires = "port")]
     pub(crate) service: Option<ServiceName>,
-    /// The port on 127.0.0.1 on which the command serves HTTP
-    #[arg(long, requires = "service", value_parser = clap::value_parser!(u16).range(1..))]
-    pub(crate) port: Option<u16>,
+    /// A port on 127.0.0.1 that the command serves, for example 8080, 5432/tcp or 9090:50051/grpc; can be given several
+    /// times. The protocol is http (default), http2, grpc or tcp. The service port is 80 for the first HTTP port, and
+    /// otherwise the same number
+    #[arg(long, value_name = "[SERVICE_PORT:]PORT[/PROTOCOL]", requires = "service")]
+    pub(crate) port: Vec<PortArg>,
+    /// A health check: a path such as /healthz for an http port, or grpc[:SERVICE] for a grpc port; can be given several
+    /// times [default: the port accepts connections]
+    #[arg(long, value_name = "CHECK", requires = "service")]
+    pub(crate) health: Vec<HealthArg>,
+    /// Requests per second that the command can handle; the excess goes to other endpoints [default: unlimited]
+    #[arg(long, value_name = "RPS", requires = "service", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) capacity: Option<u32>,
+    /// Forward a port on 127.0.0.1 to a service, for example db.shop:5432 or 15432:db.shop:5432; can be given several
+    /// times
+    #[arg(long = "upstream", value_name = "[LOCAL_PORT:]SERVICE:PORT")]
+    pub(crate) upstreams: Vec<UpstreamArg>,
     /// The account for its certificate [default: the service's name in its namespace; for a caller, default/default]
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pub(crate) account: Option<String>,

@@ -13,7 +13,7 @@ use proxy::agent::capture::CaptureDirection;
 use crate::{
     args::{CaptureArgs, CaptureCommand},
     failure::{CliError, CliResult},
-    render::{join_items, print_stdout},
+    render::{join_items, print_stderr, print_stdout},
 };
 
 /// The nftables table that holds all capture rules, for IPv4 and IPv6.
@@ -25,10 +25,17 @@ pub(super) fn run(command: &CaptureCommand) -> CliResult {
     match command {
         CaptureCommand::Apply(args) => {
             let rules = build_ruleset(args)?;
+            let all_rules = rules.clone() + &build_dns_server_rules(args);
             if args.dry_run {
-                return print_stdout(&rules);
+                return print_stdout(&all_rules);
             }
-            run_nft(&["-f", "-"], &rules)?;
+            if run_nft(&["-f", "-"], &all_rules).is_err() {
+                run_nft(&["-f", "-"], &rules)?;
+                print_stderr(
+                    "warning: this nft or kernel cannot record the server of a DNS query; \
+                     UDP queries go to the servers of /etc/resolv.conf, whichever server they were sent to",
+                );
+            }
             let whose = match args.all_but {
                 Some(proxy) => format!("all users but {proxy}"),
                 None => args.user.join(", "),
@@ -105,6 +112,14 @@ fn build_ruleset(args: &CaptureArgs) -> CliResult<String> {
     }
     text.push_str("}\n");
     Ok(text)
+}
+
+/// Builds the script that lets the proxy find the server of a UDP query. Capture works without it.
+fn build_dns_server_rules(args: &CaptureArgs) -> String {
+    match args.dns_port {
+        0 => String::new(),
+        port => format!("table {TABLE} {{\n{}}}\n", mesh::dns::original_server_rules(port)),
+    }
 }
 
 /// The nftables match for captured inbound ports, or `None` if inbound capture is off.
@@ -236,7 +251,7 @@ mod tests {
             ..build_capture_args("nobody")
         };
         for args in [build_capture_args("nobody"), pod, machine] {
-            let rules = build_ruleset(&args).unwrap();
+            let rules = build_ruleset(&args).unwrap() + &build_dns_server_rules(&args);
             assert_eq!(run(&["nft", "-f", "-"], &rules.repeat(2)), Some(true), "{rules}");
         }
     }

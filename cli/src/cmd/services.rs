@@ -47,7 +47,7 @@ fn render_service_list(list: &ServiceList) -> String {
     let conflicts = list.services.iter().filter_map(|row| row.service.as_ref());
     let mut conflicts = conflicts.filter(|service| !service.conflict.is_empty()).peekable();
     if conflicts.peek().is_some() {
-        text.push_str("\nregions define these differently (the oldest export wins):");
+        text.push_str("\nregions define these differently (the local definition wins, then the oldest export):");
     }
     for service in conflicts {
         text += &format!("\n{}: {}", format_service_name(service), service.conflict);

@@ -1,23 +1,26 @@
 //! `isthmus run`: runs a command as a workload of a local region. Obtains its identity with the operator's credentials,
 //! starts a proxy on free ports with the command as its child, and cleans up on exit.
 
+mod ports;
+mod protocol;
+
 use std::{
     fs,
+    future::pending,
     io::ErrorKind,
     net::{Ipv4Addr, SocketAddr, TcpListener},
     process::ExitCode,
 };
 
 use admin_client::join_token;
-use mesh::{
-    model::{Namespace, ServiceAccount, ServiceName},
-    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
-};
+use futures_util::future::try_join_all;
+use mesh::model::{Namespace, ServiceAccount, ServiceName};
 use rustix::process::{Pid, test_kill_process};
 use toml::Value;
 
+use self::ports::{ServedPort, plan_served_ports};
 use crate::{
-    args::{GlobalOptions, RunArgs},
+    args::{GlobalOptions, HealthArg, RunArgs, UpstreamArg},
     connect::{connect_registry, load_credentials},
     daemon,
     failure::{CliError, CliExitCode, CliResult, OrFail},
@@ -35,8 +38,9 @@ const NO_PROXY_HOSTS: &str = "localhost,127.0.0.1,::1";
 /// Runs the command and returns its exit code.
 pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<ExitCode> {
     let (namespace, account) = resolve_account(args)?;
+    let ports = plan_served_ports(&args.port, &args.health)?;
     let region = LocalRegions::for_current_user()?.select_region(global.region.as_deref())?;
-    args.port.map_or(Ok(()), check_port_free)?;
+    check_local_ports(args)?;
     daemon::init_logging(&(&args.log).into())?;
     let stop = daemon::stop_on_signals()?;
 
@@ -58,7 +62,10 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
         gateway: &gateway,
         namespace: &namespace,
         account: &account,
-        served: args.service.as_ref().zip(args.port),
+        service: args.service.as_ref(),
+        ports: &ports,
+        upstreams: &args.upstreams,
+        capacity: args.capacity,
         token: &token,
         work_dir: &work_dir,
         labels: &args.labels,
@@ -69,30 +76,77 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
 
     let proxy = tokio::select! {
         () = stop.triggered() => return Ok(ExitCode::SUCCESS),
-        started = Box::pin(proxy::start(config, stop.clone())) => started.or_fail()?,
+        started = Box::pin(proxy::start(hold_unhealthy(&config), stop.clone())) => started.or_fail()?,
     };
-    if let Some(service) = &args.service {
-        let text = format!(
-            "isthmus: {service} is ready in region {}; its proxy's admin pages: http://{}",
-            region.name, proxy.addresses.pages
-        );
-        print_when_healthy(text, proxy.healthy.clone(), &stop);
+    let (addresses, live_config, mut healthy) = (&proxy.addresses, proxy.settings(), proxy.healthy.clone());
+    let (environment, pages) = (build_proxy_env(addresses.outbound, addresses.pages), addresses.pages);
+    let announce = async {
+        let Some(service) = &args.service else {
+            return pending().await;
+        };
+        if let Err(failure) = try_join_all(ports.iter().map(protocol::verify_protocol)).await {
+            return failure;
+        }
+        live_config.reload(&config);
+        if healthy.wait_for(|healthy| *healthy).await.is_ok() {
+            let region = &region.name;
+            print_stderr(&format!(
+                "isthmus: {service} is ready in region {region}; its proxy's admin pages: http://{pages}"
+            ));
+        }
+        pending().await
+    };
+    let mut running = Box::pin(proxy.run_with_application(args.command.clone(), &environment));
+    tokio::select! {
+        ended = &mut running => Ok(daemon::to_exit_code(ended.or_fail()?)),
+        failure = announce => {
+            stop.trigger();
+            running.await.or_fail()?;
+            Err(failure)
+        }
     }
-    let addresses = &proxy.addresses;
-    let environment = build_proxy_env(addresses.outbound, addresses.pages);
-    let ended = Box::pin(proxy.run_with_application(args.command.clone(), &environment)).await;
-    Ok(daemon::to_exit_code(ended.or_fail()?))
+}
+
+/// A copy of `config` in which no service becomes healthy, for use until the protocols are verified.
+fn hold_unhealthy(config: &proxy::Config) -> proxy::Config {
+    let mut held = config.clone();
+    for service in &mut held.services {
+        service.health.healthy_after = u32::MAX;
+    }
+    held
+}
+
+/// Checks that the ports of the command and of its upstreams are free and distinct.
+fn check_local_ports(args: &RunArgs) -> CliResult {
+    let mut taken: Vec<u16> = args.port.iter().map(|port| port.app_port).collect();
+    for port in &taken {
+        check_port_free(*port, "give the command another port")?;
+    }
+    for UpstreamArg {
+        local_port,
+        service,
+        port,
+    } in &args.upstreams
+    {
+        let fix = format!("choose another local port: --upstream LOCAL_PORT:{service}:{port}");
+        if taken.contains(local_port) {
+            return Err(CliError::usage(format!("--upstream: local port {local_port} is used twice")).with_hint(fix));
+        }
+        check_port_free(*local_port, &fix)?;
+        taken.push(*local_port);
+    }
+    Ok(())
 }
 
 /// Fails if the port is in use: the process listening there would receive the command's requests.
-fn check_port_free(port: u16) -> CliResult {
+fn check_port_free(port: u16, fix: &str) -> CliResult {
     let error = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => error,
-        // The command itself will report any other error.
+        // Whoever binds the port will report any other error.
         _ => return Ok(()),
     };
     let failure = CliError::new(CliExitCode::Refused, error).context(format!("another process listens on port {port}"));
-    let hint = format!("stop it (`ss -ltnp 'sport = :{port}'` shows it), or give the command another port");
+    let hint = format!("stop it (`ss -ltnp 'sport = :{port}'` shows it), or {fix}");
     Err(failure.with_hint(hint))
 }
 
@@ -141,7 +195,10 @@ struct LocalProxyConfigValues<'a> {
     gateway: &'a eastwest_gateway::Config,
     namespace: &'a Namespace,
     account: &'a ServiceAccount,
-    served: Option<(&'a ServiceName, u16)>,
+    service: Option<&'a ServiceName>,
+    ports: &'a [ServedPort],
+    upstreams: &'a [UpstreamArg],
+    capacity: Option<u32>,
     token: &'a str,
     work_dir: &'a tempfile::TempDir,
     labels: &'a [(String, String)],
@@ -150,7 +207,7 @@ struct LocalProxyConfigValues<'a> {
 impl LocalProxyConfigValues<'_> {
     /// Policies usually select by `app`, so it defaults to the name of the service, or else of the account.
     fn labels(&self) -> toml::Table {
-        let app = self.served.map_or(self.account.as_str(), |(service, _)| service.name());
+        let app = self.service.map_or(self.account.as_str(), ServiceName::name);
         let given = self.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let labels = [("app", app)].into_iter().chain(given);
         labels.map(|(key, value)| (key.to_owned(), value.into())).collect()
@@ -163,7 +220,7 @@ impl LocalProxyConfigValues<'_> {
         let mut settings = format!(
             "# Written by `isthmus run`, and removed when it ends. `isthmus init proxy` explains all settings.\n\
              region = {}\ncluster = {}\nregistry = {}\ndata_dir = {}\n\n\
-             [workload]\nid = {}\nnamespace = {}\nservice_account = {}\nlabels = {}\n\n\
+             [workload]\nid = {}\nnamespace = {}\nservice_account = {}\nlabels = {}\ncapacity_rps = {}\n\n\
              [identity]\ntoken = {}\n\n\
              [outbound]\nlisten = \"127.0.0.1:0\"\n\n\
              # Other machines come in through the region's gateway.\n\
@@ -178,14 +235,21 @@ impl LocalProxyConfigValues<'_> {
             text(self.namespace.as_str()),
             text(self.account.as_str()),
             Value::Table(self.labels()),
+            self.capacity.unwrap_or(0),
             text(self.token),
         );
-        match self.served {
-            Some((service, port)) => settings.push_str(&format!(
-                "\n[[service]]\nname = {}\nport = 80\napp = \"127.0.0.1:{port}\"\n\n[service.health]\n\
-                 # Applications may take some seconds to start.\ninterval = \"500ms\"\nunhealthy_after = 10\n",
-                text(service.name())
-            )),
+        for UpstreamArg {
+            local_port,
+            service,
+            port,
+        } in self.upstreams
+        {
+            settings += &format!(
+                "\n[[upstream]]\nlisten = \"127.0.0.1:{local_port}\"\nservice = \"{service}\"\nport = {port}\n"
+            );
+        }
+        match self.service {
+            Some(service) => settings.extend(self.ports.iter().map(|port| format_service_table(service, port))),
             // A client-only workload has no inbound traffic to drain.
             None => settings.push_str("\n[drain]\ndelay = \"0s\"\n"),
         }
@@ -193,13 +257,22 @@ impl LocalProxyConfigValues<'_> {
     }
 }
 
-/// Prints `text` once, when the service first becomes healthy.
-fn print_when_healthy(text: String, mut healthy: tokio::sync::watch::Receiver<bool>, stop: &Shutdown) {
-    TaskSupervisor::new(stop.clone()).spawn("say-ready", ExitPolicy::Ignore, async move {
-        if healthy.wait_for(|healthy| *healthy).await.is_ok() {
-            print_stderr(&text);
-        }
-    });
+fn format_service_table(service: &ServiceName, port: &ServedPort) -> String {
+    let check = match &port.health {
+        None => String::new(),
+        Some(HealthArg::Http { path }) => format!("kind = \"http\"\npath = {}\n", Value::from(path.as_str())),
+        Some(HealthArg::Grpc { service }) => format!("kind = \"grpc\"\nservice = {}\n", Value::from(service.as_str())),
+    };
+    format!(
+        "\n[[service]]\nname = \"{}\"\nport = {}\nport_name = \"{}\"\nprotocol = \"{}\"\napp = \"127.0.0.1:{}\"\n\n\
+         [service.health]\n{check}\
+         # Applications may take some seconds to start.\ninterval = \"500ms\"\nunhealthy_after = 10\n",
+        service.name(),
+        port.number,
+        port.name,
+        port.given.protocol,
+        port.given.app_port,
+    )
 }
 
 /// Returns the environment variables that route non-loopback HTTP through the proxy and give its admin address.
@@ -263,13 +336,20 @@ mod tests {
         let example = crate::cmd::init::render_example_config(DaemonKind::Gateway, "eu").unwrap();
         let gateway = eastwest_gateway::Config::parse(&example).unwrap();
         let service = ServiceName::parse("pay.shop").unwrap();
-        for served in [Some((&service, 8080)), None] {
+        let flags = "--service pay.shop --port 8080 --port 9090:50051/grpc --port 9000 --health grpc:pay.Pay \
+                     --health /healthz --capacity 200 --upstream 15432:db.shop:5432";
+        let args = parse_run_args(&flags.split(' ').collect::<Vec<_>>());
+        let ports = plan_served_ports(&args.port, &args.health).unwrap();
+        for served in [Some(&service), None] {
             let work_dir = create_work_dir(&region, "pay").unwrap();
             let settings = LocalProxyConfigValues {
                 gateway: &gateway,
                 namespace: service.namespace(),
                 account: &ServiceAccount::parse("pay").unwrap(),
-                served,
+                service: served,
+                ports: &ports,
+                upstreams: &args.upstreams,
+                capacity: args.capacity,
                 token: "word",
                 work_dir: &work_dir,
                 labels: &[("version".to_owned(), "v2".to_owned())],
@@ -284,7 +364,19 @@ mod tests {
                 ..settings
             };
             assert_eq!(renamed.labels()["app"].as_str(), Some("till"));
-            assert_eq!(config.services.len(), usize::from(served.is_some()));
+            let describe = |it: &proxy::config::LocalService| {
+                format!("{} {} {} {:?}", it.port, it.protocol, it.app.port(), it.health.question)
+            };
+            let expected = [
+                r#"80 http 8080 Http { path: "/healthz", is_tls: false }"#,
+                r#"9090 grpc 50051 Grpc { service: "pay.Pay" }"#,
+                "9000 http 9000 Tcp",
+            ];
+            let described: Vec<_> = config.services.iter().map(describe).collect();
+            assert_eq!(described, served.map_or(&[][..], |_| &expected));
+            let upstream = &config.outbound.upstreams[0];
+            assert_eq!((upstream.listen.port(), upstream.port), (15432, 5432));
+            assert_eq!(config.workload.capacity_rps, 200);
             let path = work_dir.path().to_owned();
             drop(work_dir);
             assert!(!path.exists());

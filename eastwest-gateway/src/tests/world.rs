@@ -58,6 +58,7 @@ pub(crate) fn build_test_service(name: &str) -> Service {
         origins: vec![test_region_id()],
         created_at: Timestamp(1),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         exported_to: mesh::model::ExportAudience::Everybody,
         headless: false,
     }

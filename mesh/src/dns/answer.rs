@@ -2,8 +2,9 @@
 //! Deterministic, no I/O.
 
 use hickory_proto::{
-    op::{Edns, Message, Metadata, OpCode, ResponseCode},
+    op::{Edns, Message, Metadata, OpCode, Query, ResponseCode},
     rr::{DNSClass, Name, RecordType},
+    serialize::binary::{BinDecodable, BinDecoder},
 };
 
 use super::zone::{self, DnsZoneLookup, QueryContext};
@@ -14,7 +15,7 @@ use crate::model::{ServiceName, View};
 const UDP_BYTES_MAX: usize = 1232;
 /// The UDP size that every client accepts (RFC 1035).
 const UDP_BYTES_MIN: usize = 512;
-const HEADER_BYTES: usize = 12;
+pub(super) const HEADER_BYTES: usize = 12;
 
 /// The transport on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,8 +124,25 @@ pub(super) fn build_error_response(request: &[u8], code: ResponseCode, recursion
 }
 
 /// Whether the QR bit is set. `message` must hold at least a header.
-fn is_response(message: &[u8]) -> bool {
+pub(super) fn is_response(message: &[u8]) -> bool {
     message[2] & 0x80 != 0
+}
+
+/// A message's first question. Ignores the rest, which may hold records that this server cannot parse.
+pub(super) fn parse_first_question(message: &[u8]) -> Option<Query> {
+    let mut decoder = BinDecoder::new(message);
+    let header = decoder.read_slice(HEADER_BYTES).ok()?.unverified();
+    let has_question = header[4..6] != [0, 0];
+    has_question.then(|| Query::read(&mut decoder).ok())?
+}
+
+/// Whether a request asks for a name that this server is authoritative for.
+pub(super) fn asks_for_mesh_zone(request: &[u8]) -> bool {
+    parse_first_question(request).is_some_and(|question| super::name::is_in_mesh_zone(question.name()))
+}
+
+pub(super) fn is_zone_transfer(request: &[u8]) -> bool {
+    parse_first_question(request).is_some_and(|it| matches!(it.query_type(), RecordType::AXFR | RecordType::IXFR))
 }
 
 pub(super) fn build_empty_response(request: &Message) -> Message {

@@ -1,4 +1,5 @@
-//! Forwards queries for non-mesh names to upstream servers. Only the ID is rewritten, and nothing is cached.
+//! Forwards queries for non-mesh names to upstream servers. Only the ID is rewritten, no record is parsed, and nothing
+//! is cached.
 
 use std::{
     io,
@@ -6,21 +7,25 @@ use std::{
     time::Duration,
 };
 
-use hickory_proto::op::{Message, ResponseCode};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use hickory_proto::op::ResponseCode;
 use thiserror::Error;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpStream, UdpSocket},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
-use super::answer::DnsTransport;
+use super::{
+    answer::{DnsTransport, HEADER_BYTES, is_response, parse_first_question},
+    resolv_conf::ResolvConf,
+};
 
-/// Maximum servers to try per query. More would exceed a typical client timeout.
+/// Maximum servers to try per query, as in the system's resolver.
 const ATTEMPTS_MAX: usize = 3;
-/// Maximum UDP response size accepted from an upstream. Few clients advertise more.
-const DATAGRAM_BYTES_MAX: usize = 4096;
-const DNS_PORT: u16 = 53;
+/// How long to wait for a server before querying the next one too. Three attempts fit in a typical 5 s client timeout.
+const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
+pub(super) const DNS_PORT: u16 = 53;
 
 /// Where to forward queries for names outside the mesh zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,13 +33,14 @@ pub enum DnsUpstreams {
     /// Do not forward; such queries are refused.
     #[default]
     None,
-    /// Forward to the servers of `/etc/resolv.conf`, which is read once at startup.
+    /// Forward a captured query to the server that it was sent to, and others to the current servers of
+    /// `/etc/resolv.conf`.
     System,
     /// Forward to these servers, in order.
     Servers(Vec<SocketAddr>),
 }
 
-/// Why no upstream returned a usable response.
+/// Why no upstream returned a response.
 #[derive(Debug, Error)]
 pub(super) enum ForwardError {
     #[error("no upstream DNS server configured")]
@@ -47,96 +53,140 @@ pub(super) enum ForwardError {
     Mismatch,
 }
 
-/// The name servers of a `resolv.conf`; lines that do not parse are skipped, as the system's own resolver does.
-#[must_use]
-pub fn parse_resolv_conf(resolv_conf: &str) -> Vec<SocketAddr> {
-    let servers = resolv_conf.lines().filter_map(|line| {
-        let mut words = line.split_whitespace();
-        let address = (words.next()? == "nameserver").then(|| words.next())??;
-        // An interface after '%' cannot be represented in an address without looking it up; such servers are skipped.
-        Some(SocketAddr::new(address.parse::<IpAddr>().ok()?, DNS_PORT))
-    });
-    servers.collect()
+/// The source of a forwarder's servers.
+#[derive(Debug)]
+pub(super) enum UpstreamServers {
+    Fixed(Vec<SocketAddr>),
+    System(ResolvConf),
 }
 
-/// Sends a query to each upstream server in turn until one responds.
-#[derive(Clone, Debug)]
+/// Chooses the upstream servers for a query, and queries them.
+#[derive(Debug)]
 pub(super) struct DnsForwarder {
-    servers: Vec<SocketAddr>,
+    pub(super) servers: UpstreamServers,
+    /// This server's address, which is never an upstream, to avoid a loop.
+    pub(super) own: SocketAddr,
     /// Timeout per server.
-    server_timeout: Duration,
+    pub(super) server_timeout: Duration,
 }
 
 impl DnsForwarder {
-    /// `own` is this server's address. It is removed from `servers` to avoid a loop.
-    pub(super) fn new(mut servers: Vec<SocketAddr>, own: SocketAddr, server_timeout: Duration) -> Self {
-        let is_own = |server: &SocketAddr| {
-            let same_host = server.ip() == own.ip() || (own.ip().is_unspecified() && server.ip().is_loopback());
-            server.port() == own.port() && same_host
+    pub(super) fn is_enabled(&self) -> bool {
+        match &self.servers {
+            UpstreamServers::Fixed(servers) => servers.iter().any(|server| !self.is_own(*server)),
+            UpstreamServers::System(_) => true,
+        }
+    }
+
+    /// Whether a captured query goes to the server that it was sent to. Servers that the operator listed override it.
+    pub(super) fn uses_original_server(&self) -> bool {
+        matches!(self.servers, UpstreamServers::System(_))
+    }
+
+    fn is_own(&self, server: SocketAddr) -> bool {
+        let own = self.own;
+        let same_host = server.ip() == own.ip() || (own.ip().is_unspecified() && server.ip().is_loopback());
+        server.port() == own.port() && same_host
+    }
+
+    async fn select_servers(&self, original: Option<SocketAddr>) -> Vec<SocketAddr> {
+        let mut servers = match (&self.servers, original) {
+            (UpstreamServers::Fixed(servers), _) => servers.clone(),
+            (UpstreamServers::System(_), Some(original)) if !self.is_own(original) => vec![original],
+            (UpstreamServers::System(system), _) => system.servers().await,
         };
-        servers.retain(|server| !is_own(server));
-        Self {
-            servers,
-            server_timeout,
-        }
+        servers.retain(|server| !self.is_own(*server));
+        servers.truncate(ATTEMPTS_MAX);
+        servers
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.servers.is_empty()
-    }
-
-    /// Returns the first usable response, with the request's ID restored.
-    pub(super) async fn forward(&self, request: &[u8], transport: DnsTransport) -> Result<Vec<u8>, ForwardError> {
-        let mut last_error = ForwardError::NoUpstream;
-        for server in self.servers.iter().take(ATTEMPTS_MAX) {
-            let attempt = async {
-                match transport {
-                    DnsTransport::Udp => query_udp(*server, request).await,
-                    DnsTransport::Tcp => query_tcp(*server, request).await,
-                }
-            };
-            match timeout(self.server_timeout, attempt).await {
-                Ok(Ok(response)) => return Ok(response),
-                Ok(Err(error)) => last_error = error,
-                Err(_) => last_error = ForwardError::Timeout(self.server_timeout),
+    /// Forwards a query that was sent to `original`, if that is known. Returns the response with the request's ID.
+    pub(super) async fn forward(
+        &self,
+        request: &[u8],
+        transport: DnsTransport,
+        original: Option<SocketAddr>,
+    ) -> Result<Vec<u8>, ForwardError> {
+        let query = |server| async move {
+            match transport {
+                DnsTransport::Udp => query_udp(server, request).await,
+                DnsTransport::Tcp => query_tcp(server, request).await,
             }
+        };
+        query_in_turn(self.select_servers(original).await, self.server_timeout, query).await
+    }
+
+    /// Forwards a zone transfer, whose response has any number of messages. Returns when the client sends its next
+    /// request, or either side closes.
+    pub(super) async fn relay_zone_transfer(
+        &self,
+        request: &[u8],
+        original: Option<SocketAddr>,
+        client: &mut TcpStream,
+    ) -> io::Result<()> {
+        let server = self.select_servers(original).await.into_iter().next();
+        let server = server.ok_or(io::ErrorKind::NotConnected)?;
+        let mut upstream = timeout(self.server_timeout, TcpStream::connect(server)).await??;
+        timeout(self.server_timeout, write_tcp_message(&mut upstream, request)).await??;
+        let mut next_request = [0];
+        loop {
+            let message = tokio::select! {
+                message = timeout(self.server_timeout, read_tcp_message(&mut upstream)) => message??,
+                // A client that half-closed still reads the response.
+                Ok(1) = client.peek(&mut next_request) => return Ok(()),
+            };
+            timeout(self.server_timeout, write_tcp_message(client, &message)).await??;
         }
-        Err(last_error)
     }
 }
 
-/// A random query ID. Together with the random source port, it protects against spoofed responses.
-fn generate_query_id() -> io::Result<[u8; 2]> {
-    let mut id = [0; 2];
-    getrandom::fill(&mut id).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(id)
-}
-
-fn replace_query_id(message: &[u8], id: [u8; 2]) -> Vec<u8> {
-    let mut message = message.to_vec();
-    message[..2].copy_from_slice(&id);
-    message
-}
-
-/// Checks that a response matches the query and is not a server error, and restores the client's ID.
-fn validate_response(response: &[u8], id: [u8; 2], request: &[u8]) -> Result<Vec<u8>, ForwardError> {
-    let (Ok(parsed), Ok(query)) = (Message::from_vec(response), Message::from_vec(request)) else {
-        return Err(ForwardError::Mismatch);
-    };
-    let is_ours = parsed.metadata.id == u16::from_be_bytes(id) && response[2] & 0x80 != 0;
-    let code = parsed.metadata.response_code;
-    let refused = [ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotImp].contains(&code);
-    if is_ours && parsed.queries == query.queries && !refused {
-        Ok(replace_query_id(response, [request[0], request[1]]))
-    } else {
-        Err(ForwardError::Mismatch)
+/// Queries the next server whenever one fails or is slow, and keeps waiting for the slow ones. If all fail, the last
+/// error response is the result.
+async fn query_in_turn<F: Future<Output = Result<Vec<u8>, ForwardError>>>(
+    servers: Vec<SocketAddr>,
+    server_timeout: Duration,
+    query: impl Fn(SocketAddr) -> F,
+) -> Result<Vec<u8>, ForwardError> {
+    let (mut servers, mut attempts) = (servers.into_iter(), FuturesUnordered::new());
+    let mut result = Err(ForwardError::NoUpstream);
+    loop {
+        attempts.extend(servers.next().map(|server| timeout(server_timeout, query(server))));
+        let finished = tokio::select! {
+            finished = attempts.next() => finished,
+            () = sleep(NEXT_SERVER_DELAY), if servers.len() > 0 => continue,
+        };
+        let Some(finished) = finished else { return result };
+        match finished.unwrap_or(Err(ForwardError::Timeout(server_timeout))) {
+            Ok(response) if !is_server_failure(&response) => return Ok(response),
+            Err(_) if result.is_ok() => {}
+            failure => result = failure,
+        }
     }
+}
+
+/// Whether a resolver would try another server after this response.
+fn is_server_failure(response: &[u8]) -> bool {
+    let failures = [ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotImp];
+    failures.iter().any(|code| code.low() == response[3] & 0x0f)
+}
+
+/// Gives a request a random ID. Together with the random source port, it protects against spoofed responses.
+fn with_random_id(request: &[u8]) -> io::Result<Vec<u8>> {
+    let mut query = request.to_vec();
+    getrandom::fill(&mut query[..2]).map_err(|error| io::Error::other(error.to_string()))?;
+    Ok(query)
 }
 
 /// Converts an upstream response for the client, accepting any ID. Returns `None` if it does not match the request.
 #[must_use]
 pub fn match_upstream_response(response: &[u8], request: &[u8]) -> Option<Vec<u8>> {
-    validate_response(response, *response.first_chunk()?, request).ok()
+    if response.len() < HEADER_BYTES || request.len() < HEADER_BYTES || !is_response(response) {
+        return None;
+    }
+    // Servers omit the question from some errors, such as FORMERR, and from some truncated responses.
+    let is_match =
+        parse_first_question(response).is_none_or(|question| Some(question) == parse_first_question(request));
+    is_match.then(|| [&request[..2], &response[2..]].concat())
 }
 
 async fn query_udp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, ForwardError> {
@@ -147,52 +197,94 @@ async fn query_udp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, Forwar
     let socket = UdpSocket::bind((any, 0)).await?;
     // Connect the socket so that the kernel drops datagrams from other sources.
     socket.connect(server).await?;
-    let id = generate_query_id()?;
-    socket.send(&replace_query_id(request, id)).await?;
-    let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+    let query = with_random_id(request)?;
+    socket.send(&query).await?;
     loop {
-        let len = socket.recv(&mut buffer).await?;
-        // A datagram with another ID is late or spoofed; keep waiting.
-        if buffer[..len].starts_with(&id) {
-            return validate_response(&buffer[..len], id, request);
+        let mut datagram = Vec::with_capacity(usize::from(u16::MAX));
+        socket.recv_buf(&mut datagram).await?;
+        // Any other datagram is late or spoofed; keep waiting.
+        if datagram.starts_with(&query[..2])
+            && let Some(response) = match_upstream_response(&datagram, request)
+        {
+            return Ok(response);
         }
     }
 }
 
 async fn query_tcp(server: SocketAddr, request: &[u8]) -> Result<Vec<u8>, ForwardError> {
     let mut stream = TcpStream::connect(server).await?;
-    let id = generate_query_id()?;
-    let len = u16::try_from(request.len()).map_err(|_| ForwardError::Mismatch)?;
-    let mut framed = len.to_be_bytes().to_vec();
-    framed.extend(replace_query_id(request, id));
-    stream.write_all(&framed).await?;
-    let len = stream.read_u16().await?;
-    let mut response = vec![0; usize::from(len)];
-    stream.read_exact(&mut response).await?;
-    validate_response(&response, id, request)
+    write_tcp_message(&mut stream, request).await?;
+    let response = read_tcp_message(&mut stream).await?;
+    match_upstream_response(&response, request).ok_or(ForwardError::Mismatch)
+}
+
+/// Reads one message with its length prefix (RFC 1035, 4.2.2).
+pub(super) async fn read_tcp_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub(super) async fn write_tcp_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let len = u16::try_from(message.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&len.to_be_bytes()[..], message].concat()).await
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn parses_nameservers_from_resolv_conf() {
-        let text =
-            "# nameserver 9.9.9.9\nsearch x\nnameserver 192.0.2.1\n nameserver\tfd00::1 \nnameserver fe80::1%eth0\n";
-        let read = parse_resolv_conf(text);
-        assert_eq!(
-            read,
-            ["192.0.2.1:53", "[fd00::1]:53"].map(|it| it.parse::<SocketAddr>().unwrap())
-        );
+    fn build_forwarder(servers: UpstreamServers, own: &str) -> DnsForwarder {
+        DnsForwarder {
+            servers,
+            own: own.parse().unwrap(),
+            server_timeout: Duration::from_secs(1),
+        }
     }
 
-    #[test]
-    fn own_address_is_removed_from_upstreams() {
+    #[tokio::test]
+    async fn own_address_is_removed_from_upstreams() {
         let servers: Vec<SocketAddr> = ["127.0.0.1:53", "192.0.2.1:53"].map(|it| it.parse().unwrap()).to_vec();
         for (own, left) in [("127.0.0.1:53", 1), ("0.0.0.0:53", 1), ("127.0.0.1:15053", 2)] {
-            let forwarder = DnsForwarder::new(servers.clone(), own.parse().unwrap(), Duration::from_secs(1));
-            assert_eq!(forwarder.servers.len(), left, "{own}");
+            let forwarder = build_forwarder(UpstreamServers::Fixed(servers.clone()), own);
+            assert_eq!(forwarder.select_servers(None).await.len(), left, "{own}");
+        }
+    }
+
+    #[tokio::test]
+    async fn original_server_overrides_the_system_but_not_a_configured_list() {
+        let [listed, original]: [SocketAddr; 2] = ["192.0.2.1:53", "192.0.2.2:53"].map(|it| it.parse().unwrap());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "nameserver 192.0.2.1\n").unwrap();
+        let system = UpstreamServers::System(ResolvConf::open(file.path().to_owned()).await.unwrap());
+        for (servers, expected) in [(system, original), (UpstreamServers::Fixed(vec![listed]), listed)] {
+            let forwarder = build_forwarder(servers, "127.0.0.1:15053");
+            assert_eq!(forwarder.select_servers(Some(original)).await, [expected]);
+            assert_eq!(forwarder.select_servers(None).await, [listed]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_server_is_awaited_and_error_response_is_the_last_resort() {
+        const SILENT: (u64, u8) = (3600, 0);
+        // Each server is its delay in seconds and its response code.
+        for (servers, expected) in [
+            (&[(2, 0)][..], Some(0)),
+            (&[(4, 0), SILENT, SILENT], Some(0)),
+            (&[SILENT, SILENT, (0, 0)], Some(2)),
+            (&[(0, 2), (2, 3)], Some(1)),
+            (&[(0, 5), SILENT], Some(0)),
+            (&[SILENT], None),
+        ] {
+            let addresses = (0..servers.len() as u16).map(|index| SocketAddr::from(([192, 0, 2, 1], index)));
+            let query = |server: SocketAddr| async move {
+                let (seconds, code) = servers[usize::from(server.port())];
+                sleep(Duration::from_secs(seconds)).await;
+                Ok(vec![server.port() as u8, 0, 0x80, code])
+            };
+            let server_timeout = crate::dns::DnsConfig::default().upstream_timeout;
+            let response = query_in_turn(addresses.collect(), server_timeout, query).await;
+            assert_eq!(response.ok().map(|response| response[0]), expected, "{servers:?}");
         }
     }
 }

@@ -55,6 +55,10 @@ pub(super) enum DnsNameKind {
     Service(ServiceName),
     /// A short service name such as `pay.shop`, which proxies also route. Treated as external if no service matches.
     Alias(ServiceName),
+    /// `<hostname>.<alias>`: one endpoint of a headless service, as Kubernetes names it.
+    AliasMember(ServiceName, String),
+    /// `_<port>._tcp.<alias>`: the SRV name of a service port, as Kubernetes names it.
+    AliasPort(ServiceName, String),
     /// `_<proto>.<service>…`: the parent of a service's SRV names.
     Transport(ServiceName, String),
     /// `_<port>._<proto>.<service>…`: the SRV name of a service port.
@@ -73,8 +77,26 @@ pub(super) fn classify_dns_name(labels: &[&str]) -> DnsNameKind {
     match labels {
         [head @ .., "clusterset", "local"] => classify_clusterset_zone_name(head),
         [head @ .., "region", "isthmus"] => classify_region_zone_name(head),
-        [name, namespace] | [name, namespace, "svc"] | [name, namespace, "svc", "cluster", "local"] => {
-            parse_service_name(name, namespace).map_or(DnsNameKind::Outside, DnsNameKind::Alias)
+        [below @ .., name, namespace, "svc", "cluster", "local"]
+        | [below @ .., name, namespace, "svc"]
+        | [below @ .., name, namespace] => classify_alias(below, name, namespace),
+        _ => DnsNameKind::Outside,
+    }
+}
+
+/// Whether a name is in a zone for which this server is authoritative. Such names are never forwarded.
+pub(super) fn is_in_mesh_zone(name: &Name) -> bool {
+    [DnsZone::ClusterSet, DnsZone::Region]
+        .iter()
+        .any(|zone| zone.origin().zone_of(name))
+}
+
+fn classify_alias(below: &[&str], name: &str, namespace: &str) -> DnsNameKind {
+    match (parse_service_name(name, namespace), below) {
+        (Some(service), []) => DnsNameKind::Alias(service),
+        (Some(service), [hostname]) => DnsNameKind::AliasMember(service, (*hostname).to_owned()),
+        (Some(service), [port, "_tcp"]) if port.starts_with('_') => {
+            DnsNameKind::AliasPort(service, port[1..].to_owned())
         }
         _ => DnsNameKind::Outside,
     }

@@ -13,7 +13,6 @@ use hickory_proto::op::ResponseCode;
 use metrics::Counter;
 use thiserror::Error;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
     sync::Semaphore,
     time::{Instant, timeout},
@@ -25,19 +24,22 @@ use super::{
     answer::{self, DnsAction, DnsOutcome, DnsTransport},
     client_limits::{self, DnsClientLimiter},
     external,
-    forward::{self, DnsForwarder, DnsUpstreams},
+    forward::{DNS_PORT, DnsForwarder, DnsUpstreams, UpstreamServers, read_tcp_message, write_tcp_message},
+    original_server::find_original_server,
+    resolv_conf::ResolvConf,
     source::DnsSource,
     zone::QueryContext,
 };
 use crate::{
-    model::{Locality, PodAddresses},
+    model::{Locality, PodAddresses, ServiceName},
+    net::listen::original_destination,
     ops::MetricsRegistry,
     route::EgressRoutesCache,
     runtime::{ExitPolicy, ExponentialBackoff, TaskSupervisor, clock},
     subscribe::{EndpointLoader, ViewReader},
 };
 
-/// Maximum request size, far above a request with EDNS options and a cookie.
+/// Maximum UDP request size, far above a request with EDNS options and a cookie.
 const REQUEST_BYTES_MAX: usize = 4096;
 /// Attempts to find an ephemeral port that is free for both UDP and TCP.
 const BIND_ATTEMPTS_MAX: usize = 16;
@@ -151,11 +153,11 @@ pub async fn start_dns_server(
         _ => None,
     };
     let servers = match settings.upstreams {
-        DnsUpstreams::None => Vec::new(),
-        DnsUpstreams::Servers(servers) => servers,
+        DnsUpstreams::None => UpstreamServers::Fixed(Vec::new()),
+        DnsUpstreams::Servers(servers) => UpstreamServers::Fixed(servers),
         DnsUpstreams::System => {
-            let text = tokio::fs::read_to_string(RESOLV_CONF).await;
-            forward::parse_resolv_conf(&text.map_err(DnsServeError::System)?)
+            let system = ResolvConf::open(RESOLV_CONF.into()).await;
+            UpstreamServers::System(system.map_err(DnsServeError::System)?)
         }
     };
     let (views, demand) = match names.into() {
@@ -171,7 +173,11 @@ pub async fn start_dns_server(
         external_hosts: settings.captured.map(EgressRoutesCache::new),
         ttl: u32::try_from(settings.ttl.as_secs()).unwrap_or(u32::MAX),
         idle: settings.idle,
-        forwarder: DnsForwarder::new(servers, address, settings.upstream_timeout),
+        forwarder: DnsForwarder {
+            servers,
+            own: address,
+            server_timeout: settings.upstream_timeout,
+        },
         in_flight: Arc::new(Semaphore::new(settings.in_flight_max)),
         limiter: DnsClientLimiter::new(client_limits::DnsClientLimits {
             per_second: settings.queries_per_source,
@@ -218,6 +224,33 @@ impl DnsServerState {
         permit
     }
 
+    fn is_captured(&self) -> bool {
+        self.pods.is_some()
+    }
+
+    fn may_forward(&self, request: &[u8]) -> bool {
+        self.forwarder.is_enabled() && !answer::asks_for_mesh_zone(request)
+    }
+
+    fn is_defined_locally(&self, name: &ServiceName) -> bool {
+        let view = self.views.load();
+        view.service(name)
+            .is_some_and(|(service, _)| service.origins.contains(&self.from.region))
+    }
+
+    /// Completes a deferred UDP query.
+    async fn resolve_datagram(&self, request: &[u8], client: SocketAddr, action: DnsAction) -> Option<Vec<u8>> {
+        let mut original = None;
+        if self.is_captured() && self.forwarder.uses_original_server() {
+            original = find_original_server(client, request).await;
+        }
+        // Captured queries all come from one client. Limit them by server, so that a dead one cannot starve the others.
+        let permit = self.limiter.try_acquire_forward(original.unwrap_or(client).ip());
+        let _permit = self.count_if_permit_denied(permit)?;
+        self.resolve_deferred(request, DnsTransport::Udp, original, action)
+            .await
+    }
+
     fn handle_query(&self, request: &[u8], transport: DnsTransport) -> DnsAction {
         let view = self.views.load();
         let context = QueryContext {
@@ -234,8 +267,12 @@ impl DnsServerState {
             reply = DnsAction::Send(response, DnsOutcome::Answer);
         }
         match reply {
+            // Without capture, the upstream would have received this request, so it decides whether to support it.
+            DnsAction::Send(_, DnsOutcome::Refused) if self.is_captured() && self.may_forward(request) => {
+                return DnsAction::Forward;
+            }
             DnsAction::Send(_, outcome) => self.metrics.count(outcome),
-            DnsAction::Forward if self.forwarder.is_empty() => {
+            DnsAction::Forward if !self.forwarder.is_enabled() => {
                 self.metrics.count(DnsOutcome::Refused);
                 let refusal = answer::build_error_response(request, ResponseCode::Refused, false);
                 return refusal.map_or(DnsAction::Drop, |bytes| DnsAction::Send(bytes, DnsOutcome::Refused));
@@ -246,9 +283,15 @@ impl DnsServerState {
     }
 
     /// Completes a `Fetch` action by loading the endpoints, or a `Forward` action by querying upstream.
-    async fn resolve_deferred(&self, request: &[u8], transport: DnsTransport, action: DnsAction) -> Option<Vec<u8>> {
+    async fn resolve_deferred(
+        &self,
+        request: &[u8],
+        transport: DnsTransport,
+        original: Option<SocketAddr>,
+        action: DnsAction,
+    ) -> Option<Vec<u8>> {
         let DnsAction::Fetch(service) = action else {
-            return self.forward(request, transport).await;
+            return self.forward(request, transport, original).await;
         };
         if let Some(demand) = &self.demand
             && let Err(error) = demand.ensure_loaded(&service).await
@@ -257,15 +300,20 @@ impl DnsServerState {
         }
         match self.handle_query(request, transport) {
             DnsAction::Send(bytes, _) => Some(bytes),
-            _ => {
+            DnsAction::Forward => self.forward(request, transport, original).await,
+            // The cluster's DNS resolves a local service while the registry is unreachable.
+            DnsAction::Fetch(_) if self.may_forward(request) && self.is_defined_locally(&service) => {
+                self.forward(request, transport, original).await
+            }
+            DnsAction::Fetch(_) | DnsAction::Drop => {
                 self.metrics.count(DnsOutcome::ServFail);
                 answer::build_error_response(request, ResponseCode::ServFail, false)
             }
         }
     }
 
-    async fn forward(&self, request: &[u8], transport: DnsTransport) -> Option<Vec<u8>> {
-        match self.forwarder.forward(request, transport).await {
+    async fn forward(&self, request: &[u8], transport: DnsTransport, original: Option<SocketAddr>) -> Option<Vec<u8>> {
+        match self.forwarder.forward(request, transport, original).await {
             Ok(answer) => {
                 self.metrics.forwarded.increment(1);
                 Some(answer)
@@ -311,10 +359,9 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
                 };
                 let (request, socket, inner) = (buffer[..len].to_vec(), Arc::clone(&socket), Arc::clone(&shared));
                 shared.tasks.spawn("dns-later", ExitPolicy::Ignore, async move {
-                    if let Some(_client_permit) =
-                        inner.count_if_permit_denied(inner.limiter.try_acquire_forward(client.ip()))
-                        && let Some(reply) = inner.resolve_deferred(&request, DnsTransport::Udp, action).await
-                    {
+                    // Do not let a slow upstream delay shutdown.
+                    let resolving = inner.resolve_datagram(&request, client, action);
+                    if let Some(Some(reply)) = inner.tasks.shutdown().run_until_triggered(resolving).await {
                         // If the send fails, the client retries.
                         let _ = socket.send_to(&reply, client).await;
                     }
@@ -367,9 +414,11 @@ async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServe
     let Some(_client_permit) = shared.count_if_permit_denied(shared.limiter.try_acquire_connection(from)) else {
         return Ok(());
     };
+    let original = shared.is_captured().then(|| original_destination(&stream)).flatten();
+    let original = original.filter(|server| server.port() == DNS_PORT);
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     loop {
-        let request = timeout(shared.idle, read_request(&mut stream)).await;
+        let request = timeout(shared.idle, read_tcp_message(&mut stream)).await;
         let request = request.map_err(timed_out)??;
         if !shared.allow_query(from) {
             return Ok(());
@@ -383,23 +432,20 @@ async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServe
                     return Ok(());
                 };
                 let _permit = shared.in_flight.acquire().await.map_err(io::Error::other)?;
-                shared.resolve_deferred(&request, DnsTransport::Tcp, action).await
+                if answer::is_zone_transfer(&request) {
+                    shared
+                        .forwarder
+                        .relay_zone_transfer(&request, original, &mut stream)
+                        .await?;
+                    continue;
+                }
+                shared
+                    .resolve_deferred(&request, DnsTransport::Tcp, original, action)
+                    .await
             }
         };
         let Some(reply) = reply else { return Ok(()) };
-        let len = u16::try_from(reply.len()).map_err(io::Error::other)?;
-        let framed = [&len.to_be_bytes()[..], &reply].concat();
-        let written = timeout(shared.idle, stream.write_all(&framed)).await;
+        let written = timeout(shared.idle, write_tcp_message(&mut stream, &reply)).await;
         written.map_err(timed_out)??;
     }
-}
-
-async fn read_request(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let len = usize::from(stream.read_u16().await?);
-    if len > REQUEST_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "request is too long"));
-    }
-    let mut request = vec![0; len];
-    stream.read_exact(&mut request).await?;
-    Ok(request)
 }

@@ -13,7 +13,7 @@ pub struct DnsConfig {
     pub ttl: Duration,
     /// Where to forward other names. Default: nowhere, so they are refused.
     pub upstreams: DnsUpstreams,
-    /// Timeout per upstream server. Default 1.5 s, so that three attempts fit in a typical 5 s client timeout.
+    /// Timeout per upstream server. Default 10 s, so that the client gives up first.
     pub upstream_timeout: Duration,
     /// Maximum requests being forwarded or waiting for endpoints. Beyond it, UDP requests are dropped. Default 256.
     pub in_flight_max: usize,
@@ -36,7 +36,7 @@ impl Default for DnsConfig {
         Self {
             ttl: Duration::from_secs(5),
             upstreams: DnsUpstreams::None,
-            upstream_timeout: Duration::from_millis(1500),
+            upstream_timeout: Duration::from_secs(10),
             in_flight_max: 256,
             connections_max: 64,
             idle: Duration::from_secs(10),

@@ -1,5 +1,6 @@
 //! DNS tests: table tests of the naming rules, and real queries over UDP and TCP.
 
+mod cluster_local;
 mod names;
 mod wire;
 
@@ -40,6 +41,7 @@ fn build_test_service(name: &str, headless: bool, ports: &[(&str, u16)]) -> Serv
         origins: vec![RegionId::parse("eu").unwrap()],
         created_at: Timestamp(1),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         headless,
         exported_to: crate::model::ExportAudience::Nobody,
     }

@@ -1,6 +1,8 @@
 //! Looks up the DNS records of a name in a `View`. Message encoding and sockets are handled elsewhere.
 //! Deterministic, no I/O.
 
+mod cluster_local;
+
 use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr};
 
 use hickory_proto::rr::{
@@ -100,7 +102,12 @@ impl DnsRecordSearch<'_> {
                 entry.service.as_deref().is_some_and(may_exist)
             }),
             DnsNameKind::Alias(service) if self.view.service(&service).is_none() => DnsZoneLookup::Outside,
-            DnsNameKind::Service(service) | DnsNameKind::Alias(service) => {
+            DnsNameKind::Alias(service) => {
+                self.with_service(&service, |service, entry| self.alias_records(service, entry))
+            }
+            DnsNameKind::AliasMember(service, hostname) => self.alias_member_records(&service, &hostname),
+            DnsNameKind::AliasPort(service, port) => self.alias_port_records(&service, &port),
+            DnsNameKind::Service(service) => {
                 self.with_service(&service, |service, entry| self.service_records(service, entry))
             }
             DnsNameKind::Transport(service, transport) => self.with_service(&service, |service, _| {
@@ -199,19 +206,31 @@ impl DnsRecordSearch<'_> {
         if self.kind != RecordType::SRV {
             return empty_lookup(DnsZone::ClusterSet);
         }
+        let members = self.select_endpoints(ready_endpoints(self.view, entry).filter(|_| service.headless));
+        self.srv_records_for(service, &members, port, clusterset_target)
+    }
+
+    /// SRV records that point to `members` if the service is headless, and otherwise to the service itself.
+    fn srv_records_for(
+        &self,
+        service: &Service,
+        members: &[&Endpoint],
+        port: Option<&str>,
+        name_target: fn(&ServiceName, Option<&Endpoint>) -> Option<Name>,
+    ) -> DnsZoneLookup {
         let mut targets: Vec<(u16, u16, Name, IpAddr)> = Vec::new();
         if service.headless {
-            for endpoint in self.select_endpoints(ready_endpoints(self.view, entry)) {
+            for &endpoint in members {
                 // Use the locality tier as priority, so RFC 2782 clients try the closest endpoints first.
                 let tier = self.locality_tier(endpoint);
-                let Some(target) = endpoint_fqdn(service, endpoint) else {
+                let Some(target) = name_target(&service.name, Some(endpoint)) else {
                     continue; // Names over 255 bytes cannot be encoded.
                 };
                 let weight = endpoint.weight.min(1000) as u16;
                 let addresses = self.reachable_addresses(endpoint).into_iter();
                 targets.extend(addresses.map(|address| (tier, weight, target.clone(), address)));
             }
-        } else if let Some(target) = service_fqdn(&service.name) {
+        } else if let Some(target) = name_target(&service.name, None) {
             let addresses = service.virtual_ips.iter();
             targets.extend(addresses.map(|address| (0, 100, target.clone(), *address)));
         }
@@ -372,14 +391,17 @@ fn endpoint_label(endpoint: &Endpoint) -> String {
     }
 }
 
-fn service_fqdn(service: &ServiceName) -> Option<Name> {
-    let (name, namespace) = (service.name(), service.namespace().as_str());
-    let labels = [name, namespace, "svc", "clusterset", "local"];
-    Name::from_labels(labels.map(str::as_bytes)).ok()
-}
-
-fn endpoint_fqdn(service: &Service, endpoint: &Endpoint) -> Option<Name> {
-    let name = service_fqdn(&service.name)?;
+/// The SRV target of a service, or of one of its endpoints, in `clusterset.local`.
+fn clusterset_target(service: &ServiceName, endpoint: Option<&Endpoint>) -> Option<Name> {
+    let labels = [
+        service.name(),
+        service.namespace().as_str(),
+        "svc",
+        "clusterset",
+        "local",
+    ];
+    let name = Name::from_labels(labels.map(str::as_bytes)).ok()?;
+    let Some(endpoint) = endpoint else { return Some(name) };
     let name = name.prepend_label(endpoint.cluster.as_str()).ok()?;
     name.prepend_label(endpoint_label(endpoint).as_str()).ok()
 }

@@ -150,6 +150,7 @@ mod tests {
             origins: vec![region("eu")],
             created_at: Timestamp(0),
             conflict: String::new(),
+            peer_ports: Vec::new(),
             headless: false,
             exported_to: ExportAudience::Regions([region("us")].into()),
         };

@@ -1,7 +1,8 @@
-//! Merges the definitions of a service from several regions: the oldest wins, ports are unioned, and differences are
-//! reported as a conflict. Pure.
+//! Merges the definitions of a service from several regions: ports are unioned, and differences are reported as a
+//! conflict. Pure.
 //!
-//! This follows the Kubernetes Multi-Cluster Services API. Ties are broken by region name, so that all regions agree.
+//! The local region's definition wins, so that a peer's export cannot change a call that stays in the region. Among
+//! peers the oldest wins, as in the Kubernetes Multi-Cluster Services API, with ties broken by region name.
 
 use std::fmt::Write;
 
@@ -27,18 +28,31 @@ pub struct ServiceOrigin<'a> {
     pub created_at: Timestamp,
 }
 
-/// Merges a service's definitions; `None` if there are none. The caller assigns virtual IPs.
+/// Merges a service's definitions as a region that has none of its own; `None` if there are none. The caller assigns
+/// virtual IPs.
 #[must_use]
-pub fn merge_definitions(name: &ServiceName, mut origins: Vec<ServiceOrigin<'_>>) -> Option<Service> {
+pub fn merge_definitions(name: &ServiceName, origins: Vec<ServiceOrigin<'_>>) -> Option<Service> {
+    merge_definitions_in(None, name, origins)
+}
+
+/// Like [`merge_definitions`], but the definition of the region `own` wins.
+pub(super) fn merge_definitions_in(
+    own: Option<&RegionId>,
+    name: &ServiceName,
+    mut origins: Vec<ServiceOrigin<'_>>,
+) -> Option<Service> {
     origins.sort_by(|a, b| (a.created_at, a.region).cmp(&(b.created_at, b.region)));
-    let oldest = *origins.first()?;
+    let created_at = origins.first()?.created_at;
+    let oldest_first = origins.iter().map(|origin| origin.region.clone()).collect();
+    origins.sort_by_key(|origin| Some(origin.region) != own);
+    let first = *origins.first()?;
     let mut ports: Vec<Port> = Vec::new();
     let mut conflict = ConflictDescription::default();
     for origin in &origins {
-        if origin.headless != oldest.headless {
+        if origin.headless != first.headless {
             let (with, without) = match origin.headless {
-                true => (origin, &oldest),
-                false => (&oldest, origin),
+                true => (origin, &first),
+                false => (&first, origin),
             };
             conflict.add(format_args!("{} is headless, {} is not", with.region, without.region));
         }
@@ -47,8 +61,10 @@ pub fn merge_definitions(name: &ServiceName, mut origins: Vec<ServiceOrigin<'_>>
                 None => ports.push(port.clone()),
                 Some(winner) if winner == port => {}
                 Some(winner) => {
+                    let owner = origins.iter().find(|other| other.ports.contains(winner));
+                    let owner = owner.unwrap_or(&first).region;
                     let (region, port, winner) = (origin.region, PortDisplay(port), PortDisplay(winner));
-                    conflict.add(format_args!("{region} has port {port}, {} has {winner}", oldest.region));
+                    conflict.add(format_args!("{region} has port {port}, {owner} has {winner}"));
                 }
             }
         }
@@ -66,15 +82,17 @@ pub fn merge_definitions(name: &ServiceName, mut origins: Vec<ServiceOrigin<'_>>
         }
     }
     sort_ports(&mut ports);
+    let is_peer_port = |port: &&Port| Some(first.region) == own && !first.ports.contains(port);
     Some(Service {
+        peer_ports: ports.iter().filter(is_peer_port).map(|port| port.number).collect(),
         name: name.clone(),
         ports,
         virtual_ips: Vec::new(),
-        origins: origins.iter().map(|origin| origin.region.clone()).collect(),
-        created_at: oldest.created_at,
+        origins: oldest_first,
+        created_at,
         conflict: conflict.0,
         exported_to: mesh::model::ExportAudience::Nobody,
-        headless: oldest.headless,
+        headless: first.headless,
     })
 }
 
@@ -133,6 +151,10 @@ mod tests {
     }
 
     fn merge_regional_definitions(origins: &[(&str, i64, bool, &[Port])]) -> Service {
+        merge_in_region("ap", origins)
+    }
+
+    fn merge_in_region(own: &str, origins: &[(&str, i64, bool, &[Port])]) -> Service {
         let regions: Vec<RegionId> = origins.iter().map(|o| RegionId::parse(o.0).expect("valid")).collect();
         let origins = origins.iter().zip(&regions);
         let origins = origins.map(|((_, at, headless, ports), region)| ServiceOrigin {
@@ -141,7 +163,41 @@ mod tests {
             headless: *headless,
             created_at: Timestamp(*at),
         });
-        merge_definitions(&ServiceName::parse("pay.shop").expect("valid"), origins.collect()).expect("has origins")
+        let (own, name) = (own.parse().expect("valid"), "pay.shop".parse().expect("valid"));
+        merge_definitions_in(Some(&own), &name, origins.collect()).expect("has origins")
+    }
+
+    #[test]
+    fn peer_export_of_any_age_leaves_the_local_definition_intact() {
+        let eu = [build_port("web", 8080, Protocol::Http)];
+        let many: Vec<Port> = (1..=64).map(|n| build_port("", n, Protocol::Tcp)).collect();
+        for (why, headless, us) in [
+            ("another number", false, vec![build_port("web", 8090, Protocol::Http)]),
+            ("another protocol", false, vec![build_port("web", 8080, Protocol::Tcp)]),
+            ("another name", false, vec![build_port("api", 8080, Protocol::Http)]),
+            ("port 80 too", false, vec![build_port("api", 80, Protocol::Http)]),
+            ("too many ports", false, many),
+            ("headless", true, eu.to_vec()),
+        ] {
+            for exported_at in [1, 9] {
+                let service = merge_in_region("eu", &[("eu", 5, false, &eu), ("us", exported_at, headless, &us)]);
+                assert!(service.implicit_ports().eq(&eu), "{why}: {service:?}");
+                assert!(!service.headless && !service.conflict.is_empty(), "{why}");
+            }
+        }
+    }
+
+    #[test]
+    fn peer_ports_are_marked_only_beside_a_local_definition() {
+        let eu = [build_port("web", 8080, Protocol::Http)];
+        let us = [build_port("api", 8090, Protocol::Http)];
+        for (own, expected) in [("eu", &[8090][..]), ("us", &[8080]), ("ap", &[])] {
+            let service = merge_in_region(own, &[("eu", 2, false, &eu), ("us", 1, false, &us)]);
+            assert_eq!((service.ports.len(), &service.peer_ports[..]), (2, expected), "{own}");
+            assert_eq!(service.origins[0].as_str(), "us", "origins stay oldest first");
+            let received = Service::try_from(proto::registry::v1::Service::from(service.clone()));
+            assert_eq!(received.expect("valid"), service);
+        }
     }
 
     #[test]

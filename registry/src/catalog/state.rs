@@ -134,7 +134,7 @@ impl CatalogState {
             headless: definition.headless,
             created_at: self.effective_created_at(name, region, definition),
         });
-        let mut service = merge::merge_definitions(name, origins.collect())?;
+        let mut service = merge::merge_definitions_in(self.region(), name, origins.collect())?;
         if !service.headless
             && let Some(probe) = self.probes.get(name)
         {

@@ -219,6 +219,7 @@ pub(crate) fn build_service(name: &str, region: &str) -> Service {
         origins: vec![parse_id(region)],
         created_at: Timestamp(100),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         exported_to: mesh::model::ExportAudience::Nobody,
         headless: false,
     }

@@ -126,6 +126,7 @@ impl CatalogState {
             origins: vec![region.clone()],
             created_at: export.created_at,
             conflict: String::new(),
+            peer_ports: Vec::new(),
             exported_to: ExportAudience::Nobody,
             headless: definition.headless,
         })

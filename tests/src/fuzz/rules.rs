@@ -141,6 +141,7 @@ fn compile_route_table(tests: &[NaiveRouteMatch]) -> RouteTable {
         origins: vec![region.clone()],
         created_at: Timestamp(1),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         exported_to: ExportAudience::Nobody,
         headless: false,
     };

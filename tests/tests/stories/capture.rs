@@ -326,6 +326,68 @@ async fn check_outbound_capture() {
     assert!(left.stdout.is_empty(), "no trace is left: {left:?}");
 }
 
+#[test]
+fn captured_dns_query_is_answered_by_the_server_that_it_was_sent_to() {
+    require!(NetworkNamespace, Tool("ip"), Tool("nft"), Tool("bash"));
+    run_in_netns(
+        "captured_dns_query_is_answered_by_the_server_that_it_was_sent_to",
+        check_original_dns_server,
+    );
+}
+
+#[tokio::main]
+async fn check_original_dns_server() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    run_ip_command("link set lo up");
+    let settings = mesh::dns::DnsConfig {
+        upstreams: mesh::dns::DnsUpstreams::System,
+        pods: Some(mesh::model::PodAddresses::new("west".parse().unwrap(), 7)),
+        ..Default::default()
+    };
+    let (_publisher, views) = mesh::subscribe::ViewPublisher::new(mesh::model::View::default());
+    let from = mesh::model::Locality {
+        region: "west".parse().unwrap(),
+        zone: "a".parse().unwrap(),
+    };
+    let (tasks, metrics) = (
+        mesh::runtime::TaskSupervisor::new(Default::default()),
+        mesh::ops::MetricsRegistry::default(),
+    );
+    let listen = "127.0.0.1:15053".parse().unwrap();
+    mesh::dns::start_dns_server(settings, listen, views, from, &tasks, &metrics)
+        .await
+        .unwrap();
+    assert!(
+        run_isthmus(["capture", "apply", "--user", &USER.to_string()])
+            .status
+            .success()
+    );
+    // A header without a question. Each server responds with the same header as an error.
+    let (query, response) = (r"id\0\0\0\0\0\0\0\0\0\0", b"\x80\x01\0\0\0\0\0\0\0\0");
+    for server in ["127.0.0.98", "127.0.0.99"] {
+        let udp = tokio::net::UdpSocket::bind((server, 53)).await.unwrap();
+        let tcp = tokio::net::TcpListener::bind((server, 53)).await.unwrap();
+        let serve = async {
+            let mut request = [0; 14];
+            let (_, proxy) = udp.recv_from(&mut request).await.unwrap();
+            udp.send_to(&[&request[..2], response].concat(), proxy).await.unwrap();
+            let (mut stream, _) = tcp.accept().await.unwrap();
+            stream.read_exact(&mut request).await.unwrap();
+            stream.write_all(&[&request[..4], response].concat()).await.unwrap();
+        };
+        let script = format!(
+            r"exec 3<>/dev/udp/{server}/53 4<>/dev/tcp/{server}/53
+              printf '{query}' >&3; head -c 12 <&3; printf '\0\x0c{query}' >&4; head -c 14 <&4"
+        );
+        let mut client = tokio::process::Command::new("bash");
+        let client = client.args(["-c", &script]).uid(USER).kill_on_drop(true).output();
+        let both = tokio::time::timeout(test_support::TEST_TIMEOUT, async { tokio::join!(client, serve) });
+        let printed = both.await.expect(server).0.unwrap().stdout;
+        assert_eq!(printed, [&b"id"[..], response, b"\0\x0cid", response].concat());
+    }
+}
+
 /// Checks capture with an IPv6 resolver and an IPv6 service address.
 #[cfg(test)]
 fn check_ipv6_capture() {

@@ -398,6 +398,26 @@ fn readme_quick_start_works_as_written() {
         refused.output()
     );
 
+    // A server is never reported ready under the wrong protocol, and a TCP port is reached through `--upstream`.
+    let [app, local] = [bind_free_port(), bind_free_port()].map(|free| free.local_addr().unwrap().port());
+    let serve = |protocol: &str| {
+        let flags = format!("--in eu --service files.shop --port 7000:{app}/{protocol}");
+        ShellSession::open(
+            home.path(),
+            &format!("isthmus run {flags} -- python3 -m http.server {app}"),
+        )
+    };
+    let mut wrong = serve("grpc");
+    assert_eq!(wrong.wait_for_exit(), 2, "{}", wrong.output());
+    assert!(!wrong.output().contains("is ready"), "{}", wrong.output());
+    let files = serve("tcp");
+    files.wait_for_lines(&["isthmus: files.shop is ready in region eu; its proxy's admin pages: http://".to_owned()]);
+    let curl = format!("curl -sf --retry 30 --retry-delay 1 --retry-all-errors http://127.0.0.1:{local}/");
+    let command = format!("isthmus run --in eu --upstream {local}:files.shop:7000 -- {curl}");
+    let mut caller = ShellSession::open(home.path(), &command);
+    assert_eq!(caller.wait_for_exit(), 0, "{}", caller.output());
+    drop(files);
+
     // Issued credentials connect to the region that signed them, not to the region that runs on the default ports.
     for command in [
         "isthmus --in us operators add grace --role read",

@@ -84,7 +84,7 @@ pub struct Export {
     pub service: ServiceName,
     /// The peers that may see the service.
     pub to: ExportAudience,
-    /// When the export was created. If regions define a service differently, the oldest export wins, as in the
+    /// When the export was created. If peers define a service differently, the oldest export wins, as in the
     /// Kubernetes MCS API.
     pub created_at: Timestamp,
 }

@@ -73,7 +73,7 @@ pub struct Port {
 pub struct Service {
     /// The service's name, which is the same in every region.
     pub name: ServiceName,
-    /// The ports of all regions' definitions. On conflict, the oldest definition wins.
+    /// The ports of all regions' definitions. On conflict, this region's definition wins, and otherwise the oldest.
     pub ports: Vec<Port>,
     /// The service's virtual IPs: one IPv4 and one IPv6 address, or none for a headless service.
     pub virtual_ips: Vec<IpAddr>,
@@ -87,6 +87,10 @@ pub struct Service {
     pub headless: bool,
     /// The peer regions whose workloads may call this region's endpoints. The copy sent to a peer names no region.
     pub exported_to: ExportAudience,
+    /// If this region defines the service, the numbers of the `ports` that only peers define. A client reaches them
+    /// only by naming them. Derived, so not stored in the Raft log.
+    #[serde(skip)]
+    pub peer_ports: Vec<u16>,
 }
 
 impl Service {
@@ -94,6 +98,11 @@ impl Service {
     #[must_use]
     pub fn port(&self, number: u16) -> Option<&Port> {
         self.ports.iter().find(|port| port.number == number)
+    }
+
+    /// The ports that may be chosen for a client that names none: all except `peer_ports`.
+    pub fn implicit_ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports.iter().filter(|port| !self.peer_ports.contains(&port.number))
     }
 }
 

@@ -107,6 +107,7 @@ impl From<Service> for pb::Service {
             created_at_ms: service.created_at.0,
             conflict: service.conflict,
             headless: service.headless,
+            peer_ports: service.peer_ports.iter().copied().map(u32::from).collect(),
             exported_to_all: service.exported_to == ExportAudience::Everybody,
             exported_to: match &service.exported_to {
                 ExportAudience::Regions(regions) => regions.iter().map(ToString::to_string).collect(),
@@ -122,8 +123,12 @@ impl TryFrom<pb::Service> for Service {
         check_max_len("service.ports", service.ports.len(), PORTS_MAX)?;
         check_max_len("service.origins", service.origins.len(), TEXT_BYTES_MAX)?;
         check_max_len("service.exported_to", service.exported_to.len(), TEXT_BYTES_MAX)?;
+        check_max_len("service.peer_ports", service.peer_ports.len(), PORTS_MAX)?;
         let ports = service.ports.into_iter().map(TryInto::try_into);
+        let peer_ports = service.peer_ports.iter();
+        let peer_ports = peer_ports.map(|port| parse_port_number("service.peer_ports", *port));
         Ok(Self {
+            peer_ports: peer_ports.collect::<Result<_, _>>()?,
             name: parse_service_name(&service.name, &service.namespace)?,
             ports: ports.collect::<Result<_, _>>()?,
             virtual_ips: parse_repeated_field("service.virtual_ips", &service.virtual_ips)?,

@@ -7,7 +7,7 @@ use thiserror::Error;
 
 pub use crate::names::host::{MeshHostName, NameError, parse_host_name};
 use crate::{
-    model::{ClusterId, Namespace, Protocol, RegionId, Service, ServiceName, is_virtual_address},
+    model::{ClusterId, Namespace, Port, Protocol, RegionId, Service, ServiceName, is_virtual_address},
     names::host::{REGION_SUFFIX, SERVICE_SUFFIXES, truncate_for_error},
     rules::{ServiceEntrySpec, Spec, access::is_root_namespace},
     view::View,
@@ -165,15 +165,21 @@ pub fn may_be_external(authority: &str, view: &View, own: &Namespace) -> bool {
     namespace != own.as_str() && !services.any(|(name, _)| name.namespace().as_str() == namespace)
 }
 
-pub(super) fn choose_port(service: &Service, requested: Option<u16>) -> Result<(u16, Protocol), TargetError> {
-    let mut http = service.ports.iter().filter(|port| port.protocol.is_http());
-    let only = || match (http.next(), http.next(), service.ports.as_slice()) {
-        (Some(only), None, _) | (None, _, [only]) => Some(only),
-        _ => None,
+/// The port for a client that names none: 80, or else the only HTTP port, or else the only port.
+fn find_default_port(service: &Service) -> Option<&Port> {
+    let only = |is_candidate: fn(&Port) -> bool| {
+        let mut candidates = service.implicit_ports().filter(|port| is_candidate(port));
+        candidates.next().filter(|_| candidates.next().is_none())
     };
+    only(|port| port.number == PORT_DEFAULT)
+        .or_else(|| only(|port| port.protocol.is_http()))
+        .or_else(|| only(|_| true))
+}
+
+pub(super) fn choose_port(service: &Service, requested: Option<u16>) -> Result<(u16, Protocol), TargetError> {
     let chosen = match requested {
         Some(number) => service.port(number),
-        None => service.port(PORT_DEFAULT).or_else(only),
+        None => find_default_port(service),
     };
     if let Some(port) = chosen {
         return Ok((port.number, port.protocol));
@@ -215,7 +221,7 @@ fn split_authority(authority: &str) -> Result<(&str, Option<u16>), TargetError> 
 mod tests {
     use super::*;
     use crate::model::{
-        CatalogResource, CatalogUpdate, ConfigObject, Cursor, Incarnation, ObjectId, Port, Revision, Timestamp,
+        CatalogResource, CatalogUpdate, ConfigObject, Cursor, Incarnation, ObjectId, Revision, Timestamp,
     };
 
     fn shop_namespace() -> Namespace {
@@ -252,6 +258,7 @@ mod tests {
                 origins: vec![RegionId::parse(origin).expect("valid")],
                 created_at: Timestamp(1),
                 conflict: String::new(),
+                peer_ports: Vec::new(),
                 exported_to: crate::model::ExportAudience::Nobody,
                 headless: false,
             })
@@ -354,6 +361,23 @@ mod tests {
         assert!(text("web:").contains("invalid port"));
         assert!(text("web:+80").contains("invalid port"));
         assert!(text("nobody.shop").contains("not known here"));
+    }
+
+    #[test]
+    fn port_that_only_a_peer_defines_is_reachable_but_never_the_default() {
+        for (own, peer) in [
+            ((8080, Protocol::Http), (8090, Protocol::Http)),
+            ((8080, Protocol::Http), (80, Protocol::Http)),
+            ((5432, Protocol::Tcp), (9187, Protocol::Http)),
+            ((5432, Protocol::Tcp), (5433, Protocol::Tcp)),
+        ] {
+            let view = build_view(&[("pay.shop", &[own, peer])]);
+            let (service, _) = view.service(&"pay.shop".parse().expect("valid")).expect("known");
+            let mut service = Service::clone(service);
+            service.peer_ports = vec![peer.0];
+            assert_eq!(choose_port(&service, None), Ok(own), "{peer:?}");
+            assert_eq!(choose_port(&service, Some(peer.0)), Ok(peer));
+        }
     }
 
     #[test]

@@ -3,11 +3,18 @@
 //! Deterministic, no I/O.
 
 mod regions;
+mod routes;
 
 use std::collections::{HashMap, HashSet};
 
-pub use self::regions::{find_excluded_services, find_unknown_regions};
-use super::{ClientAttributes, claim::RouteConflictFinder, find_subset, table::has_undefined_subset};
+use self::routes::{describe_competing_rollout, describe_rollout_bypass, find_rollout_bypass};
+pub use self::{
+    regions::{find_excluded_services, find_unknown_regions},
+    routes::{explain_blocked_rollout, find_competing_router, find_indirectly_routed_services},
+};
+use super::{
+    ClientAttributes, claim::RouteConflictFinder, delegate::is_only_delegate, find_subset, table::has_undefined_subset,
+};
 use crate::{
     access::find_rate_limit_domain,
     model::{Labels, Namespace, ObjectId, RegionId, ServiceName},
@@ -34,15 +41,26 @@ pub struct ObjectReviewer<'a> {
     external_hosts: HashSet<&'a str>,
     /// The oldest Telemetry for each namespace and selector.
     telemetry: HashMap<(&'a Namespace, &'a Labels), &'a ParsedObject>,
-    /// Per service and region, the first two configuration objects that route the service. Two suffice to find one
-    /// other than the object under review.
-    routers: HashMap<(ServiceName, RegionId), Vec<&'a ObjectId>>,
+    /// Per service, the route object that keeps its rollout from getting traffic.
+    rollout_bypasses: HashMap<ServiceName, Option<&'a ObjectId>>,
     conflicts: RouteConflictFinder<'a>,
 }
 
 /// Explains why an accepted object is ineffective even though its service exists.
 #[must_use]
 pub fn explain_ineffective(view: &View, parsed: &ParsedObject) -> Option<String> {
+    let id = &parsed.object.id;
+    let blocked = match &parsed.rule {
+        Spec::Routes(routes) => routes::check_delegates(view, id, routes)
+            .into_iter()
+            .next()
+            .map(|it| it.text),
+        Spec::Rollout(rollout) => explain_blocked_rollout(view, &rollout.service, id),
+        _ => None,
+    };
+    if blocked.is_some() {
+        return blocked;
+    }
     let rules = parsed.rule.routes().into_iter().flat_map(|routes| &routes.rules);
     let mut backends = rules.flat_map(|rule| rule.action.backends());
     let client = ClientAttributes::in_namespace(Some(parsed.object.id.namespace()));
@@ -96,7 +114,7 @@ impl<'a> ObjectReviewer<'a> {
             has_services: view.services().any(|(_, entry)| entry.service.is_some()),
             external_hosts,
             telemetry,
-            routers: HashMap::new(),
+            rollout_bypasses: HashMap::new(),
             conflicts: RouteConflictFinder::new(view),
         }
     }
@@ -139,10 +157,13 @@ impl<'a> ObjectReviewer<'a> {
                 Vec::from_iter(oldest.map(|id| FieldFinding::warning("spec", text(id))))
             }
             Spec::Rollout(rollout) => {
-                let rival = self.cached_competing_route_object(&rollout.service, id);
-                let rival = rival.map(|rival| build_rollout_conflict(&rollout.service, "spec.service", rival));
+                let (service, path) = (&rollout.service, "spec.service");
+                let rival = find_competing_router(view, service, id);
+                let rival = rival.map(|rival| FieldFinding::error(path, &describe_competing_rollout(rival, service)));
+                let bypass = find_rollout_bypass(view, service);
+                let bypass = bypass.map(|router| FieldFinding::warning(path, describe_rollout_bypass(router, service)));
                 let unknown_regions = check_rollout_regions(view, &rollout.regions).filter(|_| self.has_services);
-                rival.into_iter().chain(unknown_regions).collect()
+                rival.into_iter().chain(bypass).chain(unknown_regions).collect()
             }
             _ => Vec::new(),
         }
@@ -155,11 +176,14 @@ impl<'a> ObjectReviewer<'a> {
         };
         let client = ClientAttributes::in_namespace(Some(parsed.object.id.namespace()));
         let mut findings = self.conflicts.find(parsed);
-        let hosts = routes.parents.iter().map(|parent| &parent.host);
-        findings.extend(hosts.clone().filter_map(RuleHost::service).filter_map(|service| {
-            let rival = self.cached_competing_route_object(service, &parsed.object.id)?;
-            (rival.kind() == "Rollout").then(|| build_rollout_conflict(service, parents, rival))
-        }));
+        let (view, id) = (self.view, &parsed.object.id);
+        findings.extend(routes::check_without_hosts(view, parsed, routes));
+        findings.extend(routes::check_wildcard_hosts(view, parsed, routes));
+        findings.extend(routes::check_delegates(view, id, routes));
+        let is_attached = !is_only_delegate(view, id, routes);
+        let hosts = routes.parents.iter().map(|parent| &parent.host).filter(|_| is_attached);
+        let services = hosts.clone().filter_map(RuleHost::service);
+        findings.extend(services.filter_map(|service| self.check_rollout_bypass(service, id, parents)));
         findings.extend(hosts.filter_map(|host| self.check_host_registered(host, parents)));
         let lists = routes.rules.chunk_by(|one, next| one.traffic == next.traffic);
         for (at, rule) in lists.flat_map(|list| list.iter().enumerate()) {
@@ -178,12 +202,13 @@ impl<'a> ObjectReviewer<'a> {
         findings
     }
 
-    /// Finds another object in the same region that routes the service for all clients, caching the result.
-    fn cached_competing_route_object(&mut self, service: &ServiceName, own: &ObjectId) -> Option<&'a ObjectId> {
+    /// Warns if this object keeps the rollout of one of its services from getting traffic.
+    fn check_rollout_bypass(&mut self, service: &ServiceName, own: &ObjectId, path: &str) -> Option<FieldFinding> {
         let view = self.view;
-        let first = self.routers.entry((service.clone(), own.region().clone()));
-        let first = first.or_insert_with(|| find_routing_objects(view, service, own.region()).take(2).collect());
-        first.iter().copied().find(|id| *id != own)
+        let find = || find_competing_router(view, service, own).and_then(|_| find_rollout_bypass(view, service));
+        let router = self.rollout_bypasses.entry(service.clone()).or_insert_with(find);
+        let router = router.filter(|router| *router == own)?;
+        Some(FieldFinding::warning(path, describe_rollout_bypass(router, service)))
     }
 
     /// Warns if a host is not a registered service. Skipped for a view without services.
@@ -273,36 +298,6 @@ fn check_service_entry_endpoints(view: &View, entry: &ServiceEntrySpec) -> Vec<F
         findings.extend(text.map(|text| FieldFinding::warning(&format!("spec.endpoints[{at}].address"), text)));
     }
     findings
-}
-
-/// Finds another object in the same region that routes the service for all clients. A Rollout must be the only such
-/// object.
-#[must_use]
-pub fn find_competing_router<'a>(view: &'a View, service: &ServiceName, own: &ObjectId) -> Option<&'a ObjectId> {
-    find_routing_objects(view, service, own.region()).find(|id| *id != own)
-}
-
-/// Returns a region's configuration objects that route a service for all clients.
-fn find_routing_objects<'a>(
-    view: &'a View,
-    service: &ServiceName,
-    region: &RegionId,
-) -> impl Iterator<Item = &'a ObjectId> {
-    let entry = view.entry_of(service).into_iter();
-    let found = entry.flat_map(|entry| entry.rulings.values()).filter(move |parsed| {
-        let (id, rule) = (&parsed.object.id, &parsed.rule);
-        let is_of_owner = id.region() == region && id.namespace() == service.namespace();
-        is_of_owner && matches!(rule, Spec::Routes(_) | Spec::Rollout(_)) && rule.services().contains(&service)
-    });
-    found.map(|parsed| &parsed.object.id)
-}
-
-fn build_rollout_conflict(service: &ServiceName, path: &str, rival: &ObjectId) -> FieldFinding {
-    let text = format!(
-        "{rival} routes requests to {service} already, and a rollout needs exclusive control of routing; delete one of \
-         the two"
-    );
-    FieldFinding::error(path, &text)
 }
 
 #[cfg(test)]
@@ -432,6 +427,7 @@ mod tests {
             origins: vec!["eu".parse().unwrap()],
             created_at: Timestamp(0),
             conflict: String::new(),
+            peer_ports: Vec::new(),
             headless: false,
             exported_to: ExportAudience::default(),
         })]

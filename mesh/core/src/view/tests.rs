@@ -17,6 +17,7 @@ fn build_service(name: &str) -> Service {
         origins: Vec::new(),
         created_at: Timestamp(1),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         exported_to: ExportAudience::Nobody,
         headless: false,
     }

@@ -6,7 +6,7 @@ use crate::dns::{
     zone::{self, DnsZoneLookup},
 };
 
-fn query_context(from: &Locality) -> QueryContext<'_> {
+pub(super) fn query_context(from: &Locality) -> QueryContext<'_> {
     QueryContext {
         from,
         now: Timestamp(0),
@@ -17,7 +17,7 @@ fn query_context(from: &Locality) -> QueryContext<'_> {
 }
 
 /// Resolves `name`. Returns the record data, or a marker such as `NXDOMAIN` or `outside`.
-fn resolve_records(view: &View, context: QueryContext<'_>, name: &str, kind: RecordType) -> Vec<String> {
+pub(super) fn resolve_records(view: &View, context: QueryContext<'_>, name: &str, kind: RecordType) -> Vec<String> {
     match zone::find_records(view, context, &Name::from_ascii(name).unwrap(), kind) {
         DnsZoneLookup::Outside => vec!["outside".to_owned()],
         DnsZoneLookup::NxDomain(_) => vec!["NXDOMAIN".to_owned()],

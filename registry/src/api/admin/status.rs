@@ -248,7 +248,7 @@ fn add_consistency_warnings(facts: &StatusWarningInputs<'_>, out: &mut Vec<Strin
     }
     if let Some(first) = facts.conflicts.first() {
         out.push(format!(
-            "regions define {} services differently, for example {first}; the oldest export wins; see isthmus services",
+            "regions define {} services differently, for example {first}; the local definition wins, then the oldest export; see isthmus services",
             facts.conflicts.len()
         ));
     }

@@ -267,7 +267,7 @@ fn older_peer_bundle_is_ignored() {
 }
 
 #[test]
-fn oldest_export_wins_definition_conflict() {
+fn local_definition_wins_a_conflict_and_origins_are_ordered_by_export_time() {
     let mut world = build_peered_catalog();
     let mut lease = build_workload_lease("w1", &["pay.shop"]);
     lease.services[0].ports = vec![build_port("", 80, Protocol::Grpc)];
@@ -275,14 +275,17 @@ fn oldest_export_wins_definition_conflict() {
     let mut theirs = build_peer_snapshot(1);
     theirs.services[0].created_at = Timestamp(700);
     world.apply_command(import_command("us", theirs));
-    let winner = |world: &TestCatalog| world.state.service(&parse_id("pay.shop")).unwrap().ports[0].protocol;
+    let merged = |world: &TestCatalog| {
+        let service = world.state.service(&parse_id("pay.shop")).unwrap();
+        (service.ports[0].protocol, service.created_at)
+    };
     assert_eq!(
-        winner(&world),
-        Protocol::Http,
+        merged(&world),
+        (Protocol::Grpc, Timestamp(700)),
         "defined at 1000 here, exported at 700 there"
     );
     world.apply_command(export_command("pay.shop", ExportAudience::Everybody));
-    assert_eq!(winner(&world), Protocol::Grpc, "exported at 500 here");
+    assert_eq!(merged(&world), (Protocol::Grpc, Timestamp(500)), "exported at 500 here");
     assert_eq!(world.state.conflicts().count(), 1);
     // Replacing the export keeps its creation time.
     world.apply_command(CatalogCommand::PutExport(mesh::model::Export {

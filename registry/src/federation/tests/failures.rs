@@ -372,7 +372,7 @@ async fn restored_peer_is_reimported() {
 }
 
 #[tokio::test]
-async fn both_regions_resolve_and_report_conflict_identically() {
+async fn both_regions_report_a_conflict_and_keep_their_own_definition() {
     let (eu, us) = (
         FederatedTestRegion::start("eu").await,
         FederatedTestRegion::start("us").await,
@@ -400,7 +400,10 @@ async fn both_regions_resolve_and_report_conflict_identically() {
             created_at: Timestamp(at),
         }));
     }
-    for region in [&eu, &us] {
+    for (region, own, conflict) in [
+        (&eu, mesh::model::Protocol::Http, "eu has 80/http"),
+        (&us, mesh::model::Protocol::Tcp, "eu has port 80/http"),
+    ] {
         region
             .wait_for_state("both origins", |state| state.conflicts().count() == 1)
             .await;
@@ -409,12 +412,12 @@ async fn both_regions_resolve_and_report_conflict_identically() {
         let tcp = mesh::model::Protocol::Tcp;
         assert_eq!(
             ports,
-            [(80, tcp), (90, tcp)],
-            "{}: the oldest export wins, ports are united",
+            [(80, own), (90, tcp)],
+            "{}: the local definition wins, ports are united",
             region.name
         );
         assert_eq!(service.origins, [us.name.clone(), eu.name.clone()]);
-        assert!(service.conflict.contains("eu has port 80/http"), "{}", service.conflict);
+        assert!(service.conflict.contains(conflict), "{}", service.conflict);
     }
 }
 

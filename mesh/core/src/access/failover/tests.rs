@@ -56,6 +56,7 @@ fn pay_service(exported_to: ExportAudience) -> Service {
         origins: Vec::new(),
         created_at: Timestamp(0),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         headless: false,
         exported_to,
     }

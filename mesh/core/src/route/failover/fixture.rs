@@ -95,6 +95,7 @@ pub(in crate::route) fn build_service(name: &str) -> CatalogResource {
         origins: vec!["eu".parse().unwrap()],
         created_at: Timestamp(0),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         headless: false,
         exported_to: ExportAudience::Nobody,
     })

@@ -157,6 +157,7 @@ impl PlanScenario {
             origins: Vec::new(),
             created_at: NOW,
             conflict: String::new(),
+            peer_ports: Vec::new(),
             headless: false,
             exported_to: crate::model::ExportAudience::Nobody,
         });

@@ -7,12 +7,17 @@ use crate::{
         CatalogResource, CatalogUpdate, ConfigObject, Cursor, ExportAudience, ObjectId, Port, Protocol, Service,
         Timestamp,
     },
-    route::find_route_conflicts,
+    route::{find_route_conflicts, review_object},
+    rules::ParsedObject,
 };
 
 mod connections;
+mod delegates;
 mod naive;
 mod owners;
+mod presence;
+mod rollouts;
+mod wildcards;
 
 fn protocol_for_port(port: u16) -> Protocol {
     if port == 5432 { Protocol::Tcp } else { Protocol::Http }
@@ -31,6 +36,7 @@ fn build_service(name: &str, origins: &[&str]) -> Service {
         origins: origins.iter().map(|region| region.parse().unwrap()).collect(),
         created_at: Timestamp(1),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         exported_to: ExportAudience::Nobody,
         headless: false,
     }
@@ -102,6 +108,16 @@ impl RoutingFixture {
         decide_request(&self.table("pay.shop:80", "shop"), request)
     }
 
+    /// Returns what `lint` and `apply` report between the objects.
+    fn review(&self) -> Vec<String> {
+        let view = self.view();
+        let describe = |parsed: &Arc<ParsedObject>| {
+            let findings = review_object(&view, parsed).into_iter();
+            Vec::from_iter(findings.map(|it| format!("{}: {}: {}", parsed.object.id, it.path, it.text)))
+        };
+        view.objects().flat_map(describe).collect()
+    }
+
     fn conflicts(&self) -> Vec<String> {
         let view = self.view();
         let found = view.objects().flat_map(|ruling| {
@@ -118,6 +134,8 @@ fn build_object(region: &str, kind: &str, name: &str, spec: &Value, age: usize) 
     let (namespace, name) = name.split_once('/').unwrap_or(("shop", name));
     let version = if kind.ends_with("Route") {
         "gateway.networking.k8s.io/v1"
+    } else if kind.starts_with("Rollout") {
+        "isthmus.dev/v1"
     } else {
         "networking.istio.io/v1"
     };

@@ -20,10 +20,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const UPSTREAM_WAIT: Duration = Duration::from_secs(4);
 /// A name in a mesh zone, answered locally.
 const MESH_NAME: &str = "isthmus-doctor.svc.clusterset.local";
-/// A name that must be forwarded. Any upstream response counts as success.
+/// A name that must be forwarded. Any response except SERVFAIL and REFUSED counts as success.
 const FORWARDED_NAME: &str = "isthmus-doctor.invalid";
 /// DNS response code for a server failure.
 const SERVFAIL: u8 = 2;
+const REFUSED: u8 = 5;
 
 pub(super) async fn probe_dns(listener: Option<SocketAddr>, settings: &DnsConfig) -> pb::Dns {
     let Some(listener) = listener else {
@@ -36,6 +37,7 @@ pub(super) async fn probe_dns(listener: Option<SocketAddr>, settings: &DnsConfig
         }
         match query_dns_tcp(at, FORWARDED_NAME, UPSTREAM_WAIT).await? {
             SERVFAIL => Err(io::Error::other("no upstream responded (SERVFAIL)")),
+            REFUSED => Err(io::Error::other("the upstream refused the query (REFUSED)")),
             _ => Ok(()),
         }
     };

@@ -182,6 +182,7 @@ fn build_view(objects: &[Value]) -> View {
         origins: vec!["eu".parse().unwrap()],
         created_at: Timestamp(1),
         conflict: String::new(),
+        peer_ports: Vec::new(),
         exported_to: crate::model::ExportAudience::Nobody,
         headless: false,
     };
@@ -266,14 +267,9 @@ fn routes_split_traffic_by_rollout_state() {
 }
 
 #[test]
-fn rollout_conflicts_with_other_routes() {
-    let route = of_shop(
-        "networking.istio.io/v1",
-        "VirtualService",
-        &json!({
-            "hosts": ["pay"], "http": [{ "route": [{ "destination": { "host": "pay" } }] }],
-        }),
-    );
+fn rollout_conflicts_only_with_another_rollout() {
+    let spec = json!({"hosts": ["pay"], "http": [{ "route": [{ "destination": { "host": "pay" } }] }]});
+    let route = of_shop("networking.istio.io/v1", "VirtualService", &spec);
     let rollout = of_shop(API, "Rollout", &build_rollout_spec());
     let state = build_progress(RolloutPhase::Progressing, 10, Value::Null).to_object(&"shop".parse().unwrap(), "pay");
     let refused = |view: &View| {
@@ -283,11 +279,14 @@ fn rollout_conflicts_with_other_routes() {
             .map(|finding| finding.text)
             .collect::<Vec<_>>()
     };
-    assert_eq!(refused(&build_view(&[rollout.clone(), state])), Vec::<String>::new());
-    let both = refused(&build_view(&[rollout, route]));
+    assert_eq!(refused(&build_view(&[rollout.clone(), state, route])), [""; 0]);
+    let mut second = rollout.clone();
+    second["metadata"]["name"] = "second".into();
+    second["spec"]["service"] = "pay".into();
+    let both = refused(&build_view(&[rollout, second]));
     assert_eq!(both.len(), 2, "each of the two says so: {both:?}");
     assert!(
-        both[0].starts_with("VirtualService shop/pay routes requests to pay.shop already"),
+        both[0].starts_with("Rollout shop/second routes requests to pay.shop already"),
         "{both:?}"
     );
 }
