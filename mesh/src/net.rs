@@ -1,6 +1,7 @@
 //! Socket utilities: listening, connecting, parsing a ClientHello and relaying. Makes no routing decisions.
 
 pub mod caller_limits;
+pub mod close;
 pub mod copy;
 pub mod dial;
 pub mod grpc;

@@ -78,6 +78,7 @@ pub struct InboundDeps {
 
 pub(crate) struct InboundMetrics {
     classes: StatusClassCounters,
+    http2_queued: metrics::Counter,
     metrics: MetricsRegistry,
 }
 
@@ -87,6 +88,7 @@ impl InboundMetrics {
         let counter = |code| metrics.counter("isthmus_inbound_requests_total", help, &[("code", code)]);
         Self {
             classes: StatusClassCounters::new(counter),
+            http2_queued: crate::http::http2::register_queued_counter(&metrics),
             metrics,
         }
     }

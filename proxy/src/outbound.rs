@@ -305,6 +305,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
             views: views.clone(),
             timeout: settings.connect_timeout,
             health: Arc::clone(&health),
+            records_failures: true,
         },
         connections: upstream::open_connections::OpenConnections::default(),
         tasks: deps.tasks.clone(),
@@ -317,6 +318,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         idle: settings.pool_idle,
         age: settings.pool_age,
         connections_max: settings.pool_connections_max,
+        draining_max: settings.pool_draining_max,
         requests_per_connection: settings.pool_streams,
     };
     OutboundState {

@@ -21,7 +21,10 @@ use relays::WakerRegistration;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use super::listen::{reset_on_close, set_socket_options};
+use super::{
+    close::is_fin_pending,
+    listen::{reset_on_close, set_socket_options},
+};
 
 pub use end::RelayOutcome;
 pub use relays::{RelayPool, RelayTimeouts};
@@ -99,7 +102,8 @@ impl TcpRelay {
                     self.registration = Some(WakerRegistration::register(relays, cx.waker()));
                 }
                 let silent = self.silence.check_streams(relays, [&self.first, &self.second]);
-                let broken = silent.err().map(RelayOutcome::Broken);
+                let broken = silent.err().or_else(|| self.check_closed_target(relays));
+                let broken = broken.map(RelayOutcome::Broken);
                 let Some(end) = relays.check_timeouts(&self.forward, &self.back).or(broken) else {
                     if self.silence == SilenceTimer::Off && relays.is_newly_idle(&self.forward, &self.back) {
                         self.enable_keepalive();
@@ -112,6 +116,18 @@ impl TcpRelay {
         reset_on_close(&self.first);
         reset_on_close(&self.second);
         Poll::Ready(end)
+    }
+
+    /// Fails a side that keeps sending to a closed socket, once it has received that socket's last data or stalled.
+    fn check_closed_target(&self, relays: &RelayPool) -> Option<io::Error> {
+        let is_due = |sent: &RelayDirection, received: &RelayDirection, sender| {
+            sent.is_discarding
+                && received.is_finished
+                && (!is_fin_pending(sender) || relays.is_past_stall_timeout(received))
+        };
+        let is_broken =
+            is_due(&self.forward, &self.back, &self.first) || is_due(&self.back, &self.forward, &self.second);
+        is_broken.then(|| io::ErrorKind::BrokenPipe.into())
     }
 
     /// Enables TCP keepalive. Deferred until the relay first goes idle, which saves the system calls for most relays.

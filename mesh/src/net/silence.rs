@@ -17,6 +17,8 @@ const LIMIT_MAX: Duration = Duration::from_secs(3600);
 /// Unanswered probes that show a dead path. Probes of a zero window are up to 2 min apart, so silence alone does not,
 /// and the last probe may still be on its way.
 const PROBES_MIN: u8 = 3;
+/// Retransmission timeouts in a row that packet loss rarely explains. They take at least 1.4 s.
+const STALL_RETRANSMITS_MIN: u8 = 3;
 
 /// How long the other end of a connection may leave data and probes unanswered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub struct SilenceCheck {
     pub next_in: Duration,
     /// Whether data is unsent or unacknowledged. If not, keepalive watches the connection until the next write.
     pub has_queued_data: bool,
+    /// Whether sent data has stayed unacknowledged for so long that the path is probably dead.
+    pub is_stalled: bool,
 }
 
 impl SilenceLimit {
@@ -81,6 +85,7 @@ impl SilenceLimit {
         (!is_unanswered || !left.is_zero()).then(|| SilenceCheck {
             next_in: left.max(self.0 / 16),
             has_queued_data: progress.has_queued_data,
+            is_stalled: progress.retransmits >= STALL_RETRANSMITS_MIN,
         })
     }
 }
@@ -95,9 +100,15 @@ impl ConfigValue for SilenceLimit {
     }
 }
 
+/// The connection's state as Linux numbers it, or `None` where `TCP_INFO` is not available.
+pub(super) fn read_tcp_state(stream: &TcpStream) -> Option<u8> {
+    Some(TcpProgress::read(stream)?.state)
+}
+
 /// The parts of Linux's `struct tcp_info` that show whether the other end responds.
 #[derive(Debug, Default)]
 struct TcpProgress {
+    state: u8,
     /// The time since the last data or acknowledgment arrived.
     silence: Duration,
     /// Retransmission timeouts since data was last acknowledged.
@@ -119,9 +130,10 @@ impl TcpProgress {
         // SAFETY: `stream` keeps the descriptor open, and the kernel writes at most `length` bytes, the size of `info`.
         #[expect(unsafe_code, reason = "neither socket2 nor rustix offers TCP_INFO")]
         let status = unsafe { libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, buffer, &raw mut length) };
-        let [_state, _congestion_state, retransmits, probes] = info[0].to_ne_bytes();
+        let [state, _congestion_state, retransmits, probes] = info[0].to_ne_bytes();
         let [unacked, last_data_recv_ms, last_ack_recv_ms, notsent_bytes] = [6, 13, 14, 36].map(|at| info[at]);
         (status == 0).then(|| Self {
+            state,
             silence: Duration::from_millis(last_data_recv_ms.min(last_ack_recv_ms).into()),
             retransmits,
             probes,
@@ -164,6 +176,7 @@ mod tests {
                 retransmits,
                 probes,
                 has_queued_data: true,
+                ..TcpProgress::default()
             });
             assert_eq!(check.map(|check| check.next_in.as_millis()), next_in_ms, "{case}");
         }

@@ -3,12 +3,13 @@
 
 use std::{
     io,
+    ops::Deref,
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
 use h2::Reason;
-use http::{HeaderMap, response};
+use http::{Extensions, HeaderMap, response};
 use thiserror::Error;
 
 use super::error;
@@ -18,7 +19,30 @@ use super::error;
 pub(crate) enum BodyFrame {
     /// Body data; never empty.
     Data(Bytes),
-    Trailers(HeaderMap),
+    Trailers(Trailers),
+}
+
+/// The fields that follow a body.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Trailers {
+    pub(crate) headers: HeaderMap,
+    /// Holds an `OriginalHead` if the trailers were first received as HTTP/1.
+    pub(crate) extensions: Extensions,
+}
+
+impl From<HeaderMap> for Trailers {
+    fn from(headers: HeaderMap) -> Self {
+        let extensions = Extensions::new();
+        Self { headers, extensions }
+    }
+}
+
+impl Deref for Trailers {
+    type Target = HeaderMap;
+
+    fn deref(&self) -> &HeaderMap {
+        &self.headers
+    }
 }
 
 impl BodyFrame {
@@ -50,6 +74,25 @@ pub(crate) enum BodyError {
 }
 
 impl BodyError {
+    /// Whether this proxy rejected what the peer sent, as malformed or too large.
+    pub(crate) fn is_malformed(&self) -> bool {
+        match self {
+            Self::Http1(_) => true,
+            Self::Http2(error) => error.is_library() && is_protocol_violation(error),
+            _ => false,
+        }
+    }
+
+    /// Whether an HTTP/2 peer closed the connection over something that it was sent.
+    pub(crate) fn is_connection_rejected(&self) -> bool {
+        matches!(self, Self::Http2(error) if error.is_go_away() && error.is_remote() && is_protocol_violation(error))
+    }
+
+    /// Whether a message was not sent because the next proxy would not accept its header section.
+    pub(crate) fn is_head_too_large(&self) -> bool {
+        matches!(self, Self::Mux(error::MuxError::HeadTooLarge))
+    }
+
     /// Whether the peer is known not to have processed the request, which makes a retry safe.
     pub(crate) fn is_unprocessed(&self) -> bool {
         match self {
@@ -61,6 +104,17 @@ impl BodyError {
             _ => false,
         }
     }
+}
+
+/// Whether the error has a code that HTTP/2 implementations use for malformed or oversized headers.
+fn is_protocol_violation(error: &h2::Error) -> bool {
+    const CODES: [Reason; 4] = [
+        Reason::PROTOCOL_ERROR,
+        Reason::COMPRESSION_ERROR,
+        Reason::FRAME_SIZE_ERROR,
+        Reason::ENHANCE_YOUR_CALM,
+    ];
+    error.reason().is_some_and(|reason| CODES.contains(&reason))
 }
 
 /// The source of an HTTP body.
@@ -80,9 +134,17 @@ pub(crate) trait ReadBody: Send {
     fn poll_disconnected(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
+
+    /// Reports that a write to the body's connection has failed. That write may have taken the reset that would have
+    /// told the reader that the body is truncated.
+    fn on_write_error(&mut self, _error: &BodyError) {}
 }
 
 impl<T: ReadBody> ReadBody for &mut T {
+    fn on_write_error(&mut self, error: &BodyError) {
+        (**self).on_write_error(error);
+    }
+
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
         (**self).poll_frame(cx)
     }
@@ -129,6 +191,10 @@ impl<B: ReadBody, O: BodyObserver> ReadBody for ObservedBody<B, O> {
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.body.poll_disconnected(cx)
+    }
+
+    fn on_write_error(&mut self, error: &BodyError) {
+        self.body.on_write_error(error);
     }
 }
 

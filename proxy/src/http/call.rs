@@ -1,12 +1,18 @@
 //! The protocol-independent request type and the trait for request handlers.
 
 use h2::ext::Protocol;
-use http::{HeaderValue, Method, request};
+use http::{HeaderValue, Method, Version, request};
 
 use super::{
-    body::{ReadBody, ResponseWriter},
+    body::{BodyError, ReadBody, ResponseWriter},
     headers,
+    original::OriginalHead,
 };
+
+/// HTTP/2 servers accept a header list of at least this size by default.
+const HTTP2_HEADER_LIST_BYTES_SAFE: usize = 8 * 1024;
+/// What HTTP/2 adds to the size of each header (RFC 9113, 6.5.2).
+const HTTP2_HEADER_OVERHEAD_BYTES: usize = 32;
 
 /// A request without its body.
 #[derive(Debug)]
@@ -21,8 +27,10 @@ pub(crate) struct ProxyRequest {
 
 impl ProxyRequest {
     pub(crate) fn new(head: request::Parts, upgrade: Option<HeaderValue>) -> Self {
+        // Without trailers, a gRPC status would be dropped and a truncated response would look complete.
+        let has_trailers = head.version != Version::HTTP_10 && head.method != Method::CONNECT && upgrade.is_none();
         Self {
-            is_grpc: headers::is_grpc(&head.headers),
+            is_grpc: has_trailers && headers::is_grpc(&head.headers),
             head,
             upgrade,
         }
@@ -35,9 +43,24 @@ impl ProxyRequest {
         Self::new(head, upgrade)
     }
 
+    /// Whether `error` means that this request's headers are too large. Some HTTP/2 servers close the connection instead of
+    /// responding with 431, and every other endpoint would do the same.
+    pub(crate) fn is_rejected_as_too_large(&self, error: &BodyError) -> bool {
+        let target = self.head.uri.path_and_query().map_or(0, |path| path.as_str().len());
+        let headers = self.head.headers.iter();
+        let sizes = headers.map(|(name, value)| name.as_str().len() + value.len() + HTTP2_HEADER_OVERHEAD_BYTES);
+        error.is_connection_rejected() && target + sizes.sum::<usize>() > HTTP2_HEADER_LIST_BYTES_SAFE
+    }
+
     /// Whether the request asks for a tunnel of opaque bytes.
     pub(crate) fn is_tunnel(&self) -> bool {
         self.head.method == Method::CONNECT && self.upgrade.is_none()
+    }
+}
+
+impl Drop for ProxyRequest {
+    fn drop(&mut self) {
+        OriginalHead::recycle(&mut self.head.extensions);
     }
 }
 

@@ -15,7 +15,10 @@ use http::{
 };
 use mesh::runtime::clock;
 
-use super::body::{BodyError, BodyFrame, BodyTransfer, ReadBody, ResponseWriter, TransferError, WriteBody};
+use super::{
+    body::{BodyError, BodyFrame, BodyTransfer, ReadBody, ResponseWriter, TransferError, WriteBody},
+    relay::DeferredWriteError,
+};
 
 /// How many times per idle timeout a tunnel is checked for activity. An idle tunnel is detected at most one check
 /// interval late.
@@ -82,7 +85,10 @@ pub(crate) async fn await_response<A: PendingResponse, B: ReadBody, S>(
                     // If this flush of a 1xx response cannot finish now, it completes when the final response is sent.
                     let _ = respond.poll_flush(cx).map_err(ExchangeError::Client)?;
                 }
-                Poll::Ready(Ok(UpstreamResponseHead::Final(head, body))) => return Poll::Ready(Ok((head, body))),
+                Poll::Ready(Ok(UpstreamResponseHead::Final(head, mut body))) => {
+                    upload_error.iter().for_each(|error| body.on_write_error(error));
+                    return Poll::Ready(Ok((head, body)));
+                }
                 // Prefer the earlier upload error, which may carry the upstream's reason.
                 Poll::Ready(Err(error)) => {
                     return Poll::Ready(Err(ExchangeError::Upstream(upload_error.take().unwrap_or(error))));
@@ -132,11 +138,17 @@ pub(crate) async fn forward_response(
     poll_fn(|cx| {
         if uploading && let Poll::Ready(sent) = upload.poll(request, to, cx) {
             uploading = false;
-            if let Err(TransferError::Read(error)) = sent {
-                return Poll::Ready(Err(TransferError::Write(error)));
+            match sent {
+                Err(TransferError::Read(error)) => return Poll::Ready(Err(TransferError::Write(error))),
+                Err(TransferError::Write(error)) => response.on_write_error(&error),
+                Ok(()) => {}
             }
         }
         if let Poll::Ready(done) = download.poll(response, respond, cx) {
+            if matches!(done, Err(TransferError::Read(_))) {
+                // The client gets the part that arrived, if it can take it now.
+                let _ = respond.poll_flush(cx);
+            }
             return Poll::Ready(done);
         }
         if respond.poll_disconnected(cx).is_ready() || !uploading && request.poll_disconnected(cx).is_ready() {
@@ -173,6 +185,28 @@ pub(crate) async fn send_local_reply(
     poll_fn(|cx| respond.poll_flush(cx)).await
 }
 
+/// Copies one direction of a tunnel until either side would block. Fails if the source fails. Returns the target's
+/// error, once.
+fn advance_tunnel(
+    transfer: &mut BodyTransfer,
+    from: &mut impl ReadBody,
+    to: &mut impl WriteBody,
+    cx: &mut Context<'_>,
+) -> Result<Option<BodyError>, TransferError> {
+    match transfer.poll(from, to, cx) {
+        Poll::Ready(Err(TransferError::Write(error))) => {
+            *transfer = BodyTransfer::Done;
+            Ok(Some(error))
+        }
+        Poll::Ready(Err(error)) => {
+            // The target gets the data that came before the reset, if it can take it now.
+            let _ = to.poll_flush(cx);
+            Err(error)
+        }
+        Poll::Ready(Ok(())) | Poll::Pending => Ok(None),
+    }
+}
+
 /// Relays a tunnel until both directions have ended. Fails if no data moves for `idle`.
 pub(crate) async fn relay_tunnel(
     client_in: &mut impl ReadBody,
@@ -183,7 +217,7 @@ pub(crate) async fn relay_tunnel(
 ) -> Result<(), TransferError> {
     let (mut upload, mut download) = (BodyTransfer::Copying, BodyTransfer::Copying);
     let mut timer = std::pin::pin!(tokio::time::sleep(idle / IDLE_CHECKS));
-    let mut idle_checks = 0;
+    let (mut idle_checks, mut failure) = (0, DeferredWriteError::new());
     poll_fn(|cx| {
         // Any wakeup other than the timer counts as activity.
         let was_idle = timer.as_mut().poll(cx).is_ready();
@@ -195,17 +229,16 @@ pub(crate) async fn relay_tunnel(
             timer.as_mut().reset(clock::now() + idle / IDLE_CHECKS);
             let _ = timer.as_mut().poll(cx);
         }
-        if !upload.is_done() {
-            let _ = upload.poll(client_in, upstream_out, cx)?;
+        if let Some(error) = advance_tunnel(&mut upload, client_in, upstream_out, cx)? {
+            upstream_in.on_write_error(&error);
+            failure.defer(error);
         }
-        if !download.is_done() {
-            let _ = download.poll(upstream_in, client_out, cx)?;
+        if let Some(error) = advance_tunnel(&mut download, upstream_in, client_out, cx)? {
+            client_in.on_write_error(&error);
+            failure.defer(error);
         }
-        if upload.is_done() && download.is_done() {
-            Poll::Ready(Ok(()))
-        } else {
-            Poll::Pending
-        }
+        let is_done = upload.is_done() && download.is_done();
+        failure.poll_result(cx, is_done).map_err(TransferError::Write)
     })
     .await
 }

@@ -2,6 +2,7 @@
 //! checks liveness with pings.
 
 mod client;
+mod pool;
 mod server;
 mod stream;
 mod wire;
@@ -10,6 +11,7 @@ use tokio::io::AsyncRead;
 
 pub(crate) use self::{
     client::{Http2Connection, Http2ResponseFuture, open_http2_connection},
+    pool::{Http2ConnectionPool, Http2SendError, register_queued_counter},
     server::{Http2Responder, serve_http2_connection},
     stream::{Http2RecvBody, Http2SendBody},
     wire::{BatchedIo, ReadAheadSocket},

@@ -26,7 +26,7 @@ pub(crate) type ConnectionDriver = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub(crate) enum NegotiatedProtocol {
     Http2,
     /// The mux protocol used between Isthmus proxies.
-    Mux,
+    Mux(mux::MuxVersion),
 }
 
 /// A client connection that carries many concurrent requests.
@@ -52,8 +52,9 @@ impl MultiplexedConnection {
                     http2::open_http2_connection(io, windows, Some(keepalive), memory, on_unresponsive).await?;
                 (Self(EitherProtocol::Left(connection)), Box::pin(drive))
             }
-            NegotiatedProtocol::Mux => {
-                let (connection, drive) = mux::open_mux_connection(io, windows, keepalive, memory, on_unresponsive);
+            NegotiatedProtocol::Mux(version) => {
+                let (connection, drive) =
+                    mux::open_mux_connection(io, version, windows, keepalive, memory, on_unresponsive);
                 (Self(EitherProtocol::Right(connection)), Box::pin(drive))
             }
         })
@@ -74,6 +75,21 @@ impl MultiplexedConnection {
             // Never completes for the proxy-to-proxy protocol, whose connection wakes its streams itself when the peer
             // becomes unresponsive.
             EitherProtocol::Right(_) => std::future::pending().await,
+        }
+    }
+
+    /// How many concurrent requests the peer allows. A mux server announces no limit, and refuses the excess.
+    pub(crate) fn stream_limit(&self) -> u32 {
+        match &self.0 {
+            EitherProtocol::Left(connection) => connection.stream_limit().unwrap_or(u32::MAX),
+            EitherProtocol::Right(_) => u32::MAX,
+        }
+    }
+
+    /// Waits until [`Self::stream_limit`] is known. The connection's driver must run meanwhile.
+    pub(crate) async fn wait_for_settings(&self) {
+        if let EitherProtocol::Left(connection) = &self.0 {
+            connection.wait_for_settings().await;
         }
     }
 

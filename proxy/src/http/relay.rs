@@ -1,14 +1,25 @@
-//! Relays bytes between two streams, with half-close, until both directions end or the idle timeout expires.
+//! Relays bytes between two streams, and passes on how they end: a half-close as a half-close, and anything else as a
+//! reset.
+
+mod pipe;
+mod stream;
 
 use std::{
+    future::poll_fn,
     io,
     pin::Pin,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
-    task::{Context, Poll},
+    sync::atomic::{AtomicU64, Ordering},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, copy_bidirectional_with_sizes};
+use mesh::{net::close::DELIVERY_TIMEOUT, runtime::clock};
+use tokio::{io::ReadBuf, time::Sleep};
+
+pub(crate) use self::{
+    pipe::RelayPipe,
+    stream::{RelayStream, begin_relay, end_relay},
+};
 
 /// Large enough to amortize system calls on bulk transfers, small enough for many tunnels.
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -47,92 +58,193 @@ impl Drop for OpenConnectionGuard<'_> {
 }
 
 /// Relays until both directions end, updating `flow` as data moves. `first` is the client.
-/// Fails on an I/O error, or if no data moves for `idle`.
+/// Fails on an I/O error, or if no data moves for `idle`. Unless it succeeds, both streams are reset.
 pub(crate) async fn relay_streams(
-    first: impl AsyncRead + AsyncWrite + Unpin,
-    mut second: impl AsyncRead + AsyncWrite + Unpin,
+    mut first: impl RelayStream,
+    mut second: impl RelayStream,
     idle: Duration,
     flow: &TcpTrafficCounters,
 ) -> io::Result<(u64, u64)> {
     flow.opened.fetch_add(1, Ordering::Relaxed);
     let _open = OpenConnectionGuard(flow);
-    let moved = &AtomicBool::new(true);
-    let mut first = CountingStream {
-        inner: first,
-        moved,
-        flow,
-    };
-    let copied = copy_bidirectional_with_sizes(&mut first, &mut second, BUFFER_BYTES, BUFFER_BYTES);
-    let silent = async {
-        let mut checks = 0;
-        while checks < IDLE_CHECKS {
-            tokio::time::sleep(idle / IDLE_CHECKS).await;
-            let has_moved = moved.swap(false, Ordering::Relaxed);
-            checks = if has_moved { 0 } else { checks + 1 };
-        }
-    };
-    tokio::select! {
-        copied = copied => copied,
-        () = silent => Err(idle_timeout_error()),
-    }
+    begin_relay(first.socket());
+    begin_relay(second.socket());
+    let copied = copy_both_directions(&mut first, &mut second, idle, flow).await;
+    let is_clean = copied.is_ok();
+    // Each stream closes as soon as it can, even if the other one still has data to deliver.
+    tokio::join!(close_stream(first, is_clean), close_stream(second, is_clean));
+    copied
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("idle timeout")]
-struct IdleTimeoutError;
+async fn close_stream(stream: impl RelayStream, is_clean: bool) {
+    end_relay(stream.socket(), is_clean).await;
+}
+
+async fn copy_both_directions(
+    first: &mut impl RelayStream,
+    second: &mut impl RelayStream,
+    idle: Duration,
+    flow: &TcpTrafficCounters,
+) -> io::Result<(u64, u64)> {
+    let (mut upload, mut download) = (ByteTransfer::new(&flow.received), ByteTransfer::new(&flow.sent));
+    let mut failure = DeferredWriteError::new();
+    let mut timer = std::pin::pin!(tokio::time::sleep(idle / IDLE_CHECKS));
+    let (mut idle_checks, mut checked_at_bytes) = (0, 0);
+    poll_fn(|cx| {
+        if let Some(error) = upload.advance(cx, first, second)? {
+            download.is_source_reset = is_reset_before_fin(&error);
+            failure.defer(error);
+        }
+        if let Some(error) = download.advance(cx, second, first)? {
+            upload.is_source_reset = is_reset_before_fin(&error);
+            failure.defer(error);
+        }
+        if let Poll::Ready(ended) = failure.poll_result(cx, upload.is_done && download.is_done) {
+            return Poll::Ready(ended.map(|()| (upload.total_bytes, download.total_bytes)));
+        }
+        while timer.as_mut().poll(cx).is_ready() {
+            let bytes = upload.total_bytes + download.total_bytes;
+            let has_moved = std::mem::replace(&mut checked_at_bytes, bytes) != bytes;
+            idle_checks = if has_moved { 0 } else { idle_checks + 1 };
+            if idle_checks >= IDLE_CHECKS {
+                return Poll::Ready(Err(idle_timeout_error()));
+            }
+            timer.as_mut().reset(clock::now() + idle / IDLE_CHECKS);
+        }
+        Poll::Pending
+    })
+    .await
+}
 
 pub(super) fn idle_timeout_error() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, IdleTimeoutError)
+    io::Error::new(io::ErrorKind::TimedOut, "idle timeout")
 }
 
-/// Whether a relay ended because a connection was reset or its path is dead. The application must then see a reset, not
-/// the end of its data. An idle timeout and a close without TLS's `close_notify` do not count.
-pub(crate) fn is_broken<T>(ended: &io::Result<T>) -> bool {
-    ended.as_ref().is_err_and(|error| {
-        let is_idle = error.get_ref().is_some_and(|inner| inner.is::<IdleTimeoutError>());
-        !is_idle && error.kind() != io::ErrorKind::UnexpectedEof
-    })
+/// Whether a failed write shows that the connection broke before its sender had finished. The kernel reports an error
+/// once, so reading then returns an EOF that the sender never sent. After a real FIN, the error is `BrokenPipe`.
+pub(super) fn is_reset_before_fin(write_error: &io::Error) -> bool {
+    write_error.kind() != io::ErrorKind::BrokenPipe
 }
 
-/// Wraps a stream to count bytes and record activity in both directions.
-struct CountingStream<'a, S> {
-    inner: S,
-    moved: &'a AtomicBool,
-    flow: &'a TcpTrafficCounters,
-}
+/// Holds back a relay's first write error, so that the other direction can deliver what the failed side had sent.
+pub(super) struct DeferredWriteError<E>(Option<(E, Pin<Box<Sleep>>)>);
 
-impl<S: AsyncRead + Unpin> AsyncRead for CountingStream<'_, S> {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        let before = buf.filled().len();
-        let read = Pin::new(&mut this.inner).poll_read(cx, buf);
-        if read.is_ready() {
-            this.moved.store(true, Ordering::Relaxed);
-            let bytes = buf.filled().len() - before;
-            this.flow.received.fetch_add(bytes as u64, Ordering::Relaxed);
+impl<E> DeferredWriteError<E> {
+    pub(super) fn new() -> Self {
+        Self(None)
+    }
+
+    pub(super) fn defer(&mut self, error: E) {
+        self.0
+            .get_or_insert_with(|| (error, Box::pin(tokio::time::sleep(DELIVERY_TIMEOUT))));
+    }
+
+    /// Ready when both directions are done, or an error has been held back for too long.
+    pub(super) fn poll_result(&mut self, cx: &mut Context<'_>, is_done: bool) -> Poll<Result<(), E>> {
+        if !is_done {
+            match &mut self.0 {
+                Some((_, deadline)) => ready!(deadline.as_mut().poll(cx)),
+                None => return Poll::Pending,
+            }
         }
-        read
+        Poll::Ready(self.0.take().map_or(Ok(()), |(error, _)| Err(error)))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for CountingStream<'_, S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        let written = Pin::new(&mut this.inner).poll_write(cx, buf);
-        if let Poll::Ready(written) = &written {
-            this.moved.store(true, Ordering::Relaxed);
-            let bytes = written.as_ref().map_or(0, |bytes| *bytes);
-            this.flow.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+enum ByteTransferError {
+    Read(io::Error),
+    Write(io::Error),
+}
+
+/// One direction of a relay.
+struct ByteTransfer<'a> {
+    buffer: Box<[u8]>,
+    unwritten: std::ops::Range<usize>,
+    needs_flush: bool,
+    is_at_eof: bool,
+    /// A write to the source has taken its reset, so its EOF is not a clean one.
+    is_source_reset: bool,
+    /// The target is shut down or has failed.
+    is_done: bool,
+    total_bytes: u64,
+    counter: &'a AtomicU64,
+}
+
+impl<'a> ByteTransfer<'a> {
+    fn new(counter: &'a AtomicU64) -> Self {
+        Self {
+            buffer: vec![0; BUFFER_BYTES].into(),
+            unwritten: 0..0,
+            needs_flush: false,
+            is_at_eof: false,
+            is_source_reset: false,
+            is_done: false,
+            total_bytes: 0,
+            counter,
         }
-        written
     }
 
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner).poll_flush(cx)
+    /// Copies until either side would block. Fails if the source fails. Returns the target's error, once.
+    fn advance(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut impl RelayStream,
+        to: &mut impl RelayStream,
+    ) -> io::Result<Option<io::Error>> {
+        if self.is_done {
+            return Ok(None);
+        }
+        let ended = self.poll_copy(cx, from, to);
+        self.is_done = ended.is_ready();
+        match ended {
+            Poll::Ready(Err(ByteTransferError::Read(error))) => Err(error),
+            Poll::Ready(Err(ByteTransferError::Write(error))) => Ok(Some(error)),
+            Poll::Ready(Ok(())) | Poll::Pending => Ok(None),
+        }
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner).poll_shutdown(cx)
+    fn poll_copy(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut impl RelayStream,
+        to: &mut impl RelayStream,
+    ) -> Poll<Result<(), ByteTransferError>> {
+        while !self.is_at_eof {
+            ready!(self.poll_write_buffer(cx, to)).map_err(ByteTransferError::Write)?;
+            let mut buffer = ReadBuf::new(&mut self.buffer);
+            match Pin::new(&mut *from).poll_read(cx, &mut buffer) {
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(Err(error)) if from.is_clean_close(&error) => {}
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(ByteTransferError::Read(error))),
+                Poll::Pending => {
+                    if self.needs_flush {
+                        ready!(Pin::new(&mut *to).poll_flush(cx)).map_err(ByteTransferError::Write)?;
+                        self.needs_flush = false;
+                    }
+                    return Poll::Pending;
+                }
+            }
+            self.unwritten = 0..buffer.filled().len();
+            self.is_at_eof = self.unwritten.is_empty();
+            if self.is_at_eof && self.is_source_reset {
+                return Poll::Ready(Err(ByteTransferError::Read(io::ErrorKind::ConnectionReset.into())));
+            }
+        }
+        Pin::new(to).poll_shutdown(cx).map_err(ByteTransferError::Write)
+    }
+
+    fn poll_write_buffer(&mut self, cx: &mut Context<'_>, to: &mut impl RelayStream) -> Poll<io::Result<()>> {
+        while !self.unwritten.is_empty() {
+            let written = ready!(Pin::new(&mut *to).poll_write(cx, &self.buffer[self.unwritten.clone()]))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            self.unwritten.start += written;
+            self.needs_flush = true;
+            self.total_bytes += written as u64;
+            self.counter.fetch_add(written as u64, Ordering::Relaxed);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -140,14 +252,63 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CountingStream<'_, S> {
 mod tests {
     use std::sync::Arc;
 
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::{TcpListener, TcpStream},
+    };
 
     use super::*;
 
+    async fn socket_pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (client, listener.accept().await.unwrap().0)
+    }
+
+    /// The server sends its last words and closes while the client still writes, so the relay's first write fails.
+    /// Returns what the client reads, and how that ends.
+    async fn close_server_under_a_writing_client(is_reset: bool) -> (Vec<u8>, Result<(), io::ErrorKind>) {
+        let ((mut client, near), (mut far, mut server)) = (socket_pair().await, socket_pair().await);
+        server.write_all(b"goodbye").await.unwrap();
+        if is_reset {
+            begin_relay(Some(&server));
+        }
+        drop(server);
+        if is_reset {
+            while !far.ready(tokio::io::Interest::READABLE).await.unwrap().is_read_closed() {
+                tokio::task::yield_now().await;
+            }
+        } else {
+            while far.write_all(b"x").await.is_ok() {
+                tokio::task::yield_now().await;
+            }
+        }
+        client.write_all(b"heartbeat").await.unwrap();
+        near.readable().await.unwrap();
+        let flow = TcpTrafficCounters::default();
+        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow).await;
+        relayed.expect_err("the heartbeat was not delivered");
+        let mut received = Vec::new();
+        let ended = client.read_to_end(&mut received).await;
+        (received, ended.map(drop).map_err(|error| error.kind()))
+    }
+
+    #[tokio::test]
+    async fn failed_write_does_not_lose_data_before_a_clean_close() {
+        let received = close_server_under_a_writing_client(false).await;
+        assert_eq!(received, (b"goodbye".to_vec(), Ok(())));
+    }
+
+    #[tokio::test]
+    async fn reset_that_a_write_reports_does_not_become_a_clean_close() {
+        let received = close_server_under_a_writing_client(true).await;
+        assert_eq!(received, (b"goodbye".to_vec(), Err(io::ErrorKind::ConnectionReset)));
+    }
+
     #[tokio::test]
     async fn relay_supports_half_close() {
-        let (mut client, near) = duplex(64);
-        let (far, mut server) = duplex(64);
+        let (mut client, near) = RelayPipe::pair(64);
+        let (far, mut server) = RelayPipe::pair(64);
         let flow = Arc::default();
         let relayed = relay_streams(near, far, Duration::from_secs(60), &flow);
         let client = async {
@@ -174,14 +335,29 @@ mod tests {
         assert_eq!(counts, [1, 1, 8, 18]);
     }
 
+    /// The kernel closes the sockets of a killed process in the same way.
+    #[tokio::test]
+    async fn dropped_relay_resets_both_sides() {
+        let ((client, near), (far, server)) = (socket_pair().await, socket_pair().await);
+        let flow = TcpTrafficCounters::default();
+        let relayed = relay_streams(near, far, Duration::from_secs(60), &flow);
+        assert!(futures_util::FutureExt::now_or_never(relayed).is_none());
+        for mut end in [client, server] {
+            assert_eq!(end.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn idle_relay_times_out() {
-        let (_client, near) = duplex(64);
-        let (far, _server) = duplex(64);
+    async fn idle_relay_times_out_with_a_reset() {
+        let (mut client, near) = RelayPipe::pair(64);
+        let (far, _server) = RelayPipe::pair(64);
         let error = relay_streams(near, far, Duration::from_secs(60), &Arc::default())
             .await
             .expect_err("idle");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(!is_broken::<()>(&Err(error)));
+        assert_eq!(
+            client.read_u8().await.unwrap_err().kind(),
+            io::ErrorKind::ConnectionReset
+        );
     }
 }

@@ -16,11 +16,16 @@ use mesh::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
     time::Sleep,
 };
 use tokio_rustls::TlsStream;
 
-use super::{http2::ReadAheadSocket, keepalive::ConnectionStatus, relay::idle_timeout_error};
+use super::{
+    http2::ReadAheadSocket,
+    keepalive::ConnectionStatus,
+    relay::{RelayStream, idle_timeout_error},
+};
 
 /// Opaque TCP in which the server's first byte is a [`TunnelStatus`].
 pub(crate) const ALPN_TUNNEL: Alpn = &[b"isthmus-tcp/1"];
@@ -49,6 +54,13 @@ impl TunnelStatus {
     }
 }
 
+/// A connection with unacknowledged data is checked at least this often per silence limit, so that a stall is reported
+/// long before the connection fails.
+const CHECKS_PER_LIMIT: u32 = 8;
+
+/// Called with `true` when a stream's data goes unacknowledged, and with `false` when it flows again.
+type StallObserver = Box<dyn FnMut(bool) + Send + Sync>;
+
 /// A TLS stream to another proxy that fails once the other end has been silent for its limit. An idle stream has no
 /// timer: TCP keepalive watches it.
 pub(crate) struct TunnelStream {
@@ -60,8 +72,12 @@ pub(crate) struct TunnelStream {
     /// activity, so the stream enforces `idle` itself in that state.
     stalled_for: Duration,
     idle: Duration,
+    /// A check has failed, so queued data will never arrive.
+    has_failed: bool,
     /// Set if another task may abort the stream.
     status: Option<Arc<ConnectionStatus>>,
+    on_stall: Option<StallObserver>,
+    is_stalled: bool,
 }
 
 impl TunnelStream {
@@ -72,7 +88,10 @@ impl TunnelStream {
             next_check: None,
             stalled_for: Duration::ZERO,
             idle,
+            has_failed: false,
             status: None,
+            on_stall: None,
+            is_stalled: false,
         };
         limit.enable_keepalive(&stream.tls.get_ref().0.socket);
         // The end of the handshake may be unacknowledged.
@@ -85,6 +104,11 @@ impl TunnelStream {
         self.status.get_or_insert_default()
     }
 
+    /// Calls `observer` whenever the path stalls (`true`) or recovers (`false`).
+    pub(crate) fn observe_stalls(&mut self, observer: impl FnMut(bool) + Send + Sync + 'static) {
+        self.on_stall = Some(Box::new(observer));
+    }
+
     /// Whether the server's first byte is a [`TunnelStatus`]. Proxies of earlier releases send none.
     pub(crate) fn has_status(&self) -> bool {
         self.tls.get_ref().1.alpn_protocol() == Some(ALPN_TUNNEL[0])
@@ -92,34 +116,52 @@ impl TunnelStream {
 
     fn start_checks(&mut self) {
         // The path may have been dead for a while already.
-        let first_in = self.limit.duration() / 4;
+        let first_in = self.limit.duration() / CHECKS_PER_LIMIT;
         self.next_check
             .get_or_insert_with(|| Box::pin(tokio::time::sleep(first_in)));
     }
 
-    /// Runs the check if it is due, and schedules a wakeup for the next one.
     fn check_path(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.status.as_ref().is_some_and(|status| status.register_task(cx)) {
+        self.run_due_check(cx).inspect_err(|_| {
+            self.has_failed = true;
+            // A reset also frees the data that the kernel would keep retransmitting.
             reset_on_close(&self.tls.get_ref().0.socket);
+        })
+    }
+
+    /// Runs the check if it is due, and schedules a wakeup for the next one.
+    fn run_due_check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.status.as_ref().is_some_and(|status| status.register_task(cx)) {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "closed by a drill"));
         }
         while let Some(timer) = &mut self.next_check
             && timer.as_mut().poll(cx).is_ready()
         {
             let (io, session) = self.tls.get_ref();
-            let check = self.limit.check_connection(&io.socket);
-            // A reset also frees the data that the kernel would keep retransmitting.
-            let check = check.inspect_err(|_| reset_on_close(&io.socket))?;
+            let check = self.limit.check_connection(&io.socket)?;
+            if std::mem::replace(&mut self.is_stalled, check.is_stalled) != check.is_stalled
+                && let Some(observer) = &mut self.on_stall
+            {
+                observer(check.is_stalled);
+            }
             if !check.has_queued_data && !session.wants_write() {
                 self.next_check = None;
             } else if self.stalled_for >= self.idle {
                 return Err(idle_timeout_error());
             } else {
-                self.stalled_for += check.next_in;
-                timer.as_mut().reset(clock::now() + check.next_in);
+                let next_in = check.next_in.min(self.limit.duration() / CHECKS_PER_LIMIT);
+                self.stalled_for += next_in;
+                timer.as_mut().reset(clock::now() + next_in);
             }
         }
         Ok(())
+    }
+}
+
+/// Proxies of every release end their data with `close_notify`. Without it, a proxy or gateway has died.
+impl RelayStream for TunnelStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        (!self.has_failed).then(|| &self.tls.get_ref().0.socket)
     }
 }
 

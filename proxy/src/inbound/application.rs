@@ -1,4 +1,4 @@
-//! Per-thread connection pool for one application port: reusable HTTP/1 connections, or one shared HTTP/2 connection.
+//! Per-thread connection pool for one application port: reusable HTTP/1 connections, or shared HTTP/2 connections.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -51,8 +51,7 @@ pub(crate) struct ApplicationPool {
     memory: MemoryBudget,
     /// Idle HTTP/1 connections, oldest first. Only locked by tasks of one thread.
     idle_connections: Mutex<Vec<(ApplicationHttp1Connection, Instant)>>,
-    /// The HTTP/2 connection. Locked while connecting, so that concurrent requests share one.
-    http2_connection: tokio::sync::Mutex<Option<http2::Http2Connection>>,
+    pub(crate) http2: http2::Http2ConnectionPool,
 }
 
 impl ApplicationPool {
@@ -73,7 +72,7 @@ impl ApplicationPool {
             tasks,
             memory,
             idle_connections: Mutex::default(),
-            http2_connection: tokio::sync::Mutex::default(),
+            http2: http2::Http2ConnectionPool::default(),
         })
     }
 
@@ -102,7 +101,7 @@ impl ApplicationPool {
         }
     }
 
-    async fn dial(&self) -> Result<TcpStream, DialError> {
+    pub(crate) async fn dial(&self) -> Result<TcpStream, DialError> {
         let until = clock::now() + self.connect_timeout;
         let mut attempt_timeout = FIRST_CONNECT_TIMEOUT;
         loop {
@@ -126,24 +125,19 @@ impl ApplicationPool {
         })
     }
 
-    /// Returns the shared HTTP/2 connection, connecting if needed.
-    pub(crate) async fn get_or_connect_http2(&self) -> Result<http2::Http2Connection, ApplicationConnectError> {
-        let mut current = self.http2_connection.lock().await;
-        if let Some(connection) = current.as_ref().filter(|connection| connection.link.is_open()) {
-            return Ok(connection.clone());
-        }
+    pub(crate) async fn connect_http2(&self) -> Result<http2::Http2Connection, ApplicationConnectError> {
         let stream = self.dial().await.map_err(ApplicationConnectError::Dial)?;
         let windows = FlowControlWindows::default();
         // No keepalive pings: health checks cover liveness, and gRPC servers disconnect clients that ping often.
         let opened = http2::open_http2_connection(stream, windows, None, &self.memory, || {}).await;
         let (connection, drive) = opened.map_err(|error| ApplicationConnectError::Handshake(error.into()))?;
         self.tasks.spawn("application-connection", ExitPolicy::Ignore, drive);
-        *current = Some(connection.clone());
         Ok(connection)
     }
 
-    /// Closes connections that have exceeded the idle timeout.
+    /// Closes HTTP/1 connections that have exceeded the idle timeout, and spare HTTP/2 connections.
     pub(crate) fn close_idle(&self) {
+        self.http2.close_idle();
         let mut connections = self.idle_connections.lock();
         connections.retain(|(_, since)| since.elapsed() < self.idle);
     }

@@ -83,23 +83,19 @@ pub(super) async fn serve_http2(
     Ok(http2::serve_http2_connection(io, windows, streams_max, &shared.memory, retire, on_request).await?)
 }
 
-/// Detects HTTP/1 or HTTP/2 from the first bytes and serves it. `reset` is called on an aborted HTTP/1 connection to
-/// make it close with a TCP reset.
-pub(super) async fn detect_and_serve_http<S: AsyncRead + AsyncWrite + Unpin + Send>(
+/// Detects HTTP/1 or HTTP/2 from the first bytes and serves it. If the result is `Aborted`, the caller must reset the
+/// connection.
+pub(super) async fn detect_and_serve_http(
     caller: &Arc<InboundHandler>,
-    stream: S,
+    read: impl AsyncRead + Unpin + Send,
+    mut writer: Http1Writer<impl AsyncWrite + Unpin + Send>,
     windows: FlowControlWindows,
     retire: impl Future<Output = ()>,
-    reset: impl FnOnce(&S),
-) -> Result<(), InboundConnectionError> {
-    let (read, write) = tokio::io::split(stream);
+) -> Result<ResponseOutcome, InboundConnectionError> {
     let mut reader = Http1Reader::new(read);
     if http2::detect_http2_preface(&mut reader).await {
-        return serve_http2(caller, reader.join_with_writer(write), windows, retire).await;
+        serve_http2(caller, reader.join_with_writer(writer.into_io()), windows, retire).await?;
+        return Ok(ResponseOutcome::Complete);
     }
-    let mut writer = Http1Writer::new(write);
-    if http1::serve_http1_connection(&mut reader, &mut writer, retire, &**caller).await == ResponseOutcome::Aborted {
-        reset(&reader.into_io().unsplit(writer.into_io()));
-    }
-    Ok(())
+    Ok(http1::serve_http1_connection(&mut reader, &mut writer, retire, &**caller).await)
 }

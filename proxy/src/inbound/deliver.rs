@@ -8,6 +8,7 @@ use std::{
     task::Poll,
 };
 
+use futures_util::TryFutureExt;
 use http::{
     HeaderValue, Method, StatusCode, Version,
     header::{HOST, RETRY_AFTER, UPGRADE},
@@ -34,6 +35,7 @@ use crate::http::{
     headers::{self, REASON, SPILLOVER},
     http1,
     multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
+    relay::end_relay,
     task_pool::TaskPoolJob,
 };
 use crate::telemetry::{
@@ -178,7 +180,10 @@ impl InboundHandler {
             // writer emits its own.
             call.head.headers.insert(UPGRADE, protocol.clone());
             call.upgrade = Some(protocol);
-            call.head.method = Method::GET;
+            // HTTP/2 asks for an upgrade with CONNECT, and no client upgrades with HEAD.
+            if matches!(call.head.method, Method::CONNECT | Method::HEAD) {
+                call.head.method = Method::GET;
+            }
         }
         let head = &mut call.head;
         let hosts = head.headers.get_all(HOST).iter().count();
@@ -245,7 +250,7 @@ impl InboundHandler {
             let keep_alive = response.keep_alive && may_keep;
             let end_of_stream = response_body.is_end_stream();
             exchange::start_response(respond, &body, self.finalize_response(call, head), end_of_stream)
-                .map_err(|_| DeliveryError::ClientDisconnected)?;
+                .map_err(DeliveryError::from_unsent_response)?;
             exchange::forward_response(&mut upload, &mut body, to, &mut response_body, respond).await?;
             if keep_alive && response_body.is_end_stream() && upload.is_done() {
                 self.application.return_connection(connection);
@@ -261,20 +266,20 @@ impl InboundHandler {
         mut body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), DeliveryError> {
-        let end_of_stream = body.is_end_stream();
-        let sent = match self.application.get_or_connect_http2().await?.send(call, end_of_stream) {
-            // The connection was closing; retry once on a new one.
-            Err(_) => self.application.get_or_connect_http2().await?.send(call, end_of_stream),
-            sent => sent,
-        };
-        let (mut response, mut to) = sent.map_err(|error| DeliveryError::NoResponse(error.into()))?;
+        let connect = || self.application.connect_http2().map_ok(|connection| (connection, ()));
+        let on_queued = || self.local.shared.metrics.http2_queued.increment(1);
+        let sent = self
+            .application
+            .http2
+            .send(call, body.is_end_stream(), connect, on_queued);
+        let (_lease, mut response, mut to) = sent.await?;
         let mut upload = BodyTransfer::for_body(&body);
         let (head, mut response_body) =
             exchange::await_response(&mut upload, &mut body, &mut to, &mut response, respond, poll_no_timeout).await?;
         slot.into_iter().for_each(ConcurrencyPermit::record_response);
         let end_of_stream = response_body.is_end_stream();
         exchange::start_response(respond, &body, self.finalize_response(call, head), end_of_stream)
-            .map_err(|_| DeliveryError::ClientDisconnected)?;
+            .map_err(DeliveryError::from_unsent_response)?;
         exchange::forward_response(&mut upload, &mut body, &mut to, &mut response_body, respond).await?;
         Ok(())
     }
@@ -287,12 +292,17 @@ impl InboundHandler {
         mut body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), DeliveryError> {
-        let mut connection = self.application.connect_http1().await?;
-        let to = &mut connection.writer;
+        // Borrowed halves: dropping an owned one would send a FIN before the reset of a broken tunnel.
+        let mut stream = self.application.dial().await?;
+        let (read, write) = stream.split();
+        let (mut reader, to) = (
+            http1::Http1Reader::new(read),
+            &mut http1::Http1Writer::for_socket(write),
+        );
         to.write_request_head(&call.head, true, call.upgrade.as_ref());
         // Hold back the client's further bytes until the application accepts the upgrade.
         let (mut empty_body, mut upload) = (EmptyBody, BodyTransfer::Flushing);
-        let mut response = http1::Http1ResponseFuture::new(&mut connection.reader, false);
+        let mut response = http1::Http1ResponseFuture::new(&mut reader, false);
         let (head, mut upstream_body) = exchange::await_response(
             &mut upload,
             &mut empty_body,
@@ -305,16 +315,18 @@ impl InboundHandler {
         let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
         let head = self.finalize_response(call, head);
         let sent = respond.send_head(head, !switches && upstream_body.is_end_stream());
-        sent.map_err(|_| DeliveryError::ClientDisconnected)?;
+        sent.map_err(DeliveryError::from_unsent_response)?;
         if switches {
             to.start_tunnel();
             let shared = &self.local.shared;
             let idle = shared.settings.tunnel_idle;
-            return tokio::select! {
-                done = exchange::relay_tunnel(&mut body, to, &mut upstream_body, respond, idle) => Ok(done?),
+            let ended = tokio::select! {
+                done = exchange::relay_tunnel(&mut body, to, &mut upstream_body, respond, idle) => done.map_err(DeliveryError::from),
                 // A tunnel carries no further requests, so reauthorize the upgrade request on every policy change.
                 _ = shared.authorizer.wait_until_revoked(&self.origin, Some((&call.head, token))) => Err(DeliveryError::ResponseTruncated),
             };
+            end_relay(to.socket(), ended.is_ok()).await;
+            return ended;
         }
         exchange::forward_response(&mut upload, &mut empty_body, to, &mut upstream_body, respond).await?;
         Ok(())
@@ -377,6 +389,12 @@ impl InboundHandler {
         let can_spill = call.head.headers.remove(SPILLOVER).is_some();
         let Err(error) = self.authorize_and_deliver(call, can_spill, &mut *body, respond).await else {
             return (ResponseOutcome::Complete, None);
+        };
+        let error = match error {
+            DeliveryError::Unprocessed(error) if call.is_rejected_as_too_large(&error) => {
+                DeliveryError::HeadersTooLarge
+            }
+            error => error,
         };
         if error.is_unprocessed() {
             self.load.count_returned();

@@ -9,6 +9,8 @@ use super::{access::DenialResponse, application::ApplicationConnectError, capaci
 use crate::http::{
     body::{BodyError, TransferError},
     exchange::ExchangeError,
+    headers::BAD_RESPONSE,
+    http2::Http2SendError,
 };
 
 /// Why a request got no complete response from the application.
@@ -16,6 +18,8 @@ pub(super) enum DeliveryError {
     /// Denied by a policy or rate limit.
     Refused(Box<DenialResponse>),
     BadRequest(&'static str),
+    /// The application closed its HTTP/2 connection over the size of the request's headers.
+    HeadersTooLarge,
     /// The application did not process the request.
     Unprocessed(BodyError),
     /// The upgrade is unsupported or unexpected.
@@ -25,6 +29,8 @@ pub(super) enum DeliveryError {
     ConnectFailed(DialError),
     /// The application failed before responding.
     NoResponse(BodyError),
+    /// The application processed the request, but its response is malformed or too large.
+    BadResponse(BodyError),
     /// A drill fails the request with this status.
     Injected(StatusCode),
     ResponseTruncated,
@@ -32,6 +38,15 @@ pub(super) enum DeliveryError {
 }
 
 impl DeliveryError {
+    /// Converts a failure to send the application's response headers to the client.
+    pub(super) fn from_unsent_response(error: BodyError) -> Self {
+        if error.is_head_too_large() {
+            Self::BadResponse(error)
+        } else {
+            Self::ClientDisconnected
+        }
+    }
+
     /// Whether the request is returned unprocessed, so that its client's proxy can send it elsewhere.
     pub(super) fn is_unprocessed(&self) -> bool {
         matches!(
@@ -45,6 +60,14 @@ impl DeliveryError {
         let unavailable = |code, text| (StatusCode::SERVICE_UNAVAILABLE, code, text);
         Some(match self {
             Self::BadRequest(text) => (StatusCode::BAD_REQUEST, "bad-request", (*text).to_owned()),
+            Self::HeadersTooLarge => {
+                let text = "request headers are too large for the application; send fewer or shorter headers";
+                (
+                    StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                    "bad-request",
+                    text.to_owned(),
+                )
+            }
             Self::NoUpgrade(status, text) => (*status, "no-upgrade", (*text).to_owned()),
             Self::ConnectFailed(error) => {
                 let text = format!("cannot connect to the application: {error}");
@@ -59,6 +82,10 @@ impl DeliveryError {
                 let text = format!("the application did not respond: {error}");
                 (StatusCode::BAD_GATEWAY, "application-broke-off", text)
             }
+            Self::BadResponse(error) => {
+                let text = format!("cannot forward the application's response: {error}");
+                (StatusCode::BAD_GATEWAY, BAD_RESPONSE, text)
+            }
             Self::Refused(_) | Self::Injected(_) | Self::ResponseTruncated | Self::ClientDisconnected => return None,
         })
     }
@@ -70,11 +97,12 @@ impl From<DialError> for DeliveryError {
     }
 }
 
-impl From<ApplicationConnectError> for DeliveryError {
-    fn from(unreached: ApplicationConnectError) -> Self {
-        match unreached {
-            ApplicationConnectError::Dial(error) => Self::ConnectFailed(error),
-            ApplicationConnectError::Handshake(broken) => Self::NoResponse(broken),
+impl From<Http2SendError<ApplicationConnectError>> for DeliveryError {
+    fn from(unsent: Http2SendError<ApplicationConnectError>) -> Self {
+        match unsent {
+            Http2SendError::Connect(ApplicationConnectError::Dial(error)) => Self::ConnectFailed(error),
+            Http2SendError::Connect(ApplicationConnectError::Handshake(broken)) => Self::NoResponse(broken),
+            Http2SendError::Send(error) => Self::NoResponse(error.into()),
         }
     }
 }
@@ -84,6 +112,7 @@ impl From<ExchangeError<Infallible>> for DeliveryError {
         match failed {
             ExchangeError::Client(_) => Self::ClientDisconnected,
             ExchangeError::Upstream(error) if error.is_unprocessed() => Self::Unprocessed(error),
+            ExchangeError::Upstream(error) if error.is_malformed() => Self::BadResponse(error),
             ExchangeError::Upstream(error) => Self::NoResponse(error),
             ExchangeError::Stopped(never) => match never {},
         }

@@ -10,8 +10,9 @@ use mesh::{
     identity::{self, ALPN_H2, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, Alpn, ClientAuth, PeerSide, SpiffeId, leaf_dns_name},
     model::{Protocol, Timestamp, infer_pod_owner},
     net::{
+        close::reset_after_delivery,
         keyed_counter::KeyLimitReached,
-        listen::{BoundedAcceptor, ConnectionSlot, original_destination, reset_on_close},
+        listen::{BoundedAcceptor, ConnectionSlot, original_destination},
     },
     runtime::clock,
 };
@@ -34,7 +35,12 @@ use super::{
 };
 use crate::{
     http::{
-        call::ProxyRequest, either::EitherProtocol, http2::ReadAheadSocket, memory::FlowControlWindows, mux,
+        call::{ProxyRequest, ResponseOutcome},
+        either::EitherProtocol,
+        http1::Http1Writer,
+        http2::ReadAheadSocket,
+        memory::FlowControlWindows,
+        mux,
         tunnel::ALPN_TUNNEL,
     },
     telemetry::{DEPLOYMENT_LABEL, EdgeMetrics, WorkloadLabels},
@@ -221,7 +227,7 @@ async fn handshake_and_admit(
     let server_name = hello.server_name().map(Box::from);
     let offered = |token: &[u8]| hello.alpn().into_iter().flatten().any(|other| other == token);
     let alpn: Alpn = match port.protocol.is_http() {
-        true if offered(ALPN_MUX[0]) => ALPN_MUX,
+        true if ALPN_MUX.iter().any(|token| offered(token)) => ALPN_MUX,
         true if offered(b"h2") => ALPN_H2,
         true if offered(b"http/1.1") => ALPN_HTTP1,
         false if offered(ALPN_TUNNEL[0]) => ALPN_TUNNEL,
@@ -287,26 +293,31 @@ async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Recei
 
 async fn serve_mesh_http(
     caller: Arc<InboundHandler>,
-    stream: TlsStream<ReadAheadSocket>,
+    mut stream: TlsStream<ReadAheadSocket>,
     windows: FlowControlWindows,
     replaced: impl Future<Output = ()>,
 ) -> Result<(), InboundConnectionError> {
     let shared = &caller.local.shared;
     let retire = wait_until_retired(shared, replaced);
     let negotiated = stream.get_ref().1.alpn_protocol();
-    if negotiated == ALPN_MUX.first().copied() {
+    if let Some(version) = mux::MuxVersion::from_alpn(negotiated) {
         let on_request = |head, upgrade, body, reply| {
             let call = ProxyRequest::new(head, upgrade);
             caller.spawn_request(call, EitherProtocol::Right(body), EitherProtocol::Right(reply));
         };
         let streams_max = shared.settings.streams_max;
-        return Ok(mux::serve_mux_connection(stream, windows, streams_max, &shared.memory, retire, on_request).await?);
+        let memory = &shared.memory;
+        return Ok(mux::serve_mux_connection(stream, version, windows, streams_max, memory, retire, on_request).await?);
     }
     if negotiated == ALPN_H2.first().copied() {
         return serve_http2(&caller, stream, windows, retire).await;
     }
-    let reset = |stream: &TlsStream<ReadAheadSocket>| reset_on_close(&stream.get_ref().0.socket);
-    detect_and_serve_http(&caller, stream, windows, retire, reset).await
+    let (read, write) = tokio::io::split(&mut stream);
+    if detect_and_serve_http(&caller, read, Http1Writer::new(write), windows, retire).await? == ResponseOutcome::Aborted
+    {
+        reset_after_delivery(&stream.get_ref().0.socket).await;
+    }
+    Ok(())
 }
 
 /// Builds the `x-forwarded-client-cert` value.

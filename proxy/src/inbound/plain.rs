@@ -7,6 +7,7 @@ use std::{net::SocketAddr, sync::Arc};
 use mesh::{
     model::Protocol,
     net::{
+        close::reset_after_delivery,
         dial::dial_address,
         listen::{ConnectionSlot, reset_on_close},
     },
@@ -22,7 +23,7 @@ use super::{
     deliver::InboundHandler,
     settings::{InboundService, ServedPort},
 };
-use crate::http::{memory::FlowControlWindows, relay::relay_streams};
+use crate::http::{call::ResponseOutcome, http1::Http1Writer, memory::FlowControlWindows, relay::relay_streams};
 
 /// Serves a connection whose original destination is `to`.
 pub(super) async fn serve_plaintext_connection(
@@ -83,7 +84,7 @@ fn find_served_port(served: &[InboundService], to: SocketAddr) -> Option<(Inboun
 
 async fn serve_plaintext_http(
     local: &Arc<InboundWorker>,
-    stream: TcpStream,
+    mut stream: TcpStream,
     origin: ConnectionAttributes,
     port: ServedPort,
     served: Option<(InboundService, ServedPort)>,
@@ -109,7 +110,12 @@ async fn serve_plaintext_http(
         }
     };
     let retire = connection::wait_until_retired(shared, replaced);
-    connection::detect_and_serve_http(&caller, stream, FlowControlWindows::default(), retire, reset_on_close).await
+    let (read, write) = stream.split();
+    let (writer, windows) = (Http1Writer::for_socket(write), FlowControlWindows::default());
+    if connection::detect_and_serve_http(&caller, read, writer, windows, retire).await? == ResponseOutcome::Aborted {
+        reset_after_delivery(&stream).await;
+    }
+    Ok(())
 }
 
 /// Relays opaque TCP, unless a policy denies the unauthenticated client.

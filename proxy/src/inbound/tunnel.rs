@@ -3,11 +3,7 @@
 
 use std::time::Duration;
 
-use mesh::{
-    identity::SpiffeId,
-    model::ServiceName,
-    net::{dial::dial_address, listen::reset_on_close},
-};
+use mesh::{identity::SpiffeId, model::ServiceName, net::dial::dial_address};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
@@ -18,7 +14,7 @@ use tracing::{debug, info};
 use super::{InboundState, access::ConnectionAttributes, admit::AdmissionError, connection::InboundConnectionError};
 use crate::http::{
     http2::ReadAheadSocket,
-    relay::{TcpTrafficCounters, is_broken, relay_streams},
+    relay::{TcpTrafficCounters, begin_relay, relay_streams},
     tunnel::{ALPN_TUNNEL, TunnelStatus, TunnelStream},
 };
 use crate::telemetry::InboundLoadCounter;
@@ -40,7 +36,7 @@ pub(super) async fn serve_tunnel(
     if !matches!(connected, Err(InboundConnectionError::Application(_))) {
         load.count_request();
     }
-    let mut application = match connected {
+    let application = match connected {
         Ok(application) => application,
         Err(error) => {
             refuse_tunnel(&mut stream, &error).await;
@@ -48,20 +44,17 @@ pub(super) async fn serve_tunnel(
         }
     };
     let mut stream = TunnelStream::new(stream, settings.tunnel_silence_max, settings.tunnel_idle);
+    // The client may be gone before the relay starts.
+    begin_relay(Some(&application));
     let relayed = async {
         if stream.has_status() {
             stream.write_u8(TunnelStatus::Accepted as u8).await?;
             stream.flush().await?;
         }
-        relay_streams(stream, &mut application, settings.tunnel_idle, counters).await
+        relay_streams(stream, application, settings.tunnel_idle, counters).await
     };
     tokio::select! {
-        ended = relayed => {
-            debug!(?ended, "tunnel ended");
-            if is_broken(&ended) {
-                reset_on_close(&application);
-            }
-        }
+        ended = relayed => debug!(?ended, "tunnel ended"),
         because = shared.authorizer.wait_until_revoked(origin, None) => info!(%caller, %because, "connection closed"),
     }
     Ok(())

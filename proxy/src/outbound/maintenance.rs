@@ -2,6 +2,8 @@
 //! closes idle connections, keeps failover connections warm, reports which services are in use, and closes connections
 //! to peers that are no longer trusted or that a drill drains.
 
+pub(super) mod standby;
+
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
@@ -18,6 +20,7 @@ use mesh::{
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::{debug, info};
 
+use self::standby::StandbyConnections;
 use super::{
     accept::downstream::OutboundListenerWorker,
     egress::connect::EgressState,
@@ -28,7 +31,6 @@ use super::{
     upstream::{
         dial::{TrackedGateway, UpstreamDialError},
         endpoint::RouteEndpoint,
-        pool::EndpointPool,
     },
 };
 
@@ -38,8 +40,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a health change, to batch it with related changes.
 const HEALTH_DEBOUNCE: Duration = Duration::from_millis(20);
-/// How many endpoints of the next locality tier are kept connected, so that a failover needs no handshake.
-const WARM_ENDPOINTS: usize = 2;
 
 /// Runs until shutdown.
 pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<OutboundListenerWorker>]>) {
@@ -53,6 +53,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
     let mut counts = HashMap::new();
     let mut health_changed = true;
     let mut drainer = DrillDrainer::default();
+    let mut standby = StandbyConnections::default();
     let (mut steering_tick, mut activity) = (tokio::time::interval(REFRESH_INTERVAL), SteeringActivity::Idle);
     steering_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -92,7 +93,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
             _ = tidy.tick() => {
                 workers.iter().for_each(|worker| worker.crew.shrink());
                 let used = find_active_routes(&shared, &mut counts);
-                maintain_pools(&shared, &used);
+                maintain_pools(&shared, &mut standby, &used);
                 let routed = used.iter().map(|route| route.target.service.clone());
                 shared.demand.refresh_usage(routed.chain(egress.members.take_used_services()));
             }
@@ -185,36 +186,13 @@ fn find_active_routes(shared: &OutboundState, counts: &mut HashMap<RouteTarget, 
     used
 }
 
-/// Retires idle connections and opens warm ones to standby endpoints.
-fn maintain_pools(shared: &OutboundState, used: &[Arc<OutboundRoute>]) {
-    let mut warm: HashSet<*const EndpointPool> = HashSet::new();
-    for route in used.iter().filter(|route| route.target.protocol.is_http()) {
-        for member in pick_standby_endpoints(route) {
-            for (at, endpoint_pool) in member.pools.iter().enumerate() {
-                warm.insert(Arc::as_ptr(endpoint_pool));
-                if endpoint_pool.open_count() == 0 {
-                    let (pool, upstream) = (Arc::clone(&shared.pool), Arc::clone(&member.upstream));
-                    let endpoint_pool = Arc::clone(endpoint_pool);
-                    shared.workers.spawn_on(at, "outbound-warm", || async move {
-                        // Dial in the background, without waiting for the result.
-                        endpoint_pool.dial(&pool, &upstream);
-                    });
-                }
-            }
-        }
-    }
+/// Retires idle connections, and keeps those to standby endpoints open.
+fn maintain_pools(shared: &OutboundState, standby: &mut StandbyConnections, used: &[Arc<OutboundRoute>]) {
+    let warm = standby.keep_warm(shared, used);
     for endpoint_pool in shared.routes.pools() {
         let is_warm = warm.contains(&Arc::as_ptr(&endpoint_pool));
         endpoint_pool.retire_idle(&shared.pool, CLEANUP_INTERVAL, is_warm);
     }
-}
-
-/// The endpoints that take over if the first nonempty locality tier fails.
-fn pick_standby_endpoints(route: &OutboundRoute) -> impl Iterator<Item = &Arc<RouteEndpoint>> {
-    let mut nonempty = route.balancer.tiers.iter().filter(|tier| !tier.members.is_empty());
-    let standby = nonempty.nth(1).into_iter().flat_map(|tier| &tier.members);
-    let usable = standby.filter(|member| !member.upstream.is_ejected());
-    usable.take(WARM_ENDPOINTS)
 }
 
 fn close_untrusted_connections(shared: &OutboundState) {

@@ -13,6 +13,9 @@ pub(super) fn register_pool_metrics(shared: &Arc<OutboundState>) {
     let help = "limit on concurrent requests per endpoint and thread";
     let limit = metrics.gauge("isthmus_outbound_pool_requests_limit", help, &[]);
     limit.set(shared.pool.requests_max() as f64);
+    let help = "limit on retired connections with requests per endpoint and thread";
+    let limit = metrics.gauge("isthmus_outbound_pool_draining_connections_limit", help, &[]);
+    limit.set(shared.pool.draining_max as f64);
     // The state holds the metrics registry.
     let shared = Arc::downgrade(shared);
     metrics.add_renderer(move |text| {
@@ -25,11 +28,12 @@ pub(super) fn register_pool_metrics(shared: &Arc<OutboundState>) {
 /// The limits apply to each pool, so a service's gauges show its fullest one.
 fn render_pool_usage(shared: &OutboundState, text: &mut String) {
     let pools = shared.routes.pools();
-    let mut fullest: BTreeMap<_, [usize; 2]> = BTreeMap::new();
+    let mut fullest: BTreeMap<_, [usize; 3]> = BTreeMap::new();
     for pool in &pools {
-        let [connections, requests] = fullest.entry(pool.service()).or_default();
+        let [connections, requests, draining] = fullest.entry(pool.service()).or_default();
         *connections = pool.open_count().max(*connections);
         *requests = (pool.connections_and_requests().1 as usize).max(*requests);
+        *draining = pool.draining_count().max(*draining);
     }
     let gauges = [
         (
@@ -39,6 +43,10 @@ fn render_pool_usage(shared: &OutboundState, text: &mut String) {
         (
             "isthmus_outbound_pool_requests",
             "concurrent requests in the service's fullest pool",
+        ),
+        (
+            "isthmus_outbound_pool_draining_connections",
+            "retired connections with requests in the service's fullest pool",
         ),
     ];
     for (at, (name, help)) in gauges.into_iter().enumerate() {

@@ -41,6 +41,9 @@ pub struct OutboundConfig {
     pub demand: demand::EndpointLoaderConfig,
     /// Failover regions in order of preference; the rest follow by round-trip time. Default none.
     pub failover: Vec<RegionId>,
+    /// For each HTTP service in use, keeps a connection open to the next tier and the next region, so that a failover
+    /// needs no handshake. Default true.
+    pub warm_failover: bool,
     /// Timeout per attempt, for TCP and again for TLS. Default 1 s, so that an unreachable endpoint is abandoned
     /// quickly.
     pub connect_timeout: Duration,
@@ -58,7 +61,7 @@ pub struct OutboundConfig {
     pub tunnel_silence_max: SilenceLimit,
     /// Idle timeout for connections to endpoints. Default 60 s.
     pub pool_idle: Duration,
-    /// A connection to an endpoint stops taking new requests at this age, minus up to 10% jitter. Default 10 min.
+    /// A connection to an endpoint is replaced at this age, minus up to 10% jitter. Default 10 min.
     pub pool_age: Duration,
     /// Maximum endpoints of a service that this proxy uses per tier (same zone, same region, or one other region). Each
     /// proxy picks a different subset. Default 32.
@@ -66,6 +69,9 @@ pub struct OutboundConfig {
     /// Maximum connections per thread to one endpoint port. Retired connections that are draining do not count. Default
     /// 8.
     pub pool_connections_max: usize,
+    /// Maximum retired connections per thread to one endpoint port that still carry requests. At the limit, connections
+    /// are not replaced for their age. Default 1024.
+    pub pool_draining_max: usize,
     /// Concurrent requests on a connection before another one is opened. Default 100.
     pub pool_streams: u32,
     /// Maximum attempts per request, each to a different endpoint if possible. Default 3.
@@ -94,6 +100,7 @@ impl Default for OutboundConfig {
             everything: false,
             demand: demand::EndpointLoaderConfig::default(),
             failover: Vec::new(),
+            warm_failover: true,
             connect_timeout: Duration::from_secs(1),
             request_timeout: Duration::ZERO,
             silence: Duration::from_millis(400),
@@ -104,6 +111,7 @@ impl Default for OutboundConfig {
             pool_age: Duration::from_secs(600),
             endpoints_max: 32,
             pool_connections_max: 8,
+            pool_draining_max: 1024,
             pool_streams: 100,
             tries_max: 3,
             retry_ratio: 0.2,
@@ -129,6 +137,7 @@ impl OutboundConfig {
             everything: section.get_or("everything", default.everything),
             demand: demand::EndpointLoaderConfig::read(&demand),
             failover: section.get_or("failover", default.failover),
+            warm_failover: section.get_or("warm_failover", default.warm_failover),
             connect_timeout: section.get_or("connect_timeout", default.connect_timeout),
             request_timeout: section.get_or("request_timeout", default.request_timeout),
             silence: section.get_or("silence", default.silence),
@@ -139,6 +148,7 @@ impl OutboundConfig {
             pool_age: section.get_or("pool_age", default.pool_age),
             endpoints_max: section.get_or("endpoints_max", default.endpoints_max),
             pool_connections_max: section.get_or("pool_connections_max", default.pool_connections_max),
+            pool_draining_max: section.get_or("pool_draining_max", default.pool_draining_max),
             pool_streams: section.get_or("pool_streams", default.pool_streams),
             tries_max: section.get_or("tries_max", default.tries_max),
             retry_ratio: section.get_or("retry_ratio", default.retry_ratio),
@@ -195,6 +205,7 @@ impl OutboundConfig {
             ("connections_max", self.connections_max),
             ("endpoints_max", self.endpoints_max),
             ("pool_connections_max", self.pool_connections_max),
+            ("pool_draining_max", self.pool_draining_max),
             ("pool_streams", self.pool_streams as usize),
             ("tries_max", self.tries_max as usize),
             ("eject.consecutive", self.eject.consecutive as usize),

@@ -156,7 +156,9 @@ impl ProxyTestMesh {
     pub(crate) async fn start_uppercase_echo(&self) -> TestApplication {
         self.start_custom_application(|mut stream, _| async move {
             let mut text = String::new();
-            stream.read_to_string(&mut text).await.unwrap();
+            if stream.read_to_string(&mut text).await.is_err() {
+                return;
+            }
             stream.write_all(text.to_uppercase().as_bytes()).await.unwrap();
             stream.shutdown().await.unwrap();
         })

@@ -51,9 +51,7 @@ impl SilenceTimer {
 impl RelayPool {
     /// Returns the outcome if a pending relay has timed out or been aborted.
     pub(super) fn check_timeouts(&self, forth: &RelayDirection, back: &RelayDirection) -> Option<RelayOutcome> {
-        // Require strictly more ticks than the timeout, because the first tick was only a partial interval.
-        let is_stalled =
-            |flow: &RelayDirection| flow.is_stalled && self.ticks_since_progress(flow) > self.shared.stall_ticks;
+        let is_stalled = |flow: &RelayDirection| flow.is_stalled && self.is_past_stall_timeout(flow);
         if self.shared.is_aborted.load(Ordering::SeqCst) {
             Some(RelayOutcome::Cut)
         } else if is_stalled(forth) || is_stalled(back) {
@@ -63,6 +61,11 @@ impl RelayPool {
         } else {
             None
         }
+    }
+
+    pub(super) fn is_past_stall_timeout(&self, flow: &RelayDirection) -> bool {
+        // Require strictly more ticks than the timeout, because the first tick was only a partial interval.
+        self.ticks_since_progress(flow) > self.shared.stall_ticks
     }
 
     /// Whether the relay has gone idle since it was last woken.

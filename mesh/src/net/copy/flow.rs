@@ -39,6 +39,8 @@ pub(super) struct RelayDirection {
     /// The source has data, but the target is not writable.
     pub(super) is_stalled: bool,
     pub(super) is_finished: bool,
+    /// The target has closed its socket, so the source's data is dropped.
+    pub(super) is_discarding: bool,
     full_in_a_row: u8,
 }
 
@@ -58,8 +60,35 @@ impl RelayDirection {
         }
     }
 
-    /// Ready when the source has reached EOF and all data has been written.
+    /// Ready when the source has reached EOF and all data has been written or discarded.
     pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: &mut ReadHalf<'_>,
+        to: &mut WriteHalf<'_>,
+        relays: &RelayPool,
+        counter: &Counter,
+    ) -> Poll<io::Result<()>> {
+        if !self.is_discarding {
+            match ready!(self.poll_forward(cx, from, to, relays, counter)) {
+                // The target sent a FIN before its reset. What it sent is complete, and must still be delivered.
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                    (self.is_discarding, self.is_stalled, self.pending) = (true, false, None);
+                }
+                ended => return Poll::Ready(ended),
+            }
+        }
+        while !self.is_finished {
+            self.is_finished = ready!(SCRATCH.with_borrow_mut(|scratch| {
+                let mut buffer = ReadBuf::new(scratch);
+                let read = Pin::new(&mut *from).poll_read(cx, &mut buffer);
+                read.map_ok(|()| buffer.filled().is_empty())
+            }))?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_forward(
         &mut self,
         cx: &mut Context<'_>,
         from: &mut ReadHalf<'_>,

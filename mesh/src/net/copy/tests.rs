@@ -135,6 +135,31 @@ async fn relay_forwards_a_tcp_reset() {
 }
 
 #[tokio::test]
+async fn data_before_a_close_reaches_a_client_that_is_still_writing() {
+    let (mut client, mut between, mut server) = connect_through_relay().await;
+    server.write_all(b"goodbye").await.unwrap();
+    drop(server);
+    // The closed socket responds to data with a reset, so the relay's first write fails before it has read anything.
+    while between.1.write_all(b"x").await.is_ok() {
+        tokio::task::yield_now().await;
+    }
+    client.write_all(b"heartbeat").await.unwrap();
+    between.0.readable().await.unwrap();
+    let relays = RelayPool::new(LONG_TIMEOUTS, 1);
+    let talk = async {
+        let mut received = String::new();
+        client.read_to_string(&mut received).await.unwrap();
+        while client.write_all(b"heartbeat").await.is_ok() {
+            tokio::task::yield_now().await;
+        }
+        received
+    };
+    let ((end, _), received) = tokio::join!(run_relay(between, &relays), talk);
+    assert_eq!(received, "goodbye");
+    assert!(matches!(end, RelayOutcome::Broken(_)), "{end:?}");
+}
+
+#[tokio::test]
 async fn idle_timeout_fires_only_without_traffic() {
     let idle = Duration::from_secs(2);
     let (mut client, between, mut server) = connect_through_relay().await;

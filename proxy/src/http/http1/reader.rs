@@ -11,13 +11,14 @@ use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join};
 
 use super::{
-    RequestHead, ResponseHead,
+    Http1ParseError, RequestHead, ResponseHead,
     framing::{BodyFraming, DecodeStep},
     head,
 };
 use crate::http::{
     body::{BodyError, BodyFrame, ReadBody},
     buffers::{self, READS_MAX},
+    relay::is_reset_before_fin,
 };
 
 /// Maximum unread body bytes to discard in order to reuse the connection. With more, it is closed.
@@ -37,6 +38,8 @@ pub(crate) struct Http1Reader<R> {
     io: R,
     bytes: BytesMut,
     closed: bool,
+    /// The connection was reset and the error has been taken, so its EOF is not a clean one.
+    was_reset: bool,
     /// Pipelined input was dropped, so no further message can be parsed.
     has_dropped_input: bool,
 }
@@ -47,13 +50,9 @@ impl<R: AsyncRead + Unpin + Send> Http1Reader<R> {
             io,
             bytes: BytesMut::new(),
             closed: false,
+            was_reset: false,
             has_dropped_input: false,
         }
-    }
-
-    /// Returns the connection and drops any unconsumed bytes.
-    pub(crate) fn into_io(self) -> R {
-        self.io
     }
 
     /// Joins both halves into one stream, which starts with the unconsumed bytes.
@@ -94,18 +93,29 @@ impl<R: AsyncRead + Unpin + Send> Http1Reader<R> {
             {
                 return Poll::Ready(Ok(response));
             }
-            if self.closed {
-                return Poll::Ready(Err(BodyError::Closed));
+            let filled = match self.closed {
+                true => Err(BodyError::Closed),
+                false => ready!(self.poll_fill(cx)).map_err(BodyError::Io),
+            };
+            // A server that has begun to respond has processed the request.
+            if filled.is_err() && !self.bytes.trim_ascii().is_empty() {
+                return Poll::Ready(Err(Http1ParseError::Truncated.into()));
             }
-            ready!(self.poll_fill(cx))?;
+            filled?;
         }
     }
 
     /// Waits for more input. Returns `false` once the connection is closed.
     pub(crate) async fn read_more(&mut self) -> bool {
         self.release_empty_buffer();
-        self.closed |= poll_fn(|cx| self.poll_fill(cx)).await.is_err();
+        self.was_reset |= poll_fn(|cx| self.poll_fill(cx)).await.is_err();
+        self.closed |= self.was_reset;
         !self.closed
+    }
+
+    /// Whether [`Self::read_more`] has ended with an error.
+    pub(crate) fn was_reset(&self) -> bool {
+        self.was_reset
     }
 
     /// Whether another message can be read.
@@ -185,7 +195,7 @@ impl<R: AsyncRead + Unpin + Send> ReadBody for Http1Body<'_, R> {
                 DecodeStep::Frame(piece) => return Poll::Ready(Ok(Some(piece))),
                 DecodeStep::Done => return Poll::Ready(Ok(None)),
                 DecodeStep::NeedMore if !self.reader.closed => ready!(self.reader.poll_fill(cx))?,
-                DecodeStep::NeedMore if matches!(self.framing, BodyFraming::Close) => {
+                DecodeStep::NeedMore if matches!(self.framing, BodyFraming::Close) && !self.reader.was_reset => {
                     self.framing = BodyFraming::Length(0);
                     return Poll::Ready(Ok(None));
                 }
@@ -196,6 +206,10 @@ impl<R: AsyncRead + Unpin + Send> ReadBody for Http1Body<'_, R> {
 
     fn is_end_stream(&self) -> bool {
         self.framing.is_complete()
+    }
+
+    fn on_write_error(&mut self, error: &BodyError) {
+        self.reader.was_reset |= matches!(error, BodyError::Io(error) if is_reset_before_fin(error));
     }
 
     fn is_cheap_to_discard(&self) -> bool {

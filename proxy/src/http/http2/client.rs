@@ -13,7 +13,10 @@ use h2::{
     ext::Protocol,
 };
 use http::{Method, Request, StatusCode, header::CONTENT_LENGTH};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::watch,
+};
 
 use super::{
     BatchedIo, HEAD_BYTES_MAX,
@@ -25,15 +28,20 @@ use crate::http::{
     exchange::{PendingResponse, UpstreamResponseHead},
     keepalive::{ConnectionStatus, KeepAliveConfig, KeepAliveMonitor},
     memory::{BudgetedBytes, FlowControlWindows, MemoryBudget, SendBudget},
+    original,
 };
 
-/// Handle to an HTTP/2 client connection. The connection closes gracefully once all handles are dropped and its last
+/// The stream limit until the server's SETTINGS arrive. They replace it with a 32-bit number, or with `usize::MAX`.
+const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
+
+/// Handle to an HTTP/2 client connection. The connection closes gracefully once the handle is dropped and its last
 /// request ends.
-#[derive(Clone)]
 pub(crate) struct Http2Connection {
     sender: SendRequest<BudgetedBytes>,
     account: Arc<SendBudget>,
     pub(crate) link: Arc<ConnectionStatus>,
+    /// Closed when the server's SETTINGS have arrived, or the connection has ended.
+    settings_pending: watch::Receiver<()>,
 }
 
 /// Performs the HTTP/2 handshake. Returns the connection and its driver future, which must be polled to completion.
@@ -56,23 +64,28 @@ where
         .initial_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
         .max_header_list_size(HEAD_BYTES_MAX)
+        .initial_max_send_streams(STREAM_LIMIT_UNKNOWN)
         .enable_push(false);
     let (sender, mut connection) = builder.handshake::<_, BudgetedBytes>(wire.clone()).await?;
     let link = Arc::<ConnectionStatus>::default();
     let mut monitor =
         keepalive.and_then(|keepalive| Some((KeepAliveMonitor::with_ping_limit(keepalive), connection.ping_pong()?)));
+    let (awaits_settings, settings_pending) = watch::channel(());
     let opened = Http2Connection {
         sender,
+        settings_pending,
         account: memory.send_budget(),
         link: Arc::clone(&link),
     };
     let drive = async move {
+        let mut awaits_settings = Some(awaits_settings);
         poll_fn(|cx| {
             if link.register_task(cx) {
                 return Poll::Ready(());
             }
             // Connection errors reach the requests through their streams.
             let ended = Pin::new(&mut connection).poll(cx).map(drop);
+            awaits_settings.take_if(|_| connection.max_concurrent_send_streams() != STREAM_LIMIT_UNKNOWN);
             if let Some((monitor, pings)) = &mut monitor {
                 // An unconsumed pong would block the next ping.
                 let _ = pings.poll_pong(cx).is_ready();
@@ -100,7 +113,7 @@ impl Http2Connection {
         call: &ProxyRequest,
         end_of_stream: bool,
     ) -> Result<(Http2ResponseFuture, Http2SendBody), h2::Error> {
-        let mut head = call.head.clone();
+        let mut head = original::clone_for_http2(&call.head);
         if let Some(protocol) = call.upgrade.as_ref().and_then(|protocol| protocol.to_str().ok()) {
             head.method = Method::CONNECT;
             // Drop `Content-Length`: the bytes after an upgrade request are tunnel data, not a body.
@@ -118,6 +131,19 @@ impl Http2Connection {
             is_upgrade: call.upgrade.is_some(),
         };
         Ok((response, sent))
+    }
+
+    /// How many concurrent streams the server allows, or `None` until it has said. At least 1: while a server allows
+    /// none, a request waits on the connection.
+    pub(crate) fn stream_limit(&self) -> Option<u32> {
+        let limit = self.sender.current_max_send_streams();
+        (limit != STREAM_LIMIT_UNKNOWN).then(|| u32::try_from(limit).unwrap_or(u32::MAX).max(1))
+    }
+
+    /// Waits until the server's SETTINGS have arrived, or the connection has ended. Cancel safe.
+    pub(crate) async fn wait_for_settings(&self) {
+        // Nothing is ever sent, so this returns when the channel closes.
+        let _ = self.settings_pending.clone().changed().await;
     }
 
     /// Whether the peer has enabled extended CONNECT (RFC 8441).

@@ -4,7 +4,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use http::uri::Authority;
-use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
 
 use super::{
@@ -19,6 +19,7 @@ use crate::{
         http1::{self, Http1Reader, Http1Writer},
         http2,
         memory::FlowControlWindows,
+        relay::RelayPipe,
         task_pool::TaskPoolJob,
     },
     outbound::{
@@ -45,7 +46,12 @@ const STREAMS_MAX: u32 = 1_000;
 /// Buffer size, per direction, of a CONNECT tunnel whose contents are parsed as HTTP.
 const INNER_BUFFER_BYTES: usize = 64 * 1024;
 
-pub(crate) async fn serve_client<R, W>(client: Arc<OutboundHandler>, read: R, write: W) -> ResponseOutcome
+/// Serves a connection. If the result is `Aborted`, the caller must reset it.
+pub(crate) async fn serve_client<R, W>(
+    client: Arc<OutboundHandler>,
+    read: R,
+    mut writer: Http1Writer<W>,
+) -> ResponseOutcome
 where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
@@ -56,7 +62,7 @@ where
         match Box::pin(direct.select_http_or_relay(&client.worker.local, &client.worker.egress, &mut reader)).await {
             Ok(HttpOrRelayMode::Http) => {}
             Ok(HttpOrRelayMode::Relay(connection)) => {
-                return Box::pin(connection.relay(&client.worker.local.shared, reader, write)).await;
+                return Box::pin(connection.relay(&client.worker.local.shared, reader, writer)).await;
             }
             Err(refusal) => {
                 tcp_proxy::log_refusal(&client.worker.local, &refusal);
@@ -69,8 +75,7 @@ where
         () = stop.triggered() => return ResponseOutcome::Complete,
     };
     if !speaks_http2 {
-        return http1::serve_http1_connection(&mut reader, &mut Http1Writer::new(write), stop.triggered(), &*client)
-            .await;
+        return http1::serve_http1_connection(&mut reader, &mut writer, stop.triggered(), &*client).await;
     }
     let on_request = |request, reply| {
         let job = OutboundRequestJob {
@@ -82,7 +87,7 @@ where
     };
     // The application is on this machine, so the default windows are enough.
     let (windows, memory) = (FlowControlWindows::default(), &client.worker.local.shared.pool.memory);
-    let io = reader.join_with_writer(write);
+    let io = reader.join_with_writer(writer.into_io());
     if let Err(error) =
         http2::serve_http2_connection(io, windows, STREAMS_MAX, memory, stop.triggered(), on_request).await
     {
@@ -104,6 +109,7 @@ impl RequestHandler for OutboundHandler {
         let mut context = RequestContext {
             arrival: Some(began),
             caller: self.caller,
+            peer: self.peer,
             ..RequestContext::default()
         };
         let result = self.route_and_send(&mut call, &mut *body, respond, &mut context).await;
@@ -241,17 +247,19 @@ async fn terminate_connect_tunnel(
     respond: &mut impl ResponseWriter,
 ) -> Result<(), OutboundRequestError> {
     let shared = Arc::clone(&inner_handler.worker.local.shared);
-    let (end, upstream) = tokio::io::duplex(INNER_BUFFER_BYTES);
+    let (end, upstream) = RelayPipe::pair(INNER_BUFFER_BYTES);
     let served = serve_tunneled_requests(inner_handler, end);
     let carried = tunnel::accept_and_relay(&shared, upstream, client, respond);
     tokio::join!(served, carried).1
 }
 
 /// Serves the requests inside a CONNECT tunnel until it closes. Boxed because the call is recursive.
-fn serve_tunneled_requests(client: OutboundHandler, stream: DuplexStream) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+fn serve_tunneled_requests(client: OutboundHandler, mut stream: RelayPipe) -> Pin<Box<dyn Future<Output = ()> + Send>> {
     Box::pin(async move {
-        let (read, write) = tokio::io::split(stream);
-        // The tunnel closes when `serve_client` drops both halves of the stream.
-        serve_client(Arc::new(client), read, write).await;
+        let (read, write) = tokio::io::split(&mut stream);
+        // Dropping the stream without a shutdown resets the tunnel.
+        if serve_client(Arc::new(client), read, Http1Writer::new(write)).await == ResponseOutcome::Complete {
+            let _ = stream.shutdown().await; // Cannot fail in memory.
+        }
     })
 }

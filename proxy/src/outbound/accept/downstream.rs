@@ -1,6 +1,9 @@
 //! A downstream connection of the application, and the worker thread that serves it.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use crate::{
     http::{
@@ -8,7 +11,7 @@ use crate::{
         task_pool::TaskPool,
     },
     outbound::{
-        egress::{connect::EgressState, direct::DirectDestination, passthrough::CachedHttp2Connection},
+        egress::{connect::EgressState, direct::DirectDestination, passthrough::ClientHttp2Connections},
         routing::state::OutboundWorker,
     },
 };
@@ -29,12 +32,14 @@ pub(crate) struct OutboundHandler {
     pub(crate) upstream: Option<Arc<str>>,
     /// The pod or external host that the application connected to, if it is not a service.
     pub(crate) direct: Option<DirectDestination>,
-    /// The cached HTTP/2 connection to the pod or external host that the application connected to.
-    pub(crate) http2: CachedHttp2Connection,
+    /// The HTTP/2 connections to the pod or external host that the application connected to.
+    pub(crate) http2: ClientHttp2Connections,
     /// Whether the client runs on this host.
     pub(crate) is_local: bool,
     /// The client's address, if it is on another host.
     pub(crate) caller: Option<IpAddr>,
+    /// The address of the client's socket.
+    pub(crate) peer: Option<SocketAddr>,
 }
 
 impl OutboundHandler {
@@ -44,7 +49,7 @@ impl OutboundHandler {
             worker: Arc::clone(&self.worker),
             upstream: Some(upstream),
             direct,
-            http2: CachedHttp2Connection::default(),
+            http2: ClientHttp2Connections::default(),
             ..*self
         }
     }

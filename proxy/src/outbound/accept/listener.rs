@@ -3,7 +3,10 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::net::listen::{BoundedAcceptor, original_destination, reset_on_close};
+use mesh::net::{
+    close::reset_after_delivery,
+    listen::{BoundedAcceptor, original_destination, reset_on_close},
+};
 use tokio::net::TcpStream;
 use tracing::warn;
 
@@ -13,7 +16,10 @@ use super::{
     downstream::{OutboundHandler, OutboundListenerWorker},
     tcp_proxy,
 };
-use crate::{http::call::ResponseOutcome, outbound::egress::passthrough::CachedHttp2Connection};
+use crate::{
+    http::{call::ResponseOutcome, http1::Http1Writer},
+    outbound::egress::passthrough::ClientHttp2Connections,
+};
 
 /// Accepts connections until shutdown. `upstream` is the fixed destination of an upstream's listener.
 pub(crate) async fn accept_outbound_connections(
@@ -88,16 +94,18 @@ pub(crate) async fn serve_outbound_connection(
     };
     let ends = (stream.peer_addr(), stream.local_addr());
     let is_local = matches!(ends, (Ok(peer), Ok(own)) if peer.ip() == own.ip());
+    let peer = ends.0.ok();
     let client = OutboundHandler {
         worker,
         upstream,
         direct,
-        http2: CachedHttp2Connection::default(),
+        http2: ClientHttp2Connections::default(),
         is_local,
-        caller: ends.0.ok().map(|peer| peer.ip()).filter(|_| !is_local),
+        caller: peer.map(|peer| peer.ip()).filter(|_| !is_local),
+        peer,
     };
     let (read, write) = stream.split();
-    if serve_client(Arc::new(client), read, write).await == ResponseOutcome::Aborted {
-        reset_on_close(&stream);
+    if serve_client(Arc::new(client), read, Http1Writer::for_socket(write)).await == ResponseOutcome::Aborted {
+        Box::pin(reset_after_delivery(&stream)).await;
     }
 }

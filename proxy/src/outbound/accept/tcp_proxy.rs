@@ -18,7 +18,7 @@ use tracing::{debug, info};
 use crate::{
     http::{
         body::{BodyError, BodyFrame, ReadBody},
-        relay::{is_broken, relay_streams},
+        relay::{begin_relay, relay_streams},
     },
     outbound::{
         inspector,
@@ -60,6 +60,7 @@ async fn connect_and_relay(
     client: &mut TcpStream,
     route: &OutboundRoute,
 ) -> Result<(), OutboundError> {
+    begin_relay(Some(&*client));
     let mut tried = Vec::new();
     let mut connector =
         TunnelConnector::new(shared, route, &mut tried).inspect_err(|full| record_refusal(route, full))?;
@@ -72,9 +73,6 @@ async fn connect_and_relay(
     flow.received.fetch_add(tunnel.early_bytes as u64, Ordering::Relaxed);
     let ended = relay_streams(&mut *client, &mut tunnel.stream, idle, flow).await;
     debug!(?ended, target = route.label, "tunnel ended");
-    if is_broken(&ended) {
-        reset_on_close(client);
-    }
     Ok(())
 }
 

@@ -8,6 +8,7 @@ use mesh::{
     ops::format_error_chain,
     route::{EgressRoutes, EgressRoutesCache, ExternalRoute},
     rules::ClientTlsSettings,
+    runtime::clock,
 };
 use parking_lot::Mutex;
 use rustls::ClientConfig;
@@ -16,9 +17,11 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    connection::{AsyncStream, DirectConnection},
+    connection::{DirectConnection, new_direct_stream},
+    failures::ConnectFailures,
     loop_detection::PassthroughConnections,
     pods::PodDirectory,
+    retry::{ExternalRetryBudgets, TriedEndpoint},
 };
 use crate::{
     outbound::{local_reply::OutboundError, routing::state::OutboundState},
@@ -27,8 +30,10 @@ use crate::{
 
 /// Timeout for DNS plus TCP, and separately for TLS. Longer than in the mesh, since hosts are on the internet.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum endpoints of one host to try.
-const ENDPOINT_ATTEMPTS_MAX: usize = 3;
+/// Maximum endpoints of one host to try for one connection.
+const ENDPOINT_ATTEMPTS_MAX: usize = 16;
+/// After this time no further endpoint is tried. Leaves room for three that do not respond.
+const NEXT_ENDPOINT_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The ALPN protocol to offer when the proxy originates TLS to an external host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -45,6 +50,8 @@ pub(crate) struct EgressState {
     pub(crate) shared: Arc<OutboundState>,
     pub(crate) passing: PassthroughConnections,
     pub(crate) members: PodDirectory,
+    pub(crate) budgets: ExternalRetryBudgets,
+    failures: ConnectFailures,
     rules: EgressRoutesCache,
     /// TLS configurations built from certificate files. Cleared when configuration objects change.
     configs: Mutex<TlsConfigs>,
@@ -57,6 +64,8 @@ impl EgressState {
             shared,
             passing: PassthroughConnections::default(),
             members,
+            budgets: ExternalRetryBudgets::default(),
+            failures: ConnectFailures::default(),
             configs: Mutex::default(),
         }
     }
@@ -100,29 +109,57 @@ pub(crate) async fn connect_external_host(
     route: &ExternalRoute,
     alpn: EgressAlpn,
 ) -> Result<DirectConnection, OutboundError> {
+    Ok(connect_any_endpoint(egress, target, route, alpn, &[]).await?.0)
+}
+
+/// Tries the endpoints of a route by weight until one connects, and also returns its index. Prefers those that are not
+/// in `tried`.
+pub(crate) async fn connect_any_endpoint(
+    egress: &EgressState,
+    target: &str,
+    route: &ExternalRoute,
+    alpn: EgressAlpn,
+    tried: &[TriedEndpoint],
+) -> Result<(DirectConnection, usize), OutboundError> {
     let failed = |reason| OutboundError::external_failed(target, reason);
-    let stream = dial_any_endpoint(route).await.map_err(failed)?;
+    if let [only] = &route.endpoints[..] {
+        let connection = connect_endpoint(egress, only, route, alpn).await.map_err(failed)?;
+        return Ok((connection, 0));
+    }
+    let mut order = route.order_endpoints(fastrand::f64);
+    egress.failures.sort_endpoints(&mut order, &route.endpoints, tried);
+    let (began, mut last) = (clock::now(), String::new());
+    for at in order.into_iter().take(ENDPOINT_ATTEMPTS_MAX) {
+        let pending = egress.failures.begin_connect(&route.endpoints[at]);
+        let connected = connect_endpoint(egress, &route.endpoints[at], route, alpn).await;
+        pending.finish(&connected);
+        match connected {
+            Ok(connection) => return Ok((connection, at)),
+            Err(reason) => last = reason,
+        }
+        if began.elapsed() >= NEXT_ENDPOINT_DEADLINE {
+            break;
+        }
+    }
+    Err(failed(last))
+}
+
+async fn connect_endpoint(
+    egress: &EgressState,
+    (host, port): &(String, u16),
+    route: &ExternalRoute,
+    alpn: EgressAlpn,
+) -> Result<DirectConnection, String> {
+    let stream = dial_tcp(&format_authority(host, *port), CONNECT_TIMEOUT).await;
+    let stream = stream.map_err(|error| format_error_chain(&error))?;
     let guard = Box::new(egress.passing.register(&stream));
     egress.shared.metrics.outside.increment(1);
-    let io: Box<dyn AsyncStream> = match &route.tls {
-        None => Box::new(stream),
-        Some(tls) => Box::new(egress.originate_tls(stream, tls, alpn).await.map_err(failed)?),
+    let io = match &route.tls {
+        None => new_direct_stream(stream),
+        Some(tls) => new_direct_stream(egress.originate_tls(stream, tls, alpn).await?),
     };
     let flow = Arc::clone(&egress.shared.telemetry.external_host_metrics(true).flow);
     Ok(DirectConnection { io, flow, guard })
-}
-
-async fn dial_any_endpoint(route: &ExternalRoute) -> Result<TcpStream, String> {
-    let mut endpoints: Vec<_> = route.endpoints.iter().collect();
-    fastrand::shuffle(&mut endpoints);
-    let mut last = String::new();
-    for (host, port) in endpoints.into_iter().take(ENDPOINT_ATTEMPTS_MAX) {
-        match dial_tcp(&format_authority(host, *port), CONNECT_TIMEOUT).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = format_error_chain(&error),
-        }
-    }
-    Err(last)
 }
 
 fn build_tls_config(tls: &ClientTlsSettings, alpn: EgressAlpn) -> Result<ClientConfig, String> {

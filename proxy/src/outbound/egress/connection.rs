@@ -1,16 +1,15 @@
 //! An open connection to a host outside the mesh or to a single pod, and the relay of its bytes.
 
-use std::{io::Cursor, sync::Arc};
+use std::sync::Arc;
 
-use bytes::BytesMut;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tracing::debug;
 
 use crate::{
     http::{
         call::ResponseOutcome,
-        http1::Http1Reader,
-        relay::{TcpTrafficCounters, is_broken, relay_streams},
+        http1::{Http1Reader, Http1Writer},
+        relay::{RelayStream, TcpTrafficCounters, begin_relay, relay_streams},
     },
     outbound::routing::state::OutboundState,
 };
@@ -23,14 +22,19 @@ pub(crate) enum HttpOrRelayMode {
     Relay(DirectConnection),
 }
 
-/// A byte stream of any kind.
-pub(crate) trait AsyncStream: AsyncRead + AsyncWrite + Unpin + Send {}
+/// A byte stream of any kind, with room for the first bytes of a server that speaks first.
+pub(crate) type DirectStream = BufReader<Box<dyn RelayStream>>;
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> AsyncStream for T {}
+/// Enough for a server's greeting. Larger reads bypass the buffer.
+const GREETING_BYTES: usize = 2048;
+
+pub(crate) fn new_direct_stream(stream: impl RelayStream + 'static) -> DirectStream {
+    BufReader::with_capacity(GREETING_BYTES, Box::new(stream))
+}
 
 /// An open connection to a single pod or to a host outside the mesh.
 pub(crate) struct DirectConnection {
-    pub(crate) io: Box<dyn AsyncStream>,
+    pub(crate) io: DirectStream,
     /// Counts relayed bytes.
     pub(crate) flow: Arc<TcpTrafficCounters>,
     /// Keeps the connection registered, for loop detection or as a use of its service. Must be held as long as `io` is
@@ -41,13 +45,7 @@ pub(crate) struct DirectConnection {
 impl DirectConnection {
     /// Waits for the server's first bytes without consuming them. Returns `false` if it closes instead. Cancel safe.
     pub(crate) async fn wait_for_server_data(&mut self) -> bool {
-        let mut first = BytesMut::new();
-        if !self.io.read_buf(&mut first).await.is_ok_and(|length| length > 0) {
-            return false;
-        }
-        let (read, write) = tokio::io::split(std::mem::replace(&mut self.io, Box::new(tokio::io::empty())));
-        self.io = Box::new(tokio::io::join(Cursor::new(first).chain(read), write));
-        true
+        self.io.fill_buf().await.is_ok_and(|first| !first.is_empty())
     }
 
     /// Relays the client's connection to its end, beginning with the bytes that `reader` holds.
@@ -55,15 +53,21 @@ impl DirectConnection {
         self,
         shared: &OutboundState,
         reader: Http1Reader<impl AsyncRead + Unpin + Send>,
-        write: impl AsyncWrite + Unpin + Send,
+        mut writer: Http1Writer<impl AsyncWrite + Unpin + Send>,
     ) -> ResponseOutcome {
+        if reader.was_reset() {
+            begin_relay(self.io.socket());
+            return ResponseOutcome::Aborted;
+        }
+        writer.start_tunnel();
         let idle = shared.settings.load().tunnel_idle;
-        let ended = relay_streams(reader.join_with_writer(write), self.io, idle, &self.flow).await;
+        let ended = relay_streams(reader.join_with_writer(writer.io_mut()), self.io, idle, &self.flow).await;
         drop(self.guard);
         debug!(?ended, "direct connection ended");
-        match is_broken(&ended) {
-            true => ResponseOutcome::Aborted,
-            false => ResponseOutcome::Complete,
+        if ended.is_err() {
+            return ResponseOutcome::Aborted;
         }
+        writer.close().await;
+        ResponseOutcome::Complete
     }
 }

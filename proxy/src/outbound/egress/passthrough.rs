@@ -1,20 +1,26 @@
 //! Forwards one request to a single pod or an external host, in the HTTP version that the application speaks. An HTTP/1
-//! request has its own connection; the HTTP/2 requests of one client share one.
+//! request has its own connection; the HTTP/2 requests of one client share theirs.
 
-use std::{task::Context, time::Duration};
+use std::{
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use http::{
-    Method, StatusCode, Version,
+    HeaderMap, Method, StatusCode, Version,
     header::HOST,
     uri::{Authority, Scheme},
 };
-use mesh::{ops::format_error_chain, route::ExternalRoute, runtime::ExitPolicy};
-use tokio::sync::Mutex;
+use mesh::{ops::format_error_chain, route::ExternalRoute, rules::RouteRule, runtime::ExitPolicy};
+use parking_lot::Mutex;
 
 use super::{
     connect::{self, EgressAlpn, EgressState},
     connection::DirectConnection,
     pods::{self, PodPort},
+    retry::{ExternalRetries, TriedEndpoint},
 };
 use crate::{
     http::{
@@ -25,11 +31,12 @@ use crate::{
         http1::{self, Http1Reader, Http1Writer},
         http2,
         memory::FlowControlWindows,
+        relay::{RelayStream, begin_relay, end_relay},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
         routing::request_target,
-        upstream::timeout::RequestDeadline,
+        upstream::{outcome::AttemptError, replay::ReplayBody, timeout::RequestDeadline},
     },
 };
 
@@ -42,8 +49,8 @@ pub(crate) enum PassthroughPeer<'a> {
         /// `host:port`, for errors.
         target: String,
         route: ExternalRoute,
-        /// The timeout for the response headers; zero means no limit.
-        timeout: Duration,
+        /// The VirtualService rule that sets the request's timeout and retries.
+        rule: Option<Arc<RouteRule>>,
     },
     Pod(&'a PodPort),
 }
@@ -56,11 +63,45 @@ impl PassthroughPeer<'_> {
         }
     }
 
-    async fn connect(&self, egress: &EgressState, alpn: EgressAlpn) -> Result<DirectConnection, OutboundError> {
+    /// The timeout for the response headers, across all attempts. Zero means no limit.
+    fn timeout(&self, egress: &EgressState) -> Duration {
+        let Self::External { rule, .. } = self else {
+            return Duration::ZERO;
+        };
+        let of_rule = rule.as_ref().and_then(|rule| rule.timeout);
+        of_rule.unwrap_or_else(|| egress.shared.settings.load().request_timeout)
+    }
+
+    /// Opens a connection, and also returns the index of its endpoint.
+    async fn connect(
+        &self,
+        egress: &EgressState,
+        alpn: EgressAlpn,
+        tried: &[TriedEndpoint],
+    ) -> Result<(DirectConnection, usize), OutboundError> {
         match self {
-            Self::External { target, route, .. } => connect::connect_external_host(egress, target, route, alpn).await,
-            Self::Pod(pod) => pods::connect_to_pod(&egress.shared, &egress.members, pod).await,
+            Self::External { target, route, .. } => {
+                connect::connect_any_endpoint(egress, target, route, alpn, tried).await
+            }
+            Self::Pod(pod) => Ok((pods::connect_to_pod(&egress.shared, &egress.members, pod).await?, 0)),
         }
+    }
+
+    async fn connect_http2(
+        &self,
+        egress: &EgressState,
+        tried: &[TriedEndpoint],
+    ) -> Result<(http2::Http2Connection, usize), OutboundError> {
+        let (DirectConnection { io, guard, .. }, endpoint) = self.connect(egress, EgressAlpn::Http2, tried).await?;
+        let windows = FlowControlWindows::for_round_trip(ROUND_TRIP_ASSUMED);
+        let opened = http2::open_http2_connection(io, windows, None, &egress.shared.pool.memory, || {}).await;
+        let (connection, drive) = opened.map_err(|error| self.failure_error(format_error_chain(&error)))?;
+        let tasks = &egress.shared.tasks;
+        tasks.spawn("direct-connection", ExitPolicy::Ignore, async move {
+            drive.await;
+            drop(guard);
+        });
+        Ok((connection, endpoint))
     }
 
     fn failure_error(&self, reason: String) -> OutboundError {
@@ -84,42 +125,31 @@ impl PassthroughPeer<'_> {
     }
 }
 
-/// The HTTP/2 connection of one client, with the route that it was opened for. Locked while it is opened, so that a burst opens one.
+/// The HTTP/2 connections of one client, with the route that they were opened for. Each is labeled with its endpoint.
 #[derive(Default)]
-pub(crate) struct CachedHttp2Connection(Mutex<Option<Box<Http2ConnectionWithRoute>>>);
+pub(crate) struct ClientHttp2Connections(Mutex<Option<Box<Http2PoolWithRoute>>>);
 
-type Http2ConnectionWithRoute = (Option<ExternalRoute>, http2::Http2Connection);
+type Http2PoolWithRoute = (Option<ExternalRoute>, Arc<http2::Http2ConnectionPool<usize>>);
 
-impl CachedHttp2Connection {
-    async fn get_or_connect(
-        &self,
-        egress: &EgressState,
-        peer: &PassthroughPeer<'_>,
-    ) -> Result<http2::Http2Connection, OutboundError> {
-        let mut slot = self.0.lock().await;
-        if let Some((route, connection)) = slot.as_deref()
-            && route.as_ref() == peer.route()
-            && connection.link.is_open()
-        {
-            return Ok(connection.clone());
+impl ClientHttp2Connections {
+    /// Returns the pool for the peer's route, without connections to `tried` endpoints if there are others.
+    fn get_pool(&self, peer: &PassthroughPeer<'_>, tried: &[TriedEndpoint]) -> Arc<http2::Http2ConnectionPool<usize>> {
+        let pool = {
+            let mut slot = self.0.lock();
+            slot.take_if(|cached| cached.0.as_ref() != peer.route());
+            let cached = slot.get_or_insert_with(|| Box::new((peer.route().cloned(), Arc::default())));
+            Arc::clone(&cached.1)
+        };
+        if !tried.is_empty() && peer.route().is_some_and(|route| route.endpoints.len() > 1) {
+            pool.avoid_endpoints(|endpoint| tried.contains(&Some(*endpoint)));
         }
-        let DirectConnection { io, guard, .. } = peer.connect(egress, EgressAlpn::Http2).await?;
-        let windows = FlowControlWindows::for_round_trip(ROUND_TRIP_ASSUMED);
-        let opened = http2::open_http2_connection(io, windows, None, &egress.shared.pool.memory, || {}).await;
-        let (connection, drive) = opened.map_err(|error| peer.failure_error(format_error_chain(&error)))?;
-        let tasks = &egress.shared.tasks;
-        tasks.spawn("direct-connection", ExitPolicy::Ignore, async move {
-            drive.await;
-            drop(guard);
-        });
-        *slot = Some(Box::new((peer.route().cloned(), connection.clone())));
-        Ok(connection)
+        pool
     }
 }
 
-/// Sends a request and passes its response back.
+/// Sends a request, with the retries of its rule, and passes its response back.
 pub(crate) async fn forward_direct_request(
-    (egress, http2): (&EgressState, &CachedHttp2Connection),
+    (egress, http2): (&EgressState, &ClientHttp2Connections),
     peer: &PassthroughPeer<'_>,
     authority: Authority,
     call: &mut ProxyRequest,
@@ -131,77 +161,228 @@ pub(crate) async fn forward_direct_request(
     request_target::make_uri_absolute(&mut call.head, scheme, authority).map_err(OutboundError::bad_request)?;
     // `Host` is regenerated from the URI.
     call.head.headers.remove(HOST);
-    let call = &*call;
-    if call.head.version == Version::HTTP_2 {
-        let sent = match http2
-            .get_or_connect(egress, peer)
-            .await?
-            .send(call, body.is_end_stream())
-        {
-            // The server is closing the cached connection, so retry once on a new one.
-            Err(_) => http2
-                .get_or_connect(egress, peer)
-                .await?
-                .send(call, body.is_end_stream()),
-            sent => sent,
-        };
-        let (response, to) = sent.map_err(|error| peer.failure_error(format_error_chain(&error)))?;
-        return finish_exchange(egress, peer, call, (to, |_: &mut _| {}, response), body, respond).await;
+    let retry = match peer {
+        PassthroughPeer::External {
+            target,
+            rule: Some(rule),
+            ..
+        } => rule.retry.as_ref().map(|retry| (target, retry)),
+        _ => None,
+    };
+    let ratio = egress.shared.routes.builder.retry_ratio;
+    let budget = retry.map(|(target, policy)| (policy, egress.budgets.get_or_create(target, ratio)));
+    let (mut tried, mut reason) = (Vec::new(), None);
+    let (retries, body) = match &budget {
+        Some((policy, budget)) => {
+            let retries = ExternalRetries::new(&egress.shared, call, (policy, budget), (&mut tried, &mut reason));
+            (Some(retries), ReplayBody::new(body))
+        }
+        None => (None, ReplayBody::unbuffered(body)),
+    };
+    let timeouts = AttemptTimeouts {
+        peer,
+        request: RequestDeadline::new(peer.timeout(egress), &call.head.headers),
+        per_try: RequestDeadline::default(),
+    };
+    let mut request = DirectRequest {
+        egress,
+        peer,
+        call,
+        body,
+        timeouts,
+        retries,
+    };
+    while request.attempt(http2, respond).await? == AttemptEnd::Retry {
+        request.prepare_retry(respond).await?;
     }
-    let DirectConnection { io, guard: _guard, .. } = peer.connect(egress, EgressAlpn::Http1).await?;
-    let (read, write) = tokio::io::split(io);
-    let (mut reader, mut to) = (Http1Reader::new(read), Http1Writer::new(write));
-    let upgrade = call.upgrade.as_ref();
-    to.write_request_head(&call.head, body.is_end_stream() || upgrade.is_some(), upgrade);
-    let response = http1::Http1ResponseFuture::new(&mut reader, call.head.method == Method::HEAD);
-    let upstream = (to, Http1Writer::start_tunnel, response);
-    finish_exchange(egress, peer, call, upstream, body, respond).await
+    Ok(())
 }
 
-/// Sends the request body to `to`, where the headers were already written, and forwards the response. `switch` prepares
-/// `to` for the new protocol after an upgrade.
-async fn finish_exchange<W: WriteBody>(
-    egress: &EgressState,
-    peer: &PassthroughPeer<'_>,
-    call: &ProxyRequest,
-    (mut to, switch, mut response): (W, impl FnOnce(&mut W) + Send, impl PendingResponse),
-    mut body: impl ReadBody,
-    respond: &mut impl ResponseWriter,
-) -> Result<(), OutboundRequestError> {
-    // What follows an upgrade request belongs to the new protocol, and waits until the server agrees.
-    let mut upload = match call.upgrade {
-        Some(_) => BodyTransfer::Flushing,
-        None => BodyTransfer::for_body(&body),
-    };
-    let timeout = match peer {
-        PassthroughPeer::External { timeout, .. } => *timeout,
-        PassthroughPeer::Pod(_) => Duration::ZERO,
-    };
-    let mut deadline = RequestDeadline::new(timeout, &call.head.headers);
-    let stop = |cx: &mut Context<'_>, _: &_, is_uploaded| deadline.poll(cx, is_uploaded);
-    let responded = exchange::await_response(&mut upload, &mut body, &mut to, &mut response, respond, stop);
-    let (mut head, mut response) = responded.await.map_err(|failed| match failed {
-        ExchangeError::Client(_) => OutboundRequestError::ClientDisconnected,
-        ExchangeError::Upstream(error) => peer.failure_error(format_error_chain(&error)).into(),
-        ExchangeError::Stopped(waited) => peer.timeout_error(waited).into(),
-    })?;
-    if matches!(peer, PassthroughPeer::External { .. }) {
-        // Only the mesh's own proxies may give a reason.
-        head.headers.remove(REASON);
+/// Why an attempt got no response, and the error for the client if it is not retried.
+type FailedAttempt = (AttemptError, OutboundError);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AttemptEnd {
+    Forwarded,
+    Retry,
+}
+
+/// The timeout of a request and that of its current attempt.
+struct AttemptTimeouts<'a> {
+    peer: &'a PassthroughPeer<'a>,
+    request: RequestDeadline,
+    per_try: RequestDeadline,
+}
+
+impl AttemptTimeouts<'_> {
+    fn poll(&mut self, cx: &mut Context<'_>, is_uploaded: bool) -> Poll<FailedAttempt> {
+        if let Poll::Ready(limit) = self.request.poll(cx, is_uploaded) {
+            return Poll::Ready((AttemptError::TimedOut(limit), self.peer.timeout_error(limit)));
+        }
+        let expired = self.per_try.poll(cx, is_uploaded);
+        expired.map(|limit| (AttemptError::PerTryTimeout(limit), self.peer.timeout_error(limit)))
     }
-    if head.status != StatusCode::SWITCHING_PROTOCOLS {
-        exchange::start_response(respond, &body, head, response.is_end_stream())
+
+    /// Waits for a connection. The timeouts of a request without a body already run.
+    async fn limit_connect<T>(
+        &mut self,
+        connect: impl Future<Output = Result<T, OutboundError>>,
+        is_bodiless: bool,
+    ) -> Result<T, FailedAttempt> {
+        tokio::select! {
+            biased; // a cached connection needs no timer
+            connected = connect => connected.map_err(|error| (AttemptError::Unprocessed(error.to_string()), error)),
+            expired = poll_fn(|cx| self.poll(cx, is_bodiless)) => Err(expired),
+        }
+    }
+}
+
+/// The state of one request across its attempts.
+struct DirectRequest<'a, B> {
+    egress: &'a EgressState,
+    peer: &'a PassthroughPeer<'a>,
+    call: &'a ProxyRequest,
+    body: ReplayBody<B>,
+    timeouts: AttemptTimeouts<'a>,
+    retries: Option<ExternalRetries<'a>>,
+}
+
+impl<B: ReadBody> DirectRequest<'_, B> {
+    async fn attempt(
+        &mut self,
+        http2: &ClientHttp2Connections,
+        respond: &mut impl ResponseWriter,
+    ) -> Result<AttemptEnd, OutboundRequestError> {
+        let (egress, peer, call) = (self.egress, self.peer, self.call);
+        let (is_bodiless, retries) = (self.body.is_end_stream(), self.retries.as_ref());
+        let per_try = retries.and_then(|retries| retries.policy.per_try);
+        let tried = retries.map_or(&[][..], |retries| retries.tries.tried.as_slice());
+        self.timeouts.per_try = RequestDeadline::new(per_try.unwrap_or_default(), &HeaderMap::new());
+        if call.head.version == Version::HTTP_2 {
+            let send = async {
+                let connect = || peer.connect_http2(egress, tried);
+                let on_queued = || http2::register_queued_counter(&egress.shared.metrics.metrics).increment(1);
+                let pool = http2.get_pool(peer, tried);
+                let sent = pool.send(call, is_bodiless, connect, on_queued).await;
+                sent.map_err(|unsent| match unsent {
+                    http2::Http2SendError::Connect(error) => error,
+                    http2::Http2SendError::Send(error) => peer.failure_error(format_error_chain(&error)),
+                })
+            };
+            let (lease, response, to) = match self.timeouts.limit_connect(send, is_bodiless).await {
+                Ok(sent) => sent,
+                Err(failed) => return self.on_failure(None, failed),
+            };
+            return self
+                .finish_exchange(*lease.endpoint(), (to, |_: &mut _| {}, response), respond)
+                .await;
+        }
+        let connect = peer.connect(egress, EgressAlpn::Http1, tried);
+        let (connection, endpoint) = match self.timeouts.limit_connect(connect, is_bodiless).await {
+            Ok(connected) => connected,
+            Err(failed) => return self.on_failure(None, failed),
+        };
+        let DirectConnection {
+            mut io, guard: _guard, ..
+        } = connection;
+        // Only an upgraded connection has no framing that shows where its data ends.
+        let upgrade = call.upgrade.as_ref();
+        begin_relay(upgrade.and(io.socket()));
+        let ended = {
+            let (read, write) = tokio::io::split(&mut io);
+            let (mut reader, mut to) = (Http1Reader::new(read), Http1Writer::new(write));
+            to.write_request_head(&call.head, is_bodiless || upgrade.is_some(), upgrade);
+            let response = http1::Http1ResponseFuture::new(&mut reader, call.head.method == Method::HEAD);
+            let upstream = (to, Http1Writer::start_tunnel, response);
+            self.finish_exchange(endpoint, upstream, respond).await
+        };
+        end_relay(upgrade.and(io.socket()), ended.is_ok()).await;
+        ended
+    }
+
+    fn on_failure(
+        &mut self,
+        endpoint: TriedEndpoint,
+        (error, refusal): FailedAttempt,
+    ) -> Result<AttemptEnd, OutboundRequestError> {
+        let (retries, can_replay) = (self.retries.as_mut(), self.body.can_replay());
+        match retries.is_some_and(|retries| retries.should_retry(endpoint, Err(error), can_replay)) {
+            true => Ok(AttemptEnd::Retry),
+            false => Err(refusal.into()),
+        }
+    }
+
+    /// Waits for the backoff and rewinds the body.
+    async fn prepare_retry(&mut self, respond: &mut impl ResponseWriter) -> Result<(), OutboundRequestError> {
+        if let Some(ExternalRetries { tries, policy, .. }) = &self.retries {
+            let (deadline, is_uploaded) = (&mut self.timeouts.request, self.body.is_end_stream());
+            let waited = tries.wait_backoff(policy, "", deadline, is_uploaded, respond).await;
+            if let Err(OutboundRequestError::Refused(OutboundError::TimedOut { waited, .. })) = waited {
+                return Err(self.peer.timeout_error(waited).into());
+            }
+            waited?;
+        }
+        self.body.rewind();
+        Ok(())
+    }
+
+    /// Sends the request body to `to`, where the headers were already written, and forwards the response unless it is
+    /// retried. `switch` prepares `to` for the new protocol after an upgrade.
+    async fn finish_exchange<W: WriteBody>(
+        &mut self,
+        endpoint: usize,
+        (mut to, switch, mut response): (W, impl FnOnce(&mut W) + Send, impl PendingResponse),
+        respond: &mut impl ResponseWriter,
+    ) -> Result<AttemptEnd, OutboundRequestError> {
+        let (peer, call, body) = (self.peer, self.call, &mut self.body);
+        // What follows an upgrade request belongs to the new protocol, and waits until the server agrees.
+        let mut upload = match call.upgrade {
+            Some(_) => BodyTransfer::Flushing,
+            None => BodyTransfer::for_body(body),
+        };
+        let stop = |cx: &mut Context<'_>, _: &_, is_uploaded| self.timeouts.poll(cx, is_uploaded);
+        let responded = exchange::await_response(&mut upload, body, &mut to, &mut response, respond, stop).await;
+        let (mut head, mut response) = match responded {
+            Ok(responded) => responded,
+            Err(ExchangeError::Client(_)) => return Err(OutboundRequestError::ClientDisconnected),
+            Err(ExchangeError::Stopped(failed)) => return self.on_failure(Some(endpoint), failed),
+            Err(ExchangeError::Upstream(error)) => {
+                let reason = format_error_chain(&error);
+                let refusal = peer.failure_error(reason.clone());
+                let error = match error {
+                    // The server has processed the request, so a malformed response is never retried.
+                    error if error.is_malformed() => return Err(refusal.into()),
+                    error if error.is_unprocessed() => AttemptError::Unprocessed(reason),
+                    _ => AttemptError::Reset(reason),
+                };
+                return self.on_failure(Some(endpoint), (error, refusal));
+            }
+        };
+        if matches!(peer, PassthroughPeer::External { .. }) {
+            // Only the mesh's own proxies may give a reason.
+            head.headers.remove(REASON);
+        }
+        if head.status != StatusCode::SWITCHING_PROTOCOLS {
+            if let Some(retries) = &mut self.retries
+                && retries.should_retry(Some(endpoint), Ok(head.clone()), body.can_replay())
+            {
+                return Ok(AttemptEnd::Retry);
+            }
+            exchange::start_response(respond, body, head, response.is_end_stream())
+                .map_err(|_| OutboundRequestError::ClientDisconnected)?;
+            exchange::forward_response(&mut upload, body, &mut to, &mut response, respond).await?;
+            return Ok(AttemptEnd::Forwarded);
+        }
+        if call.upgrade.is_none() {
+            let reason = "the server switched protocols without an upgrade request";
+            return Err(peer.failure_error(reason.to_owned()).into());
+        }
+        respond
+            .send_head(head, false)
             .map_err(|_| OutboundRequestError::ClientDisconnected)?;
-        return Ok(exchange::forward_response(&mut upload, &mut body, &mut to, &mut response, respond).await?);
+        switch(&mut to);
+        let idle = self.egress.shared.settings.load().tunnel_idle;
+        exchange::relay_tunnel(body, &mut to, &mut response, respond, idle).await?;
+        Ok(AttemptEnd::Forwarded)
     }
-    if call.upgrade.is_none() {
-        let reason = "the server switched protocols without an upgrade request";
-        return Err(peer.failure_error(reason.to_owned()).into());
-    }
-    respond
-        .send_head(head, false)
-        .map_err(|_| OutboundRequestError::ClientDisconnected)?;
-    switch(&mut to);
-    let idle = egress.shared.settings.load().tunnel_idle;
-    Ok(exchange::relay_tunnel(&mut body, &mut to, &mut response, respond, idle).await?)
 }

@@ -13,7 +13,7 @@ use mesh::{
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 
-use super::connection::{DirectConnection, HttpOrRelayMode};
+use super::connection::{DirectConnection, HttpOrRelayMode, new_direct_stream};
 use crate::{
     http::{http1::Http1Reader, tunnel::TunnelStream},
     outbound::{
@@ -233,7 +233,7 @@ pub(crate) async fn connect_to_pod(
     let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
     shared.pool.connections.add_tunnel(path, stream.abort_handle());
     Ok(DirectConnection {
-        io: Box::new(stream),
+        io: new_direct_stream(stream),
         flow: Arc::clone(&edge.flow),
         guard: Box::new((in_use, edge)),
     })

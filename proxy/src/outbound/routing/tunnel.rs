@@ -7,7 +7,6 @@ mod early_data;
 use std::{future::poll_fn, sync::Arc};
 
 use http::StatusCode;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::debug;
 
 pub(crate) use self::connector::{TunnelConnector, probe_tunnel};
@@ -23,6 +22,7 @@ use crate::{
         body::{ReadBody, ResponseWriter},
         exchange,
         http1::{BodyFraming, Http1Reader, Http1Writer},
+        relay::{RelayStream, begin_relay, end_relay},
     },
     outbound::local_reply::OutboundRequestError,
 };
@@ -60,7 +60,7 @@ pub(crate) async fn serve_service_connect(
 /// Responds 200 to a CONNECT and relays between the client and the connected upstream.
 pub(crate) async fn accept_and_relay(
     shared: &OutboundState,
-    upstream: impl AsyncRead + AsyncWrite + Unpin + Send,
+    upstream: impl RelayStream,
     client: impl ReadBody,
     respond: &mut impl ResponseWriter,
 ) -> Result<(), OutboundRequestError> {
@@ -75,17 +75,21 @@ fn send_connect_response(respond: &mut impl ResponseWriter) -> Result<(), Outbou
 
 async fn relay_connect(
     shared: &OutboundState,
-    upstream: impl AsyncRead + AsyncWrite + Unpin + Send,
+    mut upstream: impl RelayStream,
     mut client: impl ReadBody,
     respond: &mut impl ResponseWriter,
 ) -> Result<(), OutboundRequestError> {
-    let (read, write) = tokio::io::split(upstream);
-    let (mut read, mut upstream_out) = (Http1Reader::new(read), Http1Writer::new(write));
-    upstream_out.start_tunnel();
-    let mut upstream = read.body(BodyFraming::Close);
-    let idle = shared.settings.load().tunnel_idle;
-    let ended = exchange::relay_tunnel(&mut client, &mut upstream_out, &mut upstream, respond, idle).await;
+    begin_relay(upstream.socket());
+    let ended = {
+        let (read, write) = tokio::io::split(&mut upstream);
+        let (mut read, mut upstream_out) = (Http1Reader::new(read), Http1Writer::new(write));
+        upstream_out.start_tunnel();
+        let mut upstream_in = read.body(BodyFraming::Close);
+        let idle = shared.settings.load().tunnel_idle;
+        exchange::relay_tunnel(&mut client, &mut upstream_out, &mut upstream_in, respond, idle).await
+    };
     debug!(?ended, "tunnel ended");
+    end_relay(upstream.socket(), ended.is_ok()).await;
     // If either side fails, abort the other too.
     ended.map_err(|_| OutboundRequestError::ClientDisconnected)
 }

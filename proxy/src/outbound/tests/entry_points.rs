@@ -2,6 +2,8 @@
 //! destination from the test instead of the firewall.
 
 mod outside;
+mod resets;
+mod service_entries;
 mod services;
 
 use std::{

@@ -1,46 +1,61 @@
 //! The connection pool: retired connections drain without blocking new ones.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::join_all;
+use http_body_util::{BodyExt, Empty};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
 
-use super::traffic_policy::build_test_object;
+use super::{http::connect_http2, traffic_policy::build_test_object};
 use crate::{
-    outbound::OutboundConfig,
-    testing::{ProxyTestMesh, send_test_get},
+    outbound::{OutboundConfig, OutboundProxy},
+    testing::{ProxyTestMesh, eventually, send_test_get},
 };
+
+async fn open_websocket(caller: &OutboundProxy) -> TcpStream {
+    let mut stream = TcpStream::connect(caller.address()).await.unwrap();
+    let upgrade = "GET /ws HTTP/1.1\r\nHost: pay.shop\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
+    stream.write_all(upgrade.as_bytes()).await.unwrap();
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    assert!(head.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&head));
+    stream
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn long_streams_on_retired_connections_do_not_block_new_requests() {
+    const DRAINING_MAX: usize = 5;
     let mut world = ProxyTestMesh::new();
     let application = world.start_application("pay").await;
     let _pay = world.start_workload("ep-1", "pay.shop", "eu", application);
     let caller = world.start_client_proxy(OutboundConfig {
         pool_age: Duration::ZERO,
         pool_connections_max: 2,
+        pool_draining_max: DRAINING_MAX,
+        connect_timeout: crate::testing::TEST_TIMEOUT,
         ..ProxyTestMesh::outbound_config()
     });
-    let mut streams = Vec::new();
-    for _ in 0..5 {
-        let mut stream = TcpStream::connect(caller.address()).await.unwrap();
-        let upgrade = "GET /ws HTTP/1.1\r\nHost: pay.shop\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
-        stream.write_all(upgrade.as_bytes()).await.unwrap();
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            head.push(stream.read_u8().await.unwrap());
-        }
-        assert!(head.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&head));
-        streams.push(stream);
-        for lane in caller.shared.routes.pools() {
-            lane.retire_idle(&caller.shared.pool, Duration::ZERO, false);
-            assert_eq!(lane.open_count(), 0, "every connection is past its age");
-        }
+    let mut streams = vec![open_websocket(&caller).await];
+    let pool = &caller.shared.routes.pools()[0];
+    for retired in 1..=DRAINING_MAX {
+        pool.retire_idle(&caller.shared.pool, Duration::ZERO, false);
+        assert_eq!(
+            pool.open_count(),
+            1,
+            "an aged connection takes requests until it is replaced"
+        );
+        streams.push(open_websocket(&caller).await);
+        let is_replaced = async || (pool.open_count(), pool.draining_count()) == (1, retired);
+        eventually("the aged connection is replaced", is_replaced).await;
     }
+    pool.retire_idle(&caller.shared.pool, Duration::ZERO, false);
+    streams.push(open_websocket(&caller).await);
     assert_eq!(send_test_get(caller.address(), "pay.shop", "/").await.status, 200);
     for stream in &mut streams {
         stream.write_u8(7).await.unwrap();
@@ -48,6 +63,51 @@ async fn long_streams_on_retired_connections_do_not_block_new_requests() {
             stream.read_u8().await.unwrap(),
             7,
             "retired connections keep their streams"
+        );
+    }
+    let metrics = world.metrics.render();
+    for line in [
+        "isthmus_outbound_pool_draining_connections{service=\"pay.shop\"} 5\n",
+        "isthmus_outbound_pool_draining_connections_limit 5\n",
+    ] {
+        assert!(metrics.contains(line), "{line}{metrics}");
+    }
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_beyond_the_limit_of_an_http2_server_get_more_connections() {
+    let mut world = ProxyTestMesh::new();
+    // Counts connections, and never ends a response.
+    let application = world.start_custom_application(|stream, connections| async move {
+        connections.fetch_add(1, Ordering::Relaxed);
+        let mut builder = h2::server::Builder::new();
+        let handshake = builder.max_concurrent_streams(4).handshake::<_, bytes::Bytes>(stream);
+        let (mut connection, mut streams) = (handshake.await.unwrap(), Vec::new());
+        while let Some(Ok((_, mut respond))) = connection.accept().await {
+            streams.push(respond.send_response(http::Response::new(()), false));
+        }
+    });
+    let workload = world.start_workload("ep-1", "grpc.shop", "eu", application.await);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let (sender, application) = (connect_http2(caller.address()).await, &workload.application);
+    // The same server as a service, and as a host outside the mesh.
+    for uri in [
+        "http://grpc.shop/".to_owned(),
+        format!("http://{}/", application.address),
+    ] {
+        let open_stream = async || {
+            let request = http::Request::get(&uri).body(Empty::new().boxed()).unwrap();
+            sender.clone().send_request(request).await.unwrap()
+        };
+        let responses = join_all((0..10).map(|_| open_stream()));
+        let responses = tokio::time::timeout(crate::testing::TEST_TIMEOUT, responses).await;
+        let responses = responses.unwrap();
+        assert!(responses.iter().all(|response| response.status() == 200), "{uri}");
+        assert_eq!(
+            application.requests.swap(0, Ordering::Relaxed),
+            3,
+            "connections for {uri}"
         );
     }
     world.tasks.shutdown().trigger();
@@ -89,5 +149,55 @@ async fn max_requests_per_connection_does_not_fail_concurrent_requests() {
         REQUESTS / 2,
         "connections"
     );
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_avoid_the_connection_of_a_large_transfer() {
+    let mut world = ProxyTestMesh::new();
+    // `/large` never ends. Other paths get only a head, so that their requests stay on their connections.
+    let application = world.start_custom_application(|mut stream, _| async move {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            let Ok(byte) = stream.read_u8().await else { return };
+            head.push(byte);
+        }
+        let response = "HTTP/1.1 200 OK\r\ncontent-length: 1000000000000\r\n\r\n";
+        stream.write_all(response.as_bytes()).await.unwrap();
+        let part = vec![0; 64 * 1024];
+        while head.starts_with(b"GET /large ") && stream.write_all(&part).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        std::future::pending::<()>().await;
+    });
+    let application = application.await;
+    let _pay = world.start_workload("ep-1", "pay.shop", "eu", application);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let address = caller.address();
+    let start = async |path: &str| {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let request = format!("GET {path} HTTP/1.1\r\nHost: pay.shop\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        stream
+    };
+    let mut download = start("/large").await;
+    let pool = &caller.shared.routes.pools()[0];
+    let check = async {
+        while pool.open_count() < 2 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let _small = [start("/").await, start("/").await, start("/").await];
+        pool.requests_by_connection()
+    };
+    let mut sink = tokio::io::sink();
+    tokio::select! {
+        ended = tokio::io::copy(&mut download, &mut sink) => panic!("the download ended: {ended:?}"),
+        requests = tokio::time::timeout(crate::testing::TEST_TIMEOUT, check) => {
+            assert_eq!(requests.expect("no second connection was opened"), [1, 3]);
+        }
+    }
     world.tasks.shutdown().trigger();
 }

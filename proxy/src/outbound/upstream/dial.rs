@@ -38,7 +38,9 @@ use super::{
     open_connections::ConnectionPath,
     outlier_detection::OutlierDetector,
 };
-use crate::http::{http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, tunnel::ALPN_TUNNEL_CLIENT};
+use crate::http::{
+    http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, mux::MuxVersion, tunnel::ALPN_TUNNEL_CLIENT,
+};
 
 /// Maximum gateways to dial in one attempt.
 const GATEWAYS_PER_ATTEMPT: usize = 2;
@@ -177,15 +179,26 @@ pub(crate) struct UpstreamTlsConnection {
 }
 
 /// Opens mutual TLS connections to endpoints and records their failures.
+#[derive(Clone)]
 pub(crate) struct UpstreamDialer {
     pub(crate) identity: LocalIdentity,
     pub(crate) views: ViewReader,
     /// The default connect timeout, applied to TCP and to the TLS handshake.
     pub(crate) timeout: Duration,
     pub(crate) health: Arc<HealthTracker>,
+    /// Whether failures count toward the ejection of endpoints and gateways.
+    pub(crate) records_failures: bool,
 }
 
 impl UpstreamDialer {
+    /// A dialer for connections that no request needs yet. Its failures leave no trace in any health state.
+    pub(super) fn without_health_records(&self) -> Self {
+        Self {
+            records_failures: false,
+            ..self.clone()
+        }
+    }
+
     /// Connects to the service port at an endpoint. Failures count toward its ejection.
     pub(crate) async fn open(
         &self,
@@ -220,13 +233,15 @@ impl UpstreamDialer {
     }
 
     /// Counts a failed connection attempt against the endpoint and returns its error.
-    fn record_connect_failure(&self, upstream: &UpstreamEndpoint, reason: &str) -> UpstreamDialError {
-        self.health
-            .record_failure(&upstream.stats, FailureKind::Connect, upstream.has_others);
+    pub(super) fn record_connect_failure(&self, upstream: &UpstreamEndpoint, reason: &str) -> UpstreamDialError {
+        if self.records_failures {
+            self.health
+                .record_failure(&upstream.stats, FailureKind::Connect, upstream.has_others);
+        }
         UpstreamDialError::Endpoint(format!("{}: {reason}", upstream.endpoint.id))
     }
 
-    fn timeout(&self, upstream: &UpstreamEndpoint) -> Duration {
+    pub(super) fn timeout(&self, upstream: &UpstreamEndpoint) -> Duration {
         upstream.connect_timeout.unwrap_or(self.timeout)
     }
 
@@ -276,16 +291,13 @@ impl UpstreamDialer {
         if payload == UpstreamTrafficKind::Http
             && !ALPN_H2.iter().chain(ALPN_MUX).any(|token| negotiated == Some(token))
         {
-            return Err(HandshakeError::Other("speaks neither HTTP/2 nor isthmus/1".to_owned()));
+            return Err(HandshakeError::Other(
+                "speaks neither HTTP/2 nor the Isthmus protocol".to_owned(),
+            ));
         }
         let chain = session.peer_certificates().unwrap_or_default();
-        let is_mux = negotiated == ALPN_MUX.first().copied();
         Ok(UpstreamTlsConnection {
-            protocol: if is_mux {
-                NegotiatedProtocol::Mux
-            } else {
-                NegotiatedProtocol::Http2
-            },
+            protocol: MuxVersion::from_alpn(negotiated).map_or(NegotiatedProtocol::Http2, NegotiatedProtocol::Mux),
             chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
             gateway: gateway.cloned(),
             round_trip: began.elapsed(),
@@ -303,6 +315,9 @@ impl UpstreamDialer {
         fault: FailureKind,
         silent_since: MonotonicTime,
     ) {
+        if !self.records_failures {
+            return;
+        }
         self.health.record_failure(&upstream.stats, fault, upstream.has_others);
         if let Some(gateway) = gateway.filter(|gateway| !gateway.stats.has_responded_since(silent_since)) {
             let mut timed_out = gateway.usage.timed_out_endpoints.lock();
@@ -329,7 +344,9 @@ impl UpstreamDialer {
                 Ok(tcp) => return Ok((tcp, gateway.clone())),
                 Err(error) => {
                     last = format!("{}: {}", gateway.gateway.id, format_error_chain(&error));
-                    self.health.record_failure(&gateway.stats, FailureKind::Connect, true);
+                    if self.records_failures {
+                        self.health.record_failure(&gateway.stats, FailureKind::Connect, true);
+                    }
                 }
             }
         }

@@ -256,7 +256,7 @@ pub(crate) struct RouteTier {
     /// Set if outcomes have moved its traffic elsewhere, so that it gets only probes.
     pub(crate) diverted: Option<DegradedCause>,
     /// A failover drill moves its traffic elsewhere.
-    is_evacuated: bool,
+    pub(crate) is_evacuated: bool,
     /// The share of all requests that it gets as probes or trial requests.
     test_share: f64,
     /// With consistent hashing, the tier's endpoints that are out of use but still own their sessions.

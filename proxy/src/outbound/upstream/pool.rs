@@ -1,36 +1,31 @@
 //! Per-thread pool of multiplexed connections to one endpoint port. Limits the number of connections and the requests
-//! on each. Connections close when idle, too old, or when the peer's certificate is no longer trusted. Retired
-//! connections drain and do not count against the limit.
+//! on each. Connections close when idle, or when the peer's certificate is no longer trusted. An aged connection is
+//! retired once its replacement is open. Retired connections drain, under a limit of their own.
 
-use std::{
-    collections::VecDeque,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+mod connection;
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use mesh::{
-    identity::{LocalIdentity, PeerSide},
-    model::{ServiceName, Timestamp},
-    ops::format_error_chain,
-    route::eject::{FailureKind, MonotonicTime},
-    runtime::{ExitPolicy, TaskSupervisor, clock},
+    identity::LocalIdentity,
+    model::ServiceName,
+    runtime::{ExitPolicy, TaskSupervisor},
 };
 use parking_lot::Mutex;
-use rustls_pki_types::CertificateDer;
 use tokio::sync::oneshot;
+use tracing::debug;
 
+pub(crate) use self::connection::ConnectionLease;
+use self::connection::PooledConnection;
 use super::{
-    dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint, UpstreamTrafficKind},
+    dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
     open_connections::OpenConnections,
 };
 use crate::http::{
     keepalive::{ConnectionStatus, KeepAliveConfig},
-    memory::{FlowControlWindows, MemoryBudget},
-    multiplexed::{ConnectionDriver, MultiplexedConnection},
+    memory::MemoryBudget,
+    multiplexed::ConnectionDriver,
 };
 
 /// Connections may carry this multiple of their normal request limit before requests wait for a new one or are
@@ -48,6 +43,7 @@ pub(crate) struct ConnectionPoolContext {
     pub(crate) idle: Duration,
     pub(crate) age: Duration,
     pub(crate) connections_max: usize,
+    pub(crate) draining_max: usize,
     pub(crate) requests_per_connection: u32,
 }
 
@@ -59,18 +55,19 @@ impl ConnectionPoolContext {
     }
 }
 
-/// Maximum age of a fallback connection, so that the selected endpoint is tried again: the gateway's view may have been
-/// the stale one.
-const FALLBACK_AGE_MAX: Duration = Duration::from_secs(30);
-
 type ConnectionLeaseResult = Result<ConnectionLease, UpstreamDialError>;
+/// Receives `None` if the new connection has no stream left for the request.
+type DialWaiter = oneshot::Sender<Option<ConnectionLeaseResult>>;
 
 /// The dials in progress, and the requests that wait for them in order of arrival.
 #[derive(Default)]
 struct PendingDials {
-    waiters: VecDeque<oneshot::Sender<ConnectionLeaseResult>>,
+    waiters: VecDeque<DialWaiter>,
     /// How many requests the connections being opened can take together. Never less than the number of waiters.
     capacity: u64,
+    count: usize,
+    /// Whether a standby or spare connection is being opened. No request waits for it.
+    is_warming: bool,
 }
 
 /// Connection pool for one endpoint port on one thread.
@@ -79,79 +76,6 @@ pub(crate) struct EndpointPool {
     port: u16,
     open: ArcSwap<Vec<Arc<PooledConnection>>>,
     dials: Mutex<PendingDials>,
-}
-
-struct PooledConnection {
-    transport: MultiplexedConnection,
-    created_at: MonotonicTime,
-    max_age: Duration,
-    chain: Vec<CertificateDer<'static>>,
-    handshake_at: Timestamp,
-    gateway: Option<TrackedGateway>,
-    /// Whether it leads to any endpoint of the service, instead of this pool's.
-    is_fallback: bool,
-    /// Whether the connection was used since the last idle check.
-    was_used: AtomicBool,
-    /// Consecutive idle checks without use.
-    idle_checks: AtomicU32,
-    /// Total requests, counted only if `maxRequestsPerConnection` is set.
-    request_count: AtomicU32,
-}
-
-impl PooledConnection {
-    fn status(&self) -> &ConnectionStatus {
-        self.transport.status()
-    }
-
-    /// Routes share a pool, and one for a subset must reach exactly its endpoint.
-    fn may_serve(&self, upstream: &UpstreamEndpoint) -> bool {
-        !self.is_fallback || upstream.allows_fallback
-    }
-
-    /// Whether the connection is closed, or retired and drained.
-    fn is_finished(&self) -> bool {
-        let link = self.transport.status();
-        link.is_closed() || !link.is_open() && link.requests_in_flight() == 0
-    }
-}
-
-impl Drop for PooledConnection {
-    fn drop(&mut self) {
-        if let Some(gateway) = &self.gateway {
-            gateway.add_connections(-1);
-        }
-    }
-}
-
-/// Reserves one request slot on a pooled connection until dropped.
-pub(crate) struct ConnectionLease(Arc<PooledConnection>);
-
-impl ConnectionLease {
-    /// Retires the connection if this request is the last one that `requests_max` allows.
-    fn new(connection: &Arc<PooledConnection>, requests_max: Option<u32>) -> Self {
-        let link = connection.status();
-        link.begin_request();
-        connection.was_used.store(true, Ordering::Relaxed);
-        if requests_max.is_some_and(|max| connection.request_count.fetch_add(1, Ordering::Relaxed) + 1 >= max) {
-            link.retire();
-        }
-        Self(Arc::clone(connection))
-    }
-
-    pub(crate) fn transport(&self) -> &MultiplexedConnection {
-        &self.0.transport
-    }
-
-    /// The gateway that the connection goes through, if any.
-    pub(crate) fn gateway(&self) -> Option<&TrackedGateway> {
-        self.0.gateway.as_ref()
-    }
-}
-
-impl Drop for ConnectionLease {
-    fn drop(&mut self) {
-        self.0.transport.status().end_request();
-    }
 }
 
 /// `maxRequestsPerConnection` of the endpoint's DestinationRule.
@@ -173,15 +97,24 @@ impl EndpointPool {
         &self.service
     }
 
-    /// The open connection with the fewest requests, if it has fewer than `below`.
+    /// Of the open connections with fewer than `below` requests, the one with the fewest. Avoids large transfers.
     fn lease_least_loaded(&self, below: u32, upstream: &UpstreamEndpoint) -> Option<ConnectionLease> {
         let open = self.open.load();
-        let usable = open
-            .iter()
-            .filter(|connection| connection.status().is_open() && connection.may_serve(upstream));
-        let best = usable.min_by_key(|connection| connection.status().requests_in_flight())?;
-        (best.status().requests_in_flight() < below)
-            .then(|| ConnectionLease::new(best, connection_request_limit(upstream)))
+        let usable = open.iter().filter(|connection| {
+            let link = connection.status();
+            link.is_open()
+                && connection.may_serve(upstream)
+                && link.requests_in_flight() < connection.transport.stream_limit()
+        });
+        let best = usable
+            .filter(|connection| connection.status().requests_in_flight() < below)
+            .min_by_key(|connection| {
+                (
+                    connection.status().carries_bulk(),
+                    connection.status().requests_in_flight(),
+                )
+            })?;
+        Some(ConnectionLease::new(best, connection_request_limit(upstream)))
     }
 
     /// Leases a request slot. If all connections are busy, opens another in the background; waits for a new one only if
@@ -192,10 +125,15 @@ impl EndpointPool {
         upstream: &Arc<UpstreamEndpoint>,
     ) -> ConnectionLeaseResult {
         if let Some(lease) = self.lease_least_loaded(pool.requests_per_connection, upstream) {
+            self.replace_if_aged(pool, upstream, &lease.0);
+            if lease.0.status().carries_bulk() {
+                self.dial_spare(pool, upstream);
+            }
             return Ok(lease);
         }
         let overloaded = pool.requests_per_connection.saturating_mul(OVERLOAD_FACTOR);
         if let Some(lease) = self.lease_least_loaded(overloaded, upstream) {
+            self.replace_if_aged(pool, upstream, &lease.0);
             self.dial(pool, upstream);
             return Ok(lease);
         }
@@ -209,19 +147,73 @@ impl EndpointPool {
         upstream: &Arc<UpstreamEndpoint>,
     ) -> ConnectionLeaseResult {
         let id = &upstream.endpoint.id;
-        let (waiter, result) = oneshot::channel();
-        if !self.enqueue(pool, upstream, Some(waiter)) {
-            return Err(UpstreamDialError::Full(id.to_string()));
-        }
-        let cancelled = |_| UpstreamDialError::Endpoint(format!("{id}: connection attempt cancelled"));
-        let lease = result.await.map_err(cancelled)??;
+        let lease = loop {
+            let (waiter, result) = oneshot::channel();
+            if !self.enqueue(pool, upstream, Some(waiter)) {
+                return Err(UpstreamDialError::Full(id.to_string()));
+            }
+            let cancelled = |_| UpstreamDialError::Endpoint(format!("{id}: connection attempt cancelled"));
+            if let Some(lease) = result.await.map_err(cancelled)? {
+                break lease?;
+            }
+        };
         // The dial may have been started for another route.
         let unknown = || UpstreamDialError::Endpoint(format!("{id}: the endpoint was replaced"));
         lease.0.may_serve(upstream).then_some(lease).ok_or_else(unknown)
     }
 
+    /// Keeps a connection open for a failover: opens one if there is none, and replaces an aged one. Call it on the
+    /// pool's thread.
+    pub(crate) fn keep_warm(self: &Arc<Self>, pool: &Arc<ConnectionPoolContext>, upstream: &Arc<UpstreamEndpoint>) {
+        if let Some(connection) = self.open.load().iter().find(|connection| connection.status().is_open()) {
+            return self.replace_if_aged(pool, upstream, connection);
+        }
+        let mut dials = self.dials.lock();
+        if dials.count == 0 && self.draining_count() < pool.draining_max && !dials.is_warming {
+            dials.is_warming = true;
+            drop(dials);
+            self.dial_ahead(pool, upstream, None);
+        }
+    }
+
+    fn replace_if_aged(
+        self: &Arc<Self>,
+        pool: &Arc<ConnectionPoolContext>,
+        upstream: &Arc<UpstreamEndpoint>,
+        connection: &PooledConnection,
+    ) {
+        if connection.claim_replacement() {
+            self.dial_ahead(pool, upstream, Some(Arc::clone(connection.transport.status())));
+        }
+    }
+
+    /// Opens a standby, a spare or a replacement. No request waits for it, and a failure ejects nothing. `replaced`
+    /// is retired either way; after a failure, the next request dials for itself.
+    fn dial_ahead(
+        self: &Arc<Self>,
+        pool: &Arc<ConnectionPoolContext>,
+        upstream: &Arc<UpstreamEndpoint>,
+        replaced: Option<Arc<ConnectionStatus>>,
+    ) {
+        let (endpoint_pool, pool, upstream) = (Arc::clone(self), Arc::clone(pool), Arc::clone(upstream));
+        let tasks = pool.tasks.clone();
+        tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
+            let dialer = pool.dialer.without_health_records();
+            let target = (&endpoint_pool.service, endpoint_pool.port);
+            let opened = PooledConnection::open(&pool, &dialer, target, &upstream).await;
+            match replaced {
+                Some(replaced) => replaced.retire(),
+                None => endpoint_pool.dials.lock().is_warming = false,
+            }
+            let service = &endpoint_pool.service;
+            let opened = opened.inspect_err(|error| debug!(%service, %error, "connecting ahead failed"));
+            let running = endpoint_pool.add_opened(opened);
+            endpoint_pool.run_connection(&pool, &upstream, running).await;
+        });
+    }
+
     /// Opens one more connection in the background, unless one is being opened or the connection limit is reached.
-    pub(crate) fn dial(self: &Arc<Self>, pool: &Arc<ConnectionPoolContext>, upstream: &Arc<UpstreamEndpoint>) {
+    fn dial(self: &Arc<Self>, pool: &Arc<ConnectionPoolContext>, upstream: &Arc<UpstreamEndpoint>) {
         self.enqueue(pool, upstream, None);
     }
 
@@ -230,30 +222,73 @@ impl EndpointPool {
         self: &Arc<Self>,
         pool: &Arc<ConnectionPoolContext>,
         upstream: &Arc<UpstreamEndpoint>,
-        waiter: Option<oneshot::Sender<ConnectionLeaseResult>>,
+        waiter: Option<DialWaiter>,
     ) -> bool {
         let mut dials = self.dials.lock();
-        if dials.capacity > dials.waiters.len() as u64 {
+        if dials.capacity > dials.waiters.len() as u64 || dials.is_warming && waiter.is_none() {
             dials.waiters.extend(waiter);
             return true;
         }
-        if self.open_count() >= pool.connections_max {
+        let open = self.open_count();
+        let total = open + self.draining_count() + dials.count;
+        if open >= pool.connections_max || total >= pool.connections_max.saturating_add(pool.draining_max) {
             return false;
         }
+        dials.count += 1;
         dials.capacity += u64::from(connection_request_limit(upstream).unwrap_or(u32::MAX));
         dials.waiters.extend(waiter);
         drop(dials);
         let (endpoint_pool, pool, upstream) = (Arc::clone(self), Arc::clone(pool), Arc::clone(upstream));
         let tasks = pool.tasks.clone();
         tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
-            let opened = endpoint_pool.open(&pool, &upstream).await;
-            let drive = endpoint_pool.finish_dial(opened, connection_request_limit(&upstream));
-            drop((endpoint_pool, pool, upstream));
-            if let Some(drive) = drive {
-                drive.await;
-            }
+            let target = (&endpoint_pool.service, endpoint_pool.port);
+            let opened = PooledConnection::open(&pool, &pool.dialer, target, &upstream).await;
+            let running = endpoint_pool.finish_dial(opened, connection_request_limit(&upstream));
+            endpoint_pool.run_connection(&pool, &upstream, running).await;
         });
         true
+    }
+
+    /// Runs a connection until it ends, without keeping the pool alive. Opens a spare when a large transfer begins.
+    async fn run_connection(
+        self: Arc<Self>,
+        pool: &Arc<ConnectionPoolContext>,
+        upstream: &Arc<UpstreamEndpoint>,
+        running: Option<(Arc<ConnectionStatus>, ConnectionDriver)>,
+    ) {
+        let Some((status, mut drive)) = running else { return };
+        let owner = Arc::downgrade(&self);
+        drop(self);
+        let mut carried_bulk = false;
+        std::future::poll_fn(|cx| {
+            let ended = drive.as_mut().poll(cx);
+            let carries_bulk = status.carries_bulk() && status.is_open();
+            if carries_bulk
+                && !carried_bulk
+                && let Some(owner) = owner.upgrade()
+            {
+                owner.dial_spare(pool, upstream);
+            }
+            carried_bulk = carries_bulk;
+            ended
+        })
+        .await;
+    }
+
+    /// Opens a connection for the next requests if all open ones carry large transfers. Those may fill the link, so a
+    /// failure says nothing about the endpoint.
+    fn dial_spare(self: &Arc<Self>, pool: &Arc<ConnectionPoolContext>, upstream: &Arc<UpstreamEndpoint>) {
+        let is_free = |link: &ConnectionStatus| link.is_open() && !link.carries_bulk();
+        let has_free = self.open.load().iter().any(|connection| is_free(connection.status()));
+        if has_free || self.open_count() >= pool.connections_max || self.draining_count() >= pool.draining_max {
+            return;
+        }
+        let mut dials = self.dials.lock();
+        if dials.count == 0 && !dials.is_warming {
+            dials.is_warming = true;
+            drop(dials);
+            self.dial_ahead(pool, upstream, None);
+        }
     }
 
     /// Gives the result of a dial to as many waiters as its connection can take, and adds the connection to the pool.
@@ -261,21 +296,34 @@ impl EndpointPool {
         &self,
         opened: Result<(Arc<PooledConnection>, ConnectionDriver), UpstreamDialError>,
         requests_max: Option<u32>,
-    ) -> Option<ConnectionDriver> {
+    ) -> Option<(Arc<ConnectionStatus>, ConnectionDriver)> {
         let capacity = requests_max.unwrap_or(u32::MAX);
         let waiters: Vec<_> = {
             let mut dials = self.dials.lock();
             dials.capacity -= u64::from(capacity);
+            dials.count -= 1;
             let count = dials.waiters.len().min(capacity as usize);
             dials.waiters.drain(..count).collect()
         };
         for waiter in waiters.into_iter().filter(|waiter| !waiter.is_closed()) {
-            let lease = opened.as_ref().map(|(new, _)| ConnectionLease::new(new, requests_max));
-            let _ = waiter.send(lease.map_err(UpstreamDialError::clone)); // The request was cancelled.
+            let result = match &opened {
+                Ok((new, _)) if new.status().requests_in_flight() >= new.transport.stream_limit() => None,
+                Ok((new, _)) => Some(Ok(ConnectionLease::new(new, requests_max))),
+                Err(error) => Some(Err(error.clone())),
+            };
+            let _ = waiter.send(result); // The request was cancelled.
         }
+        self.add_opened(opened)
+    }
+
+    /// Adds the connection of a successful dial to the pool, and returns what [`Self::run_connection`] needs.
+    fn add_opened(
+        &self,
+        opened: Result<(Arc<PooledConnection>, ConnectionDriver), UpstreamDialError>,
+    ) -> Option<(Arc<ConnectionStatus>, ConnectionDriver)> {
         let (connection, drive) = opened.ok()?;
         self.prune_and_add(Some(&connection));
-        Some(drive)
+        Some((Arc::clone(connection.transport.status()), drive))
     }
 
     /// Drops finished connections and adds `new`, in one atomic update.
@@ -286,71 +334,21 @@ impl EndpointPool {
         });
     }
 
-    async fn open(
-        &self,
-        pool: &Arc<ConnectionPoolContext>,
-        upstream: &Arc<UpstreamEndpoint>,
-    ) -> Result<(Arc<PooledConnection>, ConnectionDriver), UpstreamDialError> {
-        let (dialer, service, port) = (&pool.dialer, &self.service, self.port);
-        let opened = dialer.open(upstream, service, port, UpstreamTrafficKind::Http).await?;
-        let on_unresponsive = {
-            let (pool, upstream, gateway) = (Arc::clone(pool), Arc::clone(upstream), opened.gateway.clone());
-            move || {
-                let (dialer, keepalive) = (&pool.dialer, pool.keepalive);
-                let silence = keepalive.idle_timeout + keepalive.ping_timeout;
-                let since = dialer.health.started.elapsed().saturating_sub(silence);
-                dialer.report_unresponsive(&upstream, gateway.as_ref(), FailureKind::Lost, since);
-            }
-        };
-        let windows = FlowControlWindows::for_round_trip(opened.round_trip);
-        let (io, protocol) = (opened.stream, opened.protocol);
-        let failed =
-            |error| UpstreamDialError::Endpoint(format!("{}: {}", upstream.endpoint.id, format_error_chain(&error)));
-        let started = MultiplexedConnection::open(io, protocol, windows, pool.keepalive, &pool.memory, on_unresponsive);
-        let (transport, drive) = started.await.map_err(failed)?;
-        let path = upstream.path_via(opened.gateway.as_ref(), Some(port));
-        pool.connections.add(path, transport.status());
-        if let Some(gateway) = &opened.gateway {
-            gateway.add_connections(1);
-        }
-        let age = if opened.is_fallback {
-            pool.age.min(FALLBACK_AGE_MAX)
-        } else {
-            pool.age
-        };
-        let connection = Arc::new(PooledConnection {
-            transport,
-            created_at: pool.dialer.health.started.elapsed(),
-            max_age: age.mul_f64(1.0 - fastrand::f64() / 10.0),
-            chain: opened.chain,
-            handshake_at: clock::wall(),
-            gateway: opened.gateway,
-            is_fallback: opened.is_fallback,
-            was_used: AtomicBool::new(true),
-            idle_checks: AtomicU32::new(0),
-            request_count: AtomicU32::new(0),
-        });
-        Ok((connection, drive))
-    }
-
-    /// Retires idle and expired connections, and drops finished ones. `interval` is the time since the last call;
-    /// `warm` keeps one connection open even if idle.
-    pub(crate) fn retire_idle(&self, pool: &ConnectionPoolContext, interval: Duration, warm: bool) {
+    /// Retires idle connections, marks aged ones for replacement, and drops finished ones. `interval` is the time since
+    /// the last call; `warm` keeps one connection open even if idle.
+    pub(crate) fn retire_idle(&self, pool: &ConnectionPoolContext, interval: Duration, mut warm: bool) {
         let now = pool.dialer.health.started.elapsed();
-        let (mut kept, mut has_finished) = (0, false);
+        let may_replace = self.draining_count() < pool.draining_max;
+        let mut has_finished = false;
         for connection in self.open.load().iter() {
             let link = connection.status();
-            if now.saturating_sub(connection.created_at) >= connection.max_age {
+            if may_replace {
+                connection.check_age(now);
+            }
+            let idle_checks = connection.count_idle_check(link.is_open() && std::mem::take(&mut warm));
+            if idle_checks > 0 && interval * idle_checks >= pool.idle {
                 link.retire();
             }
-            let is_used = connection.was_used.swap(false, Ordering::Relaxed) || link.requests_in_flight() > 0;
-            let idle_checks = connection.idle_checks.load(Ordering::Relaxed);
-            let idle_checks = if is_used { 0 } else { idle_checks + 1 };
-            connection.idle_checks.store(idle_checks, Ordering::Relaxed);
-            if link.is_open() && !is_used && interval * idle_checks >= pool.idle && !(warm && kept == 0) {
-                link.retire();
-            }
-            kept += u32::from(link.is_open());
             has_finished |= connection.is_finished();
         }
         if has_finished {
@@ -364,13 +362,17 @@ impl EndpointPool {
         open.iter().filter(|connection| connection.status().is_open()).count()
     }
 
+    /// The number of retired connections that still carry requests.
+    pub(crate) fn draining_count(&self) -> usize {
+        let open = self.open.load();
+        let retired = open.iter().filter(|connection| !connection.status().is_open());
+        retired.filter(|connection| !connection.is_finished()).count()
+    }
+
     /// Aborts connections whose peer certificate is no longer trusted, and returns their number.
     pub(crate) fn close_untrusted(&self, identity: &LocalIdentity) -> usize {
         let open = self.open.load();
-        let untrusted = open.iter().filter(|connection| {
-            let verified = identity.reverify_peer(&connection.chain, PeerSide::Server, connection.handshake_at);
-            verified.is_err()
-        });
+        let untrusted = open.iter().filter(|connection| !connection.is_trusted(identity));
         untrusted.map(|connection| connection.status().abort()).count()
     }
 
@@ -378,6 +380,14 @@ impl EndpointPool {
         for connection in self.open.load().iter() {
             connection.status().abort();
         }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn requests_by_connection(&self) -> Vec<u32> {
+        let open = self.open.load();
+        open.iter()
+            .map(|connection| connection.status().requests_in_flight())
+            .collect()
     }
 
     /// How many connections are open, and how many requests are on them.

@@ -29,6 +29,14 @@ impl<B: ReadBody> ReplayBody<B> {
         }
     }
 
+    /// Passes the body through without buffering, for a request that is never retried.
+    pub(crate) fn unbuffered(body: B) -> Self {
+        Self {
+            has_overflowed: true,
+            ..Self::new(body)
+        }
+    }
+
     /// Whether the body can be replayed from the start.
     pub(crate) fn can_replay(&self) -> bool {
         !self.has_overflowed
@@ -74,5 +82,9 @@ impl<B: ReadBody> ReadBody for ReplayBody<B> {
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.body.poll_disconnected(cx)
+    }
+
+    fn on_write_error(&mut self, error: &BodyError) {
+        self.body.on_write_error(error);
     }
 }

@@ -5,7 +5,10 @@ use std::{io, sync::Arc};
 
 use http::StatusCode;
 use mesh::route::eject::{FailureKind, MonotonicTime};
-use tokio::{io::AsyncReadExt, sync::SemaphorePermit};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::SemaphorePermit,
+};
 
 use super::early_data::{EarlyData, StatusError};
 use crate::{
@@ -17,7 +20,7 @@ use crate::{
         local_reply::OutboundError,
         routing::{route::OutboundRoute, state::OutboundState},
         upstream::{
-            dial::{UpstreamDialError, UpstreamTrafficKind},
+            dial::{TrackedGateway, UpstreamDialError, UpstreamTrafficKind},
             endpoint::RouteEndpoint,
             health::InFlightGuard,
             load_balancer::RetryEndpointExclusion,
@@ -211,7 +214,27 @@ async fn dial_tunnel(
     let path = endpoint.upstream.path_via(opened.gateway.as_ref(), Some(target.port));
     let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
     shared.pool.connections.add_tunnel(path, stream.abort_handle());
+    stream.observe_stalls(build_stall_observer(shared, endpoint, opened.gateway));
     Ok(stream)
+}
+
+/// Reports a tunnel as overdue while its path is stalled, and has its gateway probed so that new connections avoid it.
+fn build_stall_observer(
+    shared: &OutboundState,
+    endpoint: &RouteEndpoint,
+    gateway: Option<TrackedGateway>,
+) -> impl FnMut(bool) + Send + Sync + 'static {
+    let (health, edge) = (Arc::clone(&shared.health), Arc::clone(&endpoint.edge));
+    let mut counted = None;
+    move |is_stalled| {
+        if !is_stalled {
+            return drop(counted.take());
+        }
+        counted.get_or_insert_with(|| edge.count_stalled_connection());
+        if let Some(gateway) = &gateway {
+            health.request_probe(&gateway.stats);
+        }
+    }
 }
 
 /// Whether an ejected endpoint of a TCP port has recovered. Its proxy alone does not show that.
@@ -219,10 +242,12 @@ pub(crate) async fn probe_tunnel(shared: &OutboundState, route: &OutboundRoute, 
     let Ok(mut stream) = dial_tunnel(shared, route, endpoint).await else {
         return false;
     };
+    let limit = shared.settings.load().tunnel_silence_max.duration();
+    // The application sees a clean close, not a reset. Only the status decides the probe.
+    let _ = tokio::time::timeout(limit, stream.shutdown()).await;
     if !stream.has_status() {
         return true;
     }
-    let limit = shared.settings.load().tunnel_silence_max.duration();
     let status = tokio::time::timeout(limit, stream.read_u8()).await;
     matches!(status, Ok(Ok(byte)) if TunnelStatus::from_byte(byte) != TunnelStatus::ApplicationDown)
 }

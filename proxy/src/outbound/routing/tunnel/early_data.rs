@@ -59,10 +59,8 @@ impl EarlyData {
             }
             sent = self.send_from(start, tunnel).await;
         };
-        match TunnelStatus::from_byte(status) {
-            TunnelStatus::Accepted => sent.map(|()| TunnelStatus::Accepted).map_err(StatusError::Upstream),
-            refusal => Ok(refusal),
-        }
+        // If a write has failed although the application accepted the connection, the relay passes that on.
+        Ok(TunnelStatus::from_byte(status))
     }
 
     async fn send_from(&self, start: usize, tunnel: &mut TunnelStream) -> io::Result<()> {
