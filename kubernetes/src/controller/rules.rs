@@ -24,7 +24,7 @@ use super::{
     registry::RegistryAdminClient,
 };
 
-/// Synced kinds by API group. Kinds such as Sidecar have no effect in this mesh and are left to Istio.
+/// Synced kinds by API group. Kinds such as Gateway have no effect in this mesh and are left to Istio.
 static KINDS: LazyLock<Vec<(&str, &[&str])>> = LazyLock::new(|| {
     let in_groups = |kind: &'static ObjectKind| kind.groups.iter().map(|group| (*group, slice::from_ref(&kind.name)));
     ObjectKind::watched().flat_map(in_groups).collect()

@@ -315,6 +315,7 @@ impl crate::quota::RequestLimitCounters {
 #[rustfmt::skip]
 impl crate::route::EgressRoutes {
     #[deprecated = "use `depends_on_server_name`"] pub fn depends_on_name(&self, port: u16) -> bool { Self::depends_on_server_name(self, port) }
+    #[deprecated = "use `match_rule`"] pub fn timeout(&self, route: &crate::route::ExternalRoute, request: &crate::rules::RequestAttributes<'_>) -> Option<std::time::Duration> { Self::match_rule(self, route, request)?.timeout }
     #[deprecated = "use `check_allowed`"] pub fn permit(&self, host: &str, port: u16, now: crate::model::Timestamp) -> Result<(), &crate::model::ObjectId> { Self::check_allowed(self, host, port, now) }
 }
 
@@ -451,6 +452,12 @@ impl crate::rules::RouteRule {
     #[deprecated = "use `destination_hosts`"] pub fn leads_to(&self) -> impl Iterator<Item = &crate::rules::RuleHost> { Self::destination_hosts(self) }
     #[deprecated = "use `describe_action`"] pub fn way(&self, missing: impl Fn(usize) -> bool) -> String { Self::describe_action(self, missing) }
     #[deprecated = "use `describe_policies`"] pub fn extras(&self) -> Vec<String> { Self::describe_policies(self) }
+}
+
+#[doc(hidden)]
+#[rustfmt::skip]
+impl crate::rules::HeaderChanges {
+    #[deprecated = "use `apply_to_request` or `apply_to_response`"] pub fn apply(&self, headers: &mut http::HeaderMap) { self.apply_literals(headers); }
 }
 
 #[doc(hidden)]

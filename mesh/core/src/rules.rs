@@ -33,6 +33,7 @@ pub use isthmus::rollout::{self, RolloutSpec};
 pub use isthmus::selector::{SelectedPort, ServiceSelectorSpec, TargetPort};
 pub use istio::destination_rule::{DestinationRuleSpec, EndpointSubset};
 pub use istio::service_entry::{ServiceEntryEndpoint, ServiceEntryPort, ServiceEntrySpec};
+pub use istio::sidecar::SidecarSpec;
 pub use istio::telemetry;
 pub use matching::host::{RuleHost, read_host};
 pub use matching::ip_net::IpRange;
@@ -44,6 +45,7 @@ pub use notes::{FieldFinding, FindingCollector, FindingSeverity, join_field_path
 pub use parse::kinds::{KINDS, ObjectKind};
 pub use parse::owner::ObjectOwner;
 pub use parse::{canonicalize_object, parse_object, parse_stored_object};
+pub use routing::headers::{HeaderChanges, HeaderOperation, HeaderOrder, HeaderPolicy};
 pub use routing::locality::{
     LocalityLbSettings, LocalityPattern, LocalityWeights, PriorityCriterion, PriorityKey, TrafficDistribution,
 };
@@ -52,9 +54,10 @@ pub use routing::policy::{
     OutlierDetectionSettings, PortTrafficPolicies, RetryBudgetSettings, TrafficPolicy,
 };
 pub use routing::routes::{
-    BasisPoints, CorsPolicy, DirectResponse, FaultInjection, HeaderChanges, HeaderPolicy, HttpRedirect, InjectedError,
-    PathChange, RequestMirror, RetryOn, RouteAction, RouteBackend, RouteDestination, RouteMergeMode, RouteParent,
-    RouteRetryPolicy, RouteRule, RouteSet, TrafficKind, UrlRewrite,
+    BasisPoints, CorsPolicy, DirectResponse, FaultInjection, HttpRedirect, InjectedError, PathChange, RequestMirror,
+    RetryOn, RouteAction, RouteBackend, RouteDelegate, RouteDestination, RouteMergeMode, RouteParent, RouteRetryPolicy,
+    RouteRule, RouteSet, TrafficKind, UrlRewrite,
 };
+pub use routing::substitution::{ExchangeInfo, HeaderTemplate};
 pub use rule::Spec;
 pub use ruling::ParsedObject;

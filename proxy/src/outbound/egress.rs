@@ -4,6 +4,8 @@ pub(crate) mod connect;
 pub(crate) mod connection;
 pub(crate) mod direct;
 pub(crate) mod external;
+pub(crate) mod failures;
 pub(crate) mod loop_detection;
 pub(crate) mod passthrough;
 pub(crate) mod pods;
+pub(crate) mod retry;

@@ -7,7 +7,11 @@ use http::{HeaderMap, HeaderValue, StatusCode, header, response};
 use mesh::{model::Locality, ops::format_error_chain, rules::InjectedError, subscribe::demand::EndpointsNotLoaded};
 use thiserror::Error;
 
-use crate::http::{body::TransferError, exchange, grpc, headers::REASON};
+use crate::http::{
+    body::TransferError,
+    exchange, grpc,
+    headers::{BAD_RESPONSE, REASON},
+};
 
 /// The gRPC status code UNAVAILABLE, which clients may retry.
 const UNAVAILABLE: u16 = 14;
@@ -17,6 +21,8 @@ const UNAVAILABLE: u16 = 14;
 pub(crate) enum OutboundError {
     #[error("bad request: {0}")]
     BadRequest(String),
+    #[error("request headers are too large for the proxy of {0}; send fewer or shorter headers")]
+    HeadersTooLarge(String),
     /// The authority matches no known service.
     #[error("{0}")]
     UnknownService(String),
@@ -56,6 +62,8 @@ pub(crate) enum OutboundError {
     /// An endpoint was reached, but the connection or stream failed before the response.
     #[error("{target} closed the connection before responding\nreason: {reason}")]
     UpstreamReset { target: String, reason: String },
+    #[error("cannot forward the response of {target}\nreason: {reason}")]
+    BadResponse { target: String, reason: String },
     #[error("{target} did not respond within {waited:?}")]
     TimedOut { target: String, waited: Duration },
 }
@@ -99,6 +107,7 @@ impl OutboundError {
     fn status_codes(&self) -> (StatusCode, &'static str, u8) {
         match self {
             Self::BadRequest(_) => (StatusCode::BAD_REQUEST, "bad-request", 3),
+            Self::HeadersTooLarge(_) => (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "bad-request", 8),
             Self::UnknownService(_) => (StatusCode::NOT_FOUND, "unknown-service", 5),
             Self::NoRule(_) | Self::NoRuleForName { .. } => (StatusCode::NOT_FOUND, "no-rule", 5),
             Self::NoBackend { status, .. } => (*status, "no-backend", 14),
@@ -113,6 +122,7 @@ impl OutboundError {
             Self::Overflow { .. } => (StatusCode::SERVICE_UNAVAILABLE, "overflow", 14),
             Self::Unreachable { .. } => (StatusCode::SERVICE_UNAVAILABLE, "unreachable", 14),
             Self::UpstreamReset { .. } => (StatusCode::BAD_GATEWAY, "broken-off", 14),
+            Self::BadResponse { .. } => (StatusCode::BAD_GATEWAY, BAD_RESPONSE, 13),
             Self::TimedOut { .. } => (StatusCode::GATEWAY_TIMEOUT, "timed-out", 4),
         }
     }
@@ -130,12 +140,15 @@ impl OutboundError {
             Self::NoBackend { .. } => "get VirtualService".to_owned(),
             Self::EndpointsUnknown(_) => "status".to_owned(),
             Self::OverQuota { .. } => "tenants".to_owned(),
+            Self::EgressDenied { by, .. } if by.starts_with("Sidecar ") => "get ServiceEntry -A".to_owned(),
             Self::EgressDenied { .. } => "get EgressPolicy".to_owned(),
             Self::Overflow { target, .. }
             | Self::Unreachable { target, .. }
             | Self::UpstreamReset { target, .. }
             | Self::TimedOut { target, .. } => format!("why {from} {target}"),
             Self::BadRequest(_)
+            | Self::HeadersTooLarge(_)
+            | Self::BadResponse { .. }
             | Self::UnknownService(_)
             | Self::WrongProtocol(_)
             | Self::FaultInjected { .. }

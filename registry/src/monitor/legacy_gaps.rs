@@ -132,6 +132,10 @@ impl<'a> UnsupportedObjects<'a> {
                 _ if matches!(rule, Spec::Failover(_)) && release < ClientVersion::Current => {
                     missed.failover.push(parsed)
                 }
+                // Earlier releases store a Sidecar and ignore it.
+                _ if matches!(rule, Spec::Sidecar(it) if it.is_registry_only) && release < ClientVersion::Current => {
+                    missed.policies.entry(id.namespace()).or_default().push(parsed)
+                }
                 LegacyObjectRewrite::Withheld if protects => {
                     missed.policies.entry(id.namespace()).or_default().push(parsed)
                 }
@@ -228,6 +232,10 @@ fn list_selecting_policies(policies: &BTreeMap<&Namespace, Vec<&ParsedObject>>, 
     let applies = |namespace: &Namespace| *namespace == lease.namespace || is_root_namespace(namespace);
     let in_scope = policies.iter().filter(|(namespace, _)| applies(namespace));
     let selects = |parsed: &&&ParsedObject| {
+        if let Spec::Sidecar(sidecar) = &parsed.rule {
+            let is_own = *parsed.object.id.namespace() == lease.namespace;
+            return sidecar.selector.is_empty() || is_own && lease.labels.has_all(&sidecar.selector);
+        }
         let selector = parsed.rule.inbound_selector();
         selector.is_none_or(|labels| !lease.services.is_empty() && lease.labels.has_all(labels))
     };
@@ -265,23 +273,40 @@ mod tests {
     use super::*;
     use crate::catalog::testing::parse_region;
 
-    #[test]
-    fn earlier_releases_do_not_enforce_a_failover_policy() {
-        let body = json!({"apiVersion": "isthmus.dev/v1", "kind": "FailoverPolicy",
-            "metadata": {"name": "pay", "namespace": "shop"}, "spec": {"localOnly": true}});
-        let view = View::default().with_update(CatalogUpdate {
+    fn build_view(api: &str, kind: &str, spec: &serde_json::Value) -> View {
+        let body =
+            json!({"apiVersion": api, "kind": kind, "metadata": {"name": "pay", "namespace": "shop"}, "spec": spec});
+        View::default().with_update(CatalogUpdate {
             region: parse_region("eu"),
             held: Cursor::default(),
             full: true,
             upserts: vec![CatalogResource::Object(ConfigObject {
-                id: ObjectId::new("FailoverPolicy", "shop".parse().unwrap(), "pay", parse_region("eu")).unwrap(),
+                id: ObjectId::new(kind, "shop".parse().unwrap(), "pay", parse_region("eu")).unwrap(),
                 body: body.to_string().into(),
                 created_at: Timestamp(0),
                 generation: 1,
             })],
             removed: Vec::new(),
             committed_at: None,
-        });
+        })
+    }
+
+    #[test]
+    fn earlier_releases_do_not_enforce_registry_only() {
+        for (mode, expected) in [("REGISTRY_ONLY", [1, 0]), ("ALLOW_ANY", [0, 0])] {
+            let spec = json!({"outboundTrafficPolicy": {"mode": mode}});
+            let view = build_view("networking.istio.io/v1", "Sidecar", &spec);
+            let releases = [ClientVersion::V0_2, ClientVersion::Current];
+            assert_eq!(
+                releases.map(|release| UnsupportedObjects::new(&view, release).policies.len()),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn earlier_releases_do_not_enforce_a_failover_policy() {
+        let view = build_view("isthmus.dev/v1", "FailoverPolicy", &json!({"localOnly": true}));
         let releases = [ClientVersion::V0_1, ClientVersion::V0_2, ClientVersion::Current];
         let missed = releases.map(|release| UnsupportedObjects::new(&view, release).failover.len());
         assert_eq!(missed, [1, 1, 0]);

@@ -89,12 +89,23 @@ fn fake_sync_report(wanted: &Arc<RegistryObjects>) -> RegistrySyncReport {
 }
 
 #[tokio::test]
+async fn sidecars_are_watched_once_their_crd_exists() {
+    let server = MockApiServer::start().await;
+    server.install_crd(ISTIO, "Sidecar", "sidecars");
+    let sources = kinds::wait_for_kind_change(&server.client(), &KINDS, &[]).await;
+    assert_eq!(
+        sources.iter().map(|source| source.kind).collect::<Vec<_>>(),
+        ["Sidecar"]
+    );
+}
+
+#[tokio::test]
 async fn rules_are_synced_and_status_reports_the_outcome() {
     let server = MockApiServer::start().await;
     let client = server.client();
     server.install_crd("apps/v1", "Deployment", "deployments");
     server.install_crd(ISTIO, "VirtualService", "virtualservices");
-    server.install_crd("networking.istio.io/v1", "Sidecar", "sidecars");
+    server.install_crd("networking.istio.io/v1", "Gateway", "gateways");
     let sources = kinds::wait_for_kind_change(&client, &KINDS, &[]).await;
     assert_eq!(sources, [build_installed_kind("networking.istio.io", "VirtualService")]);
 

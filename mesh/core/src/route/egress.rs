@@ -4,16 +4,24 @@
 
 mod cache;
 mod entries;
+mod sidecar;
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::HashMap, net::IpAddr, sync::Arc};
 
-use self::entries::{NamespacePrecedence, ServiceEntries};
-use super::ClientAttributes;
+use self::{
+    entries::{NamespacePrecedence, ServiceEntries},
+    sidecar::RegistryOnlyPolicy,
+};
+use super::{
+    ClientAttributes,
+    delegate::{inline_delegates, is_only_delegate},
+};
 use crate::{
     model::{ObjectId, Timestamp},
     rules::{
         ClientTlsSettings, DestinationRuleSpec, EgressPolicySpec, ParsedObject, RequestAttributes, RouteMatch,
-        RouteRule, RuleHost, Spec, TrafficKind, TrafficPolicy, access::NormalizedPath,
+        RouteRule, RuleHost, Spec, TrafficKind, TrafficPolicy,
+        access::{NormalizedPath, is_root_namespace},
     },
     view::View,
 };
@@ -26,10 +34,11 @@ pub struct EgressRoutes {
     client: ClientAttributes,
     /// EgressPolicies of the client's namespace, or else of the root namespace.
     policies: Vec<Arc<ParsedObject>>,
+    registry_only: Option<RegistryOnlyPolicy>,
     entries: ServiceEntries,
     /// The DestinationRule that applies to each host or wildcard.
     destination_rules: HashMap<String, Arc<ParsedObject>>,
-    /// The VirtualService that applies to each host, if it sets a timeout or may select TLS.
+    /// The VirtualService that applies to each host or wildcard, if it sets a timeout or retries, or may select TLS.
     virtual_services: HashMap<String, Arc<ParsedObject>>,
 }
 
@@ -38,6 +47,8 @@ pub struct EgressRoutes {
 pub struct ExternalRoute {
     /// Names or addresses to connect to, with their ports.
     pub endpoints: Vec<(String, u16)>,
+    /// The weights of `endpoints`. Empty if the host itself is the only endpoint.
+    weights: Vec<u32>,
     /// TLS that the proxy originates. Its server name is always set.
     pub tls: Option<ClientTlsSettings>,
     port: u16,
@@ -49,6 +60,18 @@ impl ExternalRoute {
     #[must_use]
     pub fn depends_on_protocol(&self) -> bool {
         self.tls.is_some() || self.virtual_service.is_some()
+    }
+
+    /// Returns the indexes of `endpoints` in the order in which to try them: a random order in which each comes next
+    /// in proportion to its weight. `draw` returns a random value from 0 to 1.
+    #[must_use]
+    pub fn order_endpoints(&self, mut draw: impl FnMut() -> f64) -> Vec<usize> {
+        // Each endpoint draws an exponentially distributed time whose rate is its weight. The earliest wins.
+        let weight = |at: usize| f64::from(self.weights.get(at).copied().unwrap_or(1));
+        let times = (0..self.endpoints.len()).map(|at| (-draw().ln() / weight(at), at));
+        let mut times: Vec<_> = times.collect();
+        times.sort_by(|one, other| one.0.total_cmp(&other.0));
+        times.into_iter().map(|(_, at)| at).collect()
     }
 }
 
@@ -72,6 +95,7 @@ impl EgressRoutes {
         let mut routes_for_client = Self {
             client: client.clone(),
             policies,
+            registry_only: RegistryOnlyPolicy::compile(&objects, client),
             entries: ServiceEntries::compile(view, &objects, client),
             ..Self::default()
         };
@@ -85,9 +109,13 @@ impl EgressRoutes {
             routes_for_client.add_rule(view, parsed);
         }
         let mut virtual_services = std::mem::take(&mut routes_for_client.virtual_services);
+        let has_wildcard_policy =
+            (virtual_services.iter()).any(|(host, parsed)| host.starts_with('*') && has_request_policy(parsed));
         virtual_services.retain(|host, parsed| {
             let rule = routes_for_client.destination_rule(host);
-            has_timeout(parsed)
+            has_request_policy(parsed)
+                // It hides the VirtualService of a wider host.
+                || has_wildcard_policy
                 || rule
                     .and_then(|parsed| parsed.rule.destination_rule())
                     .is_some_and(has_tls)
@@ -100,6 +128,7 @@ impl EgressRoutes {
 
     /// Indexes a DestinationRule or VirtualService by host, unless the host has one of the same or higher precedence.
     fn add_rule(&mut self, view: &View, parsed: &Arc<ParsedObject>) {
+        let parsed = &inline_delegates(view, parsed);
         let client = &self.client;
         let is_callers = NamespacePrecedence::for_object(parsed, client, None) == NamespacePrecedence::Caller;
         let (index, hosts): (_, Vec<&RuleHost>) = match &parsed.rule {
@@ -110,7 +139,14 @@ impl EgressRoutes {
                 (&mut self.destination_rules, vec![&rule.host])
             }
             Spec::Routes(routes) if client.is_in_namespaces(routes.clients.as_ref()) => {
+                let id = &parsed.object.id;
+                if is_only_delegate(view, id, routes) {
+                    return;
+                }
+                // Another namespace has to name each host.
+                let may_use_wildcards = is_callers || is_root_namespace(id.namespace());
                 let hosts = routes.parents.iter().map(|parent| &parent.host);
+                let hosts = hosts.filter(|host| may_use_wildcards || !matches!(host, RuleHost::Wildcard(_)));
                 (&mut self.virtual_services, hosts.collect())
             }
             _ => return,
@@ -136,7 +172,7 @@ impl EgressRoutes {
     /// allowed because of it goes to what that name resolves to, never to the dialed address.
     ///
     /// # Errors
-    /// Returns the EgressPolicy that denies the traffic.
+    /// Returns the EgressPolicy or Sidecar that denies the traffic.
     pub fn route(
         &self,
         dialed: &str,
@@ -157,14 +193,21 @@ impl EgressRoutes {
         let fallback = if may_keep_dialed { &dialed } else { host };
         let (tls_port, tls) = self.tls_origination(host, port).unzip();
         let upstream_port = tls_port.unwrap_or(port);
-        let virtual_service = self.virtual_services.get(host).filter(|parsed| has_timeout(parsed));
-        let endpoints = match self.entries.find(host, upstream_port) {
+        let virtual_service = find_by_host(&self.virtual_services, host).filter(|parsed| has_request_policy(parsed));
+        let entry = self.entries.find(host, upstream_port);
+        let weights = entry
+            .iter()
+            .flat_map(|entry| &entry.endpoints)
+            .map(|it| it.weight)
+            .collect();
+        let endpoints = match entry {
             Some(entry) if entry.is_passthrough => entry.upstream_addresses(fallback, upstream_port),
             Some(entry) => entry.upstream_addresses(host, upstream_port),
             None => vec![(fallback.clone(), upstream_port)],
         };
         Ok(ExternalRoute {
             endpoints,
+            weights,
             tls: tls.map(|tls| ClientTlsSettings {
                 server_name: tls.server_name.or_else(|| Some(host.as_str().into())),
                 ..tls
@@ -174,11 +217,8 @@ impl EgressRoutes {
         })
     }
 
-    /// The DestinationRule for the host, or else for its longest wildcard.
     fn destination_rule(&self, host: &str) -> Option<&Arc<ParsedObject>> {
-        let mut wildcards = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
-        let by_wildcard = || wildcards.find_map(|wildcard| self.destination_rules.get(&wildcard));
-        self.destination_rules.get(host).or_else(by_wildcard)
+        find_by_host(&self.destination_rules, host)
     }
 
     /// The TLS that the proxy originates for a port, and the port that it connects to.
@@ -186,7 +226,7 @@ impl EgressRoutes {
     /// A route to a port or subset with TLS applies to the whole port, whatever else it matches: encrypting too much is the safe error.
     fn tls_origination(&self, host: &str, port: u16) -> Option<(u16, ClientTlsSettings)> {
         let rule = self.destination_rule(host)?;
-        let routes = self.virtual_services.get(host).and_then(|parsed| parsed.rule.routes());
+        let routes = find_by_host(&self.virtual_services, host).and_then(|parsed| parsed.rule.routes());
         let is_for_port = |route: &&Arc<RouteRule>| {
             let mut matches = route.matches.iter();
             route.traffic == TrafficKind::Http
@@ -196,7 +236,7 @@ impl EgressRoutes {
         let backends = routes.flat_map(|route| route.action.backends());
         let destinations = backends
             .map(|backend| &backend.to)
-            .filter(|to| to.host.to_string() == host);
+            .filter(|to| matches!(to.host, RuleHost::Wildcard(_)) || to.host.to_string() == host);
         let destinations = destinations.map(|to| (to.port.unwrap_or(port), to.subset.as_deref()));
         let mut candidates = destinations.chain([(port, None)]);
         candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)))
@@ -205,7 +245,7 @@ impl EgressRoutes {
     fn has_rules(&self, host: &str, port: u16) -> bool {
         self.entries.find(host, port).is_some()
             || self.destination_rule(host).is_some()
-            || self.virtual_services.contains_key(host)
+            || find_by_host(&self.virtual_services, host).is_some()
     }
 
     /// Whether an SNI or Host header can change the route of a connection to this port of an allowed address.
@@ -235,8 +275,14 @@ impl EgressRoutes {
         self.entries.host_at(address)
     }
 
-    /// Checks whether egress to a host is allowed. The error is the EgressPolicy that denies it.
+    /// Checks whether egress to a host is allowed. The error is the Sidecar or EgressPolicy that denies it.
     pub fn check_allowed(&self, host: &str, port: u16, now: Timestamp) -> Result<(), &ObjectId> {
+        if let Some(policy) = &self.registry_only
+            && !self.has_service_entry(host, port)
+            && !policy.allows_address(host, port)
+        {
+            return Err(&policy.sidecar);
+        }
         let policies = || {
             self.policies.iter().filter_map(|parsed| match &parsed.rule {
                 Spec::Egress(egress) => Some((&parsed.object.id, egress)),
@@ -254,9 +300,13 @@ impl EgressRoutes {
         if is_allowed { Ok(()) } else { Err(denier) }
     }
 
-    /// The response timeout that the route's VirtualService sets for a request.
+    /// The rule of the route's VirtualService that matches a request. Its timeout and retries apply.
     #[must_use]
-    pub fn timeout(&self, route: &ExternalRoute, request: &RequestAttributes<'_>) -> Option<Duration> {
+    pub fn match_rule<'a>(
+        &self,
+        route: &'a ExternalRoute,
+        request: &RequestAttributes<'_>,
+    ) -> Option<&'a Arc<RouteRule>> {
         let routes = route.virtual_service.as_ref()?.rule.routes()?;
         let path = NormalizedPath::new(request.path);
         let request = RequestAttributes {
@@ -267,8 +317,19 @@ impl EgressRoutes {
         let applies = |rule: &&Arc<RouteRule>| {
             rule.traffic == TrafficKind::Http && (rule.matches.is_empty() || rule.matches.iter().any(matches))
         };
-        routes.rules.iter().find(applies)?.timeout
+        routes.rules.iter().find(applies)
     }
+}
+
+/// The object for a host, or else for its longest wildcard.
+fn find_by_host<'a>(index: &'a HashMap<String, Arc<ParsedObject>>, host: &str) -> Option<&'a Arc<ParsedObject>> {
+    if index.is_empty() {
+        return None;
+    }
+    let mut wildcards = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
+    index
+        .get(host)
+        .or_else(|| wildcards.find_map(|wildcard| index.get(&wildcard)))
 }
 
 fn find_tls_settings(destination_rule: &ParsedObject, port: u16, subset: Option<&str>) -> Option<ClientTlsSettings> {
@@ -290,9 +351,14 @@ fn has_tls(rule: &DestinationRuleSpec) -> bool {
         .any(|policy| policy.tls.is_some())
 }
 
-fn has_timeout(virtual_service: &ParsedObject) -> bool {
+fn has_request_policy(virtual_service: &ParsedObject) -> bool {
     let routes = virtual_service.rule.routes();
-    routes.is_some_and(|routes| routes.rules.iter().any(|rule| rule.timeout.is_some()))
+    routes.is_some_and(|routes| {
+        routes
+            .rules
+            .iter()
+            .any(|rule| rule.timeout.is_some() || rule.retry.is_some())
+    })
 }
 
 /// Normalizes a host to lower case, without a trailing dot or IPv6 brackets.

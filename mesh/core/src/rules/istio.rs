@@ -2,5 +2,6 @@
 
 pub(super) mod destination_rule;
 pub(super) mod service_entry;
+pub(super) mod sidecar;
 pub mod telemetry;
 pub(super) mod virtual_service;

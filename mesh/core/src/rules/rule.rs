@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     DestinationRuleSpec, EgressPolicySpec, FailoverPolicySpec, RecordSpec, RolloutSpec, RouteSet, RuleHost,
-    ServiceEntrySpec, ServiceSelectorSpec, SloSpec,
+    ServiceEntrySpec, ServiceSelectorSpec, SidecarSpec, SloSpec,
     access::{
         AuthorizationPolicySpec, ExtAuthzProvider, PeerAuthenticationSpec, RateLimitDomain, RateLimitFilter,
         RequestAuthenticationSpec, RequestLimitSpec, RequestPrioritySpec, SameMeshSpec,
@@ -62,6 +62,7 @@ pub enum Spec {
     Outside(ServiceEntrySpec),
     /// An EgressPolicy.
     Egress(EgressPolicySpec),
+    Sidecar(SidecarSpec),
     /// A FailoverPolicy.
     Failover(Arc<FailoverPolicySpec>),
     /// An ObjectExpiry.
@@ -164,6 +165,7 @@ impl Spec {
             | Self::Elsewhere
             | Self::Outside(_)
             | Self::Egress(_)
+            | Self::Sidecar(_)
             | Self::Failover(_)
             | Self::Expiry(_)
             | Self::Nothing => return None,

@@ -186,6 +186,7 @@ fn build_fail_closed_form(
         "ExternalAuthorization" => ("isthmus.dev", kind, forms::rewrite_external_authorization),
         "RequestLimit" => ("isthmus.dev", kind, forms::rewrite_request_limit),
         "EgressPolicy" => ("isthmus.dev", kind, forms::rewrite_egress_policy),
+        "Sidecar" => ("networking.istio.io", kind, forms::rewrite_sidecar),
         "FailoverPolicy" => ("isthmus.dev", kind, failover::rewrite_failover_policy),
         "EnvoyFilter" => ("networking.istio.io", kind, forms::rewrite_envoy_filter),
         "DestinationRule" => ("networking.istio.io", kind, forms::rewrite_destination_rule),

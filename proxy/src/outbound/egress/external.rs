@@ -27,8 +27,8 @@ const SERVER_FIRST_DELAY: Duration = Duration::from_millis(100);
 /// The name or address that the application dialed, and the port.
 pub(crate) type DialedHost<'a> = (&'a str, u16);
 
-/// Routes traffic to an external host by applying EgressPolicies, ServiceEntries and DestinationRules. `claimed` is the
-/// SNI or Host header. Also returns the `host:port` to show in errors.
+/// Routes traffic to an external host by applying Sidecars, EgressPolicies, ServiceEntries and DestinationRules.
+/// `claimed` is the SNI or Host header. Also returns the `host:port` to show in errors.
 pub(crate) fn route_external_host(
     egress: &EgressState,
     (host, port): DialedHost<'_>,
@@ -58,9 +58,8 @@ pub(crate) fn route_external_request(
     let route = route?;
     let rules = egress.rules(&egress.shared.views.load());
     let attributes = request_target::request_attributes(&call.head, authority.host());
-    let timeout = rules.timeout(&route, &attributes);
     Ok(PassthroughPeer::External {
-        timeout: timeout.unwrap_or(egress.shared.settings.load().request_timeout),
+        rule: rules.match_rule(&route, &attributes).cloned(),
         target,
         route,
     })

@@ -53,8 +53,37 @@ impl RetryDecision {
     }
 }
 
-/// The attempts made so far for one request.
-pub(crate) struct RetryState<'a> {
+/// The response to one attempt, as far as retries depend on it.
+pub(crate) trait AttemptResponse {
+    fn head(&self) -> &response::Parts;
+
+    /// Stops reading the request body, so that the next attempt can use it.
+    fn release_request_body(self) -> Self;
+}
+
+impl AttemptResponse for UpstreamResponse {
+    fn head(&self) -> &response::Parts {
+        &self.head
+    }
+
+    fn release_request_body(self) -> Self {
+        self.without_upload()
+    }
+}
+
+impl AttemptResponse for response::Parts {
+    fn head(&self) -> &response::Parts {
+        self
+    }
+
+    fn release_request_body(self) -> Self {
+        self
+    }
+}
+
+/// The attempts made so far for one request. `E` identifies an endpoint and `R` is a response: by default, those of a
+/// mesh service.
+pub(crate) struct RetryState<'a, E = Arc<RouteEndpoint>, R = UpstreamResponse> {
     max: usize,
     /// The route's retry policy. If `None`, only transient failures are retried.
     retry: Option<&'a RouteRetryPolicy>,
@@ -62,7 +91,7 @@ pub(crate) struct RetryState<'a> {
     is_repeatable: bool,
     /// The consistent hashing key, if any.
     pub(crate) key: Option<u64>,
-    pub(crate) tried: &'a mut Vec<Arc<RouteEndpoint>>,
+    pub(crate) tried: &'a mut Vec<E>,
     avoid: RetryEndpointExclusion,
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
     stays_in_region: Option<bool>,
@@ -70,7 +99,7 @@ pub(crate) struct RetryState<'a> {
     shed: usize,
     was_shed: bool,
     /// The first endpoint that shed the request. The request waits there if no other endpoint takes it.
-    last_resort: Option<Arc<RouteEndpoint>>,
+    last_resort: Option<E>,
     /// Whether the current attempt lets the server's proxy shed the request.
     offers_spillover: bool,
     /// An endpoint may have processed the request.
@@ -83,16 +112,16 @@ pub(crate) struct RetryState<'a> {
     injected: Option<Box<OutboundError>>,
     is_grpc: bool,
     /// The latest response, returned if no retry produces another.
-    pub(crate) last_response: Option<UpstreamResponse>,
+    pub(crate) last_response: Option<R>,
 }
 
-impl<'a> RetryState<'a> {
+impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
     pub(crate) fn new(
         call: &ProxyRequest,
         max: usize,
         retry: Option<&'a RouteRetryPolicy>,
         key: Option<u64>,
-        (tried, reason): (&'a mut Vec<Arc<RouteEndpoint>>, &'a mut Option<String>),
+        (tried, reason): (&'a mut Vec<E>, &'a mut Option<String>),
     ) -> Self {
         let is_repeatable = retry.map_or(call.head.method.is_idempotent(), route_policy::should_retry_reset);
         Self {
@@ -116,6 +145,120 @@ impl<'a> RetryState<'a> {
         }
     }
 
+    fn attempts_left(&self) -> usize {
+        (self.max + self.shed).saturating_sub(self.tried.len())
+    }
+
+    /// Waits for the retry backoff. Ends early if the deadline passes or the client disconnects.
+    pub(crate) async fn wait_backoff(
+        &self,
+        retry: &RouteRetryPolicy,
+        target: &str,
+        deadline: &mut RequestDeadline,
+        is_uploaded: bool,
+        respond: &mut impl ResponseWriter,
+    ) -> Result<(), OutboundRequestError> {
+        let number = u32::try_from(self.tried.len()).unwrap_or(u32::MAX).saturating_sub(1);
+        let pause = route_policy::backoff_delay(retry, number, fastrand::f64());
+        tokio::select! {
+            () = tokio::time::sleep(pause) => Ok(()),
+            limit = poll_fn(|cx| deadline.poll(cx, is_uploaded)) => Err(OutboundError::timed_out(target, limit).into()),
+            () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(OutboundRequestError::ClientDisconnected),
+        }
+    }
+
+    pub(crate) fn evaluate_attempt(
+        &mut self,
+        tried: Result<R, AttemptError>,
+        target: &str,
+        began: MonotonicTime,
+        can_replay: bool,
+    ) -> Result<RetryDecision, OutboundRequestError> {
+        let is_returned = |head: &response::Parts| outcome::is_shed(head) && head.headers.contains_key(SPILLOVER);
+        self.was_shed = self.offers_spillover && tried.as_ref().is_ok_and(|response| is_returned(response.head()));
+        self.shed += usize::from(self.was_shed);
+        if self.was_shed && self.last_resort.is_none() {
+            self.last_resort = self.tried.last().cloned();
+        }
+        let can_retry = can_replay && (self.attempts_left() > 0 || self.last_resort.is_some());
+        (self.expired_per_try, self.injected) = (None, None);
+        let next = match tried {
+            Ok(response) => {
+                let unprocessed = outcome::is_unprocessed(response.head());
+                self.maybe_processed |= !unprocessed;
+                if !can_retry || !self.is_retriable_response(response.head(), unprocessed) {
+                    self.last_response = Some(response);
+                    return Ok(RetryDecision::Stop);
+                }
+                // Keep the response as a fallback but stop its upload, because the next attempt needs the rest of the
+                // request body.
+                self.last_response = Some(response.release_request_body());
+                if unprocessed {
+                    RetryDecision::Free
+                } else {
+                    RetryDecision::Charged
+                }
+            }
+            Err(AttemptError::Injected(refusal)) => {
+                let is_retriable = self.is_retriable_response(&refusal.response_head(self.is_grpc, ""), false);
+                (*self.reason, self.maybe_processed) = (Some("fault injected".to_owned()), true);
+                self.injected = Some(refusal);
+                if is_retriable {
+                    RetryDecision::Charged
+                } else {
+                    RetryDecision::Stop
+                }
+            }
+            Err(AttemptError::ClientDisconnected) => return Err(OutboundRequestError::ClientDisconnected),
+            Err(AttemptError::Malformed(fault)) => return Err(OutboundError::BadRequest(fault.to_string()).into()),
+            Err(AttemptError::HeadersTooLarge) => return Err(OutboundError::HeadersTooLarge(target.to_owned()).into()),
+            Err(AttemptError::BadResponse(reason)) => {
+                let target = target.to_owned();
+                return Err(OutboundError::BadResponse { target, reason }.into());
+            }
+            Err(AttemptError::TimedOut(waited)) => return Err(OutboundError::timed_out(target, waited).into()),
+            Err(AttemptError::Unprocessed(reason)) => {
+                *self.reason = Some(reason);
+                RetryDecision::Free
+            }
+            // Only requests that may safely be processed twice give up on an unresponsive connection, so this retry is
+            // always safe.
+            Err(AttemptError::Unresponsive(reason)) => {
+                self.avoid = RetryEndpointExclusion::UnresponsiveSince(began);
+                (*self.reason, self.maybe_processed) = (Some(reason), true);
+                RetryDecision::Free
+            }
+            Err(AttemptError::ConnectionLost(reason)) => self.record_ambiguous_failure(reason, RetryDecision::Free),
+            Err(AttemptError::Reset(reason)) => self.record_ambiguous_failure(reason, RetryDecision::Charged),
+            Err(AttemptError::PerTryTimeout(limit)) => {
+                self.expired_per_try = Some(limit);
+                let reason = format!("no response within the per-try timeout of {limit:?}");
+                self.record_ambiguous_failure(reason, RetryDecision::Charged)
+            }
+        };
+        Ok(if can_retry { next } else { RetryDecision::Stop })
+    }
+
+    fn is_retriable_response(&self, head: &response::Parts, is_unprocessed: bool) -> bool {
+        match self.retry {
+            // The request has had its effect, and would get the same response again.
+            _ if outcome::is_bad_response(head) => false,
+            Some(retry) => is_unprocessed || route_policy::should_retry_response(retry, head),
+            None => outcome::is_transient_failure(head.status) && (is_unprocessed || self.is_repeatable),
+        }
+    }
+
+    /// Records a failed attempt that the endpoint may have processed. The request is then retried only if it may safely
+    /// be processed twice.
+    fn record_ambiguous_failure(&mut self, reason: String, next: RetryDecision) -> RetryDecision {
+        *self.reason = Some(reason);
+        self.maybe_processed = true;
+        if self.is_repeatable { next } else { RetryDecision::Stop }
+    }
+}
+
+/// Endpoint selection and errors for a mesh service.
+impl RetryState<'_> {
     /// Tells the server's proxy that it may shed the request, if the request can then be sent elsewhere. A sticky
     /// session waits for its endpoint instead.
     pub(crate) fn offer_spillover(&mut self, call: &mut ProxyRequest, is_bodiless: bool) {
@@ -189,110 +332,6 @@ impl<'a> RetryState<'a> {
         };
         let other = balancer.pick(self.key, self.tried, avoid);
         other.or_else(|| may_reuse.then(reuse)?).filter(|_| left > 0).cloned()
-    }
-
-    fn attempts_left(&self) -> usize {
-        (self.max + self.shed).saturating_sub(self.tried.len())
-    }
-
-    /// Waits for the retry backoff. Ends early if the deadline passes or the client disconnects.
-    pub(crate) async fn wait_backoff(
-        &self,
-        retry: &RouteRetryPolicy,
-        target: &str,
-        deadline: &mut RequestDeadline,
-        is_uploaded: bool,
-        respond: &mut impl ResponseWriter,
-    ) -> Result<(), OutboundRequestError> {
-        let number = u32::try_from(self.tried.len()).unwrap_or(u32::MAX).saturating_sub(1);
-        let pause = route_policy::backoff_delay(retry, number, fastrand::f64());
-        tokio::select! {
-            () = tokio::time::sleep(pause) => Ok(()),
-            limit = poll_fn(|cx| deadline.poll(cx, is_uploaded)) => Err(OutboundError::timed_out(target, limit).into()),
-            () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(OutboundRequestError::ClientDisconnected),
-        }
-    }
-
-    pub(crate) fn evaluate_attempt(
-        &mut self,
-        tried: Result<UpstreamResponse, AttemptError>,
-        target: &str,
-        began: MonotonicTime,
-        can_replay: bool,
-    ) -> Result<RetryDecision, OutboundRequestError> {
-        let is_returned = |head: &response::Parts| outcome::is_shed(head) && head.headers.contains_key(SPILLOVER);
-        self.was_shed = self.offers_spillover && tried.as_ref().is_ok_and(|response| is_returned(&response.head));
-        self.shed += usize::from(self.was_shed);
-        if self.was_shed && self.last_resort.is_none() {
-            self.last_resort = self.tried.last().cloned();
-        }
-        let can_retry = can_replay && (self.attempts_left() > 0 || self.last_resort.is_some());
-        (self.expired_per_try, self.injected) = (None, None);
-        let next = match tried {
-            Ok(response) => {
-                let unprocessed = outcome::is_unprocessed(&response.head);
-                self.maybe_processed |= !unprocessed;
-                if !can_retry || !self.is_retriable_response(&response.head, unprocessed) {
-                    self.last_response = Some(response);
-                    return Ok(RetryDecision::Stop);
-                }
-                // Keep the response as a fallback but stop its upload, because the next attempt needs the rest of the
-                // request body.
-                self.last_response = Some(response.without_upload());
-                if unprocessed {
-                    RetryDecision::Free
-                } else {
-                    RetryDecision::Charged
-                }
-            }
-            Err(AttemptError::Injected(refusal)) => {
-                let is_retriable = self.is_retriable_response(&refusal.response_head(self.is_grpc, ""), false);
-                (*self.reason, self.maybe_processed) = (Some("fault injected".to_owned()), true);
-                self.injected = Some(refusal);
-                if is_retriable {
-                    RetryDecision::Charged
-                } else {
-                    RetryDecision::Stop
-                }
-            }
-            Err(AttemptError::ClientDisconnected) => return Err(OutboundRequestError::ClientDisconnected),
-            Err(AttemptError::Malformed(fault)) => return Err(OutboundError::BadRequest(fault.to_string()).into()),
-            Err(AttemptError::TimedOut(waited)) => return Err(OutboundError::timed_out(target, waited).into()),
-            Err(AttemptError::Unprocessed(reason)) => {
-                *self.reason = Some(reason);
-                RetryDecision::Free
-            }
-            // Only requests that may safely be processed twice give up on an unresponsive connection, so this retry is
-            // always safe.
-            Err(AttemptError::Unresponsive(reason)) => {
-                self.avoid = RetryEndpointExclusion::UnresponsiveSince(began);
-                (*self.reason, self.maybe_processed) = (Some(reason), true);
-                RetryDecision::Free
-            }
-            Err(AttemptError::ConnectionLost(reason)) => self.record_ambiguous_failure(reason, RetryDecision::Free),
-            Err(AttemptError::Reset(reason)) => self.record_ambiguous_failure(reason, RetryDecision::Charged),
-            Err(AttemptError::PerTryTimeout(limit)) => {
-                self.expired_per_try = Some(limit);
-                let reason = format!("no response within the per-try timeout of {limit:?}");
-                self.record_ambiguous_failure(reason, RetryDecision::Charged)
-            }
-        };
-        Ok(if can_retry { next } else { RetryDecision::Stop })
-    }
-
-    fn is_retriable_response(&self, head: &response::Parts, is_unprocessed: bool) -> bool {
-        match self.retry {
-            Some(retry) => is_unprocessed || route_policy::should_retry_response(retry, head),
-            None => outcome::is_transient_failure(head.status) && (is_unprocessed || self.is_repeatable),
-        }
-    }
-
-    /// Records a failed attempt that the endpoint may have processed. The request is then retried only if it may safely
-    /// be processed twice.
-    fn record_ambiguous_failure(&mut self, reason: String, next: RetryDecision) -> RetryDecision {
-        *self.reason = Some(reason);
-        self.maybe_processed = true;
-        if self.is_repeatable { next } else { RetryDecision::Stop }
     }
 
     pub(crate) fn final_error(
@@ -379,6 +418,7 @@ impl RetryCounters {
             AttemptError::Unprocessed(_) => unreachable,
             AttemptError::Reset(_) | AttemptError::ConnectionLost(_) => broken_off,
             AttemptError::ClientDisconnected | AttemptError::Malformed(_) => broken_off,
+            AttemptError::HeadersTooLarge | AttemptError::BadResponse(_) => broken_off,
             AttemptError::Unresponsive(_) => silent,
             AttemptError::PerTryTimeout(_) | AttemptError::TimedOut(_) => timed_out,
             AttemptError::Injected(_) => injected,

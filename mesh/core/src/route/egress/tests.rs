@@ -1,3 +1,7 @@
+mod sidecars;
+
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -38,7 +42,7 @@ fn compile_egress(objects: Vec<CatalogResource>) -> EgressRoutes {
     });
     let client = ClientAttributes {
         namespace: Namespace::parse("shop").ok(),
-        labels: Labels::default(),
+        labels: Labels::from_iter([("app", "web")]),
     };
     EgressRoutes::compile(&view, &client)
 }
@@ -165,7 +169,8 @@ fn timeouts_match_the_normalized_path_and_the_port() {
             host,
             headers: &headers,
         };
-        outsides.timeout(&route_egress(&outsides, host, None, port).unwrap(), &asked)
+        let route = route_egress(&outsides, host, None, port).unwrap();
+        outsides.match_rule(&route, &asked).and_then(|rule| rule.timeout)
     };
     let limit = Some(Duration::from_secs(3));
     assert_eq!(timeout("api.example.com", 80, "/x/../%73low"), limit);
@@ -323,5 +328,26 @@ fn tls_is_originated_however_the_rules_select_it() {
             None,
             "{case}"
         );
+    }
+}
+
+#[test]
+fn endpoints_come_first_in_proportion_to_their_weights() {
+    let endpoints =
+        json!([{"address": "192.0.2.1", "weight": 6}, {"address": "192.0.2.2", "weight": 3}, {"address": "192.0.2.3"}]);
+    let spec = json!({"hosts": ["api.example.com"], "resolution": "STATIC", "endpoints": endpoints});
+    let outsides = compile_egress(vec![build_istio_object("ServiceEntry", &spec)]);
+    let route = route_egress(&outsides, "api.example.com", None, 80).unwrap();
+    // An even grid of 20 values for each of the three draws.
+    let mut firsts = [0_u32; 3];
+    for cell in 0..8_000 {
+        let mut draws = [cell % 20, cell / 20 % 20, cell / 400].into_iter();
+        let mut order = route.order_endpoints(|| (f64::from(draws.next().unwrap()) + 0.5) / 20.0);
+        firsts[order[0]] += 1;
+        order.sort_unstable();
+        assert_eq!(order, [0, 1, 2]);
+    }
+    for (first, expected) in firsts.into_iter().zip([4_800, 2_400, 800]) {
+        assert!(first.abs_diff(expected) < 200, "{firsts:?}");
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use crate::{
     model::{Namespace, ServiceName, is_virtual_address},
     names::host::parse_host_name,
-    rules::{ObjectMetadata, SpecField, routing::fields::read_export_to},
+    rules::{IpRange, ObjectMetadata, SpecField, routing::fields::read_export_to},
 };
 
 /// A parsed ServiceEntry.
@@ -17,6 +17,8 @@ pub struct ServiceEntrySpec {
     pub services: Vec<ServiceName>,
     /// Addresses that route to the first of `services`.
     pub addresses: Vec<IpAddr>,
+    /// All of `addresses`, as blocks. A Sidecar with `REGISTRY_ONLY` allows connections to them.
+    pub address_blocks: Vec<IpRange>,
     /// The client namespaces from `exportTo`, or `None` for all.
     pub clients: Option<Vec<Namespace>>,
     /// The declared ports. Empty allows any.
@@ -47,6 +49,8 @@ pub struct ServiceEntryEndpoint {
     pub address: Box<str>,
     /// Port overrides by port name.
     pub ports: BTreeMap<Box<str>, u16>,
+    /// The endpoint's share of connections, relative to the other endpoints. At least 1.
+    pub weight: u32,
 }
 
 impl ServiceEntrySpec {
@@ -127,18 +131,21 @@ pub(in crate::rules) fn read_service_entry(
     if resolution_text == "DNS" && endpoints.is_empty() && hosts.iter().any(|host| host.starts_with('*')) {
         resolution.reject("is DNS, and a wildcard has no address; name the host, or write NONE");
     }
-    let mut addresses = Vec::new();
+    let (mut addresses, mut address_blocks) = (Vec::new(), Vec::new());
     for address in spec.get("addresses").items() {
+        address_blocks.extend(address.text().and_then(|text| text.parse::<IpRange>().ok()));
         if is_dns && address.text().is_some_and(|text| text.contains('/')) {
             address.reject("is a range of addresses, and resolution is DNS; write NONE or STATIC");
         }
         let own = address.text().and_then(|text| text.parse().ok());
         match own.filter(|own| ServiceEntrySpec::is_assignable_address(*own)) {
-            _ if services.is_empty() => {
-                address.warn("is not supported: hosts are matched by name; allow addresses with an EgressPolicy")
-            }
-            Some(own) => addresses.push(own),
-            None => address.warn("has no effect; choose an address in 240.0.0.0/8, but not in 240.240.0.0/16"),
+            Some(own) if !services.is_empty() => addresses.push(own),
+            _ if services.is_empty() => address.warn(
+                "is only allowed under a Sidecar's REGISTRY_ONLY: routes match hosts by name, and an EgressPolicy \
+                 must list the address itself",
+            ),
+            _ => address
+                .warn("does not route to the service; choose an address in 240.0.0.0/8, but not in 240.240.0.0/16"),
         }
     }
     spec.get("subjectAltNames")
@@ -148,6 +155,7 @@ pub(in crate::rules) fn read_service_entry(
         hosts,
         services,
         addresses,
+        address_blocks,
         ports,
         endpoints,
         is_passthrough: resolution_text == "NONE",
@@ -228,9 +236,9 @@ fn read_endpoints(field: &SpecField<'_>, ports: &[ServiceEntryPort], resolution:
         } else if resolution == "STATIC" && text.parse::<IpAddr>().is_err() {
             address.reject("is a name, and resolution is STATIC; write DNS");
         }
-        for unsupported in ["labels", "locality", "network", "weight", "serviceAccount"] {
+        for unsupported in ["labels", "locality", "network", "serviceAccount"] {
             item.get(unsupported)
-                .warn_if_present("is not supported: requests go to any of the endpoints");
+                .warn_if_present("is not supported: endpoints are chosen by weight");
         }
         let mut own = BTreeMap::new();
         for (name, number) in item.get("ports").entries() {
@@ -242,9 +250,19 @@ fn read_endpoints(field: &SpecField<'_>, ports: &[ServiceEntryPort], resolution:
         ServiceEntryEndpoint {
             address: text.into(),
             ports: own,
+            weight: read_weight(&item.get("weight")),
         }
     };
     items.iter().map(read).collect()
+}
+
+/// As in Istio, a missing weight or 0 counts as 1. A malformed one only warns, because earlier releases stored it.
+fn read_weight(field: &SpecField<'_>) -> u32 {
+    let weight = field.peek().and_then(|value| u32::try_from(value.as_u64()?).ok());
+    if weight.is_none() {
+        field.warn_if_present("is not a whole number from 0 to 4294967295, and counts as 1");
+    }
+    weight.unwrap_or(1).max(1)
 }
 
 #[cfg(test)]

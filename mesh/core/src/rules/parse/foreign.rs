@@ -32,11 +32,6 @@ pub(super) fn read_gateway(spec: &SpecField<'_>) -> Spec {
     Spec::Nothing
 }
 
-pub(super) fn read_sidecar(spec: &SpecField<'_>) -> Spec {
-    spec.warn("has no effect: proxies discover the services that their applications call automatically");
-    Spec::Nothing
-}
-
 pub(super) fn read_config_map(object: &SpecField<'_>) -> Option<Spec> {
     // Only ConfigMaps for Envoy's rate limit service are relevant.
     let domains = envoy::parse_domains(&object.get("data"))?;
@@ -54,7 +49,7 @@ pub(super) fn warn_istio_operator_ignored(spec: &SpecField<'_>) {
     ));
     for (key, field) in spec.get("meshConfig").entries() {
         field.warn(match key {
-            "outboundTrafficPolicy" => "has no effect; write an EgressPolicy",
+            "outboundTrafficPolicy" => "has no effect; write a Sidecar or an EgressPolicy in isthmus-system",
             "accessLogFile" | "enableTracing" => "has no effect; write a Telemetry",
             "trustDomain" => "has no effect: each region has its own trust domain",
             _ => "has no effect",

@@ -7,7 +7,7 @@ use crate::rules::{
     access::{limit, peer, policy, priority, provider, same_mesh, token},
     gateway_api::{GROUP as GATEWAY_API, connection_route, grpc_route, http_route},
     isthmus::{drill, drill_effect, egress, failover, objective, open_slo, records, rollout, selector},
-    istio::{destination_rule, service_entry, telemetry, virtual_service},
+    istio::{destination_rule, service_entry, sidecar, telemetry, virtual_service},
 };
 
 /// A kind of configuration object.
@@ -104,8 +104,8 @@ const DEFINITIONS: &[KindDefinition] = &[
         |_, spec, _| Some(foreign::read_envoy_filter(spec))),
     define_kind("Gateway", "gw", &[ISTIO_NETWORKING, GATEWAY_API], PLAIN,
         |_, spec, _| Some(foreign::read_gateway(spec))),
-    define_kind("Sidecar", "sidecar", &[ISTIO_NETWORKING], PLAIN,
-        |_, spec, _| Some(foreign::read_sidecar(spec))),
+    define_kind("Sidecar", "sidecar", &[ISTIO_NETWORKING], WATCHED | PROTECTS,
+        |_, spec, meta| Some(Spec::Sidecar(sidecar::read_sidecar(spec, meta)))),
     define_kind("ConfigMap", "cm", &[""], PLAIN,
         |object, _, _| foreign::read_config_map(object)),
     define_kind("Rollout", "ro", &[ISTHMUS], WATCHED,

@@ -32,7 +32,11 @@ const RESTRICTING_FIELDS: [&str; 11] = [
 const OPTIONAL_IN_ITEMS: [&str; 2] = ["ignoreUriCase", "method"];
 
 /// Kinds that are not checked for null values, because their `spec` has no effect or is written by a program.
-const UNCHECKED_KINDS: [&str; 5] = ["ClusterExport", "Gateway", "IstioOperator", "RolloutState", "Sidecar"];
+const UNCHECKED_KINDS: [&str; 4] = ["ClusterExport", "Gateway", "IstioOperator", "RolloutState"];
+
+/// Fields directly below `spec` that are not checked: Envoy's configuration, which uses the same field names with other
+/// meanings, and the fields of a Sidecar that have no effect.
+const UNCHECKED_FIELDS: [&str; 4] = ["configPatches", "egress", "inboundConnectionPool", "ingress"];
 
 /// Maximum errors reported per object.
 const FINDINGS_MAX: usize = 20;
@@ -49,8 +53,7 @@ pub(super) fn find_lost_values(kind: &str, spec: &Value) -> Vec<FieldFinding> {
     let fields = spec.as_object().filter(|_| !UNCHECKED_KINDS.contains(&kind));
     for (key, value) in fields.into_iter().flatten() {
         let is_safe = value.is_null() && SAFE_WHEN_ABSENT.contains(&key.as_str());
-        // Skip `configPatches`: Envoy's configuration uses the same field names with other meanings.
-        if !is_safe && key != "configPatches" {
+        if !is_safe && !UNCHECKED_FIELDS.contains(&key.as_str()) {
             let restricts = is_protecting || RESTRICTING_FIELDS.contains(&key.as_str());
             collect_lost_values(value, &mut join_field_path("spec", key), restricts, &mut findings);
         }

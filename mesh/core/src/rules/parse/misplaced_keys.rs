@@ -39,7 +39,7 @@ const FREE_MAPS_OF_KINDS: [(&str, &str); 2] = [("ServiceSelector", "spec.selecto
 const WARNED_MAPS: [(&str, &str); 6] = [
     ("EnvoyFilter", "spec.configPatches[].patch.value"),
     ("Gateway", "spec"),
-    ("Sidecar", "spec"),
+    ("Sidecar", "spec.egress"),
     ("ConfigMap", "data"),
     ("Telemetry", "spec.metrics[].overrides[].tagOverrides"),
     ("ServiceEntry", "spec.endpoints[].ports"),

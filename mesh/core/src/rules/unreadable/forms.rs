@@ -178,6 +178,26 @@ pub(super) fn rewrite_egress_policy(root: &FieldWithErrors<'_>) -> Option<(Value
     Some((form.into(), UnreadableFallback::Partial))
 }
 
+/// Fail-closed Sidecar: `REGISTRY_ONLY`, for every workload that the readable labels select.
+pub(super) fn rewrite_sidecar(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
+    let spec = root.get("spec");
+    let selector = spec.get("workloadSelector");
+    let labels = collect_readable_labels(&selector.get("labels"));
+    let is_widened = !selector.is_readable() && !selector.is_blank();
+    // In a root namespace, a selector limits the object to that namespace. Dropping it must not block the whole region.
+    let namespace = &root.value["metadata"]["namespace"];
+    if is_widened && labels.is_empty() && ROOT_NAMESPACES.iter().any(|name| namespace == name) {
+        return None;
+    }
+    // Any other unreadable field may be a misplaced selector.
+    let known = ["workloadSelector", "outboundTrafficPolicy"];
+    let has_extras = !spec.unreadable_fields_except(&known).is_empty()
+        || !root.unreadable_fields_except(&["metadata", "spec"]).is_empty();
+    let is_closed = is_widened || has_extras || root.has_error() || spec.has_error();
+    let form = json!({"workloadSelector": {"labels": labels}, "outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}});
+    Some((form, UnreadableFallback::closed_or_partial(is_closed)))
+}
+
 /// Fail-closed DestinationRule: unreadable TLS settings trust no server, so traffic never falls back to plaintext.
 /// Rules without TLS have no fail-closed form.
 pub(super) fn rewrite_destination_rule(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {

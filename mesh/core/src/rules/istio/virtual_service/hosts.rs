@@ -2,10 +2,11 @@
 
 use crate::{
     model::Namespace,
-    rules::{RuleHost, SpecField, read_host},
+    names::host::strip_service_suffix,
+    rules::{RouteParent, RuleHost, SpecField, access::is_root_namespace, read_host},
 };
 
-/// Returns the hosts that proxies apply the rules to. Wildcards only apply to ingress gateways and are dropped.
+/// Returns the hosts that proxies apply the rules to.
 pub(super) fn read_hosts(hosts: &SpecField<'_>, own: &Namespace, is_for_mesh: bool) -> Vec<RuleHost> {
     let mut read: Vec<RuleHost> = Vec::new();
     for field in hosts.items() {
@@ -14,24 +15,40 @@ pub(super) fn read_hosts(hosts: &SpecField<'_>, own: &Namespace, is_for_mesh: bo
         if let Some(other) = read.iter().find(overlaps) {
             field.reject(format!("is listed twice: {host} and {other} are for the same calls"));
         }
-        if let RuleHost::Wildcard(name) = &host
-            && is_for_mesh
-        {
-            match &**name {
-                "*" => field.reject("means every host; list each service that the rules apply to"),
-                _ => field
-                    .warn("is not supported: rules apply to named hosts; write each service that they should apply to"),
-            }
-        }
-        if matches!(host, RuleHost::Outside(_)) && is_for_mesh {
+        let is_wildcard = matches!(host, RuleHost::Wildcard(_));
+        if matches!(&host, RuleHost::Wildcard(name) if &**name == "*") && is_for_mesh {
+            field.reject("means every host; list each service that the rules apply to, or write *.svc.cluster.local");
+        } else if (matches!(host, RuleHost::Outside(_)) || is_wildcard && !host.is_mesh_wildcard()) && is_for_mesh {
             field.warn_keep_checking(
-                "is a host outside the mesh: only timeouts, and destinations that select TLS, apply to it",
+                "is a host outside the mesh: only timeouts, retries and destinations that select TLS apply to it",
             );
         }
         read.push(host);
     }
-    read.retain(|host| !matches!(host, RuleHost::Wildcard(_)));
     read
+}
+
+/// Warns about the first host whose rules apply only to the clients in the object's namespace.
+pub(super) fn warn_other_namespaces(hosts: &SpecField<'_>, parents: &[RouteParent], own: &Namespace) {
+    let is_for_all_clients = |host: &RuleHost, name: &str| match host.is_mesh_wildcard() {
+        true => strip_service_suffix(name) == format!("*.{own}"),
+        false => is_root_namespace(own),
+    };
+    let warning = parents.iter().find_map(|parent| match &parent.host {
+        RuleHost::Service(service) if service.namespace() != own => Some(format!(
+            "names {service}, in another namespace: only clients in {own} use these rules; to apply them to all \
+             clients, move them to {}",
+            service.namespace()
+        )),
+        host @ RuleHost::Wildcard(name) if !is_for_all_clients(host, name) => Some(format!(
+            "has {name}: for hosts outside {own}, only clients in {own} use these rules; write exportTo: [\".\"] if \
+             that is intended"
+        )),
+        _ => None,
+    });
+    if let Some(text) = warning {
+        hosts.warn_keep_checking(text);
+    }
 }
 
 fn host_covers(one: &RuleHost, other: &RuleHost) -> bool {

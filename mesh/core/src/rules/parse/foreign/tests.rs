@@ -24,18 +24,12 @@ fn unsupported_envoy_filter_suggests_alternative() {
 }
 
 #[test]
-fn gateways_and_sidecars_are_kept_without_effect() {
+fn gateways_are_kept_without_effect() {
     assert_finding(
         &build_test_object(ISTIO, "Gateway", &json!({"servers": []})),
         "warned",
         "spec",
         "keep your ingress",
-    );
-    assert_finding(
-        &build_test_object(ISTIO, "Sidecar", &json!({"egress": []})),
-        "warned",
-        "spec",
-        "has no effect",
     );
 }
 

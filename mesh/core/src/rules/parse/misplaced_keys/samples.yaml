@@ -7,6 +7,7 @@ spec:
   gateways: [mesh]
   exportTo: ["."]
   http:
+  - delegate: {name: api, namespace: shop}
   - name: first
     match:
     - name: testers
@@ -150,7 +151,7 @@ spec:
   location: MESH_EXTERNAL
   resolution: STATIC
   ports: [{number: 80, name: http, protocol: HTTP, targetPort: 443}]
-  endpoints: [{address: 192.0.2.1, ports: {http: 8080}}]
+  endpoints: [{address: 192.0.2.1, weight: 2, ports: {http: 8080}}]
 ---
 apiVersion: isthmus.dev/v1
 kind: FailoverPolicy
@@ -302,7 +303,10 @@ spec: {selector: {istio: ingressgateway}, servers: [{hosts: ["*"]}]}
 apiVersion: networking.istio.io/v1
 kind: Sidecar
 metadata: {name: pay, namespace: shop}
-spec: {egress: [{hosts: ["./*"]}]}
+spec:
+  workloadSelector: {labels: {app: pay}}
+  outboundTrafficPolicy: {mode: REGISTRY_ONLY}
+  egress: [{hosts: ["./*"]}]
 ---
 apiVersion: v1
 kind: ConfigMap
