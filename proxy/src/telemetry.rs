@@ -20,6 +20,7 @@ mod taps;
 mod trace;
 mod usual;
 mod waiting;
+mod zipkin;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -89,6 +90,7 @@ impl ProxyTelemetry {
         let edges = Arc::new(TrafficMetricsTable::new(metrics));
         let plan = Arc::new(ArcSwap::from_pointee(TelemetryPolicy {
             traces: settings.traces.clone(),
+            is_zipkin: settings.is_zipkin,
             sampling: settings.sampling.unwrap_or(1.0),
             is_untraced: settings.is_untraced,
             logged: settings.access_log,
@@ -358,6 +360,15 @@ impl RequestArrival {
             at: clock::now(),
             version: head.version,
         }
+    }
+
+    pub(crate) fn version(self) -> Version {
+        self.version
+    }
+
+    /// The time of day of the arrival. Reads the clock.
+    pub(crate) fn wall_time(self) -> mesh::model::Timestamp {
+        clock::wall().minus(clock::now().duration_since(self.at))
     }
 }
 

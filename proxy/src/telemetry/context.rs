@@ -104,6 +104,18 @@ impl TraceContext {
         text(B3).or(text(B3_SAMPLED)).and_then(parse_sampling_state)
     }
 
+    /// Starts propagation for a Zipkin collector in a request without a context. Applications that report to Zipkin
+    /// usually forward only B3 headers, so `traceparent` alone would break the trace.
+    pub(super) fn inject_b3_if_absent(self, headers: &mut HeaderMap) {
+        if [TRACEPARENT, B3, B3_TRACE]
+            .iter()
+            .all(|name| !headers.contains_key(name))
+        {
+            self.inject(headers);
+            set_header(headers, B3_TRACE, format!("{:032x}", self.trace));
+        }
+    }
+
     /// Writes this context to the headers, in every format already present, or as `traceparent` if there is none.
     pub(super) fn inject(self, headers: &mut HeaderMap) {
         let Self { trace, span, .. } = self;
@@ -180,6 +192,25 @@ mod tests {
         }
         .inject(&mut none);
         assert_eq!(none["traceparent"], format!("00-{:032x}-{:016x}-01", 1, 2));
+    }
+
+    #[test]
+    fn b3_headers_are_added_only_to_a_request_without_a_context() {
+        let context = TraceContext {
+            trace: 1,
+            span: 2,
+            is_sampled: Some(true),
+        };
+        let w3c = format!("00-{TRACE}-00f067aa0ba902b7-01");
+        for (mut headers, has_b3) in [
+            (HeaderMap::new(), true),
+            (build_header_map(&[("traceparent", &w3c)]), false),
+        ] {
+            context.inject_b3_if_absent(&mut headers);
+            context.inject(&mut headers);
+            assert!(headers.remove(TRACEPARENT).is_some());
+            assert_eq!(TraceContext::extract(&headers), has_b3.then_some(context));
+        }
     }
 
     #[test]

@@ -1,30 +1,40 @@
-//! Exports spans to an OTLP collector in batches: over gRPC, or over HTTP if the URL has a path.
+//! Exports spans in batches: to an OTLP collector over gRPC or HTTP, or to Zipkin.
+
+mod retry;
+#[cfg(test)]
+mod tests;
 
 use std::{io, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, StatusCode, Uri, header, request};
-use http_body_util::Full;
+use http::{HeaderMap, Request, StatusCode, Uri, header, request, response};
+use http_body_util::{Collected, Full};
 use mesh::{
-    net::dial::{DialError, dial_tcp},
+    net::dial::dial_tcp,
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, HyperExecutor, TaskSupervisor},
+    runtime::{ExitPolicy, HyperExecutor, TaskSupervisor, clock},
+    traffic::sight::sanitize_text,
 };
 use rustls_pki_types::ServerName;
-use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 use tracing::{info, warn};
 
+use self::retry::SpanExportError;
 use super::{
     TelemetryConfig,
-    otlp::{self, OtlpAttributes},
-    plan::TelemetryPolicy,
+    otlp::{self, OtlpAttributes, PartialSuccess},
+    plan::{CollectorProtocol, TelemetryPolicy},
     spool::{TelemetryBatch, TelemetryBuffer},
+    zipkin,
 };
-use crate::{client, http::grpc, roots};
+use crate::{
+    client,
+    http::{grpc, headers::get_header_str},
+    roots,
+};
 
 /// Maximum delay before a partial batch is sent.
 const BATCH_DELAY: Duration = Duration::from_secs(5);
@@ -32,32 +42,13 @@ const BATCH_DELAY: Duration = Duration::from_secs(5);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a batch during shutdown, so that an unreachable collector does not delay a restart.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Attempts per batch, with exponential backoff, before it is dropped.
-const ATTEMPTS_MAX: u32 = 4;
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// Timeout for the body of a successful HTTP response. The batch counts as accepted without it.
+const RESPONSE_BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit for a collector's response, which holds only a count of rejected spans and a message.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// The compression flag and length before a gRPC message.
+const GRPC_PREFIX_BYTES: usize = 5;
 const GRPC_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-
-#[derive(Debug, Error)]
-enum SpanExportError {
-    #[error(transparent)]
-    Dial(#[from] DialError),
-    #[error("TLS failed: {0}")]
-    Tls(#[from] io::Error),
-    #[error("HTTP request failed: {0}")]
-    Http(#[from] hyper::Error),
-    #[error("collector returned {0}")]
-    Status(StatusCode),
-    #[error("collector returned gRPC status {0}")]
-    Grpc(String),
-    #[error("response is truncated or too large")]
-    Body,
-    #[error("timed out")]
-    TimedOut,
-    #[error("malformed address: {0}")]
-    Address(#[from] http::Error),
-}
 
 /// Spawns the export task and returns its queue. Each batch goes to the collector configured at that time.
 pub(super) fn spawn_exporter(
@@ -67,7 +58,7 @@ pub(super) fn spawn_exporter(
     metrics: &MetricsRegistry,
     tasks: &TaskSupervisor,
 ) -> Arc<TelemetryBuffer> {
-    let help = "spans lost because the collector is slow or unreachable";
+    let help = "spans lost because the collector is slow or unreachable, or rejected them";
     let lost = metrics.counter("isthmus_spans_lost_total", help, &[]);
     let spans = Arc::new(TelemetryBuffer::new(lost));
     let exporter = SpanExporter {
@@ -98,7 +89,9 @@ impl SpanExporter {
     async fn run(self, spans: Arc<TelemetryBuffer>) {
         let (mut batch, mut is_healthy) = (TelemetryBatch::default(), true);
         while spans.next_batch(&mut batch, BATCH_DELAY, self.tasks.shutdown()).await {
-            let Some(collector) = self.plan.load().collector().cloned() else {
+            let plan = self.plan.load_full();
+            let Some((collector, protocol)) = plan.collector().zip(plan.collector_protocol()) else {
+                spans.lost.increment(batch.records);
                 continue;
             };
             let shutdown_deadline = async {
@@ -106,45 +99,67 @@ impl SpanExporter {
                 tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
             };
             let delivered = tokio::select! {
-                delivered = Box::pin(self.send_with_retries(&collector, &batch.bytes)) => delivered,
+                delivered = Box::pin(self.send_batch(collector, protocol, &batch.bytes)) => delivered,
                 () = shutdown_deadline => Err(SpanExportError::TimedOut),
             };
+            let lost = delivered.as_ref().map_or(batch.records, |partial| {
+                u64::try_from(partial.rejected_spans).map_or(0, |rejected| rejected.min(batch.records))
+            });
+            spans.lost.increment(lost);
             match &delivered {
-                Ok(()) if !is_healthy => info!(%collector, "sending spans again"),
-                Ok(()) => {}
-                Err(error) => {
-                    spans.lost.increment(batch.records);
-                    if is_healthy {
-                        warn!(%collector, %error, "cannot send spans; check the collector and its address");
-                    }
+                Ok(_) if lost == 0 && !is_healthy => info!(%collector, "sending spans again"),
+                Ok(partial) if lost > 0 && is_healthy => {
+                    let reason = sanitize_text(&partial.error_message);
+                    warn!(%collector, lost, %reason, "the collector rejected some spans");
                 }
+                Err(error) if is_healthy => {
+                    warn!(%collector, %error, "cannot send spans; check the collector and its address");
+                }
+                _ => {}
             }
-            is_healthy = delivered.is_ok();
+            is_healthy = lost == 0;
+            if let Err(error) = delivered {
+                let throttle = tokio::time::sleep(error.throttle());
+                self.tasks.shutdown().run_until_triggered(throttle).await;
+            }
         }
     }
 
-    async fn send_with_retries(&self, to: &Uri, spans: &[u8]) -> Result<(), SpanExportError> {
-        let body = Bytes::from(otlp::encode_export_request(&self.resource, spans));
-        let mut backoff = INITIAL_BACKOFF;
+    async fn send_batch(
+        &self,
+        to: &Uri,
+        protocol: CollectorProtocol,
+        spans: &[u8],
+    ) -> Result<PartialSuccess, SpanExportError> {
+        let body = &Bytes::from(match protocol {
+            CollectorProtocol::OtlpGrpc | CollectorProtocol::OtlpHttp => {
+                otlp::encode_export_request(&self.resource, spans)
+            }
+            CollectorProtocol::Zipkin => zipkin::encode_spans(&self.resource, spans)?,
+        });
         // During shutdown there is time for only one attempt.
         let is_stopping = self.tasks.shutdown().is_triggered();
-        let attempts = if is_stopping { 1 } else { ATTEMPTS_MAX };
-        for _ in 1..attempts {
-            if self.send(to, body.clone()).await.is_ok() {
-                return Ok(());
-            }
-            tokio::time::sleep(backoff).await;
-            backoff *= 2;
-        }
-        self.send(to, body).await
+        let attempts = if is_stopping { 1 } else { retry::ATTEMPTS_MAX };
+        retry::send_with_retries(attempts, || self.send(to, protocol, body.clone())).await
     }
 
-    async fn send(&self, to: &Uri, body: Bytes) -> Result<(), SpanExportError> {
+    async fn send(
+        &self,
+        to: &Uri,
+        protocol: CollectorProtocol,
+        body: Bytes,
+    ) -> Result<PartialSuccess, SpanExportError> {
         let send = async {
-            if to.path() == "/" {
-                self.send_grpc(to, &body).await
-            } else {
-                self.send_http(to, body).await
+            match protocol {
+                CollectorProtocol::OtlpGrpc => self.send_grpc(to, &body).await,
+                CollectorProtocol::OtlpHttp => {
+                    let response = self.send_http(to, "application/x-protobuf", body).await?;
+                    Ok(otlp::decode_partial_success(&response))
+                }
+                CollectorProtocol::Zipkin => {
+                    self.send_http(to, "application/json", body).await?;
+                    Ok(PartialSuccess::default())
+                }
             }
         };
         let sent = tokio::time::timeout(EXPORT_TIMEOUT, send).await;
@@ -170,24 +185,30 @@ impl SpanExporter {
         headers.fold(Request::post(target), |post, (name, value)| post.header(name, value))
     }
 
-    async fn send_http(&self, to: &Uri, body: Bytes) -> Result<(), SpanExportError> {
+    /// Posts a batch and returns the body of the response.
+    async fn send_http(&self, to: &Uri, content_type: &str, body: Bytes) -> Result<Bytes, SpanExportError> {
         let io = self.connect(to, b"http/1.1").await?;
         let host = to.authority().map_or("", http::uri::Authority::as_str);
+        // Only a Zipkin collector gets here without a path.
+        let target = to.path_and_query().filter(|_| to.path() != "/");
         let request = self
-            .build_post(to.path())
+            .build_post(target.map_or(zipkin::SPANS_PATH, http::uri::PathAndQuery::as_str))
             .header(header::HOST, host)
-            .header(header::CONTENT_TYPE, "application/x-protobuf")
+            .header(header::CONTENT_TYPE, content_type)
             .body(Full::new(body))?;
         client::send_http1(io, request, |response| async move {
-            match response.status() {
-                status if status.is_success() => Ok(()),
-                status => Err(SpanExportError::Status(status)),
+            let (head, body) = response.into_parts();
+            if !head.status.is_success() {
+                return Err(build_status_error(&head));
             }
+            let body = client::read_limited_body(body, RESPONSE_BYTES_MAX);
+            let body = tokio::time::timeout(RESPONSE_BODY_TIMEOUT, body).await.ok().flatten();
+            Ok(body.map(Collected::to_bytes).unwrap_or_default())
         })
         .await
     }
 
-    async fn send_grpc(&self, to: &Uri, body: &[u8]) -> Result<(), SpanExportError> {
+    async fn send_grpc(&self, to: &Uri, body: &[u8]) -> Result<PartialSuccess, SpanExportError> {
         let io = self.connect(to, b"h2").await?;
         let host = to.authority().map_or("", http::uri::Authority::as_str);
         let target = format!("{}://{host}{GRPC_PATH}", to.scheme_str().unwrap_or("http"));
@@ -196,17 +217,34 @@ impl SpanExporter {
             .body(Full::new(grpc::encode_grpc_frame(body)))?;
         let executor = HyperExecutor("traces", self.tasks.clone());
         client::send_grpc(io, executor, request, |response| async {
-            if response.status() != StatusCode::OK {
-                return Err(SpanExportError::Status(response.status()));
-            }
             let (head, body) = response.into_parts();
+            if head.status != StatusCode::OK {
+                return Err(build_status_error(&head));
+            }
             let body = client::read_limited_body(body, RESPONSE_BYTES_MAX).await;
             let body = body.ok_or(SpanExportError::Body)?;
-            match client::find_grpc_status(&head.headers, &body).map_or(&b"none"[..], HeaderValue::as_bytes) {
-                b"0" => Ok(()),
-                status => Err(SpanExportError::Grpc(String::from_utf8_lossy(status).into_owned())),
+            // A trailers-only response has its status in the headers.
+            let trailers = body.trailers().unwrap_or(&head.headers);
+            match grpc::parse_grpc_status(trailers).ok_or(SpanExportError::Body)? {
+                0 => Ok(otlp::decode_partial_success(
+                    body.to_bytes().get(GRPC_PREFIX_BYTES..).unwrap_or_default(),
+                )),
+                status => {
+                    let details = trailers
+                        .get("grpc-status-details-bin")
+                        .and_then(|value| value.to_str().ok());
+                    Err(SpanExportError::Grpc(status, details.and_then(retry::parse_retry_info)))
+                }
             }
         })
         .await
     }
+}
+
+fn build_status_error(head: &response::Parts) -> SpanExportError {
+    let delay = get_header_str(&head.headers, header::RETRY_AFTER);
+    SpanExportError::Status(
+        head.status,
+        delay.and_then(|text| retry::parse_retry_after(text, clock::wall())),
+    )
 }

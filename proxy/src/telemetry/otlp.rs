@@ -62,6 +62,10 @@ impl OtlpAttributes {
         begin_field(2, value_bytes, &mut self.bytes);
     }
 
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     pub(super) fn extend(&mut self, others: &Self) {
         self.bytes.extend_from_slice(&others.bytes);
     }
@@ -116,6 +120,30 @@ pub(super) fn encode_export_request(resource: &OtlpAttributes, spans: &[u8]) -> 
     write_field(1, &resource.bytes, &mut request);
     write_field(2, spans, &mut request);
     request
+}
+
+/// An `ExportTraceServiceResponse`.
+#[derive(prost::Message)]
+struct ExportResponse {
+    #[prost(message, optional, tag = "1")]
+    partial_success: Option<PartialSuccess>,
+}
+
+/// The part of a batch that the collector rejected. Such a batch is not sent again.
+#[derive(PartialEq, Eq, prost::Message)]
+pub(super) struct PartialSuccess {
+    #[prost(int64, tag = "1")]
+    pub(super) rejected_spans: i64,
+    #[prost(string, tag = "2")]
+    pub(super) error_message: String,
+}
+
+/// Reads the body of a successful response. One that is empty or unreadable rejects nothing.
+pub(super) fn decode_partial_success(body: &[u8]) -> PartialSuccess {
+    let response = <ExportResponse as prost::Message>::decode(body).ok();
+    response
+        .and_then(|response| response.partial_success)
+        .unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -4,14 +4,23 @@
 use http::{HeaderValue, Uri};
 use mesh::rules::telemetry::{AccessLogFilter, ReporterSide, TelemetrySpec};
 
-use super::outcome::RequestOutcome;
+use super::{outcome::RequestOutcome, zipkin};
+
+/// How spans are sent to a collector.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CollectorProtocol {
+    OtlpGrpc,
+    OtlpHttp,
+    Zipkin,
+}
 
 /// An immutable snapshot of the tracing, logging and metrics settings.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TelemetryPolicy {
     pub(super) objects: TelemetrySpec,
-    /// The collector URL. Like the next three fields, it comes from the proxy's configuration file.
+    /// The collector URL. Like the next four fields, it comes from the proxy's configuration file.
     pub(super) traces: Option<Uri>,
+    pub(super) is_zipkin: bool,
     pub(super) is_untraced: bool,
     pub(super) sampling: f64,
     pub(super) logged: AccessLogFilter,
@@ -25,6 +34,17 @@ impl TelemetryPolicy {
     pub(super) fn collector(&self) -> Option<&Uri> {
         let from_objects = self.objects.collector.as_ref().filter(|_| !self.is_untraced);
         self.traces.as_ref().or(from_objects)
+    }
+
+    /// The collector's protocol, which its URL selects unless the environment names Zipkin.
+    pub(super) fn collector_protocol(&self) -> Option<CollectorProtocol> {
+        let uri = self.collector()?;
+        Some(match uri.path() {
+            path if self.is_zipkin || path.ends_with(zipkin::SPANS_PATH) => CollectorProtocol::Zipkin,
+            "/" if uri.port_u16() == Some(zipkin::PORT) => CollectorProtocol::Zipkin,
+            "/" => CollectorProtocol::OtlpGrpc,
+            _ => CollectorProtocol::OtlpHttp,
+        })
     }
 
     pub(super) fn should_export_spans(&self, side: ReporterSide) -> bool {
@@ -73,6 +93,24 @@ fn stable_hash(id: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn collector_url_selects_the_protocol() {
+        for (url, is_zipkin, expected) in [
+            ("http://c:4317", false, CollectorProtocol::OtlpGrpc),
+            ("http://c:4318/v1/traces", false, CollectorProtocol::OtlpHttp),
+            ("https://c/zipkin/api/v2/spans", false, CollectorProtocol::Zipkin),
+            ("http://c:9411", false, CollectorProtocol::Zipkin),
+            ("https://c/trace/v1", true, CollectorProtocol::Zipkin),
+        ] {
+            let plan = TelemetryPolicy {
+                traces: url.parse().ok(),
+                is_zipkin,
+                ..TelemetryPolicy::default()
+            };
+            assert_eq!(plan.collector_protocol(), Some(expected), "{url}");
+        }
+    }
 
     #[test]
     fn sampled_log_keeps_its_percentage_and_all_errors() {

@@ -11,6 +11,9 @@ use mesh::{
     },
 };
 
+/// The default of `OTEL_EXPORTER_ZIPKIN_ENDPOINT` in the OpenTelemetry specification.
+const ZIPKIN_ENDPOINT_DEFAULT: &str = "http://localhost:9411/api/v2/spans";
+
 /// Looks up an environment variable.
 pub(super) type EnvLookup = fn(&str) -> Option<String>;
 
@@ -21,9 +24,12 @@ pub struct TelemetryConfig {
     pub access_log: AccessLogFilter,
     /// `telemetry.access_log_file`. Default: standard output.
     pub access_log_file: Option<PathBuf>,
-    /// `telemetry.traces`: the OTLP collector, such as `http://host:4317` for gRPC or `http://host:4318/v1/traces` for
-    /// HTTP. Default: `OTEL_EXPORTER_OTLP_ENDPOINT`, or else the collector of a Telemetry object.
+    /// `telemetry.traces`: the collector, such as `http://host:4317` for OTLP/gRPC, `http://host:4318/v1/traces` for
+    /// OTLP/HTTP or `http://host:9411/api/v2/spans` for Zipkin. Default: `OTEL_EXPORTER_OTLP_ENDPOINT` or
+    /// `OTEL_EXPORTER_ZIPKIN_ENDPOINT`, or else the collector of a Telemetry object.
     pub traces: Option<Uri>,
+    /// `traces` is from `OTEL_EXPORTER_ZIPKIN_ENDPOINT`, and so is a Zipkin collector whatever its path.
+    pub is_zipkin: bool,
     /// `telemetry.sampling`: percentage of requests to trace, among those without a sampling decision. Default 1.
     pub sampling: Option<f64>,
     /// `telemetry.service_name`: the service name in traces. Default `<app>.<namespace>`.
@@ -46,6 +52,7 @@ impl Default for TelemetryConfig {
             access_log: AccessLogFilter::Off,
             access_log_file: None,
             traces: None,
+            is_zipkin: false,
             sampling: None,
             service_name: None,
             attributes: Vec::new(),
@@ -104,6 +111,17 @@ impl TelemetryConfig {
             _ => format!("{}/v1/traces", base.trim_end_matches('/')),
         });
         let named = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT").or(base);
+        let zipkin = variable("OTEL_EXPORTER_ZIPKIN_ENDPOINT");
+        let zipkin = match variable("OTEL_TRACES_EXPORTER").as_deref() {
+            Some("zipkin") => zipkin.or_else(|| Some(ZIPKIN_ENDPOINT_DEFAULT.to_owned())),
+            Some("otlp") => None,
+            _ => zipkin.filter(|_| named.is_none()),
+        };
+        if let Some(text) = zipkin.filter(|_| self.traces.is_none() && !self.is_untraced) {
+            let address =
+                parse_collector_uri(&text).map_err(|error| format!("OTEL_EXPORTER_ZIPKIN_ENDPOINT: {error}"))?;
+            (self.traces, self.is_zipkin) = (Some(address), true);
+        }
         // Credentials from the environment go only to the collector from the environment.
         let Some(text) = named.filter(|_| self.traces.is_none() && !self.is_untraced) else {
             return Ok(());
@@ -175,6 +193,22 @@ mod tests {
         };
         other.apply_environment(variable).unwrap();
         assert!(other.headers.is_empty());
+    }
+
+    #[test]
+    fn otel_variables_select_zipkin() {
+        let exporter = ("OTEL_TRACES_EXPORTER", "zipkin");
+        let zipkin = ("OTEL_EXPORTER_ZIPKIN_ENDPOINT", "http://z:1/spans");
+        let otlp = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318");
+        for (variables, expected) in [
+            (&[exporter][..], ZIPKIN_ENDPOINT_DEFAULT),
+            (&[zipkin], zipkin.1),
+            (&[exporter, zipkin, otlp], zipkin.1),
+            (&[zipkin, otlp], "http://c:4318/v1/traces"),
+            (&[zipkin, ("OTEL_SDK_DISABLED", "true")], ""),
+        ] {
+            assert_eq!(collector_from_env(variables).as_deref(), Ok(expected), "{variables:?}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use super::{
     context::TraceContext,
     otlp::{OtlpAttributes, OtlpSpan, OtlpSpanKind},
     outcome::RequestOutcome,
-    plan::TelemetryPolicy,
+    plan::{CollectorProtocol, TelemetryPolicy},
     settings::EnvLookup,
     spool::TelemetryBuffer,
 };
@@ -73,6 +73,7 @@ impl RequestTracer {
                 attempts: 0,
                 tags,
                 gateway: None,
+                is_zipkin: plan.collector_protocol() == Some(CollectorProtocol::Zipkin),
             })
         })
     }
@@ -109,6 +110,7 @@ pub(crate) struct RequestTrace {
     tags: OtlpAttributes,
     /// The gateway used by the current attempt.
     gateway: Option<String>,
+    is_zipkin: bool,
 }
 
 /// Adds the attributes that identify the upstream endpoint.
@@ -142,6 +144,9 @@ impl RequestTrace {
             span,
             is_sampled: Some(true),
         };
+        if self.is_zipkin {
+            context.inject_b3_if_absent(headers);
+        }
         context.inject(headers);
     }
 

@@ -20,6 +20,8 @@ pub use crate::compat::rules_istio_telemetry::*;
 /// Annotation with the trace collector's address. Istio configures providers in its mesh config, which Isthmus does not
 /// have.
 const COLLECTOR_ANNOTATION: &str = "isthmus.dev/collector";
+/// Where Istio's Zipkin add-on receives spans.
+const ZIPKIN_ADDON: &str = "http://zipkin.istio-system:9411/api/v2/spans";
 /// Maximum custom tags, since every span carries all of them.
 const TAGS_MAX: usize = 32;
 const TAG_NAME_BYTES_MAX: usize = 128;
@@ -35,7 +37,13 @@ pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &Object
         ..TelemetrySpec::default()
     };
     for item in spec.get("tracing").items() {
-        read_providers(&item);
+        let is_zipkin = read_providers(&item).contains(&"zipkin");
+        if is_zipkin && read.collector.is_none() && read.selector.is_empty() && is_root_namespace(&metadata.namespace) {
+            read.collector = Some(Uri::from_static(ZIPKIN_ADDON));
+            item.get("providers").warn_keep_checking(format!(
+                "sends spans to {ZIPKIN_ADDON}; for another address, set the annotation {COLLECTOR_ANNOTATION}"
+            ));
+        }
         if item.get("providers").is_some() && read.collector.is_none() {
             item.get("providers").warn_keep_checking(format!(
                 "is not looked up: spans go to telemetry.traces of each proxy, or to the annotation {COLLECTOR_ANNOTATION} of the Telemetry in isthmus-system"
@@ -60,7 +68,7 @@ pub(in crate::rules) fn read_telemetry(object: &SpecField<'_>, metadata: &Object
     read
 }
 
-/// Parses a collector's address. One with a path uses OTLP over HTTP, otherwise gRPC.
+/// Parses a collector's address. Its path and port select the protocol: OTLP over gRPC or HTTP, or Zipkin.
 ///
 /// # Errors
 /// Fails with a description of the expected format.
@@ -70,7 +78,10 @@ pub fn parse_collector_uri(text: &str) -> Result<Uri, String> {
     };
     let uri = text.parse().ok().filter(is_good);
     uri.ok_or_else(|| {
-        format!("{text:?} is not of the form http://host:4317 (gRPC) or http://host:4318/v1/traces (HTTP)")
+        format!(
+            "{text:?} is not of the form http://host:4317 (OTLP/gRPC), http://host:4318/v1/traces (OTLP/HTTP) or \
+             http://host:9411/api/v2/spans (Zipkin)"
+        )
     })
 }
 
@@ -93,13 +104,15 @@ fn read_reporter_sides(item: &SpecField<'_>) -> &'static [ReporterSide] {
     }
 }
 
-fn read_providers(item: &SpecField<'_>) {
-    for provider in item.get("providers").items() {
+/// Validates the providers and returns their names.
+fn read_providers<'a>(item: &SpecField<'a>) -> Vec<&'a str> {
+    item.get("providers").read_items(|provider| {
         let name = provider.get("name").required();
         if name.text() == Some("") {
             name.reject("is empty; name a provider, or leave the list out");
         }
-    }
+        name.text()
+    })
 }
 
 fn read_tracing(item: &SpecField<'_>) -> ReportingSettings {
@@ -308,6 +321,20 @@ mod tests {
         assert!(crate::rules::parse_object(&object).0.is_none());
         object["metadata"]["namespace"] = "isthmus-system".into();
         assert_eq!(crate::rules::parse_object(&object).1, []);
+    }
+
+    #[test]
+    fn zipkin_provider_defaults_to_the_istio_addon() {
+        let collector = |object: &Value| match crate::rules::parse_object(object).0 {
+            Some((_, crate::rules::Spec::Telemetry(spec))) => spec.collector.as_ref().map(Uri::to_string),
+            other => panic!("{other:?}"),
+        };
+        let mut object = build_telemetry(&json!({"tracing": [{"providers": [{"name": "zipkin"}]}]}));
+        assert_eq!(collector(&object), None, "only a root namespace sets the collector");
+        object["metadata"]["namespace"] = "istio-system".into();
+        assert_eq!(collector(&object).as_deref(), Some(ZIPKIN_ADDON));
+        object["metadata"]["annotations"] = json!({COLLECTOR_ANNOTATION: "http://zipkin.tracing:9411"});
+        assert_eq!(collector(&object).as_deref(), Some("http://zipkin.tracing:9411/"));
     }
 
     #[test]
