@@ -91,7 +91,11 @@ fn decode_message(
 pub fn http1_request(bytes: &[u8]) -> Option<ParsedHttp1Message> {
     let mut bytes = BytesMut::from(bytes);
     let head = parse_request(&mut bytes).ok()??;
-    let start = format!("{} {}", head.parts.method, head.parts.uri);
+    let mut start = format!("{} {}", head.parts.method, head.parts.uri);
+    if head.parts.uri.scheme().is_some() && head.parts.uri.path() == "*" {
+        // The target was absolute and had no path, which other parsers report as `/`.
+        start.replace_range(start.len() - 1.., "/");
+    }
     decode_message(start, &head.parts.headers, head.framing, bytes)
 }
 

@@ -16,6 +16,7 @@ pub(crate) mod keepalive;
 pub(crate) mod memory;
 pub(crate) mod multiplexed;
 pub(crate) mod mux;
+pub(crate) mod original;
 pub(crate) mod relay;
 pub(crate) mod task_pool;
 pub(crate) mod tunnel;

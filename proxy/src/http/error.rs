@@ -10,19 +10,21 @@ pub(crate) enum Http1ParseError {
     Syntax(httparse::Error),
     #[error("header section is longer than 64 KiB")]
     HeadTooLong,
-    #[error("more than 100 headers")]
+    #[error("more than 1,000 headers")]
     TooManyHeaders,
     #[error("malformed request target")]
     Target,
     #[error("Content-Length and Transfer-Encoding in one message")]
     AmbiguousFraming,
-    /// `Content-Length` is repeated or not a plain number.
+    /// `Content-Length` is not a plain number, or has different values.
     #[error("malformed Content-Length")]
     Length,
     #[error("Transfer-Encoding other than chunked")]
     Coding,
     #[error("malformed chunk")]
     Chunk,
+    #[error("connection closed in the middle of the header section")]
+    Truncated,
 }
 
 impl Http1ParseError {
@@ -56,6 +58,12 @@ pub(crate) enum MuxError {
     Refused,
     #[error("connection lost")]
     Closed,
+    /// The message was not sent. The stream and the connection remain usable.
+    #[error("header section is too large for the other proxy")]
+    HeadTooLarge,
+    /// The request was not sent. The connection remains usable.
+    #[error("its proxy can only upgrade GET requests; update that proxy")]
+    UpgradeNeedsGet,
     #[error("protocol error: {0}")]
     Protocol(&'static str),
 }

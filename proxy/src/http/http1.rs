@@ -1,11 +1,14 @@
-//! Strict HTTP/1. Messages with ambiguous framing are rejected to prevent request smuggling. Forwarded messages are
-//! always re-serialized, never copied.
+//! HTTP/1. Requests that two parsers could frame differently are rejected to prevent request smuggling; everything else
+//! is accepted. Forwarded messages are always re-serialized, never copied, but keep their sender's spelling.
 
 mod client;
 pub(crate) mod framing;
 pub(crate) mod head;
 pub(crate) mod reader;
 mod server;
+mod target;
+#[cfg(test)]
+mod tests;
 pub(crate) mod writer;
 
 pub(crate) use self::{
@@ -21,4 +24,4 @@ pub(crate) use super::error::Http1ParseError;
 /// Maximum size of a message's header section, and of its trailers.
 pub(crate) const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// Maximum number of headers in a message.
-pub(crate) const HEADERS_MAX: usize = 100;
+pub(crate) const HEADERS_MAX: usize = 1_000;

@@ -150,7 +150,7 @@ impl ResponseSummary {
 }
 
 /// Maps `x-isthmus-reason` codes to the Envoy response flags that operators search for.
-pub(super) const RESPONSE_FLAGS: [(&str, &str); 28] = [
+pub(super) const RESPONSE_FLAGS: [(&str, &str); 29] = [
     ("unreachable", "UH"),
     ("over-capacity", "UO"),
     ("overflow", "UO"),
@@ -159,6 +159,7 @@ pub(super) const RESPONSE_FLAGS: [(&str, &str); 28] = [
     ("broken-off", "UC"),
     ("application-broke-off", "UC"),
     ("application-closing", "UC"),
+    ("bad-response", "UPE"),
     ("timed-out", "UT"),
     ("unknown-service", "NR"),
     ("no-rule", "NR"),

@@ -87,7 +87,7 @@ pub(super) fn classify_reason_code(reason: &str, code: u16) -> &'static str {
         ("over-limit", _) => "over-limit",
         ("over-capacity" | "overflow", _) => "over-capacity",
         ("application-down" | "application-closing" | "outside", _) => "application-down",
-        ("broken-off" | "application-broke-off", _) => "broken-off",
+        ("broken-off" | "application-broke-off" | "bad-response", _) => "broken-off",
         ("timed-out", _) => "timed-out",
         ("unknown-service" | "no-rule", _) => "unknown-service",
         ("no-backend" | "endpoints-unknown", _) => "no-backend",
@@ -236,7 +236,7 @@ mod tests {
                 | "not-exported" => FailureClass::Denied,
                 "over-quota" | "over-limit" => FailureClass::RateLimited,
                 // These stand for an application's failure.
-                "broken-off" | "application-broke-off" | "fault-injected" => FailureClass::Error,
+                "broken-off" | "application-broke-off" | "bad-response" | "fault-injected" => FailureClass::Error,
                 _ => FailureClass::Unavailable,
             };
             let word = classify_reason_code(reason, 503);

@@ -40,13 +40,16 @@ impl<'a, R: AsyncRead + Unpin + Send> PendingResponse for Http1ResponseFuture<'a
         if headers::is_interim_status(head.parts.status) {
             return Poll::Ready(Ok(UpstreamResponseHead::Informational(head.parts)));
         }
+        // If a 204 announces a body, that body may still arrive and would be read as the next response.
+        let has_stray_body = head.parts.status == StatusCode::NO_CONTENT
+            && matches!(head.framing, BodyFraming::Length(1..) | BodyFraming::Chunked(..));
         let framing = match head.parts.status {
             StatusCode::SWITCHING_PROTOCOLS => BodyFraming::Close,
             StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => BodyFraming::Length(0),
             _ if self.is_head_request => BodyFraming::Length(0),
             _ => head.framing,
         };
-        self.keep_alive = head.keep_alive && !matches!(framing, BodyFraming::Close);
+        self.keep_alive = head.keep_alive && !has_stray_body && !matches!(framing, BodyFraming::Close);
         let reader = self.reader.take().ok_or(BodyError::Closed)?;
         Poll::Ready(Ok(UpstreamResponseHead::Final(head.parts, reader.body(framing))))
     }

@@ -2,20 +2,24 @@
 //! Deterministic, no I/O.
 
 use bytes::{Buf, Bytes, BytesMut};
-use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::{HEAD_BYTES_MAX, HEADERS_MAX, Http1ParseError};
-use crate::http::{body::BodyFrame, headers};
+use super::{
+    Http1ParseError,
+    head::{self, MessageKind},
+};
+use crate::http::body::{BodyFrame, Trailers};
 
 /// Maximum length of a chunk size line, including extensions.
-const SIZE_LINE_BYTES_MAX: usize = 1024;
+const SIZE_LINE_BYTES_MAX: usize = 16 * 1024;
+/// Larger sizes overflow in some parsers.
+const CHUNK_BYTES_MAX: u64 = (1 << 60) - 1;
 
 /// How a body is delimited, and the decoder's progress through it.
 #[derive(Clone, Debug)]
 pub(crate) enum BodyFraming {
     /// `Content-Length`, with the number of bytes left.
     Length(u64),
-    Chunked(ChunkedState),
+    Chunked(ChunkedState, MessageKind),
     /// The body ends when the connection closes.
     Close,
 }
@@ -32,7 +36,7 @@ pub(crate) enum ChunkedState {
     /// After the last chunk, at the trailers.
     End,
     /// Trailers that were parsed but not yet returned.
-    Trailers(HeaderMap),
+    Trailers(Box<Trailers>),
     Done,
 }
 
@@ -45,13 +49,13 @@ pub(crate) enum DecodeStep {
 }
 
 impl BodyFraming {
-    pub(crate) fn chunked() -> Self {
-        Self::Chunked(ChunkedState::Size)
+    pub(crate) fn chunked(side: MessageKind) -> Self {
+        Self::Chunked(ChunkedState::Size, side)
     }
 
     /// Whether the body is complete. Always `false` for a close-delimited body.
     pub(crate) fn is_complete(&self) -> bool {
-        matches!(self, Self::Length(0) | Self::Chunked(ChunkedState::Done))
+        matches!(self, Self::Length(0) | Self::Chunked(ChunkedState::Done, _))
     }
 
     /// Decodes and consumes the next frame from `bytes`.
@@ -63,17 +67,17 @@ impl BodyFraming {
                 let mut endless = u64::MAX;
                 take_body_data(bytes, &mut endless)
             }
-            Self::Chunked(chunk) => {
-                chunk.advance(bytes)?;
+            Self::Chunked(chunk, side) => {
+                chunk.advance(bytes, *side)?;
                 match chunk {
                     ChunkedState::Data(left) => {
                         let frame = take_body_data(bytes, left);
                         // Parse ahead, so that the caller can tell whether this is the last frame.
-                        chunk.advance(bytes)?;
+                        chunk.advance(bytes, *side)?;
                         frame
                     }
                     ChunkedState::Trailers(trailers) => {
-                        let trailers = std::mem::take(trailers);
+                        let trailers = std::mem::take(&mut **trailers);
                         *chunk = ChunkedState::Done;
                         return Ok(DecodeStep::Frame(BodyFrame::Trailers(trailers)));
                     }
@@ -98,7 +102,7 @@ fn take_body_data(bytes: &mut BytesMut, left: &mut u64) -> Option<Bytes> {
 
 impl ChunkedState {
     /// Consumes all available framing, up to the next chunk data.
-    fn advance(&mut self, bytes: &mut BytesMut) -> Result<(), Http1ParseError> {
+    fn advance(&mut self, bytes: &mut BytesMut, side: MessageKind) -> Result<(), Http1ParseError> {
         loop {
             *self = match self {
                 Self::Data(0) => Self::DataEnd,
@@ -118,9 +122,14 @@ impl ChunkedState {
                     }
                     None => return Ok(()),
                 },
-                Self::End => match parse_trailers(bytes)? {
+                Self::End if bytes.len() < 2 => return Ok(()),
+                Self::End if bytes.starts_with(b"\r\n") => {
+                    bytes.advance(2);
+                    Self::Done
+                }
+                Self::End => match head::parse_trailers(bytes, side)? {
                     Some(trailers) if trailers.is_empty() => Self::Done,
-                    Some(trailers) => Self::Trailers(trailers),
+                    Some(trailers) => Self::Trailers(Box::new(trailers)),
                     None => return Ok(()),
                 },
                 Self::Data(_) | Self::Trailers(_) | Self::Done => return Ok(()),
@@ -142,41 +151,14 @@ fn find_line_end(bytes: &[u8], bytes_max: usize) -> Result<Option<usize>, Http1P
 fn parse_chunk_size(line: &[u8]) -> Result<u64, Http1ParseError> {
     let digits = line.split(|byte| *byte == b';').next().unwrap_or_default();
     let digits = digits.trim_ascii_end();
-    if digits.is_empty() || digits.len() > 15 || line.contains(&0) {
+    if digits.is_empty() || line.contains(&0) {
         return Err(Http1ParseError::Chunk);
     }
     digits.iter().try_fold(0, |size, digit| {
         let digit = char::from(*digit).to_digit(16).ok_or(Http1ParseError::Chunk)?;
-        Ok(size * 16 + u64::from(digit))
+        let size = size * 16 + u64::from(digit);
+        (size <= CHUNK_BYTES_MAX).then_some(size).ok_or(Http1ParseError::Chunk)
     })
-}
-
-/// Parses and consumes the trailers and the empty line that ends them.
-fn parse_trailers(bytes: &mut BytesMut) -> Result<Option<HeaderMap>, Http1ParseError> {
-    match bytes.first_chunk::<2>() {
-        Some(b"\r\n") => {
-            bytes.advance(2);
-            return Ok(Some(HeaderMap::new()));
-        }
-        None => return Ok(None),
-        Some(_) => {}
-    }
-    let mut parsed = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let (used, parsed) = match httparse::parse_headers(bytes, &mut parsed)? {
-        httparse::Status::Complete(done) => done,
-        httparse::Status::Partial if bytes.len() <= HEAD_BYTES_MAX => return Ok(None),
-        httparse::Status::Partial => return Err(Http1ParseError::HeadTooLong),
-    };
-    let mut trailers = HeaderMap::with_capacity(parsed.len());
-    for header in parsed {
-        let name = HeaderName::from_bytes(header.name.as_bytes());
-        let name = name.map_err(|_| Http1ParseError::Syntax(httparse::Error::HeaderName))?;
-        let value = HeaderValue::from_bytes(header.value);
-        let value = value.map_err(|_| Http1ParseError::Syntax(httparse::Error::HeaderValue))?;
-        trailers.append(name, value);
-    }
-    bytes.advance(used);
-    Ok(Some(headers::sanitize_trailers(trailers)))
 }
 
 #[cfg(test)]
@@ -212,8 +194,16 @@ mod tests {
             (BodyFraming::Length(3), "abcNEXT", ("abc", 0, true, 4)),
             (BodyFraming::Length(9), "abc", ("abc", 0, false, 0)),
             (BodyFraming::Close, "abc", ("abc", 0, false, 0)),
-            (BodyFraming::chunked(), "0\r\n\r\nNEXT", ("", 0, true, 4)),
-            (BodyFraming::chunked(), long, ("abc0123456789", 1, true, 4)),
+            (
+                BodyFraming::chunked(MessageKind::Request),
+                "0\r\n\r\nNEXT",
+                ("", 0, true, 4),
+            ),
+            (
+                BodyFraming::chunked(MessageKind::Request),
+                long,
+                ("abc0123456789", 1, true, 4),
+            ),
         ];
         for (framing, text, (data, trailers, over, rest)) in cases {
             for cut in 0..=text.len() {
@@ -229,7 +219,10 @@ mod tests {
 
     #[test]
     fn body_is_complete_with_last_data_chunk() {
-        let (mut framing, mut bytes) = (BodyFraming::chunked(), BytesMut::from("3\r\nabc\r\n0\r\n\r\n"));
+        let (mut framing, mut bytes) = (
+            BodyFraming::chunked(MessageKind::Request),
+            BytesMut::from("3\r\nabc\r\n0\r\n\r\n"),
+        );
         assert!(matches!(
             framing.decode(&mut bytes),
             Ok(DecodeStep::Frame(BodyFrame::Data(_)))
@@ -254,14 +247,14 @@ mod tests {
         ] {
             for cut in 0..=text.len() {
                 assert!(
-                    decode_split_body(BodyFraming::chunked(), text.as_bytes(), cut).is_err(),
+                    decode_split_body(BodyFraming::chunked(MessageKind::Request), text.as_bytes(), cut).is_err(),
                     "{text:?} cut at {cut}"
                 );
             }
         }
         let endless = vec![b'1'; SIZE_LINE_BYTES_MAX];
         assert_eq!(
-            decode_split_body(BodyFraming::chunked(), &endless, 0),
+            decode_split_body(BodyFraming::chunked(MessageKind::Request), &endless, 0),
             Err(Http1ParseError::Chunk)
         );
     }

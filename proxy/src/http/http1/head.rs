@@ -5,15 +5,20 @@ use std::mem::MaybeUninit;
 
 use bytes::{Bytes, BytesMut};
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
-    header::{
-        CONNECTION, CONTENT_LENGTH, HOST, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE,
-    },
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version,
+    header::{CONNECTION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, TE, TRANSFER_ENCODING, UPGRADE},
     request, response,
 };
 
-use super::{BodyFraming, HEAD_BYTES_MAX, HEADERS_MAX, Http1ParseError};
-use crate::http::headers::{KEEP_ALIVE, PROXY_CONNECTION, split_header_tokens};
+use super::{BodyFraming, HEAD_BYTES_MAX, HEADERS_MAX, Http1ParseError, target};
+use crate::http::{
+    body::Trailers,
+    headers::{KEEP_ALIVE, PROXY_CONNECTION, sanitize_trailers, split_header_tokens},
+    original::{HeaderNames, OriginalHead},
+};
+
+/// A head is first parsed with room for this many headers, which keeps the usual case cheap.
+const USUAL_HEADERS_MAX: usize = 64;
 
 /// A parsed request line and headers.
 #[derive(Debug)]
@@ -48,7 +53,7 @@ struct HeaderSpan {
 }
 
 /// Records header offsets, so that values can later be sliced from the shared buffer.
-fn record_header_spans(base: &[u8], headers: &[httparse::Header<'_>], spans: &mut [HeaderSpan; HEADERS_MAX]) {
+fn record_header_spans(base: &[u8], headers: &[httparse::Header<'_>], spans: &mut [HeaderSpan]) {
     let offset = |part: &[u8]| part.as_ptr() as usize - base.as_ptr() as usize;
     for (header, span) in headers.iter().zip(spans) {
         *span = HeaderSpan {
@@ -64,7 +69,8 @@ fn record_header_spans(base: &[u8], headers: &[httparse::Header<'_>], spans: &mu
 #[derive(Default)]
 struct FramingHeaders {
     length: Option<u64>,
-    chunked: bool,
+    /// How often `Transfer-Encoding` lists `chunked`.
+    chunked: usize,
     other_coding: bool,
     close: bool,
     keep_alive: bool,
@@ -73,40 +79,92 @@ struct FramingHeaders {
     trailers: bool,
 }
 
-/// Requests are parsed strictly; responses are accepted as long as they are unambiguous.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum MessageKind {
+/// Requests are parsed strictly, because a proxy in front of this one may have read them differently. Responses are
+/// accepted as long as they are unambiguous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageKind {
     Request,
     Response,
+}
+
+fn lenient_response_parser() -> httparse::ParserConfig {
+    let mut config = httparse::ParserConfig::default();
+    config
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_multiple_spaces_in_response_status_delimiters(true);
+    config
+}
+
+fn parse_header_name(name: &[u8]) -> Result<HeaderName, Http1ParseError> {
+    HeaderName::from_bytes(name).map_err(|_| Http1ParseError::Syntax(httparse::Error::HeaderName))
+}
+
+/// Converts a value that `httparse` has accepted. The lines of a folded one are joined with spaces (RFC 9112, 5.2).
+fn parse_header_value(head: &Bytes, span: &HeaderSpan) -> Result<HeaderValue, Http1ParseError> {
+    let range = span.value..span.value + span.value_bytes;
+    HeaderValue::from_maybe_shared(head.slice(range.clone())).or_else(|_| {
+        let lines = head[range].split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        let lines: Vec<_> = lines.filter(|line| !line.is_empty()).collect();
+        HeaderValue::from_bytes(&lines.join(&b' ')).map_err(|_| Http1ParseError::Syntax(httparse::Error::HeaderValue))
+    })
+}
+
+/// Parses a `Content-Length` that lists one number several times (RFC 9110, 8.6).
+fn parse_repeated_length(text: &[u8]) -> Option<u64> {
+    let mut lengths = text
+        .split(|byte| *byte == b',')
+        .map(|part| parse_decimal(part.trim_ascii()));
+    let first = lengths.next()??;
+    lengths.all(|other| other == Some(first)).then_some(first)
+}
+
+fn parse_transfer_encoding(text: &[u8], side: MessageKind, options: &mut FramingHeaders) {
+    if text.eq_ignore_ascii_case(b"chunked") {
+        options.chunked += 1;
+    } else if side == MessageKind::Request {
+        options.other_coding = true;
+    } else {
+        for coding in split_header_tokens(text) {
+            let is_chunked = coding.eq_ignore_ascii_case(b"chunked");
+            options.chunked += usize::from(is_chunked);
+            options.other_coding |= !is_chunked && !coding.eq_ignore_ascii_case(b"identity");
+        }
+    }
 }
 
 fn read_headers(
     head: &Bytes,
     spans: &[HeaderSpan],
     side: MessageKind,
+    names: &mut HeaderNames,
 ) -> Result<(HeaderMap, FramingHeaders), Http1ParseError> {
     let mut headers = HeaderMap::with_capacity(spans.len() + 3);
     let mut options = FramingHeaders::default();
     let mut named: Vec<HeaderName> = Vec::new();
     for span in spans {
         let name = &head[span.name..span.name + span.name_bytes];
-        let name = HeaderName::from_bytes(name).map_err(|_| Http1ParseError::Syntax(httparse::Error::HeaderName))?;
-        let value = head.slice(span.value..span.value + span.value_bytes);
-        let text = &value[..];
+        names.push(name);
+        let (name, mut value) = (parse_header_name(name)?, parse_header_value(head, span)?);
+        let text = value.as_bytes();
         match name {
             CONTENT_LENGTH => {
-                let length = parse_decimal(text).ok_or(Http1ParseError::Length)?;
-                let conflicts = |other| side == MessageKind::Request || other != length;
-                if options.length.is_some_and(conflicts) {
-                    return Err(Http1ParseError::Length);
-                }
-                if options.length.replace(length).is_some() {
-                    continue;
+                let length = match parse_decimal(text) {
+                    Some(length) => length,
+                    None => {
+                        let length = parse_repeated_length(text).ok_or(Http1ParseError::Length)?;
+                        value = HeaderValue::from(length);
+                        length
+                    }
+                };
+                match options.length.replace(length) {
+                    Some(other) if other != length => return Err(Http1ParseError::Length),
+                    Some(_) => continue,
+                    None => {}
                 }
             }
             TRANSFER_ENCODING => {
-                options.other_coding |= options.chunked || !text.eq_ignore_ascii_case(b"chunked");
-                options.chunked = true;
+                parse_transfer_encoding(text, side, &mut options);
                 continue;
             }
             CONNECTION => {
@@ -118,15 +176,12 @@ fn read_headers(
                 continue;
             }
             UPGRADE => {
-                options.upgrade = HeaderValue::from_maybe_shared(value).ok();
+                options.upgrade = Some(value);
                 continue;
             }
-            PROXY_AUTHENTICATE | PROXY_AUTHORIZATION => continue,
             ref name if *name == KEEP_ALIVE || *name == PROXY_CONNECTION => continue,
             _ => {}
         }
-        let value =
-            HeaderValue::from_maybe_shared(value).map_err(|_| Http1ParseError::Syntax(httparse::Error::HeaderValue))?;
         headers.append(name, value);
     }
     for name in named {
@@ -178,41 +233,78 @@ fn version_from_minor(minor: Option<u8>) -> Version {
     }
 }
 
+/// Returns the length of a complete head, or `None` if more of it may follow the `buffered` bytes.
+fn check_head_length(parsed: httparse::Status<usize>, buffered: usize) -> Result<Option<usize>, Http1ParseError> {
+    match parsed {
+        httparse::Status::Complete(head_bytes) if head_bytes <= HEAD_BYTES_MAX => Ok(Some(head_bytes)),
+        httparse::Status::Partial if buffered <= HEAD_BYTES_MAX => Ok(None),
+        _ => Err(Http1ParseError::HeadTooLong),
+    }
+}
+
 /// Parses and consumes a request head. Returns `None` if it is incomplete.
 pub(crate) fn parse_request(bytes: &mut BytesMut) -> Result<Option<RequestHead>, Http1ParseError> {
-    let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
+    match parse_request_up_to::<USUAL_HEADERS_MAX>(bytes, None) {
+        Err(Http1ParseError::TooManyHeaders | Http1ParseError::Syntax(httparse::Error::Token)) => {
+            let masked = mask_target(bytes);
+            parse_request_up_to::<HEADERS_MAX>(bytes, Some(&masked))
+        }
+        parsed => parsed,
+    }
+}
+
+/// Returns a copy in which the target has only ASCII, because `httparse` rejects one that is not UTF-8.
+fn mask_target(bytes: &[u8]) -> Vec<u8> {
+    let mut masked = bytes.to_vec();
+    let target = masked.iter_mut().skip_while(|byte| **byte != b' ').skip(1);
+    let target = target.take_while(|byte| **byte != b' ');
+    target.filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'x');
+    masked
+}
+
+/// Parses a request with at most `N` headers. If given, `masked` stands in for `bytes` to find the offsets.
+#[inline(never)] // Keeps the large arrays out of the caller's stack frame.
+fn parse_request_up_to<const N: usize>(
+    bytes: &mut BytesMut,
+    masked: Option<&[u8]>,
+) -> Result<Option<RequestHead>, Http1ParseError> {
+    let text = masked.unwrap_or(bytes);
+    let mut headers = [const { MaybeUninit::uninit() }; N];
     let mut parsed = httparse::Request::new(&mut []);
-    let mut found = [HeaderSpan::default(); HEADERS_MAX];
-    let head_bytes = match parsed.parse_with_uninit_headers(bytes, &mut headers)? {
-        httparse::Status::Complete(head_bytes) if head_bytes <= HEAD_BYTES_MAX => head_bytes,
-        httparse::Status::Partial if bytes.len() <= HEAD_BYTES_MAX => return Ok(None),
-        _ => return Err(Http1ParseError::HeadTooLong),
+    let Some(head_bytes) = check_head_length(parsed.parse_with_uninit_headers(text, &mut headers)?, text.len())? else {
+        return Ok(None);
     };
-    record_header_spans(bytes, parsed.headers, &mut found);
-    let count = parsed.headers.len();
-    let method =
+    let mut found = [HeaderSpan::default(); N];
+    record_header_spans(text, parsed.headers, &mut found);
+    let found = &found[..parsed.headers.len()];
+    let (mut parts, ()) = http::Request::new(()).into_parts();
+    parts.method =
         Method::from_bytes(parsed.method.unwrap_or_default().as_bytes()).map_err(|_| Http1ParseError::Target)?;
     let target = parsed.path.unwrap_or_default();
-    let target = (target.as_ptr() as usize - bytes.as_ptr() as usize, target.len());
+    let start = target.as_ptr() as usize - text.as_ptr() as usize;
+    let target = start..start + target.len();
     let version = version_from_minor(parsed.version);
     let head = bytes.split_to(head_bytes).freeze();
-    let (headers, options) = read_headers(&head, &found[..count], MessageKind::Request)?;
-    if options.chunked && options.length.is_some() {
+    let original = OriginalHead::attach(&mut parts.extensions);
+    let (headers, options) = read_headers(&head, found, MessageKind::Request, &mut original.names)?;
+    let is_chunked = options.chunked > 0;
+    if is_chunked && options.length.is_some() {
         return Err(Http1ParseError::AmbiguousFraming);
     }
-    if options.other_coding || options.chunked && version == Version::HTTP_10 {
+    if options.other_coding || options.chunked > 1 || is_chunked && version == Version::HTTP_10 {
         return Err(Http1ParseError::Coding);
     }
-    let target = head.slice(target.0..target.0 + target.1);
-    let (mut parts, ()) = http::Request::new(()).into_parts();
-    parts.uri = Uri::from_maybe_shared(target).map_err(|_| Http1ParseError::Target)?;
-    parts.method = method;
+    (parts.uri, original.target) = target::parse_target(&parts.method, head.slice(target))?;
     parts.version = version;
     parts.headers = headers;
+    if parts.uri.authority().is_some() {
+        // The client knows that it talks to a proxy, so these credentials are not for the application.
+        parts.headers.remove(PROXY_AUTHORIZATION);
+    }
     Ok(Some(RequestHead {
         parts,
-        framing: if options.chunked {
-            BodyFraming::chunked()
+        framing: if is_chunked {
+            BodyFraming::chunked(MessageKind::Request)
         } else {
             BodyFraming::Length(options.length.unwrap_or(0))
         },
@@ -223,41 +315,123 @@ pub(crate) fn parse_request(bytes: &mut BytesMut) -> Result<Option<RequestHead>,
 
 /// Parses and consumes a response head. Returns `None` if it is incomplete.
 pub(crate) fn parse_response(bytes: &mut BytesMut) -> Result<Option<ResponseHead>, Http1ParseError> {
-    let mut headers = [const { MaybeUninit::uninit() }; HEADERS_MAX];
-    let mut parsed = httparse::Response::new(&mut []);
-    let mut found = [HeaderSpan::default(); HEADERS_MAX];
-    let config = httparse::ParserConfig::default();
-    let head_bytes = match config.parse_response_with_uninit_headers(&mut parsed, bytes, &mut headers)? {
-        httparse::Status::Complete(head_bytes) if head_bytes <= HEAD_BYTES_MAX => head_bytes,
-        httparse::Status::Partial if bytes.len() <= HEAD_BYTES_MAX => return Ok(None),
-        _ => return Err(Http1ParseError::HeadTooLong),
+    let mut parser = lenient_response_parser();
+    let parsed = match parse_response_up_to::<USUAL_HEADERS_MAX>(bytes, &parser) {
+        Err(Http1ParseError::TooManyHeaders) => parse_response_up_to::<HEADERS_MAX>(bytes, &parser),
+        parsed => parsed,
     };
+    match parsed {
+        // Drop lines that are not headers, as clients do. Control characters could disguise a framing header.
+        Err(Http1ParseError::Syntax(httparse::Error::HeaderName)) if !has_control_characters(bytes) => {
+            let head = parse_response_up_to::<HEADERS_MAX>(bytes, parser.ignore_invalid_headers_in_responses(true))?;
+            // The server may have meant a dropped line to frame the body, so do not reuse the connection.
+            Ok(head.map(|head| ResponseHead {
+                keep_alive: false,
+                ..head
+            }))
+        }
+        parsed => parsed,
+    }
+}
+
+/// Whether a head has control characters other than tabs and line ends.
+fn has_control_characters(bytes: &[u8]) -> bool {
+    let lines = bytes.trim_ascii_start().split(|byte| *byte == b'\n');
+    let lines = lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line));
+    let mut head = lines.take_while(|line| !line.is_empty()).flatten();
+    head.any(|byte| byte.is_ascii_control() && *byte != b'\t')
+}
+
+/// Returns the reason phrase of a valid head. `httparse` drops one that is not ASCII.
+fn find_reason_phrase(head: &[u8]) -> &[u8] {
+    let line = head.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next();
+    let after_version = line.and_then(|line| line.get("HTTP/1.1".len()..)).unwrap_or_default();
+    after_version.trim_ascii_start().get("200 ".len()..).unwrap_or_default()
+}
+
+#[inline(never)] // Keeps the large arrays out of the caller's stack frame.
+fn parse_response_up_to<const N: usize>(
+    bytes: &mut BytesMut,
+    parser: &httparse::ParserConfig,
+) -> Result<Option<ResponseHead>, Http1ParseError> {
+    let mut headers = [const { MaybeUninit::uninit() }; N];
+    let mut parsed = httparse::Response::new(&mut []);
+    let progress = parser.parse_response_with_uninit_headers(&mut parsed, bytes, &mut headers)?;
+    let Some(head_bytes) = check_head_length(progress, bytes.len())? else {
+        return Ok(None);
+    };
+    let mut found = [HeaderSpan::default(); N];
     record_header_spans(bytes, parsed.headers, &mut found);
-    let count = parsed.headers.len();
+    let found = &found[..parsed.headers.len()];
+    let (mut parts, ()) = http::Response::new(()).into_parts();
     let status = StatusCode::from_u16(parsed.code.unwrap_or_default());
+    parts.status = status.map_err(|_| Http1ParseError::Syntax(httparse::Error::Status))?;
     let version = version_from_minor(parsed.version);
     let head = bytes.split_to(head_bytes).freeze();
-    let (mut headers, options) = read_headers(&head, &found[..count], MessageKind::Response)?;
+    let original = OriginalHead::attach(&mut parts.extensions);
+    let reason = find_reason_phrase(&head);
+    if reason != parts.status.canonical_reason().unwrap_or_default().as_bytes() {
+        original.reason = Some(head.slice_ref(reason));
+    }
+    let (mut headers, options) = read_headers(&head, found, MessageKind::Response, &mut original.names)?;
     if options.other_coding {
         return Err(Http1ParseError::Coding);
     }
-    if options.chunked {
+    // Servers that list `chunked` twice have copied the header, and encode the body once.
+    let is_chunked = options.chunked > 0;
+    if is_chunked {
         // Chunked encoding overrides the length (RFC 9112, 6.3), and the connection is not reused.
         headers.remove(CONTENT_LENGTH);
     }
-    let (mut parts, ()) = http::Response::new(()).into_parts();
-    parts.status = status.map_err(|_| Http1ParseError::Syntax(httparse::Error::Status))?;
     parts.version = version;
     parts.headers = headers;
     let framing = match options.length {
-        _ if options.chunked => BodyFraming::chunked(),
+        _ if is_chunked => BodyFraming::chunked(MessageKind::Response),
         Some(length) => BodyFraming::Length(length),
         None => BodyFraming::Close,
     };
-    let ambiguous = options.chunked && (options.length.is_some() || version == Version::HTTP_10);
+    let ambiguous = is_chunked && (options.length.is_some() || version == Version::HTTP_10);
     Ok(Some(ResponseHead {
         parts,
         framing,
         keep_alive: !options.close && !ambiguous && (options.keep_alive || version == Version::HTTP_11),
     }))
+}
+
+/// Parses and consumes trailers and the empty line that ends them. Returns `None` if they are incomplete.
+pub(super) fn parse_trailers(bytes: &mut BytesMut, side: MessageKind) -> Result<Option<Trailers>, Http1ParseError> {
+    const STATUS_LINE: &[u8] = b"HTTP/1.1 200\r\n";
+    // `httparse` is lenient only with a whole response.
+    let prefixed;
+    let lines = bytes.iter().filter(|byte| **byte == b'\n').take(HEADERS_MAX).count();
+    let mut headers = vec![httparse::EMPTY_HEADER; lines];
+    let (text, used, parsed): (&[u8], _, &[_]) = if side == MessageKind::Response {
+        prefixed = [STATUS_LINE, &bytes[..]].concat();
+        let mut response = httparse::Response::new(&mut headers);
+        let used = match lenient_response_parser().parse_response(&mut response, &prefixed)? {
+            httparse::Status::Complete(used) => httparse::Status::Complete(used - STATUS_LINE.len()),
+            httparse::Status::Partial => httparse::Status::Partial,
+        };
+        (&prefixed[STATUS_LINE.len()..], used, response.headers)
+    } else {
+        match httparse::parse_headers(bytes, &mut headers)? {
+            httparse::Status::Complete((used, parsed)) => (bytes, httparse::Status::Complete(used), parsed),
+            httparse::Status::Partial => (bytes, httparse::Status::Partial, &[]),
+        }
+    };
+    let Some(used) = check_head_length(used, text.len())? else {
+        return Ok(None);
+    };
+    let mut spans = vec![HeaderSpan::default(); parsed.len()];
+    record_header_spans(text, parsed, &mut spans);
+    let (block, mut trailers) = (bytes.split_to(used).freeze(), Trailers::default());
+    let names = &mut OriginalHead::attach(&mut trailers.extensions).names;
+    for span in &spans {
+        let name = &block[span.name..span.name + span.name_bytes];
+        names.push(name);
+        let (name, value) = (parse_header_name(name)?, parse_header_value(&block, span)?);
+        trailers.headers.append(name, value);
+    }
+    trailers.headers = sanitize_trailers(trailers.headers);
+    Ok(Some(trailers))
 }

@@ -3,6 +3,7 @@
 
 use std::{
     future::poll_fn,
+    sync::atomic::{AtomicBool, Ordering},
     task::{Context, Poll},
 };
 
@@ -14,9 +15,10 @@ use super::{
     writer::{BodyEncoding, Http1RequestInfo, ResponseFraming},
 };
 use crate::http::{
-    body::{BodyError, BodyFrame, ReadBody, ResponseWriter, WriteBody},
+    body::{BodyError, BodyFrame, BodyObserver, ObservedBody, ReadBody, ResponseWriter, WriteBody},
     call::{ProxyRequest, RequestHandler, ResponseOutcome},
     exchange, headers,
+    original::OriginalHead,
 };
 
 /// Serves requests until the connection ends. Once `retire` completes, it closes after the current response.
@@ -63,11 +65,12 @@ where
             Err(_) => return ResponseOutcome::Aborted,
         };
         let (parts, framing, keep_alive) = (request.parts, request.framing, request.keep_alive);
-        // Only a GET without a body can upgrade. A declined upgrade is served as a normal request.
-        let can_upgrade = parts.method == Method::GET && framing.is_complete();
+        // Only a request without a body can upgrade. A declined upgrade is served as a normal request.
+        let can_upgrade = framing.is_complete() && !matches!(parts.method, Method::CONNECT | Method::HEAD);
         let upgrade = request.upgrade.filter(|_| can_upgrade);
         let upgrade = upgrade.as_ref().and_then(headers::select_upgrade_protocol);
         let is_last = upgrade.is_some() || parts.method == Method::CONNECT;
+        let expects_continue = AtomicBool::new(!framing.is_complete() && parts.headers.contains_key(EXPECT));
         let mut respond = Http1Responder {
             request: Http1RequestInfo {
                 version: parts.version,
@@ -75,14 +78,18 @@ where
                 keep_alive: keep_alive && !is_last && !retired,
             },
             is_tunnel: parts.method == Method::CONNECT,
-            expects_continue: !framing.is_complete() && parts.headers.contains_key(EXPECT),
+            expects_continue: Some(ContinueExpectation(&expects_continue)),
             upgrade: upgrade.clone(),
             writer: &mut *writer,
             keep_connection: false,
         };
         let mut body = reader.body(if is_last { BodyFraming::Close } else { framing });
         let call = ProxyRequest::new(parts, upgrade);
-        if handler.handle(call, &mut body, &mut respond).await == ResponseOutcome::Aborted {
+        let observed = ObservedBody {
+            body: &mut body,
+            observer: ContinueExpectation(&expects_continue),
+        };
+        if handler.handle(call, observed, &mut respond).await == ResponseOutcome::Aborted {
             return ResponseOutcome::Aborted;
         }
         let keep_connection = respond.keep_connection;
@@ -110,14 +117,29 @@ where
     reader.discard_until_closed().await;
 }
 
+/// Whether the client may be holding back its body until `100 Continue`. If so, the next bytes could be either the body
+/// or another request, and the connection cannot be reused.
+struct ContinueExpectation<'a>(&'a AtomicBool);
+
+impl ContinueExpectation<'_> {
+    fn is_pending(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl BodyObserver for ContinueExpectation<'_> {
+    fn on_frame(&mut self, _: Option<&BodyFrame>, _: &impl ReadBody) {
+        self.0.store(false, Ordering::Relaxed);
+    }
+}
+
 /// Writes one response to an HTTP/1 client.
 struct Http1Responder<'a, W> {
     writer: &'a mut Http1Writer<W>,
     request: Http1RequestInfo,
     /// A CONNECT request: a 2xx response turns the connection into a byte tunnel.
     is_tunnel: bool,
-    /// The client is waiting for `100 Continue`. Until that is sent, it is unknown whether a body will follow.
-    expects_continue: bool,
+    expects_continue: Option<ContinueExpectation<'a>>,
     /// The protocol that a 101 response switches to.
     upgrade: Option<HeaderValue>,
     /// Whether the connection can be reused after this response.
@@ -135,38 +157,49 @@ impl<'a, W> Http1Responder<'a, W> {
                 keep_alive: false,
             },
             is_tunnel: false,
-            expects_continue: false,
+            expects_continue: None,
             upgrade: None,
             keep_connection: false,
         }
     }
 }
 
+impl<W: AsyncWrite + Unpin + Send> Http1Responder<'_, W> {
+    fn write_head(&mut self, mut head: response::Parts, framing: ResponseFraming) {
+        self.writer.write_response_head(&head, framing);
+        OriginalHead::recycle(&mut head.extensions);
+    }
+}
+
 impl<W: AsyncWrite + Unpin + Send> ResponseWriter for Http1Responder<'_, W> {
     fn send_informational(&mut self, head: response::Parts) -> Result<(), BodyError> {
-        // HTTP/1.0 has no 1xx responses, and some HTTP/1.1 clients treat any other than 100 as final (RFC 8297, 3).
-        if self.request.version == Version::HTTP_11 && head.status == StatusCode::CONTINUE {
-            self.writer.write_response_head(&head, ResponseFraming::INTERIM);
-            self.expects_continue = false;
+        // HTTP/1.0 has no 1xx responses.
+        if self.request.version == Version::HTTP_11 {
+            self.expects_continue.take_if(|_| head.status == StatusCode::CONTINUE);
+            self.write_head(head, ResponseFraming::INTERIM);
         }
         Ok(())
     }
 
     fn send_head(&mut self, head: response::Parts, end_of_stream: bool) -> Result<(), BodyError> {
-        self.request.keep_alive &= !self.expects_continue;
+        self.request.keep_alive &= !self
+            .expects_continue
+            .as_ref()
+            .is_some_and(ContinueExpectation::is_pending);
         let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
         if switches || self.is_tunnel && head.status.is_success() {
+            let upgrade = self.upgrade.take();
             let framing = ResponseFraming {
-                connection: switches.then_some("upgrade"),
-                upgrade: self.upgrade.as_ref(),
+                connection: switches.then_some("Upgrade"),
+                upgrade: upgrade.as_ref(),
                 ending: BodyEncoding::Close,
                 length: None,
             };
-            self.writer.write_response_head(&head, framing);
+            self.write_head(head, framing);
             return Ok(());
         }
         let framing = ResponseFraming::for_response(&head, end_of_stream, &self.request);
-        self.writer.write_response_head(&head, framing);
+        self.write_head(head, framing);
         self.keep_connection = framing.connection != Some("close");
         Ok(())
     }

@@ -18,8 +18,9 @@ use super::{
 };
 use crate::http::{
     body::{BodyError, BodyFrame, ResponseWriter, WriteBody},
-    http1::HEADERS_MAX,
+    headers::HEADER_OVERHEAD_BYTES,
     memory::{BudgetedBytes, FlowControlWindows, HeaderBudget, HeaderReservation, MemoryBudget, SendBudget},
+    original::OriginalHead,
 };
 
 /// Maximum streams that a client may reset before they are accepted. Beyond it the connection is closed (rapid reset
@@ -91,15 +92,9 @@ where
     .await
 }
 
-/// Estimated memory overhead per header.
-const HEADER_OVERHEAD_BYTES: usize = 100;
-
-/// Reserves memory for a request's headers. Returns `None` if the budget is exhausted or there are too many headers.
+/// Reserves memory for a request's headers. Returns `None` if the budget is exhausted.
 fn reserve_header_memory<B>(heads: &Arc<HeaderBudget>, request: &Request<B>) -> Option<HeaderReservation> {
     let (headers, uri) = (request.headers(), request.uri());
-    if headers.len() > HEADERS_MAX * 2 {
-        return None;
-    }
     let lengths = headers.iter().map(|(name, value)| name.as_str().len() + value.len());
     let target = uri.authority().map_or(0, |authority| authority.as_str().len())
         + uri.path_and_query().map_or(0, |path| path.as_str().len());
@@ -134,6 +129,7 @@ impl ResponseWriter for Http2Responder {
             // HTTP/2 cannot express a 2xx response that declines the upgrade.
             head.status = StatusCode::BAD_GATEWAY;
         }
+        OriginalHead::recycle(&mut head.extensions);
         let response = Response::from_parts(head, ());
         let stream = self.respond.send_response(response, end_of_stream)?;
         self.body = Some(Http2SendBody::new(stream, Arc::clone(&self.account)));

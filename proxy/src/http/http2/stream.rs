@@ -42,7 +42,7 @@ impl ReadBody for Http2RecvBody {
             }
         }
         let trailers = ready!(self.stream.poll_trailers(cx))?;
-        let trailers = trailers.map(headers::sanitize_trailers);
+        let trailers = trailers.map(|trailers| headers::sanitize_trailers(trailers).into());
         Poll::Ready(Ok(trailers.map(BodyFrame::Trailers)))
     }
 
@@ -106,7 +106,7 @@ impl WriteBody for Http2SendBody {
                 self.pending = Some((data, last));
                 Ok(())
             }
-            BodyFrame::Trailers(trailers) => Ok(self.stream.send_trailers(trailers)?),
+            BodyFrame::Trailers(trailers) => Ok(self.stream.send_trailers(trailers.headers)?),
         }
     }
 

@@ -10,10 +10,14 @@ use std::{
 
 use http::{HeaderValue, request};
 use mesh::runtime::clock;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::Sleep,
+};
 
 use super::{
-    MuxError,
+    MuxError, MuxVersion,
+    bulk::BULK_CHECK_INTERVAL,
     state::AcceptedRequest,
     stream::{MuxRecvBody, MuxResponseFuture, MuxSendBody, MuxStreamHandle, SharedMuxConnection},
 };
@@ -104,6 +108,18 @@ impl<T: AsyncRead + AsyncWrite + Unpin> MuxDriver<T> {
         }
     }
 
+    /// Periodically checks whether large transfers are still moving. The timer runs only while there are any.
+    fn check_bulk_streams(&self, cx: &mut Context<'_>, link: &ConnectionStatus, timer: &mut Option<Pin<Box<Sleep>>>) {
+        while link.carries_bulk() {
+            let sleep = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(BULK_CHECK_INTERVAL)));
+            if sleep.as_mut().poll(cx).is_pending() {
+                return;
+            }
+            *timer = None;
+            self.shared.lock_state().expire_bulk_streams();
+        }
+    }
+
     /// Fails all streams with `error` and shuts down the socket.
     async fn shut_down(mut self, error: MuxError) {
         self.shared.lock_state().close(error);
@@ -139,8 +155,8 @@ impl MuxClientConnection {
         let upgrade = call.upgrade.as_ref();
         let opened = self.shared.lock_state().open_stream(&call.head, upgrade, end_of_stream);
         let stream_id = opened.inspect_err(|error| {
-            // Oversized headers fail only this request, not the connection.
-            if !matches!(error, MuxError::Protocol(_)) {
+            // These fail only this request, not the connection.
+            if !matches!(error, MuxError::HeadTooLarge | MuxError::UpgradeNeedsGet) {
                 self.link.retire();
             }
         })?;
@@ -153,6 +169,7 @@ impl MuxClientConnection {
 /// `on_unresponsive` runs before waiting requests are notified of a ping timeout.
 pub(crate) fn open_mux_connection<T, S>(
     io: T,
+    version: MuxVersion,
     windows: FlowControlWindows,
     keepalive: KeepAliveConfig,
     memory: &MemoryBudget,
@@ -162,8 +179,8 @@ where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     S: FnMut() + Send + 'static,
 {
-    let shared = SharedMuxConnection::new(None, windows.stream, memory);
-    let link = Arc::<ConnectionStatus>::default();
+    let shared = SharedMuxConnection::new(version, None, windows, memory);
+    let link = Arc::clone(&shared.lock_state().status);
     let connection = MuxClientConnection {
         shared: Arc::clone(&shared),
         link: Arc::clone(&link),
@@ -171,6 +188,7 @@ where
     let drive = async move {
         let mut driver = MuxDriver::new(io, shared);
         let mut monitor = KeepAliveMonitor::new(keepalive);
+        let mut bulk_check = None;
         let ended = poll_fn(|cx| {
             if link.register_task(cx) {
                 return Poll::Ready(MuxError::Closed);
@@ -187,6 +205,7 @@ where
             if link.is_unresponsive() && !was_unresponsive {
                 driver.shared.lock_state().wake_readers();
             }
+            driver.check_bulk_streams(cx, &link, &mut bulk_check);
             if let Err(error) = driver.write(cx) {
                 return Poll::Ready(error);
             }
@@ -211,6 +230,7 @@ where
 /// completes, new requests are refused and existing ones finish. Fails if the peer violates the protocol.
 pub(crate) async fn serve_mux_connection<T>(
     io: T,
+    version: MuxVersion,
     windows: FlowControlWindows,
     streams_max: u32,
     memory: &MemoryBudget,
@@ -220,7 +240,8 @@ pub(crate) async fn serve_mux_connection<T>(
 where
     T: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut driver = MuxDriver::new(io, SharedMuxConnection::new(Some(streams_max), windows.stream, memory));
+    let shared = SharedMuxConnection::new(version, Some(streams_max), windows, memory);
+    let mut driver = MuxDriver::new(io, shared);
     let mut retire = std::pin::pin!(retire);
     let mut close_timer = std::pin::pin!(tokio::time::sleep(CLOSE_TIMEOUT));
     let mut accepted = Vec::new();

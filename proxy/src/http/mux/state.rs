@@ -1,5 +1,6 @@
 //! The mux connection state machine: streams, received data and pending output. Does no I/O and spawns no tasks.
 
+mod flow;
 mod receive;
 
 use std::{
@@ -12,14 +13,16 @@ use std::{
 use http::{HeaderValue, request, response};
 
 use super::{
-    MuxError, ResetReason, WINDOW_BYTES,
+    MuxError, MuxVersion, ResetReason,
     frame::{self, MuxFrameHeader, MuxFrameType},
     slot::{MuxStreamState, StreamIdHasher, register_waker, take_and_wake},
+    window::BurstWindow,
 };
 use crate::http::{
     body::BodyFrame,
     buffers::WriteBuffer,
-    memory::{HeaderBudget, MemoryBudget},
+    keepalive::ConnectionStatus,
+    memory::{FlowControlWindows, HeaderBudget, MemoryBudget},
 };
 
 /// A request received from the client.
@@ -40,13 +43,20 @@ enum FrameDecodeState {
 }
 
 pub(super) struct MuxConnectionState {
+    pub(super) version: MuxVersion,
     pub(super) out: WriteBuffer,
     streams: HashMap<u32, MuxStreamState, BuildHasherDefault<StreamIdHasher>>,
     /// The highest stream ID opened so far.
     last_stream_id: u32,
     /// Maximum concurrent streams on a server; `None` on a client.
     streams_max: Option<u32>,
-    window_max: u32,
+    path: FlowControlWindows,
+    /// What the peer may send in burst frames.
+    burst_window: BurstWindow,
+    /// What this side may send in burst frames.
+    burst_credit: u32,
+    /// Shared with the pool on a client.
+    pub(super) status: Arc<ConnectionStatus>,
     memory: MemoryBudget,
     reading: FrameDecodeState,
     partial: Vec<u8>,
@@ -63,13 +73,26 @@ pub(super) struct MuxConnectionState {
 }
 
 impl MuxConnectionState {
-    pub(super) fn new(streams_max: Option<u32>, window_max: u32, memory: &MemoryBudget) -> Self {
-        Self {
+    pub(super) fn new(
+        version: MuxVersion,
+        streams_max: Option<u32>,
+        path: FlowControlWindows,
+        memory: &MemoryBudget,
+    ) -> Self {
+        let burst_bytes = match version {
+            MuxVersion::V1 => 0,
+            MuxVersion::V2 => memory.reserve_burst_window(path.round_trip),
+        };
+        let mut state = Self {
+            version,
             out: WriteBuffer::default(),
             streams: HashMap::default(),
             last_stream_id: 0,
             streams_max,
-            window_max,
+            path,
+            burst_window: BurstWindow::new(burst_bytes),
+            burst_credit: 0,
+            status: Arc::default(),
             memory: memory.clone(),
             reading: FrameDecodeState::Header,
             partial: Vec::new(),
@@ -80,7 +103,9 @@ impl MuxConnectionState {
             is_orphan: false,
             abandoned: 0,
             heads: memory.header_budget(),
-        }
+        };
+        state.refill_burst_window();
+        state
     }
 
     /// Whether no streams are open.
@@ -124,7 +149,7 @@ impl MuxConnectionState {
         fill: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), MuxError> {
         if !frame::write_mux_frame(self.out.bytes(), kind, is_last, stream, fill) {
-            return Err(MuxError::Protocol("header block is too long"));
+            return Err(MuxError::HeadTooLarge);
         }
         self.wake_task();
         Ok(())
@@ -159,9 +184,11 @@ impl MuxConnectionState {
         if self.is_retired {
             return Err(MuxError::Refused);
         }
+        let version = self.version;
+        frame::check_request(version, head, upgrade)?;
         let stream_id = self.last_stream_id.checked_add(1).ok_or(MuxError::Refused)?;
         self.queue_frame(MuxFrameType::Request, is_last, stream_id, |out| {
-            frame::write_request(out, head, upgrade)
+            frame::write_request(out, version, head, upgrade)
         })?;
         self.last_stream_id = stream_id;
         let mut stream = MuxStreamState::new();
@@ -191,7 +218,7 @@ impl MuxConnectionState {
         }
     }
 
-    /// Polls for the next body frame, and sends a window update once half of the receive window is consumed.
+    /// Polls for the next body frame, and sends credit if it is due.
     pub(super) fn poll_frame(&mut self, stream_id: u32, cx: &Context<'_>) -> Poll<Result<Option<BodyFrame>, MuxError>> {
         let stream = self.streams.get_mut(&stream_id).ok_or(MuxError::Closed)?;
         let frame = stream.first_frame.take().or_else(|| stream.queued_frames.pop_front());
@@ -202,21 +229,9 @@ impl MuxConnectionState {
                 (false, None) => register_waker(&mut stream.reader, cx),
             };
         };
-        if let BodyFrame::Data(data) = &frame
-            && !stream.is_recv_closed
-        {
-            stream.consumed += u32::try_from(data.len()).unwrap_or(u32::MAX);
-            if stream.consumed >= stream.recv_window_size / 2 {
-                let doubled = stream.recv_window_size.saturating_mul(2).min(self.window_max);
-                let wanted = doubled.saturating_sub(stream.recv_window_size);
-                let may_grow = self.memory.try_reserve_window(wanted as usize);
-                let growth = if may_grow { wanted } else { 0 };
-                let more = std::mem::take(&mut stream.consumed) + growth;
-                stream.recv_window_size += growth;
-                stream.recv_window += more;
-                let fill = |out: &mut Vec<u8>| out.extend_from_slice(&more.to_be_bytes());
-                self.queue_frame(MuxFrameType::Credit, false, stream_id, fill)?;
-            }
+        // The end of a short body needs no accounting.
+        if !stream.is_recv_closed || stream.recv_window.reserved() > 0 {
+            self.on_consumed(stream_id, frame.data_len());
         }
         Poll::Ready(Ok(Some(frame)))
     }
@@ -233,31 +248,6 @@ impl MuxConnectionState {
             Ok(stream) if stream.ended.is_none() => register_waker(&mut stream.writer, cx),
             _ => Poll::Ready(()),
         }
-    }
-
-    /// Returns the stream's send window once it is nonzero.
-    pub(super) fn poll_window(&mut self, stream_id: u32, cx: &Context<'_>) -> Poll<Result<usize, MuxError>> {
-        let stream = self.stream(stream_id)?;
-        match (stream.send_window, stream.ended) {
-            (_, Some(error)) => Poll::Ready(Err(error)),
-            (0, None) => register_waker(&mut stream.writer, cx),
-            (more, None) => Poll::Ready(Ok(more as usize)),
-        }
-    }
-
-    /// Sends data, which must fit in the window returned by [`Self::poll_window`].
-    pub(super) fn send_data(&mut self, stream_id: u32, data: &[u8], is_last: bool) -> Result<(), MuxError> {
-        let stream = self.stream(stream_id)?;
-        if let Some(error) = stream.ended {
-            return Err(error);
-        }
-        let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        stream.send_window = stream.send_window.saturating_sub(length);
-        stream.is_send_closed = is_last;
-        // Queuing the frame cannot fail: body data never exceeds the payload limit.
-        self.queue_frame(MuxFrameType::Data, is_last, stream_id, |out| {
-            out.extend_from_slice(data)
-        })
     }
 
     /// Sends response headers or trailers.
@@ -286,12 +276,12 @@ impl MuxConnectionState {
         if stream.handles > 0 {
             return;
         }
-        self.memory
-            .release_window((stream.recv_window_size - WINDOW_BYTES) as usize);
         let was_abandoned = stream.ended.is_some();
         let is_done = stream.is_recv_closed && stream.is_send_closed || was_abandoned;
         self.abandoned = self.abandoned.saturating_sub(u32::from(!was_abandoned));
-        self.streams.remove(&stream_id);
+        if let Some(stream) = self.streams.remove(&stream_id) {
+            self.release_flow_control(&stream);
+        }
         if !is_done && self.closed.is_none() {
             // Queuing the frame cannot fail: its payload is one byte.
             let _ = self.queue_reset(stream_id, ResetReason::Cancelled);

@@ -10,6 +10,7 @@ use http::response;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
+    MuxVersion,
     frame::{self, MuxFrameType},
     state::MuxConnectionState,
 };
@@ -17,7 +18,8 @@ use crate::http::{
     body::{BodyError, BodyFrame, ReadBody, ResponseWriter, WriteBody},
     exchange::{PendingResponse, UpstreamResponseHead},
     headers,
-    memory::{MemoryBudget, SendBudget},
+    memory::{FlowControlWindows, MemoryBudget, SendBudget},
+    original::OriginalHead,
 };
 
 /// State shared by a connection's task and its streams.
@@ -29,10 +31,15 @@ pub(super) struct SharedMuxConnection {
 
 impl SharedMuxConnection {
     /// `streams_max` is the stream limit of a server; `None` creates a client.
-    pub(super) fn new(streams_max: Option<u32>, window_max: u32, memory: &MemoryBudget) -> Arc<Self> {
+    pub(super) fn new(
+        version: MuxVersion,
+        streams_max: Option<u32>,
+        path: FlowControlWindows,
+        memory: &MemoryBudget,
+    ) -> Arc<Self> {
         Arc::new(Self {
-            state: Mutex::new(MuxConnectionState::new(streams_max, window_max, memory)),
-            account: memory.send_budget(),
+            state: Mutex::new(MuxConnectionState::new(version, streams_max, path, memory)),
+            account: memory.mux_send_budget(),
         })
     }
 
@@ -109,10 +116,14 @@ impl MuxSendBody {
         Ok(shared.lock_state().send_data(*stream_id, data, is_last)?)
     }
 
-    fn queue_response_head(&self, head: &response::Parts, is_last: bool) -> Result<(), BodyError> {
+    fn queue_response_head(&self, mut head: response::Parts, is_last: bool) -> Result<(), BodyError> {
         let mut state = self.handle.shared.lock_state();
-        let fill = |out: &mut Vec<u8>| frame::write_response(out, head);
-        Ok(state.send_head(self.handle.stream_id, MuxFrameType::Response, is_last, fill)?)
+        let version = state.version;
+        frame::check_response(version, &head)?;
+        let fill = |out: &mut Vec<u8>| frame::write_response(out, version, &head);
+        state.send_head(self.handle.stream_id, MuxFrameType::Response, is_last, fill)?;
+        OriginalHead::recycle(&mut head.extensions);
+        Ok(())
     }
 
     fn poll_send_pending(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
@@ -147,7 +158,9 @@ impl WriteBody for MuxSendBody {
             }
             BodyFrame::Trailers(trailers) => {
                 let mut state = self.handle.shared.lock_state();
-                let fill = |out: &mut Vec<u8>| frame::write_headers(out, &trailers);
+                let version = state.version;
+                frame::check_trailers(version, &trailers)?;
+                let fill = |out: &mut Vec<u8>| frame::write_trailers(out, version, &trailers);
                 Ok(state.send_head(self.handle.stream_id, MuxFrameType::Trailers, true, fill)?)
             }
         }
@@ -164,11 +177,15 @@ impl WriteBody for MuxSendBody {
 
 impl ResponseWriter for MuxSendBody {
     fn send_informational(&mut self, head: response::Parts) -> Result<(), BodyError> {
-        self.queue_response_head(&head, false)
+        match self.queue_response_head(head, false) {
+            // The final response does not depend on this one.
+            Err(error) if error.is_head_too_large() => Ok(()),
+            queued => queued,
+        }
     }
 
     fn send_head(&mut self, head: response::Parts, end_of_stream: bool) -> Result<(), BodyError> {
-        self.queue_response_head(&head, end_of_stream)
+        self.queue_response_head(head, end_of_stream)
     }
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {

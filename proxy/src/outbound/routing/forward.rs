@@ -79,7 +79,11 @@ pub(crate) async fn forward_to_service(
         policy,
         waiting: &waiting,
     };
-    router.deliver(call, body, respond, context).await
+    let result = router.deliver(call, body, respond, context).await;
+    if let (Err(OutboundRequestError::Refused(_)), Some(backend)) = (&result, backend) {
+        context.reply_changes = Some(backend.reply_changes());
+    }
+    result
 }
 
 /// Finds the matching rule, prepares the request headers, starts the trace and charges the tenant's quota.
@@ -94,7 +98,7 @@ fn match_and_admit_request<'a>(
     if route.table.has_rules() {
         request_target::normalize_path(&mut call.head).map_err(OutboundError::bad_request)?;
     }
-    let attributes = request_target::request_attributes(&call.head, authority.host());
+    let attributes = request_target::request_attributes(&call.head, authority.as_str());
     let rule = match route.table.match_request(&attributes) {
         RouteDecision::Free => None,
         RouteDecision::Rule(entry, matched) => Some(MatchedRule { entry, matched }),
@@ -130,7 +134,7 @@ pub(crate) async fn finish_request(
         Err(OutboundRequestError::ResponseAborted(reason)) => {
             context.aborted_by = Some(AbortingPeer::Upstream);
             // Send a gRPC status in trailers; a client would mistake a stream reset for its own cancellation.
-            let status = || BodyFrame::Trailers(local_reply::aborted_response_trailers(&reason));
+            let status = || BodyFrame::Trailers(local_reply::aborted_response_trailers(&reason).into());
             call.is_grpc
                 && respond.write_frame(status(), true).is_ok()
                 && poll_fn(|cx| respond.poll_flush(cx)).await.is_ok()
@@ -139,7 +143,10 @@ pub(crate) async fn finish_request(
             if matches!(refusal, OutboundError::BadRequest(_)) || !body.is_cheap_to_discard() {
                 respond.close_after_response();
             }
-            let (head, text) = build_local_reply(shared, &refusal, call.is_grpc);
+            let (mut head, text) = build_local_reply(shared, &refusal, call.is_grpc);
+            if let Some(changes) = context.reply_changes.take() {
+                changes.apply(&mut head, &call.head, &context.exchange_info());
+            }
             let sent = Box::pin(exchange::send_local_reply(respond, head, text)).await;
             context.aborted_by = sent.is_err().then_some(AbortingPeer::Client);
             sent.is_ok()

@@ -281,9 +281,18 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Err(self.build_error(None));
         };
         if let Some(reason) = proxy_refusal_reason(&response, call) {
+            if outcome::is_bad_response(&response.head) {
+                let target = self.router.route.label.to_string();
+                return Err(OutboundError::BadResponse { target, reason });
+            }
             return Err(self.build_error(Some(reason)));
         }
-        self.router.policy.apply_response_headers(&mut response.head.headers);
+        let upstream = || {
+            let endpoint = &self.tries.tried.last()?.upstream.endpoint;
+            Some((endpoint.address, endpoint.inbound_port).into())
+        };
+        let policy = &self.router.policy;
+        policy.apply_response_headers(&mut response.head, &call.head, upstream);
         if let Some(cookie) = cookie {
             response.head.headers.append(SET_COOKIE, *cookie);
         }

@@ -53,7 +53,7 @@ async fn tls_and_h2c_upgrades_are_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forwards_100_continue_and_trailers_but_not_103() {
+async fn forwards_informational_responses_and_trailers() {
     let mut world = ProxyTestMesh::new();
     let response = "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n\
                   3\r\nabc\r\n0\r\nx-sum: 42\r\n\r\n";
@@ -66,7 +66,7 @@ async fn forwards_100_continue_and_trailers_but_not_103() {
     )
     .await;
     assert!(
-        response.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200"),
+        response.starts_with("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200"),
         "{response}"
     );
     assert!(

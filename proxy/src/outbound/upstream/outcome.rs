@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     http::{
-        headers::{REASON, get_header_str},
+        headers::{BAD_RESPONSE, REASON, get_header_str},
         http1,
     },
     outbound::local_reply::OutboundError,
@@ -41,6 +41,10 @@ pub(crate) enum AttemptError {
     ClientDisconnected,
     /// The client's request body is malformed.
     Malformed(http1::Http1ParseError),
+    /// The request's headers are too large for the endpoint's proxy.
+    HeadersTooLarge,
+    /// The endpoint's response is malformed or too large.
+    BadResponse(String),
     /// The endpoint did not process the request.
     Unprocessed(String),
     /// The endpoint reset the stream, and may have processed the request.
@@ -66,6 +70,11 @@ pub(crate) fn is_unprocessed(head: &response::Parts) -> bool {
     UNPROCESSED_REASONS.contains(&get_reason_code(head))
 }
 
+/// Whether the upstream proxy responded in place of an application whose own response it could not forward.
+pub(crate) fn is_bad_response(head: &response::Parts) -> bool {
+    head.status == StatusCode::BAD_GATEWAY && matches!(get_reason_code(head), BAD_RESPONSE | "no-upgrade")
+}
+
 /// Whether the upstream proxy returned the request because its application is at capacity.
 pub(crate) fn is_shed(head: &response::Parts) -> bool {
     head.status == StatusCode::SERVICE_UNAVAILABLE && get_reason_code(head) == SHED_REASON
@@ -87,9 +96,9 @@ impl AttemptError {
     /// Classifies the error for outcome-based failover. Ejection deals with failed connections.
     pub(crate) fn outcome(&self) -> AttemptOutcome {
         match self {
-            Self::Reset(_) => AttemptOutcome::Failed,
+            Self::Reset(_) | Self::BadResponse(_) => AttemptOutcome::Failed,
             Self::ClientDisconnected | Self::TimedOut(_) | Self::PerTryTimeout(_) => AttemptOutcome::Abandoned,
-            Self::Malformed(_) | Self::Injected(_) => AttemptOutcome::Ignored,
+            Self::Malformed(_) | Self::HeadersTooLarge | Self::Injected(_) => AttemptOutcome::Ignored,
             Self::Unprocessed(_) | Self::ConnectionLost(_) | Self::Unresponsive(_) => AttemptOutcome::Ignored,
         }
     }
@@ -158,11 +167,18 @@ pub(crate) fn record_grpc_status(
 /// timeouts count only in comparison with other endpoints.
 pub(crate) fn record_failed_attempt(health: &HealthTracker, member: &RouteEndpoint, failed: &AttemptError) {
     match failed {
-        AttemptError::ClientDisconnected | AttemptError::Malformed(_) | AttemptError::Injected(_) => return,
-        AttemptError::Reset(_) | AttemptError::ConnectionLost(_) => {
+        AttemptError::ClientDisconnected
+        | AttemptError::Malformed(_)
+        | AttemptError::HeadersTooLarge
+        | AttemptError::Injected(_) => return,
+        AttemptError::Reset(_) | AttemptError::ConnectionLost(_) | AttemptError::BadResponse(_) => {
             let upstream = &member.upstream;
+            let kind = match failed {
+                AttemptError::BadResponse(_) => FailureKind::Errors,
+                _ => FailureKind::Unavailable,
+            };
             match &upstream.outliers {
-                Some(outliers) => outliers.record_failure(health, &upstream.stats, FailureKind::Unavailable),
+                Some(outliers) => outliers.record_failure(health, &upstream.stats, kind),
                 None if member.ejects_for_errors => {
                     health.record_failure(&upstream.stats, FailureKind::Errors, upstream.has_others)
                 }

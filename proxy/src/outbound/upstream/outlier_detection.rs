@@ -85,6 +85,8 @@ fn may_eject(ejected: usize, all: usize, share_max: Option<BasisPoints>) -> bool
 /// Classifies a response by its headers.
 pub(crate) fn classify_response(head: &response::Parts) -> ResponseClass {
     match head.status.as_u16() {
+        // The application did respond, so this counts like a 500.
+        502 if super::outcome::is_bad_response(head) => ResponseClass::Failure(FailureKind::Errors),
         502..=504 => ResponseClass::Failure(FailureKind::Unavailable),
         500..=599 => ResponseClass::Failure(FailureKind::Errors),
         _ if !headers::is_grpc(&head.headers) => ResponseClass::Success,

@@ -102,6 +102,7 @@ pub(crate) async fn send_attempt(
         }
         match lease.transport().send(call, request.is_end_stream()) {
             Ok((response, to)) => break (lease, response, to),
+            Err(error) if error.is_head_too_large() => return Err(AttemptError::HeadersTooLarge),
             // The connection was closing; retry once on another.
             Err(_) if !std::mem::replace(&mut has_reconnected, true) => {}
             Err(error) => return Err(AttemptError::Unprocessed(reason(&format_error_chain(&error)))),
@@ -134,6 +135,7 @@ pub(crate) async fn send_attempt(
         ExchangeError::Client(BodyError::Http1(error)) => AttemptError::Malformed(error),
         ExchangeError::Client(_) => AttemptError::ClientDisconnected,
         ExchangeError::Stopped(error) => error,
+        ExchangeError::Upstream(error) if call.is_rejected_as_too_large(&error) => AttemptError::HeadersTooLarge,
         ExchangeError::Upstream(error) => classify_stream_error(&error, reason(&format_error_chain(&error))),
     });
     let (head, body) =
@@ -141,7 +143,7 @@ pub(crate) async fn send_attempt(
     let pending_sample = sample.and_then(|sample| sample_response(sample, &head));
     if head.status == StatusCode::SWITCHING_PROTOCOLS && call.upgrade.is_none() {
         let reason = reason("switched protocols without an upgrade request");
-        return Err(AttemptError::Reset(reason));
+        return Err(AttemptError::BadResponse(reason));
     }
     let awaits_trailers = outcome::record_response(client.health(), member, &lease, &head, began);
     Ok(UpstreamResponse {
@@ -166,6 +168,7 @@ fn sample_response(mut sample: SampledAttempt, head: &response::Parts) -> Option
 fn classify_stream_error(broken: &BodyError, reason: String) -> AttemptError {
     match broken {
         broken if broken.is_unprocessed() => AttemptError::Unprocessed(reason),
+        broken if broken.is_malformed() => AttemptError::BadResponse(reason),
         BodyError::Http2(error) if error.is_reset() => AttemptError::Reset(reason),
         BodyError::Mux(mux::MuxError::Reset) => AttemptError::Reset(reason),
         _ => AttemptError::ConnectionLost(reason),

@@ -2,13 +2,16 @@
 
 use bytes::Bytes;
 
-use super::{AcceptedRequest, FrameDecodeState, MuxConnectionState};
+use super::{
+    AcceptedRequest, FrameDecodeState, MuxConnectionState,
+    flow::{CONNECTION_STREAM_ID, add_credit, payload_length},
+};
 use crate::http::{
     body::BodyFrame,
     exchange::INFORMATIONAL_MAX,
     headers,
     mux::{
-        MuxError, ResetReason,
+        MuxError, MuxVersion, ResetReason,
         frame::{self, FRAME_HEADER_BYTES, MuxFrameHeader, MuxFrameType},
         slot::{MuxStreamState, take_and_wake},
     },
@@ -42,7 +45,11 @@ impl MuxConnectionState {
                         break;
                     };
                     let prefix = prefix.first_chunk().ok_or(MuxError::Protocol("frame is truncated"))?;
-                    let prefix = MuxFrameHeader::read(prefix)?;
+                    let mut prefix = MuxFrameHeader::read(prefix)?;
+                    if prefix.kind == MuxFrameType::Burst {
+                        self.on_burst(prefix)?;
+                        prefix.kind = MuxFrameType::Data;
+                    }
                     match (prefix.kind, prefix.payload_bytes) {
                         (MuxFrameType::Data, 0) => self.on_data(prefix.stream, &[], prefix.is_last)?,
                         (MuxFrameType::Data, left) => {
@@ -88,9 +95,11 @@ impl MuxConnectionState {
         if stream.is_recv_closed {
             return Err(MuxError::Protocol("data after the end of the stream"));
         }
-        let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        let window = stream.recv_window.checked_sub(length);
-        stream.recv_window = window.ok_or(MuxError::Protocol("flow control window exceeded"))?;
+        let length = payload_length(data.len());
+        stream.recv_window.receive(length)?;
+        if stream.traffic.record(length) {
+            self.status.begin_bulk_stream();
+        }
         if !data.is_empty() {
             stream.push_data(data);
         }
@@ -109,7 +118,10 @@ impl MuxConnectionState {
             MuxFrameType::Request => return self.on_request(prefix, payload, accepted),
             MuxFrameType::Ping if self.out.len() > SKIP_PONG_BYTES => return Ok(()),
             MuxFrameType::Ping => return self.queue_frame(MuxFrameType::Pong, false, 0, |_| {}),
-            MuxFrameType::Pong | MuxFrameType::Data => return Ok(()),
+            MuxFrameType::Pong | MuxFrameType::Data | MuxFrameType::Burst => return Ok(()),
+            MuxFrameType::Credit if prefix.stream == CONNECTION_STREAM_ID && self.version == MuxVersion::V2 => {
+                return self.on_burst_credit(&payload);
+            }
             MuxFrameType::Retire => {
                 self.is_retired = true;
                 return Ok(());
@@ -154,10 +166,7 @@ impl MuxConnectionState {
                 return Ok(());
             }
             _ => {
-                let more = payload.first_chunk().map(|more| u32::from_be_bytes(*more));
-                let more = more.ok_or(MuxError::Protocol("malformed credit"))?;
-                let window = stream.send_window.checked_add(more);
-                stream.send_window = window.ok_or(MuxError::Protocol("too much flow-control credit"))?;
+                add_credit(&mut stream.send_window, &payload)?;
                 take_and_wake(&mut stream.writer);
                 return Ok(());
             }
@@ -180,10 +189,14 @@ impl MuxConnectionState {
         }
         self.last_stream_id = prefix.stream;
         let can_accept = !self.is_retired && self.streams.len() < streams_max as usize;
-        let Some(reservation) = can_accept.then(|| self.heads.try_reserve(payload.len())).flatten() else {
+        if !can_accept {
+            return self.queue_reset(prefix.stream, ResetReason::Refused);
+        }
+        let (head, upgrade) = frame::read_request(payload)?;
+        let head_bytes = prefix.payload_bytes + head.headers.len() * headers::HEADER_OVERHEAD_BYTES;
+        let Some(reservation) = self.heads.try_reserve(head_bytes) else {
             return self.queue_reset(prefix.stream, ResetReason::Refused);
         };
-        let (head, upgrade) = frame::read_request(payload)?;
         let mut stream = MuxStreamState::new();
         stream.is_recv_closed = prefix.is_last;
         stream.header_reservation = Some(reservation);
