@@ -1,0 +1,1 @@
+"""The same client and server, directly and through the mesh."""
