@@ -45,6 +45,7 @@ const CLOSED: u8 = 3;
 pub(crate) struct ConnectionStatus {
     phase: AtomicU8,
     requests: AtomicU32,
+    bulk_streams: AtomicU32,
     task: AtomicWaker,
     fell_silent: Notify,
 }
@@ -88,6 +89,19 @@ impl ConnectionStatus {
 
     pub(crate) fn end_request(&self) {
         self.requests.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Whether a large transfer is in progress, behind which a new request would wait.
+    pub(crate) fn carries_bulk(&self) -> bool {
+        self.bulk_streams.load(Ordering::Relaxed) > 0
+    }
+
+    pub(super) fn begin_bulk_stream(&self) {
+        self.bulk_streams.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn end_bulk_stream(&self) {
+        self.bulk_streams.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Stops accepting new requests.

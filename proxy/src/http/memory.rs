@@ -16,9 +16,13 @@ use parking_lot::Mutex;
 
 /// Unsent bytes allowed per connection while the process is under its limit.
 const CONNECTION_BYTES_MAX: usize = 1 << 20;
+/// The same for a mux connection. All its unsent bytes can be written at once, so the socket's buffer is enough to keep
+/// the link busy, and a longer queue would only delay the next response.
+const MUX_CONNECTION_BYTES_MAX: usize = 256 * 1024;
 /// Unsent bytes that a connection may hold even when the process is over its limit.
 const CONNECTION_BYTES_GUARANTEED: usize = 64 * 1024;
-/// Process-wide limit on unsent bytes. Above it, each connection may hold only its guaranteed minimum.
+/// Process-wide limit on unsent bytes, and separately on the growth of receive windows. Above it, each connection and
+/// stream may hold only its guaranteed minimum.
 const PROCESS_BYTES_MAX: usize = 16 << 20;
 
 /// Header bytes of in-flight requests allowed per connection while the process is under its limit.
@@ -26,29 +30,57 @@ const CONNECTION_HEADER_BYTES_MAX: usize = 4 << 20;
 /// Process-wide limit on header bytes of in-flight requests.
 const PROCESS_HEADER_BYTES_MAX: usize = 64 << 20;
 
+/// Below this round-trip time, waiting for credit costs little, so a connection gets no burst window.
+const BURST_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
+/// Process-wide limit on burst windows. Most are unused at any time, and none is refilled above `PROCESS_BYTES_MAX`.
+const PROCESS_BURST_BYTES_MAX: usize = 128 << 20;
+
+/// The burst window of a new connection, if those of the other connections add up to `reserved`.
+fn burst_window_bytes(round_trip: Duration, reserved: usize) -> u32 {
+    match reserved {
+        _ if round_trip < BURST_ROUND_TRIP_MIN => 0,
+        ..PROCESS_BYTES_MAX => 2 << 20,
+        PROCESS_BYTES_MAX..PROCESS_BURST_BYTES_MAX => 1 << 20,
+        _ => 0,
+    }
+}
+
 /// Process-wide buffer memory accounting for one traffic direction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemoryBudget {
     held: Arc<AtomicUsize>,
-    /// Bytes by which all receive windows together have grown beyond their initial size. Peers may send this much extra
-    /// data before it is read.
+    /// Bytes that all streams together may receive or have received beyond their initial windows.
     widened: Arc<AtomicUsize>,
+    /// The sum of all connections' burst windows.
+    burst_windows: Arc<AtomicUsize>,
     heads: Arc<AtomicUsize>,
 }
 
 impl MemoryBudget {
-    /// Reserves `bytes` of receive window growth if the budget allows. Release it with
-    /// [`MemoryBudget::release_window`].
-    pub(crate) fn try_reserve_window(&self, bytes: usize) -> bool {
-        let fits = self.widened.load(Ordering::Relaxed) + bytes <= PROCESS_BYTES_MAX;
-        if fits {
-            self.widened.fetch_add(bytes, Ordering::Relaxed);
-        }
-        fits
+    /// The part of the budget for receive windows that is open to a stream that has reserved `own` bytes of it.
+    pub(crate) fn window_budget(&self, own: u32) -> u32 {
+        let others = self.widened.load(Ordering::Relaxed).saturating_sub(own as usize);
+        u32::try_from(PROCESS_BYTES_MAX.saturating_sub(others)).unwrap_or(u32::MAX)
     }
 
-    pub(crate) fn release_window(&self, bytes: usize) {
-        self.widened.fetch_sub(bytes, Ordering::Relaxed);
+    /// Records that a stream's reservation changed from `before` to `after` bytes.
+    pub(crate) fn resize_window(&self, before: u32, after: u32) {
+        if after > before {
+            self.widened.fetch_add((after - before) as usize, Ordering::Relaxed);
+        } else if after < before {
+            self.widened.fetch_sub((before - after) as usize, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the size of a new connection's burst window. Release it with [`MemoryBudget::release_burst_window`].
+    pub(crate) fn reserve_burst_window(&self, round_trip: Duration) -> u32 {
+        let bytes = burst_window_bytes(round_trip, self.burst_windows.load(Ordering::Relaxed));
+        self.burst_windows.fetch_add(bytes as usize, Ordering::Relaxed);
+        bytes
+    }
+
+    pub(crate) fn release_burst_window(&self, bytes: u32) {
+        self.burst_windows.fetch_sub(bytes as usize, Ordering::Relaxed);
     }
 
     /// Creates the request header budget for one connection.
@@ -59,9 +91,19 @@ impl MemoryBudget {
         })
     }
 
-    /// Creates the send budget for one connection.
+    /// Creates the send budget for one HTTP/2 connection.
     pub(crate) fn send_budget(&self) -> Arc<SendBudget> {
+        self.send_budget_of(CONNECTION_BYTES_MAX)
+    }
+
+    /// Creates the send budget for one mux connection.
+    pub(crate) fn mux_send_budget(&self) -> Arc<SendBudget> {
+        self.send_budget_of(MUX_CONNECTION_BYTES_MAX)
+    }
+
+    fn send_budget_of(&self, bytes_max: usize) -> Arc<SendBudget> {
         Arc::new(SendBudget {
+            bytes_max,
             process: self.clone(),
             held: AtomicUsize::new(0),
             is_awaited: AtomicBool::new(false),
@@ -112,6 +154,7 @@ impl Drop for HeaderReservation {
 /// Tracks the unsent bytes of one connection and applies backpressure at the limit.
 #[derive(Debug)]
 pub(crate) struct SendBudget {
+    bytes_max: usize,
     process: MemoryBudget,
     held: AtomicUsize,
     is_awaited: AtomicBool,
@@ -122,7 +165,7 @@ pub(crate) struct SendBudget {
 impl SendBudget {
     fn limit(&self) -> usize {
         if self.process.held.load(Ordering::Relaxed) < PROCESS_BYTES_MAX {
-            CONNECTION_BYTES_MAX
+            self.bytes_max
         } else {
             CONNECTION_BYTES_GUARANTEED
         }
@@ -160,7 +203,10 @@ impl SendBudget {
         let left = self.held.fetch_sub(bytes, Ordering::SeqCst) - bytes;
         // Wake all waiters at once, but only after half of the budget is free.
         if left <= self.limit() / 2 && self.is_awaited.swap(false, Ordering::SeqCst) {
-            let waiting = std::mem::take(&mut *self.waiting.lock());
+            let mut waiting = std::mem::take(&mut *self.waiting.lock());
+            // The first to run may take all the room and is then the first to wait again, so it goes last.
+            let first = waiting.len().min(1);
+            waiting.rotate_left(first);
             waiting.into_iter().for_each(Waker::wake);
         }
     }
@@ -222,6 +268,8 @@ const CONNECTION_WINDOW_BYTES_MAX: u32 = 8 << 20;
 pub(crate) struct FlowControlWindows {
     pub(crate) stream: u32,
     pub(crate) connection: u32,
+    /// The round-trip time that they are sized for.
+    pub(crate) round_trip: Duration,
 }
 
 /// Default flow control windows, sized for peers on the same network.
@@ -241,6 +289,7 @@ impl FlowControlWindows {
         Self {
             stream,
             connection: (stream * STALLED_STREAMS).min(CONNECTION_WINDOW_BYTES_MAX),
+            round_trip,
         }
     }
 }
@@ -255,6 +304,16 @@ mod tests {
         assert_eq!((of(0).stream, of(0).connection), (64 * 1024, 6_553_600));
         assert_eq!((of(40).stream, of(40).connection), (1_000_000, 8 << 20));
         assert_eq!(of(500).stream, 2 << 20);
+    }
+
+    #[test]
+    fn burst_windows_are_limited_per_process() {
+        let (memory, far) = (MemoryBudget::default(), Duration::from_millis(150));
+        assert_eq!(memory.reserve_burst_window(Duration::from_millis(1)), 0);
+        let total: u32 = (0..1000).map(|_| memory.reserve_burst_window(far)).sum();
+        assert_eq!(total as usize, PROCESS_BURST_BYTES_MAX);
+        memory.release_burst_window(1 << 20);
+        assert_eq!(memory.reserve_burst_window(far), 1 << 20);
     }
 
     #[test]

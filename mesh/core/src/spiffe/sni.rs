@@ -22,9 +22,9 @@ pub const ALPN_H2: Alpn = &[b"h2"];
 /// Used by inbound proxies for clients that send HTTP/1.1 over mTLS, as Envoy and Istio do.
 pub const ALPN_HTTP1: Alpn = &[b"http/1.1"];
 /// The multiplexing protocol between Isthmus proxies; see the proxy's `hop/mux`.
-pub const ALPN_MUX: Alpn = &[b"isthmus/1"];
+pub const ALPN_MUX: Alpn = &[b"isthmus/2", b"isthmus/1"];
 /// The ALPN tokens that an outbound proxy offers for HTTP. The first two match the filter chains of Istio gateways.
-pub const ALPN_HTTP_CLIENT: Alpn = &[b"istio-h2", b"istio", b"isthmus/1", b"h2"];
+pub const ALPN_HTTP_CLIENT: Alpn = &[b"istio-h2", b"istio", b"isthmus/2", b"isthmus/1", b"h2"];
 /// The ALPN tokens that an outbound proxy offers for opaque TCP.
 pub const ALPN_TCP_CLIENT: Alpn = &[b"istio"];
 

@@ -9,7 +9,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use http::response;
 
-use super::{MuxError, WINDOW_BYTES};
+use super::{BURST_BYTES_MAX, MuxError, WINDOW_BYTES, bulk::StreamTraffic, window::ReceiveWindow};
 use crate::http::{body::BodyFrame, memory::HeaderReservation};
 
 /// Queued data frames are coalesced up to this size.
@@ -53,13 +53,12 @@ pub(super) struct MuxStreamState {
     pub(super) is_send_closed: bool,
     pub(super) ended: Option<MuxError>,
     pub(super) reader: Option<Waker>,
-    /// Receive flow control: the remaining window, the full window size, and the bytes consumed since the last window
-    /// update.
-    pub(super) recv_window: u32,
-    pub(super) recv_window_size: u32,
-    pub(super) consumed: u32,
+    pub(super) recv_window: ReceiveWindow,
     /// Remaining send window.
     pub(super) send_window: u32,
+    /// Bytes that this side may still send in burst frames.
+    pub(super) burst_left: u32,
+    pub(super) traffic: StreamTraffic,
     pub(super) writer: Option<Waker>,
 }
 
@@ -81,9 +80,8 @@ impl MuxStreamState {
     pub(super) fn new() -> Self {
         Self {
             handles: 2,
-            recv_window: WINDOW_BYTES,
-            recv_window_size: WINDOW_BYTES,
             send_window: WINDOW_BYTES,
+            burst_left: BURST_BYTES_MAX,
             ..Self::default()
         }
     }
