@@ -203,7 +203,7 @@ impl OutboundProxy {
         authority: &str,
         request: &SampleRequest,
     ) -> Result<RouteExplanation, RouteLookupError> {
-        self.shared.routes.explain(authority, &request.attributes())
+        self.shared.routes.explain(authority, &request.routing_attributes())
     }
 
     /// Subscribes to a service's endpoints and waits for them, as a request would.

@@ -2,8 +2,10 @@
 //! query and the time. Shared by live traffic, DNS ordering, `isthmus why` and the simulator. The proxy's `outbound`
 //! module does the I/O. Deterministic, no I/O.
 
+mod canary;
 mod claim;
 mod client;
+mod delegate;
 mod egress;
 pub mod eject;
 mod evidence;
@@ -32,6 +34,7 @@ pub mod what_if;
 
 pub use claim::find_route_conflicts;
 pub use client::ClientAttributes;
+pub use delegate::{find_delegation_partners, find_required_exports};
 pub use egress::{EgressRoutes, EgressRoutesCache, ExternalRoute};
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
 pub use explain::{ExplanationRow, RouteExplanation, explain_routing};
@@ -46,8 +49,8 @@ pub use policy::{find_effective_policy, find_subset};
 pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
 pub use review::{
-    ObjectReviewer, explain_ineffective, find_competing_router, find_excluded_services, find_unknown_regions,
-    review_object,
+    ObjectReviewer, explain_blocked_rollout, explain_ineffective, find_competing_router, find_excluded_services,
+    find_indirectly_routed_services, find_unknown_regions, review_object,
 };
 pub use sample_request::{SampleRequest, SampleRequestError};
 pub use spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};

@@ -2,6 +2,7 @@
 //! the change and shares the rest. A view may have all service names but only some services' endpoints.
 
 mod drills;
+mod indirect_routes;
 mod replaced;
 pub(crate) mod scope;
 
@@ -97,6 +98,9 @@ pub struct View {
     drill_effects: OrdMap<ObjectId, Arc<ParsedObject>>,
     /// The FailoverPolicies of this region.
     failover_policies: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
+    /// The VirtualServices that have a wildcard host, delegate or are a delegate, so that the entry of a service does
+    /// not show all changes to its routes.
+    indirect_routes: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
     replaced: PreSnapshotObjects,
 }
 
@@ -137,8 +141,8 @@ impl View {
         self.coverage.includes(name)
     }
 
-    /// Whether gateways, drills, regions and failover policies are unchanged from `other`. Compares pointers, so
-    /// false negatives are possible.
+    /// Whether gateways, drills, regions, failover policies, delegates and wildcard routes are unchanged from `other`.
+    /// Compares pointers, so false negatives are possible.
     #[must_use]
     pub fn has_same_routing_context(&self, other: &Self) -> bool {
         self.gateways.ptr_eq(&other.gateways)
@@ -146,6 +150,7 @@ impl View {
             && self.drill_effects.ptr_eq(&other.drill_effects)
             && self.regions.ptr_eq(&other.regions)
             && self.failover_policies.ptr_eq(&other.failover_policies)
+            && self.indirect_routes.ptr_eq(&other.indirect_routes)
     }
 
     /// Whether the service is exported to a peer region with this trust domain.
@@ -403,6 +408,7 @@ impl View {
                     let policies = self.failover_policies.entry(id.namespace().clone()).or_default();
                     policies.insert(id.clone(), Arc::clone(&parsed));
                 }
+                self.index_indirect_routes(&parsed);
                 match parsed.rule {
                     Spec::DrillEffect(_) => self.drill_effects.insert(id, parsed),
                     _ => self.objects.insert(id, parsed),
@@ -455,6 +461,7 @@ impl View {
                 self.failover_policies.insert(id.namespace().clone(), policies);
             }
         }
+        self.unindex_indirect_routes(&parsed);
         if let Spec::Selector(selector) = &parsed.rule {
             for address in &selector.cluster_ips {
                 // The address may have been reassigned in the same update.

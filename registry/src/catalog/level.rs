@@ -7,7 +7,7 @@
 //! - 4: account permissions.
 //! - 5: objects.
 //! - 6: records over 128 KiB, log entries over 1 MiB, objects over 64 KiB.
-//! - 7: drills that the registry runs, and their reports.
+//! - 7: drills that the registry runs, and their reports; changes to the exports that an unchanged VirtualService requires.
 
 use mesh::model::Timestamp;
 
@@ -19,6 +19,10 @@ pub const LEVEL: u32 = 7;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
+
+/// The feature level at which a VirtualService and its delegates are exported together in whatever order they are
+/// applied.
+pub(super) const DELEGATES_LEVEL: u32 = 7;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.

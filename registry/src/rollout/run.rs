@@ -218,8 +218,7 @@ impl RolloutController {
         };
         let mut seen = RolloutObservations {
             preceding_region: preceding_region_progress(&view, plan, &parts.config.region),
-            blocked: route::find_competing_router(&view, &plan.service, objects.id)
-                .map(|rival| format!("{rival} routes requests to {} already; delete it", plan.service)),
+            blocked: route::explain_blocked_rollout(&view, &plan.service, objects.id),
             ready: (count_ready(&from, None), count_ready(&to, own)),
             ..RolloutObservations::default()
         };

@@ -282,10 +282,17 @@ async fn operator_can_promote_pause_abort_and_resume() {
         .start_workload(TestSidecarSpec::http_server("pay-2").with_version("v2"))
         .await;
     let steps = json!([{ "weight": 20, "hold": "10m" }, { "weight": 60, "hold": "10m" }]);
+    // The service's own routes do not keep the rollout from starting.
+    let routes = json!({
+        "apiVersion": "networking.istio.io/v1",
+        "kind": "VirtualService",
+        "metadata": { "name": "pay", "namespace": "shop" },
+        "spec": { "hosts": ["pay"], "http": [{ "timeout": "5s", "route": [{ "destination": { "host": "pay" } }] }] },
+    });
     region
         .connect_admin()
         .await
-        .apply_objects(&[build_rollout("v1", "v2", &steps)])
+        .apply_objects(&[routes, build_rollout("v1", "v2", &steps)])
         .await;
     wait_for_rollout_state(region, "it begins", |state| state["weight"] == 20).await;
     for (order, key, value) in [

@@ -57,6 +57,6 @@ pub(super) fn is_service_reference(reference: &Value, group: &str) -> bool {
     let text = |key: &str| reference[key].as_str();
     matches!(
         (text("group").unwrap_or(group), text("kind")),
-        ("", None | Some("Service")) | ("multicluster.x-k8s.io", Some("ServiceImport"))
+        ("" | "core", None | Some("Service")) | ("multicluster.x-k8s.io", Some("ServiceImport"))
     )
 }

@@ -3,7 +3,7 @@ use std::{fs, path::Path};
 use super::*;
 
 /// Limits that are private constants in other files, as (name on the reference page, file, constant).
-const CONSTANTS: [(&str, &str, &str); 27] = [
+const CONSTANTS: [(&str, &str, &str); 28] = [
     ("name-length", "mesh/core/src/names/id.rs", "LABEL_BYTES_MAX"),
     (
         "regex-length",
@@ -34,6 +34,11 @@ const CONSTANTS: [(&str, &str, &str); 27] = [
         "policy-accounts",
         "mesh/core/src/rules/access/policy.rs",
         "ACCOUNTS_MAX",
+    ),
+    (
+        "delegate-matches",
+        "mesh/core/src/route/delegate.rs",
+        "MERGED_MATCHES_MAX",
     ),
     ("rollout-steps", "mesh/core/src/rules/isthmus/rollout.rs", "STEPS_MAX"),
     (

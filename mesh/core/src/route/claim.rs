@@ -6,9 +6,13 @@ use std::{
     sync::Arc,
 };
 
-use super::{ClientAttributes, precedence::find_effective_objects};
+use super::{
+    ClientAttributes,
+    delegate::is_only_delegate,
+    precedence::{find_effective_objects, keep_effective_region},
+};
 use crate::{
-    model::{Namespace, ObjectId, Protocol, RegionId, ServiceName},
+    model::{Namespace, ObjectId, Protocol, ServiceName},
     rules::{FieldFinding, ParsedObject, RouteMergeMode, RouteParent, RouteSet, Spec},
     view::{ServiceEntry, View},
 };
@@ -21,27 +25,47 @@ thread_local! {
     pub(super) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Returns the route objects that apply to a client, oldest first. Objects in the client's namespace override those in
-/// the service's. Otherwise the oldest wins: a VirtualService applies alone, while Gateway API routes of the same kind
-/// are merged.
+/// Returns the route objects that apply to a client, oldest first. Those with the most specific host come first. Among
+/// them, objects in the client's namespace override those in the service's. Otherwise the oldest wins: a VirtualService
+/// applies alone, while Gateway API routes of the same kind are merged.
 pub(super) fn find_effective_routes<'a>(
+    view: &'a View,
     entry: &'a ServiceEntry,
-    own: Option<&RegionId>,
     (service, port, protocol): (&ServiceName, u16, Protocol),
     client: &ClientAttributes,
 ) -> Vec<(&'a ParsedObject, &'a RouteSet)> {
     let is_clients = |parsed: &ParsedObject| client.namespace.as_ref() == Some(parsed.object.id.namespace());
-    let is_for = |parsed: &ParsedObject, routes: &RouteSet| {
-        #[cfg(test)]
-        VISITS.set(VISITS.get() + 1);
-        let mut parents = routes.parents.iter();
+    let is_visible = |parsed: &ParsedObject, routes: &RouteSet| {
         // Objects in other namespaces cannot affect this client.
         (is_clients(parsed) || parsed.object.id.namespace() == service.namespace())
             && client.is_in_namespaces(routes.clients.as_ref())
             && routes.applies_to(protocol)
-            && parents.any(|parent| targets_service(parent, service) && parent.port.is_none_or(|named| named == port))
     };
-    let mut found = find_effective_objects(entry, own, Spec::routes, is_for);
+    let is_for = |parsed: &ParsedObject, routes: &RouteSet| {
+        #[cfg(test)]
+        VISITS.set(VISITS.get() + 1);
+        let mut parents = routes.parents.iter();
+        is_visible(parsed, routes)
+            && parents.any(|parent| targets_service(parent, service) && parent.port.is_none_or(|named| named == port))
+            && !is_only_delegate(view, &parsed.object.id, routes)
+    };
+    let mut found = find_effective_objects(entry, view.region(), written_routes, is_for);
+    if found.is_empty() {
+        let of_client = client.namespace.iter().filter(|own| *own != service.namespace());
+        let objects = of_client.chain([service.namespace()]);
+        let objects = objects.flat_map(|namespace| view.indirect_routes_in(namespace));
+        let objects = objects.filter_map(|parsed| Some((parsed, written_routes(&parsed.rule)?)));
+        let distance = |routes: &RouteSet| {
+            routes
+                .wildcard_hosts()
+                .filter_map(|it| it.wildcard_distance(service))
+                .min()
+        };
+        let objects = objects.filter(|(parsed, routes)| distance(routes).is_some() && is_visible(parsed, routes));
+        found = keep_effective_region(objects.collect(), entry, view.region());
+        let nearest = found.iter().filter_map(|(_, routes)| distance(routes)).min();
+        found.retain(|(_, routes)| distance(routes) == nearest);
+    }
     if found.iter().any(|(parsed, _)| is_clients(parsed)) {
         found.retain(|(parsed, _)| is_clients(parsed));
     }
@@ -60,6 +84,14 @@ pub(super) fn find_effective_routes<'a>(
     found
 }
 
+/// Returns the routes that a user wrote. Those of a rollout do not compete with them.
+fn written_routes(rule: &Spec) -> Option<&RouteSet> {
+    match rule {
+        Spec::Routes(routes) => Some(routes),
+        _ => None,
+    }
+}
+
 fn targets_service(parent: &RouteParent, service: &ServiceName) -> bool {
     parent.host.service() == Some(service)
 }
@@ -71,7 +103,7 @@ pub fn find_route_conflicts(view: &View, parsed: &ParsedObject) -> Vec<FieldFind
 }
 
 /// A placeholder port number for every port that no route object names explicitly.
-const ANY_PORT: u16 = 0;
+pub(super) const ANY_PORT: u16 = 0;
 
 /// Finds route conflicts for many configuration objects of one catalog view. Results are cached per service, so the
 /// cost is linear in the number of objects.
@@ -104,7 +136,8 @@ impl<'a> RouteConflictFinder<'a> {
 
     /// Returns warnings if a local object's routes are shadowed by another object's.
     pub(super) fn find(&mut self, parsed: &ParsedObject) -> Vec<FieldFinding> {
-        let Some(routes) = parsed.rule.routes() else {
+        let routes = written_routes(&parsed.rule);
+        let Some(routes) = routes.filter(|routes| !is_only_delegate(self.view, &parsed.object.id, routes)) else {
             return Vec::new();
         };
         let conflict = |parent| self.conflict_on_parent(parsed, routes, parent);
@@ -127,7 +160,7 @@ impl<'a> RouteConflictFinder<'a> {
         let protocols = protocols.filter(|protocol| routes.applies_to(*protocol));
         let mut lookup = protocols.flat_map(|protocol| ports.iter().map(move |port| (*port, protocol)));
         let (port, protocol, winner) = lookup.find_map(|(port, protocol)| {
-            let winners = known.winning_routes(entry, view.region(), (service, port, protocol), &client);
+            let winners = known.winning_routes(view, entry, (service, port, protocol), &client);
             let is_shadowed = !winners.all.contains(&parsed.object.id);
             Some((port, protocol, winners.oldest.clone().filter(|_| is_shadowed)?))
         })?;
@@ -152,7 +185,9 @@ impl ServiceRoutes {
         let mut known = Self::default();
         known.ports.insert(ANY_PORT);
         for (id, parsed) in &entry.rulings {
-            let Some(routes) = parsed.rule.routes() else { continue };
+            let Some(routes) = written_routes(&parsed.rule) else {
+                continue;
+            };
             let parents = routes.parents.iter().filter(|parent| targets_service(parent, service));
             known.ports.extend(parents.filter_map(|parent| parent.port));
             let group = known.by_namespace.entry(id.namespace().clone()).or_default();
@@ -163,8 +198,8 @@ impl ServiceRoutes {
 
     fn winning_routes(
         &mut self,
+        view: &View,
         entry: &ServiceEntry,
-        own: Option<&RegionId>,
         lookup: (&ServiceName, u16, Protocol),
         client: &ClientAttributes,
     ) -> &WinningRoutes {
@@ -179,7 +214,7 @@ impl ServiceRoutes {
                 rulings: groups.flat_map(|group| group.rulings.clone()).collect(),
                 ..entry.clone()
             };
-            let found = find_effective_routes(&relevant, own, lookup, client);
+            let found = find_effective_routes(view, &relevant, lookup, client);
             let ids = found.iter().map(|(parsed, _)| parsed.object.id.clone());
             WinningRoutes {
                 oldest: ids.clone().next(),

@@ -78,7 +78,7 @@ pub fn explain_routing<E: HealthObservations>(
     let decision = match is_http {
         true => table.match_request(request),
         // Assume TLS, since SNI rules do not apply to other connections.
-        false => table.decide_connection(Some(request.host)),
+        false => table.decide_connection(Some(request.host_without_port())),
     };
     match decision {
         RouteDecision::Free => {
@@ -88,7 +88,7 @@ pub fn explain_routing<E: HealthObservations>(
             "no rule matches this request: the response is 404".clone_into(&mut explanation.verdict);
         }
         RouteDecision::Nobody => {
-            let host = request.host;
+            let host = request.host_without_port();
             explanation.verdict = format!(
                 "no rule matches TLS for {host}: the connection is refused; one without TLS goes to all endpoints"
             );
@@ -127,15 +127,18 @@ pub fn explain_routing<E: HealthObservations>(
         let rule = &entry.name;
         explanation.verdict += &format!("\n{rule} waits for a DestinationRule that defines {to}; {meanwhile}");
     }
+    for note in table.skipped_delegations() {
+        explanation.verdict += &format!("\n{note}");
+    }
     explanation
 }
 
 /// Returns the backends with a nonzero weight and their traffic share (0 to 1).
 fn compute_backend_shares(entry: &RouteEntry) -> impl Iterator<Item = (f64, &RouteBackend, Option<&RouteTarget>)> {
     let backends = entry.rule.action.backends();
-    let sum: u32 = backends.iter().map(|backend| backend.weight).sum();
+    let sum = entry.rule.action.total_weight();
     let used = std::iter::zip(backends, &entry.targets).filter(|(backend, _)| backend.weight > 0);
-    used.map(move |(backend, target)| (f64::from(backend.weight) / f64::from(sum), backend, target.as_ref()))
+    used.map(move |(backend, target)| (f64::from(backend.weight) / sum, backend, target.as_ref()))
 }
 
 /// Returns the target service with only the endpoints of the target's subset.

@@ -18,7 +18,19 @@ pub(super) fn find_effective_objects<'a, T>(
 ) -> Vec<(&'a ParsedObject, &'a T)> {
     let objects = entry.rulings.values();
     let picked = objects.filter_map(|parsed| Some((parsed.as_ref(), pick(&parsed.rule)?)));
-    let mut found: Vec<_> = picked.filter(|(parsed, rule)| is_for(parsed, rule)).collect();
+    keep_effective_region(
+        picked.filter(|(parsed, rule)| is_for(parsed, rule)).collect(),
+        entry,
+        own,
+    )
+}
+
+/// Keeps those objects for a service that are of the region whose objects apply, oldest first.
+pub(super) fn keep_effective_region<'a, T>(
+    mut found: Vec<(&'a ParsedObject, T)>,
+    entry: &ServiceEntry,
+    own: Option<&RegionId>,
+) -> Vec<(&'a ParsedObject, T)> {
     found.sort_by_key(|(parsed, _)| parsed.creation_order());
     let has_own = found.iter().any(|(parsed, _)| Some(parsed.object.id.region()) == own);
     let origins = entry.service.as_ref().map_or(&[][..], |service| &service.origins);

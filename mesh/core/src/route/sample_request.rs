@@ -12,6 +12,8 @@ pub struct SampleRequest {
     path: String,
     query: Option<String>,
     host: String,
+    /// The host with its port, if one was given.
+    authority: String,
     headers: HeaderMap,
 }
 
@@ -72,11 +74,21 @@ impl SampleRequest {
             path: path.text.into_owned(),
             query: query.map(str::to_owned),
             host: port.map_or(authority, |(host, _)| host).to_owned(),
+            authority: authority.to_owned(),
             headers: map,
         })
     }
 
-    /// Returns the attributes that route rules match on.
+    /// Returns the attributes that route rules match on, in which the host keeps its port.
+    #[must_use]
+    pub fn routing_attributes(&self) -> RequestAttributes<'_> {
+        RequestAttributes {
+            host: &self.authority,
+            ..self.attributes()
+        }
+    }
+
+    /// Returns the request's attributes, with the host without its port.
     #[must_use]
     pub fn attributes(&self) -> RequestAttributes<'_> {
         RequestAttributes {
@@ -96,6 +108,7 @@ mod tests {
     #[test]
     fn defaults_to_get_of_root_path() {
         let sample = SampleRequest::new("pay.shop:8080", "", "", []).unwrap();
+        assert_eq!(sample.routing_attributes().host, "pay.shop:8080");
         let attributes = sample.attributes();
         assert_eq!(
             (attributes.method, attributes.path, attributes.query, attributes.host),

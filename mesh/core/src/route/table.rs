@@ -1,17 +1,17 @@
 //! The route table of one service port for one client. The first matching rule wins. Proxies and `isthmus why` use the
 //! same table. Deterministic, no I/O.
 
+mod compile;
+
 use std::{collections::BTreeSet, sync::Arc};
 
 use http::HeaderMap;
 
-use super::{ClientAttributes, FailoverPolicies, RouteTarget, claim, find_subset, matcher};
+use self::compile::TableCompiler;
+use super::{ClientAttributes, FailoverPolicies, RouteTarget, find_subset};
 use crate::{
-    model::{RegionId, ServiceName},
-    rules::{
-        IpRange, ParsedObject, PathPrefixFilter, RequestAttributes, RouteBackend, RouteDestination, RouteMatch,
-        RouteMergeMode, RouteRule, Spec, TrafficKind,
-    },
+    model::ServiceName,
+    rules::{PathPrefixFilter, RequestAttributes, RouteBackend, RouteDestination, RouteMatch, RouteRule, TrafficKind},
     view::{ServiceEntry, View},
 };
 
@@ -20,7 +20,7 @@ use crate::{
 pub struct RouteEntry {
     /// The rule's display name, such as `VirtualService shop/pay, rule 2 (canary)`.
     pub name: Arc<str>,
-    /// The parsed rule that this entry was compiled from.
+    /// The rule, with delegates and rollouts applied.
     pub rule: Arc<RouteRule>,
     /// Indexes of the rule's applicable matches. Empty matches everything.
     matches: Box<[usize]>,
@@ -51,8 +51,7 @@ impl RouteEntry {
     #[must_use]
     pub fn pick_backend(&self, draw: f64) -> Option<(&RouteBackend, Option<&RouteTarget>)> {
         let backends = self.rule.action.backends();
-        let sum: u32 = backends.iter().map(|backend| backend.weight).sum();
-        let mut left = draw * f64::from(sum);
+        let mut left = draw * self.rule.action.total_weight();
         let at = backends.iter().position(|backend| {
             left -= f64::from(backend.weight);
             left < 0.0
@@ -79,6 +78,8 @@ pub struct RouteTable {
     entries: Option<Box<[RouteEntry]>>,
     /// The service that the rules belong to, if a FailoverPolicy excludes regions for it.
     restricted: Option<ServiceName>,
+    /// Why delegated rules are missing from the table.
+    skipped: Box<[String]>,
 }
 
 impl RouteTable {
@@ -89,57 +90,9 @@ impl RouteTable {
         if target.subset.is_some() {
             return Self::default();
         }
-        let request = (&target.service, target.port, target.protocol);
-        let found = claim::find_effective_routes(entry, view.region(), request, client);
-        let Some((_, first)) = found.first() else {
+        let compiler = TableCompiler { view, target, client };
+        let Some((entries, skipped)) = compiler.compile_entries(entry) else {
             return Self::default();
-        };
-        let resolve = |parsed: &ParsedObject, to: &RouteDestination| {
-            resolve_destination(view, target, to, parsed.object.id.region(), client)
-        };
-        let is_undefined = |backend: &RouteBackend| has_undefined_subset(view, backend, client);
-        let compiled = |parsed: &ParsedObject, rule: &Arc<RouteRule>, matches: Box<[usize]>| {
-            let backends = rule.action.backends();
-            RouteEntry {
-                name: format!("{}, {}", parsed.object.id, rule.name).into(),
-                stem: PathPrefixFilter::common(matches.iter().map(|at| rule.matches[*at].path_prefix())),
-                matches,
-                undefined_subset_at: backends.iter().position(is_undefined),
-                targets: backends.iter().map(|backend| resolve(parsed, &backend.to)).collect(),
-                mirrors: rule.mirrors.iter().map(|mirror| resolve(parsed, &mirror.to)).collect(),
-                rule: Arc::clone(rule),
-            }
-        };
-        let is_in = |test: &RouteMatch| {
-            client.matches_scope(&test.scope, target.port)
-                && (test.scope.addresses.is_empty() || has_address_in_blocks(view, entry, &test.scope.addresses))
-        };
-        let rules = found
-            .iter()
-            .flat_map(|(parsed, routes)| routes.rules.iter().map(|rule| (*parsed, rule)))
-            .filter(|(_, rule)| rule.traffic.applies_to(target.protocol));
-        let entries: Box<[_]> = if first.style == RouteMergeMode::Whole {
-            let in_scope = rules.filter_map(|(parsed, rule)| {
-                let matches: Box<[_]> = (0..rule.matches.len()).filter(|at| is_in(&rule.matches[*at])).collect();
-                let is_for_all = matches.iter().any(|at| rule.matches[*at].matches_everything());
-                let is_meant = !matches.is_empty() || rule.matches.is_empty();
-                let matches = if is_for_all { Box::default() } else { matches };
-                is_meant.then(|| compiled(parsed, rule, matches))
-            });
-            in_scope.collect()
-        } else {
-            let mut ranked = Vec::new();
-            for (parsed, rule) in rules {
-                if rule.matches.is_empty() {
-                    let catch_all = compiled(parsed, rule, Box::default());
-                    ranked.push((RouteMatch::default().specificity(), catch_all));
-                }
-                let matches = rule.matches.iter().enumerate().filter(|(_, test)| is_in(test));
-                ranked.extend(matches.map(|(at, test)| (test.specificity(), compiled(parsed, rule, [at].into()))));
-            }
-            // The sort is stable, so ties go to the older object and then the earlier rule.
-            ranked.sort_by(|one, other| other.0.cmp(&one.0));
-            ranked.into_iter().map(|(_, entry)| entry).collect()
         };
         // Unmatched HTTP requests are rejected. TCP connections without an applicable rule are routed as if there were
         // no rules.
@@ -147,7 +100,17 @@ impl RouteTable {
         let entries = (!is_free).then_some(entries);
         let has_exclusions = FailoverPolicies::for_service(view, &target.service).has_exclusions();
         let restricted = has_exclusions.then(|| target.service.clone());
-        Self { entries, restricted }
+        Self {
+            entries,
+            restricted,
+            skipped,
+        }
+    }
+
+    /// Describes each delegating rule that is skipped, entirely or in part, with the cause and the fix.
+    #[must_use]
+    pub fn skipped_delegations(&self) -> &[String] {
+        &self.skipped
     }
 
     /// Returns the first rule that routes to an undefined subset, and that destination.
@@ -254,49 +217,6 @@ pub(super) fn has_undefined_subset(view: &View, backend: &RouteBackend, client: 
 fn lacks_subset(view: &View, service: &ServiceName, name: Option<&str>, client: &ClientAttributes) -> bool {
     let named = view.service(service).zip(name);
     named.is_some_and(|((_, entry), name)| find_subset(entry, view.region(), service, client, name).is_none())
-}
-
-/// Whether one of the service's virtual or cluster IPs is in these CIDR blocks.
-fn has_address_in_blocks(view: &View, entry: &ServiceEntry, blocks: &[IpRange]) -> bool {
-    let Some(service) = &entry.service else { return false };
-    let selected = view.objects().filter_map(|parsed| match &parsed.rule {
-        Spec::Selector(selector) if selector.service == service.name => Some(&selector.cluster_ips),
-        _ => None,
-    });
-    let mut addresses = service.virtual_ips.iter().chain(selected.flatten());
-    addresses.any(|address| blocks.iter().any(|block| block.contains(*address)))
-}
-
-/// Resolves a rule's destination. A peer region's rule may redirect to another service only if that region defines it,
-/// and only to that region's endpoints. Otherwise the peer could use local clients to reach services that it may not
-/// call.
-fn resolve_destination(
-    view: &View,
-    request: &RouteTarget,
-    to: &RouteDestination,
-    owner: &RegionId,
-    client: &ClientAttributes,
-) -> Option<RouteTarget> {
-    let (service, entry) = view.service(to.host.service()?)?;
-    let is_foreign = Some(owner) != view.region();
-    if is_foreign && !service.origins.contains(owner) {
-        return None;
-    }
-    let is_pinned = is_foreign && service.name != request.service;
-    let port = to.port.or_else(|| service.port(request.port).map(|port| port.number));
-    let (port, protocol) = matcher::choose_port(service, port).ok()?;
-    if let Some(name) = to.subset.as_deref() {
-        find_subset(entry, view.region(), &service.name, client, name)?;
-    }
-    let has_exclusions = FailoverPolicies::for_service(view, &request.service).has_exclusions();
-    Some(RouteTarget {
-        service: service.name.clone(),
-        port,
-        protocol,
-        region: is_pinned.then_some(owner).or(request.region.as_ref()).cloned(),
-        subset: to.subset.as_deref().map(Into::into),
-        routed_from: (has_exclusions && service.name != request.service).then(|| request.service.clone()),
-    })
 }
 
 #[cfg(test)]

@@ -252,6 +252,13 @@ impl<'a> SpecField<'a> {
         self.add_finding(FindingSeverity::Refused, text.into());
     }
 
+    /// Records an error in new input only, because earlier releases stored objects that have it.
+    pub(super) fn reject_unless_stored(&self, text: impl Into<String>) {
+        if self.notes.is_strict {
+            self.reject(text);
+        }
+    }
+
     /// Records an error and returns `None`.
     pub(super) fn reject_as_none<T>(&self, text: impl Into<String>) -> Option<T> {
         self.reject(text);

@@ -5,5 +5,6 @@ pub(super) mod escape;
 pub(super) mod host;
 pub(super) mod ip_net;
 pub(super) mod matches;
+mod narrow;
 pub(super) mod path_prefix;
 pub(super) mod pattern;

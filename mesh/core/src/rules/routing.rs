@@ -2,6 +2,8 @@
 
 mod display;
 pub(super) mod fields;
+pub(super) mod headers;
 pub(super) mod locality;
 pub(super) mod policy;
 pub(super) mod routes;
+pub(super) mod substitution;

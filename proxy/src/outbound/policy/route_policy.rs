@@ -1,10 +1,10 @@
 //! The per-request policy from a route rule: timeout, retries, fault injection and response header changes.
 //! Deterministic, no I/O.
 
-use std::time::Duration;
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use http::{HeaderMap, HeaderValue, StatusCode, response};
-use mesh::rules::{CorsPolicy, FaultInjection, RetryOn, RouteBackend, RouteRetryPolicy, RouteRule};
+use http::{HeaderMap, HeaderValue, StatusCode, request, response};
+use mesh::rules::{CorsPolicy, ExchangeInfo, FaultInjection, RetryOn, RouteBackend, RouteRetryPolicy, RouteRule};
 
 use crate::{http::grpc, outbound::upstream::outcome};
 
@@ -17,6 +17,8 @@ pub(crate) struct RoutePolicy<'a> {
     pub(crate) rule: Option<(&'a RouteRule, &'a RouteBackend)>,
     /// The CORS policy and the request's allowed `Origin`.
     pub(crate) cors_origin: Option<(&'a CorsPolicy, &'a HeaderValue)>,
+    /// Set if the header changes have variables.
+    pub(crate) exchange: Option<&'a ExchangeInfo>,
 }
 
 impl<'a> RoutePolicy<'a> {
@@ -34,13 +36,47 @@ impl<'a> RoutePolicy<'a> {
         self.rule?.0.fault.as_ref().filter(|fault| fault.is_behind_retries)
     }
 
-    pub(crate) fn apply_response_headers(&self, headers: &mut HeaderMap) {
+    /// Changes the headers of a response. `upstream` returns the address of the endpoint that sent it.
+    pub(crate) fn apply_response_headers(
+        &self,
+        head: &mut response::Parts,
+        request: &request::Parts,
+        upstream: impl FnOnce() -> Option<SocketAddr>,
+    ) {
         if let Some((rule, backend)) = self.rule {
-            backend.headers.response.apply(headers);
-            rule.headers.response.apply(headers);
+            let info = self.exchange.map(|info| ExchangeInfo {
+                upstream: upstream(),
+                ..*info
+            });
+            let info = info.as_ref().unwrap_or(&ExchangeInfo::UNKNOWN);
+            let policies = [&rule.headers, &backend.headers];
+            backend.header_order.apply_to_response(policies, head, request, info);
         }
         if let Some((cors, origin)) = self.cors_origin {
-            add_cors_headers(cors, origin, headers);
+            add_cors_headers(cors, origin, &mut head.headers);
+        }
+    }
+}
+
+/// The header changes of a matched rule for a reply that the proxy generates, such as a timeout.
+pub(crate) struct LocalReplyChanges {
+    pub(crate) rule: Arc<RouteRule>,
+    pub(crate) backend: Option<RouteBackend>,
+    /// The request's `Origin`, if the reply gets CORS headers.
+    pub(crate) origin: Option<HeaderValue>,
+}
+
+impl LocalReplyChanges {
+    pub(crate) fn apply(&self, head: &mut response::Parts, request: &request::Parts, info: &ExchangeInfo) {
+        let of_rule = &self.rule.headers;
+        match &self.backend {
+            Some(it) => it
+                .header_order
+                .apply_to_response([of_rule, &it.headers], head, request, info),
+            None => of_rule.response.apply_to_response(head, request, info),
+        }
+        if let (Some(cors), Some(origin)) = (&self.rule.cors, &self.origin) {
+            add_cors_headers(cors, origin, &mut head.headers);
         }
     }
 }

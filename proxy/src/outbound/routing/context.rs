@@ -1,16 +1,23 @@
 //! Per-request state that the stages of forwarding fill in, and its report to metrics, access logs and traces.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, LazyLock},
+};
 
-use mesh::route::eject::MonotonicTime;
+use mesh::{route::eject::MonotonicTime, rules::ExchangeInfo};
 
 use super::route::OutboundRoute;
 use crate::{
-    outbound::upstream::endpoint::RouteEndpoint,
+    outbound::{policy::route_policy::LocalReplyChanges, upstream::endpoint::RouteEndpoint},
     telemetry::{
         AbortingPeer, CompletedRequest, EdgeMetrics, ProxyTelemetry, RequestArrival, RequestDetails, RequestTrace,
     },
 };
+
+/// The name of this machine or pod, read when a rule first uses a variable. Empty if it is unknown.
+static HOSTNAME: LazyLock<String> =
+    LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default());
 
 /// Per-request state that the stages collect for telemetry.
 #[derive(Default)]
@@ -28,9 +35,13 @@ pub(crate) struct RequestContext {
     pub(crate) headers_at: Option<MonotonicTime>,
     /// Why the last failed attempt failed.
     pub(crate) last_error: Option<String>,
+    /// What the matched rule changes in the local reply. Set only when the request fails.
+    pub(crate) reply_changes: Option<Box<LocalReplyChanges>>,
     pub(crate) trace: Option<Box<RequestTrace>>,
     /// The address of a caller on another host.
     pub(crate) caller: Option<IpAddr>,
+    /// The address of the client's socket.
+    pub(crate) peer: Option<SocketAddr>,
     pub(crate) is_outside: bool,
     /// A CONNECT tunnel whose inner requests are counted individually.
     pub(crate) is_unpacked: bool,
@@ -38,6 +49,19 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
+    /// Collects the values of the variables in header changes. Reads the clock.
+    pub(crate) fn exchange_info(&self) -> ExchangeInfo {
+        let mut info = ExchangeInfo {
+            hostname: HOSTNAME.trim(),
+            downstream: self.peer,
+            ..ExchangeInfo::UNKNOWN
+        };
+        if let Some(arrival) = self.arrival {
+            (info.version, info.started_at) = (arrival.version(), arrival.wall_time());
+        }
+        info
+    }
+
     pub(crate) fn edge_metrics<'a>(&'a self, telemetry: &'a ProxyTelemetry, is_tunnel: bool) -> &'a EdgeMetrics {
         match (self.tried.last(), &self.route) {
             (Some(member), _) => &member.edge,

@@ -10,7 +10,10 @@ use http::{
 };
 use mesh::{
     route::{RouteEntry, RouteTarget},
-    rules::{CorsPolicy, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch, StringMatcher, UrlRewrite},
+    rules::{
+        CorsPolicy, ExchangeInfo, HeaderOrder, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch,
+        StringMatcher,
+    },
 };
 
 use super::{
@@ -24,7 +27,7 @@ use crate::{
         local_reply::{OutboundError, OutboundRequestError},
         policy::{
             fault,
-            route_policy::{self, RoutePolicy},
+            route_policy::{self, LocalReplyChanges, RoutePolicy},
         },
     },
 };
@@ -50,6 +53,8 @@ pub(crate) struct SelectedBackend<'a> {
     pub(crate) other_route: Option<(Arc<SharedRouteHandle>, Arc<OutboundRoute>)>,
     /// The request's `Origin`, if the CORS policy allows it.
     origin: Option<HeaderValue>,
+    /// Set if the header changes have variables.
+    exchange: Option<Box<ExchangeInfo>>,
 }
 
 impl SelectedBackend<'_> {
@@ -57,8 +62,34 @@ impl SelectedBackend<'_> {
         RoutePolicy {
             rule: Some((&self.entry.rule, self.backend)),
             cors_origin: self.entry.rule.cors.as_ref().zip(self.origin.as_ref()),
+            exchange: self.exchange.as_deref(),
         }
     }
+
+    pub(crate) fn reply_changes(&self) -> Box<LocalReplyChanges> {
+        build_reply_changes(self.entry, Some(self.backend), self.origin.as_ref())
+    }
+}
+
+fn build_reply_changes(
+    entry: &RouteEntry,
+    backend: Option<&RouteBackend>,
+    origin: Option<&HeaderValue>,
+) -> Box<LocalReplyChanges> {
+    // The changes of a rule's only destination apply even before it is picked.
+    let only = || {
+        entry
+            .rule
+            .action
+            .backends()
+            .first()
+            .filter(|it| it.header_order == HeaderOrder::Together)
+    };
+    Box::new(LocalReplyChanges {
+        rule: Arc::clone(&entry.rule),
+        backend: backend.or_else(only).cloned(),
+        origin: origin.cloned(),
+    })
 }
 
 /// Applies a rule to a request for `original`. Returns `None` if the rule has already sent the response.
@@ -83,45 +114,62 @@ pub(crate) async fn apply_rule<'a>(
     if let (Some(cors), Some(origin)) = (&rule.cors, &origin)
         && is_preflight(call)
     {
-        return respond_directly(respond, build_preflight_response(cors, origin), "").await;
+        return respond_directly(respond, build_preflight_response(cors, origin, call), "").await;
     }
     if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
-        Box::pin(fault::inject_request_fault(fault, &matched.entry.name, respond)).await?;
+        let injected = Box::pin(fault::inject_request_fault(fault, &matched.entry.name, respond)).await;
+        // As in Istio, an injected error comes before CORS.
+        injected.inspect_err(|_| context.reply_changes = Some(build_reply_changes(matched.entry, None, None)))?;
     }
     match &rule.action {
         RouteAction::Answer(direct) => {
             let mut head = exchange::new_response_head(direct.status);
-            rule.headers.response.apply(&mut head.headers);
+            rule.headers
+                .response
+                .apply_to_response(&mut head, &call.head, &context.exchange_info());
             return respond_directly(respond, head, &direct.body).await;
         }
         RouteAction::Redirect(redirect) => {
             let mut head = exchange::new_response_head(redirect.status);
             let location = build_redirect_location(redirect, &call.head.uri, matched.path())?;
             head.headers.insert(LOCATION, location);
-            rule.headers.response.apply(&mut head.headers);
+            rule.headers
+                .response
+                .apply_to_response(&mut head, &call.head, &context.exchange_info());
             return respond_directly(respond, head, "").await;
         }
-        RouteAction::Send(_) => {}
+        RouteAction::Send(_) | RouteAction::Delegate(_) => {}
     }
-    let (backend, target) = pick_backend(matched.entry)?;
+    let on_failure = |backend| Some(build_reply_changes(matched.entry, backend, origin.as_ref()));
+    let (backend, target) = pick_backend(matched.entry).inspect_err(|_| context.reply_changes = on_failure(None))?;
     let mut other_route = None;
     if target != original {
-        let slot = local.find_backend_route(target).await?;
+        let slot = local.find_backend_route(target).await;
+        let slot = slot.inspect_err(|_| context.reply_changes = on_failure(Some(backend)))?;
         slot.record_request();
         let route = slot.load();
         context.route = Some(Arc::clone(&route));
         other_route = Some((slot, route));
     }
-    if let Some(rewrite) = &rule.rewrite {
-        rewrite_uri(&mut call.head.uri, rewrite, matched.path())?;
-    }
-    rule.headers.request.apply(&mut call.head.headers);
-    backend.headers.request.apply(&mut call.head.headers);
+    let has_variables = rule.headers.has_variables() || backend.headers.has_variables();
+    let exchange = has_variables.then(|| Box::new(context.exchange_info()));
+    let info = exchange.as_deref().unwrap_or(&ExchangeInfo::UNKNOWN);
+    // As in Envoy, the variables of request headers see the path and the host before the rewrite.
+    let policies = [&rule.headers, &backend.headers];
+    backend.header_order.apply_to_request(policies, &mut call.head, info);
+    let path = rule.rewrite.as_ref().and_then(|rewrite| rewrite.path.as_ref());
+    rewrite_uri(
+        &mut call.head.uri,
+        path,
+        backend.rewritten_authority(rule),
+        matched.path(),
+    )?;
     Ok(Some(SelectedBackend {
         entry: matched.entry,
         backend,
         other_route,
         origin,
+        exchange,
     }))
 }
 
@@ -170,15 +218,26 @@ fn is_preflight(call: &ProxyRequest) -> bool {
     call.head.method == Method::OPTIONS && call.head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-fn build_preflight_response(cors: &CorsPolicy, origin: &HeaderValue) -> http::response::Parts {
+fn build_preflight_response(cors: &CorsPolicy, origin: &HeaderValue, call: &ProxyRequest) -> http::response::Parts {
     let mut head = exchange::new_response_head(StatusCode::OK);
     route_policy::add_cors_headers(cors, origin, &mut head.headers);
-    for (name, value) in [
-        (header::ACCESS_CONTROL_ALLOW_METHODS, &cors.methods),
-        (header::ACCESS_CONTROL_ALLOW_HEADERS, &cors.headers),
-        (header::ACCESS_CONTROL_MAX_AGE, &cors.max_age),
+    let request = &call.head.headers;
+    for (name, value, asked) in [
+        (
+            header::ACCESS_CONTROL_ALLOW_METHODS,
+            &cors.methods,
+            request.get(header::ACCESS_CONTROL_REQUEST_METHOD),
+        ),
+        (
+            header::ACCESS_CONTROL_ALLOW_HEADERS,
+            &cors.headers,
+            request.get(header::ACCESS_CONTROL_REQUEST_HEADERS),
+        ),
+        (header::ACCESS_CONTROL_MAX_AGE, &cors.max_age, None),
     ] {
         if let Some(value) = value {
+            // With credentials, browsers read `*` as a name, so repeat what they asked for.
+            let value = asked.filter(|_| value == "*").unwrap_or(value);
             head.headers.insert(name, value.clone());
         }
     }
@@ -197,10 +256,14 @@ fn build_redirect_location(
 ) -> Result<HeaderValue, OutboundError> {
     let scheme = redirect.scheme.as_deref().or(original.scheme_str()).unwrap_or("http");
     let host = redirect.host.as_deref().or(original.host()).unwrap_or_default();
-    let keeps_port = redirect.scheme.is_none() && redirect.host.is_none();
-    let port = redirect.port.or(original.port_u16().filter(|_| keeps_port));
     let default_port = if scheme == "https" { 443 } else { 80 };
-    let port = port.filter(|port| *port != default_port);
+    let port = match (redirect.port, original.port_u16().filter(|_| redirect.host.is_none())) {
+        (None, Some(80)) if scheme == "https" => None,
+        (None, requested) if redirect.keeps_port => requested,
+        (given, requested) => given
+            .or(requested.filter(|_| redirect.scheme.is_none()))
+            .filter(|port| *port != default_port),
+    };
     let port = port.map_or_else(String::new, |port| format!(":{port}"));
     let path = match &redirect.path {
         Some(change) => rewrite_path(change, original, matched)?.to_string(),
@@ -209,12 +272,20 @@ fn build_redirect_location(
     HeaderValue::try_from(format!("{scheme}://{host}{port}{path}")).map_err(|_| bad_rewrite_error())
 }
 
-fn rewrite_uri(uri: &mut Uri, rewrite: &UrlRewrite, matched: Option<&StringMatcher>) -> Result<(), OutboundError> {
-    let path = rewrite.path.as_ref().map(|path| rewrite_path(path, uri, matched));
+fn rewrite_uri(
+    uri: &mut Uri,
+    path: Option<&PathChange>,
+    authority: Option<&str>,
+    matched: Option<&StringMatcher>,
+) -> Result<(), OutboundError> {
+    if path.is_none() && authority.is_none() {
+        return Ok(());
+    }
+    let path = path.map(|path| rewrite_path(path, uri, matched));
     let path = path.transpose()?;
     let mut parts = std::mem::take(uri).into_parts();
     parts.path_and_query = path.or(parts.path_and_query);
-    if let Some(authority) = &rewrite.authority {
+    if let Some(authority) = authority {
         parts.authority = Some(authority.parse::<Authority>().map_err(|_| bad_rewrite_error())?);
     }
     *uri = Uri::from_parts(parts).map_err(|_| bad_rewrite_error())?;

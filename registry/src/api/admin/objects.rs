@@ -1,6 +1,7 @@
 //! Applies and deletes configuration objects atomically, with the same validation as `isthmus lint`.
 
 mod calls;
+mod delegates;
 mod effects;
 pub(crate) mod expiry;
 mod list;
@@ -74,7 +75,8 @@ impl AdminHandler {
         let commands = steps
             .iter_mut()
             .flat_map(|step| [step.command.take(), step.expiry_command.take()]);
-        let commands: Vec<_> = commands.flatten().collect();
+        let mut commands: Vec<_> = commands.flatten().collect();
+        delegates::export_together(&preview, &state, self.operator.to_string(), &mut commands);
         let position = if is_refused || commands.is_empty() {
             Some(position)
         } else if request.dry_run {

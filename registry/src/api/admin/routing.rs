@@ -78,7 +78,7 @@ impl AdminHandler {
         }
         let query = build_route_query(&view, &entry, &target, &source);
         let evidence = |target: &route::RouteTarget| ejected.for_route(&view, &source, target);
-        let explanation = route::explain_routing(&query, &target, &question.attributes(), None, evidence);
+        let explanation = route::explain_routing(&query, &target, &question.routing_attributes(), None, evidence);
         let order = order_peer_regions(&explanation.rows);
         let endpoint = |row: &route::ExplanationRow| view.service(&row.service)?.1.endpoints.get(&row.endpoint);
         let candidate = |row: &route::ExplanationRow| pb::Candidate {

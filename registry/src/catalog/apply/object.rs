@@ -8,7 +8,9 @@ use mesh::{
 };
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error, not_owner_error};
-use crate::catalog::{CommandReply, OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory, SELECTOR};
+use crate::catalog::{
+    CommandReply, OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory, SELECTOR, level::DELEGATES_LEVEL,
+};
 
 /// How long a removed configuration object can still be restored.
 const REMOVED_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -39,7 +41,10 @@ impl BatchTransaction<'_> {
                     &format_args!("{}/{}", id.namespace(), id.name()),
                 ));
             }
-            (Some(held), Some(body)) if held == *body => return Ok(CommandReply::Done),
+            (Some(held), Some(body)) if held == *body => {
+                self.update_required_exports(change);
+                return Ok(CommandReply::Done);
+            }
             (None, Some(_)) if self.is_at_object_limit(&own, true) => {
                 let text = format!("there are {OBJECTS_MAX} objects already; delete some");
                 return Err(conflict_error(text));
@@ -63,6 +68,17 @@ impl BatchTransaction<'_> {
             }
         }
         Ok(CommandReply::Done)
+    }
+
+    /// The exports that a VirtualService requires also depend on its delegates, so they can change while it does not.
+    fn update_required_exports(&mut self, change: &ObjectChange) {
+        let is_supported = self.state.level() >= DELEGATES_LEVEL && change.id.kind() == "VirtualService";
+        let history = self.state.objects.get(&change.id);
+        if let Some(history) = history.filter(|history| is_supported && history.about != change.about) {
+            let mut history = ObjectHistory::clone(history);
+            history.about.clone_from(&change.about);
+            self.set_object(&change.id, Some(history));
+        }
     }
 
     /// Applies a peer's added, changed and removed objects.

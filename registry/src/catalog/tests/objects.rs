@@ -123,6 +123,27 @@ fn object_is_exported_with_its_services() {
 }
 
 #[test]
+fn required_exports_of_a_virtual_service_change_without_a_new_generation() {
+    for (level, is_exported) in [(6, true), (crate::catalog::LEVEL, false)] {
+        let mut world = TestCatalog::new("eu");
+        world.state.level = level;
+        world.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+        world.attach(build_workload_lease("pay-1", &["pay.shop"]));
+        world.apply_command(export_command("pay.shop", build_export_audience(&["us"])));
+        world.apply_command(change_object_command("pay", Some("1")));
+        let CatalogCommand::ChangeObject(mut change) = change_object_command("pay", Some("1")) else {
+            unreachable!()
+        };
+        change.about.push(parse_id("private.shop"));
+        let key = ResourceKey::Object(change.id.clone());
+        let applied = world.apply(vec![CatalogCommand::ChangeObject(change)]);
+        assert_eq!(applied.changes.iter().any(|change| change.key == key), !is_exported);
+        assert_eq!(world.state.audience(&key).includes(&parse_region("us")), is_exported);
+        assert_eq!(list_generation_bodies(&world, "pay").len(), 1);
+    }
+}
+
+#[test]
 fn peer_imports_only_its_own_objects_and_removal_drops_them() {
     let mut world = TestCatalog::new("eu");
     world.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));

@@ -10,6 +10,17 @@ use crate::{
 /// The API group of the Multi-Cluster Services API.
 pub(super) const MCS_GROUP: &str = "multicluster.x-k8s.io";
 
+/// What Linkerd calls the API group of a Service, which has no name.
+pub(super) const CORE_GROUP: &str = "core";
+
+/// Names a kind that is not supported, with its group if it could be mistaken for one that is.
+pub(super) fn describe_kind(group: &str, kind: &str) -> String {
+    match kind {
+        "Service" | "ServiceImport" => format!("{kind} of the group {group:?}"),
+        _ => kind.to_owned(),
+    }
+}
+
 /// Parses the `name` and `namespace` of a service reference.
 pub(super) fn read_service(field: &SpecField<'_>, own: &Namespace) -> Option<ServiceName> {
     let name = field.get("name").required();
@@ -22,8 +33,9 @@ pub(super) fn read_service(field: &SpecField<'_>, own: &Namespace) -> Option<Ser
 pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option<RouteDestination> {
     let (group, kind, port) = (field.get("group"), field.get("kind"), field.get("port"));
     let kind_text = kind.text().unwrap_or("Service");
-    let host = match (group.text().unwrap_or_default(), kind_text) {
-        ("", "Service") => {
+    let group_text = group.text().unwrap_or_default();
+    let host = match (group_text, kind_text) {
+        ("" | CORE_GROUP, "Service") => {
             port.reject_if_absent("is missing; write the number of the service's port");
             RuleHost::Service(read_service(field, own)?)
         }
@@ -31,7 +43,8 @@ pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option
         _ => {
             let name = field.get("name").required().text()?;
             field.warn(format!(
-                "is a {kind_text}, which cannot be a backend: its requests are answered with an error"
+                "is a {}, which cannot be a backend: its requests are answered with an error",
+                describe_kind(group_text, kind_text)
             ));
             RuleHost::Outside(format!("{kind_text} {name}").into())
         }

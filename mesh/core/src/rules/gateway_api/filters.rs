@@ -138,6 +138,8 @@ fn read_header_modifier(field: &SpecField<'_>) -> HeaderChanges {
         remove: removed.iter().filter_map(read_modifiable_header).collect(),
         set: pairs(field.get("set")),
         add: pairs(field.get("add")),
+        // The Gateway API has no variables.
+        computed: Vec::new(),
     }
 }
 
@@ -179,6 +181,7 @@ fn read_redirect(field: &SpecField<'_>) -> HttpRedirect {
         scheme: fields::read_scheme(&scheme),
         host: read_hostname(&field.get("hostname")),
         port: field.get("port").port(),
+        keeps_port: false,
         path: read_path(&field.get("path")),
     }
 }
@@ -229,7 +232,8 @@ fn read_cors(field: &SpecField<'_>) -> CorsPolicy {
         if texts.contains(&"*") && texts.len() > 1 {
             list.reject(MIXED_WILDCARD);
         }
-        if texts == ["*"] && credentials {
+        // For methods and request headers, the proxy repeats what the preflight asks for.
+        if texts == ["*"] && credentials && key == "exposeHeaders" {
             list.warn_keep_checking(
                 "is read by browsers as the name * where allowCredentials is true; write all names",
             );

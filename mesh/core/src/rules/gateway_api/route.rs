@@ -6,14 +6,14 @@ use std::sync::Arc;
 use http::{HeaderName, StatusCode};
 
 use super::{
-    fields::{MCS_GROUP, read_destination, read_header_name, read_service},
+    fields::{CORE_GROUP, MCS_GROUP, describe_kind, read_destination, read_header_name, read_service},
     filters::{FilterLocation, RouteFilters},
 };
 use crate::{
     model::Namespace,
     rules::{
-        DirectResponse, ObjectMetadata, RouteAction, RouteBackend, RouteMergeMode, RouteParent, RouteRule, RouteSet,
-        RuleHost, SpecField, StringMatcher, routing::fields::format_rule_name,
+        DirectResponse, HeaderOrder, ObjectMetadata, RouteAction, RouteBackend, RouteMergeMode, RouteParent, RouteRule,
+        RouteSet, RuleHost, SpecField, StringMatcher, routing::fields::format_rule_name,
     },
 };
 
@@ -66,13 +66,17 @@ pub(super) fn read_route_set(
         clients: None,
         rules: read,
         style: RouteMergeMode::Merged,
+        is_delegate: false,
     }
 }
 
 /// Rejects duplicate parent references. A parent may only repeat with a different port or section.
 fn reject_duplicate_parents(refs: &[SpecField<'_>]) {
     let text = |field: &SpecField<'_>, key| field.get(key).text().map(str::to_owned);
-    let parent = |field: &SpecField<'_>| ["group", "kind", "namespace", "name"].map(|key| text(field, key));
+    let parent = |field: &SpecField<'_>| {
+        let group = text(field, "group").map(|group| if group == CORE_GROUP { String::new() } else { group });
+        (group, ["kind", "namespace", "name"].map(|key| text(field, key)))
+    };
     let part = |field: &SpecField<'_>| (text(field, "sectionName"), field.get("port").port());
     for (at, field) in refs.iter().enumerate() {
         let (section, port) = part(field);
@@ -92,12 +96,13 @@ fn read_parent(field: &SpecField<'_>, own: &Namespace) -> Option<RouteParent> {
     let (group, kind) = (field.get("group"), field.get("kind"));
     let (group_text, kind_text) = (group.text().unwrap_or(GROUP), kind.text().unwrap_or("Gateway"));
     let host = match (group_text, kind_text) {
-        ("", "Service") | (MCS_GROUP, "ServiceImport") => read_service(field, own),
+        ("" | CORE_GROUP, "Service") | (MCS_GROUP, "ServiceImport") => read_service(field, own),
         (GROUP, "Service") => {
             group.reject_as_none(format!("defaults to {GROUP}, which has no Service; write group: \"\""))
         }
         _ => {
             field.get("name").reject_if_absent("is missing");
+            let kind_text = describe_kind(group_text, kind_text);
             field.warn(format!(
                 "is a {kind_text}: no proxy uses it; name a service, with group \"\" and kind Service"
             ));
@@ -127,6 +132,8 @@ pub(super) fn read_action(rule: &SpecField<'_>, own: &Namespace, missing: Status
             weight: weight.unwrap_or(1),
             to: read_destination(&field, own)?,
             headers,
+            header_order: HeaderOrder::Nested,
+            authority: None,
             missing,
         })
     };

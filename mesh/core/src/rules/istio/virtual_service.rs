@@ -16,10 +16,13 @@ use self::{
     destination::{read_backends, read_status},
     headers::read_header_policy,
 };
-use crate::rules::{
-    CorsPolicy, DirectResponse, HttpRedirect, ObjectMetadata, PathChange, RouteAction, RouteMergeMode, RouteParent,
-    RouteRule, RouteSet, RuleHost, SpecField, StringMatcher, TrafficKind, UrlRewrite,
-    routing::fields::{format_rule_name, read_export_to, read_path, read_scheme},
+use crate::{
+    model::{Namespace, ObjectId},
+    rules::{
+        CorsPolicy, DirectResponse, HttpRedirect, ObjectMetadata, PathChange, RouteAction, RouteDelegate,
+        RouteMergeMode, RouteParent, RouteRule, RouteSet, RuleHost, SpecField, StringMatcher, TrafficKind, UrlRewrite,
+        routing::fields::{format_rule_name, read_export_to, read_path, read_scheme},
+    },
 };
 
 /// Parses a VirtualService's `spec`.
@@ -34,12 +37,15 @@ pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &Ob
     let (tls, tcp) = (spec.get("tls"), spec.get("tcp"));
     let has_others = tls.is_some() || tcp.is_some();
     let mut parents: Vec<_> = names.into_iter().map(|host| RouteParent { host, port: None }).collect();
-    if hosts.items().is_empty() {
+    let is_delegate = hosts.items().is_empty();
+    if is_delegate {
+        let delegates = |rule: &Arc<RouteRule>| matches!(rule.action, RouteAction::Delegate(_));
         if gateways.is_some() || has_others {
             hosts.reject("is missing; name the hosts that these rules apply to");
-        } else {
-            parents.extend(infer_host(&hosts, &rules));
+        } else if rules.iter().any(delegates) {
+            hosts.reject("is missing, and a delegate cannot delegate; name the hosts that these rules apply to");
         }
+        parents.extend(infer_host(&rules));
     }
     if http.items().is_empty() && !has_others {
         spec.reject("has no rules; give it http, tls or tcp");
@@ -52,34 +58,42 @@ pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &Ob
         parents.clear();
     }
     let clients = read_export_to(&spec.get("exportTo"), own);
-    let mut services = parents.iter().filter_map(|parent| parent.host.service());
-    let is_for_own = clients.as_ref().is_some_and(|all| all.iter().all(|one| one == own));
-    if let Some(service) = services.find(|service| service.namespace() != own && !is_for_own) {
-        let home = service.namespace();
-        hosts.warn_keep_checking(format!(
-            "names {service}, in another namespace: only clients in {own} use these rules; to apply them to all \
-             clients, move them to {home}"
-        ));
+    if !is_delegate && !clients.as_ref().is_some_and(|all| all.iter().all(|one| one == own)) {
+        hosts::warn_other_namespaces(&hosts, &parents, own);
     }
     Some(RouteSet {
         parents,
         clients,
         rules,
         style: RouteMergeMode::Whole,
+        is_delegate,
     })
 }
 
 /// Infers the host when `hosts` is missing: the single host that all rules route to.
-fn infer_host(hosts: &SpecField<'_>, rules: &[Arc<RouteRule>]) -> Option<RouteParent> {
+fn infer_host(rules: &[Arc<RouteRule>]) -> Option<RouteParent> {
     let backends = rules.iter().flat_map(|rule| rule.action.backends());
     let mut named: Vec<&RuleHost> = backends.map(|backend| &backend.to.host).collect();
     named.dedup();
-    let [host] = named[..] else {
-        return hosts.reject_as_none("is missing; name the services that these rules apply to");
+    let [host @ (RuleHost::Service(_) | RuleHost::Outside(_))] = named[..] else {
+        return None;
     };
-    hosts.warn(format!("is missing; the rules apply to {host}, their only destination"));
     let host = host.clone();
     Some(RouteParent { host, port: None })
+}
+
+fn read_delegate(field: &SpecField<'_>, own: &Namespace) -> Option<RouteDelegate> {
+    let (name, namespace) = (field.get("name").required(), field.get("namespace"));
+    let namespace = match namespace.text() {
+        None | Some("") => Some(own.clone()),
+        Some(_) => namespace.parse(),
+    };
+    let text = name.text()?;
+    name.ok_or_reject(ObjectId::check_name(text))?;
+    Some(RouteDelegate {
+        namespace: namespace?,
+        name: text.into(),
+    })
 }
 
 fn gateways_include_mesh(gateways: &SpecField<'_>) -> bool {
@@ -96,15 +110,14 @@ fn read_rule(rule: &SpecField<'_>, at: usize, metadata: &ObjectMetadata, is_for_
     let matches = rule.get("match").items();
     let (route, redirect, direct) = (rule.get("route"), rule.get("redirect"), rule.get("directResponse"));
     let (rewrite, error) = (rule.get("rewrite"), rule.get("fault"));
-    rule.get("delegate")
-        .reject_if_present("is not supported; write the rules of that object here");
-    let named = [route.is_some(), redirect.is_some(), direct.is_some()];
-    match named.into_iter().filter(|is_some| *is_some).count() {
+    let delegate = rule.get("delegate");
+    let named = [&route, &redirect, &direct, &delegate];
+    match named.into_iter().filter(|field| field.is_some()).count() {
         1 => {}
-        0 => rule.reject("has no action; give it a route, a redirect or a directResponse"),
-        _ => rule.reject("has more than one of route, redirect and directResponse; choose one"),
+        0 => rule.reject("has no action; give it a route, a redirect or a directResponse, or a delegate"),
+        _ => rule.reject("has more than one of route, redirect, directResponse and delegate; choose one"),
     }
-    if !route.is_some() {
+    if !route.is_some() && !delegate.is_some() {
         for beside in [&rewrite, &error] {
             beside.reject_if_present("needs a route: redirects and direct responses are not forwarded");
         }
@@ -113,6 +126,9 @@ fn read_rule(rule: &SpecField<'_>, at: usize, metadata: &ObjectMetadata, is_for_
         RouteAction::Redirect(read_redirect(&redirect))
     } else if direct.is_some() {
         RouteAction::Answer(read_direct_response(&direct)?)
+    } else if delegate.is_some() {
+        // Keep reading after an error, so that the other fields are not reported as unknown.
+        read_delegate(&delegate, own).map_or(RouteAction::Send(Vec::new()), RouteAction::Delegate)
     } else {
         RouteAction::Send(read_backends(&route, own))
     };
@@ -149,6 +165,7 @@ fn read_redirect(field: &SpecField<'_>) -> HttpRedirect {
         scheme: read_scheme(&scheme),
         host: field.get("authority").text().map(Box::from),
         port: field.get("port").port(),
+        keeps_port: true,
         path: path("uri")
             .map(PathChange::Whole)
             .or_else(|| path("prefixRewrite").map(PathChange::Text)),
@@ -198,10 +215,11 @@ fn read_cors(field: &SpecField<'_>) -> CorsPolicy {
         .warn_if_present("is not supported: unmatched preflights get a response without CORS headers");
     let mut origins: Vec<_> = field.get("allowOrigins").read_items(StringMatcher::read);
     let old_origins = field.get("allowOrigin").read_items(SpecField::text);
-    origins.extend(old_origins.into_iter().map(|text| match text {
-        "*" => StringMatcher::present(),
-        _ => StringMatcher::exact(text),
-    }));
+    origins.extend(old_origins.into_iter().map(StringMatcher::exact));
+    // As in Envoy, `*` stands for every origin.
+    if origins.iter().any(|origin| origin.literal_prefix() == Some("*")) {
+        origins = vec![StringMatcher::present()];
+    }
     CorsPolicy {
         origins,
         methods: list("allowMethods"),

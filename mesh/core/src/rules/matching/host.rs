@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::{
     model::{Namespace, ServiceName},
-    names::host::{NameError, parse_host_name},
+    names::host::{NameError, SERVICE_SUFFIXES, parse_host_name},
     rules::SpecField,
 };
 
@@ -28,6 +28,28 @@ impl RuleHost {
             Self::Service(name) => Some(name),
             Self::Outside(_) | Self::Wildcard(_) => None,
         }
+    }
+
+    /// If this is a wildcard that matches a name of the service, returns how many bytes its `*` stands for. Fewer is
+    /// more specific.
+    #[must_use]
+    pub fn wildcard_distance(&self, service: &ServiceName) -> Option<usize> {
+        let Self::Wildcard(pattern) = self else { return None };
+        let end = pattern.trim_start_matches('*');
+        let names = SERVICE_SUFFIXES
+            .iter()
+            .chain(&[""])
+            .map(|suffix| format!("{service}{suffix}"));
+        names.filter_map(|name| name.strip_suffix(end).map(str::len)).min()
+    }
+
+    /// Whether this is a wildcard that matches only services, such as `*.shop.svc.cluster.local`, or that may match
+    /// some, such as `*.shop`.
+    pub(in crate::rules) fn is_mesh_wildcard(&self) -> bool {
+        let Self::Wildcard(pattern) = self else { return false };
+        let end = pattern.trim_start_matches('*');
+        let overlaps = |suffix: &&str| end.ends_with(*suffix) || suffix.ends_with(end);
+        end.matches('.').count() == 1 || SERVICE_SUFFIXES.iter().any(overlaps)
     }
 }
 

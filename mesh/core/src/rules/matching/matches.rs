@@ -15,9 +15,18 @@ pub struct RequestAttributes<'a> {
     pub path: &'a str,
     /// The query string, without the `?`.
     pub query: Option<&'a str>,
-    /// The requested host, without the port.
+    /// The requested host, with the port if the request names one.
     pub host: &'a str,
     pub headers: &'a HeaderMap,
+}
+
+impl<'a> RequestAttributes<'a> {
+    pub(crate) fn host_without_port(&self) -> &'a str {
+        match self.host.rsplit_once(':') {
+            Some((host, port)) if !port.contains(']') && (!host.contains(':') || host.ends_with(']')) => host,
+            _ => self.host,
+        }
+    }
 }
 
 /// A route match. All of its conditions must hold.
@@ -29,10 +38,10 @@ pub struct RouteMatch {
     /// Whether to match the path case-insensitively.
     pub any_case: bool,
     pub method: Option<StringMatcher>,
-    /// The requested host.
+    /// The requested host, with or without its port.
     pub host: Option<StringMatcher>,
     pub headers: Vec<(HeaderName, StringMatcher)>,
-    /// Headers that must not match. A missing header counts as empty.
+    /// Headers that must not match. A missing header counts as empty, except in a test for its presence.
     pub without: Vec<(HeaderName, StringMatcher)>,
     pub query: Vec<(Box<str>, StringMatcher)>,
 }
@@ -61,12 +70,16 @@ impl RouteMatch {
         let allows = |test: &Option<StringMatcher>, text| test.as_ref().is_none_or(|test| test.matches(Some(text)));
         let header = |name| join_header_values(request, name);
         let parameter = |name| find_query_parameter(request.query, name);
+        let is_excluded = |name, test: &StringMatcher| match header(name) {
+            Some(value) => test.matches(Some(&value)),
+            None => !test.is_presence_test() && test.matches(Some("")),
+        };
         let (mut headers, mut without, mut query) = (self.headers.iter(), self.without.iter(), self.query.iter());
         self.path.as_ref().is_none_or(path_matches)
             && allows(&self.method, request.method)
-            && allows(&self.host, request.host)
+            && (allows(&self.host, request.host) || allows(&self.host, request.host_without_port()))
             && headers.all(|(name, test)| test.matches(header(name).as_deref()))
-            && !without.any(|(name, test)| test.matches(Some(&header(name).unwrap_or_default())))
+            && !without.any(|(name, test)| is_excluded(name, test))
             && query.all(|(name, test)| test.matches(parameter(name).as_deref()))
     }
 
@@ -100,14 +113,14 @@ impl RouteMatch {
     }
 }
 
-/// Returns a header's values joined by commas, skipping those that are not visible ASCII.
+/// Returns a header's values joined by commas. Bytes that are not UTF-8 become U+FFFD.
 fn join_header_values<'a>(request: &RequestAttributes<'a>, name: &HeaderName) -> Option<Cow<'a, str>> {
     // Use the request's host, which also covers HTTP/2's `:authority` and omits the port.
     if *name == HOST {
-        return Some(request.host.into());
+        return Some(request.host_without_port().into());
     }
     let values = request.headers.get_all(name).into_iter();
-    let texts = values.filter_map(|value| value.to_str().ok().map(Cow::Borrowed));
+    let texts = values.map(|value| String::from_utf8_lossy(value.as_bytes()));
     texts.reduce(|joined, next| Cow::Owned(joined.into_owned() + "," + &next))
 }
 
@@ -138,7 +151,7 @@ mod tests {
             method: "GET",
             path: "/pay",
             query: Some("debug&to=a%20b&to=c"),
-            host: "pay.shop",
+            host: "pay.shop:81",
             headers: &headers,
         };
         let user = HeaderName::from_static("x-user");
@@ -149,6 +162,13 @@ mod tests {
             test.matches(&request)
         };
         assert!(with(&|_| {}));
+        for (host, expected) in [("pay.shop", true), ("pay.shop:81", true), ("pay.shop:8", false)] {
+            assert_eq!(
+                with(&|test| test.host = Some(StringMatcher::exact(host))),
+                expected,
+                "{host}"
+            );
+        }
         assert!(with(&|test| test
             .headers
             .push((user.clone(), StringMatcher::exact("a,b")))));

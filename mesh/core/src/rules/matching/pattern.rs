@@ -161,6 +161,12 @@ impl StringMatcher {
         }
     }
 
+    /// Whether this matcher only tests that a value is present.
+    #[must_use]
+    pub fn is_presence_test(&self) -> bool {
+        matches!(self.kind, MatcherKind::Present)
+    }
+
     /// Whether the value matches. An absent value never does.
     #[must_use]
     pub fn matches(&self, text: Option<&str>) -> bool {

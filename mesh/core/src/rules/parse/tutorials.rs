@@ -47,12 +47,7 @@ fn canary_by_header_and_weight_is_accepted() {
 fn canary_without_hosts_is_accepted() {
     let route = json!([{"destination": {"host": "my-service", "subset": "stable"}, "weight": 95},
         {"destination": {"host": "my-service", "subset": "canary"}, "weight": 5}]);
-    assert_accepted(
-        NETWORKING,
-        "VirtualService",
-        &json!({"http": [{"route": route}]}),
-        &["spec.hosts"],
-    );
+    assert_accepted(NETWORKING, "VirtualService", &json!({"http": [{"route": route}]}), &[]);
 }
 
 #[test]

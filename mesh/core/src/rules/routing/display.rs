@@ -5,8 +5,8 @@ use std::{fmt, time::Duration};
 use http::StatusCode;
 
 use super::routes::{
-    BasisPoints, HttpRedirect, InjectedError, PathChange, RequestMirror, RouteAction, RouteBackend, RouteDestination,
-    RouteRetryPolicy, RouteRule, TrafficKind, UrlRewrite,
+    BasisPoints, HttpRedirect, InjectedError, PathChange, RequestMirror, RouteAction, RouteBackend, RouteDelegate,
+    RouteDestination, RouteRetryPolicy, RouteRule, TrafficKind, UrlRewrite,
 };
 use crate::{
     input::one_line,
@@ -54,6 +54,13 @@ impl fmt::Display for RouteDestination {
             write!(f, ":{port}")?;
         }
         self.subset.iter().try_for_each(|subset| write!(f, " {subset}"))
+    }
+}
+
+/// Formats as `VirtualService shop/api`.
+impl fmt::Display for RouteDelegate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "VirtualService {}/{}", self.namespace, self.name)
     }
 }
 
@@ -115,14 +122,15 @@ impl RouteRule {
             RouteAction::Send(backends) => backends,
             RouteAction::Redirect(redirect) => return one_line(&redirect.to_string()),
             RouteAction::Answer(direct) => return self.traffic.describe_rejection(direct.status),
+            RouteAction::Delegate(target) => return format!("delegated to {target}"),
         };
-        let sum: u32 = backends.iter().map(|backend| backend.weight).sum();
+        let sum = self.action.total_weight();
         let part = |(at, backend): (usize, &RouteBackend)| {
             let lack = match missing(at) {
                 true => format!(" (not found: {})", self.traffic.describe_rejection(backend.missing)),
                 false => String::new(),
             };
-            let percent = f64::from(backend.weight) * 100.0 / f64::from(sum.max(1));
+            let percent = f64::from(backend.weight) * 100.0 / sum.max(1.0);
             // Two decimals suffice for typical weights.
             let percent = (percent * 100.0).round() / 100.0;
             match backends.len() {

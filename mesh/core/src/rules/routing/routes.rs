@@ -3,11 +3,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::HOST};
+use http::{HeaderValue, StatusCode};
 
 use crate::{
     model::{Namespace, Protocol},
-    rules::{RouteMatch, RuleHost, SpecField, StringMatcher},
+    rules::{HeaderOrder, HeaderPolicy, RouteMatch, RuleHost, SpecField, StringMatcher},
 };
 
 /// The route rules of one object.
@@ -21,6 +21,9 @@ pub struct RouteSet {
     pub rules: Vec<Arc<RouteRule>>,
     /// How the rules combine with those of other objects.
     pub style: RouteMergeMode,
+    /// Whether this is a VirtualService without `hosts`, to which others can delegate. `parents` then holds its only
+    /// destination, if it has just one.
+    pub is_delegate: bool,
 }
 
 impl RouteSet {
@@ -29,6 +32,25 @@ impl RouteSet {
     pub fn applies_to(&self, protocol: Protocol) -> bool {
         let is_on = |rule: &Arc<RouteRule>| rule.traffic.applies_to(protocol);
         self.rules.iter().any(is_on) || self.rules.is_empty() && protocol.is_http()
+    }
+
+    /// Iterates over the wildcards among the hosts.
+    pub fn wildcard_hosts(&self) -> impl Iterator<Item = &RuleHost> {
+        let hosts = self.parents.iter().map(|parent| &parent.host);
+        hosts.filter(|host| matches!(host, RuleHost::Wildcard(_)))
+    }
+
+    /// Iterates over the objects that the rules delegate to.
+    pub fn delegates(&self) -> impl Iterator<Item = &RouteDelegate> {
+        self.rules.iter().filter_map(|rule| match &rule.action {
+            RouteAction::Delegate(target) => Some(target),
+            _ => None,
+        })
+    }
+
+    /// Whether the rules can affect a service that they do not name as a host.
+    pub(crate) fn is_indirect(&self) -> bool {
+        self.is_delegate || self.wildcard_hosts().next().is_some() || self.delegates().next().is_some()
     }
 }
 
@@ -134,16 +156,24 @@ pub enum RouteAction {
     Redirect(HttpRedirect),
     /// Responds directly.
     Answer(DirectResponse),
+    /// Stands for the rules of another VirtualService. Route tables hold those rules instead.
+    Delegate(RouteDelegate),
 }
 
 impl RouteAction {
-    /// Returns the backends. Empty for redirects and direct responses.
+    /// Returns the backends. Empty unless the rule forwards requests itself.
     #[must_use]
     pub fn backends(&self) -> &[RouteBackend] {
         match self {
             Self::Send(backends) => backends,
-            Self::Redirect(_) | Self::Answer(_) => &[],
+            Self::Redirect(_) | Self::Answer(_) | Self::Delegate(_) => &[],
         }
+    }
+
+    /// Returns the sum of the backends' weights.
+    #[must_use]
+    pub fn total_weight(&self) -> f64 {
+        self.backends().iter().map(|backend| f64::from(backend.weight)).sum()
     }
 }
 
@@ -155,8 +185,23 @@ pub struct RouteBackend {
     pub to: RouteDestination,
     /// Header changes for this backend only.
     pub headers: HeaderPolicy,
+    pub header_order: HeaderOrder,
+    /// The authority that this backend's application sees.
+    pub authority: Option<Box<str>>,
     /// The HTTP status to return when the destination does not exist.
     pub missing: StatusCode,
+}
+
+impl RouteBackend {
+    /// Returns the authority to send to this backend, if it or its rule sets one.
+    #[must_use]
+    pub fn rewritten_authority<'a>(&'a self, rule: &'a RouteRule) -> Option<&'a str> {
+        let of_rule = rule.rewrite.as_ref().and_then(|rewrite| rewrite.authority.as_deref());
+        match self.header_order {
+            HeaderOrder::Together => of_rule.or(self.authority.as_deref()),
+            HeaderOrder::RuleLast | HeaderOrder::Nested => self.authority.as_deref().or(of_rule),
+        }
+    }
 }
 
 /// A host, with an optional port and subset.
@@ -169,57 +214,11 @@ pub struct RouteDestination {
     pub subset: Option<Box<str>>,
 }
 
-/// Header changes for a request and its response.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HeaderPolicy {
-    pub request: HeaderChanges,
-    pub response: HeaderChanges,
-}
-
-/// Changes to one header map, applied in field order.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HeaderChanges {
-    pub remove: Vec<HeaderName>,
-    /// Headers to overwrite.
-    pub set: Vec<(HeaderName, HeaderValue)>,
-    /// Headers to append.
-    pub add: Vec<(HeaderName, HeaderValue)>,
-}
-
-impl HeaderChanges {
-    #[inline]
-    pub fn apply(&self, headers: &mut HeaderMap) {
-        if !self.is_empty() {
-            self.apply_all(headers);
-        }
-    }
-
-    fn apply_all(&self, headers: &mut HeaderMap) {
-        for name in &self.remove {
-            headers.remove(name);
-        }
-        for (name, value) in &self.set {
-            headers.insert(name, value.clone());
-        }
-        for (name, value) in &self.add {
-            headers.append(name, value.clone());
-        }
-    }
-
-    /// Removes and returns the values set for `Host`, which must be applied as the request's authority.
-    pub(in crate::rules) fn take_host_header_values(&mut self) -> Vec<HeaderValue> {
-        let mut hosts = Vec::new();
-        for list in [&mut self.set, &mut self.add] {
-            hosts.extend(list.extract_if(.., |(name, _)| *name == HOST).map(|(_, host)| host));
-        }
-        hosts
-    }
-
-    /// Whether no header is changed.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.remove.is_empty() && self.set.is_empty() && self.add.is_empty()
-    }
+/// The VirtualService that a rule delegates to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RouteDelegate {
+    pub namespace: Namespace,
+    pub name: Box<str>,
 }
 
 /// Rewrites the path or authority of a forwarded request.
@@ -252,7 +251,8 @@ impl UrlRewrite {
 /// A path rewrite. The query is preserved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathChange {
-    /// Replaces the matched prefix verbatim, or the whole path if the match was not a prefix.
+    /// Replaces the matched prefix verbatim, or the whole path if the match was exact or a regex. Without a path
+    /// match, the prefix is `/`.
     Text(Box<str>),
     /// Replaces the matched prefix on segment boundaries.
     Segments(Box<str>),
@@ -272,6 +272,8 @@ pub struct HttpRedirect {
     /// Replaces the host.
     pub host: Option<Box<str>>,
     pub port: Option<u16>,
+    /// Whether the request's port stays when the scheme is given, as in Istio. The Gateway API drops it.
+    pub keeps_port: bool,
     pub path: Option<PathChange>,
 }
 
@@ -395,6 +397,7 @@ impl PathChange {
     pub fn apply(&self, path: &str, matched: Option<&StringMatcher>) -> String {
         let rest = || path.get(matched?.rewritable_prefix()?.len()..);
         match self {
+            Self::Text(text) if matched.is_none() => format!("{text}{}", path.strip_prefix('/').unwrap_or(path)),
             Self::Text(text) => format!("{text}{}", rest().unwrap_or_default()),
             Self::Segments(text) => {
                 let rest = rest().unwrap_or_default().trim_start_matches('/');
@@ -422,7 +425,8 @@ mod tests {
             (text("/".into()), Some(StringMatcher::prefix("/foo")), "/foo/x", "//x"),
             (text("/b".into()), Some(StringMatcher::prefix("/a")), "/abc", "/bbc"),
             (text("/b".into()), Some(StringMatcher::exact("/a")), "/a", "/b"),
-            (text("/b".into()), None, "/a/c", "/b"),
+            (text("/b/".into()), None, "/a/c", "/b/a/c"),
+            (text("/".into()), None, "/a/c", "/a/c"),
             (
                 segments("/".into()),
                 Some(StringMatcher::segments("/foo")),

@@ -7,13 +7,16 @@ use mesh::{
     model::{
         CatalogResource, CatalogUpdate, Namespace, ObjectId, Port, RegionId, ResourceKey, Service, ServiceName, View,
     },
-    route::{ClientAttributes, RouteTable, RouteTarget},
+    route::{ClientAttributes, RouteTable, RouteTarget, find_indirectly_routed_services},
     rules::{MatchScope, ParsedObject, RouteMatch, Spec, TrafficKind},
 };
 use proto::admin::v1 as pb;
 
 use super::ApplyStep;
 use crate::catalog::{CatalogCommand, CatalogState};
+
+/// The most services that a preview shows for wildcard hosts and delegates. A wildcard can match all of them.
+const INDIRECT_SERVICES_MAX: usize = 100;
 
 /// The catalog view that proxies have before and after a proposed configuration change.
 pub(super) struct ChangePreview {
@@ -65,7 +68,14 @@ impl ChangePreview {
     /// The services that the changed objects reference.
     fn referenced_services(&self) -> BTreeSet<ServiceName> {
         let rules = self.changed_objects().map(|parsed| &parsed.rule);
-        rules.filter_map(|rule| rule.required_exports()).flatten().collect()
+        let named = rules.filter_map(|rule| rule.required_exports()).flatten();
+        let mut indirect = BTreeSet::new();
+        for view in [&self.before, &self.after] {
+            let objects = self.changed.iter().filter_map(|id| view.object(id));
+            indirect.extend(objects.flat_map(|parsed| find_indirectly_routed_services(view, parsed)));
+        }
+        let indirect = indirect.into_iter().take(INDIRECT_SERVICES_MAX);
+        named.chain(indirect.cloned()).collect()
     }
 
     /// The route outline before and after, for each service port whose routing changes.

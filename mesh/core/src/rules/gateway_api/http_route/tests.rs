@@ -176,6 +176,12 @@ fn service_parent_needs_core_group() {
         "spec.parentRefs[0]",
         "no proxy uses it",
     );
+    assert_finding(
+        &to(json!({"group": "v1", "kind": "Service", "name": "pay"})),
+        "warned",
+        "spec.parentRefs[0]",
+        "is a Service of the group \"v1\"",
+    );
     let sections = json!({"group": "", "kind": "Service", "name": "pay", "sectionName": "http"});
     assert_finding(
         &to(sections),

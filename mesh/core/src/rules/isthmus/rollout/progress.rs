@@ -1,5 +1,5 @@
 //! A rollout's progress and the routes derived from it. The registry's leader persists it so that a new leader can
-//! resume, and proxies apply it like a VirtualService. Deterministic, no I/O.
+//! resume, and proxies split traffic by it. Deterministic, no I/O.
 
 use std::sync::Arc;
 
@@ -10,8 +10,9 @@ use super::{build_object, read_headers, read_service};
 use crate::{
     model::{Namespace, ServiceName, Timestamp},
     rules::{
-        EndpointSubset, HeaderPolicy, ObjectMetadata, PortTrafficPolicies, RouteAction, RouteBackend, RouteDestination,
-        RouteMatch, RouteMergeMode, RouteParent, RouteRule, RouteSet, RuleHost, SpecField, TrafficKind,
+        EndpointSubset, HeaderOrder, HeaderPolicy, ObjectMetadata, PortTrafficPolicies, RouteAction, RouteBackend,
+        RouteDestination, RouteMatch, RouteMergeMode, RouteParent, RouteRule, RouteSet, RuleHost, SpecField,
+        TrafficKind,
     },
 };
 
@@ -75,6 +76,20 @@ pub struct RolloutProgress {
 }
 
 impl RolloutProgress {
+    /// Iterates over the versions that get requests, with their percentages.
+    pub(crate) fn shares(&self) -> impl Iterator<Item = (&str, u32)> {
+        let shares = [(&*self.from, 100 - self.weight), (&*self.to, self.weight)];
+        shares.into_iter().filter(|(_, percent)| *percent > 0)
+    }
+
+    /// Names the step or the phase, as part of a rule's name.
+    pub(crate) fn describe_stage(&self) -> String {
+        match self.phase {
+            RolloutPhase::Progressing | RolloutPhase::Paused => format!("step {}", self.step),
+            phase => phase.as_str().to_owned(),
+        }
+    }
+
     /// Renders the state as a `RolloutState` object.
     #[must_use]
     pub fn to_object(&self, namespace: &Namespace, name: &str) -> Value {
@@ -99,10 +114,17 @@ impl RolloutProgress {
 #[derive(Clone, Debug, PartialEq)]
 pub struct RolloutSplit {
     pub progress: RolloutProgress,
-    /// The routes that split traffic between the versions.
+    /// The routes that split traffic between the versions if the service has no other routes.
     pub routes: RouteSet,
     /// Default subsets for both versions, used unless a DestinationRule defines them.
     pub subsets: [EndpointSubset; 2],
+}
+
+impl RolloutSplit {
+    /// The requests that always go to the new version.
+    pub(crate) fn testers(&self) -> Option<&RouteMatch> {
+        self.routes.rules.first()?.matches.first()
+    }
 }
 
 /// Reads the `spec` of a RolloutState.
@@ -148,6 +170,8 @@ fn build_routes(progress: &RolloutProgress, headers: Vec<(http::HeaderName, supe
             subset: Some(version.into()),
         },
         headers: HeaderPolicy::default(),
+        header_order: HeaderOrder::Together,
+        authority: None,
         missing: StatusCode::SERVICE_UNAVAILABLE,
     };
     let rule = |name, matches, backends| RouteRule::new(TrafficKind::Http, name, matches, RouteAction::Send(backends));
@@ -159,14 +183,8 @@ fn build_routes(progress: &RolloutProgress, headers: Vec<(http::HeaderName, supe
         };
         rules.push(rule("testers".to_owned(), vec![testers], vec![to(&progress.to, 1)]));
     }
-    let shares = [(&progress.from, 100 - progress.weight), (&progress.to, progress.weight)];
-    let shares = shares.into_iter().filter(|(_, weight)| *weight > 0);
-    let name = match progress.phase {
-        RolloutPhase::Progressing | RolloutPhase::Paused => format!("step {}", progress.step),
-        phase => phase.as_str().to_owned(),
-    };
-    let backends = shares.map(|(version, weight)| to(version, weight)).collect();
-    rules.push(rule(name, Vec::new(), backends));
+    let backends = progress.shares().map(|(version, weight)| to(version, weight)).collect();
+    rules.push(rule(progress.describe_stage(), Vec::new(), backends));
     // A rollout that has not started applies to no service.
     let parent = (progress.phase != RolloutPhase::Waiting).then(host);
     RouteSet {
@@ -174,5 +192,6 @@ fn build_routes(progress: &RolloutProgress, headers: Vec<(http::HeaderName, supe
         clients: None,
         rules: rules.into_iter().map(Arc::new).collect(),
         style: RouteMergeMode::Whole,
+        is_delegate: false,
     }
 }

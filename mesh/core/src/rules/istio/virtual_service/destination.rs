@@ -7,7 +7,7 @@ use http::StatusCode;
 use super::headers::read_header_policy;
 use crate::{
     model::Namespace,
-    rules::{RouteBackend, RouteDestination, RuleHost, SpecField, read_host},
+    rules::{HeaderOrder, RouteBackend, RouteDestination, RuleHost, SpecField, read_host},
 };
 
 /// Maximum backend weight. Fine-grained enough, and keeps sums small.
@@ -18,14 +18,17 @@ pub(super) fn read_backends(route: &SpecField<'_>, own: &Namespace) -> Vec<Route
     let backends = items.iter().filter_map(|item| {
         let weight = item.get("weight").integer_in(0..=WEIGHT_MAX).unwrap_or(0);
         let mut headers = read_header_policy(&item.get("headers"));
-        if !headers.request.take_host_header_values().is_empty() {
-            item.get("headers")
-                .warn_keep_checking("does not set the host for one destination; set it for the whole rule");
-        }
+        let host = headers.request.take_host_header_values().pop();
         Some(RouteBackend {
             weight: if items.len() == 1 { 1 } else { weight },
             to: read_destination(&item.get("destination"), own)?,
             headers,
+            header_order: if items.len() == 1 {
+                HeaderOrder::Together
+            } else {
+                HeaderOrder::RuleLast
+            },
+            authority: host.and_then(|host| host.to_str().ok().map(Box::from)),
             missing: StatusCode::SERVICE_UNAVAILABLE,
         })
     });
@@ -47,7 +50,8 @@ pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option
     if subset.text().is_some_and(|subset| Namespace::parse(subset).is_err()) {
         subset.reject("is not a name of lower-case letters, digits and '-'");
     }
-    if matches!(host, Some(RuleHost::Wildcard(_))) {
+    // A wildcard for external hosts stands for the host that was requested.
+    if host.as_ref().is_some_and(RuleHost::is_mesh_wildcard) {
         field.get("host").reject("is a wildcard; name one host");
     }
     Some(RouteDestination {

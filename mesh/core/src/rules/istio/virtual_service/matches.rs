@@ -33,7 +33,7 @@ pub(super) fn read_match_scope(field: &SpecField<'_>) -> MatchScope {
 pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> RouteMatch {
     let pattern = |key| field.get(key).present().and_then(|field| StringMatcher::read(&field));
     field.get("name").mark_all_read();
-    let scope = read_match_scope(field);
+    let mut scope = read_match_scope(field);
     if scope.port == Some(NO_PORT) {
         return RouteMatch {
             scope,
@@ -46,12 +46,13 @@ pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> Rout
     if pattern("scheme").is_some_and(|scheme| !scheme.matches(Some("http"))) {
         let scheme = field.get("scheme");
         scheme.warn("never matches: applications speak plain HTTP to their proxy");
+        scope.port = Some(NO_PORT);
     }
     let query = field.get("queryParams").entries();
-    let read_parameter = |(key, value): &(&str, _)| Some(((*key).into(), StringMatcher::read(value)?));
-    // An empty URI prefix matches every path. Other fields reject an empty prefix.
+    let read_parameter = |(key, value): &(&str, _)| Some(((*key).into(), read_value_match(value)?));
+    // An empty URI matcher or prefix matches every path. Other fields reject an empty prefix.
     let uri = field.get("uri");
-    let has_every_path = uri.get("prefix").text() == Some("");
+    let has_every_path = uri.get("prefix").text() == Some("") || uri.is_empty();
     RouteMatch {
         scope,
         path: if has_every_path { None } else { pattern("uri") },
@@ -61,6 +62,14 @@ pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> Rout
         headers: read_header_matches(&field.get("headers"), is_for_mesh),
         without: read_header_matches(&field.get("withoutHeaders"), is_for_mesh),
         query: query.iter().filter_map(read_parameter).collect(),
+    }
+}
+
+/// Parses the matcher of a header or query parameter. As in Istio, `{}` and `regex: "*"` test only that it is present.
+fn read_value_match(field: &SpecField<'_>) -> Option<StringMatcher> {
+    match field.get("regex").text() {
+        Some("*") => Some(StringMatcher::present()),
+        _ => StringMatcher::read(field),
     }
 }
 
@@ -82,10 +91,7 @@ fn read_header_matches(field: &SpecField<'_>, is_for_mesh: bool) -> Vec<(HeaderN
         if name.is_err() {
             value.reject("is not a valid header name");
         }
-        let pattern = match value.get("regex").text() {
-            Some("*") => Some(StringMatcher::present()),
-            _ => StringMatcher::read(&value),
-        };
+        let pattern = read_value_match(&value);
         Some((name.ok()?, pattern?))
     };
     field.entries().into_iter().filter_map(read).collect()

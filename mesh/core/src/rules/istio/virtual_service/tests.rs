@@ -153,11 +153,9 @@ fn invalid_rule_actions_are_rejected() {
             ".mirrors",
             "choose one",
         ),
-        (
-            json!({"route": route, "delegate": {"name": "other"}}),
-            ".delegate",
-            "write the rules of that object here",
-        ),
+        (json!({"route": route, "delegate": {"name": "other"}}), "", "choose one"),
+        (json!({"delegate": {}}), ".delegate.name", "is missing"),
+        (json!({"delegate": {"name": "Other"}}), ".delegate.name", "lower-case"),
         (
             json!({"route": route, "rewrite": {"uri": "/", "uriRegexRewrite": {"match": "a", "rewrite": "b"}}}),
             ".rewrite.uriRegexRewrite",
@@ -436,15 +434,11 @@ fn rules_for_other_namespace_apply_only_to_local_clients() {
 fn missing_hosts_defaults_to_only_destination() {
     let object =
         build_virtual_service(&json!({"http": [{"route": [{"destination": {"host": "pay", "subset": "v1"}}]}]}));
-    assert_finding(&object, "warned", "spec.hosts", "apply to pay.shop");
     assert_eq!(parse_routes(&object).parents[0].host.to_string(), "pay.shop");
     let two = json!([{"route": [{"destination": {"host": "a"}}]}, {"route": [{"destination": {"host": "b"}}]}]);
-    assert_finding(
-        &build_virtual_service(&json!({"http": two})),
-        "refused",
-        "spec.hosts",
-        "name the services",
-    );
+    assert_eq!(parse_routes(&build_virtual_service(&json!({"http": two}))).parents, []);
+    let nested = build_virtual_service(&json!({"http": [{"delegate": {"name": "other"}}]}));
+    assert_finding(&nested, "refused", "spec.hosts", "a delegate cannot delegate");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use crate::rules::{MatchScope, RouteMatch, RouteRule, SpecField};
+use crate::rules::{MatchScope, RouteAction, RouteMatch, RouteRule, SpecField};
 
 /// Warns about each unreachable rule or match.
 pub(super) fn warn_unreachable(http: &SpecField<'_>, rules: &[Arc<RouteRule>]) {
@@ -55,6 +55,10 @@ struct RouteMatchIndex<'a> {
 
 impl<'a> RouteMatchIndex<'a> {
     fn insert(&mut self, at: usize, rule: &'a RouteRule) {
+        // A request that no rule of the delegate matches goes on to the next rule.
+        if matches!(rule.action, RouteAction::Delegate(_)) {
+            return;
+        }
         if rule.matches.is_empty() {
             self.catch_all.get_or_insert(at);
         }
