@@ -83,6 +83,17 @@ pub(crate) struct EdgeMetrics {
     pub(super) usual: Arc<UsualResponses>,
     /// Counters for opaque TCP connections.
     pub(crate) flow: Arc<TcpTrafficCounters>,
+    /// Open TCP connections whose data is not acknowledged. They count as overdue requests.
+    pub(super) stalled_connections: AtomicU32,
+}
+
+/// Counts a TCP connection as stalled until it is dropped.
+pub(crate) struct StalledConnection(Arc<EdgeMetrics>);
+
+impl Drop for StalledConnection {
+    fn drop(&mut self) {
+        self.0.stalled_connections.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl EdgeMetrics {
@@ -97,7 +108,13 @@ impl EdgeMetrics {
             outcomes: OutcomeCounts::default(),
             usual: Arc::default(),
             flow: Arc::default(),
+            stalled_connections: AtomicU32::new(0),
         }
+    }
+
+    pub(crate) fn count_stalled_connection(self: &Arc<Self>) -> StalledConnection {
+        self.stalled_connections.fetch_add(1, Ordering::Relaxed);
+        StalledConnection(Arc::clone(self))
     }
 
     fn reporter_side(&self) -> ReporterSide {

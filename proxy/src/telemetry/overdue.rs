@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     fmt::Write,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -14,6 +14,9 @@ use mesh::{
 use parking_lot::Mutex;
 
 use super::{EdgeMetrics, waiting::WaitingTable};
+
+/// The age at which a stalled TCP connection is reported. It takes about this long to detect one.
+const STALLED_CONNECTION_AGE: Duration = Duration::from_secs(2);
 
 /// The streams to evacuated endpoints, by destination.
 pub(crate) type StreamGauges = BTreeMap<TrafficCallee, WaitingRequests>;
@@ -78,6 +81,14 @@ impl WaitingMonitor {
             requests.ages.record(age);
             requests.overdue += u32::from(limits.get(&callee.service).is_some_and(|limit| age > *limit));
         }
+        for edge in edges {
+            let Some(callee) = edge.outbound_callee() else { continue };
+            for _ in 0..edge.stalled_connections.load(Ordering::Relaxed) {
+                let requests = waiting.entry(callee).or_default();
+                requests.ages.record(STALLED_CONNECTION_AGE);
+                requests.overdue += 1;
+            }
+        }
         waiting
             .into_iter()
             .map(|(callee, requests)| (callee.clone(), requests))
@@ -119,7 +130,7 @@ impl WaitingMonitor {
             ),
             (
                 "isthmus_outbound_overdue_requests",
-                "requests that have waited much longer than the service usually takes",
+                "requests that have waited much longer than usual, and TCP connections whose path has stalled",
             ),
         ];
         for (at, (name, help)) in gauges.into_iter().enumerate() {

@@ -298,6 +298,31 @@ async fn dark_path_resets_both_applications() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn connection_on_a_dark_path_is_overdue_until_it_is_reset() {
+    let mut world = ProxyTestMesh::new();
+    let (application, mut accepted) = start_manual_application(&world).await;
+    let remote = world.start_workload("ep-us", "db.shop", "us", application);
+    let gateway = world.start_gateway(vec![remote.endpoint.clone()]).await;
+    world.add_gateway("gw-us", "us", gateway.address);
+    let (_client, listener) = start_db_client(&mut world);
+    let mut near = TcpStream::connect(listener).await.unwrap();
+    let mut far = next_connection(&mut accepted).await;
+    far.write_u8(1).await.unwrap();
+    assert_eq!(timeout(TEST_TIMEOUT, near.read_u8()).await.unwrap().unwrap(), 1);
+    let has_overdue = |count: u32| {
+        let line = format!("isthmus_outbound_overdue_requests{{service=\"db.shop\"}} {count}\n");
+        world.metrics.render().contains(&line)
+    };
+    assert!(has_overdue(0));
+    gateway.go_dark().await;
+    near.write_all(b"lost").await.unwrap();
+    eventually("the connection is overdue", async || has_overdue(1)).await;
+    assert_reset(&mut near).await;
+    eventually("the connection is no longer counted", async || has_overdue(0)).await;
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn reader_that_pauses_beyond_the_silence_limit_gets_everything() {
     let mut world = ProxyTestMesh::new();
     world.tunnel_silence_max = SilenceLimit::MIN;
