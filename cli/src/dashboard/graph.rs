@@ -96,17 +96,19 @@ fn render_graph(graph: &ServiceGraph, focus: &str) -> Markup {
     let ends: Vec<_> = graph.edges.keys().copied().collect();
     let layout = GraphLayout::new(graph.nodes.len(), &ends);
     let busiest = graph.edges.values().map(|flow| flow.rate).fold(1.0, f64::max);
+    // Many edges are drawn thinner, so that each can still be followed.
+    let width_max = (120.0 / ends.len().max(1) as f64).clamp(1.5, 5.5);
     html! {
         svg.graph width=(layout.width) height=(layout.height) role="group" aria-label="Service graph" {
             @for (((from, to), flow), route) in graph.edges.iter().zip(&layout.routes) {
-                (render_edge(&format!("{} → {}", graph.nodes[*from].name, graph.nodes[*to].name), flow, route, busiest))
+                (render_edge(&format!("{} → {}", graph.nodes[*from].name, graph.nodes[*to].name), flow, route, width_max * (0.3 + 0.7 * (flow.rate / busiest).sqrt())))
             }
             @for (node, at) in graph.nodes.iter().zip(&layout.nodes) { (render_node(node, *at, focus)) }
         }
     }
 }
 
-fn render_edge(name: &str, flow: &TrafficFlow, route: &[Point], busiest: f64) -> Markup {
+fn render_edge(name: &str, flow: &TrafficFlow, route: &[Point], width: f64) -> Markup {
     let [(x, y), .., (tip_x, tip_y)] = *route else {
         return html! {};
     };
@@ -124,7 +126,7 @@ fn render_edge(name: &str, flow: &TrafficFlow, route: &[Point], busiest: f64) ->
     html! {
         g class={ "flow " (flow.state.class()) } data-key=(name) {
             title { (name) ": " (flow.describe()) }
-            path.line d=(path) stroke-width=(format!("{:.1}", 1.5 + 4.0 * (flow.rate / busiest).sqrt())) {}
+            path.line d=(path) stroke-width=(format!("{width:.1}")) {}
             path.arrow d={ "M" (tip_x) " " (tip_y) "l" (back) " -5v10z" } {}
         }
     }

@@ -108,7 +108,7 @@ impl<'a> RegionMap<'a> {
         if let Some(worst) = problems.iter().min_by_key(|problem| !problem.affects_clients) {
             let affected = pluralize(problems.len() as u64, "service");
             let has_one_cause = problems.iter().all(|problem| problem.cause == worst.cause);
-            let cause = if has_one_cause { &worst.cause } else { "problems" };
+            let cause = if has_one_cause { &worst.cause } else { "mixed causes" };
             return (HealthState::of_problem(worst), format!("{affected}: {cause}"));
         }
         let text = match served.counts.success_percent() {

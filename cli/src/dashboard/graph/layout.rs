@@ -4,7 +4,9 @@
 /// In pixels.
 pub(super) const NODE_WIDTH: i32 = 196;
 pub(super) const NODE_HEIGHT: i32 = 60;
-const LAYER_GAP: i32 = 76;
+/// The gap between layers grows with the graph's height, so that steep edges stay apart, up to `WIDTH_PREFERRED`.
+const LAYER_GAP_MIN: i32 = 76;
+const WIDTH_PREFERRED: i32 = 1_100;
 const NODE_GAP: i32 = 12;
 /// The height that an edge takes in a layer that it skips.
 const EDGE_GAP: i32 = 9;
@@ -52,7 +54,10 @@ impl GraphLayout {
             .map(|layer| layer.iter().map(|slot| size(*slot)).sum::<i32>())
             .max()
             .unwrap_or(0);
-        let x = |slot: usize| MARGIN + layer_of[slot] as i32 * (NODE_WIDTH + LAYER_GAP);
+        let columns = layers.len() as i32;
+        let room = (WIDTH_PREFERRED - columns * NODE_WIDTH) / (columns - 1).max(1);
+        let gap = (height / 2).min(room).max(LAYER_GAP_MIN);
+        let x = |slot: usize| MARGIN + layer_of[slot] as i32 * (NODE_WIDTH + gap);
         let y = |slot: usize| MARGIN + height / 2 + middles[slot];
         let route = |(chain, (from, _)): (&Vec<usize>, &(usize, usize))| {
             let is_forward = chain[0] == *from;
@@ -74,7 +79,7 @@ impl GraphLayout {
             points
         };
         Self {
-            width: 2 * MARGIN + layers.len() as i32 * (NODE_WIDTH + LAYER_GAP) - LAYER_GAP,
+            width: 2 * MARGIN + columns * (NODE_WIDTH + gap) - gap,
             height: 2 * MARGIN + height,
             nodes: (0..count).map(|node| (x(node), y(node) - NODE_HEIGHT / 2)).collect(),
             routes: chains.iter().zip(edges).map(route).collect(),
@@ -148,6 +153,12 @@ mod tests {
         let [a, b, c, d] = layout.nodes[..] else { panic!() };
         assert!(a.0 < d.0 && b.0 < c.0);
         assert_eq!((a.1, b.1), (d.1, c.1));
+    }
+
+    #[test]
+    fn tall_graph_uses_the_width_of_the_page() {
+        let edges: Vec<_> = (1..20).map(|service| (0, service)).collect();
+        assert_eq!(GraphLayout::new(20, &edges).width, WIDTH_PREFERRED + 2 * MARGIN);
     }
 
     #[test]
