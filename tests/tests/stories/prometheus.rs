@@ -18,7 +18,8 @@ async fn tool_and_dashboard_queries_match_sent_requests() {
     for query in tools::build_all_queries() {
         query.check(&prometheus).await;
     }
-    // The first catalog change may have created the series, so `rate()` needs a second change after a scrape.
-    mesh.change_quota(0.04).await;
-    panels::check_dashboards_and_alerts(&prometheus).await;
+    tokio::select! {
+        () = panels::check_dashboards_and_alerts(&prometheus) => {}
+        never = mesh.keep_changing_catalog() => match never {},
+    }
 }

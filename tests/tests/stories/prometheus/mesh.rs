@@ -1,5 +1,7 @@
 //! A two-region mesh that sends a known number of each kind of call.
 
+use std::{convert::Infallible, time::Duration};
+
 use bytes::Bytes;
 use http::{Request, header};
 use http_body_util::Full;
@@ -146,15 +148,18 @@ impl MonitoredMesh {
         let [pay, far] = &self.workloads;
         pages.extend([&self.web, &self.bulk, pay].map(|proxy| ("west", proxy.pages)));
         pages.push(("east", far.pages));
-        let prometheus = self.world.start_prometheus(&pages).await;
-        self.change_quota(0.03).await;
-        prometheus
+        self.world.start_prometheus(&pages).await
     }
 
-    /// Changes the catalog, which adds a sample to the histogram of propagation time.
-    pub(super) async fn change_quota(&self, rate: f64) {
+    /// Adds samples to the histograms of propagation time. `rate()` sees only those after a series' first scrape.
+    pub(super) async fn keep_changing_catalog(&self) -> Infallible {
         let admin = self.world.west_region().connect_admin().await;
-        admin.set_tenant("bulk", rate, 1.0).await.unwrap();
+        let mut rate = 0.02;
+        loop {
+            rate += 0.000_1;
+            admin.set_tenant("bulk", rate, 1.0).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
     }
 
     pub(super) async fn send_calls(&self, rounds: u32) {
