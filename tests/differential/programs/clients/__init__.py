@@ -1,0 +1,1 @@
+"""Clients that print what they saw. They call the server at `$ADDRESS`."""
