@@ -3,6 +3,7 @@
 Each test is as narrow as its reason, because whatever it accepts can hide a defect.
 """
 
+import base64
 import json
 import re
 from collections.abc import Callable
@@ -105,6 +106,24 @@ def _is_cors_without_backend(comparison: Comparison, mismatch: Mismatch) -> bool
     )
 
 
+def _is_cors_regex_wildcard(comparison: Comparison, mismatch: Mismatch) -> bool:
+    """Only Envoy allowed the origin, and only because a regex matches the text `*`."""
+    origin, rules = comparison.envoy.header("access-control-allow-origin"), [comparison.decision.rule]
+    if not origin or comparison.isthmus.header("access-control-allow-origin"):
+        return False
+    if comparison.envoy_reason == "cors_response":
+        # Envoy does not name the route of a preflight.
+        rules = [rule for spec in comparison.scenario.specs("VirtualService") for rule in spec.get("http", [])]
+    elif not mismatch.name.startswith("access-control-"):
+        return False
+    return any(
+        {"exact": "*"} not in allowed
+        and any(accepts(wanted, "*") for wanted in allowed)
+        and not any(accepts(wanted, origin) for wanted in allowed)
+        for allowed in (rule.get("corsPolicy", {}).get("allowOrigins", []) for rule in rules)
+    )
+
+
 def _is_repeated_header(comparison: Comparison, mismatch: Mismatch) -> bool:
     """A matcher that Envoy evaluated gives different results for the joined values and for the single ones."""
     for match in comparison.decision.matches:
@@ -178,6 +197,17 @@ def _is_server_name(comparison: Comparison, mismatch: Mismatch) -> bool:
     return is_tested and _has_other_verdict(comparison, mismatch)
 
 
+def _is_non_string_claim(comparison: Comparison, mismatch: Mismatch) -> bool:
+    request = comparison.request
+    tokens = [token for token in TOKEN.findall(f"{request.target} {request.headers}") if "." in token]
+    is_tested = any(
+        isinstance(value, int | float) and _policies_mention(comparison, re.escape(f"claims[{name}]"))
+        for token in tokens
+        for name, value in json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "==")).items()
+    )
+    return is_tested and _is_stricter(comparison, mismatch)
+
+
 def _is_wrong_audience(comparison: Comparison, mismatch: Mismatch) -> bool:
     is_rejected = comparison.envoy_reason == "jwt_authn_access_denied" and comparison.isthmus_reason == "bad-token"
     return is_rejected and (mismatch.envoy, mismatch.isthmus) == (403, 401)
@@ -221,6 +251,7 @@ KINDS: dict[str, Callable[[Comparison, Mismatch], bool]] = {
     "path-without-rules": _is_path_without_rules,
     "mirrored-rewrite": _is_mirrored_rewrite,
     "cors-without-backend": _is_cors_without_backend,
+    "cors-regex-wildcard": _is_cors_regex_wildcard,
     "wrong-audience": _is_wrong_audience,
     "repeated-headers": _is_repeated_header,
     "decoded-query": _is_decoded_query,
@@ -231,6 +262,7 @@ KINDS: dict[str, Callable[[Comparison, Mismatch], bool]] = {
     "method-case": _is_method_case,
     "host-port": _is_host_port,
     "server-name": _is_server_name,
+    "non-string-claim": _is_non_string_claim,
     "every-token": _is_every_token,
     "limit-after-policy": _is_limit_after_policy,
     "limit-per-replica": _is_limit_per_replica,

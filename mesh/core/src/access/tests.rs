@@ -1,5 +1,6 @@
 //! Table-driven tests of authorization policies.
 
+mod claims;
 mod corpus;
 mod istio;
 mod model;

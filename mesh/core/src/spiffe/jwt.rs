@@ -68,6 +68,37 @@ fn decode_base64url(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
 }
 
+/// Decodes a number in a JWK, without the leading zeros that some issuers add and others drop.
+fn decode_key_integer(text: &str) -> Option<Vec<u8>> {
+    Some(
+        decode_key_bytes(text)?
+            .into_iter()
+            .skip_while(|byte| *byte == 0)
+            .collect(),
+    )
+}
+
+/// Decodes a field of a JWK. Some issuers use the standard base64 alphabet.
+fn decode_key_bytes(text: &str) -> Option<Vec<u8>> {
+    decode_base64url(&text.replace('+', "-").replace('/', "_"))
+}
+
+/// Encodes an uncompressed curve point: the tag 4, then both coordinates at the curve's full length.
+fn encode_point(curve: &str, coordinates: [Vec<u8>; 2]) -> Vec<u8> {
+    let length: usize = match curve {
+        "P-256" => 32,
+        "P-384" => 48,
+        "P-521" => 66,
+        _ => 0,
+    };
+    let mut point = vec![4];
+    for coordinate in coordinates {
+        point.resize(point.len() + length.saturating_sub(coordinate.len()), 0);
+        point.extend(coordinate);
+    }
+    point
+}
+
 impl KeySet {
     /// Parses a JWK set, skipping unsupported keys. Returns `None` if no key remains.
     pub fn parse(json: &[u8]) -> Option<Self> {
@@ -95,7 +126,7 @@ impl KeySet {
             return Err(JwtError::Algorithm);
         }
         let algorithm = head.get("alg").and_then(Value::as_str).ok_or(JwtError::Malformed)?;
-        let id = head.get("kid").and_then(Value::as_str);
+        let id = read_optional_string(&head, "kid")?;
         let fits = |key: &&IssuerKey| {
             let has_id = id.is_none() || key.id.is_none() || key.id.as_deref() == id;
             has_id && key.algorithm.as_deref().is_none_or(|own| own == algorithm)
@@ -105,6 +136,8 @@ impl KeySet {
             match key.verify(algorithm, signed.as_bytes(), &signature) {
                 Ok(()) => {
                     let claims = decode_json_object(body).ok_or(JwtError::Malformed)?;
+                    // Policies could not name a subject that is not a string.
+                    read_optional_string(&claims, "sub")?;
                     return check_validity_period(&claims, now).map(|()| claims);
                 }
                 Err(error) => last_error = error,
@@ -119,6 +152,11 @@ fn decode_json_object(part: &str) -> Option<Map<String, Value>> {
         Value::Object(object) => Some(object),
         _ => None,
     }
+}
+
+fn read_optional_string<'a>(object: &'a Map<String, Value>, key: &str) -> Result<Option<&'a str>, JwtError> {
+    let value = object.get(key).map(|value| value.as_str().ok_or(JwtError::Malformed));
+    value.transpose()
 }
 
 fn check_validity_period(claims: &Map<String, Value>, now: f64) -> Result<(), JwtError> {
@@ -138,18 +176,17 @@ fn check_validity_period(claims: &Map<String, Value>, now: f64) -> Result<(), Jw
 impl IssuerKey {
     fn from_jwk(key: &Value) -> Option<Self> {
         let text = |name| key.get(name).and_then(Value::as_str);
-        let bytes = |name| decode_base64url(text(name)?);
+        let integer = |name| decode_key_integer(text(name)?);
         if text("use").is_some_and(|usage| usage != "sig") {
             return None;
         }
         let material = match text("kty")? {
-            "RSA" => KeyMaterial::Rsa(bytes("n")?, bytes("e")?),
+            "RSA" => KeyMaterial::Rsa(integer("n")?, integer("e")?),
             "EC" => {
-                // Encode the key as an uncompressed curve point: the tag 4, then x and y.
-                let point = [vec![4], bytes("x")?, bytes("y")?].concat();
-                KeyMaterial::Curve(text("crv")?.to_owned(), point)
+                let curve = text("crv")?;
+                KeyMaterial::Curve(curve.to_owned(), encode_point(curve, [integer("x")?, integer("y")?]))
             }
-            "OKP" => KeyMaterial::Curve(text("crv")?.to_owned(), bytes("x")?),
+            "OKP" => KeyMaterial::Curve(text("crv")?.to_owned(), decode_key_bytes(text("x")?)?),
             _ => return None,
         };
         Some(Self {
@@ -271,6 +308,12 @@ mod tests {
                 JwtError::Algorithm,
             ),
             (signer.sign(&head, &json!({"exp": "soon"})), 900.0, JwtError::Malformed),
+            (signer.sign(&head, &json!({"sub": 7})), 900.0, JwtError::Malformed),
+            (
+                signer.sign(&json!({"alg": "ES256", "kid": 7}), &claims),
+                900.0,
+                JwtError::Malformed,
+            ),
             (format!("{unsigned}."), 900.0, JwtError::Signature),
             (unsigned.to_owned(), 900.0, JwtError::Malformed),
             ("a.b.c".to_owned(), 900.0, JwtError::Malformed),
@@ -280,9 +323,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn coordinates_are_restored_to_the_length_of_their_curve() {
+        for (curve, length) in [("P-256", 32), ("P-384", 48), ("P-521", 66)] {
+            let (short, full) = (vec![1; length - 1], vec![0xff; length]);
+            let [x, y] = [short.clone(), [vec![0], full.clone()].concat()].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+            let key = IssuerKey::from_jwk(&json!({"kty": "EC", "crv": curve, "x": x, "y": y})).unwrap();
+            let expected = [vec![4, 0], short, full].concat();
+            assert!(
+                matches!(&key.material, KeyMaterial::Curve(_, point) if *point == expected),
+                "{key:?}"
+            );
+        }
+    }
+
     /// Test vector from RFC 7515, appendix A.2.
     #[test]
-    fn rfc_7515_example_token_verifies() {
+    fn rfc_7515_example_token_verifies_with_each_encoding_of_its_key() {
         let n = "ofgWCuLjybRlzo0tZWJjNiuSfb4p4fAkd_wWJcyQoTbji9k0l8W26mPddxHmfHQp-Vaw-4qPCJrcS2mJPMEzP1Pt0Bm4d4QlL-yRT-SFd2lZS-pCgNMs\
                  D1W_YpRPEwOWvG6b32690r2jZ47soMZo9wGzjb_7OMg0LOL-bSf63kpaSHSXndS5z5rexMdbBYUsLA9e-KXBdQOS-UTo7WTBEMa2R2CapHg665xsmtdV\
                  MTBQY4uDZlxvb3qCo5ZwKh9kG4LT6_I5IhlJH7aGhyxXFvUK-DWNmoudF8NAco9_h9iaGNj8q2ethFkMLs91kzk2PAcDTW9gb54h4FRWyuXpoQ";
@@ -290,8 +347,17 @@ mod tests {
                      cC4hiUPoj9Eetdgtv3hF80EGrhuB__dzERat0XF9g2VtQgr9PJbu3XOiZj5RZmh7AAuHIm4Bh-0Qc_lF5YKt_O8W2Fp5jujGbds9uJdbF9CUAr7t1dnZ\
                      cAcQjbKBYNX4BAynRFdiuB--f_nZLgrnbyTyWzO75vRK5h6xBArLIARNPvkSjtQBMHlb1L07Qe7K0GarZRmB_eSN9383LcOLn6_dO--xi12jzDwusC-e\
                      OkHWEsqtFZESc6BfI7noOPqvhJ1phCnvWh6IeYI2w9QOYEUipUTI8np6LbgGY9Fs98rqVt5AXLIhWkWywlVmtVrBp0igcN_IoypGlUPQGe77Rw";
-        let set = json!({"keys": [{"kty": "RSA", "n": n, "e": "AQAB"}]}).to_string();
-        let keys = KeySet::parse(set.as_bytes()).unwrap();
-        assert_eq!(keys.verify(token, 1_300_000_000.0).unwrap()["iss"], "joe");
+        let with_sign_byte = URL_SAFE_NO_PAD.encode([vec![0], decode_base64url(n).unwrap()].concat());
+        let standard = format!("{}==", n.replace('-', "+").replace('_', "/"));
+        for (n, e) in [
+            (n, "AQAB"),
+            (with_sign_byte.as_str(), "AQAB"),
+            (n, "AAEAAQ"),
+            (standard.as_str(), "AQAB"),
+        ] {
+            let set = json!({"keys": [{"kty": "RSA", "n": n, "e": e}]}).to_string();
+            let keys = KeySet::parse(set.as_bytes()).unwrap();
+            assert_eq!(keys.verify(token, 1_300_000_000.0).unwrap()["iss"], "joe", "{set}");
+        }
     }
 }

@@ -1,5 +1,7 @@
-//! Fetches JWKS and OpenID discovery documents, with size and time limits. Refuses link-local addresses, where cloud
-//! metadata services hand out credentials.
+//! Fetches JWKS and OpenID discovery documents, with limits on size, time and redirects. Refuses link-local addresses,
+//! where cloud metadata services hand out credentials.
+
+mod redirect;
 
 use std::{
     io,
@@ -21,6 +23,8 @@ use crate::{client, roots};
 
 /// Maximum size of a fetched document. A large JWKS has about ten keys of 1 to 2 KB each.
 const BYTES_MAX: usize = 256 * 1024;
+/// Maximum redirects for one document.
+const REDIRECTS_MAX: usize = 10;
 
 #[derive(Debug, Error)]
 pub(super) enum FetchError {
@@ -40,38 +44,71 @@ pub(super) enum FetchError {
     Http(#[from] hyper::Error),
     #[error("server returned {0}")]
     Status(StatusCode),
+    #[error("server returned a redirect without a valid HTTP URL in Location")]
+    InvalidRedirect,
+    #[error("server redirects from HTTPS to {0}, which is not encrypted; serve the keys over HTTPS")]
+    InsecureRedirect(String),
+    #[error("more than {REDIRECTS_MAX} redirects; set jwksUri to the final URL")]
+    TooManyRedirects,
     #[error("response is truncated or larger than {BYTES_MAX} bytes")]
     Body,
     #[error("no response within {0:?}")]
     TimedOut(Duration),
 }
 
-/// Fetches a document by URL. Redirects are not followed.
+/// The result of one request.
+enum FetchResponse {
+    Document(Bytes),
+    Redirect(Uri),
+}
+
+/// Fetches a document by URL. `timeout` includes all redirects.
 pub(super) async fn fetch_document(address: &str, timeout: Duration) -> Result<Bytes, FetchError> {
-    let fetched = tokio::time::timeout(timeout, resolve_and_fetch(address, timeout)).await;
+    let fetched = tokio::time::timeout(timeout, follow_redirects(address, timeout, pick_allowed_address)).await;
     fetched.unwrap_or(Err(FetchError::TimedOut(timeout)))
 }
 
-async fn resolve_and_fetch(address: &str, timeout: Duration) -> Result<Bytes, FetchError> {
-    let invalid_url = || FetchError::Address(address.to_owned());
-    let uri: Uri = address.parse().map_err(|_| invalid_url())?;
-    let host = uri.host().ok_or_else(invalid_url)?.trim_matches(['[', ']']);
-    let found = tokio::net::lookup_host((host, client::port_or_default(&uri))).await;
-    let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
-    // Dial the checked address, so that a second lookup cannot bypass the check.
-    let stream = dial_address(pick_allowed_address(host, found.collect())?, timeout).await?;
-    if !client::is_https(&uri) {
-        return send_get_request(&uri, stream).await;
+/// `pick_address` chooses among the addresses of each host, or refuses them.
+async fn follow_redirects(
+    address: &str,
+    timeout: Duration,
+    pick_address: impl Fn(&str, Vec<SocketAddr>) -> Result<SocketAddr, FetchError>,
+) -> Result<Bytes, FetchError> {
+    let mut uri: Uri = address.parse().map_err(|_| FetchError::Address(address.to_owned()))?;
+    for _ in 0..=REDIRECTS_MAX {
+        let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
+        let host = host.trim_matches(['[', ']']);
+        let found = tokio::net::lookup_host((host, client::port_or_default(&uri))).await;
+        let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
+        // Dial the checked address, so that a second lookup cannot bypass the check.
+        let address = pick_address(host, found.collect())?;
+        match fetch_from(address, host, &uri, timeout).await? {
+            FetchResponse::Document(document) => return Ok(document),
+            FetchResponse::Redirect(target) => uri = target,
+        }
     }
-    let name = ServerName::try_from(host.to_owned()).map_err(|_| invalid_url())?;
+    Err(FetchError::TooManyRedirects)
+}
+
+async fn fetch_from(
+    address: SocketAddr,
+    host: &str,
+    uri: &Uri,
+    timeout: Duration,
+) -> Result<FetchResponse, FetchError> {
+    let stream = dial_address(address, timeout).await?;
+    if !client::is_https(uri) {
+        return send_get_request(uri, stream).await;
+    }
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
     let connector = TlsConnector::from(system_tls_config().ok_or(FetchError::NoRoots)?);
-    send_get_request(&uri, connector.connect(name, stream).await.map_err(FetchError::Tls)?).await
+    send_get_request(uri, connector.connect(name, stream).await.map_err(FetchError::Tls)?).await
 }
 
 async fn send_get_request(
     uri: &Uri,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<Bytes, FetchError> {
+) -> Result<FetchResponse, FetchError> {
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let request = Request::get(uri.path_and_query().map_or("/", |target| target.as_str()))
         .header(header::HOST, host)
@@ -79,11 +116,17 @@ async fn send_get_request(
         .body(Full::default());
     let request = request.map_err(|_| FetchError::Address(uri.to_string()))?;
     client::send_http1(stream, request, |response| async {
+        if matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
+            let location = response.headers().get(header::LOCATION);
+            let location = location.and_then(|location| location.to_str().ok());
+            let target = redirect::resolve_redirect(uri, location.ok_or(FetchError::InvalidRedirect)?)?;
+            return Ok(FetchResponse::Redirect(target));
+        }
         if response.status() != StatusCode::OK {
             return Err(FetchError::Status(response.status()));
         }
         let body = client::read_limited_body(response.into_body(), BYTES_MAX).await;
-        Ok(body.ok_or(FetchError::Body)?.to_bytes())
+        Ok(FetchResponse::Document(body.ok_or(FetchError::Body)?.to_bytes()))
     })
     .await
 }
@@ -110,7 +153,77 @@ fn system_tls_config() -> Option<Arc<ClientConfig>> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use tokio::{
+        io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+        net::TcpStream,
+    };
+
     use super::*;
+    use crate::testing::ProxyTestMesh;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Starts a server that responds to each path with the status and `Location` that `respond` returns, and with the
+    /// path as the body. Returns its address and the number of its requests.
+    async fn start_server(
+        world: &ProxyTestMesh,
+        respond: impl Fn(&str) -> (u16, String) + Clone + Send + Sync + 'static,
+    ) -> (SocketAddr, Arc<AtomicU64>) {
+        let requests = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&requests);
+        let server = world.start_custom_application(move |mut stream: TcpStream, _| {
+            let (respond, counter) = (respond.clone(), Arc::clone(&counter));
+            async move {
+                let (mut reader, mut head) = (BufReader::new(&mut stream), String::new());
+                while reader.read_line(&mut head).await.unwrap() > 2 {}
+                counter.fetch_add(1, Ordering::Relaxed);
+                let path = head.split(' ').nth(1).unwrap();
+                let ((status, location), length) = (respond(path), path.len());
+                let head = format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\ncontent-length: {length}");
+                stream
+                    .write_all(format!("{head}\r\n\r\n{path}").as_bytes())
+                    .await
+                    .unwrap();
+            }
+        });
+        (server.await.address, requests)
+    }
+
+    #[tokio::test]
+    async fn redirects_are_followed_up_to_a_limit() {
+        let world = ProxyTestMesh::new();
+        let count_down = |path: &str| match path[1..].parse::<usize>().unwrap() {
+            0 => (200, String::new()),
+            left => ([301, 302, 303, 307, 308][left % 5], format!("/{}", left - 1)),
+        };
+        let (server, requests) = start_server(&world, count_down).await;
+        let document = fetch_document(&format!("http://{server}/{REDIRECTS_MAX}"), TIMEOUT).await;
+        assert_eq!(document.unwrap(), "/0");
+        assert_eq!(requests.swap(0, Ordering::Relaxed), 11);
+        let endless = fetch_document(&format!("http://{server}/1000"), TIMEOUT).await;
+        assert!(matches!(endless, Err(FetchError::TooManyRedirects)), "{endless:?}");
+        assert_eq!(requests.load(Ordering::Relaxed), 11);
+        world.tasks.shutdown().trigger();
+    }
+
+    #[tokio::test]
+    async fn redirect_cannot_reach_a_refused_address() {
+        let world = ProxyTestMesh::new();
+        let (target, requests) = start_server(&world, |_| (200, String::new())).await;
+        let (issuer, _) = start_server(&world, move |_| (302, format!("http://{target}/moved"))).await;
+        let url = format!("http://{issuer}/keys");
+        let refuse_target = |host: &str, mut addresses: Vec<SocketAddr>| {
+            addresses.retain(|address| *address != target);
+            pick_allowed_address(host, addresses)
+        };
+        let refused = follow_redirects(&url, TIMEOUT, refuse_target).await;
+        assert!(matches!(refused, Err(FetchError::LinkLocal(_))), "{refused:?}");
+        assert_eq!(requests.load(Ordering::Relaxed), 0);
+        assert_eq!(fetch_document(&url, TIMEOUT).await.unwrap(), "/moved");
+        world.tasks.shutdown().trigger();
+    }
 
     #[test]
     fn link_local_addresses_are_never_chosen() {

@@ -5,7 +5,7 @@ mod locate;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, Method, header, request};
 use mesh::{
     identity::jwt::{JwtError, KeySet},
@@ -228,13 +228,37 @@ fn write_claim_headers(issuer: &JwtRule, claims: &JwtClaims, token: &str, head: 
         head.headers.insert(name, payload);
     }
     for (name, claim) in &issuer.claims_to {
-        let value = claims.nested_claim(claim).map(|value| match value {
-            Value::Array(_) | Value::Object(_) => URL_SAFE_NO_PAD.encode(value.to_string()),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        });
+        let value = claims.nested_claim(claim).map(format_claim);
         if let Some(value) = value.and_then(|value| HeaderValue::from_str(&value).ok()) {
             head.headers.insert(name, value);
+        }
+    }
+}
+
+/// Returns a claim as a header value, encoded as Envoy does.
+fn format_claim(claim: &Value) -> String {
+    match claim {
+        Value::Array(_) | Value::Object(_) => STANDARD.encode(claim.to_string()),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn lists_and_objects_are_passed_as_padded_standard_base64() {
+        for (claim, header) in [
+            (json!([]), "W10="),
+            (json!({"a": "???"}), "eyJhIjoiPz8/In0="),
+            (json!("ann"), "ann"),
+            (json!(true), "true"),
+        ] {
+            assert_eq!(format_claim(&claim), header);
         }
     }
 }

@@ -17,6 +17,8 @@ pub struct AccessRequest<'a> {
     pub from: Option<IpAddr>,
     /// The destination: the address on which the application listens.
     pub to: Option<SocketAddr>,
+    /// The port of the service that the client called.
+    pub service_port: Option<u16>,
     pub server_name: Option<&'a str>,
     /// The HTTP attributes. `None` on opaque TCP ports.
     pub request: Option<HttpAttributes<'a>>,
@@ -102,10 +104,12 @@ impl JwtClaims {
         Some(format!("{}/{}", self.string_claim("iss")?, self.string_claim("sub")?))
     }
 
-    /// Whether the `aud` claim contains `audience`.
+    /// Whether the `aud` claim contains `audience`, and only strings.
     #[must_use]
     pub fn has_audience(&self, audience: &str) -> bool {
-        self.string_values(&["aud".into()]).iter().any(|one| one == audience)
+        let keys = ["aud".into()];
+        let is_valid = claim_items(self.nested_claim(&keys)).iter().all(Value::is_string);
+        is_valid && self.has_string(&keys, |one| one == audience)
     }
 
     /// Looks up a nested claim by its key path.
@@ -129,21 +133,49 @@ impl JwtClaims {
             || self.space_delimited.iter().any(|path| **path == *keys)
     }
 
-    /// Returns a nested claim as a list of strings.
-    pub(super) fn string_values(&self, keys: &[Box<str>]) -> Vec<String> {
-        let read = |value: &Value| match value {
-            Value::String(text) => Some(text.clone()),
-            Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
-            _ => None,
-        };
+    /// Whether a nested claim is, or lists, a string that `matches` accepts.
+    pub(super) fn has_string(&self, keys: &[Box<str>], matches: impl Fn(&str) -> bool) -> bool {
         match self.nested_claim(keys) {
-            Some(Value::Array(items)) => items.iter().filter_map(read).collect(),
             Some(Value::String(text)) if self.is_space_delimited(keys) => {
-                let words = text.split(' ').filter(|word| !word.is_empty());
-                words.map(str::to_owned).collect()
+                text.split(' ').filter(|word| !word.is_empty()).any(matches)
             }
-            Some(value) => read(value).into_iter().collect(),
-            None => Vec::new(),
+            claim => claim_items(claim).iter().filter_map(Value::as_str).any(matches),
+        }
+    }
+
+    /// Whether a nested claim is, or lists, a boolean or number whose text `matches` accepts.
+    pub(super) fn has_boolean_or_number(&self, keys: &[Box<str>], matches: impl Fn(&str) -> bool) -> bool {
+        let mut items = claim_items(self.nested_claim(keys)).iter();
+        items.any(|item| (item.is_boolean() || item.is_number()) && matches(&item.to_string()))
+    }
+}
+
+/// Returns the items of a list, or any other claim as a single item.
+fn claim_items(claim: Option<&Value>) -> &[Value] {
+    match claim {
+        Some(Value::Array(items)) => items,
+        Some(value) => std::slice::from_ref(value),
+        None => &[],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn audience_is_a_string_or_a_list_of_strings() {
+        for (audience, is_accepted) in [
+            (json!("7"), true),
+            (json!(["pay", "7"]), true),
+            (json!("pay 7"), false),
+            (json!(7), false),
+            (json!([8, "7"]), false),
+        ] {
+            let claims = JwtClaims::new(Map::from_iter([("aud".to_owned(), audience)]));
+            assert_eq!(claims.has_audience("7"), is_accepted, "{claims:?}");
         }
     }
 }

@@ -243,9 +243,11 @@ fn matches_http_attribute(
     let token = request.token;
     match attribute {
         PolicyAttribute::TokenPrincipal => token.and_then(JwtClaims::principal).is_some_and(|name| text(&name)),
-        PolicyAttribute::Claim(keys) => {
-            token.is_some_and(|token| token.string_values(keys).iter().any(|one| text(one)))
-        }
+        // As in Istio, only strings grant access. A denial of `true` or `3` still has the effect that its author meant.
+        PolicyAttribute::Claim(keys) => token.is_some_and(|token| {
+            token.has_string(keys, text)
+                || strictness == MatchStrictness::Loose && token.has_boolean_or_number(keys, text)
+        }),
         PolicyAttribute::Authority if strictness == MatchStrictness::Strict => text(request.host),
         PolicyAttribute::Host | PolicyAttribute::Authority => {
             let bare = strip_authority(request.host);
@@ -304,13 +306,16 @@ fn strip_authority(host: &str) -> &str {
 }
 
 /// Returns the original client's IP: the last `x-forwarded-for` entry, or else the source IP. The header is ignored for
-/// unauthenticated clients.
-fn find_remote_ip(call: &AccessRequest<'_>) -> Option<IpAddr> {
-    let request = call.request.filter(|_| call.caller.is_some());
-    match request.and_then(|request| request.headers.get_all("x-forwarded-for").iter().next_back()) {
-        Some(list) => list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok(),
-        None => call.from,
-    }
+/// unauthenticated clients, and if that entry is not an address.
+pub(super) fn find_remote_ip(call: &AccessRequest<'_>) -> Option<IpAddr> {
+    let forwarded = || -> Option<IpAddr> {
+        let request = call.request.filter(|_| call.caller.is_some())?;
+        let list = request.headers.get_all("x-forwarded-for").iter().next_back()?;
+        // Split before decoding, so that the entries that a client wrote cannot hide the one that an ingress appended.
+        let last = list.as_bytes().rsplit(|byte| *byte == b',').next()?;
+        std::str::from_utf8(last).ok()?.trim().parse().ok()
+    };
+    forwarded().or(call.from)
 }
 
 /// The components of a client's SPIFFE ID.

@@ -1,0 +1,1 @@
+"""Compares token verification with PyJWT."""
