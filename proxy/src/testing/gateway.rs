@@ -57,7 +57,10 @@ async fn splice_by_sni(mut client: TcpStream, endpoints: Vec<Endpoint>, mut dark
             break hello;
         }
     };
-    let sni: MeshSni = hello.server_name.parse().unwrap();
+    // This gateway fails every probe.
+    let Ok(sni) = hello.server_name.parse::<MeshSni>() else {
+        return;
+    };
     let is_named = |endpoint: &&Endpoint| sni.subset.as_ref().is_none_or(|id| *id == endpoint.id);
     let Some(endpoint) = endpoints.iter().find(is_named) else {
         // The alert `unrecognized_name`.

@@ -1,6 +1,6 @@
 //! The connection pool: retired connections drain without blocking new ones.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{net::SocketAddr, sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::join_all;
 use http_body_util::{BodyExt, Empty};
@@ -13,7 +13,7 @@ use tokio::{
 use super::{http::connect_http2, traffic_policy::build_test_object};
 use crate::{
     outbound::{OutboundConfig, OutboundProxy},
-    testing::{ProxyTestMesh, eventually, send_test_get},
+    testing::{ProxyTestMesh, TEST_TIMEOUT, TestApplication, eventually, send_test_get},
 };
 
 async fn open_websocket(caller: &OutboundProxy) -> TcpStream {
@@ -75,10 +75,8 @@ async fn long_streams_on_retired_connections_do_not_block_new_requests() {
     world.tasks.shutdown().trigger();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn streams_beyond_the_limit_of_an_http2_server_get_more_connections() {
-    let mut world = ProxyTestMesh::new();
-    // Counts connections, and never ends a response.
+/// Starts an HTTP/2 server that allows four streams per connection, counts connections, and never ends a response.
+pub(super) async fn start_stream_limited_server(world: &ProxyTestMesh) -> TestApplication {
     let application = world.start_custom_application(|stream, connections| async move {
         connections.fetch_add(1, Ordering::Relaxed);
         let mut builder = h2::server::Builder::new();
@@ -88,28 +86,30 @@ async fn streams_beyond_the_limit_of_an_http2_server_get_more_connections() {
             streams.push(respond.send_response(http::Response::new(()), false));
         }
     });
-    let workload = world.start_workload("ep-1", "grpc.shop", "eu", application.await);
+    application.await
+}
+
+/// Holds ten streams open to a server of [`start_stream_limited_server`], through the proxy at `address`.
+pub(super) async fn assert_ten_streams_use_three_connections(address: SocketAddr, uri: &str, server: &TestApplication) {
+    let sender = connect_http2(address).await;
+    let open_stream = async || {
+        let request = http::Request::get(uri).body(Empty::new().boxed()).unwrap();
+        sender.clone().send_request(request).await.unwrap()
+    };
+    let responses = tokio::time::timeout(TEST_TIMEOUT, join_all((0..10).map(|_| open_stream()))).await;
+    let responses = responses.unwrap();
+    let statuses: Vec<_> = responses.iter().map(|response| response.status().as_u16()).collect();
+    assert_eq!(statuses, [200; 10]);
+    assert_eq!(server.requests.load(Ordering::Relaxed), 3, "connections");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_beyond_the_limit_of_an_http2_server_get_more_connections() {
+    let mut world = ProxyTestMesh::new();
+    let application = start_stream_limited_server(&world).await;
+    let workload = world.start_workload("ep-1", "grpc.shop", "eu", application);
     let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
-    let (sender, application) = (connect_http2(caller.address()).await, &workload.application);
-    // The same server as a service, and as a host outside the mesh.
-    for uri in [
-        "http://grpc.shop/".to_owned(),
-        format!("http://{}/", application.address),
-    ] {
-        let open_stream = async || {
-            let request = http::Request::get(&uri).body(Empty::new().boxed()).unwrap();
-            sender.clone().send_request(request).await.unwrap()
-        };
-        let responses = join_all((0..10).map(|_| open_stream()));
-        let responses = tokio::time::timeout(crate::testing::TEST_TIMEOUT, responses).await;
-        let responses = responses.unwrap();
-        assert!(responses.iter().all(|response| response.status() == 200), "{uri}");
-        assert_eq!(
-            application.requests.swap(0, Ordering::Relaxed),
-            3,
-            "connections for {uri}"
-        );
-    }
+    assert_ten_streams_use_three_connections(caller.address(), "http://grpc.shop/", &workload.application).await;
     world.tasks.shutdown().trigger();
 }
 

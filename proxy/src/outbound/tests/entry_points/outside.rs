@@ -10,7 +10,10 @@ use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::*;
-use crate::testing::{TestApplication, eventually};
+use crate::{
+    outbound::tests::pool,
+    testing::{TestApplication, eventually},
+};
 
 const HOST: &str = "vendor.test";
 
@@ -231,6 +234,16 @@ async fn http2_reaches_the_endpoint_of_a_service_entry() {
             assert_eq!(body, "the endpoint", "{entry:?}");
         }
     }
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_beyond_the_limit_of_an_external_http2_server_get_more_connections() {
+    let mut world = ProxyTestMesh::new();
+    let server = pool::start_stream_limited_server(&world).await;
+    let caller = EntryPointClient::start(&mut world, HOST, server.address.port());
+    let address = caller.listen_as_captured(server.address).await;
+    pool::assert_ten_streams_use_three_connections(address, &format!("http://{HOST}/"), &server).await;
     world.tasks.shutdown().trigger();
 }
 
