@@ -1,5 +1,6 @@
 //! Protocol errors of HTTP/1 and of the multiplexing protocol between two proxies.
 
+use h2::Reason;
 use http::StatusCode;
 use thiserror::Error;
 
@@ -47,12 +48,36 @@ impl From<httparse::Error> for Http1ParseError {
     }
 }
 
+/// The HTTP/2 error code of an aborted response. It never says that the response is complete, as `NO_ERROR` does, or
+/// that the request can be repeated, as `REFUSED_STREAM` and `HTTP_1_1_REQUIRED` do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ResetCode(Reason);
+
+impl ResetCode {
+    pub(crate) const INTERNAL_ERROR: Self = Self(Reason::INTERNAL_ERROR);
+
+    /// Keeps the codes that have a gRPC status of their own and are safe to pass on.
+    pub(crate) fn from_peer(reason: Reason) -> Self {
+        match reason {
+            Reason::CANCEL | Reason::ENHANCE_YOUR_CALM | Reason::INADEQUATE_SECURITY => Self(reason),
+            _ => Self::INTERNAL_ERROR,
+        }
+    }
+
+    pub(crate) fn reason(self) -> Reason {
+        self.0
+    }
+}
+
 /// Why a mux stream or connection ended.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum MuxError {
     /// The peer reset the stream.
     #[error("the peer canceled the request")]
     Reset,
+    /// The peer's application reset its HTTP/2 stream during the response.
+    #[error("the application reset the stream")]
+    ResetByApplication(ResetCode),
     /// The peer did not process the request, so it is safe to retry.
     #[error("the peer refused the request")]
     Refused,
@@ -61,9 +86,6 @@ pub(crate) enum MuxError {
     /// The message was not sent. The stream and the connection remain usable.
     #[error("header section is too large for the other proxy")]
     HeadTooLarge,
-    /// The request was not sent. The connection remains usable.
-    #[error("its proxy can only upgrade GET requests; update that proxy")]
-    UpgradeNeedsGet,
     #[error("protocol error: {0}")]
     Protocol(&'static str),
 }

@@ -2,6 +2,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
+use http::Method;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
@@ -99,6 +100,12 @@ impl MultiplexedConnection {
             EitherProtocol::Left(connection) => connection.supports_upgrades(),
             EitherProtocol::Right(_) => true,
         }
+    }
+
+    /// Whether an upgrade request would keep its method. HTTP/2 and `isthmus/1` servers deliver every upgrade as a GET.
+    pub(crate) fn keeps_upgrade_method(&self, method: &Method) -> bool {
+        matches!(*method, Method::GET | Method::CONNECT)
+            || matches!(&self.0, EitherProtocol::Right(connection) if connection.version() != mux::MuxVersion::V1)
     }
 
     /// Sends the request headers. `end_of_stream` means that there is no body.

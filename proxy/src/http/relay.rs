@@ -13,7 +13,10 @@ use std::{
     time::Duration,
 };
 
-use mesh::{net::close::DELIVERY_TIMEOUT, runtime::clock};
+use mesh::{
+    net::close::{DELIVERY_TIMEOUT, deliver_on_close},
+    runtime::clock,
+};
 use tokio::{io::ReadBuf, time::Sleep};
 
 pub(crate) use self::{
@@ -70,14 +73,15 @@ pub(crate) async fn relay_streams(
     begin_relay(first.socket());
     begin_relay(second.socket());
     let copied = copy_both_directions(&mut first, &mut second, idle, flow).await;
-    let is_clean = copied.is_ok();
-    // Each stream closes as soon as it can, even if the other one still has data to deliver.
-    tokio::join!(close_stream(first, is_clean), close_stream(second, is_clean));
+    if copied.is_err() {
+        // Each stream closes as soon as it can, even if the other one still has data to deliver.
+        tokio::join!(reset_stream(first), reset_stream(second));
+    }
     copied
 }
 
-async fn close_stream(stream: impl RelayStream, is_clean: bool) {
-    end_relay(stream.socket(), is_clean).await;
+async fn reset_stream(stream: impl RelayStream) {
+    end_relay(stream.socket(), false).await;
 }
 
 async fn copy_both_directions(
@@ -230,7 +234,10 @@ impl<'a> ByteTransfer<'a> {
                 return Poll::Ready(Err(ByteTransferError::Read(io::ErrorKind::ConnectionReset.into())));
             }
         }
-        Pin::new(to).poll_shutdown(cx).map_err(ByteTransferError::Write)
+        ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(ByteTransferError::Write)?;
+        // The data is complete, so the kernel must deliver the rest even if this process exits.
+        to.socket().into_iter().for_each(deliver_on_close);
+        Poll::Ready(Ok(()))
     }
 
     fn poll_write_buffer(&mut self, cx: &mut Context<'_>, to: &mut impl RelayStream) -> Poll<io::Result<()>> {
@@ -345,6 +352,21 @@ mod tests {
         for mut end in [client, server] {
             assert_eq!(end.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
         }
+    }
+
+    #[tokio::test]
+    async fn dropped_relay_does_not_discard_data_before_a_half_close() {
+        let ((mut client, mut near), (mut far, mut server)) = (socket_pair().await, socket_pair().await);
+        client.write_all(b"upload").await.unwrap();
+        client.shutdown().await.unwrap();
+        let (flow, mut received) = (TcpTrafficCounters::default(), Vec::new());
+        tokio::select! {
+            ended = relay_streams(&mut near, &mut far, Duration::from_secs(60), &flow) => panic!("ended: {ended:?}"),
+            read = server.read_to_end(&mut received) => assert_eq!(read.unwrap(), 6),
+        }
+        // With a linger time of zero, closing discards what is still queued.
+        let lingers = [near.linger().unwrap(), far.linger().unwrap()];
+        assert_eq!(lingers, [Some(Duration::ZERO), None]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,7 +11,7 @@ use std::{
 
 use mesh::{
     identity::Alpn,
-    net::{listen::reset_on_close, silence::SilenceLimit},
+    net::{close::deliver_on_close, listen::reset_on_close, silence::SilenceLimit},
     runtime::clock,
 };
 use tokio::{
@@ -207,6 +207,9 @@ impl AsyncWrite for TunnelStream {
         let this = self.get_mut();
         this.start_checks();
         this.check_path(cx)?;
-        Pin::new(&mut this.tls).poll_shutdown(cx)
+        ready!(Pin::new(&mut this.tls).poll_shutdown(cx))?;
+        // The data is complete, so the kernel must deliver the rest even if this process exits.
+        deliver_on_close(&this.tls.get_ref().0.socket);
+        Poll::Ready(Ok(()))
     }
 }

@@ -244,6 +244,9 @@ mod tests {
             "3;\r x\r\nabc\r\n",
             "ffffffffffffffff\r\n",
             "0\r\nx : 1\r\n\r\n",
+            "0\r\n\nGET /admin HTTP/1.1\r\n\r\n",
+            "0\r\nx: 1\n\r\nGET /admin HTTP/1.1\r\n\r\n",
+            "0\r\nx: 1\r\n\nGET /admin HTTP/1.1\r\n\r\n",
         ] {
             for cut in 0..=text.len() {
                 assert!(

@@ -398,6 +398,11 @@ fn parse_response_up_to<const N: usize>(
     }))
 }
 
+fn has_bare_line_feed(block: &[u8]) -> bool {
+    let mut lines = block.split_inclusive(|byte| *byte == b'\n');
+    lines.any(|line| !line.ends_with(b"\r\n"))
+}
+
 /// Parses and consumes trailers and the empty line that ends them. Returns `None` if they are incomplete.
 pub(super) fn parse_trailers(bytes: &mut BytesMut, side: MessageKind) -> Result<Option<Trailers>, Http1ParseError> {
     const STATUS_LINE: &[u8] = b"HTTP/1.1 200\r\n";
@@ -422,6 +427,10 @@ pub(super) fn parse_trailers(bytes: &mut BytesMut, side: MessageKind) -> Result<
     let Some(used) = check_head_length(used, text.len())? else {
         return Ok(None);
     };
+    if side == MessageKind::Request && has_bare_line_feed(&text[..used]) {
+        // A proxy in front of this one may not take it for a line end, and would then see the body end elsewhere.
+        return Err(Http1ParseError::Chunk);
+    }
     let mut spans = vec![HeaderSpan::default(); parsed.len()];
     record_header_spans(text, parsed, &mut spans);
     let (block, mut trailers) = (bytes.split_to(used).freeze(), Trailers::default());

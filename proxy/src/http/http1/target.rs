@@ -65,12 +65,20 @@ fn push_escape(out: &mut Vec<u8>, byte: u8) {
     out.extend_from_slice(&[b'%', DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 0xf)]]);
 }
 
+/// Whether a byte that is not part of a UTF-8 character is white space in Latin-1. Python and Node.js servers trim those,
+/// so they would serve `/admin` where policies saw `/admin%A0`.
+fn has_latin1_space(target: &[u8]) -> bool {
+    let mut invalid = target.utf8_chunks().flat_map(|chunk| chunk.invalid());
+    invalid.any(|byte| char::from(*byte).is_whitespace())
+}
+
 /// Writes the origin-form target. The original is used only while it stands for the path and query that policies saw,
 /// so neither a rewrite nor a peer can make the two differ.
 pub(super) fn write_target(out: &mut Vec<u8>, head: &request::Parts, original: Option<&OriginalHead>) {
     let current = head.uri.path_and_query().map_or("", PathAndQuery::as_str).as_bytes();
     let sent = original.and_then(|original| original.target.as_deref());
-    let target = sent.filter(|sent| escape_path(sent) == current).unwrap_or(current);
+    let sent = sent.filter(|sent| escape_path(sent) == current && !has_latin1_space(sent));
+    let target = sent.unwrap_or(current);
     if target.is_empty() || target.starts_with(b"?") {
         out.push(b'/');
     }
@@ -97,12 +105,24 @@ mod tests {
 
     #[test]
     fn every_visible_byte_is_forwarded_in_path_and_query() {
-        for byte in (b'!'..=0xff).filter(|byte| ![b'#', 0x7f].contains(byte)) {
+        for byte in (b'!'..=0xff).filter(|byte| ![b'#', 0x7f, 0x85, 0xa0].contains(byte)) {
             for path in [vec![b'/', byte, b'a'], vec![b'/', b'<', b'?', byte, 0xc3, 0xa9]] {
                 assert_eq!(forward_target(&Method::GET, &path), path);
                 let absolute = [b"http://pay.shop", &path[..]].concat();
                 assert_eq!(forward_target(&Method::GET, &absolute), path);
             }
+        }
+    }
+
+    #[test]
+    fn bytes_that_a_server_would_trim_stay_escaped() {
+        for (sent, forwarded) in [
+            (&b"/admin\xa0"[..], &b"/admin%A0"[..]),
+            (b"/admin\x85?a=<", b"/admin%85?a=%3C"),
+            (b"/?role=admin\xa0", b"/?role=admin%A0"),
+            (b"/<voil\xc3\xa0", b"/<voil\xc3\xa0"),
+        ] {
+            assert_eq!(forward_target(&Method::GET, sent), forwarded);
         }
     }
 

@@ -144,6 +144,10 @@ impl Drop for MuxClientConnection {
 }
 
 impl MuxClientConnection {
+    pub(crate) fn version(&self) -> MuxVersion {
+        self.shared.lock_state().version
+    }
+
     /// Sends the request headers. `end_of_stream` means that there is no body.
     ///
     /// Fails if the connection accepts no more requests; the request was then not sent.
@@ -155,8 +159,8 @@ impl MuxClientConnection {
         let upgrade = call.upgrade.as_ref();
         let opened = self.shared.lock_state().open_stream(&call.head, upgrade, end_of_stream);
         let stream_id = opened.inspect_err(|error| {
-            // These fail only this request, not the connection.
-            if !matches!(error, MuxError::HeadTooLarge | MuxError::UpgradeNeedsGet) {
+            // Oversized headers fail only this request, not the connection.
+            if !matches!(error, MuxError::HeadTooLarge) {
                 self.link.retire();
             }
         })?;

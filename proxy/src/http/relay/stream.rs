@@ -23,7 +23,7 @@ pub(crate) trait RelayStream: AsyncRead + AsyncWrite + Unpin + Send {
     }
 }
 
-/// Makes the socket reset its connection unless [`end_relay`] reports a clean end. The kernel does this even if the
+/// Makes the socket reset its connection if it is closed before its data is complete. The kernel does this even if the
 /// process is killed.
 pub(crate) fn begin_relay(socket: Option<&TcpStream>) {
     socket.into_iter().for_each(reset_on_close);

@@ -49,7 +49,7 @@ async fn add_dead_endpoint(world: &mut ProxyTestMesh, region: &str) -> TcpSocket
 
 /// Adds an endpoint whose proxy is always at its concurrency limit. The proxy is a mock, because a real one needs
 /// seconds of overload to learn a limit.
-async fn add_full_endpoint(world: &mut ProxyTestMesh, region: &str) {
+pub(super) async fn add_full_endpoint(world: &mut ProxyTestMesh, region: &str) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let unused = world.start_application("unused").await;
     let mut endpoint = world
@@ -89,7 +89,7 @@ fn respond_when_full(request: &Request<Incoming>) -> Response<Full<Bytes>> {
     returned.header(SPILLOVER, "1").body(Full::default()).unwrap()
 }
 
-fn start_client(world: &mut ProxyTestMesh, tries_max: u32) -> OutboundProxy {
+pub(super) fn start_client(world: &mut ProxyTestMesh, tries_max: u32) -> OutboundProxy {
     let mut settings = ProxyTestMesh::outbound_config();
     settings.tries_max = tries_max;
     world.start_client_proxy(settings)

@@ -9,6 +9,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::{
     http::connect_http2,
+    outcomes::{add_full_endpoint, start_client},
     traffic_policy::{build_destination_rule, build_test_object},
 };
 use crate::{
@@ -96,6 +97,21 @@ async fn post_can_upgrade() {
     let response = send_raw_request(caller.address(), &format!("{head}\r\n")).await;
     assert!(
         response.starts_with("HTTP/1.1 101") && response.contains(head),
+        "{response}"
+    );
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn post_is_sent_without_its_upgrade_to_a_proxy_that_would_make_it_a_get() {
+    let mut world = ProxyTestMesh::new();
+    // This endpoint's proxy speaks only HTTP/2.
+    add_full_endpoint(&mut world, "eu").await;
+    let caller = start_client(&mut world, 1);
+    let request = "POST /attach HTTP/1.1\r\nHost: pay.shop\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
+    let response = send_raw_request(caller.address(), request).await;
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.contains("queued"),
         "{response}"
     );
     world.tasks.shutdown().trigger();

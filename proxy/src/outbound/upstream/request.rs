@@ -92,16 +92,24 @@ pub(crate) async fn send_attempt(
     let in_flight = upstream.stats.begin_request();
     let reason = |text: &str| format!("endpoint {}: {text}", upstream.endpoint.id);
     let mut has_reconnected = false;
-    let (lease, mut response, mut to) = loop {
+    let (lease, mut response, mut to, is_upgrade) = loop {
         let lease = member.pools[client.at].acquire(&client.pool, upstream).await;
         let lease = lease.map_err(|fault| AttemptError::Unprocessed(fault.to_string()))?;
         let timeout = client.settings.load().connect_timeout;
-        if call.upgrade.is_some() && !Box::pin(wait_for_upgrade_support(&lease, timeout)).await {
+        let is_upgrade = call.upgrade.is_some() && lease.transport().keeps_upgrade_method(&call.head.method);
+        if is_upgrade && !Box::pin(wait_for_upgrade_support(&lease, timeout)).await {
             let reason = reason("does not support upgrades (RFC 8441)");
             return Err(AttemptError::Unprocessed(reason));
         }
-        match lease.transport().send(call, request.is_end_stream()) {
-            Ok((response, to)) => break (lease, response, to),
+        let sent = if call.upgrade.is_some() && !is_upgrade {
+            // A proxy may ignore `Upgrade` (RFC 9110, 7.8). An upgrade request has no body.
+            let plain = ProxyRequest::new(call.head.clone(), None);
+            lease.transport().send(&plain, true)
+        } else {
+            lease.transport().send(call, request.is_end_stream())
+        };
+        match sent {
+            Ok((response, to)) => break (lease, response, to, is_upgrade),
             Err(error) if error.is_head_too_large() => return Err(AttemptError::HeadersTooLarge),
             // The connection was closing; retry once on another.
             Err(_) if !std::mem::replace(&mut has_reconnected, true) => {}
@@ -112,7 +120,10 @@ pub(crate) async fn send_attempt(
         .sampler
         .as_ref()
         .and_then(|sampler| sampler.begin(client.health(), began));
-    let mut upload = BodyTransfer::for_body(request);
+    let mut upload = match call.upgrade {
+        Some(_) if !is_upgrade => BodyTransfer::Flushing,
+        _ => BodyTransfer::for_body(request),
+    };
     let mut per_try_deadline = per_try.map(|limit| RequestDeadline::new(limit, &HeaderMap::new()));
     let can_fail_over = call.head.method.is_idempotent() && call.upgrade.is_none();
     let result = {
@@ -141,7 +152,7 @@ pub(crate) async fn send_attempt(
     let (head, body) =
         result.inspect_err(|error| sample.iter_mut().for_each(|sample| sample.finish(error.outcome())))?;
     let pending_sample = sample.and_then(|sample| sample_response(sample, &head));
-    if head.status == StatusCode::SWITCHING_PROTOCOLS && call.upgrade.is_none() {
+    if head.status == StatusCode::SWITCHING_PROTOCOLS && !is_upgrade {
         let reason = reason("switched protocols without an upgrade request");
         return Err(AttemptError::BadResponse(reason));
     }

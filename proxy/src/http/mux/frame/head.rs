@@ -47,16 +47,12 @@ fn check_limits(version: MuxVersion, prefix_bytes: usize, headers: &HeaderMap) -
     fits.then_some(()).ok_or(MuxError::HeadTooLarge)
 }
 
-/// Checks that [`write_request`] produces a request that the peer accepts and understands.
+/// Checks that [`write_request`] produces a request that the peer accepts.
 pub(in crate::http::mux) fn check_request(
     version: MuxVersion,
     head: &request::Parts,
     upgrade: Option<&HeaderValue>,
 ) -> Result<(), MuxError> {
-    // An `isthmus/1` server would change the method to GET.
-    if version == MuxVersion::V1 && upgrade.is_some() && !matches!(head.method, Method::GET | Method::CONNECT) {
-        return Err(MuxError::UpgradeNeedsGet);
-    }
     let lengths = request_strings(head, upgrade).map(<[u8]>::len);
     if lengths.iter().any(|length| *length > usize::from(u16::MAX)) {
         return Err(MuxError::HeadTooLarge);
@@ -247,19 +243,18 @@ mod tests {
     }
 
     #[test]
-    fn version_1_peer_gets_nothing_that_it_would_reject_or_change() {
+    fn version_1_peer_gets_nothing_that_it_would_reject() {
         let with_headers = |lines: String| parse_test_request(&format!("POST / HTTP/1.1\r\n{lines}\r\n"));
-        let (spdy, too_large) = (HeaderValue::from_static("SPDY/3.1"), Err(MuxError::HeadTooLarge));
+        let too_large = Err(MuxError::HeadTooLarge);
         let mut long = with_headers(format!("a: {}\r\n", "x".repeat(65_000)));
         long.headers.insert("added", "x".repeat(600).parse().unwrap());
-        for (head, upgrade, expected) in [
-            (with_headers("a: b\r\n".repeat(200)), None, Ok(())),
-            (with_headers("a: b\r\n".repeat(201)), None, too_large),
-            (long, None, too_large),
-            (with_headers(String::new()), Some(&spdy), Err(MuxError::UpgradeNeedsGet)),
+        for (head, expected) in [
+            (with_headers("a: b\r\n".repeat(200)), Ok(())),
+            (with_headers("a: b\r\n".repeat(201)), too_large),
+            (long, too_large),
         ] {
-            assert_eq!(check_request(MuxVersion::V1, &head, upgrade), expected);
-            assert_eq!(check_request(MuxVersion::V2, &head, upgrade), Ok(()));
+            assert_eq!(check_request(MuxVersion::V1, &head, None), expected);
+            assert_eq!(check_request(MuxVersion::V2, &head, None), Ok(()));
         }
     }
 
