@@ -20,6 +20,10 @@ use super::{
     answer::{DnsTransport, HEADER_BYTES, is_response, parse_first_question},
     resolv_conf::ResolvConf,
 };
+use crate::{
+    model::{Timestamp, is_virtual_address},
+    route::EgressRoutes,
+};
 
 /// Maximum servers to try per query, as in the system's resolver.
 const ATTEMPTS_MAX: usize = 3;
@@ -33,8 +37,8 @@ pub enum DnsUpstreams {
     /// Do not forward; such queries are refused.
     #[default]
     None,
-    /// Forward a captured query to the server that it was sent to, and others to the current servers of
-    /// `/etc/resolv.conf`.
+    /// Forward a captured query to the server that it was sent to, if egress rules allow it, and others to the current
+    /// servers of `/etc/resolv.conf`.
     System,
     /// Forward to these servers, in order.
     Servers(Vec<SocketAddr>),
@@ -81,6 +85,22 @@ impl DnsForwarder {
     /// Whether a captured query goes to the server that it was sent to. Servers that the operator listed override it.
     pub(super) fn uses_original_server(&self) -> bool {
         matches!(self.servers, UpstreamServers::System(_))
+    }
+
+    /// Whether the application may choose `server`: its egress rules allow the address, or the system names it.
+    pub(super) async fn allows_original_server(
+        &self,
+        server: SocketAddr,
+        egress: &EgressRoutes,
+        now: Timestamp,
+    ) -> bool {
+        let UpstreamServers::System(system) = &self.servers else {
+            return false;
+        };
+        let (address, port) = (server.ip().to_canonical(), server.port());
+        // No network routes a virtual address.
+        let is_allowed = !is_virtual_address(address) && egress.check_allowed(&address.to_string(), port, now).is_ok();
+        is_allowed || system.servers().await.contains(&SocketAddr::new(address, port))
     }
 
     fn is_own(&self, server: SocketAddr) -> bool {
@@ -232,7 +252,30 @@ pub(super) async fn write_tcp_message(stream: &mut TcpStream, message: &[u8]) ->
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::{
+        dns::tests::build_test_view,
+        model::{CatalogResource, ConfigObject, ObjectId},
+        route::ClientAttributes,
+    };
+
+    fn compile_egress(group: &str, kind: &str, spec: &Value) -> EgressRoutes {
+        let metadata = json!({"name": "x", "namespace": "shop"});
+        let body = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": metadata, "spec": spec});
+        let view = build_test_view(vec![CatalogResource::Object(ConfigObject {
+            id: ObjectId::new(kind, "shop".parse().unwrap(), "x", "eu".parse().unwrap()).unwrap(),
+            body: body.to_string().into(),
+            created_at: Timestamp(0),
+            generation: 1,
+        })]);
+        let client = ClientAttributes {
+            namespace: "shop".parse().ok(),
+            ..ClientAttributes::default()
+        };
+        EgressRoutes::compile(&view, &client)
+    }
 
     fn build_forwarder(servers: UpstreamServers, own: &str) -> DnsForwarder {
         DnsForwarder {
@@ -261,6 +304,33 @@ mod tests {
             let forwarder = build_forwarder(servers, "127.0.0.1:15053");
             assert_eq!(forwarder.select_servers(Some(original)).await, [expected]);
             assert_eq!(forwarder.select_servers(None).await, [listed]);
+        }
+    }
+
+    #[tokio::test]
+    async fn restricted_application_may_choose_only_system_and_allowed_servers() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "nameserver 192.0.2.1\n").unwrap();
+        let system = UpstreamServers::System(ResolvConf::open(file.path().to_owned()).await.unwrap());
+        let forwarder = build_forwarder(system, "127.0.0.1:15053");
+        let policy = json!({"default": "deny", "allow": ["192.0.2.2:53", "192.0.2.3:443"]});
+        let policy = compile_egress("isthmus.dev", "EgressPolicy", &policy);
+        let sidecar = json!({"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}});
+        let sidecar = compile_egress("networking.istio.io", "Sidecar", &sidecar);
+        let unrestricted = EgressRoutes::default();
+        for (server, expected) in [
+            ("192.0.2.1:53", [true, true, true]),
+            ("192.0.2.2:53", [true, true, false]),
+            ("192.0.2.3:53", [true, false, false]),
+            ("[2001:db8::1]:53", [true, false, false]),
+            ("240.240.0.1:53", [false, false, false]),
+        ] {
+            let mut allowed = Vec::new();
+            for egress in [&unrestricted, &policy, &sidecar] {
+                let check = forwarder.allows_original_server(server.parse().unwrap(), egress, Timestamp(0));
+                allowed.push(check.await);
+            }
+            assert_eq!(allowed, expected, "{server}");
         }
     }
 

@@ -238,11 +238,19 @@ impl DnsServerState {
             .is_some_and(|(service, _)| service.origins.contains(&self.from.region))
     }
 
+    /// Drops a server that the application may not reach, so that its query goes to the system's servers.
+    async fn filter_original_server(&self, original: Option<SocketAddr>) -> Option<SocketAddr> {
+        let (server, egress) = (original?, self.external_hosts.as_ref()?.load(&self.views.load()));
+        let check = self.forwarder.allows_original_server(server, &egress, clock::wall());
+        check.await.then_some(server)
+    }
+
     /// Completes a deferred UDP query.
     async fn resolve_datagram(&self, request: &[u8], client: SocketAddr, action: DnsAction) -> Option<Vec<u8>> {
         let mut original = None;
         if self.is_captured() && self.forwarder.uses_original_server() {
-            original = find_original_server(client, request).await;
+            let chosen = find_original_server(client, request).await;
+            original = self.filter_original_server(chosen).await;
         }
         // Captured queries all come from one client. Limit them by server, so that a dead one cannot starve the others.
         let permit = self.limiter.try_acquire_forward(original.unwrap_or(client).ip());
@@ -432,6 +440,8 @@ async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServe
                     return Ok(());
                 };
                 let _permit = shared.in_flight.acquire().await.map_err(io::Error::other)?;
+                // Check each query, because the rules can change while the connection is open.
+                let original = shared.filter_original_server(original).await;
                 if answer::is_zone_transfer(&request) {
                     shared
                         .forwarder

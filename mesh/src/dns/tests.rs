@@ -68,7 +68,7 @@ fn build_test_endpoint(service: &str, id: &str, region: &str, address: &str, sta
     }
 }
 
-fn build_test_view(resources: Vec<CatalogResource>) -> View {
+pub(super) fn build_test_view(resources: Vec<CatalogResource>) -> View {
     View::default().with_update(CatalogUpdate {
         region: RegionId::parse("eu").unwrap(),
         held: Cursor {

@@ -119,6 +119,7 @@ impl EgressRoutes {
                 || rule
                     .and_then(|parsed| parsed.rule.destination_rule())
                     .is_some_and(has_tls)
+                || routes_for_client.has_tls_under_wildcard(host)
         });
         Self {
             virtual_services,
@@ -221,18 +222,33 @@ impl EgressRoutes {
         find_by_host(&self.destination_rules, host)
     }
 
+    /// Whether `host` is a wildcard that covers the host of a DestinationRule with TLS.
+    fn has_tls_under_wildcard(&self, host: &str) -> bool {
+        let Some(end) = host.strip_prefix('*') else {
+            return false;
+        };
+        let mut rules = self.destination_rules.iter();
+        rules.any(|(host, parsed)| host.ends_with(end) && parsed.rule.destination_rule().is_some_and(has_tls))
+    }
+
     /// The TLS that the proxy originates for a port, and the port that it connects to.
     ///
     /// A route to a port or subset with TLS applies to the whole port, whatever else it matches: encrypting too much is the safe error.
     fn tls_origination(&self, host: &str, port: u16) -> Option<(u16, ClientTlsSettings)> {
         let rule = self.destination_rule(host)?;
-        let routes = find_by_host(&self.virtual_services, host).and_then(|parsed| parsed.rule.routes());
+        let nearest = find_by_host(&self.virtual_services, host);
+        // Another namespace that names the host must not switch off the TLS that a wildcard selects.
+        let precedence = |parsed: &ParsedObject| NamespacePrecedence::for_object(parsed, &self.client, None);
+        let foreign = nearest.filter(|parsed| precedence(parsed) == NamespacePrecedence::Other);
+        let wildcard = foreign.and_then(|_| find_by_wildcard(&self.virtual_services, host));
+        let objects = wildcard.into_iter().chain(nearest);
+        let routes = objects.filter_map(|parsed| parsed.rule.routes());
         let is_for_port = |route: &&Arc<RouteRule>| {
             let mut matches = route.matches.iter();
             route.traffic == TrafficKind::Http
                 && (route.matches.is_empty() || matches.any(|test| self.client.matches_scope(&test.scope, port)))
         };
-        let routes = routes.into_iter().flat_map(|routes| &routes.rules).filter(is_for_port);
+        let routes = routes.flat_map(|routes| &routes.rules).filter(is_for_port);
         let backends = routes.flat_map(|route| route.action.backends());
         let destinations = backends
             .map(|backend| &backend.to)
@@ -326,10 +342,12 @@ fn find_by_host<'a>(index: &'a HashMap<String, Arc<ParsedObject>>, host: &str) -
     if index.is_empty() {
         return None;
     }
+    index.get(host).or_else(|| find_by_wildcard(index, host))
+}
+
+fn find_by_wildcard<'a>(index: &'a HashMap<String, Arc<ParsedObject>>, host: &str) -> Option<&'a Arc<ParsedObject>> {
     let mut wildcards = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
-    index
-        .get(host)
-        .or_else(|| wildcards.find_map(|wildcard| index.get(&wildcard)))
+    wildcards.find_map(|wildcard| index.get(&wildcard))
 }
 
 fn find_tls_settings(destination_rule: &ParsedObject, port: u16, subset: Option<&str>) -> Option<ClientTlsSettings> {

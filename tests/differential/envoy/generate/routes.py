@@ -13,7 +13,8 @@ SUBSETS = [
     {"name": "canary", "labels": {"version": "v2", "track": "canary"}},
     {"name": "empty", "labels": {"version": "v9"}},
 ]
-LITERAL_VALUES = ("one", "two", "a, b", "", "100%%")
+# No empty value: Envoy skips it, and Isthmus sends it, so that a rule can clear a header.
+LITERAL_VALUES = ("one", "two", "a, b", "0", "100%%")
 REQUEST_VALUES = (
     *("%REQ(x-user)%", "%REQ(X-Tier)%", "u=%REQ(x-user)%;", "%REQ(x-absent)%", "%REQ(x-absent?x-user)%"),
     *("%REQ(:method)% %REQ(:path)%", "%REQ(:authority)%", "%REQ(x-user):3%", "%%%REQ(x-tier)%%%"),
@@ -92,6 +93,7 @@ def _generate_fault(rng: Choices) -> Json:
 
 def _generate_cors(rng: Choices) -> Json:
     origins = [{"exact": ORIGINS[0]}, {"prefix": "https://a."}, {"regex": r"https://.*\.com"}, {"exact": "*"}]
+    origins.append({"regex": "[^:]+"})
     return {"allowOrigins": rng.some(origins)} | rng.fields(
         allowMethods=(0.6, lambda: rng.some(["GET", "POST", "DELETE", "*"])),
         allowHeaders=(0.5, lambda: rng.some(["x-user", "content-type", "*"])),

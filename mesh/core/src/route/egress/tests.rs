@@ -332,6 +332,27 @@ fn tls_is_originated_however_the_rules_select_it() {
 }
 
 #[test]
+fn wildcard_route_selects_tls_unless_the_callers_namespace_overrides_it() {
+    let by_port = json!({"portLevelSettings": [{"port": {"number": 443}, "tls": {"mode": "SIMPLE"}}]});
+    let rule = json!({"host": "api.example.com", "trafficPolicy": by_port});
+    let route = |namespace, host: &str, port: u16| {
+        let http = json!([{"route": [{"destination": {"host": host, "port": {"number": port}}}]}]);
+        let spec = json!({"hosts": [host], "http": http});
+        build_object("VirtualService", "networking.istio.io", namespace, &spec)
+    };
+    for (named_in, expected) in [(None, 443), (Some("other"), 443), (Some("shop"), 80)] {
+        let mut objects = vec![
+            build_istio_object("DestinationRule", &rule),
+            route("isthmus-system", "*.example.com", 443),
+        ];
+        objects.extend(named_in.map(|namespace| route(namespace, "api.example.com", 80)));
+        let found = route_egress(&compile_egress(objects), "api.example.com", None, 80).unwrap();
+        let found = (found.endpoints[0].1, found.tls.is_some());
+        assert_eq!(found, (expected, expected == 443), "{named_in:?}");
+    }
+}
+
+#[test]
 fn endpoints_come_first_in_proportion_to_their_weights() {
     let endpoints =
         json!([{"address": "192.0.2.1", "weight": 6}, {"address": "192.0.2.2", "weight": 3}, {"address": "192.0.2.3"}]);

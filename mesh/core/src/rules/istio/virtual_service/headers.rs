@@ -35,9 +35,8 @@ fn read_header_changes(field: &SpecField<'_>, message: MessageKind) -> HeaderCha
             match (HeaderValue::from_str(literal.unwrap_or(text)), literal) {
                 (Err(_), _) => value.reject("has characters that are invalid in a header"),
                 (Ok(_), None) => changes.computed.extend(template.map(|it| (operation, name, it))),
-                (Ok(_), Some("")) => {
-                    value.warn("is empty, so the header is not changed; list it in remove to delete it")
-                }
+                // Envoy skips every empty value, which would let a header through that the rule is meant to clear.
+                (Ok(_), Some("")) if name == header::HOST => value.warn("is empty, so the host is not changed"),
                 (Ok(literal), Some(_)) if operation == HeaderOperation::Set => changes.set.push((name, literal)),
                 (Ok(literal), Some(_)) => changes.add.push((name, literal)),
             }
@@ -133,9 +132,17 @@ mod tests {
             assert_eq!(parse_stored_policy(&setting(value)).request.set[0].1, value);
         }
         assert_finding(&setting("%RESP(a)%"), "warned", path, "until there is a response");
-        assert_finding(&setting(""), "warned", path, "is not changed");
         let host = build_with_headers(&json!({"request": {"set": {"host": "%REQ(a)%"}}}));
         assert_finding(&host, "refused", "spec.http[0].headers.request.set.host", "host name");
+    }
+
+    #[test]
+    fn empty_value_overwrites_what_the_client_sent() {
+        let policy = parse_stored_policy(&build_with_headers(&json!({"request": {"set": {"x-user": ""}}})));
+        let request = Request::get("/").header("x-user", "admin");
+        let mut request = request.body(()).unwrap().into_parts().0;
+        policy.request.apply_to_request(&mut request, &ExchangeInfo::UNKNOWN);
+        assert_eq!(request.headers["x-user"], "");
     }
 
     #[test]
