@@ -6,7 +6,7 @@ pub(crate) mod buffers;
 pub(crate) mod call;
 pub(crate) mod classes;
 pub(crate) mod either;
-mod error;
+pub(crate) mod error;
 pub(crate) mod exchange;
 pub(crate) mod grpc;
 pub(crate) mod headers;

@@ -12,7 +12,7 @@ use h2::Reason;
 use http::{Extensions, HeaderMap, response};
 use thiserror::Error;
 
-use super::error;
+use super::error::{self, ResetCode};
 
 /// One frame of an HTTP body.
 #[derive(Clone, Debug)]
@@ -91,6 +91,22 @@ impl BodyError {
     /// Whether a message was not sent because the next proxy would not accept its header section.
     pub(crate) fn is_head_too_large(&self) -> bool {
         matches!(self, Self::Mux(error::MuxError::HeadTooLarge))
+    }
+
+    /// The code to pass on, if the sender reset its HTTP/2 stream.
+    pub(crate) fn reset_code(&self) -> Option<ResetCode> {
+        match self {
+            Self::Http2(error) if error.is_reset() && error.is_remote() => error.reason().map(ResetCode::from_peer),
+            Self::Mux(error::MuxError::ResetByApplication(code)) => Some(*code),
+            _ => None,
+        }
+    }
+
+    /// Whether an application reset its HTTP/2 stream. `INTERNAL_ERROR` from an HTTP/2 peer does not count, because
+    /// proxies also send it when their application dies.
+    pub(crate) fn is_reset_by_application(&self) -> bool {
+        let is_certain = |code| code != ResetCode::INTERNAL_ERROR || matches!(self, Self::Mux(_));
+        self.reset_code().is_some_and(is_certain)
     }
 
     /// Whether the peer is known not to have processed the request, which makes a retry safe.
@@ -246,6 +262,9 @@ pub(crate) trait ResponseWriter: WriteBody {
 
     /// Disables HTTP/1 keep-alive, because the request's framing is unreliable or the next request should go elsewhere.
     fn close_after_response(&mut self) {}
+
+    /// Sets the code that the client gets if the response is aborted and its protocol has reset codes.
+    fn set_reset_code(&mut self, _code: ResetCode) {}
 
     /// Aborts the response so that the client cannot mistake it for complete.
     fn abort(&mut self) {}

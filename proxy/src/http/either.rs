@@ -6,6 +6,7 @@ use http::response;
 
 use super::{
     body::{BodyError, BodyFrame, ReadBody, ResponseWriter, WriteBody},
+    error::ResetCode,
     exchange::{PendingResponse, UpstreamResponseHead},
 };
 
@@ -72,6 +73,10 @@ impl<A: ResponseWriter, B: ResponseWriter> ResponseWriter for EitherProtocol<A, 
 
     fn close_after_response(&mut self) {
         with!(self, it => it.close_after_response());
+    }
+
+    fn set_reset_code(&mut self, code: ResetCode) {
+        with!(self, it => it.set_reset_code(code));
     }
 
     fn abort(&mut self) {

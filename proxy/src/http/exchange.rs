@@ -145,7 +145,10 @@ pub(crate) async fn forward_response(
             }
         }
         if let Poll::Ready(done) = download.poll(response, respond, cx) {
-            if matches!(done, Err(TransferError::Read(_))) {
+            if let Err(TransferError::Read(error)) = &done {
+                if let Some(code) = error.reset_code() {
+                    respond.set_reset_code(code);
+                }
                 // The client gets the part that arrived, if it can take it now.
                 let _ = respond.poll_flush(cx);
             }

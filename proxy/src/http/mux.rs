@@ -11,7 +11,7 @@
 //! | 2 response | status (2 bytes); then headers. 1xx responses precede the final one |
 //! | 3 data | bytes |
 //! | 4 trailers | headers |
-//! | 5 reset | a reason (1 byte); ends the stream in both directions |
+//! | 5 reset | a reason (1 byte), and optionally the application's HTTP/2 error code (4 bytes); ends the stream in both directions |
 //! | 6 credit | additional data bytes that may be sent on the stream (4 bytes); on stream 0, in burst frames |
 //! | 7 ping, 8 pong | empty |
 //! | 9 retire | empty; the connection accepts no new requests |

@@ -217,11 +217,14 @@ pub(crate) enum OutboundRequestError {
     ClientDisconnected,
     /// The response failed midway, for this reason.
     ResponseAborted(String),
+    /// The application reset its HTTP/2 stream during the response.
+    ResponseReset,
 }
 
 impl From<TransferError> for OutboundRequestError {
     fn from(cut: TransferError) -> Self {
         match cut {
+            TransferError::Read(error) if error.is_reset_by_application() => Self::ResponseReset,
             TransferError::Read(error) => Self::ResponseAborted(format_error_chain(&error)),
             TransferError::Write(_) => Self::ClientDisconnected,
         }

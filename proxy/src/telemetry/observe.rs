@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::{AbortingPeer, outcome::RequestOutcome};
 use crate::http::{
     body::{BodyError, BodyFrame, BodyObserver, ObservedBody, ReadBody, ResponseWriter, WriteBody},
+    error::ResetCode,
     grpc,
     headers::REASON,
 };
@@ -225,6 +226,10 @@ impl<R: ResponseWriter> ResponseWriter for ObservedResponder<'_, R> {
 
     fn close_after_response(&mut self) {
         self.respond.close_after_response();
+    }
+
+    fn set_reset_code(&mut self, code: ResetCode) {
+        self.respond.set_reset_code(code);
     }
 
     fn abort(&mut self) {

@@ -16,6 +16,8 @@ Difference = tuple[str, str]
 IDEMPOTENT_METHODS = {b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE", b"QUERY"}
 MESH_HEADERS = {b"x-forwarded-client-cert", b"x-isthmus-hops"}
 HOP_BY_HOP = {b"connection", b"keep-alive", b"te", b"transfer-encoding", b"upgrade"}
+# CANCEL, ENHANCE_YOUR_CALM and INADEQUATE_SECURITY.
+PRESERVED_RESETS = {"RST_STREAM 8", "RST_STREAM 11", "RST_STREAM 12"}
 
 
 def contrast(direct: object, mesh: object) -> str:
@@ -112,9 +114,12 @@ def compare_bodies(case: Case, direction: Direction, direct: Message, mesh: Mess
     if direction == "request" and "early-response" in case.allowed and is_cut:
         yield "early-response", ends
         return
+    is_replaced = direct.end.startswith("RST_STREAM") and direct.end not in PRESERVED_RESETS
     common = min(len(direct.body), len(mesh.body)) if case.loses_data else None
     if direct.body[:common] != mesh.body[:common]:
         yield f"{direction} body: {case.feature}", ends
+    elif direction == "response" and is_replaced and direct.end != mesh.end == "RST_STREAM 2":
+        yield "reset-code", ends
     elif direct.end != mesh.end:
         is_tunnel = case.protocol == "tcp" or case.exchanges[0].is_upgrade
         is_abort = direct.end in ("eof", "reset") and mesh.end.startswith(("eof", "reset", "RST_STREAM"))

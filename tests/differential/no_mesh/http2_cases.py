@@ -23,6 +23,7 @@ from differential.no_mesh.script import (
 
 GRPC_HEADERS = [(b"content-type", b"application/grpc"), (b"te", b"trailers")]
 RESET_CODES = [ErrorCodes.CANCEL, ErrorCodes.INTERNAL_ERROR, ErrorCodes.ENHANCE_YOUR_CALM]
+CODES_AFTER_RESPONSE = [ErrorCodes.INADEQUATE_SECURITY, ErrorCodes.REFUSED_STREAM, ErrorCodes.NO_ERROR]
 
 
 def lowercase(headers: list[Header]) -> list[Header]:
@@ -155,7 +156,9 @@ def resets(builder: Builder) -> Case:
     random = builder.random
     feature = random.choice(["client", "client", "server", "server", "server before the response"])
     ends: list[Step] = [*map(ResetStream, RESET_CODES), "close", "reset"]
-    end = random.choice(ends)
+    end = random.choice([*ends, *map(ResetStream, CODES_AFTER_RESPONSE)] if feature == "server" else ends)
+    if isinstance(end, ResetStream) and feature == "server" and random.random() < 0.5:
+        builder.method, builder.request_headers, builder.response_headers = b"POST", GRPC_HEADERS, GRPC_HEADERS[:1]
     label = f"{'stream reset' if isinstance(end, ResetStream) else f'connection {end}'} by the {feature}"
     if feature == "server before the response":
         return builder.case(label, server=[Wait("request", "end"), end])

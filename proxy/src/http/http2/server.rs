@@ -18,6 +18,7 @@ use super::{
 };
 use crate::http::{
     body::{BodyError, BodyFrame, ResponseWriter, WriteBody},
+    error::ResetCode,
     headers::HEADER_OVERHEAD_BYTES,
     memory::{BudgetedBytes, FlowControlWindows, HeaderBudget, HeaderReservation, MemoryBudget, SendBudget},
     original::OriginalHead,
@@ -76,6 +77,7 @@ where
                             respond,
                             account: Arc::clone(&account),
                             body: None,
+                            reset_code: ResetCode::INTERNAL_ERROR,
                             _header_reservation: reservation,
                         };
                         on_request(request.map(Http2RecvBody::new), reply);
@@ -108,6 +110,7 @@ pub(crate) struct Http2Responder {
     respond: SendResponse<BudgetedBytes>,
     account: Arc<SendBudget>,
     body: Option<Http2SendBody>,
+    reset_code: ResetCode,
     _header_reservation: HeaderReservation,
 }
 
@@ -143,10 +146,14 @@ impl ResponseWriter for Http2Responder {
         }
     }
 
+    fn set_reset_code(&mut self, code: ResetCode) {
+        self.reset_code = code;
+    }
+
     fn abort(&mut self) {
         match &mut self.body {
-            None => self.respond.send_reset(Reason::INTERNAL_ERROR),
-            Some(body) => body.stream.send_reset(Reason::INTERNAL_ERROR),
+            None => self.respond.send_reset(self.reset_code.reason()),
+            Some(body) => body.stream.send_reset(self.reset_code.reason()),
         }
     }
 }

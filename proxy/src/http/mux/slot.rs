@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use http::response;
 
 use super::{BURST_BYTES_MAX, MuxError, WINDOW_BYTES, bulk::StreamTraffic, window::ReceiveWindow};
-use crate::http::{body::BodyFrame, memory::HeaderReservation};
+use crate::http::{body::BodyFrame, error::ResetCode, memory::HeaderReservation};
 
 /// Queued data frames are coalesced up to this size.
 const COALESCE_BYTES_MAX: usize = 4096;
@@ -52,6 +52,8 @@ pub(super) struct MuxStreamState {
     /// This side has ended its side of the stream.
     pub(super) is_send_closed: bool,
     pub(super) ended: Option<MuxError>,
+    /// The application's code, to be sent if this side resets the stream.
+    pub(super) reset_code: Option<ResetCode>,
     pub(super) reader: Option<Waker>,
     pub(super) recv_window: ReceiveWindow,
     /// Remaining send window.

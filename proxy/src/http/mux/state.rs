@@ -21,6 +21,7 @@ use super::{
 use crate::http::{
     body::BodyFrame,
     buffers::WriteBuffer,
+    error::ResetCode,
     keepalive::ConnectionStatus,
     memory::{FlowControlWindows, HeaderBudget, MemoryBudget},
 };
@@ -155,8 +156,13 @@ impl MuxConnectionState {
         Ok(())
     }
 
-    fn queue_reset(&mut self, stream: u32, reason: ResetReason) -> Result<(), MuxError> {
-        self.queue_frame(MuxFrameType::Reset, true, stream, |out| out.push(reason as u8))
+    fn queue_reset(&mut self, stream: u32, reason: ResetReason, code: Option<ResetCode>) -> Result<(), MuxError> {
+        self.queue_frame(MuxFrameType::Reset, true, stream, |out| {
+            out.push(reason as u8);
+            if let Some(code) = code {
+                out.extend(u32::from(code.reason()).to_be_bytes());
+            }
+        })
     }
 
     pub(super) fn ping(&mut self) {
@@ -250,6 +256,15 @@ impl MuxConnectionState {
         }
     }
 
+    /// Sets the code that is sent if the stream is released unfinished.
+    pub(super) fn set_reset_code(&mut self, stream_id: u32, code: ResetCode) {
+        if self.version == MuxVersion::V2
+            && let Ok(stream) = self.stream(stream_id)
+        {
+            stream.reset_code = Some(code);
+        }
+    }
+
     /// Sends response headers or trailers.
     pub(super) fn send_head(
         &mut self,
@@ -276,15 +291,15 @@ impl MuxConnectionState {
         if stream.handles > 0 {
             return;
         }
-        let was_abandoned = stream.ended.is_some();
+        let (was_abandoned, code) = (stream.ended.is_some(), stream.reset_code);
         let is_done = stream.is_recv_closed && stream.is_send_closed || was_abandoned;
         self.abandoned = self.abandoned.saturating_sub(u32::from(!was_abandoned));
         if let Some(stream) = self.streams.remove(&stream_id) {
             self.release_flow_control(&stream);
         }
         if !is_done && self.closed.is_none() {
-            // Queuing the frame cannot fail: its payload is one byte.
-            let _ = self.queue_reset(stream_id, ResetReason::Cancelled);
+            // Queuing the frame cannot fail: its payload is at most five bytes.
+            let _ = self.queue_reset(stream_id, ResetReason::Cancelled, code);
         }
         if (self.is_orphan || self.is_retired) && self.streams.is_empty() {
             self.wake_task();

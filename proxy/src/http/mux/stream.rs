@@ -16,6 +16,7 @@ use super::{
 };
 use crate::http::{
     body::{BodyError, BodyFrame, ReadBody, ResponseWriter, WriteBody},
+    error::ResetCode,
     exchange::{PendingResponse, UpstreamResponseHead},
     headers,
     memory::{FlowControlWindows, MemoryBudget, SendBudget},
@@ -190,5 +191,10 @@ impl ResponseWriter for MuxSendBody {
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.handle.shared.lock_state().poll_reset(self.handle.stream_id, cx)
+    }
+
+    fn set_reset_code(&mut self, code: ResetCode) {
+        let MuxStreamHandle { shared, stream_id } = &self.handle;
+        shared.lock_state().set_reset_code(*stream_id, code);
     }
 }

@@ -1,4 +1,5 @@
-//! Flow control between a client and a server on an in-memory link with delay. Time is paused, so round trips are exact.
+//! Flow control and resets between a client and a server on an in-memory link with delay. Time is paused, so round trips
+//! are exact.
 
 use std::{
     future::{pending, poll_fn},
@@ -8,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use h2::Reason;
 use mesh::runtime::clock;
 use parking_lot::Mutex;
 use tokio::{
@@ -26,6 +28,7 @@ use super::{
 use crate::http::{
     body::{BodyError, BodyFrame, BodyTransfer, ReadBody, ResponseWriter},
     call::ProxyRequest,
+    error::ResetCode,
     exchange::{PendingResponse, UpstreamResponseHead},
     keepalive::KeepAliveConfig,
     memory::{FlowControlWindows, MemoryBudget},
@@ -333,4 +336,55 @@ fn burst_frames_beyond_their_limits_close_the_connection() {
     );
     assert_eq!(feed(MuxVersion::V2, NEAR, 1), error("burst window exceeded"));
     assert_eq!(feed(MuxVersion::V1, FAR, 1), error("unknown frame type"));
+}
+
+/// Returns the state of a client with one open stream, whose ID is 1.
+fn build_client_state(version: MuxVersion) -> MuxConnectionState {
+    let mut state = MuxConnectionState::new(version, None, FlowControlWindows::default(), &MemoryBudget::default());
+    let (head, ()) = http::Request::new(()).into_parts();
+    state.open_stream(&head, None, true).unwrap();
+    state
+}
+
+#[test]
+fn reset_has_a_code_only_in_version_2() {
+    for (version, payload) in [(MuxVersion::V1, &[1][..]), (MuxVersion::V2, &[1, 0, 0, 0, 8])] {
+        let mut state = build_client_state(version);
+        state.set_reset_code(1, ResetCode::from_peer(Reason::CANCEL));
+        state.release_handle(1);
+        state.release_handle(1);
+        let mut reset = Vec::new();
+        write_mux_frame(&mut reset, MuxFrameType::Reset, true, 1, |out| out.extend(payload));
+        assert!(state.out.bytes().ends_with(&reset), "{version:?}");
+    }
+}
+
+#[test]
+fn reset_never_makes_a_processed_request_look_refused() {
+    let coded = |reason| MuxError::ResetByApplication(ResetCode::from_peer(reason));
+    for (version, has_response, payload, expected) in [
+        (MuxVersion::V2, false, &[2][..], MuxError::Refused),
+        (MuxVersion::V2, true, &[2], MuxError::Reset),
+        (MuxVersion::V2, false, &[1, 0, 0, 0, 7], MuxError::Reset),
+        (MuxVersion::V2, true, &[1, 0, 0, 0, 7], coded(Reason::INTERNAL_ERROR)),
+        (MuxVersion::V2, true, &[1, 0, 0, 0, 8], coded(Reason::CANCEL)),
+        (MuxVersion::V2, true, &[1, 0, 8], MuxError::Reset),
+        (MuxVersion::V2, true, &[], MuxError::Reset),
+        (MuxVersion::V1, true, &[1, 0, 0, 0, 8], MuxError::Reset),
+    ] {
+        let (mut state, mut frames) = (build_client_state(version), Vec::new());
+        if has_response {
+            write_mux_frame(&mut frames, MuxFrameType::Response, false, 1, |out| {
+                out.extend([0, 200])
+            });
+        }
+        write_mux_frame(&mut frames, MuxFrameType::Reset, true, 1, |out| out.extend(payload));
+        state.feed(&frames, &mut Vec::new()).unwrap();
+        let ended = state.poll_frame(1, &Context::from_waker(Waker::noop()));
+        assert_eq!(
+            ended.map_ok(drop),
+            Poll::Ready(Err(expected)),
+            "{version:?} {payload:?}"
+        );
+    }
 }

@@ -131,6 +131,11 @@ pub(crate) async fn finish_request(
             context.aborted_by = Some(AbortingPeer::Client);
             false
         }
+        Err(OutboundRequestError::ResponseReset) => {
+            // A gRPC client derives the status from the reset's code, as it would without a proxy.
+            context.aborted_by = Some(AbortingPeer::Upstream);
+            false
+        }
         Err(OutboundRequestError::ResponseAborted(reason)) => {
             context.aborted_by = Some(AbortingPeer::Upstream);
             // Send a gRPC status in trailers; a client would mistake a stream reset for its own cancellation.

@@ -141,6 +141,49 @@ async fn grpc_stream_ends_with_status_when_server_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reset_code_reaches_the_client_unless_it_implies_success_or_a_retry() {
+    let mut world = ProxyTestMesh::new();
+    let application = world
+        .start_custom_application(|stream, _| async move {
+            let mut connection = h2::server::handshake(stream).await.unwrap();
+            let mut handlers = tokio::task::JoinSet::new();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                let code: u32 = request.uri().path()[1..].parse().unwrap();
+                let mut body = respond.send_response(Response::new(()), false).unwrap();
+                handlers.spawn(async move {
+                    // The client sends data once it has the response headers.
+                    let mut upload = request.into_body();
+                    upload.data().await;
+                    body.send_reset(code.into());
+                });
+            }
+        })
+        .await;
+    let _workload = world.start_workload("ep-1", "grpc.shop", "eu", application);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let stream = TcpStream::connect(caller.address()).await.unwrap();
+    let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(connection);
+    for (kind, sent, expected) in [
+        ("application/grpc", Reason::CANCEL, Reason::CANCEL),
+        ("application/grpc", Reason::INTERNAL_ERROR, Reason::INTERNAL_ERROR),
+        ("text/plain", Reason::ENHANCE_YOUR_CALM, Reason::ENHANCE_YOUR_CALM),
+        ("application/grpc", Reason::REFUSED_STREAM, Reason::INTERNAL_ERROR),
+        ("text/plain", Reason::NO_ERROR, Reason::INTERNAL_ERROR),
+    ] {
+        let call = Request::post(format!("http://grpc.shop/{}", u32::from(sent))).header("content-type", kind);
+        sender = sender.ready().await.unwrap();
+        let (response, mut upload) = sender.send_request(call.body(()).unwrap(), false).unwrap();
+        let mut body = response.await.unwrap().into_body();
+        upload.send_data(Bytes::from_static(b"go"), false).unwrap();
+        let ended = tokio::time::timeout(TEST_TIMEOUT, body.data()).await.unwrap();
+        assert_eq!(ended.unwrap().unwrap_err().reason(), Some(expected), "{kind} {sent:?}");
+    }
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn client_disconnect_during_idle_response_is_propagated() {
     let mut world = ProxyTestMesh::new();
     let (left, mut leaves) = tokio::sync::mpsc::channel(1);

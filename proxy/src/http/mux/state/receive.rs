@@ -8,6 +8,7 @@ use super::{
 };
 use crate::http::{
     body::BodyFrame,
+    error::ResetCode,
     exchange::INFORMATIONAL_MAX,
     headers,
     mux::{
@@ -155,8 +156,7 @@ impl MuxConnectionState {
                 stream.is_recv_closed = true;
             }
             MuxFrameType::Reset => {
-                let refused = payload.first() == Some(&(ResetReason::Refused as u8));
-                stream.fail_with(if refused { MuxError::Refused } else { MuxError::Reset });
+                stream.fail_with(read_reset(self.version, &payload, stream.has_response));
                 if self.streams_max.is_some() {
                     self.abandoned += 1;
                     if self.abandoned > ABANDONED_MAX {
@@ -190,12 +190,12 @@ impl MuxConnectionState {
         self.last_stream_id = prefix.stream;
         let can_accept = !self.is_retired && self.streams.len() < streams_max as usize;
         if !can_accept {
-            return self.queue_reset(prefix.stream, ResetReason::Refused);
+            return self.queue_reset(prefix.stream, ResetReason::Refused, None);
         }
         let (head, upgrade) = frame::read_request(payload)?;
         let head_bytes = prefix.payload_bytes + head.headers.len() * headers::HEADER_OVERHEAD_BYTES;
         let Some(reservation) = self.heads.try_reserve(head_bytes) else {
-            return self.queue_reset(prefix.stream, ResetReason::Refused);
+            return self.queue_reset(prefix.stream, ResetReason::Refused, None);
         };
         let mut stream = MuxStreamState::new();
         stream.is_recv_closed = prefix.is_last;
@@ -207,5 +207,19 @@ impl MuxConnectionState {
             upgrade,
         });
         Ok(())
+    }
+}
+
+/// Decodes the payload of a reset. Only a request without a response can be refused, and only a response has a code.
+fn read_reset(version: MuxVersion, payload: &[u8], has_response: bool) -> MuxError {
+    match payload.split_first() {
+        Some((&reason, _)) if !has_response && reason == ResetReason::Refused as u8 => MuxError::Refused,
+        Some((_, rest)) if has_response && version == MuxVersion::V2 => {
+            let code = rest.first_chunk().map(|code| u32::from_be_bytes(*code));
+            code.map_or(MuxError::Reset, |code| {
+                MuxError::ResetByApplication(ResetCode::from_peer(code.into()))
+            })
+        }
+        _ => MuxError::Reset,
     }
 }
