@@ -2,18 +2,18 @@
 //! `isthmus apply` and `lint` to warn about shadowed objects. Deterministic, no I/O.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::Arc,
 };
 
 use super::{
     ClientAttributes,
-    delegate::is_only_delegate,
+    delegate::{is_only_delegate, merge_delegates},
     precedence::{find_effective_objects, keep_effective_region},
 };
 use crate::{
     model::{Namespace, ObjectId, Protocol, ServiceName},
-    rules::{FieldFinding, ParsedObject, RouteMergeMode, RouteParent, RouteSet, Spec},
+    rules::{FieldFinding, MatchScope, ParsedObject, RouteMergeMode, RouteParent, RouteSet, Spec},
     view::{ServiceEntry, View},
 };
 
@@ -25,10 +25,43 @@ thread_local! {
     pub(super) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Returns the route objects that apply to a client, oldest first. Those with the most specific host come first. Among
-/// them, objects in the client's namespace override those in the service's. Otherwise the oldest wins: a VirtualService
-/// applies alone, while Gateway API routes of the same kind are merged.
+/// Returns the route objects that apply to a client, oldest first. As in Istio, a VirtualService without a rule for
+/// this client and port is passed over.
 pub(super) fn find_effective_routes<'a>(
+    view: &'a View,
+    entry: &'a ServiceEntry,
+    lookup: (&ServiceName, u16, Protocol),
+    client: &ClientAttributes,
+) -> Vec<(&'a ParsedObject, &'a RouteSet)> {
+    let (_, port, protocol) = lookup;
+    let mut found = find_routes_for_host(view, entry, lookup, client);
+    found.retain(|(parsed, routes)| {
+        let scopes = list_scopes(view, parsed, routes, protocol);
+        scopes.iter().any(|scope| client.matches_scope(scope, port))
+    });
+    keep_winners(found, client)
+}
+
+/// Returns the distinct clients and ports that an object has rules for.
+fn list_scopes(view: &View, parsed: &ParsedObject, routes: &RouteSet, protocol: Protocol) -> Vec<MatchScope> {
+    if routes.style == RouteMergeMode::Merged || routes.rules.is_empty() {
+        return vec![MatchScope::default()];
+    }
+    let rules = merge_delegates(view, &parsed.object.id, routes).rules;
+    let (mut scopes, mut seen) = (Vec::new(), HashSet::new());
+    for rule in rules.iter().filter(|rule| rule.traffic.applies_to(protocol)) {
+        let own = rule.matches.iter().map(|test| &test.scope);
+        if rule.matches.is_empty() || own.clone().any(|scope| *scope == MatchScope::default()) {
+            return vec![MatchScope::default()];
+        }
+        scopes.extend(own.filter(|scope| seen.insert(*scope)).cloned());
+    }
+    scopes
+}
+
+/// Returns the route objects that a client can see and that name the service, oldest first, or else the best one with
+/// a wildcard host.
+pub(super) fn find_routes_for_host<'a>(
     view: &'a View,
     entry: &'a ServiceEntry,
     (service, port, protocol): (&ServiceName, u16, Protocol),
@@ -65,7 +98,18 @@ pub(super) fn find_effective_routes<'a>(
         found = keep_effective_region(objects.collect(), entry, view.region());
         let nearest = found.iter().filter_map(|(_, routes)| distance(routes)).min();
         found.retain(|(_, routes)| distance(routes) == nearest);
+        found = keep_winners(found, client);
     }
+    found
+}
+
+/// Objects in the client's namespace override those in the service's. Otherwise the oldest wins: a VirtualService
+/// applies alone, while Gateway API routes of the same kind are merged.
+fn keep_winners<'a>(
+    mut found: Vec<(&'a ParsedObject, &'a RouteSet)>,
+    client: &ClientAttributes,
+) -> Vec<(&'a ParsedObject, &'a RouteSet)> {
+    let is_clients = |parsed: &ParsedObject| client.namespace.as_ref() == Some(parsed.object.id.namespace());
     if found.iter().any(|(parsed, _)| is_clients(parsed)) {
         found.retain(|(parsed, _)| is_clients(parsed));
     }
@@ -118,8 +162,8 @@ struct ServiceRoutes {
     by_namespace: BTreeMap<Namespace, ServiceEntry>,
     /// The ports on which a route object that covers all ports may be shadowed by another.
     ports: BTreeSet<u16>,
-    /// Cached results of [`find_effective_routes`], by port, whether it is HTTP, and the client's namespace.
-    winners: HashMap<(u16, bool, Option<Namespace>), WinningRoutes>,
+    /// Cached results of [`find_effective_routes`], by port, whether it is HTTP, and client.
+    winners: HashMap<(u16, bool, ClientAttributes), WinningRoutes>,
 }
 
 /// The route objects that take effect for a client.
@@ -153,16 +197,25 @@ impl<'a> RouteConflictFinder<'a> {
         let (view, service) = (self.view, parent.host.service()?);
         let entry = view.entry_of(service)?;
         let known = self.services.entry(service.clone());
-        let known = known.or_insert_with(|| ServiceRoutes::new(entry, service));
+        let known = known.or_insert_with(|| ServiceRoutes::new(view, entry, service));
         let ports = parent.port.map_or_else(|| known.ports.clone(), |port| [port].into());
-        let client = build_sample_client(parsed, routes, service);
         let protocols = [Protocol::Http, Protocol::Tcp].into_iter();
-        let protocols = protocols.filter(|protocol| routes.applies_to(*protocol));
-        let mut lookup = protocols.flat_map(|protocol| ports.iter().map(move |port| (*port, protocol)));
-        let (port, protocol, winner) = lookup.find_map(|(port, protocol)| {
-            let winners = known.winning_routes(view, entry, (service, port, protocol), &client);
-            let is_shadowed = !winners.all.contains(&parsed.object.id);
-            Some((port, protocol, winners.oldest.clone().filter(|_| is_shadowed)?))
+        let mut protocols = protocols.filter(|protocol| routes.applies_to(*protocol));
+        let (port, protocol, winner) = protocols.find_map(|protocol| {
+            let scopes = list_scopes(view, parsed, routes, protocol);
+            ports.iter().find_map(|&port| {
+                // The object is shadowed on a port if it is for all the clients that it has rules for.
+                let mut winner = None;
+                for scope in &scopes {
+                    let client = build_sample_client(parsed, routes, service, scope);
+                    if client.matches_scope(scope, port) {
+                        let winners = known.winning_routes(view, entry, (service, port, protocol), &client);
+                        let is_shadowed = !winners.all.contains(&parsed.object.id);
+                        winner = Some(winners.oldest.clone().filter(|_| is_shadowed)?);
+                    }
+                }
+                Some((port, protocol, winner?))
+            })
         })?;
         let port = match port {
             ANY_PORT => String::new(),
@@ -181,7 +234,7 @@ impl<'a> RouteConflictFinder<'a> {
 }
 
 impl ServiceRoutes {
-    fn new(entry: &ServiceEntry, service: &ServiceName) -> Self {
+    fn new(view: &View, entry: &ServiceEntry, service: &ServiceName) -> Self {
         let mut known = Self::default();
         known.ports.insert(ANY_PORT);
         for (id, parsed) in &entry.rulings {
@@ -190,6 +243,10 @@ impl ServiceRoutes {
             };
             let parents = routes.parents.iter().filter(|parent| targets_service(parent, service));
             known.ports.extend(parents.filter_map(|parent| parent.port));
+            for protocol in [Protocol::Http, Protocol::Tcp] {
+                let scopes = list_scopes(view, parsed, routes, protocol);
+                known.ports.extend(scopes.iter().filter_map(|scope| scope.port));
+            }
             let group = known.by_namespace.entry(id.namespace().clone()).or_default();
             group.rulings.insert(id.clone(), Arc::clone(parsed));
         }
@@ -205,7 +262,7 @@ impl ServiceRoutes {
     ) -> &WinningRoutes {
         let (service, port, protocol) = lookup;
         let by_namespace = &self.by_namespace;
-        let cached = self.winners.entry((port, protocol.is_http(), client.namespace.clone()));
+        let cached = self.winners.entry((port, protocol.is_http(), client.clone()));
         cached.or_insert_with(|| {
             // Only route objects in the client's or the service's namespace can apply to the client.
             let namespaces = client.namespace.iter().chain([service.namespace()]);
@@ -224,9 +281,18 @@ impl ServiceRoutes {
     }
 }
 
-/// Returns a sample client that the route object would apply to if no other object competed with it.
-fn build_sample_client(parsed: &ParsedObject, routes: &RouteSet, service: &ServiceName) -> ClientAttributes {
+/// Returns a sample client that the object's rules for `scope` would apply to if no other object competed with it.
+fn build_sample_client(
+    parsed: &ParsedObject,
+    routes: &RouteSet,
+    service: &ServiceName,
+    scope: &MatchScope,
+) -> ClientAttributes {
     let foreign = Some(parsed.object.id.namespace()).filter(|own| *own != service.namespace());
-    let namespace = foreign.or_else(|| routes.clients.as_ref()?.first());
-    ClientAttributes::in_namespace(namespace)
+    let namespace = foreign.or(scope.namespace.as_ref());
+    let namespace = namespace.or_else(|| routes.clients.as_ref()?.first());
+    ClientAttributes {
+        labels: scope.labels.clone(),
+        ..ClientAttributes::in_namespace(namespace)
+    }
 }

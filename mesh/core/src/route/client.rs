@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// The client attributes that rules can match on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClientAttributes {
     /// `None` if unspecified, as in an operator's query.
     pub namespace: Option<Namespace>,
@@ -22,7 +22,8 @@ impl ClientAttributes {
 
     /// Whether a match with this scope applies to the client's traffic to `port`.
     pub(super) fn matches_scope(&self, scope: &MatchScope, port: u16) -> bool {
-        scope.port.is_none_or(|named| named == port)
+        // Port 0 marks a match that never applies.
+        scope.port.is_none_or(|named| named == port && named != 0)
             && (scope.namespace.is_none() || scope.namespace == self.namespace)
             && self.labels.has_all(&scope.labels)
     }

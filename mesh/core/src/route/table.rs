@@ -91,8 +91,12 @@ impl RouteTable {
             return Self::default();
         }
         let compiler = TableCompiler { view, target, client };
-        let Some((entries, skipped)) = compiler.compile_entries(entry) else {
-            return Self::default();
+        let (entries, skipped) = compiler.compile_entries(entry);
+        let Some(entries) = entries else {
+            return Self {
+                skipped,
+                ..Self::default()
+            };
         };
         // Unmatched HTTP requests are rejected. TCP connections without an applicable rule are routed as if there were
         // no rules.

@@ -9,11 +9,13 @@ use crate::{
     route::{
         ClientAttributes, FailoverPolicies, RouteTarget,
         canary::{find_active_rollout, split_rule},
-        claim::find_effective_routes,
-        delegate::merge_delegates,
+        claim::{find_effective_routes, find_routes_for_host},
+        delegate::{MergedRules, merge_delegates},
         find_subset, matcher,
     },
-    rules::{IpRange, PathPrefixFilter, RouteAction, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, Spec},
+    rules::{
+        IpRange, PathPrefixFilter, RouteAction, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet, Spec,
+    },
     view::{ServiceEntry, View},
 };
 
@@ -26,25 +28,32 @@ pub(super) struct TableCompiler<'a> {
 
 /// A rule of an object, with the indexes of its matches that apply. No index matches everything.
 type SelectedRule<'a> = (&'a ObjectId, Arc<RouteRule>, Box<[usize]>);
-/// The entries of a table, and the reasons why delegated rules are not among them.
-type CompiledEntries = (Box<[RouteEntry]>, Box<[String]>);
+/// The entries of a table, or `None` if no object routes the target, and why delegated rules are not among them.
+type CompiledEntries = (Option<Box<[RouteEntry]>>, Box<[String]>);
 
 impl TableCompiler<'_> {
-    /// Returns `None` if no object routes the target.
-    pub(super) fn compile_entries(&self, entry: &ServiceEntry) -> Option<CompiledEntries> {
+    pub(super) fn compile_entries(&self, entry: &ServiceEntry) -> CompiledEntries {
         let Self { view, target, client } = *self;
-        let found = find_effective_routes(view, entry, (&target.service, target.port, target.protocol), client);
+        let lookup = (&target.service, target.port, target.protocol);
+        let found = find_effective_routes(view, entry, lookup, client);
         let mut found: Vec<_> = found.into_iter().map(|(it, routes)| (&it.object.id, routes)).collect();
+        let (mut selected, mut skipped) = (Vec::new(), Vec::new());
         if found.is_empty() && target.protocol.is_http() {
+            // An object may have been passed over because its delegates are skipped.
+            for (parsed, routes) in find_routes_for_host(view, entry, lookup, client) {
+                let id = &parsed.object.id;
+                skipped.extend(describe_skipped(id, routes, &merge_delegates(view, id, routes)));
+            }
             found.extend(find_active_rollout(entry, view.region()).map(|(id, split)| (id, &split.routes)));
         }
-        let style = found.first()?.1.style;
-        let (mut selected, mut skipped) = (Vec::new(), Vec::new());
+        let Some(style) = found.first().map(|(_, routes)| routes.style) else {
+            return (None, skipped.into());
+        };
         for (id, routes) in found {
             let merged = merge_delegates(view, id, routes);
-            let notes = merged.skipped.iter();
-            let notes = notes.map(|it| format!("{id}, {}: {}", routes.rules[it.at].name, it.reason));
-            skipped.extend(notes.filter(|_| target.protocol.is_http()));
+            if target.protocol.is_http() {
+                skipped.extend(describe_skipped(id, routes, &merged));
+            }
             for rule in merged.rules {
                 if rule.traffic.applies_to(target.protocol) {
                     let lists = self.select_matches(entry, &rule, style).into_iter();
@@ -61,7 +70,8 @@ impl TableCompiler<'_> {
             selected.sort_by_key(|rule| std::cmp::Reverse(rank(rule)));
         }
         let selected = selected.into_iter().flat_map(|rule| self.apply_rollouts(rule));
-        Some((selected.map(|rule| self.build_entry(rule)).collect(), skipped.into()))
+        let entries = selected.map(|rule| self.build_entry(rule)).collect();
+        (Some(entries), skipped.into())
     }
 
     /// Returns the matches of each entry that a rule becomes. Merged routes are ordered match by match.
@@ -155,6 +165,11 @@ impl TableCompiler<'_> {
             routed_from: (has_exclusions && service.name != request.service).then(|| request.service.clone()),
         })
     }
+}
+
+fn describe_skipped(id: &ObjectId, routes: &RouteSet, merged: &MergedRules) -> Vec<String> {
+    let notes = merged.skipped.iter();
+    Vec::from_iter(notes.map(|it| format!("{id}, {}: {}", routes.rules[it.at].name, it.reason)))
 }
 
 /// Whether one of the service's virtual or cluster IPs is in these CIDR blocks.

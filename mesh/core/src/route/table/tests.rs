@@ -17,6 +17,7 @@ mod naive;
 mod owners;
 mod presence;
 mod rollouts;
+mod scopes;
 mod wildcards;
 
 fn protocol_for_port(port: u16) -> Protocol {

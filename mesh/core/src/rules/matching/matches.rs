@@ -38,6 +38,8 @@ pub struct RouteMatch {
     /// Whether to match the path case-insensitively.
     pub any_case: bool,
     pub method: Option<StringMatcher>,
+    /// Compared with `http`, which is what applications speak to their proxy.
+    pub scheme: Option<StringMatcher>,
     /// The requested host, with or without its port.
     pub host: Option<StringMatcher>,
     pub headers: Vec<(HeaderName, StringMatcher)>,
@@ -77,6 +79,7 @@ impl RouteMatch {
         let (mut headers, mut without, mut query) = (self.headers.iter(), self.without.iter(), self.query.iter());
         self.path.as_ref().is_none_or(path_matches)
             && allows(&self.method, request.method)
+            && allows(&self.scheme, "http")
             && (allows(&self.host, request.host) || allows(&self.host, request.host_without_port()))
             && headers.all(|(name, test)| test.matches(header(name).as_deref()))
             && !without.any(|(name, test)| is_excluded(name, test))
@@ -99,6 +102,7 @@ impl RouteMatch {
     pub fn matches_everything(&self) -> bool {
         let unconditional = Self {
             scope: self.scope.clone(),
+            scheme: self.scheme.clone().filter(|scheme| scheme.matches(Some("http"))),
             ..Self::default()
         };
         *self == unconditional

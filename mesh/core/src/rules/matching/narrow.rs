@@ -19,6 +19,7 @@ impl RouteMatch {
             path: narrow_value(self.path.as_ref(), inner.path.as_ref(), "uri")?,
             any_case: self.any_case,
             method: narrow_value(self.method.as_ref(), inner.method.as_ref(), "method")?,
+            scheme: narrow_value(self.scheme.as_ref(), inner.scheme.as_ref(), "scheme")?,
             host: narrow_value(self.host.as_ref(), inner.host.as_ref(), "authority")?,
             headers: narrow_named(&self.headers, &inner.headers, "headers")?,
             without: narrow_named(&self.without, &inner.without, "withoutHeaders")?,

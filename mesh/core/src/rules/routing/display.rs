@@ -18,6 +18,7 @@ impl fmt::Display for RouteMatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut tests = Vec::new();
         tests.extend(self.method.iter().map(|method| format!("method {method}")));
+        tests.extend(self.scheme.iter().map(|scheme| format!("scheme {scheme}")));
         tests.extend(self.path.iter().map(|path| format!("path {path}")));
         tests.extend(self.host.iter().map(|host| format!("host {host}")));
         tests.extend(self.headers.iter().map(|(name, test)| format!("header {name} {test}")));

@@ -33,7 +33,7 @@ pub(super) fn read_match_scope(field: &SpecField<'_>) -> MatchScope {
 pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> RouteMatch {
     let pattern = |key| field.get(key).present().and_then(|field| StringMatcher::read(&field));
     field.get("name").mark_all_read();
-    let mut scope = read_match_scope(field);
+    let scope = read_match_scope(field);
     if scope.port == Some(NO_PORT) {
         return RouteMatch {
             scope,
@@ -43,10 +43,10 @@ pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> Rout
     field
         .get("statPrefix")
         .warn_if_present("is not supported; metrics are labeled by service");
-    if pattern("scheme").is_some_and(|scheme| !scheme.matches(Some("http"))) {
-        let scheme = field.get("scheme");
-        scheme.warn("never matches: applications speak plain HTTP to their proxy");
-        scope.port = Some(NO_PORT);
+    let scheme = pattern("scheme");
+    if scheme.as_ref().is_some_and(|scheme| !scheme.matches(Some("http"))) {
+        let text = "never matches: applications speak plain HTTP to their proxy";
+        field.get("scheme").warn(text);
     }
     let query = field.get("queryParams").entries();
     let read_parameter = |(key, value): &(&str, _)| Some(((*key).into(), read_value_match(value)?));
@@ -58,6 +58,7 @@ pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> Rout
         path: if has_every_path { None } else { pattern("uri") },
         any_case: field.get("ignoreUriCase").flag(),
         method: pattern("method"),
+        scheme,
         host: pattern("authority"),
         headers: read_header_matches(&field.get("headers"), is_for_mesh),
         without: read_header_matches(&field.get("withoutHeaders"), is_for_mesh),
