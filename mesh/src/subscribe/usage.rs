@@ -17,7 +17,7 @@ use tokio::{
 use super::diversions::DiversionExchange;
 use crate::{
     model::EndpointId,
-    quota::{ReportUrgency, RequestLimitCounters},
+    quota::{self, ReportUrgency, RequestLimitCounters},
     route::outcome::DiversionReport,
     rules::access::{DescriptorLimit, unreadable::REPORTED_MAX},
     runtime::clock,
@@ -47,6 +47,8 @@ pub struct UsageReporter {
     cap: watch::Sender<Option<f64>>,
     /// Counters for inbound rate limits.
     limits: RequestLimitCounters,
+    /// Counters for dry runs. They have their own table, because a full table makes limits stricter.
+    dry_run_limits: RequestLimitCounters,
     /// The instant from which the inbound rate limiters measure time.
     begun: Instant,
     ejected: Mutex<Vec<String>>,
@@ -66,6 +68,7 @@ impl Default for UsageReporter {
             reported_at: Mutex::new(clock::now()),
             cap: watch::Sender::new(None),
             limits: RequestLimitCounters::default(),
+            dry_run_limits: RequestLimitCounters::default(),
             begun: clock::now(),
             ejected: Mutex::default(),
             is_ejected_unsent: AtomicBool::new(false),
@@ -109,7 +112,23 @@ impl UsageReporter {
     /// # Errors
     /// If over the limit, returns the time until a request would be admitted.
     pub fn admit(&self, owner: (&str, &str), name: &str, limit: DescriptorLimit) -> Result<(), Duration> {
-        let (admitted, is_news) = self.limits.try_admit(owner, name, limit, self.begun.elapsed());
+        self.admit_in(&self.limits, owner, name, limit)
+    }
+
+    /// Like [`Self::admit`] for a dry run. Returns whether the request would be admitted.
+    #[must_use]
+    pub fn would_admit(&self, owner: (&str, &str), name: &str, limit: DescriptorLimit) -> bool {
+        self.admit_in(&self.dry_run_limits, owner, name, limit).is_ok()
+    }
+
+    fn admit_in(
+        &self,
+        counters: &RequestLimitCounters,
+        owner: (&str, &str),
+        name: &str,
+        limit: DescriptorLimit,
+    ) -> Result<(), Duration> {
+        let (admitted, is_news) = counters.try_admit(owner, name, limit, self.begun.elapsed());
         if is_news {
             self.due.notify_one();
         }
@@ -156,7 +175,8 @@ impl UsageReporter {
     pub async fn wait_until_due(&self) {
         loop {
             let counted = self.due.notified();
-            let usage = self.tenant_report_urgency().max(self.limits.report_urgency());
+            let limits = self.limits.report_urgency().max(self.dry_run_limits.report_urgency());
+            let usage = self.tenant_report_urgency().max(limits);
             let has_unsent = self.diversions.has_unsent() || self.is_ejected_unsent.load(Ordering::Relaxed);
             let Some(due) = usage.max(has_unsent.then_some(ReportUrgency::Soon)) else {
                 counted.await;
@@ -194,13 +214,17 @@ impl UsageReporter {
         let now = clock::now();
         let told_at = std::mem::replace(&mut *self.reported_at.lock(), now);
         self.is_ejected_unsent.store(false, Ordering::Relaxed);
+        let mut limits = self.limits.take_reports(self.begun.elapsed());
+        // Dry runs get the space that enforced limits leave.
+        limits.extend(self.dry_run_limits.take_reports(self.begun.elapsed()));
+        limits.truncate(quota::REPORTED_MAX);
         pb::Heartbeat {
             used: self.used.swap(0, Ordering::Relaxed),
             refused: self.refused.swap(0, Ordering::Relaxed),
             ejected: self.ejected.lock().clone(),
             unreadable: self.unreadable.lock().clone(),
             over_ms: u32::try_from(now.saturating_duration_since(told_at).as_millis()).unwrap_or(u32::MAX),
-            limits: self.limits.take_reports(self.begun.elapsed()),
+            limits,
             ..self.diversions.take_heartbeat()
         }
     }
@@ -211,7 +235,9 @@ impl UsageReporter {
         let read = |cap: f64| (cap > 0.0).then_some(cap);
         self.cap.send_replace(read(response.cap));
         for limit in &response.limits {
-            self.limits.set_cap(limit.name, read(limit.cap), self.begun.elapsed());
+            for counters in [&self.limits, &self.dry_run_limits] {
+                counters.set_cap(limit.name, read(limit.cap), self.begun.elapsed());
+            }
         }
     }
 }
@@ -219,6 +245,22 @@ impl UsageReporter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::access::RequestRate;
+
+    #[tokio::test(start_paused = true)]
+    async fn dry_run_counters_do_not_displace_enforced_ones() {
+        let reporter = UsageReporter::default();
+        let limit = DescriptorLimit::Shared(RequestRate {
+            requests: 1,
+            seconds: 60,
+        });
+        let admitted = (0..1_100).filter(|at| reporter.would_admit(("tried", "web"), &format!("tried/{at}"), limit));
+        assert!(admitted.count() < 1_100, "the table is full");
+        for name in ["a", "b"] {
+            assert_eq!(reporter.admit(("enforced", "web"), name, limit), Ok(()));
+        }
+        assert_eq!(reporter.take_heartbeat().limits.len(), quota::REPORTED_MAX);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn changed_health_report_is_due_within_a_second() {

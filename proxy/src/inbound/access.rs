@@ -15,6 +15,7 @@ mod unreadable;
 
 use std::{
     borrow::Cow,
+    fmt::Display,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -74,6 +75,7 @@ pub(crate) struct ConnectionAttributes {
     pub(crate) from: Option<IpAddr>,
     /// Where the application listens.
     pub(crate) to: SocketAddr,
+    pub(crate) service_port: u16,
     pub(crate) server_name: Option<Box<str>>,
 }
 
@@ -106,6 +108,7 @@ impl ConnectionAttributes {
             caller: self.caller.as_ref(),
             from: self.from,
             to: Some(self.to),
+            service_port: Some(self.service_port),
             server_name: self.server_name.as_deref(),
             request,
             ..access::AccessRequest::default()
@@ -312,7 +315,7 @@ impl InboundAuthorizer {
         Ok(changes)
     }
 
-    /// Counts an authorized request against its rate limits, and rejects it if one is exceeded.
+    /// Counts an authorized request against its rate limits, and rejects it if an enforced one is exceeded.
     pub(crate) fn check_rate_limits(
         &self,
         origin: &ConnectionAttributes,
@@ -324,17 +327,26 @@ impl InboundAuthorizer {
             return Ok(());
         };
         let caller = origin.client_name();
-        let mut exceeded = None;
+        let (mut exceeded, mut exceeded_dry_runs) = (None, Vec::<Arc<str>>::new());
         origin.with_attributes(Some((head, token)), |call| {
             access.for_each_limit(call, |(object, limits), name, limit| {
-                if exceeded.is_none()
-                    && let Err(wait) = self.spending.admit((object, &caller), name, limit)
-                {
+                if exceeded.is_some() || exceeded_dry_runs.contains(object) {
+                    return;
+                }
+                if limits.is_dry {
+                    if !self.spending.would_admit((object, &caller), name, limit) {
+                        exceeded_dry_runs.push(Arc::clone(object));
+                    }
+                } else if let Err(wait) = self.spending.admit((object, &caller), name, limit) {
                     exceeded = Some((Arc::clone(object), Arc::clone(limits), wait));
                 }
             });
         });
         let Some((object, limits, wait)) = exceeded else {
+            for object in &exceeded_dry_runs {
+                self.count_verdict("would-limit", object);
+                self.log_request("would-limit", object, origin, Some((head, token)));
+            }
             return Ok(());
         };
         self.count_verdict("limited", &object);
@@ -386,6 +398,16 @@ impl InboundAuthorizer {
         request_info: Option<RequestWithClaims<'_>>,
     ) {
         self.count_verdict(verdict, because.policy());
+        self.log_request(verdict, because, origin, request_info);
+    }
+
+    fn log_request(
+        &self,
+        verdict: &'static str,
+        because: &impl Display,
+        origin: &ConnectionAttributes,
+        request_info: Option<RequestWithClaims<'_>>,
+    ) {
         if self.log_limiter.admit(self.since.elapsed()).is_ok() {
             let (method, path) = request_info.map_or(("-", "-"), |(head, _)| (head.method.as_str(), head.uri.path()));
             warn!(verdict, caller = %origin.client_name(), method = sanitize_to_string(method), path = sanitize_to_string(path), %because, "access");

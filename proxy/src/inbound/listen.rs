@@ -250,6 +250,7 @@ async fn handshake_and_admit(
         caller: Some(caller.clone()),
         from,
         to: port.application,
+        service_port: port.port,
         server_name,
     };
     let admitted = AdmittedCaller {

@@ -57,6 +57,7 @@ pub(super) async fn serve_plaintext_connection(
             caller: None,
             from: stream.peer_addr().ok().map(|peer| peer.ip().to_canonical()),
             to: port.application,
+            service_port: port.port,
             server_name: None,
         };
         if !port.protocol.is_http() {

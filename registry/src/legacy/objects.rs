@@ -18,6 +18,9 @@ pub(crate) enum LegacyObjectRewrite {
 
 pub(crate) fn rewrite_for_0_2(kind: &str, body: &str) -> LegacyObjectRewrite {
     let is_large = body.len() > BODY_BYTES_MAX;
+    if kind == "RequestLimit" && !is_large {
+        return rewrite_request_limit(body);
+    }
     let policy = (kind == "AuthorizationPolicy").then(|| serde_json::from_str::<Value>(body).ok());
     let Some(original) = policy.flatten().filter(|policy| policy["spec"].is_object()) else {
         return match is_large {
@@ -47,6 +50,32 @@ pub(crate) fn rewrite_for_0_2(kind: &str, body: &str) -> LegacyObjectRewrite {
         body if body.len() > BODY_BYTES_MAX => LegacyObjectRewrite::Withheld,
         body if is_stricter => LegacyObjectRewrite::Stricter(body),
         body => LegacyObjectRewrite::Equivalent(body),
+    }
+}
+
+/// Removes the fields that would make 0.2.0 ignore an enforced limit. It then enforces the same rate with the default
+/// burst. A dry run is left for it to ignore.
+fn rewrite_request_limit(body: &str) -> LegacyObjectRewrite {
+    let original = serde_json::from_str::<Value>(body).unwrap_or_default();
+    let mut limit = original.clone();
+    if let Some(spec) = limit.get_mut("spec").filter(|spec| spec["dryRun"] != true) {
+        remove_bursts(spec);
+        if let Some(fields) = spec.as_object_mut() {
+            fields.remove("dryRun");
+        }
+    }
+    match limit == original {
+        true => LegacyObjectRewrite::Unchanged,
+        false => LegacyObjectRewrite::Equivalent(limit.to_string()),
+    }
+}
+
+fn remove_bursts(parent: &mut Value) {
+    if let Some(rate) = parent.get_mut("rate_limit").and_then(Value::as_object_mut) {
+        rate.remove("burst");
+    }
+    if let Some(descriptors) = parent.get_mut("descriptors").and_then(Value::as_array_mut) {
+        descriptors.iter_mut().for_each(remove_bursts);
     }
 }
 
@@ -123,6 +152,19 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn enforced_limit_loses_its_burst_and_a_dry_run_is_not_enforced() {
+        let nest = |rate: Value| json!([{"key": "caller", "descriptors": [{"key": "path", "rate_limit": rate}]}]);
+        let plain = json!({"spec": {"descriptors": nest(json!({"unit": "day"}))}}).to_string();
+        let with_burst = |is_dry: bool| {
+            json!({"spec": {"descriptors": nest(json!({"unit": "day", "burst": 2})), "dryRun": is_dry}}).to_string()
+        };
+        let rewrite = |body: &str| rewrite_for_0_2("RequestLimit", body);
+        assert_eq!(rewrite(&plain), LegacyObjectRewrite::Unchanged);
+        assert_eq!(rewrite(&with_burst(true)), LegacyObjectRewrite::Unchanged);
+        assert_eq!(rewrite(&with_burst(false)), LegacyObjectRewrite::Equivalent(plain));
     }
 
     #[test]

@@ -191,6 +191,9 @@ spec:
                       description: Labels that a workload must have to be selected.
                       type: object
                       additionalProperties: {type: string}
+                dryRun:
+                  description: Counts and logs requests over the limits instead of rejecting them.
+                  type: boolean
                 descriptors:
                   description: Descriptors that group requests for counting. Each is evaluated independently.
                   type: array
@@ -213,6 +216,11 @@ spec:
                             description: second, minute, hour or day.
                             type: string
                           requests_per_unit: {type: integer, format: int64, minimum: 0}
+                          burst:
+                            description: Requests admitted at once after an idle period. Defaults to requests_per_unit.
+                            type: integer
+                            format: int64
+                            minimum: 1
                       descriptors:
                         description: Nested descriptors, applied to requests that match this one.
                         type: array

@@ -279,13 +279,13 @@ fn rollout_status_shows_progress() {
 
 /// An example of each Isthmus kind that uses every field.
 fn build_example_objects() -> BTreeMap<&'static str, Value> {
-    let rate = json!({"unit": "minute", "requests_per_unit": 100});
+    let rate = json!({"unit": "minute", "requests_per_unit": 100, "burst": 10});
     [
         ("EgressPolicy", json!({"default": "deny", "allow": ["api.example.com:443"], "openUntil": "2026-01-31T18:00:00Z"})),
         ("FailoverPolicy", json!({"service": "pay", "mode": "nearest", "order": ["us"], "allowedRegions": ["eu", "us"],
             "deniedRegions": ["ap"], "localOnly": false, "maxRemotePercent": 50,
             "evidence": {"errors": true, "latency": false, "capacity": true}, "weights": {"eu": 70, "us": 30}})),
-        ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "descriptors": [
+        ("RequestLimit", json!({"selector": {"matchLabels": {"app": "pay"}}, "dryRun": true, "descriptors": [
             {"key": "caller", "value": "x", "rate_limit": rate, "descriptors": [{"key": "path", "rate_limit": rate}]}]})),
         ("RequestPriority", json!({"selector": {"matchLabels": {"app": "pay"}}, "concurrent": 100, "classes": [{
             "name": "checkout", "from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web"]}}],

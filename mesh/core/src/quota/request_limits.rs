@@ -73,7 +73,7 @@ struct LimitCounter {
 impl LimitCounter {
     fn new(limit: DescriptorLimit, creator: u64, now: Duration) -> Self {
         let limiter = match limit {
-            DescriptorLimit::Shared(_) => CappedRateLimiter::with_shared_burst,
+            DescriptorLimit::Shared(_) | DescriptorLimit::SharedWithBurst(..) => CappedRateLimiter::with_shared_burst,
             DescriptorLimit::PerCopy(_) => CappedRateLimiter::new,
         };
         Self {
@@ -84,14 +84,6 @@ impl LimitCounter {
             used: 0,
             refused: 0,
             since: now,
-        }
-    }
-
-    /// Returns the rate if it is shared across replicas, or `None` for a per-replica limit.
-    fn shared_rate(&self) -> Option<RequestRate> {
-        match self.limit {
-            DescriptorLimit::Shared(rate) => Some(rate),
-            DescriptorLimit::PerCopy(_) => None,
         }
     }
 
@@ -106,7 +98,7 @@ impl LimitCounter {
             self.limiter.relax_cap(now);
             self.limiter.admit(now)
         });
-        let Some(rate) = self.shared_rate() else {
+        let Some(rate) = self.limit.shared_rate() else {
             return (admitted, None);
         };
         let limit = f64::from(rate.requests);
@@ -130,7 +122,7 @@ impl LimitCounter {
     }
 
     fn take_report(&mut self, name: u64, now: Duration) -> Option<pb::Limited> {
-        let rate = self.shared_rate()?;
+        let rate = self.limit.shared_rate()?;
         let over = now.saturating_sub(std::mem::replace(&mut self.since, now));
         Some(pb::Limited {
             name,
@@ -153,6 +145,9 @@ impl LimitCounter {
 fn compute_counter_key(name: &str, limit: DescriptorLimit) -> u64 {
     match limit {
         DescriptorLimit::Shared(rate) => hash_text(&format!("{} {} {name}", rate.requests, rate.seconds)),
+        DescriptorLimit::SharedWithBurst(rate, burst) => {
+            hash_text(&format!("{} {} {burst} {name}", rate.requests, rate.seconds))
+        }
         DescriptorLimit::PerCopy(bucket) => hash_text(&format!("{bucket:?} {name}")),
     }
 }
@@ -302,6 +297,15 @@ mod tests {
             counts.try_admit(("limit", "web"), "c", never, Duration::ZERO),
             (Err(Duration::from_secs(60)), false)
         );
+    }
+
+    #[test]
+    fn burst_is_admitted_at_once_and_refills_at_the_rate() {
+        let counts = RequestLimitCounters::default();
+        for (requests, seconds, burst, expected) in [(60, 60, 3, [3, 2, 3]), (1, 1, 8, [8, 2, 8])] {
+            let limit = DescriptorLimit::SharedWithBurst(RequestRate { requests, seconds }, burst);
+            assert_eq!([1, 3, 100].map(|at| count_admitted(&counts, "a", limit, at)), expected);
+        }
     }
 
     #[test]

@@ -13,7 +13,8 @@ use serde_json::Value;
 
 use self::kinds::KindDefinition;
 use super::{
-    FieldFinding, FindingCollector, ObjectKind, ObjectMetadata, ObjectOwner, Spec, SpecField, access,
+    FieldFinding, FindingCollector, ObjectKind, ObjectMetadata, ObjectOwner, Spec, SpecField,
+    access::policy::{DRY_RUN, parse_dry_run},
     isthmus::{cluster_kinds, expiry, records},
     notes::UNKNOWN_FIELD,
 };
@@ -86,8 +87,17 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
         records::check_metadata(object, &metadata, definition.kind.has_namespace);
         return Some((metadata, rule?));
     }
-    if metadata.kind != "AuthorizationPolicy" && metadata.annotations.get(access::policy::DRY_RUN).is_some() {
-        annotations().reject("has a dry run, which only an AuthorizationPolicy supports");
+    if let Some(value) = metadata.annotations.get(DRY_RUN) {
+        match metadata.kind.as_str() {
+            "AuthorizationPolicy" if parse_dry_run(value).is_some() => {}
+            "AuthorizationPolicy" => annotations().get(DRY_RUN).warn_keep_checking(
+                "is neither true nor false, so the policy is enforced; write \"true\" for a dry run",
+            ),
+            "RequestLimit" => {
+                annotations().reject(format!("has {DRY_RUN}; in a RequestLimit, set spec.dryRun instead"))
+            }
+            _ => annotations().reject("has a dry run, which only an AuthorizationPolicy supports"),
+        }
     }
     for (key, _) in metadata.annotations.iter() {
         let name = key.strip_prefix("isthmus.dev/");

@@ -19,7 +19,11 @@ use self::{
 };
 use crate::{
     model::{BODY_BYTES_MAX, ConfigObject},
-    rules::{FieldFinding, ObjectMetadata, Spec, access::policy::DRY_RUN, parse_object},
+    rules::{
+        FieldFinding, ObjectMetadata, Spec,
+        access::policy::{DRY_RUN, parse_dry_run},
+        parse_object,
+    },
 };
 
 #[doc(hidden)]
@@ -224,6 +228,10 @@ fn build_fail_closed_form(
     None
 }
 
+fn has_dry_run_annotation(metadata: &Value) -> bool {
+    metadata["annotations"][DRY_RUN].as_str().and_then(parse_dry_run) == Some(true)
+}
+
 /// Returns the metadata that a fail-closed form keeps.
 fn retain_metadata(kind: &str, written: &Value) -> Value {
     let mut kept = json!({"name": written["name"], "namespace": written["namespace"]});
@@ -234,7 +242,7 @@ fn retain_metadata(kind: &str, written: &Value) -> Value {
     for (key, value) in labels.filter(|(_, value)| value.is_string()) {
         kept["labels"][key] = value.clone();
     }
-    if kind == "AuthorizationPolicy" && written["annotations"][DRY_RUN] == "true" {
+    if kind == "AuthorizationPolicy" && has_dry_run_annotation(written) {
         kept["annotations"][DRY_RUN] = "true".into();
     }
     kept

@@ -3,6 +3,7 @@
 mod bypass;
 mod external;
 mod fail_closed;
+mod limits;
 mod priority;
 mod same_mesh;
 

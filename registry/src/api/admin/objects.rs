@@ -218,8 +218,13 @@ impl AdminHandler {
             return step.into_rejected("", &error.to_string());
         }
         if !state.has_large_records() && legacy::needs_legacy_rewrite(id.kind(), &body) {
-            let error = "has an empty list or a pseudo-header, so proxies of release 0.2.0 would ignore it; finish the upgrade of the registry nodes first";
-            return step.into_rejected("spec.rules", error);
+            let (path, cause) = match id.kind() {
+                "RequestLimit" => ("spec", "burst or dryRun"),
+                _ => ("spec.rules", "an empty list or a pseudo-header"),
+            };
+            let fix = "finish the upgrade of the registry nodes first";
+            let error = format!("has {cause}, so proxies of release 0.2.0 would ignore it; {fix}");
+            return step.into_rejected(path, &error);
         }
         step.set_change(held.as_ref().map(|held| held.body.as_ref()), Some(&body));
         if step.outcome.change != "unchanged" {

@@ -13,6 +13,7 @@ struct RateLimitedService {
     world: TestCatalog,
     replicas: Vec<(WorkloadId, UsageReporter)>,
     rate: RequestRate,
+    limit: DescriptorLimit,
     steps: u32,
     due: Vec<f64>,
 }
@@ -30,6 +31,7 @@ impl RateLimitedService {
             coordinator: QuotaCoordinator::new(&MetricsRegistry::default()),
             world,
             rate,
+            limit: DescriptorLimit::Shared(rate),
             steps: 0,
             due: vec![0.0; REPLICAS],
         }
@@ -45,11 +47,7 @@ impl RateLimitedService {
                 self.due[number] += part(number, self.steps / 200) * self.rate.per_second() * STEP.as_secs_f64();
                 while self.due[number] >= 1.0 {
                     self.due[number] -= 1.0;
-                    let admitted = spending.admit(
-                        ("RequestLimit shop/pay", "web"),
-                        "all",
-                        DescriptorLimit::Shared(self.rate),
-                    );
+                    let admitted = spending.admit(("RequestLimit shop/pay", "web"), "all", self.limit);
                     *(if admitted.is_ok() { &mut served } else { &mut refused }) += 1;
                 }
                 if spending.wait_until_due().now_or_never().is_some() {
@@ -137,6 +135,18 @@ async fn small_limits_are_enforced_from_the_start() {
         let (served, _) = service.simulate_traffic(12, |_, _| part).await;
         let due = f64::from(requests) + rate.per_second() * 12.0;
         assert!(f64::from(served) <= due * 1.1 + 3.0, "{served} instead of {due}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_share_a_configured_burst() {
+    let rate = RATES[1];
+    for burst in [60, 1_200] {
+        let mut service = RateLimitedService::new(rate);
+        service.limit = DescriptorLimit::SharedWithBurst(rate, burst);
+        let (served, _) = service.simulate_traffic(60, |_, _| 3.0).await;
+        let part = f64::from(served) / f64::from(burst + rate.requests);
+        assert!((0.8..1.15).contains(&part), "{served} with a burst of {burst}");
     }
 }
 

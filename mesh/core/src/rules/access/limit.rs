@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 
-use super::{AccessRequest, HttpAttributes, JwtClaims, read_selector};
+use super::{AccessRequest, HttpAttributes, JwtClaims, read_selector, term::find_remote_ip};
 use crate::{
     model::{Labels, TenantQuota},
     rules::{SpecField, StringMatcher},
@@ -21,6 +21,8 @@ pub struct RequestLimitSpec {
     pub descriptors: Vec<LimitDescriptor>,
     /// Headers added to rate-limited responses.
     pub headers: HeaderMap,
+    /// Dry run: requests over the limit are counted and logged, but not rejected.
+    pub is_dry: bool,
 }
 
 /// A rate limit descriptor, which defines the requests that share a counter.
@@ -39,8 +41,10 @@ pub struct LimitDescriptor {
 /// The limit of one counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DescriptorLimit {
-    /// Shared by all replicas of the workload.
+    /// Shared by all replicas of the workload. The burst is one period's requests.
     Shared(RequestRate),
+    /// Shared by all replicas of the workload, with this burst.
+    SharedWithBurst(RequestRate, u32),
     /// Enforced separately by each replica.
     PerCopy(TokenBucketSpec),
 }
@@ -51,12 +55,24 @@ impl DescriptorLimit {
     pub fn quota(self) -> TenantQuota {
         let (requests_per_second, burst) = match self {
             Self::Shared(rate) => (rate.per_second(), rate.requests),
+            Self::SharedWithBurst(rate, burst) => (rate.per_second(), burst),
             Self::PerCopy(bucket) => (f64::from(bucket.fill) / bucket.every.as_secs_f64(), bucket.most),
         };
         TenantQuota {
             requests_per_second,
             burst: burst.into(),
             ..TenantQuota::default()
+        }
+    }
+
+    /// Returns the rate that the registry enforces for all replicas together, or `None` for a per-replica limit. The
+    /// registry allows a burst of one period, so the period is chosen to fit the burst.
+    #[must_use]
+    pub fn shared_rate(self) -> Option<RequestRate> {
+        match self {
+            Self::Shared(rate) => Some(rate),
+            Self::SharedWithBurst(rate, burst) => Some(rate.with_period_for(burst)),
+            Self::PerCopy(_) => None,
         }
     }
 }
@@ -75,7 +91,7 @@ pub struct TokenBucketSpec {
 /// A number of requests per period.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestRate {
-    /// Requests per period, which is also the burst size.
+    /// Requests per period.
     pub requests: u32,
     /// The period's length.
     pub seconds: u32,
@@ -87,6 +103,20 @@ impl RequestRate {
     pub fn per_second(self) -> f64 {
         f64::from(self.requests) / f64::from(self.seconds)
     }
+
+    /// Returns exactly the same rate, over the shortest period that has at least `burst` requests.
+    fn with_period_for(self, burst: u32) -> Self {
+        let (mut divisor, mut rest) = (self.requests.max(1), self.seconds);
+        while rest > 0 {
+            (divisor, rest) = (rest, divisor % rest);
+        }
+        let (requests, seconds) = (self.requests / divisor, self.seconds / divisor);
+        let periods = burst.div_ceil(requests.max(1));
+        Self {
+            requests: requests.saturating_mul(periods),
+            seconds: seconds.saturating_mul(periods),
+        }
+    }
 }
 
 /// The request attribute that a descriptor matches on.
@@ -94,7 +124,7 @@ impl RequestRate {
 pub(super) enum DescriptorKey {
     /// Matches every request.
     Generic,
-    /// Matches requests to this application port.
+    /// Matches requests to this service port or application port.
     Port(u16),
     /// Matches if "all header matchers match" equals the final flag (Envoy's `expect_match`). Each matcher may be
     /// inverted.
@@ -102,7 +132,10 @@ pub(super) enum DescriptorKey {
     Host,
     /// The client's principal, in the format that policies use.
     Caller,
+    /// The connection's source address.
     Address,
+    /// The original client's address, as `remoteIpBlocks` sees it.
+    ForwardedAddress,
     Method,
     Path,
     /// The end user: the subject of a verified JWT, or else the value of this header.
@@ -110,7 +143,11 @@ pub(super) enum DescriptorKey {
     Header(HeaderName),
 }
 
-const UNITS: [(&str, u32); 4] = [("second", 1), ("minute", 60), ("hour", 3600), ("day", 86400)];
+const UNITS: [(&str, u32); 4] = [("second", 1), ("minute", 60), ("hour", 3600), ("day", DAY_SECONDS)];
+/// The longest period that the registry accepts.
+const DAY_SECONDS: u32 = 86_400;
+/// The largest burst that a limiter can hold.
+const BURST_MAX: u32 = 1_000_000_000;
 
 /// Parses a RequestLimit's `spec`.
 pub(in crate::rules) fn read_request_limit(spec: &SpecField<'_>) -> RequestLimitSpec {
@@ -121,6 +158,7 @@ pub(in crate::rules) fn read_request_limit(spec: &SpecField<'_>) -> RequestLimit
     RequestLimitSpec {
         selector: read_selector(spec),
         descriptors: descriptors.read_items(read_descriptor),
+        is_dry: spec.get("dryRun").flag(),
         ..RequestLimitSpec::default()
     }
 }
@@ -138,7 +176,7 @@ fn read_descriptor(item: &SpecField<'_>) -> Option<LimitDescriptor> {
         value.text(),
         below.read_items(read_descriptor),
     );
-    let limit = limit.optional(read_rate).flatten().map(DescriptorLimit::Shared);
+    let limit = limit.optional(read_limit).flatten();
     let key = read?;
     if let (DescriptorKey::Caller, Some(id)) = (&key, value_read)
         && (SpiffeId::parse(&format!("spiffe://{id}")).is_err() || id.starts_with("cluster.local/"))
@@ -153,6 +191,20 @@ fn read_descriptor(item: &SpecField<'_>) -> Option<LimitDescriptor> {
         limit,
         below,
     })
+}
+
+fn read_limit(limit: &SpecField<'_>) -> Option<DescriptorLimit> {
+    let field = limit.get("burst");
+    let (rate, burst) = (read_rate(limit), field.integer_in(1..=BURST_MAX));
+    let rate = rate?;
+    let per_day = u64::from(rate.requests) * u64::from(DAY_SECONDS / rate.seconds);
+    match burst {
+        None => Some(DescriptorLimit::Shared(rate)),
+        Some(burst) if u64::from(burst) <= per_day => Some(DescriptorLimit::SharedWithBurst(rate, burst)),
+        Some(_) => field.reject_as_none(format!(
+            "is more than the {per_day} requests that the rate allows in a day; lower it, or raise requests_per_unit"
+        )),
+    }
 }
 
 pub(super) fn read_rate(limit: &SpecField<'_>) -> Option<RequestRate> {
@@ -210,7 +262,10 @@ impl DescriptorKey {
         let header = |name| Some(String::from_utf8_lossy(request.headers.get(name)?.as_bytes()).into_owned());
         match self {
             Self::Generic => Some(String::new()),
-            Self::Port(port) => (call.to?.port() == *port).then(String::new),
+            Self::Port(port) => {
+                let ports = [call.service_port, call.to.map(|to| to.port())];
+                ports.contains(&Some(*port)).then(String::new)
+            }
             Self::HeaderMatch(tests, expected) => {
                 let fits = |(key, pattern, inverted): &(Self, StringMatcher, bool)| {
                     let value = key.extract_value(call, request);
@@ -223,6 +278,7 @@ impl DescriptorKey {
             Self::Host => Some(request.host.to_ascii_lowercase()),
             Self::Caller => Some(call.caller?.as_str().trim_start_matches("spiffe://").to_owned()),
             Self::Address => call.from.map(|address| address.to_string()),
+            Self::ForwardedAddress => find_remote_ip(call).map(|address| address.to_string()),
             Self::Method => Some(request.method.to_owned()),
             // Use the decoded path, so that alternative encodings cannot evade the limit.
             Self::Path => Some(request.path.decoded().unwrap_or(&request.path.text).to_owned()),
@@ -281,5 +337,50 @@ pub(crate) fn for_each_matching_counter(
             }
             for_each_matching_counter(&fitting.below, call, request, &name, visit_one);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::rules::{
+        Spec,
+        testing::{assert_finding, build_test_object, parse_valid},
+    };
+
+    fn build_limit(requests: u32, unit: &str, burst: u32) -> Value {
+        let rate = json!({"unit": unit, "requests_per_unit": requests, "burst": burst});
+        let spec = json!({"descriptors": [{"key": "caller", "rate_limit": rate}]});
+        build_test_object("isthmus.dev/v1", "RequestLimit", &spec)
+    }
+
+    #[test]
+    fn reported_period_keeps_the_rate_and_fits_the_burst() {
+        for (requests, unit, burst, expected) in [
+            (600, "minute", 20, (20, 2)),
+            (600, "minute", 25, (30, 3)),
+            (100, "second", 10, (100, 1)),
+            (100, "second", 500, (500, 5)),
+            (7, "minute", 2, (7, 60)),
+            (1, "second", 86_400, (86_400, 86_400)),
+        ] {
+            let Spec::Limits(spec) = parse_valid(&build_limit(requests, unit, burst)) else {
+                panic!("not a RequestLimit");
+            };
+            let rate = spec.descriptors[0].limit.and_then(super::DescriptorLimit::shared_rate);
+            assert_eq!(rate.map(|rate| (rate.requests, rate.seconds)), Some(expected));
+        }
+    }
+
+    #[test]
+    fn invalid_burst_and_dry_run_are_rejected() {
+        let path = "spec.descriptors[0].rate_limit.burst";
+        assert_finding(&build_limit(5, "second", 0), "refused", path, "between 1 and");
+        assert_finding(&build_limit(5, "hour", 121), "refused", path, "120 requests");
+        assert_finding(&build_limit(0, "hour", 1), "refused", path, "raise requests_per_unit");
+        let mut annotated = build_limit(5, "second", 1);
+        annotated["metadata"]["annotations"] = json!({"istio.io/dry-run": "true"});
+        assert_finding(&annotated, "refused", "metadata.annotations", "spec.dryRun");
     }
 }

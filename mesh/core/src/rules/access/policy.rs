@@ -100,6 +100,15 @@ impl PolicyRule {
     }
 }
 
+/// Parses a value of [`DRY_RUN`] as Go's `strconv.ParseBool` does, which Istio uses.
+pub(crate) fn parse_dry_run(value: &str) -> Option<bool> {
+    match value {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
 /// Parses an AuthorizationPolicy's `spec`.
 pub(in crate::rules) fn read_authorization_policy(
     spec: &SpecField<'_>,
@@ -108,7 +117,8 @@ pub(in crate::rules) fn read_authorization_policy(
     let own = &metadata.namespace;
     let (action, provider) = (spec.get("action"), spec.get("provider"));
     let rules = spec.get("rules");
-    let is_dry = metadata.annotations.get(DRY_RUN).is_some_and(|value| value == "true");
+    let dry_run = metadata.annotations.get(DRY_RUN);
+    let mut is_dry = dry_run.and_then(parse_dry_run) == Some(true);
     let selector = read_selector(spec);
     let read = match action.text() {
         None | Some("ALLOW") => PolicyAction::Allow,
@@ -131,7 +141,13 @@ pub(in crate::rules) fn read_authorization_policy(
         rules.reject("is missing; a DENY or CUSTOM policy needs rules; [{}] matches everything");
     }
     if is_dry && !matches!(read, PolicyAction::Allow | PolicyAction::Deny) {
-        action.reject(format!("cannot be combined with {DRY_RUN}; only ALLOW and DENY can"));
+        let error = format!("cannot be combined with {DRY_RUN}; only ALLOW and DENY can");
+        // Earlier releases stored and enforced such policies with the other spellings of `true`.
+        match dry_run {
+            Some("true") => action.reject(error),
+            _ => action.reject_unless_stored(error),
+        }
+        is_dry = false;
     }
     let policy = AuthorizationPolicySpec {
         selector,

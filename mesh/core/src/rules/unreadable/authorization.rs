@@ -4,10 +4,9 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    UnreadableFallback,
+    UnreadableFallback, has_dry_run_annotation,
     node::{FieldWithErrors, PartlyParsedPolicy},
 };
-use crate::rules::access::policy::DRY_RUN;
 
 /// Part of an authorization rule, after each unparsable condition has been replaced by "always matches" or "never
 /// matches".
@@ -33,7 +32,7 @@ pub(super) fn rewrite_authorization_policy(root: &FieldWithErrors<'_>) -> Option
     let outline = PartlyParsedPolicy::analyze(root, &["action", "provider", "rules"])?;
     let spec = &outline.spec;
     let (action, provider, rules) = (spec.get("action"), spec.get("provider"), spec.get("rules"));
-    let is_dry = root.value["metadata"]["annotations"][DRY_RUN] == "true";
+    let is_dry = has_dry_run_annotation(&root.value["metadata"]);
     let says_deny = |field: &FieldWithErrors<'_>| field.any_leaf(&|leaf| leaf == "DENY" || leaf == "CUSTOM");
     let is_allow =
         action.value.is_null() && (spec.value.is_object() || spec.value.is_null()) || action.value == "ALLOW";

@@ -99,8 +99,9 @@ pub(super) fn rewrite_external_authorization(root: &FieldWithErrors<'_>) -> Opti
 }
 
 /// Fail-closed RequestLimit: an unreadable key or value matches every request, and an unreadable rate admits none.
+/// A dry run stays a dry run.
 pub(super) fn rewrite_request_limit(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
-    let outline = PartlyParsedPolicy::analyze(root, &["descriptors"])?;
+    let outline = PartlyParsedPolicy::analyze(root, &["descriptors", "dryRun"])?;
     let list = outline.spec.get("descriptors");
     let is_closed = outline.is_spec_unreadable || list.has_error();
     let kept = if is_closed {
@@ -108,7 +109,10 @@ pub(super) fn rewrite_request_limit(root: &FieldWithErrors<'_>) -> Option<(Value
     } else {
         list.items().iter().map(rewrite_descriptor).collect()
     };
-    let form = outline.with_selector(json!({ "descriptors": kept }));
+    let mut form = outline.with_selector(json!({ "descriptors": kept }));
+    if outline.spec.value["dryRun"] == true {
+        form["dryRun"] = true.into();
+    }
     Some((form, UnreadableFallback::closed_or_partial(is_closed)))
 }
 
@@ -132,6 +136,9 @@ fn rewrite_descriptor(item: &FieldWithErrors<'_>) -> Value {
             .cloned()
             .unwrap_or_else(|| "day".into());
         form["rate_limit"] = json!({"unit": unit, "requests_per_unit": requests});
+        if let Some(burst) = rate.get("burst").value_if_valid() {
+            form["rate_limit"]["burst"] = burst.clone();
+        }
     } else if !rate.is_readable() || item.has_error() || below.has_error() {
         form["rate_limit"] = build_zero_rate();
     }

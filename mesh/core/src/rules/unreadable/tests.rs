@@ -220,8 +220,10 @@ fn unreadable_allow_does_not_affect_other_policies() {
     let bad = add_metadata(build_policy(json!({"rules": [{}], "future": 1})), "name", "b");
     assert_eq!(summarize_decisions(&build_view(&[web, bad])), "yyny");
     let mut dry = build_policy(json!({"action": "REJECT"}));
-    dry["metadata"]["annotations"][DRY_RUN] = "true".into();
-    assert_eq!(summarize_decisions(&build_view(&[dry])), "yyyy");
+    for value in ["true", "True", "1"] {
+        dry["metadata"]["annotations"][DRY_RUN] = value.into();
+        assert_eq!(summarize_decisions(&build_view(&[dry.clone()])), "yyyy", "{value}");
+    }
 }
 
 #[test]
@@ -371,6 +373,21 @@ fn unparsable_request_limit_fails_closed() {
         bursts(limit(json!({"key": "no key", "value": "a", "rate_limit": five})), "/"),
         "5"
     );
+    for (burst, expected) in [(json!(2), "2"), (json!("two"), "5")] {
+        let rate = json!({"unit": "second", "requests_per_unit": 5, "burst": burst});
+        let object = limit(json!({"key": "caller", "rate_limit": rate, "future": 1}));
+        assert_eq!(bursts(object, "/"), expected);
+    }
+    for (dry_run, expected) in [(json!(true), true), (json!("maybe"), false)] {
+        let mut object = limit(json!({"key": "caller", "rate_limit": "five"}));
+        object["spec"]["dryRun"] = dry_run;
+        let access = AccessPolicies::compile(&build_view(&[object]), &build_workload("pay")).expect("a limit");
+        let mut modes = Vec::new();
+        with_access_request("web", "/", |call| {
+            access.for_each_limit(call, |(_, limits), _, _| modes.push(limits.is_dry));
+        });
+        assert_eq!(modes, [expected]);
+    }
     let no_rate = limit(json!({"key": "path", "value": "/admin", "rate_limit": "five"}));
     assert_eq!([bursts(no_rate.clone(), "/admin"), bursts(no_rate, "/pay")], ["0", ""]);
 

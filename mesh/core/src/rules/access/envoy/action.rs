@@ -105,7 +105,7 @@ fn read_action(item: &SpecField<'_>) -> Option<RateLimitAction> {
         address.mark_all_read();
         return Some(RateLimitAction {
             key: "remote_address".into(),
-            source: DescriptorKey::Address,
+            source: DescriptorKey::ForwardedAddress,
             value: None,
         });
     }

@@ -68,7 +68,7 @@ fn read_descriptor_node(item: &SpecField<'_>) -> Option<DescriptorNode> {
     item.get("detailed_metric").mark_all_read();
     let is_shadow = shadow.flag();
     if is_shadow {
-        shadow.warn_keep_checking("has no effect except that no request is rejected: nothing is counted");
+        shadow.warn_keep_checking("disables this limit, and nothing is counted; use a RequestLimit with dryRun");
     }
     let read = |limit: SpecField<'_>| {
         limit.get("name").mark_all_read();

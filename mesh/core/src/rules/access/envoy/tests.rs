@@ -10,8 +10,9 @@ use crate::{
     quota::RequestLimitCounters,
     rules::{
         access::{AccessRequest, HttpAttributes, NormalizedPath},
-        testing::{assert_finding, collect_findings, parse_valid},
+        testing::{assert_finding, build_test_object, collect_findings, parse_valid},
     },
+    spiffe::SpiffeId,
 };
 
 const LOCAL: &str = "type.googleapis.com/envoy.extensions.filters.http.local_ratelimit.v3.LocalRateLimit";
@@ -83,6 +84,7 @@ fn count_admitted<const N: usize>(objects: &[Value], requests: [(&str, &str, &st
         let call = AccessRequest {
             from: "10.0.0.1".parse().ok(),
             to: "127.0.0.1:8080".parse().ok(),
+            service_port: Some(80),
             request: Some(request),
             ..AccessRequest::default()
         };
@@ -107,7 +109,11 @@ fn local_limit_applies_to_all_or_one_port() {
     );
     let two = [("GET", "/a", ""), ("GET", "/b", "")];
     assert_eq!(count_admitted(&[all], two), [3, 0]);
-    for (host, expected) in [("inbound|http|8080", [2, 0]), ("inbound|http|9090", [5, 5])] {
+    for (host, expected) in [
+        ("inbound|http|80", [2, 0]),
+        ("inbound|http|8080", [2, 0]),
+        ("inbound|http|9090", [5, 5]),
+    ] {
         let config = json!({"envoy.filters.http.local_ratelimit": build_local_config(json!({"token_bucket": build_token_bucket(2)}))});
         let patches = json!([
             build_insert_patch(json!({"@type": LOCAL, "stat_prefix": "x"})),
@@ -196,6 +202,44 @@ fn actions_select_limit_by_full_descriptor() {
     ] {
         let objects = [build_config_map(&descriptors), build_global_filter(actions.clone())];
         assert_eq!(count_admitted(&objects, asked), expected, "{descriptors} with {actions}");
+    }
+}
+
+#[test]
+fn remote_address_action_counts_by_forwarded_address() {
+    let rate = json!({"unit": "day", "requests_per_unit": 1});
+    let map = build_config_map("- {key: remote_address, rate_limit: {unit: day, requests_per_unit: 1}}");
+    let envoy = [map, build_global_filter(json!([{"remote_address": {}}]))];
+    let spec = json!({"descriptors": [{"key": "remote_address", "rate_limit": rate}]});
+    let own = [build_test_object("isthmus.dev/v1", "RequestLimit", &spec)];
+    let web = SpiffeId::parse("spiffe://eu/ns/shop/sa/web").expect("valid");
+    for (objects, caller, forwarded, expected) in [
+        (&envoy[..], Some(&web), "192.0.2.1, 192.0.2.2", ":192.0.2.2"),
+        (&envoy[..], Some(&web), "unknown", ":10.0.0.1"),
+        (&envoy[..], None, "192.0.2.2", ":10.0.0.1"),
+        (&own[..], Some(&web), "192.0.2.2", ":10.0.0.1"),
+    ] {
+        let access = AccessPolicies::compile(&build_view(objects), &build_workload()).expect("a limit");
+        let (headers, path) = (
+            build_headers(&[("x-forwarded-for", forwarded)]),
+            NormalizedPath::new("/"),
+        );
+        let request = HttpAttributes {
+            method: "GET",
+            host: "pay.shop",
+            path: &path,
+            headers: &headers,
+            token: None,
+        };
+        let call = AccessRequest {
+            caller,
+            from: "10.0.0.1".parse().ok(),
+            request: Some(request),
+            ..AccessRequest::default()
+        };
+        let mut names = Vec::new();
+        access.for_each_limit(&call, |_, name, _| names.push(name.to_owned()));
+        assert!(matches!(&names[..], [name] if name.ends_with(expected)), "{names:?}");
     }
 }
 

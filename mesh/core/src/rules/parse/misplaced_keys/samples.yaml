@@ -223,10 +223,11 @@ kind: RequestLimit
 metadata: {name: pay, namespace: shop}
 spec:
   selector: {matchLabels: {app: pay}}
+  dryRun: false
   descriptors:
   - key: method
     value: GET
-    rate_limit: {unit: second, requests_per_unit: 10}
+    rate_limit: {unit: second, requests_per_unit: 10, burst: 20}
     descriptors: [{key: path, value: /a, rate_limit: {unit: minute, requests_per_unit: 10}, descriptors: []}]
 ---
 apiVersion: isthmus.dev/v1
