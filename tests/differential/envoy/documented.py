@@ -205,7 +205,7 @@ def _is_non_string_claim(comparison: Comparison, mismatch: Mismatch) -> bool:
         for token in tokens
         for name, value in json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "==")).items()
     )
-    return is_tested and _is_stricter(comparison, mismatch)
+    return is_tested and _has_other_verdict(comparison, mismatch)
 
 
 def _is_wrong_audience(comparison: Comparison, mismatch: Mismatch) -> bool:

@@ -31,19 +31,18 @@ fn is_allowed(action: &str, list: &str, value: &str, claim: &Value) -> bool {
 }
 
 #[test]
-fn booleans_and_numbers_deny_access_but_never_grant_it() {
-    for (value, claim, grants) in [
+fn booleans_and_numbers_match_their_text() {
+    for (value, claim, matches) in [
         ("true", json!("true"), true),
-        ("3", json!([2, "3"]), true),
-        ("true", json!(true), false),
-        ("*", json!(true), false),
-        ("3", json!(3), false),
-        ("3", json!(["2", 3]), false),
+        ("true", json!(true), true),
+        ("true", json!(false), false),
+        ("3", json!(3), true),
+        ("3", json!(["2", 3]), true),
+        ("3", json!({"n": 3}), false),
     ] {
-        assert_eq!(is_allowed("ALLOW", "values", value, &claim), grants, "{claim}");
-        assert_eq!(is_allowed("DENY", "notValues", value, &claim), grants, "{claim}");
-        assert!(!is_allowed("DENY", "values", value, &claim), "{claim}");
-        assert!(!is_allowed("ALLOW", "notValues", value, &claim), "{claim}");
+        assert_eq!(is_allowed("ALLOW", "values", value, &claim), matches, "{claim}");
+        assert_eq!(is_allowed("DENY", "notValues", value, &claim), matches, "{claim}");
+        assert_eq!(is_allowed("DENY", "values", value, &claim), !matches, "{claim}");
+        assert_eq!(is_allowed("ALLOW", "notValues", value, &claim), !matches, "{claim}");
     }
-    assert!(is_allowed("DENY", "values", "true", &json!(false)));
 }

@@ -243,11 +243,10 @@ fn matches_http_attribute(
     let token = request.token;
     match attribute {
         PolicyAttribute::TokenPrincipal => token.and_then(JwtClaims::principal).is_some_and(|name| text(&name)),
-        // As in Istio, only strings grant access. A denial of `true` or `3` still has the effect that its author meant.
-        PolicyAttribute::Claim(keys) => token.is_some_and(|token| {
-            token.has_string(keys, text)
-                || strictness == MatchStrictness::Loose && token.has_boolean_or_number(keys, text)
-        }),
+        // Istio matches only strings, so that a condition on `email_verified: true` never holds.
+        PolicyAttribute::Claim(keys) => {
+            token.is_some_and(|token| token.has_string(keys, text) || token.has_boolean_or_number(keys, text))
+        }
         PolicyAttribute::Authority if strictness == MatchStrictness::Strict => text(request.host),
         PolicyAttribute::Host | PolicyAttribute::Authority => {
             let bare = strip_authority(request.host);
