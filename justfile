@@ -55,6 +55,11 @@ scoreboard *ARGS:
     cargo build --release
     cargo run --release -p lab --features wan --bin scoreboard -- --isthmus "${CARGO_TARGET_DIR:-target}/release/isthmus" {{ARGS}}
 
+# Compares Isthmus with a direct connection, Envoy or PyJWT (see tests/differential); needs root: `just differential no_mesh --cases 10000`.
+differential SUITE *ARGS:
+    cargo build --release
+    isthmus=$(realpath "${CARGO_TARGET_DIR:-target}/release/isthmus") && cd tests && python3 -m differential {{SUITE}} --isthmus "$isthmus" {{ARGS}}
+
 # Benchmarks the registry against etcd (Debian: etcd-server).
 bench-registry *ARGS:
     cargo build --release
