@@ -41,20 +41,24 @@ pub(super) struct DashboardProcess {
 
 impl DashboardProcess {
     pub(super) async fn open(region: &InProcessRegion) -> Self {
-        let mut process = Command::new(find_isthmus_binary())
-            .args(["dashboard", "--timeout=2s"])
-            .args(region.cli_flags(0))
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let line = tokio::time::timeout(TEST_TIMEOUT, lines.next_line())
-            .await
-            .unwrap()
-            .unwrap()
-            .unwrap();
+        // On a busy machine, the short timeout can end the command before it serves.
+        let mut started = None;
+        eventually("the dashboard prints its address", async || {
+            let mut process = Command::new(find_isthmus_binary())
+                .args(["dashboard", "--timeout=2s"])
+                .args(region.cli_flags(0))
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped())
+                .kill_on_drop(true)
+                .spawn()
+                .unwrap();
+            let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+            let line = tokio::time::timeout(TEST_TIMEOUT, lines.next_line()).await;
+            started = line.unwrap().unwrap().map(|line| (process, line));
+            started.is_some()
+        })
+        .await;
+        let (process, line) = started.unwrap();
         let url = line.split_once(": ").unwrap().1.to_owned();
         let (at, key) = url.trim_start_matches("http://").split_once('/').unwrap();
         Self {

@@ -157,8 +157,8 @@ mod tests {
 
     #[test]
     fn tall_graph_uses_the_width_of_the_page() {
-        let edges: Vec<_> = (1..20).map(|service| (0, service)).collect();
-        assert_eq!(GraphLayout::new(20, &edges).width, WIDTH_PREFERRED + 2 * MARGIN);
+        let edges: Vec<_> = (1..25).map(|service| (0, service)).collect();
+        assert_eq!(GraphLayout::new(25, &edges).width, WIDTH_PREFERRED + 2 * MARGIN);
     }
 
     #[test]
