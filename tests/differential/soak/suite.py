@@ -27,6 +27,8 @@ TUNNEL_IDLE_SECONDS = 10
 REGISTRY_TOML = f"""
 certificates.lifetime = "{CERTIFICATE_SECONDS}s"
 limits.connection_age = "1s"
+# The least allowed, so that the log is also compacted many times.
+raft.snapshot_every = 100
 """
 GATEWAY_TOML = f'timeouts.idle = "{TUNNEL_IDLE_SECONDS}s"'
 SERVER_TOML = f"""
