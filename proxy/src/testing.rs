@@ -145,6 +145,7 @@ pub(crate) struct ProxyTestMesh {
     /// The capacity of workloads that are started later.
     pub(crate) capacity_rps: u32,
     pub(crate) tunnel_silence_max: SilenceLimit,
+    pub(crate) connection_age: Duration,
     revision: u64,
 }
 
@@ -168,6 +169,7 @@ impl ProxyTestMesh {
             tasks,
             resources: Vec::new(),
             telemetry: telemetry::TelemetryConfig::default(),
+            connection_age: inbound::InboundConfig::default().connection_age,
             capacity_rps: 0,
             tunnel_silence_max: SilenceLimit::DEFAULT,
             revision: 0,
@@ -273,6 +275,7 @@ impl ProxyTestMesh {
             listen: ([127, 0, 0, 1], 0).into(),
             capacity_rps: self.capacity_rps,
             tunnel_silence_max: self.tunnel_silence_max,
+            connection_age: self.connection_age,
             ..inbound::InboundConfig::default()
         };
         let inbound = inbound::InboundProxy::new(settings, vec![served], deps).unwrap();

@@ -37,6 +37,8 @@ use crate::{
 
 /// How often one request may be shed before it waits at the nearest endpoint: two endpoints in each of eight tiers.
 const SHED_MAX: usize = 16;
+/// How often a refused request is sent to the same endpoint again, before it counts as a failed attempt.
+const RESENDS_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryDecision {
@@ -98,6 +100,10 @@ pub(crate) struct RetryState<'a, E = Arc<RouteEndpoint>, R = UpstreamResponse> {
     /// Attempts that were shed. They cost the application nothing, and do not count against `max`.
     shed: usize,
     was_shed: bool,
+    /// Attempts that were refused and sent again. They do not count against `max` either.
+    resent: usize,
+    /// Whether the next attempt may go to the endpoint of the last one, which only refused the stream.
+    may_resend: bool,
     /// The first endpoint that shed the request. The request waits there if no other endpoint takes it.
     last_resort: Option<E>,
     /// Whether the current attempt lets the server's proxy shed the request.
@@ -134,6 +140,8 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
             stays_in_region: None,
             shed: 0,
             was_shed: false,
+            resent: 0,
+            may_resend: false,
             last_resort: None,
             offers_spillover: false,
             maybe_processed: false,
@@ -146,7 +154,7 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
     }
 
     fn attempts_left(&self) -> usize {
-        (self.max + self.shed).saturating_sub(self.tried.len())
+        (self.max + self.shed + self.resent).saturating_sub(self.tried.len())
     }
 
     /// Waits for the retry backoff. Ends early if the deadline passes or the client disconnects.
@@ -180,6 +188,8 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
         if self.was_shed && self.last_resort.is_none() {
             self.last_resort = self.tried.last().cloned();
         }
+        self.may_resend = matches!(tried, Err(AttemptError::Refused(_))) && self.resent < RESENDS_MAX;
+        self.resent += usize::from(self.may_resend);
         let can_retry = can_replay && (self.attempts_left() > 0 || self.last_resort.is_some());
         (self.expired_per_try, self.injected) = (None, None);
         let next = match tried {
@@ -217,7 +227,7 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
                 return Err(OutboundError::BadResponse { target, reason }.into());
             }
             Err(AttemptError::TimedOut(waited)) => return Err(OutboundError::timed_out(target, waited).into()),
-            Err(AttemptError::Unprocessed(reason)) => {
+            Err(AttemptError::Unprocessed(reason) | AttemptError::Refused(reason)) => {
                 *self.reason = Some(reason);
                 RetryDecision::Free
             }
@@ -307,6 +317,12 @@ impl RetryState<'_> {
         let Some(first) = self.tried.first().cloned() else {
             return balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing).cloned();
         };
+        // A retired connection says nothing about its endpoint, and is no reason to leave the region.
+        if self.may_resend
+            && let Some(last) = self.tried.last().filter(|last| !last.upstream.is_ejected())
+        {
+            return Some(Arc::clone(last));
+        }
         // A hedged request counts as an attempt, so more endpoints than the maximum may have been tried.
         let left = self.attempts_left();
         let preference = match self.avoid {
@@ -415,7 +431,7 @@ impl RetryCounters {
         let [status, unreachable, broken_off, silent, timed_out, injected] = &self.0;
         let Some(failed) = failed else { return status };
         match failed {
-            AttemptError::Unprocessed(_) => unreachable,
+            AttemptError::Unprocessed(_) | AttemptError::Refused(_) => unreachable,
             AttemptError::Reset(_) | AttemptError::ConnectionLost(_) => broken_off,
             AttemptError::ClientDisconnected | AttemptError::Malformed(_) => broken_off,
             AttemptError::HeadersTooLarge | AttemptError::BadResponse(_) => broken_off,

@@ -13,7 +13,7 @@ use tokio::{
 use super::{http::connect_http2, traffic_policy::build_test_object};
 use crate::{
     outbound::{OutboundConfig, OutboundProxy},
-    testing::{ProxyTestMesh, TEST_TIMEOUT, TestApplication, eventually, send_test_get},
+    testing::{ProxyTestMesh, TEST_TIMEOUT, TestApplication, eventually, send_raw_request, send_test_get},
 };
 
 async fn open_websocket(caller: &OutboundProxy) -> TcpStream {
@@ -72,6 +72,29 @@ async fn long_streams_on_retired_connections_do_not_block_new_requests() {
     ] {
         assert!(metrics.contains(line), "{line}{metrics}");
     }
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn post_that_crosses_the_retirement_of_its_connection_is_sent_again() {
+    let mut world = ProxyTestMesh::new();
+    world.connection_age = Duration::from_millis(300);
+    let application = world.start_application("pay").await;
+    let pay = world.start_workload("ep-1", "pay.shop", "eu", application);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let post = "POST / HTTP/1.1\r\nHost: pay.shop\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx";
+    let end = mesh::runtime::clock::now() + world.connection_age * 6;
+    let send_until_end = async || {
+        let mut sent = 0;
+        while mesh::runtime::clock::now() < end {
+            let response = send_raw_request(caller.address(), post).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+            sent += 1;
+        }
+        sent
+    };
+    let sent: u64 = join_all((0..8).map(|_| send_until_end())).await.into_iter().sum();
+    assert_eq!(pay.application.requests.load(Ordering::Relaxed), sent);
     world.tasks.shutdown().trigger();
 }
 

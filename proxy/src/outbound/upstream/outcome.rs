@@ -47,6 +47,8 @@ pub(crate) enum AttemptError {
     BadResponse(String),
     /// The endpoint did not process the request.
     Unprocessed(String),
+    /// The endpoint's proxy refused the stream, usually because the request crossed the connection's retirement.
+    Refused(String),
     /// The endpoint reset the stream, and may have processed the request.
     Reset(String),
     /// The connection was lost.
@@ -99,7 +101,8 @@ impl AttemptError {
             Self::Reset(_) | Self::BadResponse(_) => AttemptOutcome::Failed,
             Self::ClientDisconnected | Self::TimedOut(_) | Self::PerTryTimeout(_) => AttemptOutcome::Abandoned,
             Self::Malformed(_) | Self::HeadersTooLarge | Self::Injected(_) => AttemptOutcome::Ignored,
-            Self::Unprocessed(_) | Self::ConnectionLost(_) | Self::Unresponsive(_) => AttemptOutcome::Ignored,
+            Self::Unprocessed(_) | Self::Refused(_) => AttemptOutcome::Ignored,
+            Self::ConnectionLost(_) | Self::Unresponsive(_) => AttemptOutcome::Ignored,
         }
     }
 }
@@ -186,6 +189,7 @@ pub(crate) fn record_failed_attempt(health: &HealthTracker, member: &RouteEndpoi
             }
         }
         AttemptError::Unprocessed(_)
+        | AttemptError::Refused(_)
         | AttemptError::Unresponsive(_)
         | AttemptError::TimedOut(_)
         | AttemptError::PerTryTimeout(_) => {}

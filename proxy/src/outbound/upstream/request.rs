@@ -178,7 +178,7 @@ fn sample_response(mut sample: SampledAttempt, head: &response::Parts) -> Option
 /// Classifies a stream error by whether the request may have been processed.
 fn classify_stream_error(broken: &BodyError, reason: String) -> AttemptError {
     match broken {
-        broken if broken.is_unprocessed() => AttemptError::Unprocessed(reason),
+        broken if broken.is_unprocessed() => AttemptError::Refused(reason),
         broken if broken.is_malformed() => AttemptError::BadResponse(reason),
         BodyError::Http2(error) if error.is_reset() => AttemptError::Reset(reason),
         BodyError::Mux(mux::MuxError::Reset) => AttemptError::Reset(reason),
