@@ -241,8 +241,10 @@ async fn http2_reaches_the_endpoint_of_a_service_entry() {
 async fn streams_beyond_the_limit_of_an_external_http2_server_get_more_connections() {
     let mut world = ProxyTestMesh::new();
     let server = pool::start_stream_limited_server(&world).await;
-    let caller = EntryPointClient::start(&mut world, HOST, server.address.port());
-    let address = caller.listen_as_captured(server.address).await;
+    // Without a rule, the proxy relays the connection, and the client sees the server's own limit.
+    world.resources.push(build_timeout_rule(HOST));
+    let (caller, _) = start_client(&mut world, &server).await;
+    let address = caller.listen_as_captured((LOOPBACK, caller.port).into()).await;
     pool::assert_ten_streams_use_three_connections(address, &format!("http://{HOST}/"), &server).await;
     world.tasks.shutdown().trigger();
 }
