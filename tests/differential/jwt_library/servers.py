@@ -30,7 +30,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def handle(self) -> None:
         # A proxy does not read the body of a redirect.
-        with contextlib.suppress(ConnectionError):
+        with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
             super().handle()
 
     def log_message(self, format: str, *args: Any) -> None:

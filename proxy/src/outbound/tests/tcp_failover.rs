@@ -301,7 +301,7 @@ async fn dark_path_resets_both_applications() {
 #[tokio::test(flavor = "multi_thread")]
 async fn connection_on_a_dark_path_is_overdue_until_it_is_reset() {
     let mut world = ProxyTestMesh::new();
-    world.tunnel_silence_max = SilenceLimit::read(&"7s".into()).unwrap();
+    world.tunnel_silence_max = SilenceLimit::read(&"5s".into()).unwrap();
     let (application, mut accepted) = start_manual_application(&world).await;
     let remote = world.start_workload("ep-us", "db.shop", "us", application);
     let gateway = world.start_gateway(vec![remote.endpoint.clone()]).await;
