@@ -6,7 +6,10 @@ use std::{
 };
 
 use maud::{Markup, html};
-use mesh::traffic::{RequestStats, TrafficCaller};
+use mesh::{
+    health::is_failing,
+    traffic::{RequestStats, TrafficCaller},
+};
 use proto::admin::v1::{Drill, Peer, ServiceHealth};
 
 use super::{
@@ -52,7 +55,9 @@ impl TrafficFlow {
     pub(super) fn add(&mut self, rate: f64, counts: &RequestStats, state: HealthState) {
         self.rate += rate;
         self.counts.merge(counts);
-        self.state = self.state.max(state);
+        // The assessment can be a second older than the counts.
+        let is_outdated = state == HealthState::Healthy && is_failing(counts);
+        self.state = self.state.max(if is_outdated { HealthState::Degraded } else { state });
     }
 
     pub(super) fn describe(&self) -> String {
@@ -236,6 +241,17 @@ mod tests {
 
     use super::{super::health::tests::build_service_health, *};
     use crate::cmd::top::gather::TrafficStats;
+
+    #[test]
+    fn flow_with_failing_requests_is_never_healthy() {
+        let (mut flow, mut counts) = (TrafficFlow::default(), RequestStats::default());
+        counts.times.add_to_bucket(10, 100);
+        flow.add(1.0, &counts, HealthState::Healthy);
+        assert_eq!(flow.state.label(), "healthy");
+        counts.failed.insert("503".into(), 15);
+        flow.add(1.0, &counts, HealthState::Healthy);
+        assert_eq!(flow.state.label(), "degraded");
+    }
 
     #[test]
     fn map_shows_hanging_requests_failover_and_disconnected_region() {
