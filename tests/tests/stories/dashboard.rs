@@ -226,9 +226,14 @@ async fn browser_gets_live_updates_and_reaches_every_page() {
         .set_tenant("shop", 777.0, 777.0)
         .await
         .unwrap();
+    browser.click("service/pay.shop").await;
+    browser.wait_for_text("Versions").await;
+    // A request that was canceled when the load ended may never have reached the callee.
+    let click_failed_request = "[...document.querySelectorAll('a[href^=\"request/\"]')]\
+        .find(link => !link.closest('tr').innerText.includes('caller-left')).click(), 'done'";
+    browser.wait_for_script_result(click_failed_request, "done").await;
+    browser.wait_for_text("(callee)").await;
     for (link, text) in [
-        ("service/pay.shop", "Versions"),
-        ("request/", "(callee)"),
         ("services", "1 of 1 shown"),
         ("graph", "services and clients shown"),
         ("what-if", "If west failed now"),
