@@ -142,7 +142,7 @@ fn check_local_ports(args: &RunArgs) -> CliResult {
 fn check_port_free(port: u16, fix: &str) -> CliResult {
     let error = match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
         Err(error) if error.kind() == ErrorKind::AddrInUse => error,
-        // Whoever binds the port will report any other error.
+        // The listener reports any other error when it binds.
         _ => return Ok(()),
     };
     let failure = CliError::new(CliExitCode::Refused, error).context(format!("another process listens on port {port}"));

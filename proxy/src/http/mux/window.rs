@@ -1,6 +1,6 @@
 //! Receive flow control: how much a peer may send before this side has read it. Does no I/O and reads no clock.
 //!
-//! A stream always has a small window of its own, so streams that nobody reads cannot block it. That window grows as
+//! A stream always has a small window of its own, so unread streams cannot block it. That window grows as
 //! the stream is read, which takes a round trip. To bridge it, a stream may borrow from its connection's burst window.
 
 use tokio::time::Instant;
@@ -130,7 +130,7 @@ impl ReceiveWindow {
 }
 
 /// The window that the streams of one connection borrow from. It is refilled when data arrives, not when it is read, so
-/// a stream that nobody reads does not use it up.
+/// an unread stream does not use it up.
 #[derive(Debug)]
 pub(super) struct BurstWindow {
     size: u32,

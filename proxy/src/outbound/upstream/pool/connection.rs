@@ -135,7 +135,7 @@ impl PooledConnection {
         }
     }
 
-    /// Whether the connection is aged and nobody is replacing it yet. If so, the caller must.
+    /// Whether the connection is aged and has no replacement yet. If so, the caller must.
     pub(super) fn claim_replacement(&self) -> bool {
         self.is_aged.load(Ordering::Relaxed) && !self.is_being_replaced.swap(true, Ordering::Relaxed)
     }
