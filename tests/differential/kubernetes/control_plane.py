@@ -1,0 +1,131 @@
+"""Starts Kubernetes' own programs. They end with the PID namespace."""
+
+import json
+import subprocess
+from pathlib import Path
+
+from differential.kubernetes.api import ADMIN_TOKEN, KubernetesApi, build_object
+from differential.mesh import HOST_ADDRESS, SetupError, require_tools, wait_until
+
+SERVICE_NETWORK = "10.96.0.0/16"
+API_SERVICE_ADDRESS = "10.96.0.1"
+DNS_SERVICE_ADDRESS = "10.96.0.10"
+POD_NETWORK = "10.244.0.0/16"
+# Without the node lifecycle controller, nodes need no heartbeat.
+CONTROLLERS = (
+    "clusterrole-aggregation,daemonset,deployment,endpointslice,replicaset,root-ca-cert-publisher,serviceaccount,"
+    "statefulset"
+)
+COREFILE = """cluster.local:1053 {
+    errors
+    kubernetes cluster.local {
+        kubeconfig %s test
+        pods insecure
+    }
+}
+.:1053 {
+    template ANY ANY {
+        rcode NXDOMAIN
+    }
+}
+"""
+
+
+def run_command(*command: str, stdin: str = "") -> str:
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True)
+    if done.returncode:
+        raise SetupError(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr}")
+    return done.stdout
+
+
+class ControlPlane:
+    """Keeps configuration and logs in `directory`. Everything listens on HOST_ADDRESS."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._certificate = directory / "certificates/apiserver.crt"
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def _start(self, program: str, *arguments: str) -> None:
+        require_tools(program)
+        with (self.directory / f"{program}.log").open("wb") as log:
+            self._processes[program] = subprocess.Popen(
+                [program, *arguments], cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+    def require_running(self) -> bool:
+        for program, process in self._processes.items():
+            if process.poll() is not None:
+                log = (self.directory / f"{program}.log").read_text()
+                raise SetupError(f"{program} exited with {process.returncode}:\n{log[-2000:]}")
+        return True
+
+    def start_api_server(self, etcd_data: Path, *flags: str) -> KubernetesApi:
+        self._start("etcd", f"--data-dir={etcd_data}")
+        key = str(self.directory / "accounts.key")
+        run_command("openssl", "genrsa", "-out", key, "2048")
+        (self.directory / "tokens.csv").write_text(f"{ADMIN_TOKEN},admin,1,system:masters\n")
+        self._start(
+            "kube-apiserver",
+            "--etcd-servers=http://127.0.0.1:2379",
+            f"--advertise-address={HOST_ADDRESS}",
+            f"--cert-dir={self._certificate.parent}",
+            "--token-auth-file=tokens.csv",
+            "--authorization-mode=RBAC",
+            "--allow-privileged",
+            "--disable-admission-plugins=TaintNodesByCondition",
+            f"--service-account-key-file={key}",
+            f"--service-account-signing-key-file={key}",
+            "--service-account-issuer=https://kubernetes.default.svc.cluster.local",
+            f"--service-cluster-ip-range={SERVICE_NETWORK}",
+            *flags,
+        )
+        # The key is written after the certificate.
+        certificate_key = self._certificate.with_suffix(".key")
+        wait_until("the API server has a certificate", lambda: self.require_running() and certificate_key.exists())
+        api = KubernetesApi(HOST_ADDRESS, self._certificate, self.directory / "kubeconfig")
+        wait_until("the API server is ready", lambda: self.require_running() and api.is_ready())
+        return api
+
+    def start_controllers(self, api: KubernetesApi) -> None:
+        self._start(
+            "kube-controller-manager",
+            f"--kubeconfig={api.kubeconfig}",
+            f"--controllers={CONTROLLERS}",
+            f"--root-ca-file={self._certificate}",
+            "--leader-elect=false",
+            "--secure-port=0",
+            "--kube-api-qps=200",
+        )
+
+    def start_kube_proxy(self, api: KubernetesApi, node: str) -> None:
+        config = {
+            "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
+            "kind": "KubeProxyConfiguration",
+            "clientConnection": {"kubeconfig": str(api.kubeconfig)},
+            "mode": "nftables",
+            "hostnameOverride": node,
+            "clusterCIDR": POD_NETWORK,
+            # The size of the connection tracking table belongs to the whole machine, so leave it alone.
+            "conntrack": {"maxPerCore": 0},
+            "oomScoreAdj": 0,
+        }
+        (self.directory / "kube-proxy.json").write_text(json.dumps(config))
+        self._start("kube-proxy", "--config=kube-proxy.json")
+
+    def start_dns(self, api: KubernetesApi) -> None:
+        (self.directory / "Corefile").write_text(COREFILE % api.kubeconfig)
+        self._start("coredns", "-conf", "Corefile")
+        ports = [{"name": protocol.lower(), "protocol": protocol, "port": 53} for protocol in ("UDP", "TCP")]
+        spec = {"clusterIP": DNS_SERVICE_ADDRESS, "ports": ports}
+        api.create("kube-system", build_object("Service", "kube-dns", spec=spec))
+        endpoints = build_object(
+            "EndpointSlice",
+            "kube-dns",
+            "discovery.k8s.io/v1",
+            addressType="IPv4",
+            endpoints=[{"addresses": [HOST_ADDRESS]}],
+            ports=[port | {"port": 1053} for port in ports],
+        )
+        endpoints["metadata"]["labels"] = {"kubernetes.io/service-name": "kube-dns"}
+        api.create("kube-system", endpoints)

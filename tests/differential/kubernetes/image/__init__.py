@@ -1,0 +1,1 @@
+"""The programs that run in pods. They use only the standard library."""

@@ -1,0 +1,76 @@
+"""Starts one cluster and runs the scenarios in it, several at a time."""
+
+import argparse
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from differential.differences import Differences
+from differential.kubernetes.cluster import Cluster
+from differential.kubernetes.namespace import Namespace
+from differential.kubernetes.scenarios import admission, headless, membership, routing, sentinel
+from differential.mesh import SetupError
+
+# The longest come first.
+CONCURRENT: dict[str, Callable[[Namespace], None]] = {
+    "redis-sentinel": sentinel.fail_over,
+    "probes": membership.fail_probes,
+    "types": routing.call_service_types,
+    "terminating": membership.terminate_pods,
+    "traffic-policy": routing.keep_traffic_local,
+    "stateful-set": headless.call_stateful_set,
+    "selectors": membership.change_selectors,
+    "pod-address": routing.call_pod_addresses,
+    "headless": headless.call_headless,
+    "mixed": membership.mix_pods,
+    "last-sidecar": membership.remove_last_sidecar,
+    "endpoint-slices": membership.write_endpoint_slices,
+    "not-ready-addresses": headless.publish_unready_addresses,
+    "many-addresses": headless.resolve_many_addresses,
+    "readiness-gate": membership.close_readiness_gate,
+    "policy-selector": membership.select_policies,
+    "affinity": routing.keep_affinity,
+    "udp": routing.send_datagrams,
+    "invalid-rule": admission.apply_rules,
+}
+# These change the installation, so they run alone, in this order.
+EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
+    "registry-down": routing.stop_registry,
+    "restricted": admission.run_restricted,
+}
+SCENARIOS = CONCURRENT | EXCLUSIVE
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = f"--only takes scenarios, separated by commas: {', '.join(SCENARIOS)}"
+    parser.add_argument("--jobs", type=int, default=5, help="scenarios that run at once (default: %(default)s)")
+    parser.add_argument(
+        "--timeout", type=float, default=45, help="seconds until a difference counts (default: %(default)s)"
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    names = args.only.split(",") if args.only else list(SCENARIOS)
+    if unknown := [name for name in names if name not in SCENARIOS]:
+        raise SetupError(f"unknown scenario {unknown[0]}; use one of {', '.join(SCENARIOS)}")
+    differences, started = Differences(args), time.monotonic()
+    cluster = Cluster(args.isthmus, args.directory)
+    cluster.install()
+    print(f"cluster: ready ({time.monotonic() - started:.0f} s)", flush=True)
+
+    def run_scenario(name: str) -> None:
+        space, started = Namespace(cluster, name, differences, args.timeout), time.monotonic()
+        try:
+            SCENARIOS[name](space)
+        except SetupError as error:
+            space.report("cannot continue", str(error))
+        space.remove_pods()
+        differences.count_case()
+        print(f"{name}: {'same' if space.is_same else 'different'} ({time.monotonic() - started:.0f} s)", flush=True)
+
+    with ThreadPoolExecutor(args.jobs) as pool:
+        list(pool.map(run_scenario, [name for name in CONCURRENT if name in names]))
+    for name in EXCLUSIVE:
+        if name in names:
+            run_scenario(name)
+    return differences.report()
