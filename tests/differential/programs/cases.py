@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from differential.kubernetes.api import ADMIN_TOKEN
 from differential.programs.servers import NGINX_CONFIG
 
 Route = Literal["direct", "http_proxy", "upstream"]
@@ -103,6 +104,31 @@ read -r line <&3 && echo "$line"
 redis client kill type pubsub
 cat <&3
 """
+KUBECTL_TLS = f"""
+URL=https://$ADDRESS OPTIONS="--token {ADMIN_TOKEN} --tls-server-name kubernetes"
+OPTIONS+=" --certificate-authority ../server-kube/certificates/apiserver.crt"
+export https_proxy=${{http_proxy-}}"""
+KUBECTL = r"""
+kubectl() { command kubectl --kubeconfig /dev/null --cache-dir cache --server "$URL" $OPTIONS "$@"; }
+seq 300000 | kubectl exec -i shell -- cat | sha256sum
+kubectl exec shell -- sh -c 'echo failed >&2; exit 3' 2>&1 || echo "exit $?"
+# Each line is sent only after the response to the one before.
+coproc kubectl exec -i shell -- sh -c 'while read -r line; do echo "got $line"; done'
+pid=$COPROC_PID input=${COPROC[1]}
+for word in one two; do
+    echo $word >&"$input"
+    read -r line <&"${COPROC[0]}" && echo "$line"
+done
+exec {input}>&-
+wait "$pid"
+kubectl create configmap watched --from-literal step=0
+exec 3< <(kubectl get configmap watched --watch -o 'jsonpath={.data.step}{"\n"}' --request-timeout 60s)
+for step in 1 2 3; do
+    read -r line <&3 && echo "watched step $line"
+    kubectl patch configmap watched -p "{\"data\": {\"step\": \"$step\"}}"
+done
+kubectl delete configmap watched
+"""
 
 
 def python(function: str) -> str:
@@ -133,6 +159,8 @@ CASES = {
     "grpc-deadlines": Case("grpc", 9090, BOTH, "deadline arrived: True", python("grpc_deadlines")),
     "postgres": Case("db", 5432, UPSTREAM, "canceling statement due to user request", POSTGRES),
     "redis": Case("redis", 6379, UPSTREAM, '"news","hello"', REDIS),
+    "kubectl": Case("kube", 80, BOTH, "watched step 2", f"URL=http://$ADDRESS OPTIONS={KUBECTL}"),
+    "kubectl-tls": Case("kube", 443, BOTH, "watched step 2", KUBECTL_TLS + KUBECTL),
 }
 # Commands that run once before a case, in its directory.
 BUILDS = {

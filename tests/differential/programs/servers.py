@@ -94,4 +94,9 @@ SERVERS = {
     ),
     "db": Server("--port 5432/tcp", {5432: 5432}, prepare_postgres),
     "redis": Server("--port 6379/tcp", {6379: 6379}, lambda _: ["redis-server", "--bind", "127.0.0.1", "--save", ""]),
+    "kube": Server(
+        "--port 8001 --port 443:6443/tcp --health /readyz",
+        {80: 8001, 443: 6443},
+        lambda _: [sys.executable, "-m", "differential.programs.kubernetes"],
+    ),
 }

@@ -14,7 +14,20 @@ from differential.programs.cases import BUILDS, CASES, Case, Route
 from differential.programs.servers import SERVERS, run_setup
 
 CLIENTS = Path(__file__).parent / "clients"
-TOOLS = ("curl", "nginx", "node", "go", "java", "psql", "pgbench", "redis-server", "redis-cli")
+TOOLS = (
+    "curl",
+    "nginx",
+    "node",
+    "go",
+    "java",
+    "psql",
+    "pgbench",
+    "redis-server",
+    "redis-cli",
+    "kubectl",
+    "kube-apiserver",
+    "etcd",
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
