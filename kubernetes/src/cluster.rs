@@ -12,7 +12,7 @@ use k8s_openapi::api::{
     core::v1::{ConfigMap, Node, Pod as ClusterPod, Service},
 };
 use kube::{
-    Api, Client,
+    Api, Client, ResourceExt,
     api::PostParams,
     core::{ApiResource, DynamicObject},
 };
@@ -29,7 +29,7 @@ use tokio::sync::Semaphore;
 use tracing::warn;
 
 use self::keys::TokenSigningKeys;
-use crate::pod::has_sidecar;
+use crate::{discovery::ClusterDiscovery, pod::has_sidecar};
 
 #[doc(hidden)]
 pub use crate::compat::cluster::*;
@@ -40,6 +40,8 @@ pub const AUDIENCE: &str = "isthmus";
 pub const TOKEN_FILE: &str = "/var/run/secrets/isthmus/token";
 /// Name of the ConfigMap that marks the region as created and holds its identity and roots.
 pub const TRUST: &str = "isthmus-trust";
+/// Annotation of the gateway and federation Services: the `host:port` that other regions connect to.
+pub(crate) const ADVERTISE: &str = "isthmus.dev/advertise";
 /// Key of the pod's name in the `extra` fields of a TokenReview.
 const POD_NAME_KEY: &str = "authentication.kubernetes.io/pod-name";
 /// Maximum concurrent TokenReviews, so forged tokens cannot overload the API server.
@@ -179,6 +181,11 @@ impl KubeClusterClient {
             reviews: Semaphore::new(REVIEWS_MAX),
             keys: ArcSwapOption::empty(),
         }
+    }
+
+    /// Keeps `discovery` up to date. Never returns.
+    pub async fn run_discovery(&self, discovery: &ClusterDiscovery) {
+        discovery.run(self.client.clone()).await;
     }
 
     fn system_namespace_api<K>(&self) -> Api<K>
@@ -322,16 +329,19 @@ impl KubeClusterClient {
         Ok(replicas.is_some_and(|replicas| i64::from(replicas) <= i64::from(ordinal) && replicas > 0))
     }
 
-    /// A mesh Service's external address: its load balancer, or this pod's node and the NodePort. `None` if it has none
-    /// yet.
+    /// A mesh Service's external address: the advertised one, its load balancer, this pod's node and the NodePort, or
+    /// its cluster IP. `None` if it has none yet.
     pub async fn external_address(&self, service: &str) -> Result<Option<String>, KubeClusterError> {
         let service = with_api_timeout(self.system_namespace_api::<Service>().get_opt(service)).await?;
         match service.as_ref().and_then(find_service_exposure) {
-            Some(ServiceExposure::LoadBalancer(address)) => Ok(Some(address)),
+            Some(ServiceExposure::Address(address) | ServiceExposure::ClusterIp(address)) => Ok(Some(address)),
             Some(ServiceExposure::NodePort(port)) => {
                 let name = required_env("NODE_NAME")?;
                 let node = with_api_timeout(Api::<Node>::all(self.client.clone()).get(&name)).await?;
-                Ok(pick_node_address(&node).map(|host| join_host_port(&host, port)))
+                let families = service
+                    .and_then(|service| service.spec?.ip_families)
+                    .unwrap_or_default();
+                Ok(pick_node_address(&node, &families).map(|host| join_host_port(&host, port)))
             }
             None => Ok(None),
         }
@@ -374,12 +384,21 @@ fn subject_from_review(review: &TokenReview) -> Result<TokenSubject, KubeCluster
 
 /// How a Service is exposed outside the cluster.
 #[derive(Debug, PartialEq, Eq)]
-enum ServiceExposure {
-    LoadBalancer(String),
+pub(crate) enum ServiceExposure {
+    /// An advertised address or that of a load balancer.
+    Address(String),
     NodePort(u16),
+    ClusterIp(String),
 }
 
-fn find_service_exposure(service: &Service) -> Option<ServiceExposure> {
+pub(crate) fn find_service_exposure(service: &Service) -> Option<ServiceExposure> {
+    if let Some(address) = service
+        .annotations()
+        .get(ADVERTISE)
+        .filter(|address| !address.is_empty())
+    {
+        return Some(ServiceExposure::Address(address.clone()));
+    }
     let spec = service.spec.as_ref()?;
     let port = spec.ports.as_ref()?.first()?;
     match spec.type_.as_deref()? {
@@ -388,17 +407,29 @@ fn find_service_exposure(service: &Service) -> Option<ServiceExposure> {
             let ingress = status.ingress.as_ref()?.first()?;
             let host = ingress.ip.as_ref().or(ingress.hostname.as_ref())?;
             let address = join_host_port(host, port.port.try_into().ok()?);
-            Some(ServiceExposure::LoadBalancer(address))
+            Some(ServiceExposure::Address(address))
         }
         "NodePort" => Some(ServiceExposure::NodePort(port.node_port?.try_into().ok()?)),
+        "ClusterIP" => {
+            let address = join_host_port(spec.cluster_ip.as_ref()?, port.port.try_into().ok()?);
+            Some(ServiceExposure::ClusterIp(address))
+        }
         _ => None,
     }
 }
 
-/// The node's external IP, or else its internal IP.
-fn pick_node_address(node: &Node) -> Option<String> {
+/// The node's external IP, or else its internal IP. A node port is open only in its Service's address `families`.
+fn pick_node_address(node: &Node, families: &[String]) -> Option<String> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
-    let of = |kind: &str| addresses.iter().find(|address| address.type_ == kind);
+    let is_served = |address: &str| {
+        let family = if address.contains(':') { "IPv6" } else { "IPv4" };
+        families.is_empty() || families.iter().any(|served| served == family)
+    };
+    let of = |kind: &str| {
+        addresses
+            .iter()
+            .find(|one| one.type_ == kind && is_served(&one.address))
+    };
     let found = of("ExternalIP").or_else(|| of("InternalIP"))?;
     Some(found.address.clone())
 }
@@ -460,17 +491,17 @@ mod tests {
             (
                 balancer.clone(),
                 json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}}),
-                Some(ServiceExposure::LoadBalancer("192.0.2.7:15443".into())),
+                Some(ServiceExposure::Address("192.0.2.7:15443".into())),
             ),
             (
                 balancer.clone(),
                 json!({"loadBalancer": {"ingress": [{"ip": "2001:db8::7"}]}}),
-                Some(ServiceExposure::LoadBalancer("[2001:db8::7]:15443".into())),
+                Some(ServiceExposure::Address("[2001:db8::7]:15443".into())),
             ),
             (
                 balancer.clone(),
                 json!({"loadBalancer": {"ingress": [{"hostname": "lb.example"}]}}),
-                Some(ServiceExposure::LoadBalancer("lb.example:15443".into())),
+                Some(ServiceExposure::Address("lb.example:15443".into())),
             ),
             (balancer, json!({"loadBalancer": {}}), None),
             (
@@ -478,9 +509,33 @@ mod tests {
                 json!({}),
                 Some(ServiceExposure::NodePort(31443)),
             ),
-            (json!({"type": "ClusterIP", "ports": ports}), json!({}), None),
+            (
+                json!({"type": "ClusterIP", "clusterIP": "fd00::9", "ports": ports}),
+                json!({}),
+                Some(ServiceExposure::ClusterIp("[fd00::9]:15443".into())),
+            ),
         ] {
             assert_eq!(place(spec, status), expected);
         }
+    }
+
+    #[test]
+    fn advertised_address_needs_no_load_balancer() {
+        let metadata = json!({"annotations": {ADVERTISE: "mesh.example:443"}});
+        let service = json!({"metadata": metadata, "spec": {"type": "LoadBalancer", "ports": [{"port": 15443}]}});
+        let found = find_service_exposure(&serde_json::from_value(service).unwrap());
+        assert_eq!(found, Some(ServiceExposure::Address("mesh.example:443".into())));
+    }
+
+    #[test]
+    fn node_address_is_in_a_family_of_the_service() {
+        let addresses = [("InternalIP", "10.0.0.1"), ("ExternalIP", "2001:db8::1")];
+        let addresses = addresses.map(|(kind, address)| json!({"type": kind, "address": address}));
+        let node = serde_json::from_value(json!({"metadata": {}, "status": {"addresses": addresses}})).unwrap();
+        assert_eq!(pick_node_address(&node, &["IPv4".into()]).unwrap(), "10.0.0.1");
+        assert_eq!(
+            pick_node_address(&node, &["IPv4".into(), "IPv6".into()]).unwrap(),
+            "2001:db8::1"
+        );
     }
 }

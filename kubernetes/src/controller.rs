@@ -3,6 +3,7 @@
 
 mod cluster;
 mod condition;
+mod direct;
 mod drills;
 pub(crate) mod follow;
 mod kinds;
@@ -21,7 +22,7 @@ pub(crate) mod testing;
 
 use std::sync::Arc;
 
-use kube::{Api, Client};
+use kube::Client;
 use mesh::{
     model::{ClusterId, RegionId},
     rules::access::SameMeshSpec,
@@ -33,6 +34,7 @@ use tracing::{info, warn};
 
 use self::lease::LeaderLease;
 pub(crate) use self::{registry::RegistryAdminClient, roots::encode_roots_pem};
+use crate::discovery::ClusterDiscovery;
 
 /// One replica of the Kubernetes controller.
 pub(crate) struct KubeController {
@@ -72,11 +74,14 @@ impl KubeController {
     async fn run_reconcilers(&self) {
         let (sender, wanted) = watch::channel(None);
         let (_, same_mesh) = watch::channel(Some(Arc::new(same_mesh::build_same_mesh_objects(&self.same_mesh))));
+        let discovery = ClusterDiscovery::default();
         tokio::join!(
-            follow::watch_services_and_pods(self.client.clone(), &self.cluster, &sender),
+            discovery.run(self.client.clone()),
+            follow::publish_service_selectors(&discovery, &self.cluster, &sender),
             self.registry.sync_objects(&[cluster::SELECTOR], wanted, None),
+            direct::run_direct_reconciler(&discovery, &self.registry, &self.cluster, &self.views),
             self.registry.sync_objects(&[SameMeshSpec::KIND], same_mesh, None),
-            roots::run_ca_bundle_reconciler(Api::all(self.client.clone()), &self.registry.identity),
+            roots::run_ca_bundle_reconciler(&self.client, &self.registry.identity),
             rules::run_rule_reconciler(&self.client, &self.registry),
             mcs::run_mcs_reconciler(&self.client, &self.registry, &self.views),
             peers::run_peer_reconciler(&self.client, &self.registry),

@@ -3,12 +3,15 @@
 
 mod app;
 pub mod cluster;
+pub mod cni;
 mod compat;
 mod config;
 mod controller;
+pub mod discovery;
 pub mod inject;
 pub mod install;
 mod pod;
+mod rule_object;
 pub mod shared;
 mod watch;
 pub mod webhook;

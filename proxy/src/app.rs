@@ -28,9 +28,12 @@ use crate::{
     error::Error,
     http::memory::MemoryBudget,
     inbound::{self, InboundProxy},
-    outbound::{self, OutboundProxy},
+    outbound::{
+        self, OutboundProxy,
+        egress::pod_address::{PodAddressDialer, PodAddressLookup, RegistryPodSource},
+    },
     pages::{self, DrainSignal, ProxyAdminListeners},
-    reload::{self, LiveConfig, service_selector},
+    reload::{self, LiveConfig, pod_state::PodStateTracker, service_selector},
     telemetry::{self, ProxyTelemetry},
 };
 
@@ -98,6 +101,8 @@ async fn start_components(
 ) -> Result<Running, Error> {
     let (metrics, ready) = (MetricsRegistry::default(), Readiness::default());
     spawn_until_shutdown(&tasks, "metrics", ExitPolicy::StopProcess, metrics.clone().run_upkeep());
+    // Held until the capture monitors have taken their own holds.
+    let unmonitored = config.capture_required.then(|| ready.hold("listeners"));
     let mut pages = ProxyAdminListeners::bind(&config.admin)?;
     let application = probe::build_probe_routes(config.workload.asked.clone(), tasks.clone());
     pages.serve_startup_routes(&ready, &metrics, &application, &tasks);
@@ -145,12 +150,27 @@ async fn start_components(
         drain: inbound_side.drain.clone(),
     };
     let served = register::build_inbound_services(&config.services, &EndpointIds::new());
-    let inbound = InboundProxy::new(config.inbound.clone(), served, deps).map_err(Error::for_listener("inbound"))?;
+    let pod_tracker = PodStateTracker::load(&config);
+    let inbound_config = inbound::InboundConfig {
+        labels: pod_tracker.pod().workload_labels(&config).into_iter().collect(),
+        ..config.inbound.clone()
+    };
+    let inbound = InboundProxy::new(inbound_config, served, deps).map_err(Error::for_listener("inbound"))?;
     let client = ClientAttributes {
         namespace: Some(workload.namespace.clone()),
         labels: workload.labels.clone().into_iter().collect(),
     };
+    let is_captured_pod = workload.pod.is_some() && config.outbound.capture;
+    let pod_dialer = workload.address.filter(|_| is_captured_pod).map(|own_address| {
+        let source = RegistryPodSource::new(nodes.clone(), identity.clone(), config.cluster.clone());
+        PodAddressDialer {
+            lookup: PodAddressLookup::spawn(source, subscription.connectivity(), &tasks, &metrics),
+            own_address,
+            inbound_port: inbound.address().port(),
+        }
+    });
     let deps = outbound::OutboundDeps {
+        pod_dialer,
         pods: pods.clone(),
         demand: demand.clone(),
         identity: identity.clone(),
@@ -178,7 +198,16 @@ async fn start_components(
     } else {
         ready.clone()
     };
+    let (pod_states, pod_reports) = watch::channel(Default::default());
+    let (pod_sender, reported_pod) = watch::channel(pod_tracker.pod());
+    spawn_until_shutdown(
+        &tasks,
+        "pod-state",
+        ExitPolicy::Ignore,
+        pod_tracker.run(pod_reports, pod_sender),
+    );
     let attach = attach::AttachConfig {
+        pod_states: workload.pod.is_some().then_some(pod_states),
         spending: Some(spending),
         measured: Some(build_traffic_source(&telemetry, &inbound).with_drills(views.clone())),
         tapped: Arc::clone(&telemetry.tapped),
@@ -190,11 +219,14 @@ async fn start_components(
     let (services, checked) = watch::channel(config.services.clone());
     let healthy = probe::spawn_health_checks(checked, &tasks, &metrics);
     let (draining, drains) = watch::channel(false);
-    register::spawn_state_reporter(Arc::clone(&attachment), healthy.clone(), drains, &tasks);
 
     let dns = match config.dns_listen {
         None => None,
         Some(listen) => {
+            let pods = match config.identity.pod {
+                Some(_) => pods.in_pod(dns::detect_ip_families()),
+                None => pods,
+            };
             let settings = dns::DnsConfig {
                 pods: config.outbound.capture.then_some(pods),
                 captured: config.outbound.capture.then_some(client),
@@ -213,10 +245,13 @@ async fn start_components(
         telemetry: Arc::clone(&telemetry),
     };
     let settings = LiveConfig::new(config, parts);
+    let reported = Arc::clone(&settings);
+    let report = move |state| reported.set_local_state(state);
+    register::spawn_state_reporter(report, healthy.clone(), drains, shutdown.clone(), &tasks);
     let followed = Arc::clone(&settings);
     let registration = async move { followed.watch_registration().await };
     spawn_until_shutdown(&tasks, "endpoint-ids", ExitPolicy::StopProcess, registration);
-    let selection = service_selector::sync_selected_services(Arc::clone(&settings), views.clone());
+    let selection = service_selector::sync_selected_services(Arc::clone(&settings), views.clone(), reported_pod);
     spawn_until_shutdown(&tasks, "selected-services", ExitPolicy::Ignore, selection);
     let addresses = Addresses {
         outbound: outbound.address(),
@@ -227,6 +262,7 @@ async fn start_components(
         pages: pages.pages,
     };
     capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks);
+    drop(unmonitored);
     let reload = pages::ReloadHandler::default();
     let routes = pages::build_index_route()
         .merge(admin::readiness_routes(ready.clone()))

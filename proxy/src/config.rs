@@ -2,6 +2,7 @@
 //! Defaults are documented on the fields.
 
 pub(crate) mod health_check;
+pub mod live_pod;
 mod services;
 mod workload;
 
@@ -40,6 +41,9 @@ pub struct Config {
     /// `threads`: number of worker threads. Each has its own connections to every endpoint in use. Default: one per
     /// available core, at most 2.
     pub threads: WorkerConfig,
+    /// `capture_required`: stay unready until the capture rules are in place, and not only after they were removed.
+    /// Default false.
+    pub capture_required: bool,
     /// The `[workload]` table: the application's identity and attributes.
     pub workload: WorkloadConfig,
     /// The `[identity]` table: where the certificate is stored and how the first one is obtained.
@@ -48,6 +52,8 @@ pub struct Config {
     pub services: Vec<LocalService>,
     /// Additional services selected by the workload's labels. Set from ServiceSelector objects, not from the file.
     pub selected: Vec<LocalService>,
+    /// What the registry reports about the workload's pod. Not from the file.
+    pub live_pod: live_pod::LivePod,
     /// `[inbound]`: the listener for traffic from the mesh.
     pub inbound: inbound::InboundConfig,
     /// `[outbound]`, with `[outbound.eject]` and the tables `[[upstream]]`: how the application reaches others.
@@ -98,6 +104,7 @@ impl Config {
         let registry = read_registry_addresses(&file);
         let data_dir: Option<PathBuf> = file.required("data_dir");
         let threads = read_worker_config(&file);
+        let capture_required = file.get_or("capture_required", false);
         let workload = WorkloadConfig::read(&file.section("workload"), cluster.as_ref());
         let identity =
             mesh::renew::IdentityConfig::read(&file, data_dir.as_deref().unwrap_or(Path::new("")), region.as_ref());
@@ -107,6 +114,8 @@ impl Config {
         let mut inbound = inbound::InboundConfig::read(&inbound_section);
         inbound.capacity_rps = workload.as_ref().map_or(0, |workload| workload.capacity_rps);
         inbound.labels = workload.iter().flat_map(|workload| workload.labels.clone()).collect();
+        let pod = workload.as_ref().filter(|workload| workload.pod.is_some());
+        inbound.pod_address = pod.and_then(|pod| pod.address).filter(|_| inbound.capture);
         inbound_section.finish_section();
         let outbound = outbound::OutboundConfig::read(&outbound_section, &file.sections("upstream"));
         outbound_section.finish_section();
@@ -117,6 +126,9 @@ impl Config {
                 inbound.listen
             );
             file.add_error("workload.address", error);
+        }
+        if capture_required && !outbound.capture && !inbound.capture {
+            file.add_error("capture_required", "has no effect; also set outbound.capture or inbound.capture");
         }
         let (dns, dns_listen) = read_dns_config(&file, outbound.capture);
         let admin = admin::AdminListenConfig::read(&file.section("admin"));
@@ -136,10 +148,12 @@ impl Config {
             registry,
             data_dir,
             threads,
+            capture_required,
             workload,
             identity,
             services,
             selected: Vec::new(),
+            live_pod: live_pod::LivePod::default(),
             inbound,
             outbound,
             dns,
@@ -159,6 +173,11 @@ impl Config {
             region: self.region.clone(),
             zone: self.zone.clone(),
         }
+    }
+
+    /// The address of the application's pod or machine.
+    pub(crate) fn pod_address(&self) -> Option<IpAddr> {
+        self.application.or(self.workload.address)
     }
 
     /// All services of the application, both configured and label-selected.

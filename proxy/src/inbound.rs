@@ -6,6 +6,7 @@ mod access;
 mod admit;
 mod application;
 mod capacity;
+mod client_address;
 mod concurrency;
 mod connection;
 mod deliver;
@@ -13,6 +14,7 @@ mod delivery_error;
 mod fault;
 mod listen;
 mod plain;
+mod pod_port;
 mod settings;
 mod tunnel;
 
@@ -29,8 +31,9 @@ use std::{
 use arc_swap::ArcSwap;
 use mesh::{
     identity::{LocalIdentity, SpiffeId},
-    model::{Protocol, ServiceName},
+    model::{Labels, Protocol, ServiceName},
     net::{
+        dial::DialError,
         keyed_counter::KeyedCounter,
         listen::{BoundedAcceptor, ListenError, listen_tcp as bind},
         pending_handshakes,
@@ -40,16 +43,23 @@ use mesh::{
     subscribe::{UsageReporter, ViewReader},
 };
 use parking_lot::Mutex;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
 
 use self::{
     access::InboundAuthorizer, admit::AdmissionError, application::ApplicationPool, capacity::LoadShedder,
-    concurrency::ConcurrencyGate, deliver::InboundRequestJob, fault::FaultInjector,
+    client_address::ClientAddressDialer, concurrency::ConcurrencyGate, deliver::InboundRequestJob,
+    fault::FaultInjector,
 };
 use crate::{
     http::{classes::StatusClassCounters, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
+pub use client_address::client_address_rules;
+pub(crate) use pod_port::SIDECAR_ADMIN_PORTS;
+pub(crate) use delivery_error::DeliveryError;
 pub use settings::{InboundConfig, InboundService, ServedPort};
 
 #[doc(hidden)]
@@ -108,6 +118,7 @@ pub(crate) struct InboundState {
     pub(crate) views: ViewReader,
     pub(crate) authorizer: InboundAuthorizer,
     faults: FaultInjector,
+    client_addresses: ClientAddressDialer,
     pub(crate) served: ArcSwap<Vec<InboundService>>,
     /// Notifies open connections that the workload's services have changed.
     pub(crate) served_changed: watch::Sender<()>,
@@ -124,6 +135,13 @@ pub(crate) struct InboundState {
     pub(crate) is_draining: AtomicBool,
     pub(crate) accept: Shutdown,
     pub(crate) drain: DrainTracker,
+}
+
+impl InboundState {
+    /// Connects to a TCP port of the application on behalf of a client.
+    async fn connect_application(&self, origin: &access::ConnectionAttributes) -> Result<TcpStream, DialError> {
+        self.client_addresses.dial(origin, self.settings.connect_timeout).await
+    }
 }
 
 /// Per-thread state of the inbound proxy.
@@ -210,6 +228,7 @@ impl InboundProxy {
         let capacity = LoadShedder::new(settings.capacity_rps);
         let authorizer = InboundAuthorizer::new(&settings, &deps);
         let shared = Arc::new(InboundState {
+            client_addresses: ClientAddressDialer::new(settings.pod_address),
             settings,
             authorizer,
             faults: FaultInjector::new(deps.views.clone(), Arc::clone(&deps.telemetry)),
@@ -242,6 +261,10 @@ impl InboundProxy {
         let (following, stop) = (Arc::clone(&shared), tasks.shutdown().clone());
         tasks.spawn("inbound-faults", ExitPolicy::StopProcess, async move {
             following.faults.watch_faults(stop).await;
+        });
+        let (following, stop) = (Arc::clone(&shared), tasks.shutdown().clone());
+        tasks.spawn("inbound-client-address", ExitPolicy::Ignore, async move {
+            stop.run_until_triggered(following.client_addresses.watch_rules()).await;
         });
         let stop = tasks.shutdown().clone();
         tasks.spawn("inbound-tidy", ExitPolicy::StopProcess, async move {
@@ -278,6 +301,11 @@ impl InboundProxy {
     pub fn set_services(&self, served: Vec<InboundService>) {
         self.shared.served.store(Arc::new(served));
         self.shared.served_changed.send_replace(());
+    }
+
+    /// Replaces the labels that policy selectors match.
+    pub(crate) fn set_labels(&self, labels: Labels) {
+        self.shared.authorizer.set_labels(labels);
     }
 
     /// Closes each HTTP/1 connection after its next response. Clients without a sidecar do not learn about the drain

@@ -1,6 +1,7 @@
 //! Live configuration reload. Applies the values that can change at run time to the running components; the rest need a
 //! restart. If the registry rejects the new services, the previous configuration is restored.
 
+pub(crate) mod pod_state;
 pub(crate) mod service_selector;
 mod state;
 
@@ -9,11 +10,12 @@ use std::{future::pending, sync::Arc};
 use mesh::{model::ServiceName, subscribe::LeaseAttachment};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tracing::info;
 
 use self::state::{RegistrationStatus, ReloadState};
 use crate::{
-    agent::register,
-    config::{Config, LocalService},
+    agent::register::{self, LocalState},
+    config::{Config, LocalService, live_pod::LivePod},
     inbound::InboundProxy,
     outbound::OutboundProxy,
     telemetry::ProxyTelemetry,
@@ -100,19 +102,31 @@ impl LiveConfig {
         });
     }
 
-    /// Replaces the label-selected services.
-    pub(crate) fn set_selected_services(&self, selected: Vec<LocalService>) {
+    /// Replaces the selected services, and what follows from the state of the pod.
+    pub(crate) fn set_selected_services(&self, selected: Vec<LocalService>, pod: LivePod) {
+        // Policies follow the labels even if the registry rejects the registration.
+        if let Some(labels) = &pod.labels {
+            self.parts.inbound.set_labels(labels.clone().into_iter().collect());
+        }
         self.update(|state| {
             let mut next = Config::clone(&state.current);
-            next.selected = selected;
+            (next.selected, next.live_pod) = (selected, pod);
             Some(state.apply(next, self.parts.attachment.is_attached()))
         });
+    }
+
+    /// Reports the endpoint state that follows from a new local state.
+    pub(crate) fn set_local_state(&self, local: LocalState) {
+        let mut state = self.state.lock();
+        state.local = local;
+        self.parts.attachment.set_state(state.endpoint_state());
+        info!(state = %state.endpoint_state(), "workload");
     }
 
     /// Runs `change` and pushes the result to the components. If it returns `None`, nothing changed.
     fn update(&self, change: impl FnOnce(&mut ReloadState) -> Option<RegistrationStatus>) {
         let mut state = self.state.lock();
-        let before = Arc::clone(&state.current);
+        let (before, state_before) = (Arc::clone(&state.current), state.endpoint_state());
         let Some(status) = change(&mut state) else {
             return;
         };
@@ -127,7 +141,11 @@ impl LiveConfig {
         self.publish_services(&state);
         // Register again even after a rollback, so that the registry ends up with what is actually served.
         let registration = register::build_registration(now, parts.inbound.address());
-        parts.attachment.redefine(registration);
+        let endpoint_state = state.endpoint_state();
+        parts.attachment.redefine_with_state(&registration, endpoint_state);
+        if endpoint_state != state_before {
+            info!(state = %endpoint_state, "workload");
+        }
         self.status.send_replace(status);
     }
 
@@ -145,7 +163,8 @@ impl LiveConfig {
     fn publish_services(&self, state: &ReloadState) {
         let services = state.services();
         let ids = self.parts.attachment.endpoint_ids().borrow().clone();
-        let served = register::build_inbound_services(&services, &ids);
+        let served = [services.as_slice(), &state.current.live_pod.unregistered].concat();
+        let served = register::build_inbound_services(&served, &ids);
         self.parts.inbound.set_services(served);
         self.parts.services.send_if_modified(|checked| {
             let is_new = *checked != services;

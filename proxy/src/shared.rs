@@ -415,6 +415,7 @@ impl SharedProxyState {
         config.workload.id = self.workload_id(pod);
         let (_, name) = pod.name.split_once('/').unwrap_or_default();
         config.workload.add_deployment_label(name);
+        config.workload.pod = Some(name.to_owned());
         config.data_dir = self.pod_data_dir(pod);
         config.identity.directory = config.data_dir.join("identity");
         if let Some(own) = &mut config.identity.pod {

@@ -165,6 +165,7 @@ async fn assemble_node(
         config,
         files: machine.files,
         pods: machine.pods,
+        pod_directory: machine.pod_directory,
         addresses: OnceLock::new(),
         diagnose_permits: Semaphore::new(api::DIAGNOSES_MAX),
     });

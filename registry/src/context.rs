@@ -31,6 +31,7 @@ use crate::{
         drill_traffic::DrillTrafficStore, events::EventRecorder, health_cache::HealthCache, load::LoadStore,
         objectives::SloTracker, traffic::TrafficStore,
     },
+    pod_directory::PodDirectory,
     raft::{RaftReplica, propose::CommittedProposal, storage::FileSystem},
     registration::DuplicateIdDetector,
     watch::WatchHub,
@@ -68,6 +69,8 @@ pub(crate) struct NodeContext {
     pub(crate) files: Arc<dyn FileSystem>,
     /// Verifies pod tokens; `None` outside Kubernetes.
     pub(crate) pods: Option<Arc<dyn PodAuthenticator>>,
+    /// The cluster's pods and EndpointSlices; `None` outside Kubernetes.
+    pub(crate) pod_directory: Option<Arc<dyn PodDirectory>>,
     /// The listener addresses, set once they are bound.
     pub(crate) addresses: OnceLock<Addresses>,
     /// Limits concurrent `Diagnose` calls.

@@ -4,6 +4,7 @@
 mod agent;
 mod expire;
 mod lease;
+mod pod_reporter;
 mod unnamed;
 
 pub(crate) use agent::AgentStreams;

@@ -8,6 +8,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use crate::{
     authority::PodAuthenticator,
     config::Config,
+    pod_directory::PodDirectory,
     raft::storage::{DataDirectory, FileSystem},
 };
 
@@ -18,6 +19,8 @@ pub struct NodeEnvironment {
     pub files: Arc<dyn FileSystem>,
     /// Verifies pod tokens; `None` outside Kubernetes.
     pub pods: Option<Arc<dyn PodAuthenticator>>,
+    /// The cluster's pods and EndpointSlices; `None` outside Kubernetes.
+    pub pod_directory: Option<Arc<dyn PodDirectory>>,
 }
 
 impl NodeEnvironment {
@@ -28,6 +31,7 @@ impl NodeEnvironment {
             clock: WallClock::system(),
             files: Arc::new(DataDirectory::new(config.data_dir.join("raft"))),
             pods: None,
+            pod_directory: None,
         }
     }
 }

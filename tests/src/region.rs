@@ -13,6 +13,7 @@ use crate::{
     eventually,
     ground::TestDirAndPorts,
     mock_cluster::FakePodAuthenticator,
+    mock_pods::FakePodDirectory,
     relay::FaultRelay,
     sidecar::{TestSidecar, TestSidecarSpec},
 };
@@ -61,6 +62,8 @@ pub struct InProcessGateway {
 pub struct InProcessRegion {
     /// The region's name, which is also the name of its trust domain and of its only cluster.
     pub name: String,
+    /// The Kubernetes pods that all registry nodes of the region see.
+    pub pods: Arc<FakePodDirectory>,
     pub(crate) resources: Arc<TestDirAndPorts>,
     /// The lock guards only the list; nodes are handed out as `Arc`s.
     nodes: Mutex<Vec<Arc<TestRegistryNode>>>,
@@ -71,6 +74,7 @@ impl InProcessRegion {
     pub(crate) async fn bootstrap(name: &str, resources: Arc<TestDirAndPorts>, nodes: u64) -> Self {
         let region = Self {
             name: name.to_owned(),
+            pods: Arc::default(),
             resources,
             nodes: Mutex::default(),
             gateway: Mutex::default(),
@@ -122,14 +126,16 @@ impl InProcessRegion {
         (sockets, config): (NodeListenAddrs, registry::Config),
         join: Option<String>,
     ) {
+        let pods = Arc::clone(&self.pods);
         let part = TestComponent::new(
             format!("{}-registry-{number}", self.name),
             (sockets.http, "/readyz"),
             move |stop| {
-                let (config, join) = (config.clone(), join.clone());
+                let (config, join, pods) = (config.clone(), join.clone(), Arc::clone(&pods));
                 async move {
                     let machine = registry::NodeEnvironment {
                         pods: Some(Arc::new(FakePodAuthenticator)),
+                        pod_directory: Some(pods),
                         ..registry::NodeEnvironment::real(&config)
                     };
                     let join = join.map(registry::NodeJoinCredential::Token);

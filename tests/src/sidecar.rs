@@ -35,6 +35,7 @@ pub struct TestSidecarSpec {
     /// An additional workload label, as key and value.
     label: Option<(&'static str, &'static str)>,
     selected: bool,
+    is_pod: bool,
 }
 
 impl TestSidecarSpec {
@@ -55,7 +56,15 @@ impl TestSidecarSpec {
             version: "",
             label: None,
             selected: false,
+            is_pod: false,
         }
+    }
+
+    /// Makes the workload a Kubernetes pod with an application. The pod's name is the sidecar's `id`.
+    #[must_use]
+    pub fn in_pod(mut self) -> Self {
+        (self.is_pod, self.selected) = (true, true);
+        self
     }
 
     /// Makes the proxy accept outbound traffic that firewall rules redirect to it.
@@ -177,13 +186,14 @@ impl TestSidecar {
         let web = application.as_ref().map_or(0, |application| application.http.port());
         let mut text = format!(
             "region = {region:?}\ncluster = {region:?}\nzone = {zone:?}\nregistry = {registry:?}\ndata_dir = {dir:?}\n\
-             [workload]\nid = {id:?}\nnamespace = {namespace:?}\nservice_account = {account:?}\naddress = '{address}'\n\
+             [workload]\n{id_key} = {id:?}\nnamespace = {namespace:?}\nservice_account = {account:?}\naddress = '{address}'\n\
              capacity_rps = {capacity}\nlabels = {{ app = {account:?}, version = {version:?}{label} }}\nports = {{ web = {web} }}\nasked = ['http:{web}/healthz']\n[identity]\ntoken = {token:?}\n\
              [inbound]\nlisten = '{inbound}'\ncapture = {is_reached}\n[dns]\nlisten = '{dns}'\nupstreams = 'none'\n\
              [admin]\nready = '{ready}'\nmetrics = '127.0.0.1:0'\npages = '{pages}'\n\
              [drain]\ndelay = '300ms'\ndeadline = '2s'\n\
              [outbound]\nlisten = '{outbound}'\ncapture = {captures}\n\
              [outbound.eject]\nbase = '500ms'\nhold = '500ms'\nramp = '1s'\n",
+            id_key = if plan.is_pod { "pod" } else { "id" },
             zone = plan.zone,
             dir = resources.dir().join(&id),
             namespace = plan.namespace,

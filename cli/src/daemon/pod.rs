@@ -2,12 +2,16 @@
 //! The daemons themselves are unaware of Kubernetes.
 
 mod config_cache;
+mod directory;
 mod shared;
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use kubernetes::cluster::{self, KubeClusterClient, RegionTrust};
+use kubernetes::{
+    cluster::{self, KubeClusterClient, RegionTrust},
+    discovery::ClusterDiscovery,
+};
 use mesh::{
     model::Namespace,
     runtime::{Shutdown, clock},
@@ -19,8 +23,8 @@ use registry::{
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use self::config_cache::ClusterConfigCache;
 pub(crate) use self::shared::run_shared_proxy_pod;
+use self::{config_cache::ClusterConfigCache, directory::WatchedPodDirectory};
 use crate::{
     args::ConfigSource,
     failure::{CliError, CliExitCode, CliResult, OrFail},
@@ -99,7 +103,9 @@ pub(crate) async fn run_registry_pod(
         true => create_or_join_region(&cluster, &config, &stop).await?,
         false => None,
     };
+    let discovery = ClusterDiscovery::default();
     let machine = NodeEnvironment {
+        pod_directory: Some(Arc::new(WatchedPodDirectory(discovery.clone()))),
         pods: Some(Arc::new(TokenReviewAuthenticator(Arc::clone(&cluster)))),
         ..NodeEnvironment::real(&config)
     };
@@ -123,6 +129,7 @@ pub(crate) async fn run_registry_pod(
         () = stop.triggered() => {}
         () = sync_trust_and_address(&cluster, &known, &running) => {}
         () = Box::pin(cluster.refresh_keys_forever()) => {}
+        () = Box::pin(cluster.run_discovery(&discovery)) => {}
     }
     let has_left = is_pod_scaled_down(&cluster, &known).await && leave_raft_group(&running).await;
     own.trigger();

@@ -1,10 +1,9 @@
-//! Watches Services and pods and publishes the registry's desired state. An API server outage leaves that state
+//! Follows the cluster's objects and publishes the registry's desired state. An API server outage leaves that state
 //! unchanged.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, StreamExt, stream::BoxStream};
-use k8s_openapi::api::core::v1::{self as core, Service};
 use kube::{
     Api, Client,
     core::{ApiResource, DynamicObject},
@@ -14,20 +13,24 @@ use kube::{
         watcher::{self, Event, watcher},
     },
 };
-use mesh::{model::ClusterId, runtime::clock};
+use mesh::model::ClusterId;
 use tokio::sync::watch;
 
 use super::{
-    cluster::{PodMetadataAndAccount, ServicePodIndex},
+    cluster::ServiceSelectors,
     kinds::{InstalledKind, KindsByGroup, run_with_installed_kinds},
     objects::RegistryObjects,
 };
-use crate::watch::{NON_TERMINATED_PODS, WATCH_SECONDS, log_watch_error};
+use crate::{
+    discovery::ClusterDiscovery,
+    watch::{WATCH_SECONDS, log_watch_error},
+};
 
 /// Debounce delay for bursts of events. A new pod takes longer than this to start.
 pub(super) const DEBOUNCE: Duration = Duration::from_millis(300);
-/// Page size for listing pods. Kept small, because a whole page is held in memory and pods are large.
-const PODS_PER_PAGE: u32 = 200;
+/// Minimum time between two versions of the ServiceSelectors. Short, because a pod whose service account is new to a
+/// Service waits for it.
+const SELECTOR_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The registry's desired objects; `None` until they are known.
 pub(super) type DesiredObjects = Option<Arc<RegistryObjects>>;
@@ -35,28 +38,17 @@ pub(super) type DesiredObjects = Option<Arc<RegistryObjects>>;
 pub(super) type WatchChangeStream = BoxStream<'static, bool>;
 
 /// Publishes the desired ServiceSelectors of the cluster `id`. Never returns.
-pub(super) async fn watch_services_and_pods(client: Client, id: &ClusterId, wanted: &watch::Sender<DesiredObjects>) {
-    let settings = watcher::Config::default().timeout(WATCH_SECONDS);
-    let pods = Api::<PodMetadataAndAccount>::all_with(client.clone(), &ApiResource::erase::<core::Pod>(&()));
-    let running = settings.clone().fields(NON_TERMINATED_PODS).page_size(PODS_PER_PAGE);
-    let pods = watcher(pods, running).default_backoff();
-    let services = watcher(Api::<Service>::all(client), settings).default_backoff();
-    let (mut services, mut pods) = (pin!(services), pin!(pods));
-    let mut cluster = ServicePodIndex::default();
-    let mut due = None;
+pub(super) async fn publish_service_selectors(
+    discovery: &ClusterDiscovery,
+    id: &ClusterId,
+    wanted: &watch::Sender<DesiredObjects>,
+) {
+    let (mut subscription, mut selectors) = (discovery.subscribe(), ServiceSelectors::default());
     loop {
-        let settled = tokio::time::sleep_until(due.unwrap_or_else(clock::now));
-        let is_new = tokio::select! {
-            Some(event) = services.next() => log_watch_error("Services", event).is_some_and(|event| cluster.apply_service_event(event)),
-            Some(event) = pods.next() => log_watch_error("pods", event).is_some_and(|event| cluster.apply_pod_event(event)),
-            () = settled, if due.is_some() => {
-                due = None;
-                publish_desired_objects(wanted, cluster.desired_objects(id));
-                false
-            }
-        };
-        if is_new {
-            due.get_or_insert_with(|| clock::now() + DEBOUNCE);
+        let changes = subscription.next_changes().await;
+        if discovery.read(|index| selectors.update(index, &changes, id)) {
+            publish_desired_objects(wanted, selectors.objects().cloned());
+            tokio::time::sleep(SELECTOR_INTERVAL).await;
         }
     }
 }
@@ -186,9 +178,10 @@ mod tests {
             wait_for_selectors(&mut wanted, &[("web", &["other"])]).await;
             assert!(server.expired_watch_count() > 0, "the watch received 410 Gone");
         };
-        let id = "eu".parse().unwrap();
+        let (id, discovery) = ("eu".parse().unwrap(), ClusterDiscovery::default());
         tokio::select! {
-            () = watch_services_and_pods(server.client(), &id, &sender) => {}
+            () = discovery.run(server.client()) => {}
+            () = publish_service_selectors(&discovery, &id, &sender) => {}
             () = steps => {}
         }
     }

@@ -11,6 +11,7 @@ mod policy;
 mod revision;
 mod service;
 mod tenant;
+mod transport;
 mod wire;
 
 pub use crate::names::{
@@ -18,15 +19,16 @@ pub use crate::names::{
     StringInterner, TenantId, WorkloadId, Zone, infer_pod_owner,
 };
 pub use change::{CatalogResource, CatalogUpdate, ResourceKey};
-pub use endpoint::{Endpoint, EndpointState, Gateway, Locality};
+pub use endpoint::{Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, READINESS_LABEL};
 pub use export::{Export, ExportAudience, ImportPolicy};
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, ConfigObject, ObjectId};
-pub use pods::{PodAddresses, is_virtual_pod};
+pub use pods::{IpFamilies, NODE_LABEL, PodAddresses, is_virtual_pod};
 pub use policy::{RegionStatus, TrafficOverride};
 pub use revision::{Cursor, Incarnation, Revision, Timestamp};
 pub use service::{Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, compute_virtual_ips, is_virtual_address};
 pub use tenant::{Tenant, TenantQuota};
+pub use transport::{DirectSource, DirectTarget, DirectTls, EndpointTransport, check_direct_address};
 pub use wire::WireError;
 
 #[doc(hidden)]

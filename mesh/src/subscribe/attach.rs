@@ -22,7 +22,7 @@ use tracing::{info, warn};
 use crate::{
     identity::LocalIdentity,
     model::EndpointState,
-    net::nodes::RegistryNodes,
+    net::{grpc::is_max_age_status, nodes::RegistryNodes},
     ops::MetricsRegistry,
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, WallClock},
     subscribe::{
@@ -63,6 +63,8 @@ pub struct AttachConfig {
     pub measured: Option<TrafficSource>,
     /// Passes the registry's request tap filters to the proxy, and the captured requests back.
     pub tapped: Arc<TapChannel>,
+    /// Receives the registry's reports about the pod that the workload names. `None` if it names none.
+    pub pod_states: Option<watch::Sender<pb::PodState>>,
 }
 
 impl AttachConfig {
@@ -76,6 +78,7 @@ impl AttachConfig {
             spending: None,
             measured: None,
             tapped: Arc::default(),
+            pod_states: None,
         }
     }
 }
@@ -182,13 +185,22 @@ impl LeaseAttachment {
     /// Replaces the registered workload or gateway definition, keeping the endpoint state. If the registry rejected the
     /// last definition, it is resubmitted even if unchanged.
     pub fn redefine(&self, holder: LeaseHolder) {
+        self.replace_definition(&holder, None);
+    }
+
+    /// Like [`Self::redefine`], and changes the endpoint state in the same commit.
+    pub fn redefine_with_state(&self, holder: &LeaseHolder, state: EndpointState) {
+        self.replace_definition(holder, Some(state.into()));
+    }
+
+    fn replace_definition(&self, holder: &LeaseHolder, state: Option<pb::EndpointState>) {
         let was_refused = self.result.borrow().rejection.is_some();
         self.desired.send_if_modified(|desired| {
-            let holder = holder.with_state(desired.lessee.state());
-            let is_new = desired.lessee != holder || was_refused;
-            desired.lessee = holder;
+            let before = desired.lessee.state();
+            let is_new = desired.lessee != holder.with_state(before) || was_refused;
+            desired.lessee = holder.with_state(state.unwrap_or(before));
             desired.generation += u64::from(is_new);
-            is_new
+            is_new || desired.lessee.state() != before
         });
     }
 
@@ -253,7 +265,11 @@ impl LeaseTask {
                 Err(error) if self.handle_rejection(&error) => continue,
                 Err(error) => {
                     self.ended.increment(1);
-                    warn!(%error, "not attached to the registry");
+                    if matches!(&error, AttachError::Status(status) if is_max_age_status(status)) {
+                        info!("replacing the lease's connection, which reached its maximum age");
+                    } else {
+                        warn!(%error, "not attached to the registry");
+                    }
                 }
             }
             let detach = self.changes.wait_for(|desired| desired.detach);
@@ -322,6 +338,7 @@ impl LeaseTask {
         tapped.reset().await;
         // Send captured requests only after the registry has sent tap filters: an older registry cannot decode them.
         let mut is_tapped = false;
+        let mut has_pod_state = false;
         // Keep one definition in flight at a time, so that responses can be matched to it.
         let mut is_acknowledged = true;
         loop {
@@ -335,12 +352,23 @@ impl LeaseTask {
                             is_acknowledged = true;
                         }
                         Some(ReplyKind::Heartbeat(result)) => {
+                            // A node that reports pods does so before it responds to the first heartbeat.
+                            if !std::mem::replace(&mut has_pod_state, true) {
+                                self.publish_pod_state(pb::PodState {
+                                    unavailable: "the registry node is too old to report pods".to_owned(),
+                                    ..pb::PodState::default()
+                                });
+                            }
                             spending.apply_caps(&result);
                             self.config.nodes.update_discovered(result.nodes).await;
                         }
                         Some(ReplyKind::Taps(taps)) => {
                             tapped.set_taps(taps);
                             is_tapped = true;
+                        }
+                        Some(ReplyKind::Pod(state)) => {
+                            self.publish_pod_state(state);
+                            has_pod_state = true;
                         }
                         _ => {}
                     }
@@ -372,6 +400,12 @@ impl LeaseTask {
             let timely = tokio::time::timeout(self.config.commit_timeout, put).await;
             let sent = timely.map_err(|_| AttachError::TimedOut)?;
             sent.map_err(|_| AttachError::Closed)?;
+        }
+    }
+
+    fn publish_pod_state(&self, state: pb::PodState) {
+        if let Some(states) = &self.config.pod_states {
+            states.send_replace(state);
         }
     }
 

@@ -1,20 +1,23 @@
 //! Builds this workload's registration and reports its state, derived from health and draining, to the registry.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use mesh::{
-    model::{EndpointId, EndpointState},
-    runtime::{ExitPolicy, TaskSupervisor},
-    subscribe::{EndpointIds, LeaseAttachment, LeaseHolder},
+    model::{EndpointId, EndpointState, FRONTED_ADDRESS_LABEL, READINESS_LABEL},
+    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
+    subscribe::{EndpointIds, LeaseHolder},
 };
 use proto::registry::v1 as pb;
 use tokio::sync::watch;
-use tracing::info;
 
 use crate::{
-    config::{Config, LocalService},
+    config::{Config, LocalService, live_pod::PodReadiness},
     inbound::{InboundService, ServedPort},
 };
+
+/// The registry's limits on a workload's labels. Kubernetes allows more labels and longer keys.
+const LABELS_MAX: usize = 64;
+const LABEL_KEY_BYTES_MAX: usize = 256;
 
 /// Builds the workload's registration. `inbound` is the bound inbound listener; it supplies the port, and the address
 /// if none is configured.
@@ -32,6 +35,11 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
         });
     }
     let address = workload.address.unwrap_or(inbound.ip());
+    let mut labels = build_registered_labels(config);
+    // Lets clients recognize the pod behind the shared proxy, since they also know it by its own address.
+    if let Some(pod) = config.application.filter(|_| labels.len() < LABELS_MAX) {
+        labels.insert(FRONTED_ADDRESS_LABEL.to_owned(), pod.to_string());
+    }
     LeaseHolder::Workload(pb::Workload {
         id: workload.id.to_string(),
         namespace: workload.namespace.to_string(),
@@ -42,11 +50,41 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
         inbound_port: inbound.port().into(),
         services: by_name.into_values().collect(),
         state: pb::EndpointState::Unhealthy.into(),
-        labels: workload.labels.clone(),
+        labels,
         weight: workload.weight,
         capacity_rps: workload.capacity_rps,
-        hostname: workload.hostname.clone(),
+        hostname: match workload.hostname.as_str() {
+            "" => config.live_pod.hostname.clone(),
+            hostname => hostname.to_owned(),
+        },
+        pod: workload.pod.clone().map(|name| pb::OwnPod {
+            name,
+            address: config.pod_address().unwrap_or(address).to_string(),
+        }),
     })
+}
+
+/// The labels to register. A pod may gain labels at any time, so those beyond the registry's limits are left out; they
+/// would make it reject the whole workload.
+fn build_registered_labels(config: &Config) -> BTreeMap<String, String> {
+    let Some(live) = &config.live_pod.labels else {
+        return config.workload.labels.clone();
+    };
+    let mut labels = BTreeMap::new();
+    if config.live_pod.readiness.is_some() {
+        labels.insert(READINESS_LABEL.0.to_owned(), READINESS_LABEL.1.to_owned());
+    }
+    // Labels that the pod started with come first.
+    let (old, new): (Vec<_>, Vec<_>) = live
+        .iter()
+        .partition(|(key, _)| config.workload.labels.contains_key(*key));
+    let fitting = old
+        .into_iter()
+        .chain(new)
+        .filter(|(key, _)| key.len() <= LABEL_KEY_BYTES_MAX);
+    let room = LABELS_MAX - labels.len();
+    labels.extend(fitting.take(room).map(|(key, value)| (key.clone(), value.clone())));
+    labels
 }
 
 /// Returns whether two configurations produce the same registration.
@@ -76,43 +114,68 @@ pub(crate) fn build_inbound_services(services: &[LocalService], endpoint_ids: &E
     by_name.into_values().collect()
 }
 
-/// Combines health and draining into an endpoint state. Draining takes precedence because it is deliberate.
-pub(crate) fn derive_endpoint_state(is_healthy: bool, is_draining: bool) -> EndpointState {
-    match (is_draining, is_healthy) {
-        (true, _) => EndpointState::Draining,
-        (false, true) => EndpointState::Ready,
-        (false, false) => EndpointState::Unhealthy,
+/// What the proxy itself knows about the workload's state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LocalState {
+    pub(crate) is_healthy: bool,
+    pub(crate) is_draining: bool,
+    /// Whether the proxy is about to close its inbound listener.
+    pub(crate) is_stopping: bool,
+}
+
+/// Combines the proxy's own knowledge and the pod's readiness into an endpoint state. Draining takes precedence because
+/// it is deliberate. A terminating pod always drains, but as with kube-proxy it remains the last resort while it serves.
+pub(crate) fn derive_endpoint_state(local: LocalState, pod: Option<PodReadiness>) -> EndpointState {
+    match pod {
+        _ if local.is_stopping => EndpointState::Draining,
+        Some(PodReadiness::Terminating) => EndpointState::Draining,
+        Some(PodReadiness::ServingWhileTerminating | PodReadiness::ReadyWhileTerminating) => EndpointState::Serving,
+        _ if local.is_draining => EndpointState::Draining,
+        None | Some(PodReadiness::Ready) if local.is_healthy => EndpointState::Ready,
+        _ => EndpointState::Unhealthy,
     }
 }
 
-/// Reports every state change to the registry until shutdown.
+/// Calls `report` with every change of the local state until shutdown. `stopping` is the request to shut down.
 pub(crate) fn spawn_state_reporter(
-    attachment: Arc<LeaseAttachment>,
+    report: impl Fn(LocalState) + Send + 'static,
     mut healthy: watch::Receiver<bool>,
     mut draining: watch::Receiver<bool>,
+    stopping: Shutdown,
     tasks: &TaskSupervisor,
 ) {
     let stop = tasks.shutdown().clone();
     tasks.spawn("report", ExitPolicy::StopProcess, async move {
         loop {
-            let now = derive_endpoint_state(*healthy.borrow_and_update(), *draining.borrow_and_update());
-            attachment.set_state(now);
-            info!(state = %now, "workload");
+            let is_stopping = stopping.is_triggered();
+            report(LocalState {
+                is_healthy: *healthy.borrow_and_update(),
+                is_draining: *draining.borrow_and_update(),
+                is_stopping,
+            });
             tokio::select! {
                 () = stop.triggered() => return,
+                () = stopping.triggered(), if !is_stopping => {}
                 // If a sender is dropped, its last value stays in effect.
                 Ok(()) = healthy.changed() => {}
                 Ok(()) = draining.changed() => {}
-                else => break,
             }
         }
-        stop.triggered().await;
     });
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn derive_state(is_healthy: bool, is_draining: bool, pod: Option<PodReadiness>) -> EndpointState {
+        let local = LocalState {
+            is_healthy,
+            is_draining,
+            is_stopping: false,
+        };
+        derive_endpoint_state(local, pod)
+    }
 
     #[test]
     fn draining_state_takes_precedence_over_health() {
@@ -122,7 +185,27 @@ mod tests {
             (true, true, EndpointState::Draining),
             (false, true, EndpointState::Draining),
         ] {
-            assert_eq!(derive_endpoint_state(is_healthy, is_draining), expected);
+            assert_eq!(derive_state(is_healthy, is_draining, None), expected);
         }
+    }
+
+    #[test]
+    fn terminating_pod_is_the_last_resort_until_it_stops_serving() {
+        for (is_draining, pod, expected) in [
+            (false, PodReadiness::NotReady, EndpointState::Unhealthy),
+            (false, PodReadiness::Ready, EndpointState::Ready),
+            (true, PodReadiness::Ready, EndpointState::Draining),
+            (true, PodReadiness::ServingWhileTerminating, EndpointState::Serving),
+            (true, PodReadiness::ReadyWhileTerminating, EndpointState::Serving),
+            (false, PodReadiness::Terminating, EndpointState::Draining),
+        ] {
+            assert_eq!(derive_state(true, is_draining, Some(pod)), expected, "{pod:?}");
+        }
+        let stopping = LocalState {
+            is_stopping: true,
+            ..LocalState::default()
+        };
+        let state = derive_endpoint_state(stopping, Some(PodReadiness::ServingWhileTerminating));
+        assert_eq!(state, EndpointState::Draining);
     }
 }

@@ -81,6 +81,8 @@ pub struct HealthCheckConfig {
     /// Among the services with this flag, one passing health check is enough for the workload to be healthy. Not
     /// configurable. Prevents a Kubernetes Service with a wrong port from making the whole workload unhealthy.
     pub is_one_enough: bool,
+    /// The result that Kubernetes reports, which replaces a check. Not configurable.
+    pub reported: Option<bool>,
 }
 
 impl HealthCheckConfig {
@@ -93,6 +95,7 @@ impl HealthCheckConfig {
             healthy_after: 1,
             unhealthy_after: 3,
             is_one_enough: false,
+            reported: None,
         }
     }
 

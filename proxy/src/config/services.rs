@@ -33,6 +33,18 @@ pub struct LocalService {
     pub health: HealthCheckConfig,
 }
 
+impl LocalService {
+    /// Whether both are the same port of the same service.
+    pub(crate) fn is_same_port(&self, other: &Self) -> bool {
+        self.name == other.name && self.port == other.port
+    }
+
+    /// Whether one registration cannot have both.
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+        self.name == other.name && (self.port == other.port || self.port_name == other.port_name)
+    }
+}
+
 /// Reads the `[[service]]` tables, recording each error on its own table.
 pub(super) fn read_local_services(sections: &[ConfigSection], namespace: Option<&Namespace>) -> Vec<LocalService> {
     let mut services: Vec<LocalService> = Vec::new();

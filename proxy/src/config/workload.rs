@@ -19,6 +19,9 @@ pub struct WorkloadConfig {
     /// `workload.id`: unique in the mesh and stable across restarts. Required unless `workload.pod` names a Kubernetes
     /// pod, in which case it is derived from the pod name, namespace and cluster.
     pub id: WorkloadId,
+    /// `workload.pod`: the name of the Kubernetes pod. Its current labels and EndpointSlices then replace
+    /// `workload.labels` and `workload.ready`, if the registry reports them. Default none.
+    pub pod: Option<String>,
     /// `workload.namespace`: together with the service account, forms the identity. Required.
     pub namespace: Namespace,
     /// `workload.service_account`. Default `default`, as in Kubernetes.
@@ -98,6 +101,7 @@ impl WorkloadConfig {
         section.finish_section();
         let mut workload = Self {
             id: id?,
+            pod: pod.clone(),
             namespace: namespace?,
             service_account: account.or_else(|| ServiceAccount::parse("default").ok())?,
             address,

@@ -24,7 +24,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use http::{Uri, header::HOST, request, uri::PathAndQuery};
 use mesh::{
     identity::SpiffeId,
-    model::{Namespace, View},
+    model::{Labels, Namespace, View},
     ops::MetricsRegistry,
     quota::GcraLimiter,
     rules::access::{
@@ -52,7 +52,8 @@ const LOG_LINES_PER_SECOND: f64 = 10.0;
 /// Enforces the current authentication, authorization and rate limit policies of this workload.
 pub(crate) struct InboundAuthorizer {
     own_id: SpiffeId,
-    workload: PolicyWorkload,
+    /// What policies select. Its labels change with the pod's.
+    workload: watch::Sender<PolicyWorkload>,
     current: ArcSwapOption<AccessPolicies>,
     /// Which ports require mutual TLS.
     modes: ArcSwap<EffectiveMtlsModes>,
@@ -128,11 +129,11 @@ impl InboundAuthorizer {
         let domains =
             std::iter::once(deps.identity.trust_domain()).chain(settings.trust_domain_aliases.iter().cloned());
         let guard = Self {
-            workload: PolicyWorkload {
+            workload: watch::Sender::new(PolicyWorkload {
                 namespace: namespace.expect("`default` is a valid namespace"),
                 labels: settings.labels.clone(),
                 mesh: domains.collect(),
-            },
+            }),
             own_id,
             current: ArcSwapOption::empty(),
             modes: ArcSwap::default(),
@@ -152,20 +153,25 @@ impl InboundAuthorizer {
 
     fn apply_view(&self, view: &View) {
         if view.region().is_some() {
-            let access = AccessPolicies::compile(view, &self.workload).map(Arc::new);
+            let workload = self.workload.borrow().clone();
+            let access = AccessPolicies::compile(view, &workload).map(Arc::new);
             let issuers = access.as_ref().map_or(&[][..], |access| access.issuers());
             self.keyring.set_issuers(issuers, &self.tasks);
             self.current.store(access);
-            self.modes
-                .store(EffectiveMtlsModes::compile(view, &self.workload).into());
+            self.modes.store(EffectiveMtlsModes::compile(view, &workload).into());
             self.unreadable.report(view, &self.metrics, &self.spending);
             self.generation.send_modify(|generation| *generation += 1);
         }
     }
 
-    /// Applies policy changes from each new view until shutdown.
+    pub(crate) fn set_labels(&self, labels: Labels) {
+        self.workload
+            .send_if_modified(|workload| std::mem::replace(&mut workload.labels, labels) != workload.labels);
+    }
+
+    /// Applies each new view and each change of the labels until shutdown.
     pub(crate) async fn watch_policies(&self, mut views: ViewReader, stop: Shutdown) {
-        let mut seen = Arc::new(View::default());
+        let (mut seen, mut workload) = (Arc::new(View::default()), self.workload.subscribe());
         loop {
             let view = views.load();
             // A peer that a SameMesh names can join or leave without a change to any object.
@@ -179,6 +185,7 @@ impl InboundAuthorizer {
                 () = stop.triggered() => return,
                 // If the publisher is gone, keep enforcing the last view until shutdown.
                 Ok(_) = views.changed() => {}
+                Ok(()) = workload.changed() => self.apply_view(&views.load()),
             }
         }
     }

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use mesh::model::EndpointState;
+
 use crate::{
-    agent::register,
+    agent::register::{self, LocalState},
     config::{Config, LocalService},
 };
 
@@ -21,6 +23,7 @@ pub(super) struct ReloadState {
     pub(super) current: Arc<Config>,
     /// The last configuration that the registry accepted, used for rollback.
     accepted: Option<Arc<Config>>,
+    pub(super) local: LocalState,
 }
 
 impl ReloadState {
@@ -28,7 +31,12 @@ impl ReloadState {
         Self {
             current: Arc::new(config),
             accepted: None,
+            local: LocalState::default(),
         }
+    }
+
+    pub(super) fn endpoint_state(&self) -> EndpointState {
+        register::derive_endpoint_state(self.local, self.current.live_pod.readiness)
     }
 
     /// Makes `next` the current configuration. If the workload is registered and its registration is unchanged, this
@@ -62,18 +70,25 @@ impl ReloadState {
             self.accepted = Some(Arc::clone(&self.current));
             return RegistrationStatus::Accepted;
         };
-        if let Some(accepted) = &self.accepted {
+        if let Some(accepted) = &mut self.accepted {
+            if self.current.live_pod.readiness.is_some() {
+                *accepted = Arc::new(keep_withdrawals(accepted, &self.current));
+            }
             self.current = Arc::clone(accepted);
         }
         RegistrationStatus::Refused(reason)
     }
 
     /// The services to serve. Old ones are kept until the registry accepts the change, because clients still route to
-    /// them.
+    /// them. For a pod that follows its EndpointSlices, `service_selector` keeps them for a fixed time instead.
     pub(super) fn services(&self) -> Vec<LocalService> {
         let mut services: Vec<_> = self.current.all_services().cloned().collect();
-        for old in self.accepted.iter().flat_map(|accepted| accepted.all_services()) {
-            if !services.iter().any(|new| new.name == old.name && new.port == old.port) {
+        let accepted = self
+            .accepted
+            .iter()
+            .filter(|_| self.current.live_pod.readiness.is_none());
+        for old in accepted.flat_map(|accepted| accepted.all_services()) {
+            if !services.iter().any(|new| new.is_same_port(old)) {
                 services.push(old.clone());
             }
         }
@@ -81,9 +96,30 @@ impl ReloadState {
     }
 }
 
+/// The accepted configuration with the parts of a rejected one that cannot have caused the rejection: the pod's
+/// readiness, and the removal of services. A pod must leave a Service even if it cannot join another.
+fn keep_withdrawals(accepted: &Config, rejected: &Config) -> Config {
+    let mut kept = accepted.clone();
+    kept.live_pod.readiness = rejected.live_pod.readiness;
+    kept.live_pod.unregistered.clone_from(&rejected.live_pod.unregistered);
+    kept.selected.clear();
+    for service in &rejected.selected {
+        match accepted.selected.iter().find(|old| old.is_same_port(service)) {
+            Some(old) => kept.selected.push(LocalService {
+                app: service.app,
+                health: service.health.clone(),
+                ..old.clone()
+            }),
+            None => kept.live_pod.unregistered.push(service.clone()),
+        }
+    }
+    kept
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::live_pod::PodReadiness;
 
     fn config_with_service(name: &str, app: u16) -> Config {
         let text = format!(
@@ -153,6 +189,25 @@ mod tests {
         );
         assert_eq!(state.on_registry_response(None), RegistrationStatus::Accepted);
         assert_eq!(list_served_ports(&state), ["api 2"]);
+    }
+
+    #[test]
+    fn pod_leaves_a_service_although_joining_another_is_rejected() {
+        let pod_in = |names: &[&str], readiness| {
+            let mut config = config_with_service("cart", 1);
+            config.services.clear();
+            let services = names.iter().flat_map(|name| config_with_service(name, 1).services);
+            (config.selected, config.live_pod.readiness) = (services.collect(), Some(readiness));
+            config
+        };
+        let mut state = ReloadState::new(pod_in(&["all", "primary"], PodReadiness::Ready));
+        state.local.is_healthy = true;
+        state.on_registry_response(None);
+        state.apply(pod_in(&["all", "replica"], PodReadiness::NotReady), true);
+        assert_eq!(list_served_ports(&state), ["all 1", "replica 1"]);
+        state.on_registry_response(Some("quota".to_owned()));
+        assert_eq!(list_served_ports(&state), ["all 1"]);
+        assert_eq!(state.endpoint_state(), EndpointState::Unhealthy);
     }
 
     #[test]

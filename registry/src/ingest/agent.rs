@@ -24,6 +24,7 @@ use tracing::{debug, info, warn};
 
 use super::{
     lease::{LeaseEpoch, LocalLeases, find_committed_lease},
+    pod_reporter::{PodReporter, next_pod_state},
     unnamed,
 };
 use crate::{
@@ -103,6 +104,7 @@ impl AgentStreams {
             address: String::new(),
             nodes: Vec::new(),
             taps: None,
+            pod: None,
         };
         let stream = session.run(inbound, permit);
         self.parts.tasks.spawn("agent", ExitPolicy::Ignore, stream);
@@ -187,6 +189,8 @@ struct AgentSession {
     nodes: Vec<String>,
     /// Tap filters to forward to the proxy; `None` for gateways.
     taps: Option<watch::Receiver<pb::Taps>>,
+    /// `None` unless the proxy has named its pod.
+    pod: Option<PodReporter>,
 }
 
 impl AgentSession {
@@ -215,6 +219,13 @@ impl AgentSession {
             let message = tokio::select! {
                 biased; // check for shutdown first, so that the agent can attach to another node at once
                 () = stop.triggered() => return Err(RegistryApiError::Stopping),
+                // Before messages: a heartbeat response that precedes any pod state identifies an older registry.
+                pod = next_pod_state(&mut self.pod) => {
+                    if !self.send_reply(agent_reply::Kind::Pod(pod)).await {
+                        return Ok(());
+                    }
+                    continue;
+                }
                 message = timeout_at(deadline, inbound.message()) => message,
                 taps = taps::next_tap_update(&mut self.taps) => {
                     if !self.send_reply(agent_reply::Kind::Taps(taps)).await {
@@ -260,9 +271,14 @@ impl AgentSession {
     async fn handle_message(&mut self, message: pb::AgentMessage) -> ApiResult<agent_reply::Kind> {
         use agent_message::Kind;
         match message.kind {
-            Some(Kind::Attach(workload)) => {
+            Some(Kind::Attach(mut workload)) => {
+                let pod = workload.pod.take().filter(|_| self.pod.is_none());
                 let lease = self.validate(|it| it.validate_workload(workload, |_| random_endpoint_id()))?;
                 self.address = SocketAddr::new(lease.address, lease.inbound_port).to_string();
+                if let Some(pod) = pod {
+                    let (directory, config) = (self.agents.parts.pod_directory.as_ref(), &self.agents.parts.config);
+                    self.pod = Some(PodReporter::new(directory, &config.node.cluster, &lease, pod));
+                }
                 self.attach_workload(lease).await
             }
             Some(Kind::Gateway(gateway)) => {

@@ -63,3 +63,53 @@ async fn selectors_change_a_running_workloads_services() {
     .await;
     drop((pay, cart));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pods_follow_their_endpoint_slices_and_live_labels() {
+    let world = TestFederation::start_registry("eu", 1).await;
+    let region = world.region("eu");
+    let admin = region.connect_admin().await;
+    let selectors = ["primary", "replica"].map(|role| {
+        let mut selector = build_service_selector(80, &["db"]);
+        (selector["metadata"]["name"], selector["spec"]["selector"]) = (json!(role), json!({"role": role}));
+        selector
+    });
+    admin.apply_objects(&selectors).await;
+    let pod = |name, role| TestSidecarSpec::new(name).in_pod().with_label("role", role);
+    let first = region.start_client_sidecar(pod("db-1", "primary")).await;
+    let second = region.start_client_sidecar(pod("db-2", "replica")).await;
+    let web = region.start_client_sidecar(TestSidecarSpec::new("web-1")).await;
+    let wait_for_response = async |host: &str, expected: Option<&str>| {
+        eventually(&format!("only {expected:?} serves {host}"), async || {
+            for _ in 0..10 {
+                let response = web.call_service(host).await;
+                if response.as_deref().ok() != expected {
+                    return Err(format!("{response:?}"));
+                }
+            }
+            Ok(())
+        })
+        .await;
+    };
+    // Until the registry knows the pods, the configured labels decide.
+    wait_for_response("primary.shop", Some(first.id.as_str())).await;
+
+    region.pods.set_role(&first, "db", "replica", true);
+    region.pods.set_role(&second, "db", "primary", true);
+    wait_for_response("primary.shop", Some(second.id.as_str())).await;
+    wait_for_response("replica.shop", Some(first.id.as_str())).await;
+
+    // The application still responds, but an unready pod is not even the last resort.
+    region.pods.set_role(&second, "db", "primary", false);
+    wait_for_response("primary.shop", None).await;
+    region.pods.set_role(&second, "db", "primary", true);
+    wait_for_response("primary.shop", Some(second.id.as_str())).await;
+
+    let deny_replicas = json!({
+        "apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy", "metadata": {"name": "deny", "namespace": "shop"},
+        "spec": {"selector": {"matchLabels": {"role": "replica"}}, "action": "DENY", "rules": [{}]},
+    });
+    admin.apply_objects(&[deny_replicas]).await;
+    wait_for_response("replica.shop", None).await;
+    wait_for_response("primary.shop", Some(second.id.as_str())).await;
+}

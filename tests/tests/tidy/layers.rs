@@ -17,8 +17,8 @@ const LAYERS: [(&str, &str); 9] = [
     ("mesh/src", "input runtime ops identity net renew subscribe admin dns"),
     (
         "registry/src",
-        "codec tags metrics authz diversions ejections catalog authority legacy quota registration raft watch config \
-         federation error fuzz machine observe context lookup cluster_rpc ingest node health what_if drill_monitor drill monitor rollout api app",
+        "codec tags metrics authz diversions ejections catalog direct authority legacy quota registration raft watch config \
+         federation error fuzz pod_directory machine observe context lookup cluster_rpc ingest node health what_if drill_monitor drill monitor rollout api app",
     ),
     (
         "proxy/src",
@@ -35,7 +35,7 @@ const LAYERS: [(&str, &str); 9] = [
     ),
     (
         "kubernetes/src",
-        "config pod watch cluster inject install webhook shared controller app",
+        "pod watch discovery cluster inject config cni install rule_object webhook shared controller app",
     ),
     ("lab/src", "app ports process config region formation tally load wan"),
     (

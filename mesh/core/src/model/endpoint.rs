@@ -4,8 +4,16 @@ use std::{fmt, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterId, EndpointId, GatewayId, Labels, RegionId, ServiceName, StringInterner, Zone};
+use super::{
+    ClusterId, DirectTarget, EndpointId, EndpointTransport, GatewayId, Labels, RegionId, ServiceName, StringInterner,
+    Zone,
+};
 use crate::spiffe::SpiffeId;
+
+/// The label in which the shared proxy names the address of the pod that an endpoint forwards to.
+pub const FRONTED_ADDRESS_LABEL: &str = "isthmus.dev/fronted-address";
+/// The label of an endpoint whose state follows Kubernetes' EndpointSlices instead of its proxy's health checks.
+pub const READINESS_LABEL: (&str, &str) = ("isthmus.dev/readiness", "kubernetes");
 
 /// The health state of an endpoint, preserved across federation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -69,9 +77,9 @@ pub struct Endpoint {
     pub locality: Locality,
     /// The endpoint's cluster. Other clusters reach it through that cluster's gateways.
     pub cluster: ClusterId,
-    /// The address of the endpoint's inbound proxy, inside its cluster's network.
+    /// The address of the endpoint's inbound proxy, or of the application if it has none, inside its cluster's network.
     pub address: IpAddr,
-    /// The port of the endpoint's inbound proxy, not of the application.
+    /// The port of the endpoint's inbound proxy, not of the application. Without a proxy, the application's first port.
     pub inbound_port: u16,
     /// The state reported by the endpoint's agent.
     pub state: EndpointState,
@@ -80,7 +88,7 @@ pub struct Endpoint {
     /// Declared capacity in requests per second, or 0 if not declared.
     pub capacity_rps: u32,
     pub labels: Labels,
-    /// The SPIFFE ID that the endpoint must present.
+    /// The SPIFFE ID that the endpoint must present. Without a proxy, a placeholder that names no workload.
     pub identity: SpiffeId,
     /// The service ports that the endpoint serves.
     pub ports: Vec<u16>,
@@ -88,9 +96,39 @@ pub struct Endpoint {
     pub unverified: bool,
     /// DNS label for headless services. If empty, it is derived from the address.
     pub hostname: String,
+    /// Not part of an endpoint's stored bytes: the catalog keeps endpoints without a proxy in their own kind of record.
+    #[serde(skip)]
+    pub transport: EndpointTransport,
 }
 
 impl Endpoint {
+    /// The application to connect to, if the endpoint has no proxy.
+    #[must_use]
+    pub fn direct_target(&self) -> Option<&DirectTarget> {
+        match &self.transport {
+            EndpointTransport::MutualTls => None,
+            EndpointTransport::Direct(target) => Some(target),
+        }
+    }
+
+    /// Whether the endpoint has no proxy.
+    #[must_use]
+    pub fn is_direct(&self) -> bool {
+        self.direct_target().is_some()
+    }
+
+    /// Whether Kubernetes decides the endpoint's state. See [`READINESS_LABEL`].
+    #[must_use]
+    pub fn has_kubernetes_readiness(&self) -> bool {
+        self.labels.get(READINESS_LABEL.0) == Some(READINESS_LABEL.1)
+    }
+
+    /// The address of the pod behind an endpoint of the shared proxy.
+    #[must_use]
+    pub fn fronted_address(&self) -> Option<IpAddr> {
+        self.labels.get(FRONTED_ADDRESS_LABEL)?.parse().ok()
+    }
+
     /// Interns strings that many endpoints repeat, and releases spare capacity.
     pub fn intern(&mut self, texts: &mut StringInterner) {
         self.locality.region.share(texts);

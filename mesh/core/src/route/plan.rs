@@ -2,7 +2,10 @@
 //! the rest. Deterministic, no I/O.
 
 mod drills;
+mod eligibility;
+mod fronted;
 mod groups;
+mod reasons;
 mod sessions;
 mod tiers;
 
@@ -121,6 +124,8 @@ pub enum RankReason {
     GatewaysOut(ClusterId),
     /// The endpoint's own health check fails.
     Unhealthy,
+    /// Kubernetes reports the pod as not ready, so it is not even tried last.
+    PodNotReady,
     Draining,
     /// Disabled by an operator.
     Maintenance,
@@ -136,32 +141,14 @@ pub enum RankReason {
     OtherRegion(RegionId),
     /// This FailoverPolicy forbids the region to serve the request.
     RegionExcluded(RegionId, Arc<ObjectId>),
-}
-
-impl fmt::Display for RankReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ready => f.write_str("ready"),
-            Self::Fresh(part) => write!(f, "new, gets {:.0} % of its share", part * 100.0),
-            Self::Ramp(part) => write!(f, "recovering, gets {:.0} % of its share", part * 100.0),
-            Self::Unverified => {
-                f.write_str("unverified: its lease expired together with many others; used until requests fail")
-            }
-            Self::Held(left) => write!(f, "recovered; gets traffic in {left:.0} s"),
-            Self::Serving => f.write_str("not ready; finishing open requests"),
-            Self::Ejected(fault, left) => write!(f, "ejected: {}; next trial in {left:.0} s", fault.as_str()),
-            Self::GatewaysOut(cluster) => write!(f, "all gateways into cluster {cluster} are ejected"),
-            Self::Unhealthy => f.write_str("health check failing"),
-            Self::Draining => f.write_str("draining"),
-            Self::Maintenance => f.write_str("in maintenance"),
-            Self::NoGateway(cluster) => write!(f, "no gateway into cluster {cluster} is known"),
-            Self::GatewayOutage(cluster) => write!(f, "a drill has taken out the gateways of cluster {cluster}"),
-            Self::LinkCut(region) => write!(f, "a drill has cut the link to region {region}"),
-            Self::NotThisPort(port) => write!(f, "does not serve port {port}"),
-            Self::OtherRegion(region) => write!(f, "the name selects region {region} only"),
-            Self::RegionExcluded(region, policy) => write!(f, "{policy} excludes region {region}"),
-        }
-    }
+    /// Has no proxy, and a rule requires mutual TLS. Holds a clause that names the rule.
+    MutualTlsRequired(Arc<str>),
+    /// Has no proxy that a gateway could forward to.
+    DirectInOtherCluster(ClusterId),
+    /// Excluded by `internalTrafficPolicy: Local`.
+    OtherNode,
+    /// The same pod is called through this other endpoint.
+    SamePod(EndpointId),
 }
 
 /// An endpoint that may receive traffic, with its rank and share.
@@ -255,8 +242,12 @@ pub fn build_plan(query: &RouteQuery<'_>, evidence: &dyn HealthObservations) -> 
         merges_zones: settings.is_hashed && drills::evacuates_part_of_local_region(query),
         ..ClassifiedEndpoints::default()
     };
+    let mut duplicates = fronted::find_duplicates(query);
     for endpoint in query.entry.endpoints.values() {
-        classified.classify(query, &settings, evidence, endpoint);
+        match duplicates.remove(&endpoint.id).map(|reason| (Arc::clone(endpoint), reason)) {
+            Some((endpoint, reason)) => classified.excluded.push(ExcludedEndpoint { endpoint, reason }),
+            None => classified.classify(query, &settings, evidence, endpoint),
+        }
     }
     let ClassifiedEndpoints {
         candidates,
@@ -342,10 +333,10 @@ impl ClassifiedEndpoints {
         let (rank, reason) = match rank_endpoint(query, settings, evidence, endpoint) {
             Ok(ranked) => ranked,
             Err(reason) => {
-                // Endpoints in maintenance or without a gateway count as lost capacity, which spills to other tiers.
-                // Other exclusions do not.
-                use RankReason::{GatewayOutage, Maintenance, NoGateway};
-                if matches!(reason, Maintenance | NoGateway(_) | GatewayOutage(_)) {
+                // Endpoints that are not ready, in maintenance or without a gateway count as lost capacity, which spills
+                // to other tiers. Other exclusions do not.
+                use RankReason::{GatewayOutage, Maintenance, NoGateway, PodNotReady};
+                if matches!(reason, PodNotReady | Maintenance | NoGateway(_) | GatewayOutage(_)) {
                     self.weights.entry(id).or_default().total += full;
                 }
                 let endpoint = Arc::clone(endpoint);
@@ -358,7 +349,7 @@ impl ClassifiedEndpoints {
         };
         let load = self.weights.entry(id.clone()).or_default();
         let is_slow_starting = matches!(reason, RankReason::Fresh(_));
-        load.total += if is_slow_starting { weight } else { full };
+        load.add(endpoint, if is_slow_starting { weight } else { full });
         if rank == CandidateRank::Healthy {
             load.verified += weight;
         }
@@ -396,9 +387,11 @@ fn rank_endpoint(
     if !endpoint.ports.contains(&query.port) {
         return Err(RankReason::NotThisPort(query.port));
     }
+    eligibility::check_eligible(query, endpoint)?;
     match endpoint.state {
         EndpointState::Draining => return Err(RankReason::Draining),
         EndpointState::Maintenance => return Err(RankReason::Maintenance),
+        EndpointState::Unhealthy if endpoint.has_kubernetes_readiness() => return Err(RankReason::PodNotReady),
         EndpointState::Ready | EndpointState::Serving | EndpointState::Unhealthy => {}
     }
     let (view, cluster) = (query.view, &endpoint.cluster);

@@ -220,3 +220,35 @@ async fn detach_does_not_wait_for_unreachable_registry() {
     await_with_timeout("detach", attachment.detach()).await;
     client.shutdown().await;
 }
+
+#[tokio::test]
+async fn node_that_answers_a_heartbeat_before_any_pod_state_is_too_old() {
+    for is_old in [true, false] {
+        let mut registry = MockRegistry::new();
+        let node = registry.start_node().await;
+        let client = ClientRuntime::new();
+        let (sender, mut states) = tokio::sync::watch::channel(pb::PodState::default());
+        let settings = AttachConfig {
+            pod_states: Some(sender),
+            ..AttachConfig::new(vec![node.address.clone()])
+        };
+        let (holder, identity) = (LeaseHolder::Workload(build_test_workload()), registry.proxy_identity());
+        let _attachment = LeaseAttachment::spawn(
+            settings,
+            holder,
+            identity,
+            &client.tasks,
+            &client.metrics,
+            &client.ready,
+        );
+        let agent = registry.accept_lease().await;
+        agent.send(build_attached_reply(60_000)).await;
+        let kind = match is_old {
+            true => ReplyKind::Heartbeat(pb::Heartbeat::default()),
+            false => ReplyKind::Pod(pb::PodState::default()),
+        };
+        agent.send(pb::AgentReply { kind: Some(kind) }).await;
+        await_with_timeout("a pod state", states.changed()).await.unwrap();
+        assert_eq!(states.borrow().unavailable.contains("too old"), is_old);
+    }
+}

@@ -68,8 +68,9 @@ fn initial_health_states(services: &[LocalService], before: &ServiceHealthStates
         let was_healthy = before
             .get(&service_health_key(service))
             .map_or(joins_healthy, |old| old.is_healthy);
+        let is_unchecked = service.health.question == HealthCheckKind::None;
         let health = ServiceHealthState {
-            is_healthy: service.health.question == HealthCheckKind::None || was_healthy,
+            is_healthy: service.health.reported.unwrap_or(is_unchecked || was_healthy),
             is_one_enough: service.health.is_one_enough,
         };
         (service_health_key(service), health)
@@ -89,6 +90,11 @@ impl WorkloadHealthChecker {
         loop {
             let current = services.borrow_and_update().clone();
             self.update_states(|states| *states = initial_health_states(&current, states));
+            for service in &current {
+                if let Some(is_healthy) = service.health.reported {
+                    self.health_gauge(service).set(f64::from(u8::from(is_healthy)));
+                }
+            }
             let has_check = |service: &&LocalService| service.health.question != HealthCheckKind::None;
             let checked = current.iter().filter(has_check);
             let checks = async {
@@ -109,14 +115,18 @@ impl WorkloadHealthChecker {
         self.healthy.send_if_modified(|before| mem::replace(before, now) != now);
     }
 
-    async fn monitor_service(&self, service: &LocalService) {
-        let state = self.states.borrow().get(&service_health_key(service)).copied();
-        let was_healthy = state.is_some_and(|state| state.is_healthy);
-        let gauge = self.metrics.gauge(
+    fn health_gauge(&self, service: &LocalService) -> metrics::Gauge {
+        self.metrics.gauge(
             "isthmus_app_healthy",
             "1 while the application's health check succeeds",
             &[("service", &format!("{}:{}", service.name, service.port))],
-        );
+        )
+    }
+
+    async fn monitor_service(&self, service: &LocalService) {
+        let state = self.states.borrow().get(&service_health_key(service)).copied();
+        let was_healthy = state.is_some_and(|state| state.is_healthy);
+        let gauge = self.health_gauge(service);
         gauge.set(f64::from(u8::from(was_healthy)));
         let mut streak = HealthDebouncer::new(&service.health);
         streak.is_healthy = was_healthy.then_some(true);

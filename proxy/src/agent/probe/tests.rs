@@ -23,6 +23,7 @@ fn build_health_config(check: HealthCheckKind) -> HealthCheckConfig {
         healthy_after: 1,
         unhealthy_after: 2,
         is_one_enough: false,
+        reported: None,
     }
 }
 

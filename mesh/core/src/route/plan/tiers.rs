@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills};
-use crate::route::{
-    HealthObservations, OVERPROVISIONING, TierKey,
-    failover::FailoverSettings,
-    shares::{TierInput, compute_shares},
-    sort_peer_regions,
+use crate::{
+    model::{Endpoint, EndpointState},
+    route::{
+        HealthObservations, OVERPROVISIONING, TierKey,
+        failover::FailoverSettings,
+        shares::{TierInput, compute_shares},
+        sort_peer_regions,
+    },
 };
 
 /// Identifies the endpoints of one [`LocalityTier`].
@@ -20,9 +23,23 @@ pub(super) struct TierWeight {
     pub(super) total: f64,
     /// Weight of the healthy, verified endpoints.
     pub(super) verified: f64,
+    /// Weight of the terminating pods that still serve. They are not lost capacity, or each rolling update would spill.
+    terminating: f64,
 }
 
 impl TierWeight {
+    pub(super) fn add(&mut self, endpoint: &Endpoint, weight: f64) {
+        match endpoint.state == EndpointState::Serving && endpoint.has_kubernetes_readiness() {
+            true => self.terminating += weight,
+            false => self.total += weight,
+        }
+    }
+
+    /// The total, or the weight of the terminating pods if there is nothing else.
+    fn expected(&self) -> f64 {
+        if self.total > 0.0 { self.total } else { self.terminating }
+    }
+
     pub(super) fn has_enough_verified(&self) -> bool {
         self.verified * OVERPROVISIONING >= self.total
     }
@@ -131,9 +148,9 @@ impl TierBuilder<'_> {
 
     /// Returns a tier's weight when all its endpoints are healthy, including those that a failure has removed.
     fn full_weight(&self, id: &TierId) -> f64 {
-        let total = self.weights.get(id).map_or(0.0, |weight| weight.total);
+        let total = self.weights.get(id).map_or(0.0, TierWeight::expected);
         let same_key = self.weights.iter().filter(|((key, _), _)| *key == id.0);
-        let of_all_groups: f64 = same_key.map(|(_, weight)| weight.total).sum();
+        let of_all_groups: f64 = same_key.map(|(_, weight)| weight.expected()).sum();
         total.max(self.evidence.steady_weight(&id.0) * (total / of_all_groups))
     }
 }
