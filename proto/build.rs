@@ -5,9 +5,10 @@ use std::{env, error::Error, fs, path::Path};
 #[path = "build/samples.rs"]
 mod samples;
 
-const FILES: [&str; 10] = [
+const FILES: [&str; 11] = [
     "isthmus/registry/v1/resource.proto",
     "isthmus/registry/v1/registry.proto",
+    "isthmus/registry/v1/pod_address.proto",
     "isthmus/federation/v1/drill_traffic.proto",
     "isthmus/federation/v1/what_if_query.proto",
     "isthmus/federation/v1/federation.proto",
@@ -21,10 +22,11 @@ const FILES: [&str; 10] = [
 /// Derives `Serialize` for operator-facing messages with their protobuf field names, so that `isthmus --output json`
 /// and the registry's HTTP API produce the same JSON.
 fn configure_json(config: &mut tonic_prost_build::Config) {
-    const SERIALIZED_MESSAGES: [&str; 12] = [
+    const SERIALIZED_MESSAGES: [&str; 13] = [
         "Service",
         "Port",
         "Endpoint",
+        "DirectTarget",
         "Gateway",
         "Tenant",
         "Quota",

@@ -2,7 +2,8 @@
 //!
 //! Each folder uses only those after it: `accept` resolves a destination, `egress` serves hosts outside the mesh and single pods,
 //! `routing` forwards to mesh services, `policy` holds the traffic policies, and `upstream` talks to endpoints. Requests use prepared
-//! routes and never call the registry. The first request to a service subscribes to its endpoints and waits briefly for them.
+//! routes and never call the registry. The first request to a service subscribes to its endpoints and waits briefly for them,
+//! and so does the first connection to an unknown address in Kubernetes for the pod that has it.
 
 mod accept;
 pub(crate) mod egress;
@@ -36,7 +37,7 @@ use serde_json::{Value, json};
 
 use self::{
     accept::{downstream::OutboundListenerWorker, listener},
-    egress::{connect::EgressState, pods::PodDirectory},
+    egress::{connect::EgressState, pod_address::PodAddressDialer, pods::PodDirectory},
     policy::{
         mirror::MirrorStats,
         quota::{self, TenantLimiter},
@@ -77,6 +78,8 @@ pub struct OutboundDeps {
     pub metrics: MetricsRegistry,
     /// The virtual addresses that DNS returns for individual pods in other clusters.
     pub pods: PodAddresses,
+    /// Connects to pods that the view does not know. `None` outside Kubernetes.
+    pub(crate) pod_dialer: Option<PodAddressDialer>,
     pub telemetry: Arc<ProxyTelemetry>,
     pub tasks: TaskSupervisor,
     pub workers: WorkerPool,
@@ -102,7 +105,7 @@ impl OutboundProxy {
     ///
     /// # Errors
     /// Fails if an address cannot be bound.
-    pub fn new(settings: OutboundConfig, deps: OutboundDeps) -> Result<Self, ListenError> {
+    pub fn new(settings: OutboundConfig, mut deps: OutboundDeps) -> Result<Self, ListenError> {
         let acceptor = |address, name| -> Result<(BoundedAcceptor, SocketAddr), ListenError> {
             let listener = bind(address)?;
             // The fallback is never used: `local_addr` does not fail on a bound socket.
@@ -114,8 +117,12 @@ impl OutboundProxy {
         let mut listeners = vec![(http, None)];
         if settings.capture && address.ip() == Ipv4Addr::LOCALHOST {
             // The firewall redirects IPv6 connections to the same port on `::1`.
-            let (http, _) = acceptor((Ipv6Addr::LOCALHOST, address.port()).into(), "outbound-http6")?;
-            listeners.push((http, None));
+            match acceptor((Ipv6Addr::LOCALHOST, address.port()).into(), "outbound-http6") {
+                Ok((http, _)) => listeners.push((http, None)),
+                // The process that holds the port would receive the application's connections.
+                Err(error) if error.is_address_in_use() => return Err(error),
+                Err(_) => tracing::info!("cannot listen on ::1, so IPv6 is taken to be disabled"),
+            }
         }
         let mut upstreams = Vec::new();
         for upstream in &settings.upstreams {
@@ -123,9 +130,9 @@ impl OutboundProxy {
             upstreams.push((bound, upstream.service.clone(), upstream.port));
             listeners.push((acceptor, Some(upstream_authority(upstream))));
         }
-        let members = PodDirectory::new(deps.pods.clone());
+        let (members, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
         let shared = Arc::new(build_outbound_state(settings, deps));
-        let egress = Arc::new(EgressState::new(Arc::clone(&shared), members));
+        let egress = Arc::new(EgressState::new(Arc::clone(&shared), members, pod_dialer));
         pool_metrics::register_pool_metrics(&shared);
         // Apply tenant limits before the first request arrives.
         maintenance::apply_latest_view(&egress);
@@ -306,6 +313,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
             timeout: settings.connect_timeout,
             health: Arc::clone(&health),
             records_failures: true,
+            direct_tls: Arc::default(),
         },
         connections: upstream::open_connections::OpenConnections::default(),
         tasks: deps.tasks.clone(),
@@ -326,6 +334,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         telemetry: deps.telemetry,
         applied_view: ArcSwap::default(),
         mirrors: MirrorStats::new(&deps.metrics),
+        refusal_warned_at: parking_lot::Mutex::default(),
         pool: Arc::new(pool),
         tenant_limiter: TenantLimiter::new(Arc::clone(&deps.spending)),
         spending: deps.spending,

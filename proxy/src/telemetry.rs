@@ -136,16 +136,16 @@ impl ProxyTelemetry {
         protocol: Protocol,
         endpoint: Option<&Endpoint>,
     ) -> Arc<EdgeMetrics> {
-        let destination = endpoint.map_or_else(WorkloadLabels::unknown, |endpoint| {
-            WorkloadLabels::new(&endpoint.identity, &endpoint.locality.region, |key| {
-                endpoint.labels.get(key)
-            })
-        });
+        let destination = endpoint.map_or_else(WorkloadLabels::unknown, WorkloadLabels::for_endpoint);
+        let reporter = match endpoint.is_some_and(Endpoint::is_direct) {
+            true => MetricReporter::Direct,
+            false => MetricReporter::Source,
+        };
         let version = endpoint.and_then(|endpoint| endpoint.labels.get("version"));
         let region = endpoint.map(|endpoint| endpoint.locality.region.as_str());
         let callee = TrafficCallee::new(service.clone(), version.unwrap_or_default(), region.unwrap_or_default());
         let name = service.to_string();
-        let labels = party::format_traffic_labels(MetricReporter::Source, &self.own, &destination, &name, protocol);
+        let labels = party::format_traffic_labels(reporter, &self.own, &destination, &name, protocol);
         self.edges.get(labels, Some((callee, None)))
     }
 
@@ -221,6 +221,19 @@ impl ProxyTelemetry {
         let caller = WorkloadLabels::unknown();
         let labels = party::format_traffic_labels(MetricReporter::Plain, &caller, &self.own, &service, protocol);
         self.edges.get(labels, report_key)
+    }
+
+    /// The metrics for this workload's connections to a pod's address, where no service is known.
+    pub(crate) fn outbound_pod_metrics(&self, server: &WorkloadLabels) -> Arc<EdgeMetrics> {
+        let labels = party::format_traffic_labels(MetricReporter::Source, &self.own, server, "unknown", Protocol::Tcp);
+        self.edges.get(labels, None)
+    }
+
+    /// The metrics for a client's connections to a port of this pod that belongs to no service.
+    pub(crate) fn inbound_pod_metrics(&self, caller: &WorkloadLabels) -> Arc<EdgeMetrics> {
+        let reporter = MetricReporter::Destination;
+        let labels = party::format_traffic_labels(reporter, caller, &self.own, "unknown", Protocol::Tcp);
+        self.edges.get(labels, None)
     }
 
     /// The metrics for HTTP or opaque TCP traffic to hosts outside the mesh.

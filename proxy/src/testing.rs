@@ -146,6 +146,10 @@ pub(crate) struct ProxyTestMesh {
     pub(crate) capacity_rps: u32,
     pub(crate) tunnel_silence_max: SilenceLimit,
     pub(crate) connection_age: Duration,
+    /// Makes the workloads that are started later pods with this address.
+    pub(crate) pod_address: Option<std::net::IpAddr>,
+    /// Taken by the next client proxy.
+    pub(crate) pod_dialer: Option<outbound::egress::pod_address::PodAddressDialer>,
     revision: u64,
 }
 
@@ -172,6 +176,8 @@ impl ProxyTestMesh {
             connection_age: inbound::InboundConfig::default().connection_age,
             capacity_rps: 0,
             tunnel_silence_max: SilenceLimit::DEFAULT,
+            pod_address: None,
+            pod_dialer: None,
             revision: 0,
         };
         for region in ["eu", "us"] {
@@ -276,6 +282,7 @@ impl ProxyTestMesh {
             capacity_rps: self.capacity_rps,
             tunnel_silence_max: self.tunnel_silence_max,
             connection_age: self.connection_age,
+            pod_address: self.pod_address,
             ..inbound::InboundConfig::default()
         };
         let inbound = inbound::InboundProxy::new(settings, vec![served], deps).unwrap();
@@ -294,6 +301,7 @@ impl ProxyTestMesh {
             ports: vec![port.number],
             unverified: false,
             hostname: String::new(),
+            transport: mesh::model::EndpointTransport::MutualTls,
         };
         self.resources.push(CatalogResource::from(endpoint.clone()));
         TestWorkload {
@@ -384,6 +392,7 @@ impl ProxyTestMesh {
             &self.metrics,
         );
         let deps = outbound::OutboundDeps {
+            pod_dialer: self.pod_dialer.take(),
             pods: mesh::model::PodAddresses::new(ClusterId::parse("eu").unwrap(), 0),
             memory: MemoryBudget::default(),
             demand,

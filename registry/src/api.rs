@@ -8,6 +8,7 @@ mod gate;
 mod http;
 mod join;
 pub(crate) mod peer_messages;
+mod pod_address;
 mod register;
 mod send_limit;
 pub mod watch;
@@ -17,6 +18,7 @@ pub(crate) use certificate::CertificateApi;
 pub(crate) use gate::AdmissionInterceptor;
 pub(crate) use http::build_http_router;
 pub(crate) use join::NodeJoinHandler;
+pub(crate) use pod_address::PodAddressApi;
 pub(crate) use register::RegisterApi;
 
 #[doc(hidden)]

@@ -135,6 +135,9 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
     "registry.v1.Watch" {
         "Subscribe" [Workload Gateway Reader] "records visible in this region; for a gateway, its cluster's exports"
     }
+    "registry.v1.PodAddresses" {
+        "Resolve" [Workload] "only pods with a sidecar, in the node's own Kubernetes cluster"
+    }
     "registry.v1.Certificates" {
         "Issue" [Newcomer Workload Gateway Reader] "its token's identity, or a renewal of its own; \
             for a workload, only its own name"
@@ -146,6 +149,8 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "ListEndpoints" [Reader] ""
         "RemoveService" [Operator] ""
         "SetMaintenance" [Operator] ""
+        "SetDirectEndpoints" [Operator] "only endpoints without a proxy, and no loopback or link-local address"
+        "ListDirectServices" [Reader] ""
         "Resolve" [Reader] ""
         "Why" [Reader] ""
         "ListTenants" [Reader] ""

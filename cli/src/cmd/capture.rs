@@ -26,14 +26,21 @@ pub(super) fn run(command: &CaptureCommand) -> CliResult {
         CaptureCommand::Apply(args) => {
             let rules = build_ruleset(args)?;
             let all_rules = rules.clone() + &build_dns_server_rules(args);
+            let client_rules = build_client_address_rules(args);
             if args.dry_run {
-                return print_stdout(&all_rules);
+                return print_stdout(&(all_rules + &client_rules));
             }
             if run_nft(&["-f", "-"], &all_rules).is_err() {
                 run_nft(&["-f", "-"], &rules)?;
                 print_stderr(
                     "warning: this nft or kernel cannot record the server of a DNS query; \
                      UDP queries go to the servers of /etc/resolv.conf, whichever server they were sent to",
+                );
+            }
+            if !client_rules.is_empty() && run_nft(&["-f", "-"], &client_rules).is_err() {
+                print_stderr(
+                    "warning: this nft or kernel cannot restore client addresses; \
+                     the application sees its own address as the address of TCP clients",
                 );
             }
             let whose = match args.all_but {
@@ -119,6 +126,14 @@ fn build_dns_server_rules(args: &CaptureArgs) -> String {
     match args.dns_port {
         0 => String::new(),
         port => format!("table {TABLE} {{\n{}}}\n", mesh::dns::original_server_rules(port)),
+    }
+}
+
+/// Builds the script that shows a pod's application the addresses of its TCP clients. Capture works without it.
+fn build_client_address_rules(args: &CaptureArgs) -> String {
+    match args.all_but.filter(|_| !args.inbound.is_empty()) {
+        Some(uid) => format!("table {TABLE} {{\n{}}}\n", proxy::inbound::client_address_rules(uid)),
+        None => String::new(),
     }
 }
 
@@ -252,6 +267,7 @@ mod tests {
         };
         for args in [build_capture_args("nobody"), pod, machine] {
             let rules = build_ruleset(&args).unwrap() + &build_dns_server_rules(&args);
+            let rules = rules + &build_client_address_rules(&args);
             assert_eq!(run(&["nft", "-f", "-"], &rules.repeat(2)), Some(true), "{rules}");
         }
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::{
-    CAPTURE, InjectionConfig, PROXY, PROXY_UID,
-    annotations::{InjectOptions, SkippedInboundPorts},
+    CAPTURE, InjectionConfig, PROXY, PROXY_UID, READY_PORT,
+    annotations::{CaptureOptions, InjectOptions, SkippedInboundPorts},
     pod::{self, ProbeRewrite},
 };
 use crate::cluster::{AUDIENCE, TOKEN_FILE};
@@ -18,8 +18,8 @@ const TOKEN: (&str, &str) = ("isthmus-token", "/var/run/secrets/isthmus");
 /// a restart would not help.
 const START_SECONDS_MAX: u32 = 600;
 
-/// The init container that redirects the pod's connections to the proxy.
-pub(super) fn build_capture_container(options: &InjectOptions, mesh: &InjectionConfig) -> Value {
+/// The arguments with which the init container or the CNI agent applies the capture rules.
+pub(super) fn build_capture_arguments(options: &CaptureOptions) -> Vec<String> {
     let mut args = vec!["capture".into(), "apply".into(), format!("--all-but={PROXY_UID}")];
     let list = |ports: &[u16]| ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
     if !options.skip_ports.is_empty() {
@@ -31,10 +31,15 @@ pub(super) fn build_capture_container(options: &InjectOptions, mesh: &InjectionC
             args.push(format!("--skip-inbound-port={}", list(ports)));
         }
     }
+    args
+}
+
+/// The init container that redirects the pod's connections to the proxy.
+pub(super) fn build_capture_container(options: &InjectOptions, mesh: &InjectionConfig) -> Value {
     json!({
         "name": CAPTURE,
         "image": mesh.image,
-        "args": args,
+        "args": build_capture_arguments(&options.capture),
         "resources": options.resources,
         "securityContext": {
             "allowPrivilegeEscalation": false,
@@ -73,6 +78,13 @@ pub(super) fn build_proxy_container(
         ],
         // Kubernetes stops the sidecar last, but clients must learn of the drain before the application stops.
         "lifecycle": {"preStop": {"exec": {"command": [BINARY_PATH, "drain"]}}},
+        // `/livez` depends on nothing but the process, and only two minutes without any response count as a hang.
+        "livenessProbe": {
+            "failureThreshold": 12,
+            "httpGet": {"path": "/livez", "port": READY_PORT},
+            "periodSeconds": 10,
+            "timeoutSeconds": 10,
+        },
         // Prometheus discovers the port by this name.
         "ports": [{"name": "isthmus-metrics", "containerPort": 15090}],
         "resources": options.resources,
@@ -87,8 +99,9 @@ pub(super) fn build_proxy_container(
         },
         "startupProbe": {
             "failureThreshold": START_SECONDS_MAX,
-            "httpGet": {"path": "/ready", "port": 15021},
+            "httpGet": {"path": "/ready", "port": READY_PORT},
             "periodSeconds": 1,
+            "timeoutSeconds": 5,
         },
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": [
@@ -121,18 +134,28 @@ fn build_proxy_args(
         ("workload.address", text("$(POD_IP)")),
     ];
     settings.extend(pod::derive_workload_config(pod));
-    let captures_inbound = matches!(options.skip_inbound, SkippedInboundPorts::Ports(_));
+    let captures_inbound = matches!(options.capture.skip_inbound, SkippedInboundPorts::Ports(_));
     settings.extend([
-        ("inbound.listen", text("0.0.0.0:15006")),
+        // `[::]` accepts both address families, and falls back to IPv4 on a node without IPv6.
+        ("inbound.listen", text("[::]:15006")),
         ("inbound.capture", captures_inbound.into()),
         ("outbound.capture", true.into()),
         // Use the name servers from the pod's resolv.conf.
         ("dns.upstreams", text("system")),
-        ("admin.ready", text("0.0.0.0:15021")),
-        ("admin.metrics", text("0.0.0.0:15090")),
+        ("admin.ready", text("[::]:15021")),
+        ("admin.metrics", text("[::]:15090")),
         // No drain delay is needed: by now the preStop hook has notified clients and the application has exited.
         ("drain.delay", text("0s")),
     ]);
+    if let SkippedInboundPorts::Ports(ports) = &options.capture.skip_inbound
+        && !ports.is_empty()
+    {
+        let ports: Vec<_> = ports.iter().copied().map(i64::from).collect();
+        settings.push(("inbound.skip_ports", ports.into()));
+    }
+    if mesh.cni {
+        settings.push(("capture_required", true.into()));
+    }
     let probes: BTreeSet<_> = probes.iter().map(|probes| probes.check.as_str()).collect();
     if !probes.is_empty() {
         settings.push(("workload.asked", probes.into_iter().collect::<Vec<_>>().into()));

@@ -1,3 +1,5 @@
+mod clusters;
+
 use std::{fs, path::PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Volume};
@@ -289,9 +291,10 @@ fn proxy_config_includes_ports_and_probes() {
     let labels = proxy_config_value(&pod("web"), "workload.labels");
     assert_eq!(
         labels.unwrap(),
-        r#"{ "app.kubernetes.io/name" = "web", version = "1.10" }"#
+        r#"{ "app.kubernetes.io/name" = "web", "isthmus.dev/node" = "$(NODE_NAME)", version = "1.10" }"#
     );
-    assert_eq!(proxy_config_value(&pod("migration"), "workload.labels"), None);
+    let labels = proxy_config_value(&pod("migration"), "workload.labels");
+    assert_eq!(labels.unwrap(), r#"{ "isthmus.dev/node" = "$(NODE_NAME)" }"#);
 }
 
 #[test]
@@ -343,6 +346,8 @@ fn annotations_configure_the_sidecar() {
         ])
     );
     assert_eq!(proxy["args"][1], "--log=info,proxy=debug");
+    let skipped = json!("--set=inbound.skip_ports=[9100]");
+    assert!(proxy["args"].as_array().unwrap().contains(&skipped), "{proxy}");
     let default = &pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"];
     assert_eq!(default, "mailer", "the user's choice");
 }

@@ -5,11 +5,13 @@ mod bundle;
 mod id;
 mod jwks;
 pub mod jwt;
+mod pod_sni;
 pub mod sni;
 pub mod system;
 
 pub use bundle::{BundleError, TrustBundle, encode_pem};
 pub use id::{SpiffeId, SpiffeIdError, TrustDomain};
+pub use pod_sni::PodSni;
 pub use sni::{
     ALPN_H2, ALPN_HTTP_CLIENT, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, ALPN_TCP_CLIENT, Alpn, MeshSni, SniError,
     has_istio_token,

@@ -7,7 +7,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use rustix::io::Errno;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use thiserror::Error;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
 use super::listen::set_socket_options;
 
@@ -63,7 +63,31 @@ pub async fn dial_tcp(target: &str, timeout: Duration) -> Result<TcpStream, Dial
 
 /// Connects to one address.
 pub async fn dial_address(address: SocketAddr, timeout: Duration) -> Result<TcpStream, DialError> {
-    match tokio::time::timeout(timeout, connect_socket(address)).await {
+    limit_connect(address, timeout, connect_socket(address)).await
+}
+
+/// Connects to one address from the local address `from`, which connections to other addresses may share.
+pub async fn dial_address_from(
+    from: SocketAddr,
+    address: SocketAddr,
+    timeout: Duration,
+) -> Result<TcpStream, DialError> {
+    let connect = async {
+        let socket = Socket::new(Domain::for_address(from), Type::STREAM.nonblocking(), None)?;
+        set_socket_options(&socket)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&from.into())?;
+        TcpSocket::from_std_stream(socket.into()).connect(address).await
+    };
+    limit_connect(address, timeout, connect).await
+}
+
+async fn limit_connect(
+    address: SocketAddr,
+    timeout: Duration,
+    connect: impl Future<Output = io::Result<TcpStream>>,
+) -> Result<TcpStream, DialError> {
+    match tokio::time::timeout(timeout, connect).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(source)) => Err(DialError::Connect {
             target: address.to_string(),

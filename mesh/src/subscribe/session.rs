@@ -172,6 +172,12 @@ impl Subscription {
         self.contact.is_connected()
     }
 
+    /// The state of the connection to the registry.
+    #[must_use]
+    pub fn connectivity(&self) -> Arc<RegistryConnectivity> {
+        Arc::clone(&self.contact)
+    }
+
     /// Creates an on-demand endpoint loader for this subscription. `pinned` services are never unloaded.
     #[must_use]
     pub fn endpoint_loader(
@@ -281,7 +287,11 @@ impl SubscriptionTask {
                 self.contact.set_connected(false);
                 self.metrics.connected.set(0.0);
                 self.metrics.ended.increment(1);
-                warn!(error = %format_error_chain(&error), "lost the subscription to the registry; routing continues with the last known state");
+                if matches!(&error, WatchSessionError::Status(status) if grpc::is_max_age_status(status)) {
+                    info!("replacing the subscription's connection, which reached its maximum age");
+                } else {
+                    warn!(error = %format_error_chain(&error), "lost the subscription to the registry; routing continues with the last known state");
+                }
             } else {
                 warn!(error = %format_error_chain(&error), "cannot subscribe to the registry; routing continues with the last known state");
             }

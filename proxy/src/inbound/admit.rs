@@ -20,6 +20,10 @@ pub(crate) enum AdmissionError {
     Name(#[from] SniError),
     #[error("{service}:{port} is not served here")]
     NotServed { service: ServiceName, port: u16 },
+    #[error("port {0} is not captured, so the caller has to connect to it directly")]
+    PortNotCaptured(u16),
+    #[error("caller {0} is in another trust domain, and may call only exported services")]
+    ForeignCaller(SpiffeId),
     /// The SNI names another endpoint, perhaps one that previously had this address.
     #[error("endpoint {0} does not run here")]
     OtherEndpoint(EndpointId),
@@ -43,8 +47,8 @@ impl AdmissionError {
     pub(crate) fn reason_code(&self) -> &'static str {
         match self {
             Self::NoName | Self::Name(_) => "bad-name",
-            Self::NotServed { .. } | Self::OtherEndpoint(_) => "not-served",
-            Self::NotExported(..) => "not-exported",
+            Self::NotServed { .. } | Self::OtherEndpoint(_) | Self::PortNotCaptured(_) => "not-served",
+            Self::NotExported(..) | Self::ForeignCaller(_) => "not-exported",
             Self::Policy(..) | Self::PlaintextDenied(_) => "access-denied",
             Self::TooManyConnections(_) => "too-many",
             Self::Anonymous | Self::NotAllowed(..) => "not-allowed",
@@ -72,15 +76,19 @@ pub(crate) fn find_service<'a>(
 }
 
 /// Checks a client against the service's exports and `allow` list. Its certificate must already be verified against its
-/// trust domain's bundle.
+/// trust domain's bundle. A port without a service admits only this trust domain.
 pub(crate) fn check_caller(
     caller: Option<&SpiffeId>,
     own: &TrustDomain,
     view: &View,
-    served: &InboundService,
+    served: Option<&InboundService>,
 ) -> Result<SpiffeId, AdmissionError> {
     let caller = caller.ok_or(AdmissionError::Anonymous)?;
     let domain = caller.trust_domain();
+    let Some(served) = served else {
+        let foreign = || AdmissionError::ForeignCaller(caller.clone());
+        return (domain == *own).then(|| caller.clone()).ok_or_else(foreign);
+    };
     if domain != *own && !view.is_exported_to(&served.service, &domain) {
         return Err(AdmissionError::NotExported(caller.clone(), served.service.clone()));
     }
@@ -171,7 +179,7 @@ mod tests {
         let [near, far, other, stranger] = ids.each_ref().map(String::as_str);
         let reason = |caller: Option<&str>, view: &View, allow: Option<&[&str]>| {
             let caller = caller.map(|id| SpiffeId::parse(id).expect("valid"));
-            let result = check_caller(caller.as_ref(), &own, view, &build_inbound_service(allow));
+            let result = check_caller(caller.as_ref(), &own, view, Some(&build_inbound_service(allow)));
             result.err().map(|denied| denied.reason_code())
         };
         let view = build_test_view();
@@ -192,6 +200,10 @@ mod tests {
             Some("not-exported"),
             "nothing is known yet"
         );
+        for (caller, is_admitted) in [(near, true), (far, false)] {
+            let result = check_caller(SpiffeId::parse(caller).ok().as_ref(), &own, &view, None);
+            assert_eq!(result.is_ok(), is_admitted, "{caller} calls a port without a service");
+        }
         assert_eq!(reason(None, &view, None), Some("not-allowed"));
         assert_eq!(reason(Some(far), &view, Some(&[far])), None);
         assert_eq!(reason(Some(near), &view, Some(&[far])), Some("not-allowed"));

@@ -1,4 +1,4 @@
-//! Accepts mesh connections: reads the ClientHello, finds the service, completes mutual TLS, authorizes the client,
+//! Accepts mesh connections: reads the ClientHello, finds the service or pod port, completes mutual TLS, authorizes the client,
 //! then serves requests or relays bytes. An HTTP port is always parsed as HTTP, whatever ALPN the client offers,
 //! because opaque bytes could forge the client identity header. A connection is closed when its client is no longer
 //! trusted, and stops taking new requests at its maximum age.
@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use http::HeaderValue;
 use mesh::{
-    identity::{self, ALPN_H2, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, Alpn, ClientAuth, PeerSide, SpiffeId, leaf_dns_name},
+    identity::{
+        self, ALPN_H2, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, Alpn, ClientAuth, PeerSide, PodSni, SpiffeId, leaf_dns_name,
+    },
     model::{Protocol, Timestamp, infer_pod_owner},
     net::{
         close::reset_after_delivery,
@@ -29,7 +31,7 @@ use super::{
         InboundConnectionError, detect_and_serve_http, serve_http2, wait_until_reconfigured, wait_until_retired,
     },
     deliver::InboundHandler,
-    plain,
+    plain, pod_port,
     settings::{InboundService, ServedPort},
     tunnel::{refuse_tunnel, serve_tunnel},
 };
@@ -43,7 +45,7 @@ use crate::{
         mux,
         tunnel::ALPN_TUNNEL,
     },
-    telemetry::{DEPLOYMENT_LABEL, EdgeMetrics, WorkloadLabels},
+    telemetry::{DEPLOYMENT_LABEL, EdgeMetrics, InboundLoadCounter, WorkloadLabels},
 };
 
 /// The fatal TLS alert `unrecognized_name` as a plaintext record. It lets a client with a stale view retry without an
@@ -86,7 +88,8 @@ struct AdmittedCaller {
     caller: SpiffeId,
     chain: Vec<CertificateDer<'static>>,
     since: Timestamp,
-    service: InboundService,
+    /// `None` for a port of the pod that belongs to no service.
+    service: Option<InboundService>,
 }
 
 /// What is known about a connection that has completed mutual TLS and admission.
@@ -134,15 +137,29 @@ async fn serve_inbound_connection(
         }
     };
     slot.mark_authenticated();
-    let id = let_in.admitted.caller.clone();
-    let service = let_in.admitted.service.service.clone();
+    serve_admitted_connection(local, stream, let_in, changed).await
+}
+
+/// Serves a connection until it ends or its client loses access. `changed` reports changes of the trust bundles.
+async fn serve_admitted_connection(
+    local: &Arc<InboundWorker>,
+    stream: TlsStream<ReadAheadSocket>,
+    let_in: AdmittedConnection,
+    changed: watch::Receiver<u64>,
+) -> Result<(), InboundConnectionError> {
+    let shared = &local.shared;
+    let (id, declared) = (let_in.admitted.caller.clone(), let_in.admitted.service.clone());
     let edge = find_client_metrics(shared, &let_in.admitted, let_in.port.protocol);
-    let load = shared.telemetry.inbound_load(&service);
     let origin = let_in.origin;
-    let replaced = wait_until_reconfigured(Arc::clone(shared), let_in.admitted.service.clone(), let_in.port.clone());
     let revoked = wait_until_untrusted(Arc::clone(shared), changed, let_in.admitted);
     let served = async {
+        let Some(declared) = declared else {
+            return Box::pin(serve_undeclared_port(shared, stream, &id, &origin, &edge)).await;
+        };
+        let service = declared.service.clone();
+        let load = shared.telemetry.inbound_load(&service);
         if let_in.port.protocol.is_http() {
+            let replaced = wait_until_reconfigured(Arc::clone(shared), declared, let_in.port.clone());
             let caller = Arc::new(InboundHandler {
                 local: Arc::clone(local),
                 application: local.application_pool(&let_in.port),
@@ -155,7 +172,8 @@ async fn serve_inbound_connection(
             });
             return Box::pin(serve_mesh_http(caller, stream, let_in.windows, replaced)).await;
         }
-        Box::pin(serve_tunnel(shared, stream, &id, &service, &origin, &edge.flow, &load)).await
+        let service = Some(&service);
+        Box::pin(serve_tunnel(shared, stream, &id, service, &origin, &edge.flow, &load)).await
     };
     tokio::select! {
         served = served => served,
@@ -163,6 +181,25 @@ async fn serve_inbound_connection(
             info!(caller = %id, "connection closed: the caller is no longer trusted, or the service is no longer exported to its region");
             Ok(())
         }
+    }
+}
+
+/// Relays a connection to a port that belongs to no service, until a service declares the port as HTTP.
+async fn serve_undeclared_port(
+    shared: &InboundState,
+    stream: TlsStream<ReadAheadSocket>,
+    caller: &SpiffeId,
+    origin: &ConnectionAttributes,
+    edge: &EdgeMetrics,
+) -> Result<(), InboundConnectionError> {
+    let (load, port) = (InboundLoadCounter::default(), origin.to.port());
+    tokio::select! {
+        biased; // no bytes are relayed to an HTTP port
+        () = pod_port::wait_until_declared_http(shared, port) => {
+            info!(%caller, port, "connection closed: a service now declares the port as HTTP");
+            Ok(())
+        }
+        served = serve_tunnel(shared, stream, caller, None, origin, &edge.flow, &load) => served,
     }
 }
 
@@ -181,10 +218,11 @@ fn find_client_metrics(shared: &InboundState, admitted: &AdmittedCaller, protoco
     });
     let is_remote = caller.trust_domain() != shared.identity.trust_domain();
     let remote_caller = is_remote.then(|| caller.clone());
-    let service = &admitted.service.service;
-    shared
-        .telemetry
-        .inbound_metrics(&party, remote_caller, service, protocol)
+    let telemetry = &shared.telemetry;
+    match &admitted.service {
+        Some(served) => telemetry.inbound_metrics(&party, remote_caller, &served.service, protocol),
+        None => telemetry.inbound_pod_metrics(&party),
+    }
 }
 
 /// Counts a connection against its client's limit until dropped.
@@ -217,7 +255,14 @@ async fn handshake_and_admit(
     let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAheadSocket::new(stream));
     let mut start = start.await.map_err(InboundConnectionError::Tls)?;
     let served = shared.served.load();
-    let found = admit::find_service(&served, start.client_hello().server_name());
+    let found = match start.client_hello().server_name().and_then(PodSni::parse) {
+        Some(PodSni { port }) => {
+            let listener = start.io.socket.local_addr().map_err(InboundConnectionError::Tls)?;
+            pod_port::find_pod_port(&shared.settings, &served, listener, port)
+        }
+        None => admit::find_service(&served, start.client_hello().server_name())
+            .map(|(service, port)| (Some(service), port.clone())),
+    };
     if found.is_err() {
         // The connection closes either way.
         let _ = start.io.write_all(&UNRECOGNIZED_NAME_ALERT).await;
@@ -257,11 +302,11 @@ async fn handshake_and_admit(
         caller,
         chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
         since: clock::wall(),
-        service: service.clone(),
+        service: service.cloned(),
     };
     let connection = AdmittedConnection {
         admitted,
-        port: port.clone(),
+        port,
         origin,
         windows,
     };
@@ -281,7 +326,8 @@ async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Recei
         };
         let AdmittedCaller { chain, since, .. } = &let_in;
         let trusted = shared.identity.reverify_peer(chain, PeerSide::Client, *since);
-        let authorized = admit::check_caller(Some(&let_in.caller), &own, &shared.views.load(), &let_in.service);
+        let service = let_in.service.as_ref();
+        let authorized = admit::check_caller(Some(&let_in.caller), &own, &shared.views.load(), service);
         if trusted.is_err() || authorized.is_err() {
             return;
         }

@@ -8,7 +8,6 @@ use mesh::{
     model::Protocol,
     net::{
         close::reset_after_delivery,
-        dial::dial_address,
         listen::{ConnectionSlot, reset_on_close},
     },
 };
@@ -21,6 +20,7 @@ use super::{
     admit::AdmissionError,
     connection::{self, InboundConnectionError},
     deliver::InboundHandler,
+    pod_port,
     settings::{InboundService, ServedPort},
 };
 use crate::http::{call::ResponseOutcome, http1::Http1Writer, memory::FlowControlWindows, relay::relay_streams};
@@ -35,7 +35,10 @@ pub(super) async fn serve_plaintext_connection(
     let shared = &local.shared;
     let known = tokio::time::timeout(shared.settings.handshake_timeout, shared.authorizer.wait_for_policies());
     known.await.map_err(|_| InboundConnectionError::HandshakeTimeout)?;
+    // A dual-stack pod has the same HTTP ports at its second address.
+    let find_in_pod = || pod_port::find_http_port(&shared.served.load(), to.port());
     let served = find_served_port(&shared.served.load(), to);
+    let served = served.or_else(|| shared.settings.pod_address.and_then(|_| find_in_pod()));
     if served.as_ref().is_some_and(|(service, _)| service.allow.is_some()) {
         return Err(AdmissionError::Anonymous.into());
     }
@@ -72,15 +75,21 @@ pub(super) async fn serve_plaintext_connection(
     }
 }
 
-/// Finds the service whose application listens at `to`. A loopback application matches by port alone.
+/// Finds the service whose application listens at `to`. A loopback application matches by port alone. So does one in
+/// the other address family, or a dual-stack pod's second address would bypass HTTP parsing and its policies.
 fn find_served_port(served: &[InboundService], to: SocketAddr) -> Option<(InboundService, ServedPort)> {
     let is_match = |application: SocketAddr| {
         application == to || application.ip().is_loopback() && application.port() == to.port()
     };
-    served.iter().find_map(|service| {
-        let port = service.ports.iter().find(|port| is_match(port.application))?;
-        Some((service.clone(), port.clone()))
-    })
+    let is_other_family =
+        |application: SocketAddr| application.port() == to.port() && application.is_ipv4() != to.is_ipv4();
+    let find = |is_match: &dyn Fn(SocketAddr) -> bool| {
+        served.iter().find_map(|service| {
+            let port = service.ports.iter().find(|port| is_match(port.application))?;
+            Some((service.clone(), port.clone()))
+        })
+    };
+    find(&is_match).or_else(|| find(&is_other_family))
 }
 
 async fn serve_plaintext_http(
@@ -132,7 +141,7 @@ async fn relay_plaintext(
     }
     let service = service.as_ref().map(|service| &service.service);
     let edge = shared.telemetry.plaintext_client_metrics(service, Protocol::Tcp);
-    let upstream = dial_address(origin.to, shared.settings.connect_timeout).await;
+    let upstream = shared.connect_application(origin).await;
     // On failure, reset the connection, as the client would see without a proxy.
     let upstream = upstream.inspect_err(|_| reset_on_close(&stream));
     let upstream = upstream.map_err(InboundConnectionError::Application)?;
@@ -146,4 +155,36 @@ async fn relay_plaintext(
         because = shared.authorizer.wait_until_revoked(origin, None) => info!(from = ?origin.from, %because, "connection closed"),
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dual_stack_pods_second_address_reaches_the_declared_port() {
+        let port = ServedPort {
+            port: 80,
+            protocol: Protocol::Http,
+            application: ([10, 0, 0, 5], 8080).into(),
+        };
+        let served = [InboundService {
+            service: "pay.shop".parse().unwrap(),
+            endpoint: None,
+            ports: vec![port],
+            allow: None,
+        }];
+        for (to, is_served) in [
+            ("10.0.0.5:8080", true),
+            ("[fd00::5]:8080", true),
+            ("[fd00::5]:9090", false),
+            ("10.0.0.6:8080", false),
+        ] {
+            assert_eq!(
+                find_served_port(&served, to.parse().unwrap()).is_some(),
+                is_served,
+                "{to}"
+            );
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     time::Duration,
 };
 
@@ -47,6 +47,11 @@ pub struct InboundConfig {
     /// Whether the firewall redirects traffic from outside the mesh here; see `isthmus capture apply --inbound`.
     /// Default false.
     pub capture: bool,
+    /// A pod's ports that the firewall does not redirect. Other sidecars call them in plain text, unless they know them
+    /// as ports of a service. Default none.
+    pub skip_ports: Vec<u16>,
+    /// The workload's address, if it is a pod whose ports are captured. Copied from `workload.address`.
+    pub pod_address: Option<IpAddr>,
     /// Other trust domains that `cluster.local` also matches in policies. Default none.
     pub trust_domain_aliases: Vec<TrustDomain>,
 }
@@ -68,6 +73,8 @@ impl Default for InboundConfig {
             adaptive_concurrency: true,
             labels: Labels::default(),
             capture: false,
+            skip_ports: Vec::new(),
+            pod_address: None,
             trust_domain_aliases: Vec::new(),
         }
     }
@@ -81,6 +88,7 @@ impl InboundConfig {
         let settings = Self {
             adaptive_concurrency: section.get_or("adaptive_concurrency", default.adaptive_concurrency),
             capture: section.get_or("capture", default.capture),
+            skip_ports: section.get_or("skip_ports", Vec::new()),
             listen: section.get_or("listen", default.listen),
             connections_max: section.get_or("connections_max", default.connections_max),
             connections_per_caller: section.get_or("connections_per_caller", default.connections_per_caller),

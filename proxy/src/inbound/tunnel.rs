@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mesh::{identity::SpiffeId, model::ServiceName, net::dial::dial_address};
+use mesh::{identity::SpiffeId, model::ServiceName};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
@@ -26,7 +26,7 @@ pub(super) async fn serve_tunnel(
     shared: &InboundState,
     mut stream: TlsStream<ReadAheadSocket>,
     caller: &SpiffeId,
-    service: &ServiceName,
+    service: Option<&ServiceName>,
     origin: &ConnectionAttributes,
     counters: &TcpTrafficCounters,
     load: &InboundLoadCounter,
@@ -63,15 +63,18 @@ pub(super) async fn serve_tunnel(
 async fn connect_application(
     shared: &InboundState,
     caller: &SpiffeId,
-    service: &ServiceName,
+    service: Option<&ServiceName>,
     origin: &ConnectionAttributes,
 ) -> Result<TcpStream, InboundConnectionError> {
     let authorized = shared.authorizer.authorize_connection(origin).await;
     authorized.map_err(|because| AdmissionError::Policy(caller.clone(), because))?;
-    if shared.faults.is_active() && shared.faults.apply_to_connection(service).await {
+    if shared.faults.is_active()
+        && let Some(service) = service
+        && shared.faults.apply_to_connection(service).await
+    {
         return Err(InboundConnectionError::Injected);
     }
-    let application = dial_address(origin.to, shared.settings.connect_timeout).await;
+    let application = shared.connect_application(origin).await;
     application.map_err(InboundConnectionError::Application)
 }
 

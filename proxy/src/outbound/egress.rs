@@ -7,5 +7,6 @@ pub(crate) mod external;
 pub(crate) mod failures;
 pub(crate) mod loop_detection;
 pub(crate) mod passthrough;
+pub(crate) mod pod_address;
 pub(crate) mod pods;
 pub(crate) mod retry;

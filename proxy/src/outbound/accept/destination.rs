@@ -13,7 +13,7 @@ use super::{
 use crate::{
     http::call::ProxyRequest,
     outbound::{
-        egress::{connect::EgressState, direct::DirectDestination},
+        egress::{connect::EgressState, connection::DirectConnection, direct::DirectDestination},
         local_reply::OutboundError,
         routing::route::SharedRouteHandle,
     },
@@ -29,6 +29,8 @@ pub(crate) enum ConnectionDestination {
     Service(Arc<str>, Arc<SharedRouteHandle>),
     /// One pod, or a host outside the mesh.
     Direct(DirectDestination),
+    /// A pod that the view does not know, which has accepted mutual TLS.
+    Connected(Box<DirectConnection>),
 }
 
 /// The destination of a connection accepted by an `[[upstream]]` listener.
@@ -65,11 +67,20 @@ pub(crate) async fn resolve_captured_destination(
     let shared = &local.shared;
     let authority = original_dst::resolve_original_authority(shared, to);
     let found = local.find_route(&authority).await;
-    if !is_virtual_pod(to.ip()) && !original_dst::should_pass_through(to, &found) {
+    if !is_virtual_pod(to.ip()) && !original_dst::should_pass_through(shared, to, &found) {
         return found.map(|slot| ConnectionDestination::Service(authority, slot));
     }
     let view = shared.views.load();
-    if let Some(pod) = egress.members.find(&view, to) {
+    let known = egress.members.find(&view, to);
+    if let Some(dialer) = &egress.pod_dialer
+        && matches!(found, Err(OutboundError::UnknownService(_)))
+        && !is_virtual_pod(to.ip())
+        && known.as_ref().is_none_or(|pod| pod.may_be_gone())
+        && let Some(connection) = Box::pin(dialer.connect(shared, to)).await?
+    {
+        return Ok(ConnectionDestination::Connected(Box::new(connection)));
+    }
+    if let Some(pod) = known {
         return Ok(ConnectionDestination::Direct(DirectDestination::Pod(pod)));
     }
     let direct = |host: &str| ConnectionDestination::Direct(DirectDestination::host(host, to.port()));

@@ -17,8 +17,11 @@ use super::{
     tcp_proxy,
 };
 use crate::{
-    http::{call::ResponseOutcome, http1::Http1Writer},
-    outbound::egress::passthrough::ClientHttp2Connections,
+    http::{
+        call::ResponseOutcome,
+        http1::{Http1Reader, Http1Writer},
+    },
+    outbound::egress::{connection::DirectConnection, passthrough::ClientHttp2Connections},
 };
 
 /// Accepts connections until shutdown. `upstream` is the fixed destination of an upstream's listener.
@@ -82,6 +85,7 @@ pub(crate) async fn serve_outbound_connection(
     let (upstream, direct) = match destination {
         Err(refusal) => return tcp_proxy::refuse_connection(&worker.local, &stream, &refusal),
         Ok(ConnectionDestination::PerRequest) => (None, None),
+        Ok(ConnectionDestination::Connected(pod)) => return Box::pin(relay_to_pod(&worker, stream, *pod)).await,
         Ok(ConnectionDestination::Direct(direct)) => (Some(direct.authority()), Some(direct)),
         // Traffic to an HTTP port is parsed as HTTP: raw bytes could forge the caller identity headers.
         Ok(ConnectionDestination::Service(authority, slot)) if slot.load().target.protocol.is_http() => {
@@ -107,5 +111,13 @@ pub(crate) async fn serve_outbound_connection(
     let (read, write) = stream.split();
     if serve_client(Arc::new(client), read, Http1Writer::for_socket(write)).await == ResponseOutcome::Aborted {
         Box::pin(reset_after_delivery(&stream)).await;
+    }
+}
+
+async fn relay_to_pod(worker: &OutboundListenerWorker, mut stream: TcpStream, pod: DirectConnection) {
+    let (read, write) = stream.split();
+    let (reader, writer) = (Http1Reader::new(read), Http1Writer::for_socket(write));
+    if pod.relay(&worker.local.shared, reader, writer).await == ResponseOutcome::Aborted {
+        reset_after_delivery(&stream).await;
     }
 }

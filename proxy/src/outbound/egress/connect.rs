@@ -20,6 +20,7 @@ use super::{
     connection::{DirectConnection, new_direct_stream},
     failures::ConnectFailures,
     loop_detection::PassthroughConnections,
+    pod_address::PodAddressDialer,
     pods::PodDirectory,
     retry::{ExternalRetryBudgets, TriedEndpoint},
 };
@@ -50,6 +51,8 @@ pub(crate) struct EgressState {
     pub(crate) shared: Arc<OutboundState>,
     pub(crate) passing: PassthroughConnections,
     pub(crate) members: PodDirectory,
+    /// `None` outside Kubernetes.
+    pub(crate) pod_dialer: Option<PodAddressDialer>,
     pub(crate) budgets: ExternalRetryBudgets,
     failures: ConnectFailures,
     rules: EgressRoutesCache,
@@ -58,12 +61,13 @@ pub(crate) struct EgressState {
 }
 
 impl EgressState {
-    pub(crate) fn new(shared: Arc<OutboundState>, members: PodDirectory) -> Self {
+    pub(crate) fn new(shared: Arc<OutboundState>, members: PodDirectory, pod_dialer: Option<PodAddressDialer>) -> Self {
         Self {
             rules: EgressRoutesCache::new(shared.routes.builder.source.client.clone()),
             shared,
             passing: PassthroughConnections::default(),
             members,
+            pod_dialer,
             budgets: ExternalRetryBudgets::default(),
             failures: ConnectFailures::default(),
             configs: Mutex::default(),

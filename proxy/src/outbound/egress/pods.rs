@@ -6,7 +6,7 @@ use std::{collections::HashMap, fs, net::SocketAddr, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use mesh::{
-    model::{ClusterId, Endpoint, PodAddresses, Port, Protocol, Service, ServiceName, View},
+    model::{ClusterId, Endpoint, EndpointTransport, PodAddresses, Port, Protocol, Service, ServiceName, View},
     route::{FailoverPolicies, matcher},
     rules::{ServiceSelectorSpec, Spec},
 };
@@ -40,6 +40,11 @@ impl PodPort {
         let region = &self.endpoint.locality.region;
         let policy = FailoverPolicies::for_service(view, &self.service).excluded_by(region);
         policy.map_or(Ok(()), |policy| Err(format!("{policy} excludes region {region}")))
+    }
+
+    /// Whether the pod's lease has expired, so that another pod may have its address.
+    pub(crate) fn may_be_gone(&self) -> bool {
+        self.endpoint.unverified
     }
 
     /// Formats `service:port`.
@@ -131,7 +136,8 @@ fn index_pods(view: &View, addresses: &PodAddresses) -> HashMap<SocketAddr, Opti
             continue;
         };
         let selector = selectors.get(name).map(|selector| &***selector);
-        for endpoint in entry.endpoints.values() {
+        let has_proxy = |endpoint: &&Arc<Endpoint>| endpoint.transport == EndpointTransport::MutualTls;
+        for endpoint in entry.endpoints.values().filter(has_proxy) {
             let is_near = addresses.is_local(endpoint);
             let is_served = |port: &&Port| endpoint.ports.contains(&port.number);
             for port in service.ports.iter().filter(is_served) {

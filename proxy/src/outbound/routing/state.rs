@@ -7,7 +7,7 @@ use foldhash::fast::RandomState;
 use mesh::{
     model::View,
     ops::MetricsRegistry,
-    route::{RouteTarget, matcher},
+    route::{RouteTarget, eject::MonotonicTime, matcher},
     runtime::{DrainTracker, Shutdown, TaskSupervisor, WorkerPool},
     subscribe::{EndpointLoader, UsageReporter, ViewReader, demand::EndpointsNotLoaded},
 };
@@ -87,6 +87,8 @@ pub(crate) struct OutboundState {
     pub(crate) metrics: OutboundMetrics,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
     pub(crate) mirrors: MirrorStats,
+    /// When a refused connection was last logged as a warning.
+    pub(crate) refusal_warned_at: Mutex<Option<MonotonicTime>>,
     pub(crate) tasks: TaskSupervisor,
     pub(crate) workers: WorkerPool,
     pub(crate) accept: Shutdown,
@@ -151,8 +153,7 @@ impl OutboundWorker {
         Ok(cache_route(&self.targets, target.clone(), slot))
     }
 
-    /// Looks up a route. On the first use of a service, waits a limited time for its endpoints. This is the only place
-    /// where a request waits for the control plane.
+    /// Looks up a route. On the first use of a service, waits a limited time for its endpoints.
     async fn look_up_route(
         &self,
         find: impl Fn(&RouteManager) -> Result<Arc<SharedRouteHandle>, RouteLookupError>,

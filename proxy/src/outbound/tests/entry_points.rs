@@ -2,6 +2,7 @@
 //! destination from the test instead of the firewall.
 
 mod outside;
+mod pod_addresses;
 mod resets;
 mod service_entries;
 mod services;
