@@ -1,6 +1,7 @@
 //! Daemon entry points: load the configuration, initialize logging and turn signals into shutdown. The daemons
 //! themselves live in their own crates.
 
+pub(crate) mod cni;
 mod config;
 pub(crate) mod launch;
 mod pod;
@@ -21,6 +22,8 @@ use crate::{
     failure::{CliError, CliExitCode, CliResult, OrFail},
 };
 
+#[cfg(test)]
+pub(crate) use self::config::widen_listeners;
 pub(crate) use self::{
     config::{load_gateway_config, load_proxy_config, load_registry_config},
     reload::parse_config,
@@ -30,7 +33,7 @@ pub(crate) use self::{
 pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
     init_logging(&args.log)?;
     let stop = stop_on_signals()?;
-    let mut settings = args.settings;
+    let mut settings = config::listen_on_pod_families(args.settings);
     let cluster = match args.kubernetes {
         true => Some(pod::add_registry_config(&mut settings).await?),
         false => None,
@@ -48,7 +51,7 @@ pub(crate) async fn run_registry(args: RegistryArgs) -> CliResult {
 pub(crate) async fn run_gateway(args: GatewayArgs) -> CliResult {
     init_logging(&args.log)?;
     let stop = stop_on_signals()?;
-    let mut settings = args.settings;
+    let mut settings = config::listen_on_pod_families(args.settings);
     if args.kubernetes {
         let cluster = pod::add_gateway_config(&mut settings, &stop).await?;
         let watch = pod::stop_on_address_change(cluster, settings.clone(), stop.clone());
@@ -62,7 +65,8 @@ pub(crate) async fn run_gateway(args: GatewayArgs) -> CliResult {
 /// Runs the Kubernetes controller until shutdown.
 pub(crate) async fn run_controller(args: DaemonArgs) -> CliResult {
     init_logging(&args.log)?;
-    let (file, config) = ReloadableConfig::read(args.settings, kubernetes::Config::parse)?;
+    let settings = config::listen_on_pod_families(args.settings);
+    let (file, config) = ReloadableConfig::read(settings, kubernetes::Config::parse)?;
     let stop = stop_on_signals()?;
     file.reload_on_hangup(signal(SignalKind::hangup())?, |_| false, drop, &stop);
     kubernetes::run(config, stop).await.or_fail()
@@ -74,7 +78,7 @@ pub(crate) async fn run_shared_proxy(args: DaemonArgs) -> CliResult {
     // Raise the open file limit: this one process handles the connections of all pods without a sidecar.
     lab::raise_file_limit()?;
     let stop = stop_on_signals()?;
-    pod::run_shared_proxy_pod(args.settings, &stop).await
+    pod::run_shared_proxy_pod(config::listen_on_pod_families(args.settings), &stop).await
 }
 
 /// Runs a proxy, and its application if a command was given, until one of them ends.

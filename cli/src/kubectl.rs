@@ -1,7 +1,12 @@
 //! `--context`: reaches a Kubernetes cluster's registry through `kubectl port-forward`. Anyone who may create a token
-//! for the `operator` service account can administer the region. No credentials persist on this machine.
+//! for the `operator` service account can administer the region, and for `isthmus-viewer`, read it. No credentials
+//! persist on this machine.
 
-use std::{fs, process::Stdio, time::Duration};
+use std::{
+    fs,
+    process::{Output, Stdio},
+    time::Duration,
+};
 
 use kubernetes::cluster::{AUDIENCE, RegionTrust, TRUST};
 use mesh::{
@@ -59,22 +64,12 @@ impl KubectlTunnel {
     /// Opens a tunnel to the cluster of a kubeconfig context.
     pub(crate) async fn open(context: &str) -> CliResult<Self> {
         let trust = ["get", "configmap", TRUST, "--output=json"];
-        let audience = format!("--audience={AUDIENCE}");
-        let operator = system::SystemRole::Operator.as_str();
-        let token = ["create", "token", operator, &audience, "--duration=10m"];
         let (trust, token, forward) = tokio::join!(
             run_kubectl(context, &trust),
-            run_kubectl(context, &token),
+            create_token(context),
             start_port_forward(context)
         );
-        let trust = trust.map_err(|failure| {
-            let next = if failure.to_string().contains("context") && failure.to_string().contains("does not exist") {
-                "kubectl config get-contexts".to_owned()
-            } else {
-                format!("install it: isthmus install --region NAME | kubectl --context {context} apply -f -")
-            };
-            failure.with_hint(next)
-        })?;
+        let trust = trust?;
         let (token, (forward, address)) = (token?, forward?);
         let trust = RegionTrust::from_config_map(&serde_json::from_str(&trust).or_fail()?).or_fail()?;
 
@@ -130,19 +125,104 @@ fn build_kubectl_command(context: &str) -> Command {
 
 fn kubectl_timeout_error(context: &str) -> CliError {
     let text = format!("kubectl --context {context} timed out after {KUBECTL_TIMEOUT:?}");
-    CliError::unreachable(text)
+    CliError::unreachable(text).with_hint(advise_on_unreachable_api_server(Some(context)))
+}
+
+/// The next step when a cluster's API server does not respond.
+pub(crate) fn advise_on_unreachable_api_server(context: Option<&str>) -> String {
+    let flag = context
+        .map(|context| format!(" --context {context}"))
+        .unwrap_or_default();
+    format!("check the network and the API server with `kubectl{flag} cluster-info`; running pods keep their traffic")
+}
+
+/// Why a `kubectl` command failed, judged by its error output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KubectlFailure {
+    UnknownContext,
+    NotLoggedIn,
+    Forbidden,
+    NotInstalled,
+    Unreachable,
+    Other,
+}
+
+impl KubectlFailure {
+    fn classify(stderr: &str) -> Self {
+        let has = |phrases: &[&str]| phrases.iter().any(|phrase| stderr.contains(phrase));
+        let outages = [
+            "Unable to connect",
+            "connection to the server",
+            "(ServiceUnavailable)",
+            "(Timeout)",
+            "(InternalError)",
+        ];
+        if has(&["context"]) && has(&["does not exist", "context was not found"]) {
+            Self::UnknownContext
+        } else if has(&["(Unauthorized)", "must be logged in", "getting credentials"]) {
+            Self::NotLoggedIn
+        } else if has(&["is forbidden"]) {
+            Self::Forbidden
+        } else if has(&["(NotFound)"]) {
+            Self::NotInstalled
+        } else if has(&outages) {
+            Self::Unreachable
+        } else {
+            Self::Other
+        }
+    }
+
+    fn into_error(self, context: &str, text: String) -> CliError {
+        let next = match self {
+            Self::UnknownContext => "kubectl config get-contexts".to_owned(),
+            Self::NotLoggedIn => format!("log in to the cluster; `kubectl --context {context} auth whoami` tests it"),
+            Self::Forbidden => format!(
+                "an administrator grants read-only access with `kubectl create rolebinding NAME --namespace {NAMESPACE} \
+                 --role {} --user USER`",
+                system::VIEWER
+            ),
+            Self::NotInstalled => format!(
+                "install it: isthmus install --region NAME | kubectl --context {context} apply -f -; \
+                 if you have, run `isthmus --context {context} check`"
+            ),
+            Self::Unreachable => {
+                return CliError::unreachable(text).with_hint(advise_on_unreachable_api_server(Some(context)));
+            }
+            Self::Other => return CliError::failed(text),
+        };
+        CliError::failed(text).with_hint(next)
+    }
+}
+
+/// Creates a token for the `operator` account or, if the user may not, for the read-only one.
+async fn create_token(context: &str) -> CliResult<String> {
+    let audience = format!("--audience={AUDIENCE}");
+    let arguments = |account| ["create", "token", account, audience.as_str(), "--duration=10m"];
+    let operator = arguments(system::SystemRole::Operator.as_str());
+    let output = wait_for_kubectl(context, &operator).await?;
+    if KubectlFailure::classify(&String::from_utf8_lossy(&output.stderr)) == KubectlFailure::Forbidden {
+        return run_kubectl(context, &arguments(system::VIEWER)).await;
+    }
+    take_stdout(context, &operator, &output)
 }
 
 /// Runs `kubectl` and returns its standard output.
 async fn run_kubectl(context: &str, arguments: &[&str]) -> CliResult<String> {
+    take_stdout(context, arguments, &wait_for_kubectl(context, arguments).await?)
+}
+
+async fn wait_for_kubectl(context: &str, arguments: &[&str]) -> CliResult<Output> {
     let output = timeout(KUBECTL_TIMEOUT, build_kubectl_command(context).args(arguments).output()).await;
-    let output = output
+    output
         .map_err(|_| kubectl_timeout_error(context))?
-        .or_fail_with(CANNOT_SPAWN)?;
+        .or_fail_with(CANNOT_SPAWN)
+}
+
+fn take_stdout(context: &str, arguments: &[&str], output: &Output) -> CliResult<String> {
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         let text = format!("kubectl --context {context} {}: {}", arguments.join(" "), stderr.trim());
-        return Err(CliError::failed(text));
+        return Err(KubectlFailure::classify(&stderr).into_error(context, text));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -170,6 +250,9 @@ async fn start_port_forward(context: &str) -> CliResult<(PortForward, String)> {
     let output = output.map_err(timed_out)??;
     let stderr = String::from_utf8_lossy(&output.stderr);
     let text = format!("kubectl --context {context} port-forward {SERVICE}: {}", stderr.trim());
+    if KubectlFailure::classify(&stderr) == KubectlFailure::Forbidden {
+        return Err(KubectlFailure::Forbidden.into_error(context, text));
+    }
     let pods = format!("kubectl --context {context} --namespace {NAMESPACE} get pods");
     Err(CliError::unreachable(text).with_hint(pods))
 }
@@ -193,6 +276,54 @@ mod tests {
             parse_forwarded_address("error: unable to forward port because pod is not running"),
             None
         );
+    }
+
+    #[test]
+    fn only_a_missing_object_gets_the_advice_to_install() {
+        let (failed, unreachable) = (CliExitCode::Failed, CliExitCode::Unreachable);
+        for (stderr, exit, advice) in [
+            (
+                r#"Error from server (NotFound): namespaces "isthmus-system" not found"#,
+                failed,
+                "install it",
+            ),
+            (
+                "The connection to the server 127.0.0.1:6443 was refused",
+                unreachable,
+                "cluster-info",
+            ),
+            (
+                "Unable to connect to the server: context deadline exceeded",
+                unreachable,
+                "cluster-info",
+            ),
+            (
+                "Unable to connect to the server: getting credentials: exec: not found",
+                failed,
+                "log in",
+            ),
+            (
+                "error: You must be logged in to the server (Unauthorized)",
+                failed,
+                "log in",
+            ),
+            (
+                r#"error: failed to create token: serviceaccounts "operator" is forbidden"#,
+                failed,
+                "rolebinding",
+            ),
+            (r#"error: context "a" does not exist"#, failed, "get-contexts"),
+            (
+                "Error in configuration: context was not found for specified context: a",
+                failed,
+                "get-contexts",
+            ),
+        ] {
+            let error = KubectlFailure::classify(stderr).into_error("a", "failed".to_owned());
+            let text = error.to_string();
+            assert!(error.exit == exit && text.contains(advice), "{stderr}: {text}");
+            assert_eq!(text.contains("install"), advice == "install it", "{stderr}: {text}");
+        }
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ mod annotations;
 mod manifest;
 mod patch;
 mod pod;
+mod resources;
 mod sidecar;
 
 use std::{fmt, net::IpAddr};
@@ -13,12 +14,16 @@ use mesh::identity::system;
 use serde_json::Value;
 use thiserror::Error;
 
-use self::annotations::{INJECTED, InjectOptions};
+use self::annotations::{CaptureOptions, INJECTED, InjectOptions};
 pub use self::{
     manifest::{InjectedManifests, ManifestError, WorkloadInjectionResult},
     patch::{InjectionPatch, JsonPatchAdd},
+    resources::SidecarResources,
 };
-use crate::{cluster::RegionTrust, pod::iter_spec_list};
+use crate::{
+    cluster::RegionTrust,
+    pod::{get_json_array, iter_spec_list},
+};
 
 pub use crate::pod::PROXY;
 
@@ -27,10 +32,12 @@ pub use crate::compat::inject::*;
 
 /// Label on a pod or namespace: `enabled` or `disabled`. The pod's label wins.
 pub const LABEL: &str = "isthmus.dev/inject";
-/// Name of the first init container, which redirects the pod's connections.
+/// Name of the first init container, which redirects the pod's connections unless the CNI plugin does.
 pub const CAPTURE: &str = "isthmus-capture";
 /// The proxy's user, whose connections are not captured.
 pub const PROXY_UID: u32 = 2102;
+/// The sidecar's port for probes.
+pub(crate) const READY_PORT: u16 = 15021;
 
 /// Sidecars of other meshes, whose ports and capture rules would conflict with ours.
 const OTHER_SIDECARS: [&str; 2] = ["istio-proxy", "linkerd-proxy"];
@@ -47,6 +54,10 @@ pub struct InjectionConfig {
     pub image: String,
     /// `host:port` of the registry's API.
     pub registry: Vec<String>,
+    /// The resources of the injected containers, unless a pod's annotations override them.
+    pub resources: SidecarResources,
+    /// Whether the CNI plugin applies the capture rules, so that pods need no privileged init container.
+    pub cni: bool,
 }
 
 impl InjectionConfig {
@@ -60,6 +71,8 @@ impl InjectionConfig {
             roots_pem: trust.roots.clone(),
             image,
             registry: vec![format!("isthmus-registry.{}:15012", system::NAMESPACE)],
+            resources: SidecarResources::default(),
+            cni: false,
         }
     }
 }
@@ -87,6 +100,8 @@ pub enum SkipReason {
     HostNetwork,
     /// The pod has another mesh's sidecar.
     OtherMesh,
+    /// The pod runs on Windows, and the proxy only on Linux.
+    Windows,
 }
 
 impl SkipReason {
@@ -99,6 +114,7 @@ impl SkipReason {
             Self::Injected => "already_injected",
             Self::HostNetwork => "host_network",
             Self::OtherMesh => "other_mesh",
+            Self::Windows => "windows",
         }
     }
 }
@@ -111,6 +127,7 @@ impl fmt::Display for SkipReason {
             Self::Injected => "already has the sidecar",
             Self::HostNetwork => "uses the host network",
             Self::OtherMesh => "has the sidecar of another mesh",
+            Self::Windows => "runs on Windows",
         })
     }
 }
@@ -138,6 +155,13 @@ pub(crate) fn proxy_config_overrides(pod: &Value, address: Option<&IpAddr>) -> V
     settings.map(|(key, value)| format!("{key}={value}")).collect()
 }
 
+/// The arguments with which `isthmus` applies a pod's capture rules.
+pub(crate) fn read_capture_arguments(pod: &Value) -> Result<Vec<String>, InjectAnnotationError> {
+    Ok(sidecar::build_capture_arguments(&CaptureOptions::from_annotations(
+        pod,
+    )?))
+}
+
 /// Decides whether to inject a pod or pod template. `namespace` is empty if unknown. Only a `disabled` label opts out,
 /// because the caller has already found injection enabled.
 #[must_use]
@@ -157,13 +181,13 @@ pub fn inject_sidecar(pod: &Value, namespace: &str, mesh: &InjectionConfig) -> I
     if let Some(reason) = find_skip_reason(pod, namespace) {
         return InjectionOutcome::Skipped(reason);
     }
-    match InjectOptions::from_annotations(pod) {
+    match InjectOptions::from_annotations(pod, &mesh.resources) {
         Ok(options) => InjectionOutcome::Injected(build_patch(pod, &options, mesh)),
         Err(error) => InjectionOutcome::Refused(error),
     }
 }
 
-fn find_skip_reason(pod: &Value, namespace: &str) -> Option<SkipReason> {
+pub(crate) fn find_skip_reason(pod: &Value, namespace: &str) -> Option<SkipReason> {
     let has = |names: &[&str]| {
         let mut containers = iter_spec_list(pod, "initContainers").chain(iter_spec_list(pod, "containers"));
         containers.any(|container| container["name"].as_str().is_some_and(|name| names.contains(&name)))
@@ -176,9 +200,30 @@ fn find_skip_reason(pod: &Value, namespace: &str) -> Option<SkipReason> {
         Some(SkipReason::HostNetwork)
     } else if has(&OTHER_SIDECARS) {
         Some(SkipReason::OtherMesh)
+    } else if is_windows_pod(&pod["spec"]) {
+        Some(SkipReason::Windows)
     } else {
         None
     }
+}
+
+/// Whether a pod declares Windows, or can be scheduled only on Windows nodes.
+fn is_windows_pod(spec: &Value) -> bool {
+    const OS_LABELS: [&str; 2] = ["kubernetes.io/os", "beta.kubernetes.io/os"];
+    let requires_windows = |term: &Value| {
+        get_json_array(term, "matchExpressions").iter().any(|expression| {
+            let values = get_json_array(expression, "values");
+            OS_LABELS.iter().any(|label| expression["key"] == *label)
+                && (expression["operator"] == "In" && values.iter().all(|value| value == "windows")
+                    || expression["operator"] == "NotIn" && values.iter().any(|value| value == "linux"))
+        })
+    };
+    let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let terms = get_json_array(required, "nodeSelectorTerms");
+    spec["os"]["name"] == "windows"
+        || OS_LABELS.iter().any(|label| spec["nodeSelector"][label] == "windows")
+        || spec["nodeSelector"]["node.kubernetes.io/windows-build"].is_string()
+        || !terms.is_empty() && terms.iter().all(requires_windows)
 }
 
 fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> InjectionPatch {
@@ -193,7 +238,7 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
     if let Some(main) = main.filter(|_| annotations::get_annotation(pod, default).is_none()) {
         patch.insert(pod, &annotations, default, main.clone());
     }
-    let rewrites = pod::plan_probe_rewrites(pod, |port| options.skip_inbound.is_captured(port));
+    let rewrites = pod::plan_probe_rewrites(pod, |port| options.capture.skip_inbound.is_captured(port));
     for rewrite in &rewrites {
         if let [path @ .., key] = &rewrite.path.split('/').collect::<Vec<_>>()[..] {
             patch.insert(pod, path, key, rewrite.replacement.clone());
@@ -201,13 +246,11 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
     }
     // Insert before the user's init containers, so they are in the mesh too. They start once the proxy is ready.
     let init = ["spec", "initContainers"];
-    patch.insert(pod, &init, "0", sidecar::build_capture_container(options, mesh));
-    patch.insert(
-        pod,
-        &init,
-        "1",
-        sidecar::build_proxy_container(pod, &rewrites, options, mesh),
-    );
+    let capture = (!mesh.cni).then(|| sidecar::build_capture_container(options, mesh));
+    let proxy = sidecar::build_proxy_container(pod, &rewrites, options, mesh);
+    for (at, container) in capture.into_iter().chain([proxy]).enumerate() {
+        patch.insert(pod, &init, &at.to_string(), container);
+    }
     for volume in sidecar::build_sidecar_volumes() {
         patch.insert(pod, &["spec", "volumes"], "-", volume);
     }

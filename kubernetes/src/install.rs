@@ -9,7 +9,7 @@ use mesh::identity::system::NAMESPACE;
 use serde_json::json;
 use thiserror::Error;
 
-pub use check::{CheckError, CheckSeverity, InstallFinding, check_cluster};
+pub use check::{CheckError, CheckSeverity, InstallFinding, check_cluster, warn_about_open_federation_port};
 pub use coredns::{CorednsError, render_coredns_config};
 pub use values::ChartValues;
 
@@ -26,14 +26,20 @@ macro_rules! embed_templates {
     };
 }
 
+/// The file with the named templates that the others include.
+const HELPERS: (&str, &str) = embed_templates!["_helpers.tpl"][0];
+
 /// The chart's templates, in the order in which their objects are applied.
-const TEMPLATES: [(&str, &str); 9] = embed_templates![
+const TEMPLATES: [(&str, &str); 12] = embed_templates![
     "crds.yaml",
     "peers.yaml",
     "mcs.yaml",
     "access.yaml",
+    "user-roles.yaml",
+    "network-policies.yaml",
     "registry.yaml",
     "gateway.yaml",
+    "cni.yaml",
     "controller.yaml",
     "shared-proxy.yaml",
     "webhook.yaml",
@@ -74,11 +80,13 @@ pub fn render_manifests(values: &ChartValues) -> Result<String, InstallError> {
     let scope = json!({
         "Values": values.as_json(),
         "Chart": {"AppVersion": env!("CARGO_PKG_VERSION")},
-        "Release": {"Namespace": NAMESPACE},
+        "Release": {"Name": "isthmus", "Namespace": NAMESPACE, "Service": "isthmus"},
     });
+    let mut named = template::NamedTemplates::new();
+    template::render_template(HELPERS.0, HELPERS.1, &scope, &mut named)?;
     let mut text = NAMESPACE_OBJECT.to_owned();
     for (file, template) in TEMPLATES {
-        let rendered = template::render_template(file, template, &scope)?;
+        let rendered = template::render_template(file, template, &scope, &mut named)?;
         // Skip a template that renders to nothing with these values.
         if !rendered.trim().is_empty() {
             text.push_str("---\n");
@@ -94,9 +102,10 @@ mod tests {
 
     use k8s_openapi::{
         api::{
-            admissionregistration::v1::MutatingWebhookConfiguration,
+            admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration},
             apps::v1::{Deployment, StatefulSet},
             core::v1::{Namespace, Service, ServiceAccount},
+            networking::v1::NetworkPolicy,
             policy::v1::PodDisruptionBudget,
             rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding},
         },
@@ -106,6 +115,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::cluster::ADVERTISE;
 
     const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm/isthmus");
     const NODE_PORTS: [&str; 4] = [
@@ -113,6 +123,23 @@ mod tests {
         "gateway.service.nodePort=30443",
         "federation.service.type=NodePort",
         "federation.service.nodePort=30016",
+    ];
+
+    /// Every value that a cluster with a security team is likely to need.
+    const HARDENED: [&str; 13] = [
+        "image.digest=sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef",
+        r#"federation.service.annotations={"networking.gke.io/load-balancer-type":"Internal"}"#,
+        r#"federation.service.loadBalancerSourceRanges=["10.0.0.0/8","2001:db8::/32"]"#,
+        "federation.service.loadBalancerClass=example.com/private",
+        "federation.service.ipFamilyPolicy=PreferDualStack",
+        "federation.advertise=mesh.eu.example:443",
+        "gateway.service.type=ClusterIP",
+        "gateway.advertise=[2001:db8::7]:15443",
+        "networkPolicy.enabled=true",
+        r#"networkPolicy.peers=[{"ipBlock":{"cidr":"10.0.0.0/8"}}]"#,
+        r#"rbac.viewers=[{"kind":"Group","name":"developers"}]"#,
+        r#"podAnnotations={"example.com/team":"sre"}"#,
+        r#"nodeSelector={"pool":"system"}"#,
     ];
 
     type ObjectsByName = BTreeMap<String, Value>;
@@ -154,6 +181,16 @@ mod tests {
     }
 
     #[test]
+    fn validating_webhook_can_be_disabled() {
+        let (name, off) = (
+            "ValidatingWebhookConfiguration isthmus",
+            "controller.validateRules=false",
+        );
+        assert!(render_test_install(ChartValues::default(), &[]).contains_key(name));
+        assert!(!render_test_install(ChartValues::default(), &[off]).contains_key(name));
+    }
+
+    #[test]
     fn mcs_crds_can_be_disabled() {
         let kind = "CustomResourceDefinition serviceimports.multicluster.x-k8s.io";
         assert!(render_test_install(ChartValues::default(), &[]).contains_key(kind));
@@ -179,6 +216,126 @@ mod tests {
         let port = |objects: &ObjectsByName| objects["Service isthmus-gateway"]["spec"]["ports"][0]["nodePort"].clone();
         assert_eq!(port(&render_test_install(ChartValues::default(), &[])), Value::Null);
         assert_eq!(port(&render_test_install(ChartValues::default(), &NODE_PORTS)), 30443);
+    }
+
+    #[test]
+    fn external_services_take_load_balancer_settings_and_an_advertised_address() {
+        let objects = render_test_install(ChartValues::default(), &HARDENED);
+        let (federation, gateway) = (
+            &objects["Service isthmus-federation"],
+            &objects["Service isthmus-gateway"],
+        );
+        assert_eq!(
+            federation["metadata"]["annotations"],
+            json!({"networking.gke.io/load-balancer-type": "Internal", ADVERTISE: "mesh.eu.example:443"})
+        );
+        assert_eq!(federation["spec"]["loadBalancerClass"], "example.com/private");
+        assert_eq!(
+            federation["spec"]["loadBalancerSourceRanges"],
+            json!(["10.0.0.0/8", "2001:db8::/32"])
+        );
+        assert_eq!(gateway["spec"]["type"], "ClusterIP");
+        assert_eq!(gateway["metadata"]["annotations"][ADVERTISE], "[2001:db8::7]:15443");
+    }
+
+    #[test]
+    fn settings_that_the_service_type_ignores_are_refused() {
+        for service in ["gateway.service", "federation.service"] {
+            for (kind, setting, given) in [
+                ("NodePort", "loadBalancerSourceRanges", r#"["10.0.0.0/8"]"#),
+                ("ClusterIP", "loadBalancerClass", "private"),
+                ("ClusterIP", "nodePort", "30016"),
+            ] {
+                let mut values = ChartValues::default();
+                values.set("region=eu").unwrap();
+                values.set(&format!("{service}.type={kind}")).unwrap();
+                values.set(&format!("{service}.{setting}={given}")).unwrap();
+                let error = render_manifests(&values).unwrap_err().to_string();
+                assert!(error.starts_with(service) && error.contains(setting), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn components_get_common_pod_settings_and_keep_their_selectors() {
+        let objects = render_test_install(ChartValues::default(), &HARDENED);
+        let digest = HARDENED[0].trim_start_matches("image.digest=");
+        let image = format!("isthmus:{}@{digest}", env!("CARGO_PKG_VERSION"));
+        for (kind, part) in [
+            ("StatefulSet", "registry"),
+            ("Deployment", "gateway"),
+            ("Deployment", "controller"),
+            ("Deployment", "shared-proxy"),
+        ] {
+            let name = format!("isthmus-{part}");
+            let spec = &objects[&format!("{kind} {name}")]["spec"];
+            assert_eq!(
+                spec["selector"],
+                json!({"matchLabels": {"app.kubernetes.io/name": name}})
+            );
+            let (metadata, pod) = (&spec["template"]["metadata"], &spec["template"]["spec"]);
+            assert_eq!(metadata["labels"]["app.kubernetes.io/component"], part);
+            assert_eq!(metadata["annotations"], json!({"example.com/team": "sre"}));
+            assert_eq!(
+                pod["nodeSelector"],
+                json!({"kubernetes.io/os": "linux", "pool": "system"})
+            );
+            let container = &pod["containers"][0];
+            assert_eq!(container["image"], image);
+            assert_eq!(
+                container["startupProbe"]["httpGet"],
+                container["livenessProbe"]["httpGet"]
+            );
+            assert_eq!(container["livenessProbe"]["httpGet"]["path"], "/livez");
+            assert!(objects.contains_key(&format!("NetworkPolicy {name}")));
+        }
+        let controller = objects["Deployment isthmus-controller"].to_string();
+        assert!(controller.contains(&format!("--set=image={image}")), "{controller}");
+    }
+
+    #[test]
+    fn aggregated_roles_read_every_kind_and_write_none_that_reaches_beyond_a_namespace() {
+        let objects = render_test_install(ChartValues::default(), &[]);
+        let resources = |role: &str, verb: &str| {
+            let rules = objects[&format!("ClusterRole isthmus-{role}")]["rules"]
+                .as_array()
+                .unwrap();
+            let rules = rules
+                .iter()
+                .filter(|rule| rule["verbs"].as_array().unwrap().contains(&json!(verb)));
+            let resources = rules.flat_map(|rule| rule["resources"].as_array().unwrap());
+            resources.map(|name| name.as_str().unwrap()).collect::<Vec<_>>()
+        };
+        for crd in objects
+            .values()
+            .filter(|object| object["kind"] == "CustomResourceDefinition")
+        {
+            let plural = crd["spec"]["names"]["plural"].as_str().unwrap();
+            assert!(resources("view", "list").contains(&plural), "{plural}");
+        }
+        assert_eq!(
+            resources("view", "create"),
+            ["serviceaccounts/token", "pods/portforward"]
+        );
+        assert_eq!(
+            resources("edit", "create"),
+            [
+                "failoverpolicies",
+                "requestlimits",
+                "requestpriorities",
+                "rollouts",
+                "servicelevelobjectives"
+            ]
+        );
+        assert_eq!(resources("admin", "create"), ["serviceexports"]);
+        for role in ["ClusterRole isthmus-view", "Role isthmus-viewer"] {
+            let mut rules = objects[role]["rules"].as_array().unwrap().iter();
+            let tokens = rules.find(|rule| rule["resources"][0] == "serviceaccounts/token");
+            assert_eq!(
+                tokens.unwrap()["resourceNames"],
+                json!([mesh::identity::system::VIEWER])
+            );
+        }
     }
 
     /// Checks the requirements of the `restricted` Pod Security level.
@@ -227,7 +384,7 @@ mod tests {
 
     #[test]
     fn rendered_fields_exist_in_kubernetes_schema() {
-        for (name, object) in render_test_install(ChartValues::highly_available(), &NODE_PORTS) {
+        for (name, object) in render_test_install(ChartValues::highly_available(), &HARDENED) {
             let known = match name.split(' ').next().unwrap() {
                 "ClusterRole" => round_trip_object::<ClusterRole>(&object),
                 "CustomResourceDefinition" => round_trip_object::<CustomResourceDefinition>(&object),
@@ -235,12 +392,14 @@ mod tests {
                 "Deployment" => round_trip_object::<Deployment>(&object),
                 "MutatingWebhookConfiguration" => round_trip_object::<MutatingWebhookConfiguration>(&object),
                 "Namespace" => round_trip_object::<Namespace>(&object),
+                "NetworkPolicy" => round_trip_object::<NetworkPolicy>(&object),
                 "PodDisruptionBudget" => round_trip_object::<PodDisruptionBudget>(&object),
                 "Role" => round_trip_object::<Role>(&object),
                 "RoleBinding" => round_trip_object::<RoleBinding>(&object),
                 "Service" => round_trip_object::<Service>(&object),
                 "ServiceAccount" => round_trip_object::<ServiceAccount>(&object),
                 "StatefulSet" => round_trip_object::<StatefulSet>(&object),
+                "ValidatingWebhookConfiguration" => round_trip_object::<ValidatingWebhookConfiguration>(&object),
                 kind => panic!("add a case for {kind}"),
             };
             assert_fields_known(&name, &object, &known);
@@ -251,7 +410,7 @@ mod tests {
     fn every_template_of_the_chart_is_rendered() {
         let files = std::fs::read_dir(format!("{CHART}/templates")).unwrap();
         let files = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-        let mut files: Vec<_> = files.filter(|name| name != "NOTES.txt").collect();
+        let mut files: Vec<_> = files.filter(|name| name != "NOTES.txt" && name != HELPERS.0).collect();
         let mut known = TEMPLATES.map(|(name, _)| name);
         files.sort();
         known.sort_unstable();
@@ -266,6 +425,8 @@ mod tests {
             (ChartValues::default(), &[][..], &[][..]),
             (ChartValues::highly_available(), &[], &["--values", &ha]),
             (ChartValues::default(), &NODE_PORTS, &[]),
+            (ChartValues::default(), &HARDENED, &[]),
+            (ChartValues::default(), &["cni.enabled=true"], &[]),
         ] {
             let mut helm = Command::new("helm");
             helm.args([
@@ -278,12 +439,16 @@ mod tests {
                 "1.33.0",
             ]);
             helm.args(["--set", "region=eu"]).args(more);
-            helm.args(set.iter().flat_map(|assignment| ["--set", assignment]));
+            let is_json = |assignment: &str| assignment.ends_with([']', '}']);
+            let flag = |assignment| if is_json(assignment) { "--set-json" } else { "--set" };
+            helm.args(set.iter().flat_map(|&assignment| [flag(assignment), assignment]));
             let output = helm.output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
             let mut ours = render_test_install(values, set);
             ours.remove("Namespace isthmus-system");
-            assert_eq!(parse_objects_by_name(&String::from_utf8(output.stdout).unwrap()), ours);
+            let theirs = String::from_utf8(output.stdout).unwrap();
+            let theirs = theirs.replace("managed-by: Helm", "managed-by: isthmus");
+            assert_eq!(parse_objects_by_name(&theirs), ours);
         }
     }
 }

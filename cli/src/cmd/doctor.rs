@@ -1,6 +1,7 @@
 //! `isthmus doctor`: collects every node's self-diagnosis and reports problems, each with a next step. Read-only. The
 //! checks are in `judge`.
 
+mod cluster;
 mod finding;
 mod gather;
 mod judge;
@@ -40,7 +41,10 @@ pub(crate) async fn diagnose_region(context: &CommandContext) -> CliResult<Docto
 }
 
 pub(super) async fn run(context: &CommandContext) -> CliResult {
-    let findings = diagnose_region(context).await?.findings;
+    let mut findings = diagnose_region(context).await?.findings;
+    if let Some(name) = &context.global.context {
+        findings.extend(cluster::diagnose_cluster(name).await);
+    }
     let worst = findings.iter().map(|finding| finding.level).max();
     let verdict = worst.unwrap_or(FindingSeverity::Ok);
     let report = DoctorReport { verdict, findings };

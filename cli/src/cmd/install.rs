@@ -9,17 +9,24 @@ use super::CommandContext;
 use crate::{
     args::InstallArgs,
     failure::{CliError, CliExitCode, CliResult},
-    render::{TextTable, pluralize, print_stdout},
+    kubectl::advise_on_unreachable_api_server,
+    render::{TextTable, pluralize, print_stderr, print_stdout},
 };
 
 pub(super) fn print_install_manifests(args: &InstallArgs) -> CliResult {
-    print_stdout(&render_install_manifests(args).map_err(|error| match error {
+    let failed = |error| match error {
         InstallError::Template { .. } => CliError::new(CliExitCode::Failed, error),
         error => CliError::new(CliExitCode::Usage, error),
-    })?)
+    };
+    let values = collect_chart_values(args).map_err(failed)?;
+    print_stdout(&render_manifests(&values).map_err(failed)?)?;
+    if let Some(finding) = install::warn_about_open_federation_port(&values) {
+        print_stderr(&format!("isthmus: warning: {}\n  next: {}", finding.seen, finding.next));
+    }
+    Ok(())
 }
 
-fn render_install_manifests(args: &InstallArgs) -> Result<String, InstallError> {
+fn collect_chart_values(args: &InstallArgs) -> Result<ChartValues, InstallError> {
     let mut values = match args.ha {
         true => ChartValues::highly_available(),
         false => ChartValues::default(),
@@ -30,29 +37,34 @@ fn render_install_manifests(args: &InstallArgs) -> Result<String, InstallError> 
     for assignment in &args.set {
         values.set(assignment)?;
     }
-    render_manifests(&values)
+    Ok(values)
 }
 
 pub(super) async fn print_coredns_config(context: &CommandContext, force: bool) -> CliResult {
     crate::kubeconfig::check_kubeconfig_size()?;
     let written = install::render_coredns_config(context.global.context.as_deref(), force).await;
     print_stdout(&written.map_err(|error| match error {
-        CorednsError::Cluster(error) => map_connection_error(error),
+        CorednsError::Cluster(error) => map_connection_error(context, error),
         error => CliError::new(CliExitCode::Failed, error),
     })?)
 }
 
-fn map_connection_error(error: CheckError) -> CliError {
+fn map_connection_error(context: &CommandContext, error: CheckError) -> CliError {
     match error {
         CheckError::Config(_) => CliError::new(CliExitCode::Usage, error),
-        CheckError::Away(_) => CliError::new(CliExitCode::Unreachable, error),
+        CheckError::Away(kube::Error::Api(status)) if matches!(status.code, 401 | 403) => CliError::unreachable(
+            format!("the cluster's API server rejects your credentials: {}", status.message),
+        )
+        .with_hint("log in to the cluster; `kubectl auth whoami` tests it"),
+        CheckError::Away(_) => CliError::new(CliExitCode::Unreachable, error)
+            .with_hint(advise_on_unreachable_api_server(context.global.context.as_deref())),
     }
 }
 
 pub(super) async fn check_cluster(context: &CommandContext) -> CliResult {
     crate::kubeconfig::check_kubeconfig_size()?;
     let findings = install::check_cluster(context.global.context.as_deref()).await;
-    let findings = findings.map_err(map_connection_error)?;
+    let findings = findings.map_err(|error| map_connection_error(context, error))?;
     context.print_output(&findings, |findings| render_check_table(findings))?;
     match findings.iter().filter(|one| one.level == CheckSeverity::Fault).count() {
         0 => Ok(()),
@@ -83,7 +95,8 @@ mod tests {
             ha: false,
             set: vec!["cluster=eu-1".to_owned()],
         };
-        let documents = mesh::yaml::read_documents(&render_install_manifests(&args).unwrap()).unwrap();
+        let manifests = render_manifests(&collect_chart_values(&args).unwrap()).unwrap();
+        let documents = mesh::yaml::read_documents(&manifests).unwrap();
         let objects: Vec<_> = documents.iter().map(mesh::yaml::YamlDocument::value).collect();
         let pods = objects.iter().map(|object| &object["spec"]["template"]["spec"]);
         let pods = pods.filter_map(|pod| {
@@ -109,6 +122,40 @@ mod tests {
             (account.to_owned(), settings)
         })
         .collect()
+    }
+
+    #[test]
+    fn pod_with_an_ipv6_address_listens_on_both_families() {
+        let mut settings = collect_pod_settings();
+        let mut read = |account: &str, addresses: &str| {
+            let settings = settings.get_mut(account).unwrap();
+            crate::daemon::widen_listeners(settings, addresses);
+            settings.merged_toml().unwrap()
+        };
+        let unchanged = registry::Config::parse(&read("registry", "10.0.0.5")).unwrap().listen;
+        assert!(unchanged.api.is_ipv4());
+        let registry = registry::Config::parse(&read("registry", "10.0.0.5,fd00::5"))
+            .unwrap()
+            .listen;
+        let controller = kubernetes::Config::parse(&read("controller", "fd00::5")).unwrap();
+        let shared = proxy::Config::parse(&read("shared-proxy", "fd00::5")).unwrap();
+        let gateway = format!("advertise = '[fd00::9]:15443'\n{}", read("gateway", "fd00::5"));
+        let gateway = eastwest_gateway::Config::parse(&gateway).unwrap();
+        let mut listeners = vec![
+            registry.api,
+            registry.raft,
+            registry.federation,
+            registry.dns,
+            registry.probes.unwrap(),
+        ];
+        listeners.extend([controller.webhook, shared.inbound.listen, gateway.listen]);
+        for admin in [&controller.admin, &shared.admin, &gateway.admin] {
+            listeners.extend([admin.ready, admin.metrics]);
+            assert!(admin.pages.ip().is_loopback());
+        }
+        for listener in listeners {
+            assert!(listener.is_ipv6() && listener.ip().is_unspecified(), "{listener}");
+        }
     }
 
     #[test]

@@ -19,6 +19,23 @@ pub(crate) fn load_proxy_config(settings: impl Into<ConfigSource>) -> CliResult<
     ReloadableConfig::read(settings, parse_proxy_config).map(|(_, config)| config)
 }
 
+/// Adapts the listeners to the pod's addresses, which the Helm chart passes in `POD_IPS`.
+pub(super) fn listen_on_pod_families(mut settings: ConfigSource) -> ConfigSource {
+    if let Ok(addresses) = kubernetes::cluster::required_env("POD_IPS") {
+        widen_listeners(&mut settings, &addresses);
+    }
+    settings
+}
+
+/// Moves listeners from `0.0.0.0` to `[::]`, which accepts both families, if one of the addresses is IPv6.
+pub(crate) fn widen_listeners(settings: &mut ConfigSource, pod_addresses: &str) {
+    if pod_addresses.contains(':') {
+        for setting in &mut settings.set {
+            *setting = setting.replace("=0.0.0.0:", "=[::]:");
+        }
+    }
+}
+
 /// Parses a proxy's configuration and adds the process hooks and environment variables.
 pub(super) fn parse_proxy_config(text: &str) -> Result<proxy::Config, ConfigErrors> {
     let mut config = proxy::Config::parse(text)?;

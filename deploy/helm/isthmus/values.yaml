@@ -9,6 +9,8 @@ image:
   repository: isthmus
   # Defaults to the chart's appVersion.
   tag: ""
+  # Pins the image of all components and sidecars: sha256:….
+  digest: ""
   pullPolicy: IfNotPresent
   # Pull secrets for a private image registry: [{name: my-secret}]. Sidecars use the same image, so also add the secret to the
   # applications' service accounts.
@@ -33,28 +35,72 @@ registry:
 federation:
   # Peers that are the same mesh as this region: cluster.local in its policies also matches their workloads. For example ["us"].
   sameMesh: []
+  # The HOST:PORT that other regions connect to. Defaults to the address of the load balancer, node or Service.
+  advertise: ""
   service:
-    # LoadBalancer or NodePort.
+    # LoadBalancer, NodePort or ClusterIP.
     type: LoadBalancer
     # 30000 to 32767; 0 picks a free port.
     nodePort: 0
+    # For example those that make your provider's load balancer internal. See docs/reference/ports.md.
+    annotations: {}
+    # Cannot be changed while the Service is a LoadBalancer.
+    loadBalancerClass: ""
+    # The CIDR blocks that may connect, such as ["203.0.113.0/24"]. Empty allows everybody.
+    loadBalancerSourceRanges: []
+    # SingleStack, PreferDualStack or RequireDualStack. Defaults to the cluster's primary address family.
+    ipFamilyPolicy: ""
 
 # The east-west gateway, which receives requests from other regions on port 15443.
 gateway:
   replicas: 2
+  # The HOST:PORT that other regions connect to. Defaults to the address of the load balancer, node or Service.
+  advertise: ""
   service:
-    # LoadBalancer or NodePort.
+    # LoadBalancer, NodePort or ClusterIP.
     type: LoadBalancer
     # 30000 to 32767; 0 picks a free port.
     nodePort: 0
+    # For example those that make your provider's load balancer internal. See docs/reference/ports.md.
+    annotations: {}
+    # Cannot be changed while the Service is a LoadBalancer.
+    loadBalancerClass: ""
+    # The CIDR blocks that may connect, such as ["203.0.113.0/24"]. Empty allows everybody.
+    loadBalancerSourceRanges: []
+    # SingleStack, PreferDualStack or RequireDualStack. Defaults to the cluster's primary address family.
+    ipFamilyPolicy: ""
   resources:
     requests: {cpu: 100m, memory: 64Mi}
 
 # Injects sidecars, and syncs Services to the registry.
 controller:
   replicas: 1
+  # Check rule objects when they are applied, with a validating webhook.
+  validateRules: true
   resources:
     requests: {cpu: 50m, memory: 64Mi}
+
+# Defaults for injected sidecars. A change applies to new pods.
+sidecar:
+  # A busy node divides CPU by requests. Add limits for namespaces with a ResourceQuota on limits. The annotations
+  # isthmus.dev/proxy-cpu, proxy-memory, proxy-cpu-limit and proxy-memory-limit override these for a pod.
+  resources:
+    requests: {cpu: 100m, memory: 32Mi}
+
+# A CNI plugin captures pods' traffic in place of an init container with NET_ADMIN, so that namespaces with sidecars can
+# enforce the `restricted` Pod Security level. See docs/guides/cni.md.
+cni:
+  enabled: false
+  # The container runtime's directories on each node: network configurations, plugins, and pods' network namespaces.
+  confDir: /etc/cni/net.d
+  binDir: /opt/cni/bin
+  netnsDir: /var/run/netns
+  # The directory on each node for the agent's socket.
+  runDir: /var/run/isthmus-cni
+  # Lets the agent start on a full node. Some providers allow this class only with a ResourceQuota in the namespace.
+  priorityClassName: system-node-critical
+  resources:
+    requests: {cpu: 100m, memory: 32Mi}
 
 # Carries cross-cluster traffic to and from pods without a sidecar.
 sharedProxy:
@@ -68,7 +114,23 @@ mcs:
   # Install the ServiceExport and ServiceImport CRDs. Set to false if they are already installed.
   crds: true
 
-# Applied to the pod spec of every Isthmus component.
+# NetworkPolicies for connections to the components. See docs/reference/ports.md.
+networkPolicy:
+  enabled: false
+  # Who may reach ports 15016 and 15443, as the `from` of a NetworkPolicy. Empty allows everybody.
+  peers: []
+  # Who may read metrics, in the same form. Empty allows all pods of the cluster.
+  monitoring: []
+
+rbac:
+  # Add Isthmus's kinds to the roles view, edit and admin. A cluster-wide `view` then also allows read-only commands.
+  aggregate: true
+  # Others who may run read-only commands such as `why` and `top`, as RBAC subjects: [{kind: Group, name: developers}].
+  viewers: []
+
+# Applied to the pods of every Isthmus component.
+podAnnotations: {}
+# kubernetes.io/os: linux is always added.
 nodeSelector: {}
 tolerations: []
 # For example system-cluster-critical. Some providers allow that class only with a ResourceQuota in the namespace.

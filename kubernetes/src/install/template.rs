@@ -1,16 +1,31 @@
 //! Renders the chart's templates without Helm. Supports the subset of Go templates that they use: values
-//! (`.Values.region`), strings, `|`, a few functions, `if … else … end` and `{{-`. Anything else is an error with file
-//! and line, so the output cannot differ from Helm's. Deterministic, no I/O.
+//! (`.Values.region`), strings, `|`, parentheses, a few functions, `if … else … end`, `define`, `include` and `{{-`.
+//! Anything else is an error with file and line, so the output cannot differ from Helm's. Deterministic, no I/O.
+
+use std::collections::BTreeMap;
 
 use mesh::{input::escape_chars, yaml::needs_escape};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::InstallError;
 
-/// Evaluates every `{{ … }}` action in `text` against `scope`.
-pub(super) fn render_template(file: &'static str, text: &str, scope: &Value) -> Result<String, InstallError> {
-    let mut template = TemplateContext { file, line: 1, scope };
-    let mut blocks: Vec<IfBlock> = Vec::new();
+/// The text of each `define`. It is rendered only once, because `include` always passes the root scope.
+pub(super) type NamedTemplates = BTreeMap<String, String>;
+
+/// Evaluates every `{{ … }}` action in `text` against `scope`, and adds its definitions to `named`.
+pub(super) fn render_template(
+    file: &'static str,
+    text: &str,
+    scope: &Value,
+    named: &mut NamedTemplates,
+) -> Result<String, InstallError> {
+    let mut template = TemplateContext {
+        file,
+        line: 1,
+        scope,
+        named,
+    };
+    let mut blocks: Vec<OpenBlock<'_>> = Vec::new();
     let mut rendered = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
@@ -29,34 +44,48 @@ pub(super) fn render_template(file: &'static str, text: &str, scope: &Value) -> 
         let words = split_words(action);
         match (words.first().copied(), blocks.last_mut()) {
             // Do not evaluate conditions in skipped blocks: their values may not exist.
-            (Some("if"), _) => blocks.push(IfBlock {
+            (Some("if"), _) => blocks.push(OpenBlock {
                 shown: shown && is_truthy(&template.eval_pipeline(&words[1..])?),
                 line: template.line,
+                defines: None,
+            }),
+            (Some("define"), None) if words.len() == 2 => blocks.push(OpenBlock {
+                shown: true,
+                line: template.line,
+                defines: Some((words[1].trim_matches('"'), rendered.len())),
             }),
             (Some("else"), Some(block)) if words.len() == 1 => block.shown = !block.shown,
-            (Some("end"), Some(_)) if words.len() == 1 => drop(blocks.pop()),
+            (Some("end"), Some(_)) if words.len() == 1 => {
+                if let Some((name, start)) = blocks.pop().and_then(|block| block.defines) {
+                    template.named.insert(name.to_owned(), rendered.split_off(start));
+                }
+            }
             _ if shown => rendered.push_str(&template.scalar_to_string(&template.eval_pipeline(&words)?)?),
             _ => {}
         }
     }
     if let Some(block) = blocks.last() {
         template.line = block.line;
-        return Err(template.error_at_line("if has no matching end".to_owned()));
+        let keyword = if block.defines.is_some() { "define" } else { "if" };
+        return Err(template.error_at_line(format!("{keyword} has no matching end")));
     }
     rendered.push_str(rest);
     Ok(rendered)
 }
 
-/// An open `if` block.
-struct IfBlock {
+/// An open `if` or `define` block.
+struct OpenBlock<'a> {
     shown: bool,
     line: usize,
+    /// The name of a `define`, and where its text begins in the output.
+    defines: Option<(&'a str, usize)>,
 }
 
 struct TemplateContext<'a> {
     file: &'static str,
     line: usize,
     scope: &'a Value,
+    named: &'a mut NamedTemplates,
 }
 
 impl TemplateContext<'_> {
@@ -75,10 +104,16 @@ impl TemplateContext<'_> {
             let Some((&first, others)) = command.split_first() else {
                 return Err(self.error_at_line("a value or function is missing".to_owned()));
             };
+            if let ("include", [name, "."], None) = (first, others, &result) {
+                let text = self.named.get(name.trim_matches('"'));
+                let text = text.ok_or_else(|| self.error_at_line(format!("{name} is not defined")))?;
+                result = Some(text.as_str().into());
+                continue;
+            }
             let operands = others.iter().map(|word| self.eval_operand(word));
             let mut operands = operands.collect::<Result<Vec<_>, _>>()?;
             operands.extend(result.take());
-            let is_value = first.starts_with(['.', '"']) && operands.is_empty();
+            let is_value = first.starts_with(['.', '"', '(']) && operands.is_empty();
             result = Some(if is_value {
                 self.eval_operand(first)?
             } else {
@@ -89,6 +124,9 @@ impl TemplateContext<'_> {
     }
 
     fn eval_operand(&self, word: &str) -> Result<Value, InstallError> {
+        if let Some(inner) = word.strip_prefix('(').and_then(|word| word.strip_suffix(')')) {
+            return self.eval_pipeline(&split_words(inner));
+        }
         if let Some(text) = word.strip_prefix('"') {
             return Ok(text.trim_end_matches('"').into());
         }
@@ -105,6 +143,14 @@ impl TemplateContext<'_> {
         Ok(match (function, operands) {
             ("default", [default, value]) => if is_truthy(value) { value } else { default }.clone(),
             ("not", [value]) => (!is_truthy(value)).into(),
+            ("and", [one, other]) => if is_truthy(one) { other } else { one }.clone(),
+            ("or", [one, other]) => if is_truthy(one) { one } else { other }.clone(),
+            ("dict", [Value::String(key), value]) => Map::from_iter([(key.clone(), value.clone())]).into(),
+            // Only for maps of strings. The first map wins.
+            ("merge", [Value::Object(first), Value::Object(second)]) => {
+                Map::from_iter(second.clone().into_iter().chain(first.clone())).into()
+            }
+            ("eq", [one, other]) => (one == other).into(),
             ("ne", [one, other]) => (one != other).into(),
             ("div", [Value::Number(sum), Value::Number(by)]) => {
                 let parts = sum.as_i64().zip(by.as_i64()).and_then(|(sum, by)| sum.checked_div(by));
@@ -155,12 +201,15 @@ fn is_truthy(value: &Value) -> bool {
     }
 }
 
-/// Splits at white space, but not inside quotes.
+/// Splits at white space, but not inside quotes or parentheses.
 fn split_words(action: &str) -> Vec<&str> {
-    let mut quoted = false;
+    let (mut quoted, mut depth) = (false, 0);
     let ends = |letter: char| {
         quoted ^= letter == '"';
-        letter.is_whitespace() && !quoted
+        if !quoted {
+            depth += i32::from(letter == '(') - i32::from(letter == ')');
+        }
+        letter.is_whitespace() && !quoted && depth == 0
     };
     action.split(ends).filter(|word| !word.is_empty()).collect()
 }
@@ -173,7 +222,7 @@ mod tests {
 
     fn render_test_template(text: &str) -> Result<String, InstallError> {
         let scope = json!({"Values": {"name": "eu", "none": "", "n": 3, "zero": 0, "yes": true, "map": {"a": [1, "b c"]}, "empty": {}}});
-        render_template("test.yaml", text, &scope)
+        render_template("test.yaml", text, &scope, &mut NamedTemplates::new())
     }
 
     #[test]
@@ -195,6 +244,12 @@ mod tests {
                 "",
             ),
             ("{{ .Values.name | printf \"%s:%s!\" \"%s\" }}", "%s:eu!"),
+            ("{{ and (eq .Values.name \"eu\") (or .Values.none \"a) b\") }}", "a) b"),
+            ("{{ merge (dict \"a\" \"x\") .Values.map | toJson }}", "{\"a\":\"x\"}"),
+            (
+                "a\n{{- define \"n\" }}{{ if .Values.yes }}{{ .Values.n }}{{ end }}!{{ end }} {{ include \"n\" . | quote }}",
+                "a \"3!\"",
+            ),
             ("{{ div 100 .Values.n }}", "33"),
             ("{{ if ne .Values.name \"eu\" }}a{{ else }}b{{ end }}", "b"),
         ] {
@@ -215,6 +270,8 @@ mod tests {
                 "1: {\"a\":[1,\"b c\"]} is not a string; add | toJson",
             ),
             ("a\n{{ if .Values.yes }}\n\n", "2: if has no matching end"),
+            ("{{ include \"n\" . }}", "1: \"n\" is not defined"),
+            ("{{ define \"n\" }}", "1: define has no matching end"),
             ("{{ end }}", "1: there is no function end for 0 operands"),
             ("{{ .Values.name -}}", "1: - is not defined"),
             ("{{ .Values.name", "1: {{ has no closing }}"),

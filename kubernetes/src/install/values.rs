@@ -116,12 +116,36 @@ fn parse_value(given: &str, rule: &Value) -> Result<Value, String> {
         let allowed: Vec<_> = allowed.iter().map(|one| one.to_string().replace('"', "")).collect();
         return Err(format!("write {}", allowed.join(" or ")));
     }
-    let is_over = |most: u64| value.as_u64().is_some_and(|value| value > most);
-    let pattern = rule["pattern"].as_str().and_then(|pattern| Regex::new(pattern).ok());
-    if rule["maximum"].as_u64().is_some_and(is_over) || pattern.is_some_and(|pattern| !pattern.is_match(given)) {
-        return Err(rule["description"].as_str().unwrap_or_default().to_owned());
+    if !satisfies_constraints(&value, rule) {
+        let description = rule["description"].as_str();
+        return Err(description
+            .unwrap_or(r#"write each value as a string, for example {"name": "true"}"#)
+            .to_owned());
     }
     Ok(value)
+}
+
+/// Whether a value has the `maximum` and `pattern` of its schema, and its members the type and constraints of theirs.
+fn satisfies_constraints(value: &Value, rule: &Value) -> bool {
+    let is_member_valid = |member: &Value, rule: &Value| match rule["type"].as_str() {
+        Some("string") if !member.is_string() => false,
+        Some("object") if !member.is_object() => false,
+        _ => satisfies_constraints(member, rule),
+    };
+    match value {
+        Value::Number(number) => rule["maximum"]
+            .as_u64()
+            .is_none_or(|most| number.as_u64() <= Some(most)),
+        Value::String(text) => {
+            let pattern = rule["pattern"].as_str().and_then(|pattern| Regex::new(pattern).ok());
+            pattern.is_none_or(|pattern| pattern.is_match(text))
+        }
+        Value::Array(items) => items.iter().all(|item| is_member_valid(item, &rule["items"])),
+        Value::Object(fields) => fields
+            .values()
+            .all(|field| is_member_valid(field, &rule["additionalProperties"])),
+        Value::Null | Value::Bool(_) => true,
+    }
 }
 
 #[cfg(test)]
@@ -146,7 +170,7 @@ mod tests {
         assert_eq!((&values["region"], &values["ha"]), (&json!("1"), &json!(true)));
         assert_eq!(values["nodeSelector"], json!({"kubernetes.io/os": "linux"}));
         assert_eq!(values["gateway"]["replicas"], 3);
-        assert_eq!(values["gateway"]["service"], json!({"type": "NodePort", "nodePort": 0}));
+        assert_eq!(values["gateway"]["service"]["type"], "NodePort");
     }
 
     #[test]
@@ -163,7 +187,7 @@ mod tests {
             ),
             (
                 "gateway.service=NodePort",
-                "unknown value gateway.service; the closest match is gateway.service.nodePort",
+                "unknown value gateway.service; the closest match is gateway.service.annotations",
             ),
             (
                 "registry.resources.cpu=1",
@@ -173,10 +197,7 @@ mod tests {
                 "registry.resources=1",
                 "registry.resources=1 is not valid: write a map as JSON, for example {\"name\": \"value\"}",
             ),
-            (
-                "enabled=true",
-                "unknown value enabled; the closest match is sharedProxy.enabled",
-            ),
+            ("crds=true", "unknown value crds; the closest match is mcs.crds"),
             (
                 "gateway.service.nodePort=99999",
                 "gateway.service.nodePort=99999 is not valid: write a port from 30000 to 32767, or 0 for any",
@@ -191,7 +212,19 @@ mod tests {
             ),
             (
                 "gateway.service.type=nodeport",
-                "gateway.service.type=nodeport is not valid: write LoadBalancer or NodePort",
+                "gateway.service.type=nodeport is not valid: write LoadBalancer or NodePort or ClusterIP",
+            ),
+            (
+                "gateway.advertise=2001:db8::7",
+                "gateway.advertise=2001:db8::7 is not valid: write HOST:PORT, with an IPv6 address in brackets",
+            ),
+            (
+                r#"gateway.service.loadBalancerSourceRanges=["10.0.0.1"]"#,
+                r#"gateway.service.loadBalancerSourceRanges=["10.0.0.1"] is not valid: write a list of CIDR blocks as JSON, for example ["203.0.113.0/24"]"#,
+            ),
+            (
+                r#"podAnnotations={"a":true}"#,
+                r#"podAnnotations={"a":true} is not valid: write each value as a string, for example {"name": "true"}"#,
             ),
             (
                 "region=EU",

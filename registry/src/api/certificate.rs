@@ -31,6 +31,9 @@ use crate::{
 /// Far more than a CSR with one key needs.
 const CSR_BYTES_MAX: usize = 16 * 1024;
 
+/// A Kubernetes viewer's certificate cannot be revoked with the RBAC binding, so it lasts only one working day.
+const VIEWER_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
+
 /// The SPIFFE ID and the optional workload or operator name of a certificate.
 type CertificateSubject = (SpiffeId, Option<Arc<str>>);
 
@@ -70,6 +73,9 @@ impl CertificateApi {
             renewed
         } else if is_pod_token(&request.join_token) {
             let of_pod = self.pod_identity(&request.join_token, &request.pod, workload).await?;
+            if system::parse_system_role(&of_pod.0) == Some(SystemRole::OperatorRead) {
+                operator_lifetime = VIEWER_LIFETIME;
+            }
             parts.metrics.issued_by_token.increment(1);
             of_pod
         } else {

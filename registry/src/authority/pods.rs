@@ -58,9 +58,13 @@ impl PodIdentity {
         if self.namespace.as_str() == system::NAMESPACE && is_registry {
             return TokenGrant::Node;
         }
+        let is_viewer = self.namespace.as_str() == system::NAMESPACE && self.service_account.as_str() == system::VIEWER;
+        let reader = is_viewer
+            .then(|| SystemRole::OperatorRead.as_str().parse().ok())
+            .flatten();
         TokenGrant::Workload {
             namespace: self.namespace.clone(),
-            service_account: self.service_account.clone(),
+            service_account: reader.unwrap_or_else(|| self.service_account.clone()),
         }
     }
 }
@@ -74,6 +78,22 @@ pub fn is_pod_token(word: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_system_namespaces_viewer_account_gets_the_read_role() {
+        for (namespace, granted) in [("isthmus-system", "operator-read"), ("shop", "isthmus-viewer")] {
+            let holder = PodIdentity {
+                namespace: namespace.parse().unwrap(),
+                service_account: system::VIEWER.parse().unwrap(),
+                pod: None,
+            };
+            let expected = TokenGrant::Workload {
+                namespace: holder.namespace.clone(),
+                service_account: granted.parse().unwrap(),
+            };
+            assert_eq!(holder.grant(), expected);
+        }
+    }
 
     #[test]
     fn only_the_registrys_own_account_becomes_a_node() {

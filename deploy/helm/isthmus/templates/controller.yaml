@@ -4,8 +4,9 @@ kind: Service
 metadata:
   name: isthmus-controller
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/component: controller, {{ include "isthmus.labels" . }}}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {app.kubernetes.io/name: isthmus-controller}
   ports:
     - {name: webhook, port: 443, targetPort: 15017}
@@ -15,14 +16,15 @@ kind: Deployment
 metadata:
   name: isthmus-controller
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/component: controller, {{ include "isthmus.labels" . }}}
 spec:
   replicas: {{ .Values.controller.replicas }}
   selector:
     matchLabels: {app.kubernetes.io/name: isthmus-controller}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/part-of: isthmus}
+      labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/component: controller, {{ include "isthmus.labels" . }}}
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       serviceAccountName: controller
       automountServiceAccountToken: true
@@ -33,7 +35,7 @@ spec:
         fsGroup: 65532
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets: {{ .Values.image.pullSecrets | toJson }}
-      nodeSelector: {{ .Values.nodeSelector | toJson }}
+      nodeSelector: {{ include "isthmus.nodeSelector" . }}
       tolerations: {{ .Values.tolerations | toJson }}
 {{- if .Values.priorityClassName }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
@@ -57,14 +59,19 @@ spec:
 {{- end }}
       containers:
         - name: controller
-          image: {{ .Values.image.tag | default .Chart.AppVersion | printf "%s:%s" .Values.image.repository | quote }}
+          image: {{ include "isthmus.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - controller
             - --set=region={{ .Values.region }}
             - --set=cluster={{ .Values.cluster | default .Values.region }}
             # The image for injected sidecars.
-            - {{ .Values.image.tag | default .Chart.AppVersion | printf "--set=image=%s:%s" .Values.image.repository | quote }}
+            - {{ include "isthmus.image" . | printf "--set=image=%s" | quote }}
+            - --set=webhook.listen=0.0.0.0:15017
+            - {{ .Values.sidecar.resources | toJson | printf "--set=sidecar.resources='%s'" | quote }}
+{{- if .Values.cni.enabled }}
+            - --set=sidecar.cni=true
+{{- end }}
             - --set=admin.ready=0.0.0.0:15021
             - --set=admin.metrics=0.0.0.0:15090
             - --set=identity.pod_token_file=/var/run/secrets/isthmus/token
@@ -75,6 +82,9 @@ spec:
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}
+            # In a pod with an IPv6 address, the listeners on 0.0.0.0 accept both families.
+            - name: POD_IPS
+              valueFrom: {fieldRef: {fieldPath: status.podIPs}}
             # The registry writes this when it creates the region. The container waits until then.
             - name: ANCHORS
               valueFrom: {configMapKeyRef: {name: isthmus-trust, key: roots.pem}}
@@ -82,7 +92,13 @@ spec:
             - {name: webhook, containerPort: 15017}
             - {name: probes, containerPort: 15021}
             - {name: isthmus-metrics, containerPort: 15090}
-          # Tolerate slow probes, so that CPU pressure on a node does not restart the pod.
+          # Liveness starts only once the process has responded, however slowly it starts.
+          startupProbe:
+            httpGet: {path: /livez, port: probes}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 43200
+          # /livez depends on neither the registry nor the API server. Only a minute without any response restarts the pod.
           livenessProbe:
             httpGet: {path: /livez, port: probes}
             timeoutSeconds: 10
@@ -110,7 +126,10 @@ spec:
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: isthmus-controller, namespace: isthmus-system}
+metadata:
+  name: isthmus-controller
+  namespace: isthmus-system
+  labels: {app.kubernetes.io/name: isthmus-controller, app.kubernetes.io/component: controller, {{ include "isthmus.labels" . }}}
 spec:
   maxUnavailable: 1
   selector:

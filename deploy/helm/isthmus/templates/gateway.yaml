@@ -1,12 +1,32 @@
+{{- if and (ne .Values.gateway.service.type "LoadBalancer") (or .Values.gateway.service.loadBalancerClass .Values.gateway.service.loadBalancerSourceRanges) }}
+{{- fail "gateway.service.loadBalancerClass and loadBalancerSourceRanges need type LoadBalancer; remove them or change the type" }}
+{{- end }}
+{{- if and (eq .Values.gateway.service.type "ClusterIP") .Values.gateway.service.nodePort }}
+{{- fail "gateway.service.nodePort needs type NodePort or LoadBalancer; set it to 0 or change the type" }}
+{{- end }}
 # The entry point for proxies in other clusters.
 apiVersion: v1
 kind: Service
 metadata:
   name: isthmus-gateway
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/component: gateway, {{ include "isthmus.labels" . }}}
+{{- if .Values.gateway.advertise }}
+  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.gateway.advertise) .Values.gateway.service.annotations | toJson }}
+{{- else }}
+  annotations: {{ .Values.gateway.service.annotations | toJson }}
+{{- end }}
 spec:
   type: {{ .Values.gateway.service.type }}
+{{- if .Values.gateway.service.loadBalancerClass }}
+  loadBalancerClass: {{ .Values.gateway.service.loadBalancerClass | quote }}
+{{- end }}
+{{- if .Values.gateway.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ .Values.gateway.service.loadBalancerSourceRanges | toJson }}
+{{- end }}
+{{- if .Values.gateway.service.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ .Values.gateway.service.ipFamilyPolicy }}
+{{- end }}
   selector: {app.kubernetes.io/name: isthmus-gateway}
   ports:
     - name: tls
@@ -20,14 +40,15 @@ kind: Deployment
 metadata:
   name: isthmus-gateway
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/component: gateway, {{ include "isthmus.labels" . }}}
 spec:
   replicas: {{ .Values.gateway.replicas }}
   selector:
     matchLabels: {app.kubernetes.io/name: isthmus-gateway}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/part-of: isthmus}
+      labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/component: gateway, {{ include "isthmus.labels" . }}}
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       serviceAccountName: gateway
       automountServiceAccountToken: true
@@ -40,7 +61,7 @@ spec:
         fsGroup: 65532
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets: {{ .Values.image.pullSecrets | toJson }}
-      nodeSelector: {{ .Values.nodeSelector | toJson }}
+      nodeSelector: {{ include "isthmus.nodeSelector" . }}
       tolerations: {{ .Values.tolerations | toJson }}
 {{- if .Values.priorityClassName }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
@@ -64,7 +85,7 @@ spec:
 {{- end }}
       containers:
         - name: gateway
-          image: {{ .Values.image.tag | default .Chart.AppVersion | printf "%s:%s" .Values.image.repository | quote }}
+          image: {{ include "isthmus.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - gateway
@@ -75,11 +96,15 @@ spec:
             - --set=id=$(POD_NAME)
             - --set=registry=["isthmus-registry.isthmus-system.svc:15012"]
             - --set=data_dir=/var/lib/isthmus
+            - --set=listen=0.0.0.0:15443
             - --set=admin.ready=0.0.0.0:15021
             - --set=admin.metrics=0.0.0.0:15090
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}
+            # In a pod with an IPv6 address, the listeners on 0.0.0.0 accept both families.
+            - name: POD_IPS
+              valueFrom: {fieldRef: {fieldPath: status.podIPs}}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             # With a NodePort Service, clients connect to the node's address.
@@ -96,8 +121,9 @@ spec:
           startupProbe:
             httpGet: {path: /livez, port: probes}
             periodSeconds: 2
+            timeoutSeconds: 10
             failureThreshold: 43200
-          # Tolerate slow probes, so that CPU pressure on a node does not restart the pod.
+          # /livez depends on neither the registry nor the API server. Only a minute without any response restarts the pod.
           livenessProbe:
             httpGet: {path: /livez, port: probes}
             timeoutSeconds: 10
@@ -125,7 +151,10 @@ spec:
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: isthmus-gateway, namespace: isthmus-system}
+metadata:
+  name: isthmus-gateway
+  namespace: isthmus-system
+  labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/component: gateway, {{ include "isthmus.labels" . }}}
 spec:
   maxUnavailable: 1
   selector:

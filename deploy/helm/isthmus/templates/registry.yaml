@@ -1,12 +1,19 @@
+{{- if and (ne .Values.federation.service.type "LoadBalancer") (or .Values.federation.service.loadBalancerClass .Values.federation.service.loadBalancerSourceRanges) }}
+{{- fail "federation.service.loadBalancerClass and loadBalancerSourceRanges need type LoadBalancer; remove them or change the type" }}
+{{- end }}
+{{- if and (eq .Values.federation.service.type "ClusterIP") .Values.federation.service.nodePort }}
+{{- fail "federation.service.nodePort needs type NodePort or LoadBalancer; set it to 0 or change the type" }}
+{{- end }}
 # Peer discovery for registry nodes. It includes unready pods, because nodes need a quorum to become ready.
 apiVersion: v1
 kind: Service
 metadata:
   name: isthmus-registry-nodes
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
 spec:
   clusterIP: None
+  ipFamilyPolicy: PreferDualStack
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: isthmus-registry}
   ports:
@@ -19,8 +26,9 @@ kind: Service
 metadata:
   name: isthmus-registry
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
 spec:
+  ipFamilyPolicy: PreferDualStack
   selector: {app.kubernetes.io/name: isthmus-registry}
   ports:
     - {name: api, port: 15012}
@@ -33,9 +41,23 @@ kind: Service
 metadata:
   name: isthmus-federation
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
+{{- if .Values.federation.advertise }}
+  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.federation.advertise) .Values.federation.service.annotations | toJson }}
+{{- else }}
+  annotations: {{ .Values.federation.service.annotations | toJson }}
+{{- end }}
 spec:
   type: {{ .Values.federation.service.type }}
+{{- if .Values.federation.service.loadBalancerClass }}
+  loadBalancerClass: {{ .Values.federation.service.loadBalancerClass | quote }}
+{{- end }}
+{{- if .Values.federation.service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ .Values.federation.service.loadBalancerSourceRanges | toJson }}
+{{- end }}
+{{- if .Values.federation.service.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ .Values.federation.service.ipFamilyPolicy }}
+{{- end }}
   selector: {app.kubernetes.io/name: isthmus-registry}
   ports:
     - name: federation
@@ -49,7 +71,7 @@ kind: StatefulSet
 metadata:
   name: isthmus-registry
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
 spec:
   serviceName: isthmus-registry-nodes
   replicas: {{ .Values.registry.replicas }}
@@ -59,7 +81,8 @@ spec:
     matchLabels: {app.kubernetes.io/name: isthmus-registry}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/part-of: isthmus}
+      labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       serviceAccountName: registry
       automountServiceAccountToken: true
@@ -71,7 +94,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets: {{ .Values.image.pullSecrets | toJson }}
-      nodeSelector: {{ .Values.nodeSelector | toJson }}
+      nodeSelector: {{ include "isthmus.nodeSelector" . }}
       tolerations: {{ .Values.tolerations | toJson }}
 {{- if .Values.priorityClassName }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
@@ -92,7 +115,7 @@ spec:
 {{- end }}
       containers:
         - name: registry
-          image: {{ .Values.image.tag | default .Chart.AppVersion | printf "%s:%s" .Values.image.repository | quote }}
+          image: {{ include "isthmus.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - registry
@@ -106,11 +129,17 @@ spec:
             - --set=advertise.raft=$(POD_NAME).isthmus-registry-nodes.isthmus-system.svc:15013
             # A placeholder until the node discovers the Service's external address.
             - --set=advertise.federation=isthmus-federation.isthmus-system.svc:15016
+            - --set=listen.api=0.0.0.0:15012
+            - --set=listen.raft=0.0.0.0:15013
+            - --set=listen.federation=0.0.0.0:15016
             - --set=listen.probes=0.0.0.0:15021
             - --set=listen.dns=0.0.0.0:8053
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}
+            # In a pod with an IPv6 address, the listeners on 0.0.0.0 accept both families.
+            - name: POD_IPS
+              valueFrom: {fieldRef: {fieldPath: status.podIPs}}
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             # With a NodePort Service, clients connect to the node's address.
@@ -130,8 +159,9 @@ spec:
           startupProbe:
             httpGet: {path: /livez, port: isthmus-metrics}
             periodSeconds: 2
+            timeoutSeconds: 10
             failureThreshold: 43200
-          # Tolerate slow probes, so that CPU pressure on a node does not restart the pod.
+          # /livez depends on neither the registry nor the API server. Only a minute without any response restarts the pod.
           livenessProbe:
             httpGet: {path: /livez, port: isthmus-metrics}
             timeoutSeconds: 10
@@ -168,7 +198,10 @@ spec:
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: isthmus-registry, namespace: isthmus-system}
+metadata:
+  name: isthmus-registry
+  namespace: isthmus-system
+  labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
 spec:
   maxUnavailable: 1
   selector:

@@ -5,14 +5,15 @@ kind: Deployment
 metadata:
   name: isthmus-shared-proxy
   namespace: isthmus-system
-  labels: {app.kubernetes.io/name: isthmus-shared-proxy, app.kubernetes.io/part-of: isthmus}
+  labels: {app.kubernetes.io/name: isthmus-shared-proxy, app.kubernetes.io/component: shared-proxy, {{ include "isthmus.labels" . }}}
 spec:
   replicas: {{ .Values.sharedProxy.replicas }}
   selector:
     matchLabels: {app.kubernetes.io/name: isthmus-shared-proxy}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: isthmus-shared-proxy, app.kubernetes.io/part-of: isthmus}
+      labels: {app.kubernetes.io/name: isthmus-shared-proxy, app.kubernetes.io/component: shared-proxy, {{ include "isthmus.labels" . }}}
+      annotations: {{ .Values.podAnnotations | toJson }}
     spec:
       serviceAccountName: shared-proxy
       automountServiceAccountToken: true
@@ -25,7 +26,7 @@ spec:
         fsGroup: 65532
         seccompProfile: {type: RuntimeDefault}
       imagePullSecrets: {{ .Values.image.pullSecrets | toJson }}
-      nodeSelector: {{ .Values.nodeSelector | toJson }}
+      nodeSelector: {{ include "isthmus.nodeSelector" . }}
       tolerations: {{ .Values.tolerations | toJson }}
 {{- if .Values.priorityClassName }}
       priorityClassName: {{ .Values.priorityClassName | quote }}
@@ -49,7 +50,7 @@ spec:
 {{- end }}
       containers:
         - name: proxy
-          image: {{ .Values.image.tag | default .Chart.AppVersion | printf "%s:%s" .Values.image.repository | quote }}
+          image: {{ include "isthmus.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - shared-proxy
@@ -66,6 +67,8 @@ spec:
             # Long enough for nodes to stop routing connections to this pod.
             - --set=drain.delay=3s
             - --set=drain.deadline=10s
+            # Each pod that it serves gets a free port on this address.
+            - --set=inbound.listen=0.0.0.0:15006
             - --set=admin.ready=0.0.0.0:15021
             - --set=admin.metrics=0.0.0.0:15090
             - --set=identity.pod_token_file=/var/run/secrets/isthmus/token
@@ -73,6 +76,9 @@ spec:
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}
+            # In a pod with an IPv6 address, the listeners on 0.0.0.0 accept both families.
+            - name: POD_IPS
+              valueFrom: {fieldRef: {fieldPath: status.podIPs}}
             # The registry writes this when it creates the region. The container waits until then.
             - name: ANCHORS
               valueFrom: {configMapKeyRef: {name: isthmus-trust, key: roots.pem}}
@@ -86,7 +92,13 @@ spec:
           ports:
             - {name: probes, containerPort: 15021}
             - {name: isthmus-metrics, containerPort: 15090}
-          # Tolerate slow probes, so that CPU pressure on a node does not restart the pod.
+          # Liveness starts only once the process has responded, however slowly it starts.
+          startupProbe:
+            httpGet: {path: /livez, port: probes}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 43200
+          # /livez depends on neither the registry nor the API server. Only a minute without any response restarts the pod.
           livenessProbe:
             httpGet: {path: /livez, port: probes}
             timeoutSeconds: 10
@@ -114,7 +126,10 @@ spec:
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata: {name: isthmus-shared-proxy, namespace: isthmus-system}
+metadata:
+  name: isthmus-shared-proxy
+  namespace: isthmus-system
+  labels: {app.kubernetes.io/name: isthmus-shared-proxy, app.kubernetes.io/component: shared-proxy, {{ include "isthmus.labels" . }}}
 spec:
   maxUnavailable: 1
   selector:

@@ -18,6 +18,10 @@ pub const CONTROLLER_HOST: &str = "isthmus-controller.isthmus-system.svc";
 /// for the accounts that it serves.
 pub const SHARED_PROXY: &str = "shared-proxy";
 
+/// The Kubernetes service account whose tokens grant the operator role `read`. The name has a prefix because the
+/// cluster role `view` may create tokens for it in every namespace.
+pub const VIEWER: &str = "isthmus-viewer";
+
 /// The role of a system identity. Each role has a service account of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SystemRole {
