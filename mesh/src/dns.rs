@@ -4,13 +4,15 @@
 //! `region.isthmus`, where `<service>.<namespace>.svc.<region>.region.isthmus` selects the endpoints of one region.
 //! Other names that a proxy routes (`pay.shop`, `pay.shop.svc.cluster.local`) resolve if the service exists, as do
 //! ServiceEntry hosts when traffic is captured. Everything else is forwarded to the upstream servers, or refused if
-//! there are none.
+//! there are none. In a pod, the cluster's DNS is asked first for the names that it owns; see `name_owner`.
 
 mod answer;
 mod client_limits;
 mod external;
 mod forward;
+mod ip_families;
 mod name;
+mod name_owner;
 mod original_server;
 mod resolv_conf;
 mod server;
@@ -20,6 +22,7 @@ mod zone;
 
 pub use answer::{DnsLookupResult, resolve_for_display, respond_locally};
 pub use forward::{DnsUpstreams, match_upstream_response};
+pub use ip_families::detect_ip_families;
 pub use original_server::original_server_rules;
 pub use resolv_conf::parse_resolv_conf;
 pub use server::{DnsServeError, RunningDnsServer, start_dns_server};

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use http::uri::PathAndQuery;
+use mesh::model::NODE_LABEL;
 use serde_json::{Value, json};
 use toml::Table;
 
+use super::READY_PORT;
 use crate::pod::{get_json_array, iter_spec_list};
 
 /// Regular containers and native sidecars, which Kubernetes uses for ports and readiness.
@@ -33,9 +35,13 @@ pub(super) fn derive_workload_config(pod: &Value) -> impl Iterator<Item = (&'sta
 fn collect_pod_labels(pod: &Value) -> Table {
     let labels = pod.pointer("/metadata/labels").and_then(Value::as_object);
     let labels = labels.into_iter().flatten();
+    let labels = labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.into())));
+    let mut labels: Table = labels.collect();
+    // For `internalTrafficPolicy: Local`. The proxy adds one more label, and the registry accepts 64.
+    if labels.len() < 63 {
+        labels.insert(NODE_LABEL.to_owned(), "$(NODE_NAME)".into());
+    }
     labels
-        .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.into())))
-        .collect()
 }
 
 fn collect_named_ports(pod: &Value) -> Table {
@@ -58,8 +64,6 @@ const PROBE_POINTERS: [&str; 5] = [
     "/lifecycle/postStart",
     "/lifecycle/preStop",
 ];
-/// The sidecar's readiness port.
-const READY_PORT: u16 = 15021;
 
 /// A probe or hook rewritten to go through the proxy, because the kubelet has no mesh certificate.
 pub(super) struct ProbeRewrite {

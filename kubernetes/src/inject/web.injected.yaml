@@ -70,7 +70,7 @@ spec:
         name: isthmus-capture
         resources:
           requests:
-            cpu: 10m
+            cpu: 100m
             memory: 32Mi
         securityContext:
           allowPrivilegeEscalation: false
@@ -99,15 +99,15 @@ spec:
         - --set=workload.namespace="$(POD_NAMESPACE)"
         - --set=workload.service_account="$(SERVICE_ACCOUNT)"
         - --set=workload.address="$(POD_IP)"
-        - --set=workload.labels={ "app.kubernetes.io/name" = "web", version = "1.10" }
+        - --set=workload.labels={ "app.kubernetes.io/name" = "web", "isthmus.dev/node" = "$(NODE_NAME)", version = "1.10" }
         - --set=workload.ports={ http = 8080 }
         - --set=workload.ready=["http:8080/healthz"]
-        - --set=inbound.listen="0.0.0.0:15006"
+        - --set=inbound.listen="[::]:15006"
         - --set=inbound.capture=true
         - --set=outbound.capture=true
         - --set=dns.upstreams="system"
-        - --set=admin.ready="0.0.0.0:15021"
-        - --set=admin.metrics="0.0.0.0:15090"
+        - --set=admin.ready="[::]:15021"
+        - --set=admin.metrics="[::]:15090"
         - --set=drain.delay="0s"
         - --set=workload.asked=["http:8080/healthz"]
         - |-
@@ -146,13 +146,20 @@ spec:
               command:
               - /usr/bin/isthmus
               - drain
+        livenessProbe:
+          failureThreshold: 12
+          httpGet:
+            path: /livez
+            port: 15021
+          periodSeconds: 10
+          timeoutSeconds: 10
         name: isthmus-proxy
         ports:
         - containerPort: 15090
           name: isthmus-metrics
         resources:
           requests:
-            cpu: 10m
+            cpu: 100m
             memory: 32Mi
         restartPolicy: Always
         securityContext:
@@ -172,6 +179,7 @@ spec:
             path: /ready
             port: 15021
           periodSeconds: 1
+          timeoutSeconds: 5
         terminationMessagePolicy: FallbackToLogsOnError
         volumeMounts:
         - mountPath: /var/lib/isthmus

@@ -5,6 +5,7 @@
 mod canary;
 mod claim;
 mod client;
+mod cluster_ip;
 mod delegate;
 mod egress;
 pub mod eject;
@@ -34,6 +35,7 @@ pub mod what_if;
 
 pub use claim::find_route_conflicts;
 pub use client::ClientAttributes;
+pub use cluster_ip::may_dial_cluster_ip;
 pub use delegate::{find_delegation_partners, find_required_exports};
 pub use egress::{EgressRoutes, EgressRoutesCache, ExternalRoute};
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
@@ -45,7 +47,7 @@ pub use plan::{
     RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial, group_ready_endpoints,
 };
 pub use plan::{reachable_gateways, scope_contains};
-pub use policy::{find_effective_policy, find_subset};
+pub use policy::{find_effective_policy, find_subset, has_session_affinity, requires_istio_mutual};
 pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
 pub use review::{

@@ -30,11 +30,15 @@ pub use isthmus::failover::FailoverPolicySpec;
 pub use isthmus::objective::{SloSpec, SloTarget};
 pub use isthmus::records::{API_VERSION, RecordSpec};
 pub use isthmus::rollout::{self, RolloutSpec};
+pub use isthmus::selector::{
+    ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION,
+};
 pub use isthmus::selector::{SelectedPort, ServiceSelectorSpec, TargetPort};
 pub use istio::destination_rule::{DestinationRuleSpec, EndpointSubset};
 pub use istio::service_entry::{ServiceEntryEndpoint, ServiceEntryPort, ServiceEntrySpec};
 pub use istio::sidecar::SidecarSpec;
 pub use istio::telemetry;
+pub use istio::workload_entry::WorkloadEntrySpec;
 pub use matching::host::{RuleHost, read_host};
 pub use matching::ip_net::IpRange;
 pub use matching::matches::{MatchScope, RequestAttributes, RouteMatch};
@@ -56,7 +60,7 @@ pub use routing::policy::{
 pub use routing::routes::{
     BasisPoints, CorsPolicy, DirectResponse, FaultInjection, HttpRedirect, InjectedError, PathChange, RequestMirror,
     RetryOn, RouteAction, RouteBackend, RouteDelegate, RouteDestination, RouteMergeMode, RouteParent, RouteRetryPolicy,
-    RouteRule, RouteSet, TrafficKind, UrlRewrite,
+    RouteRule, RouteSet, TrafficKind, UrlRewrite, WrittenFields,
 };
 pub use routing::substitution::{ExchangeInfo, HeaderTemplate};
 pub use rule::Spec;

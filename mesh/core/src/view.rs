@@ -3,6 +3,7 @@
 
 mod drills;
 mod indirect_routes;
+mod local_services;
 mod replaced;
 pub(crate) mod scope;
 
@@ -101,6 +102,8 @@ pub struct View {
     /// The VirtualServices that have a wildcard host, delegate or are a delegate, so that the entry of a service does
     /// not show all changes to its routes.
     indirect_routes: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
+    /// The PeerAuthentications of this region, which decide whether endpoints without a proxy are used.
+    peer_authentications: OrdMap<ObjectId, Arc<ParsedObject>>,
     replaced: PreSnapshotObjects,
 }
 
@@ -141,8 +144,8 @@ impl View {
         self.coverage.includes(name)
     }
 
-    /// Whether gateways, drills, regions, failover policies, delegates and wildcard routes are unchanged from `other`.
-    /// Compares pointers, so false negatives are possible.
+    /// Whether gateways, drills, regions, failover policies, mTLS modes, delegates and wildcard routes are unchanged
+    /// from `other`. Compares pointers, so false negatives are possible.
     #[must_use]
     pub fn has_same_routing_context(&self, other: &Self) -> bool {
         self.gateways.ptr_eq(&other.gateways)
@@ -151,6 +154,7 @@ impl View {
             && self.regions.ptr_eq(&other.regions)
             && self.failover_policies.ptr_eq(&other.failover_policies)
             && self.indirect_routes.ptr_eq(&other.indirect_routes)
+            && self.peer_authentications.ptr_eq(&other.peer_authentications)
     }
 
     /// Whether the service is exported to a peer region with this trust domain.
@@ -396,14 +400,7 @@ impl View {
                 for name in parsed.rule.services() {
                     self.entry_mut(name).rulings.insert(id.clone(), Arc::clone(&parsed));
                 }
-                // Cluster IPs are only meaningful locally, so ignore those from peers.
-                if let Spec::Selector(selector) = &parsed.rule
-                    && Some(id.region()) == self.region()
-                {
-                    for address in &selector.cluster_ips {
-                        self.by_cluster_ip.insert(*address, Arc::clone(selector));
-                    }
-                }
+                self.index_local_object(&parsed);
                 if matches!(parsed.rule, Spec::Failover(_)) && Some(id.region()) == self.region() {
                     let policies = self.failover_policies.entry(id.namespace().clone()).or_default();
                     policies.insert(id.clone(), Arc::clone(&parsed));
@@ -462,15 +459,7 @@ impl View {
             }
         }
         self.unindex_indirect_routes(&parsed);
-        if let Spec::Selector(selector) = &parsed.rule {
-            for address in &selector.cluster_ips {
-                // The address may have been reassigned in the same update.
-                let owner = self.by_cluster_ip.get(address);
-                if owner.is_some_and(|owner| Arc::ptr_eq(owner, selector)) {
-                    self.by_cluster_ip.remove(address);
-                }
-            }
-        }
+        self.unindex_local_object(&parsed);
     }
 
     fn remove_virtual_ips(&mut self, name: &ServiceName) {

@@ -31,6 +31,8 @@ pub(super) enum DnsAction {
     Send(Vec<u8>, DnsOutcome),
     /// Forward the request upstream: it is a valid query for a name outside the mesh zones.
     Forward,
+    /// Forward the request, and answer from the view only if the upstream lacks the name.
+    ForwardFirst,
     /// Load this service's endpoints, then handle the request again.
     Fetch(ServiceName),
     /// Do not respond. The message is not a request, and responding to a response could cause a loop.
@@ -108,7 +110,7 @@ pub fn respond_locally(view: &View, context: QueryContext<'_>, request: &[u8], o
     let transport = if over_tcp { DnsTransport::Tcp } else { DnsTransport::Udp };
     match handle_query(view, context, request, transport) {
         DnsAction::Send(bytes, _) => Some(bytes),
-        DnsAction::Forward => build_error_response(request, ResponseCode::Refused, false),
+        DnsAction::Forward | DnsAction::ForwardFirst => build_error_response(request, ResponseCode::Refused, false),
         DnsAction::Fetch(_) => build_error_response(request, ResponseCode::ServFail, false),
         DnsAction::Drop => None,
     }
@@ -134,6 +136,20 @@ pub(super) fn parse_first_question(message: &[u8]) -> Option<Query> {
     let header = decoder.read_slice(HEADER_BYTES).ok()?.unverified();
     let has_question = header[4..6] != [0, 0];
     has_question.then(|| Query::read(&mut decoder).ok())?
+}
+
+/// The question of an ordinary lookup: a standard query of class IN that is no zone transfer.
+pub(super) fn parse_lookup(request: &[u8]) -> Option<Query> {
+    let question = parse_first_question(request)?;
+    // The QR bit and the opcode are zero.
+    let is_standard_query = request[2] & 0xf8 == 0;
+    let is_transfer = matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR);
+    (is_standard_query && question.query_class() == DNSClass::IN && !is_transfer).then_some(question)
+}
+
+/// Whether a response has the code NOERROR, which means that its name exists.
+pub(super) fn is_success(response: &[u8]) -> bool {
+    response.get(3).is_some_and(|flags| flags % 16 == 0)
 }
 
 /// Whether a request asks for a name that this server is authoritative for.

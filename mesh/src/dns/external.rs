@@ -6,19 +6,33 @@ use hickory_proto::{
     rr::{RData, Record},
 };
 
-use super::answer::build_empty_response;
+use super::{
+    answer::{DnsAction, DnsOutcome, build_empty_response},
+    zone::QueryContext,
+};
 use crate::route::EgressRoutes;
 
 /// The response to an A or AAAA query for a host that has virtual addresses. `None` for all other queries, which are
 /// forwarded.
-pub(super) fn resolve_external_host(outsides: &EgressRoutes, request: &[u8], ttl: u32) -> Option<Vec<u8>> {
+pub(super) fn resolve_external_host(
+    outsides: &EgressRoutes,
+    request: &[u8],
+    context: QueryContext<'_>,
+) -> Option<DnsAction> {
     let request = Message::from_vec(request).ok()?;
     let query = request.queries.first()?;
-    let addresses = outsides.virtual_addresses(&query.name().to_ascii())?;
-    let mut data = addresses.into_iter().map(RData::from);
-    let data = data.find(|data| data.record_type() == query.query_type())?;
+    let mut addresses = outsides.virtual_addresses(&query.name().to_ascii())?.into_iter();
+    let address = addresses.find(|address| RData::from(*address).record_type() == query.query_type())?;
     let mut response = build_empty_response(&request);
     response.metadata.authoritative = true;
-    response.add_answer(Record::from_rdata(query.name().clone(), ttl, data));
-    response.to_vec().ok()
+    let mut outcome = DnsOutcome::NoData;
+    if context.can_reach(address) {
+        response.add_answer(Record::from_rdata(
+            query.name().clone(),
+            context.ttl,
+            RData::from(address),
+        ));
+        outcome = DnsOutcome::Answer;
+    }
+    Some(DnsAction::Send(response.to_vec().ok()?, outcome))
 }

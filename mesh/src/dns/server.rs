@@ -2,6 +2,8 @@
 //! for endpoints, get a task, and their number is limited. Only hickory's wire format is used, because `hickory-server`
 //! spawns a task per datagram and does not limit connections.
 
+mod resolve;
+
 use std::{
     io,
     net::{IpAddr, Ipv6Addr, SocketAddr},
@@ -9,7 +11,6 @@ use std::{
     time::Duration,
 };
 
-use hickory_proto::op::ResponseCode;
 use metrics::Counter;
 use thiserror::Error;
 use tokio::{
@@ -23,15 +24,12 @@ use super::{
     DnsConfig,
     answer::{self, DnsAction, DnsOutcome, DnsTransport},
     client_limits::{self, DnsClientLimiter},
-    external,
     forward::{DNS_PORT, DnsForwarder, DnsUpstreams, UpstreamServers, read_tcp_message, write_tcp_message},
-    original_server::find_original_server,
     resolv_conf::ResolvConf,
     source::DnsSource,
-    zone::QueryContext,
 };
 use crate::{
-    model::{Locality, PodAddresses, ServiceName},
+    model::{Locality, Namespace, PodAddresses},
     net::listen::original_destination,
     ops::MetricsRegistry,
     route::EgressRoutesCache,
@@ -71,6 +69,8 @@ struct DnsServerState {
     demand: Option<EndpointLoader>,
     from: Locality,
     pods: Option<PodAddresses>,
+    /// The namespace of the captured workload.
+    namespace: Option<Namespace>,
     external_hosts: Option<EgressRoutesCache>,
     ttl: u32,
     idle: Duration,
@@ -170,6 +170,7 @@ pub async fn start_dns_server(
         demand,
         from,
         pods: settings.pods,
+        namespace: settings.captured.as_ref().and_then(|client| client.namespace.clone()),
         external_hosts: settings.captured.map(EgressRoutesCache::new),
         ttl: u32::try_from(settings.ttl.as_secs()).unwrap_or(u32::MAX),
         idle: settings.idle,
@@ -223,116 +224,6 @@ impl DnsServerState {
         }
         permit
     }
-
-    fn is_captured(&self) -> bool {
-        self.pods.is_some()
-    }
-
-    fn may_forward(&self, request: &[u8]) -> bool {
-        self.forwarder.is_enabled() && !answer::asks_for_mesh_zone(request)
-    }
-
-    fn is_defined_locally(&self, name: &ServiceName) -> bool {
-        let view = self.views.load();
-        view.service(name)
-            .is_some_and(|(service, _)| service.origins.contains(&self.from.region))
-    }
-
-    /// Drops a server that the application may not reach, so that its query goes to the system's servers.
-    async fn filter_original_server(&self, original: Option<SocketAddr>) -> Option<SocketAddr> {
-        let (server, egress) = (original?, self.external_hosts.as_ref()?.load(&self.views.load()));
-        let check = self.forwarder.allows_original_server(server, &egress, clock::wall());
-        check.await.then_some(server)
-    }
-
-    /// Completes a deferred UDP query.
-    async fn resolve_datagram(&self, request: &[u8], client: SocketAddr, action: DnsAction) -> Option<Vec<u8>> {
-        let mut original = None;
-        if self.is_captured() && self.forwarder.uses_original_server() {
-            let chosen = find_original_server(client, request).await;
-            original = self.filter_original_server(chosen).await;
-        }
-        // Captured queries all come from one client. Limit them by server, so that a dead one cannot starve the others.
-        let permit = self.limiter.try_acquire_forward(original.unwrap_or(client).ip());
-        let _permit = self.count_if_permit_denied(permit)?;
-        self.resolve_deferred(request, DnsTransport::Udp, original, action)
-            .await
-    }
-
-    fn handle_query(&self, request: &[u8], transport: DnsTransport) -> DnsAction {
-        let view = self.views.load();
-        let context = QueryContext {
-            from: &self.from,
-            now: clock::wall(),
-            shuffle: fastrand::u64(..),
-            ttl: self.ttl,
-            pods: self.pods.as_ref(),
-        };
-        let mut reply = answer::handle_query(&view, context, request, transport);
-        if let (DnsAction::Forward, Some(outsides)) = (&reply, &self.external_hosts)
-            && let Some(response) = external::resolve_external_host(&outsides.load(&view), request, self.ttl)
-        {
-            reply = DnsAction::Send(response, DnsOutcome::Answer);
-        }
-        match reply {
-            // Without capture, the upstream would have received this request, so it decides whether to support it.
-            DnsAction::Send(_, DnsOutcome::Refused) if self.is_captured() && self.may_forward(request) => {
-                return DnsAction::Forward;
-            }
-            DnsAction::Send(_, outcome) => self.metrics.count(outcome),
-            DnsAction::Forward if !self.forwarder.is_enabled() => {
-                self.metrics.count(DnsOutcome::Refused);
-                let refusal = answer::build_error_response(request, ResponseCode::Refused, false);
-                return refusal.map_or(DnsAction::Drop, |bytes| DnsAction::Send(bytes, DnsOutcome::Refused));
-            }
-            DnsAction::Forward | DnsAction::Fetch(_) | DnsAction::Drop => {}
-        }
-        reply
-    }
-
-    /// Completes a `Fetch` action by loading the endpoints, or a `Forward` action by querying upstream.
-    async fn resolve_deferred(
-        &self,
-        request: &[u8],
-        transport: DnsTransport,
-        original: Option<SocketAddr>,
-        action: DnsAction,
-    ) -> Option<Vec<u8>> {
-        let DnsAction::Fetch(service) = action else {
-            return self.forward(request, transport, original).await;
-        };
-        if let Some(demand) = &self.demand
-            && let Err(error) = demand.ensure_loaded(&service).await
-        {
-            debug!(%error, "cannot load endpoints for a DNS query");
-        }
-        match self.handle_query(request, transport) {
-            DnsAction::Send(bytes, _) => Some(bytes),
-            DnsAction::Forward => self.forward(request, transport, original).await,
-            // The cluster's DNS resolves a local service while the registry is unreachable.
-            DnsAction::Fetch(_) if self.may_forward(request) && self.is_defined_locally(&service) => {
-                self.forward(request, transport, original).await
-            }
-            DnsAction::Fetch(_) | DnsAction::Drop => {
-                self.metrics.count(DnsOutcome::ServFail);
-                answer::build_error_response(request, ResponseCode::ServFail, false)
-            }
-        }
-    }
-
-    async fn forward(&self, request: &[u8], transport: DnsTransport, original: Option<SocketAddr>) -> Option<Vec<u8>> {
-        match self.forwarder.forward(request, transport, original).await {
-            Ok(answer) => {
-                self.metrics.forwarded.increment(1);
-                Some(answer)
-            }
-            Err(error) => {
-                debug!(%error, "cannot forward a DNS query");
-                self.metrics.forward_failed.increment(1);
-                answer::build_error_response(request, ResponseCode::ServFail, true)
-            }
-        }
-    }
 }
 
 async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
@@ -360,7 +251,7 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
                 // Drop the response if the socket buffer is full; the client retries.
                 let _ = socket.try_send_to(&reply, client);
             }
-            action @ (DnsAction::Forward | DnsAction::Fetch(_)) => {
+            action @ (DnsAction::Forward | DnsAction::ForwardFirst | DnsAction::Fetch(_)) => {
                 let Ok(permit) = Arc::clone(&shared.in_flight).try_acquire_owned() else {
                     shared.metrics.dropped.increment(1);
                     continue;
@@ -434,7 +325,7 @@ async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServe
         let reply = match shared.handle_query(&request, DnsTransport::Tcp) {
             DnsAction::Drop => return Ok(()),
             DnsAction::Send(reply, _) => Some(reply),
-            action @ (DnsAction::Forward | DnsAction::Fetch(_)) => {
+            action @ (DnsAction::Forward | DnsAction::ForwardFirst | DnsAction::Fetch(_)) => {
                 let Some(_client_permit) = shared.count_if_permit_denied(shared.limiter.try_acquire_forward(from))
                 else {
                     return Ok(());

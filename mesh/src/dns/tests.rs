@@ -65,6 +65,7 @@ fn build_test_endpoint(service: &str, id: &str, region: &str, address: &str, sta
         labels: Default::default(),
         unverified: false,
         hostname: String::new(),
+        transport: crate::model::EndpointTransport::MutualTls,
     }
 }
 

@@ -14,6 +14,7 @@ use super::name::{DnsNameKind, DnsZone, classify_dns_name};
 use crate::{
     model::{
         Endpoint, EndpointState, Locality, PodAddresses, RegionId, Service, ServiceEntry, ServiceName, Timestamp, View,
+        is_virtual_address,
     },
     route::{FailoverPolicies, rank_peer_region},
 };
@@ -39,6 +40,13 @@ pub struct QueryContext<'a> {
     pub ttl: u32,
     /// Virtual pod addresses of the client's proxy. With `None`, real pod addresses are returned.
     pub pods: Option<&'a PodAddresses>,
+}
+
+impl QueryContext<'_> {
+    /// False for a virtual address in a family that the client has no route for.
+    pub(super) fn can_reach(&self, address: IpAddr) -> bool {
+        !is_virtual_address(address) || self.pods.is_none_or(|pods| pods.has_family_of(address))
+    }
 }
 
 /// The result of looking up a name.
@@ -246,7 +254,7 @@ impl DnsRecordSearch<'_> {
         }
         let (mut seen_addresses, mut additionals) = (BTreeSet::new(), Vec::new());
         for (.., target, address) in targets.iter().filter(|_| !answers.is_empty()) {
-            if seen_addresses.insert((target.clone(), *address)) {
+            if self.context.can_reach(*address) && seen_addresses.insert((target.clone(), *address)) {
                 additionals.push(Record::from_rdata(target.clone(), self.context.ttl, (*address).into()));
             }
         }
@@ -314,13 +322,18 @@ impl DnsRecordSearch<'_> {
 
     /// Returns the addresses at which the client can reach `endpoint`.
     fn reachable_addresses(&self, endpoint: &Endpoint) -> Vec<IpAddr> {
-        let pods = self.context.pods;
-        pods.map_or_else(|| vec![endpoint.address], |pods| pods.addresses_for(endpoint))
+        match self.context.pods {
+            None => vec![endpoint.address],
+            // A gateway forwards only to proxies.
+            Some(pods) if endpoint.is_direct() && !pods.is_local(endpoint) => Vec::new(),
+            Some(pods) => pods.addresses_for(endpoint),
+        }
     }
 
     /// Builds deduplicated records for the addresses of the queried family, in the given order.
     fn address_records(&self, zone: DnsZone, addresses: impl Iterator<Item = IpAddr>) -> DnsZoneLookup {
         let mut seen = BTreeSet::new();
+        let addresses = addresses.filter(|address| self.context.can_reach(*address));
         let data = addresses.filter(|address| seen.insert(*address)).map(RData::from);
         let queried = data.filter(|data| data.record_type() == self.kind);
         let answers = queried.map(|data| Record::from_rdata(self.name.clone(), self.context.ttl, data));

@@ -1,6 +1,8 @@
 //! The connection between two proxies that carries one TCP connection: the status byte of `isthmus-tcp/1`, and a stream
 //! that fails when its path is dead.
 
+mod transport;
+
 use std::{
     io,
     pin::Pin,
@@ -21,6 +23,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
+pub(crate) use self::transport::TunnelTransport;
 use super::{
     http2::ReadAheadSocket,
     keepalive::ConnectionStatus,
@@ -61,10 +64,10 @@ const CHECKS_PER_LIMIT: u32 = 8;
 /// Called with `true` when a stream's data goes unacknowledged, and with `false` when it flows again.
 type StallObserver = Box<dyn FnMut(bool) + Send + Sync>;
 
-/// A TLS stream to another proxy that fails once the other end has been silent for its limit. An idle stream has no
+/// A stream to another proxy or an endpoint that fails once the other end has been silent for its limit. An idle stream has no
 /// timer: TCP keepalive watches it.
 pub(crate) struct TunnelStream {
-    tls: TlsStream<ReadAheadSocket>,
+    io: TunnelTransport,
     limit: SilenceLimit,
     /// Set from a write until all data is acknowledged.
     next_check: Option<Pin<Box<Sleep>>>,
@@ -82,8 +85,12 @@ pub(crate) struct TunnelStream {
 
 impl TunnelStream {
     pub(crate) fn new(tls: impl Into<TlsStream<ReadAheadSocket>>, limit: SilenceLimit, idle: Duration) -> Self {
+        Self::with_transport(TunnelTransport::Mesh(tls.into()), limit, idle)
+    }
+
+    pub(crate) fn with_transport(io: TunnelTransport, limit: SilenceLimit, idle: Duration) -> Self {
         let mut stream = Self {
-            tls: tls.into(),
+            io,
             limit,
             next_check: None,
             stalled_for: Duration::ZERO,
@@ -93,7 +100,7 @@ impl TunnelStream {
             on_stall: None,
             is_stalled: false,
         };
-        limit.enable_keepalive(&stream.tls.get_ref().0.socket);
+        limit.enable_keepalive(stream.io.tcp());
         // The end of the handshake may be unacknowledged.
         stream.start_checks();
         stream
@@ -111,7 +118,7 @@ impl TunnelStream {
 
     /// Whether the server's first byte is a [`TunnelStatus`]. Proxies of earlier releases send none.
     pub(crate) fn has_status(&self) -> bool {
-        self.tls.get_ref().1.alpn_protocol() == Some(ALPN_TUNNEL[0])
+        self.io.mesh_protocol() == Some(ALPN_TUNNEL[0])
     }
 
     fn start_checks(&mut self) {
@@ -125,7 +132,7 @@ impl TunnelStream {
         self.run_due_check(cx).inspect_err(|_| {
             self.has_failed = true;
             // A reset also frees the data that the kernel would keep retransmitting.
-            reset_on_close(&self.tls.get_ref().0.socket);
+            reset_on_close(self.io.tcp());
         })
     }
 
@@ -137,14 +144,13 @@ impl TunnelStream {
         while let Some(timer) = &mut self.next_check
             && timer.as_mut().poll(cx).is_ready()
         {
-            let (io, session) = self.tls.get_ref();
-            let check = self.limit.check_connection(&io.socket)?;
+            let check = self.limit.check_connection(self.io.tcp())?;
             if std::mem::replace(&mut self.is_stalled, check.is_stalled) != check.is_stalled
                 && let Some(observer) = &mut self.on_stall
             {
                 observer(check.is_stalled);
             }
-            if !check.has_queued_data && !session.wants_write() {
+            if !check.has_queued_data && !self.io.has_unsent_data() {
                 self.next_check = None;
             } else if self.stalled_for >= self.idle {
                 return Err(idle_timeout_error());
@@ -158,10 +164,13 @@ impl TunnelStream {
     }
 }
 
-/// Proxies of every release end their data with `close_notify`. Without it, a proxy or gateway has died.
 impl RelayStream for TunnelStream {
     fn socket(&self) -> Option<&TcpStream> {
-        (!self.has_failed).then(|| &self.tls.get_ref().0.socket)
+        (!self.has_failed).then(|| self.io.tcp())
+    }
+
+    fn is_clean_close(&self, error: &io::Error) -> bool {
+        self.io.is_clean_close(error)
     }
 }
 
@@ -169,7 +178,7 @@ impl AsyncRead for TunnelStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_path(cx)?;
-        let read = ready!(Pin::new(&mut this.tls).poll_read(cx, into));
+        let read = ready!(Pin::new(&mut this.io).poll_read(cx, into));
         this.stalled_for = Duration::ZERO;
         Poll::Ready(read)
     }
@@ -188,7 +197,7 @@ impl AsyncWrite for TunnelStream {
         let this = self.get_mut();
         this.start_checks();
         this.check_path(cx)?;
-        let written = ready!(Pin::new(&mut this.tls).poll_write_vectored(cx, parts));
+        let written = ready!(Pin::new(&mut this.io).poll_write_vectored(cx, parts));
         this.stalled_for = Duration::ZERO;
         Poll::Ready(written)
     }
@@ -200,16 +209,16 @@ impl AsyncWrite for TunnelStream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_path(cx)?;
-        Pin::new(&mut this.tls).poll_flush(cx)
+        Pin::new(&mut this.io).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.start_checks();
         this.check_path(cx)?;
-        ready!(Pin::new(&mut this.tls).poll_shutdown(cx))?;
+        ready!(Pin::new(&mut this.io).poll_shutdown(cx))?;
         // The data is complete, so the kernel must deliver the rest even if this process exits.
-        deliver_on_close(&this.tls.get_ref().0.socket);
+        deliver_on_close(this.io.tcp());
         Poll::Ready(Ok(()))
     }
 }

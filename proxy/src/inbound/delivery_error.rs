@@ -14,7 +14,7 @@ use crate::http::{
 };
 
 /// Why a request got no complete response from the application.
-pub(super) enum DeliveryError {
+pub(crate) enum DeliveryError {
     /// Denied by a policy or rate limit.
     Refused(Box<DenialResponse>),
     BadRequest(&'static str),
@@ -39,7 +39,7 @@ pub(super) enum DeliveryError {
 
 impl DeliveryError {
     /// Converts a failure to send the application's response headers to the client.
-    pub(super) fn from_unsent_response(error: BodyError) -> Self {
+    pub(crate) fn from_unsent_response(error: BodyError) -> Self {
         if error.is_head_too_large() {
             Self::BadResponse(error)
         } else {
@@ -56,7 +56,7 @@ impl DeliveryError {
     }
 
     /// The status, `x-isthmus-reason` code and message of the local reply, if this error has one.
-    pub(super) fn local_reply(&self) -> Option<(StatusCode, &'static str, String)> {
+    pub(crate) fn local_reply(&self) -> Option<(StatusCode, &'static str, String)> {
         let unavailable = |code, text| (StatusCode::SERVICE_UNAVAILABLE, code, text);
         Some(match self {
             Self::BadRequest(text) => (StatusCode::BAD_REQUEST, "bad-request", (*text).to_owned()),

@@ -2,6 +2,7 @@
 
 mod connections;
 mod demand;
+mod direct_endpoints;
 mod drills;
 mod endings;
 mod entry_points;

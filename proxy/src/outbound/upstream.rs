@@ -1,6 +1,7 @@
 //! Mesh endpoints: load balancing, connection pools, health and outlier detection, and a single attempt of a request.
 
 pub(crate) mod dial;
+pub(crate) mod direct;
 pub(crate) mod endpoint;
 pub(crate) mod health;
 pub(crate) mod load_balancer;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write};
 
 use mesh::{
     identity::SpiffeId,
-    model::{Protocol, RegionId, WorkloadId},
+    model::{Endpoint, Protocol, RegionId, WorkloadId},
 };
 
 use super::{TelemetryConfig, otlp::OtlpAttributes};
@@ -47,6 +47,25 @@ impl WorkloadLabels {
             principal: id.to_string(),
             workload,
             namespace,
+        }
+    }
+
+    /// Labels for an endpoint. One without a proxy has no principal, and is named after its service by default.
+    pub(super) fn for_endpoint(endpoint: &Endpoint) -> Self {
+        let (service, region) = (&endpoint.service, &endpoint.locality.region);
+        if !endpoint.is_direct() {
+            return Self::new(&endpoint.identity, region, |key| endpoint.labels.get(key));
+        }
+        let label = |key: &str| {
+            endpoint
+                .labels
+                .get(key)
+                .or((key == DEPLOYMENT_LABEL).then_some(service.name()))
+        };
+        Self {
+            namespace: service.namespace().to_string(),
+            principal: UNKNOWN.to_owned(),
+            ..Self::new(&endpoint.identity, region, label)
         }
     }
 
@@ -103,6 +122,8 @@ impl WorkloadLabels {
 pub(super) enum MetricReporter {
     /// Reported by the client's proxy.
     Source,
+    /// Reported by the client's proxy, for a server without a proxy.
+    Direct,
     /// Reported by the server's proxy.
     Destination,
     /// Reported by the server's proxy, for a client without mutual TLS.
@@ -126,6 +147,7 @@ pub(super) fn format_traffic_labels(
     let mut text = String::with_capacity(1_024);
     let (reporter, security) = match reporter {
         MetricReporter::Source => ("source", UNKNOWN),
+        MetricReporter::Direct => ("source", "none"),
         MetricReporter::Destination => ("destination", "mutual_tls"),
         MetricReporter::Plain => ("destination", "none"),
     };
@@ -162,6 +184,14 @@ mod tests {
             "version" => Some("v\"2"),
             _ => Some(""),
         })
+    }
+
+    #[test]
+    fn client_reports_no_security_for_a_server_without_a_proxy() {
+        let party = WorkloadLabels::unknown();
+        let labels = format_traffic_labels(MetricReporter::Direct, &party, &party, "pay.shop", Protocol::Http);
+        assert!(labels.starts_with("reporter=\"source\","), "{labels}");
+        assert!(labels.contains("connection_security_policy=\"none\""), "{labels}");
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use super::{objects_in_scope, same_mesh_domains};
 use crate::{
-    model::{Endpoint, Labels, Namespace},
+    model::{Endpoint, Labels, NODE_LABEL, Namespace},
     rules::{
         ParsedObject, PathPrefixFilter, Spec,
         access::{
@@ -35,7 +35,11 @@ impl PolicyWorkload {
         let account = endpoint.identity.workload();
         Self {
             namespace: account.map_or_else(|| endpoint.service.namespace().clone(), |(namespace, _)| namespace),
-            labels: endpoint.labels.clone(),
+            // Replicas on different nodes are one workload.
+            labels: match endpoint.labels.get(NODE_LABEL) {
+                Some(_) => endpoint.labels.iter().filter(|(key, _)| *key != NODE_LABEL).collect(),
+                None => endpoint.labels.clone(),
+            },
             mesh: vec![endpoint.identity.trust_domain()],
         }
     }

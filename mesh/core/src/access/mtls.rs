@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{DecisionReason, PolicyWorkload, find_workload_objects};
+use super::{DecisionReason, PolicyWorkload, compiled::get_workload_selector};
 use crate::{
     rules::{
         Spec,
@@ -24,7 +24,9 @@ impl EffectiveMtlsModes {
     /// Compiles the PeerAuthentications in `view` that apply to `workload`.
     #[must_use]
     pub fn compile(view: &View, workload: &PolicyWorkload) -> Self {
-        let objects = find_workload_objects(view, workload).filter_map(|parsed| match &parsed.rule {
+        let mut objects = view.peer_authentications(&workload.namespace);
+        objects.retain(|parsed| get_workload_selector(parsed).is_some_and(|labels| workload.labels.has_all(labels)));
+        let objects = objects.into_iter().filter_map(|parsed| match &parsed.rule {
             Spec::PeerMode(object) => Some((parsed, object)),
             _ => None,
         });

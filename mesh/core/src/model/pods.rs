@@ -8,6 +8,9 @@ use std::{
 
 use super::{ClusterId, Endpoint};
 
+/// The label that holds the Kubernetes node of a client or endpoint.
+pub const NODE_LABEL: &str = "isthmus.dev/node";
+
 /// First octet of virtual IPv4 pod addresses (253.0.0.0/8).
 const VIRTUAL_POD_V4_OCTET: u8 = 253;
 /// Prefix of virtual IPv6 pod addresses (fdf0:f0f1::/64).
@@ -27,6 +30,16 @@ pub fn is_virtual_pod(address: IpAddr) -> bool {
 pub struct PodAddresses {
     local_cluster: ClusterId,
     key: u128,
+    /// Set if the application runs in a Kubernetes pod.
+    pod_families: Option<IpFamilies>,
+}
+
+/// The address families in which an application can open connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpFamilies {
+    Ipv4,
+    Ipv6,
+    Both,
 }
 
 impl PodAddresses {
@@ -34,7 +47,34 @@ impl PodAddresses {
     /// collides with another's.
     #[must_use]
     pub fn new(local_cluster: ClusterId, key: u128) -> Self {
-        Self { local_cluster, key }
+        Self {
+            local_cluster,
+            key,
+            pod_families: None,
+        }
+    }
+
+    /// Marks the application as running in a Kubernetes pod that has these address families.
+    #[must_use]
+    pub fn in_pod(mut self, families: IpFamilies) -> Self {
+        self.pod_families = Some(families);
+        self
+    }
+
+    /// The application's cluster, if it runs in a Kubernetes pod.
+    #[must_use]
+    pub fn kubernetes_cluster(&self) -> Option<&ClusterId> {
+        self.pod_families.map(|_| &self.local_cluster)
+    }
+
+    /// Whether the application can open connections in the family of `address`.
+    #[must_use]
+    pub fn has_family_of(&self, address: IpAddr) -> bool {
+        match self.pod_families {
+            Some(IpFamilies::Ipv4) => address.is_ipv4(),
+            Some(IpFamilies::Ipv6) => address.is_ipv6(),
+            Some(IpFamilies::Both) | None => true,
+        }
     }
 
     /// Whether the endpoint is in the local cluster.

@@ -68,6 +68,24 @@ pub struct Port {
     pub protocol: Protocol,
 }
 
+impl Port {
+    /// A port of a Kubernetes Service or ServiceSelector, named as a proxy would register it. A name that is too long
+    /// for an SRV record is dropped.
+    #[must_use]
+    pub fn for_selected(name: &str, number: u16, protocol: Protocol) -> Self {
+        let name = match name.len() {
+            0 => protocol.as_str(),
+            1..=15 => name,
+            _ => "",
+        };
+        Self {
+            name: name.to_owned(),
+            number,
+            protocol,
+        }
+    }
+}
+
 /// A service, merged from its definitions in all regions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
@@ -98,6 +116,12 @@ impl Service {
     #[must_use]
     pub fn port(&self, number: u16) -> Option<&Port> {
         self.ports.iter().find(|port| port.number == number)
+    }
+
+    /// Whether only peers of the region `own` define the service.
+    #[must_use]
+    pub fn is_only_imported(&self, own: Option<&RegionId>) -> bool {
+        !self.origins.is_empty() && self.origins.iter().all(|origin| Some(origin) != own)
     }
 
     /// The ports that may be chosen for a client that names none: all except `peer_ports`.

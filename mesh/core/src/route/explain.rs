@@ -264,6 +264,14 @@ impl FailoverPlan {
         by_policy.map(ToString::to_string).collect()
     }
 
+    /// Describes the rules that exclude endpoints for having no proxy, or for being on another node.
+    #[must_use]
+    pub fn endpoint_exclusions(&self) -> BTreeSet<String> {
+        let reasons = self.excluded.iter().map(|excluded| &excluded.reason);
+        let by_rule = reasons.filter(|it| matches!(it, RankReason::MutualTlsRequired(_) | RankReason::OtherNode));
+        by_rule.map(|reason| format!("excluded: {reason}")).collect()
+    }
+
     /// Describes each region and cluster that a drill has made unreachable.
     #[must_use]
     pub fn drill_exclusions(&self) -> BTreeSet<String> {

@@ -140,8 +140,9 @@ fn find_assigned_service<'a>(address: IpAddr, view: &'a View, own: &Namespace) -
     entries.min().map(|(.., service)| service)
 }
 
-/// Whether an authority that matches no service may be an external host. A name in a namespace that has services is
-/// treated as a typo, so that the request does not leak to whoever owns that domain.
+/// Whether an authority that matches no service may be an external host. A name in the client's namespace, or in one
+/// in which this region defines services, is treated as a typo, so that the request does not leak to whoever owns that
+/// domain. A peer's export claims only its own name.
 #[must_use]
 pub fn may_be_external(authority: &str, view: &View, own: &Namespace) -> bool {
     let Ok((host, _)) = split_authority(authority) else {
@@ -156,13 +157,14 @@ pub fn may_be_external(authority: &str, view: &View, own: &Namespace) -> bool {
     if SERVICE_SUFFIXES.iter().chain(&[REGION_SUFFIX]).any(has_suffix) {
         return false;
     }
-    let Some((_, namespace)) = lower.split_once('.') else {
+    let Some((name, namespace)) = lower.split_once('.') else {
         return true;
     };
     // A configuration object for `example.com` looks like one for the service `example` in namespace `com`, but must
     // not make `com` count as a mesh namespace.
-    let mut services = view.services().filter(|(_, entry)| entry.service.is_some());
-    namespace != own.as_str() && !services.any(|(name, _)| name.namespace().as_str() == namespace)
+    let services = view.services().filter_map(|(_, entry)| entry.service.as_deref());
+    let mut neighbors = services.filter(|service| service.name.namespace().as_str() == namespace);
+    namespace != own.as_str() && !neighbors.any(|it| it.name.name() == name || !it.is_only_imported(view.region()))
 }
 
 /// The port for a client that names none: 80, or else the only HTTP port, or else the only port.
@@ -298,6 +300,14 @@ mod tests {
                 expected,
                 "{authority}"
             );
+        }
+    }
+
+    #[test]
+    fn peer_namespace_claims_no_outside_hosts() {
+        for (origin, host, expected) in [("us", "x.io", true), ("us", "API.io:81", false), ("eu", "x.io", false)] {
+            let view = build_view_with_origin(origin, &[("api.io", &[(80, Protocol::Http)])], vec![]);
+            assert_eq!(may_be_external(host, &view, &shop_namespace()), expected, "{host}");
         }
     }
 

@@ -244,7 +244,10 @@ pub fn build_plan(query: &RouteQuery<'_>, evidence: &dyn HealthObservations) -> 
     };
     let mut duplicates = fronted::find_duplicates(query);
     for endpoint in query.entry.endpoints.values() {
-        match duplicates.remove(&endpoint.id).map(|reason| (Arc::clone(endpoint), reason)) {
+        match duplicates
+            .remove(&endpoint.id)
+            .map(|reason| (Arc::clone(endpoint), reason))
+        {
             Some((endpoint, reason)) => classified.excluded.push(ExcludedEndpoint { endpoint, reason }),
             None => classified.classify(query, &settings, evidence, endpoint),
         }

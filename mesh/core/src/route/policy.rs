@@ -5,7 +5,10 @@
 use super::{ClientAttributes, RouteTarget, precedence::find_effective_objects};
 use crate::{
     model::{Namespace, RegionId, ServiceName},
-    rules::{DestinationRuleSpec, EndpointSubset, Spec, TrafficPolicy, access::ROOT_NAMESPACES},
+    rules::{
+        ConsistentHashKey, DestinationRuleSpec, EndpointSubset, LbAlgorithm, ServiceSelectorSpec, Spec, TrafficPolicy,
+        access::ROOT_NAMESPACES,
+    },
     view::ServiceEntry,
 };
 
@@ -37,10 +40,49 @@ pub(super) fn policy_for_port(
     let whole = whole.map(|rule| rule.policies.merge_over(&TrafficPolicy::default(), port));
     let whole = whole.unwrap_or_default();
     let subset = subset.and_then(|name| rules.subset(name));
-    match subset {
+    let mut policy = match subset {
         Some(subset) => subset.policies.merge_over(&whole, port),
         None => whole,
+    };
+    if has_session_affinity(entry, own) {
+        let balance = policy.balance.get_or_insert_default();
+        // A DestinationRule's own hash key is more specific than the client's address.
+        if !matches!(balance.choice, LbAlgorithm::Hash(_)) {
+            balance.choice = LbAlgorithm::Hash(ConsistentHashKey::Source);
+        }
     }
+    policy
+}
+
+/// Whether the service's Kubernetes Service in the region `own` has `sessionAffinity: ClientIP`.
+#[must_use]
+pub fn has_session_affinity(entry: &ServiceEntry, own: Option<&RegionId>) -> bool {
+    local_selectors(entry, own).any(|selector| selector.has_session_affinity)
+}
+
+/// Iterates over the service's ServiceSelectors in the region `own` that affect its clients.
+pub(super) fn local_selectors<'a>(
+    entry: &'a ServiceEntry,
+    own: Option<&'a RegionId>,
+) -> impl Iterator<Item = &'a ServiceSelectorSpec> {
+    entry.rulings.iter().filter_map(move |(id, parsed)| match &parsed.rule {
+        Spec::Selector(selector) if Some(id.region()) == own => Some(&**selector),
+        _ => None,
+    })
+}
+
+/// Whether a DestinationRule sets `ISTIO_MUTUAL` for a client of a port of a service or subset.
+#[must_use]
+pub fn requires_istio_mutual(
+    entry: &ServiceEntry,
+    own: Option<&RegionId>,
+    (service, port, subset): (&ServiceName, u16, Option<&str>),
+    client: &ClientAttributes,
+) -> bool {
+    let rules = ApplicableDestinationRules::new(entry, own, service, client);
+    let of_subset = subset.and_then(|name| rules.subset(name)?.policies.is_istio_mutual(port));
+    let of_host = || rules.first.iter().find_map(|rule| rule.policies.is_istio_mutual(port));
+    of_subset.or_else(of_host).unwrap_or(false)
 }
 
 /// Looks up a named subset of a service, as seen by `client`.

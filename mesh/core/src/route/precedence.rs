@@ -47,11 +47,11 @@ pub fn has_local_override(view: &View, entry: &ServiceEntry) -> bool {
     let (Some(own), Some(owner)) = (view.region(), owner) else {
         return false;
     };
-    // SLOs do not affect routing, and each region has its own rollouts and failover policies.
+    // SLOs do not affect routing, and each region has its own rollouts, failover policies and selectors.
     let is_compared = |rule: &&Spec| {
         !matches!(
             rule,
-            Spec::Objective(_) | Spec::Rollout(_) | Spec::Split(_) | Spec::Failover(_)
+            Spec::Objective(_) | Spec::Rollout(_) | Spec::Split(_) | Spec::Failover(_) | Spec::Selector(_)
         )
     };
     let of = |region: &RegionId| -> Vec<&Spec> {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     DestinationRuleSpec, EgressPolicySpec, FailoverPolicySpec, RecordSpec, RolloutSpec, RouteSet, RuleHost,
-    ServiceEntrySpec, ServiceSelectorSpec, SidecarSpec, SloSpec,
+    ServiceEntrySpec, ServiceSelectorSpec, SidecarSpec, SloSpec, WorkloadEntrySpec,
     access::{
         AuthorizationPolicySpec, ExtAuthzProvider, PeerAuthenticationSpec, RateLimitDomain, RateLimitFilter,
         RequestAuthenticationSpec, RequestLimitSpec, RequestPrioritySpec, SameMeshSpec,
@@ -60,6 +60,7 @@ pub enum Spec {
     Elsewhere,
     /// A ServiceEntry.
     Outside(ServiceEntrySpec),
+    WorkloadEntry(Arc<WorkloadEntrySpec>),
     /// An EgressPolicy.
     Egress(EgressPolicySpec),
     Sidecar(SidecarSpec),
@@ -121,6 +122,9 @@ impl Spec {
             Self::Failover(policy) => policy.service.iter().collect(),
             Self::Objective(objective) => vec![&objective.service],
             Self::Split(split) => vec![&split.progress.service],
+            Self::Selector(selector) if selector.has_session_affinity || selector.is_node_local => {
+                vec![&selector.service]
+            }
             _ => Vec::new(),
         }
     }
@@ -164,6 +168,7 @@ impl Spec {
             | Self::Selector(_)
             | Self::Elsewhere
             | Self::Outside(_)
+            | Self::WorkloadEntry(_)
             | Self::Egress(_)
             | Self::Sidecar(_)
             | Self::Failover(_)

@@ -1,4 +1,5 @@
 mod forwarding;
+mod in_pod;
 
 use std::{net::SocketAddr, time::Duration};
 

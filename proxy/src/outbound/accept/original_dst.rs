@@ -3,7 +3,10 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use mesh::{model::is_virtual_address, route::matcher};
+use mesh::{
+    model::is_virtual_address,
+    route::{self, matcher},
+};
 
 use crate::outbound::{
     local_reply::OutboundError,
@@ -22,17 +25,31 @@ pub(crate) fn resolve_original_authority(shared: &OutboundState, to: SocketAddr)
 }
 
 /// Whether a captured connection should go directly to its original address, given the route lookup result `found`.
-/// Never true for a mesh virtual address. True for an unknown address, and for a Service with neither mesh endpoints
-/// nor route rules, since its pods may have left the mesh.
-pub(crate) fn should_pass_through(to: SocketAddr, found: &Result<Arc<SharedRouteHandle>, OutboundError>) -> bool {
-    !is_virtual_address(to.ip())
-        && match found {
-            Ok(slot) => {
-                let route = slot.load();
-                route.has_no_endpoint() && !route.table.has_rules()
-            }
-            Err(refusal) => matches!(refusal, OutboundError::UnknownService(_)),
+/// Never true for a mesh virtual address. True for an unknown address; for a Service with neither mesh endpoints nor
+/// rules, since its pods may have left the mesh; and for one whose endpoints cannot be loaded, if no policy forbids it.
+pub(crate) fn should_pass_through(
+    shared: &OutboundState,
+    to: SocketAddr,
+    found: &Result<Arc<SharedRouteHandle>, OutboundError>,
+) -> bool {
+    if is_virtual_address(to.ip()) {
+        return false;
+    }
+    let params = &shared.routes.builder;
+    match found {
+        Ok(slot) => {
+            let route = slot.load();
+            let requires_mutual_tls = || {
+                let (source, port) = (&params.source, (&route.target.service, route.target.port, None));
+                route::requires_istio_mutual(&route.built_from.1, Some(&source.locality.region), port, &source.client)
+            };
+            route.has_no_endpoint() && !route.table.has_rules() && !requires_mutual_tls()
         }
+        Err(OutboundError::EndpointsUnknown(_)) => {
+            route::may_dial_cluster_ip(&shared.views.load(), &params.source, &params.namespace, to)
+        }
+        Err(refusal) => matches!(refusal, OutboundError::UnknownService(_)),
+    }
 }
 
 #[cfg(test)]
@@ -52,6 +69,9 @@ mod tests {
     async fn service_address_passes_through_only_without_mesh_endpoints() {
         let mut world = ProxyTestMesh::new();
         let application = world.start_application("pay").await;
+        world.add_service("vault.shop", 5432, mesh::model::Protocol::Tcp);
+        let strict = json!({"selector": {"matchLabels": {"app": "vault"}}, "mtls": {"mode": "STRICT"}});
+        world.put_object("security.istio.io/v1", "PeerAuthentication", "vault", &strict);
         let _pay = world.start_workload("ep-1", "pay.shop", "eu", application);
         for resource in &mut world.resources {
             if let CatalogResource::Service(service) = resource {
@@ -62,6 +82,7 @@ mod tests {
             ("pay", 80, "10.96.0.1"),
             ("grpc", 80, "10.96.0.2"),
             ("db", 5432, "10.96.0.3"),
+            ("vault", 5432, "10.96.0.4"),
         ] {
             let ports = json!([{"port": port}]);
             let spec = json!({"selector": {"app": name}, "accounts": [], "ports": ports, "cluster": "eu", "clusterIPs": [address]});
@@ -77,7 +98,8 @@ mod tests {
             ("it is served", "10.96.0.1:80", false),
             ("the Service has no such port", "10.96.0.1:81", true),
             ("its pods have left the mesh", "10.96.0.2:80", true),
-            ("the registry did not say yet who serves it", "10.96.0.3:5432", false),
+            ("the registry does not say who serves it", "10.96.0.3:5432", true),
+            ("the same, but it requires mutual TLS", "10.96.0.4:5432", false),
             ("a host outside", "192.0.2.1:80", true),
             ("a virtual address that nobody has", "240.240.0.1:80", false),
         ] {
@@ -86,7 +108,7 @@ mod tests {
                 .local
                 .find_route(&resolve_original_authority(&caller.shared, to))
                 .await;
-            assert_eq!(should_pass_through(to, &found), expected, "{why}");
+            assert_eq!(should_pass_through(&caller.shared, to, &found), expected, "{why}");
         }
     }
 }

@@ -10,7 +10,7 @@ use mesh::{
         self, EndpointArrival, EndpointPath, FailoverPlan, RankReason, RouteCandidate, RouteQuery, RouteSource,
         RouteTable, RouteTarget, TargetError, eject,
     },
-    rules::LbAlgorithm,
+    rules::{ConsistentHashKey, LbAlgorithm},
     runtime::clock,
 };
 use thiserror::Error;
@@ -21,6 +21,7 @@ use crate::{
         policy::traffic_policy::TrafficPolicyState,
         upstream::{
             dial::{TrackedGateway, UpstreamEndpoint},
+            direct::DirectUpstream,
             endpoint::{LocalityTierMetrics, RouteEndpoint},
             health::{EndpointStats, HealthTracker},
             load_balancer::{LoadBalancer, RouteTier},
@@ -77,7 +78,9 @@ impl RouteBuilder {
         let client = &self.source.client;
         let newest = RouteTable::compile(view, entry, &target, client);
         let last = cache.slots.get(&target).map(|slot| slot.load());
-        let kept = last.filter(|last| newest.should_keep_previous(&last.table, view, client));
+        let kept = last
+            .as_ref()
+            .filter(|last| newest.should_keep_previous(&last.table, view, client));
         let policy = route::find_effective_policy(entry, view.region(), &target, client);
         let traffic_policy = cache.policy_state(&target, policy);
         let built_from = (Arc::clone(service), Arc::clone(entry));
@@ -139,12 +142,19 @@ impl RouteBuilder {
         if is_hashed {
             plan.merge_zone_into_region();
         }
-        let balancer = self.build_balancer(
+        let mut balancer = self.build_balancer(
             &query,
             &plan,
             algorithm,
             self.endpoint_factory(cache, &query, &target, &plan, (policy, outliers)),
         );
+        if matches!(algorithm, Some(LbAlgorithm::Hash(ConsistentHashKey::Source))) {
+            // Kubernetes moves no session when pods are added, which hashing alone would.
+            let previous = last
+                .as_ref()
+                .filter(|_| route::has_session_affinity(entry, view.region()));
+            balancer.assign_own_session(self.seed, previous.map(|previous| &previous.balancer));
+        }
         cache
             .steering
             .get_mut(&target)
@@ -248,9 +258,16 @@ impl RouteBuilder {
             let (id, service) = (&endpoint.id, &target.service);
             let stats = cache.endpoint_stats(id);
             let steering = cache.steering.entry(target.clone()).or_default();
-            let new_pool = |_| Arc::new(EndpointPool::new(service.clone(), target.port));
-            let pools = cache.pools.entry((id.clone(), target.port));
-            let pools = pools.or_insert_with(|| (0..self.threads).map(new_pool).collect());
+            let direct = DirectUpstream::for_endpoint(endpoint, target.port, target.protocol);
+            let new_pool = |_| Arc::new(EndpointPool::new(service.clone(), target.port, direct.clone()));
+            let pools = cache.pools.entry((id.clone(), target.port)).or_default();
+            // The port, protocol or TLS setting of an endpoint without a proxy can change under the same ID.
+            if pools
+                .first()
+                .is_none_or(|pool| pool.direct.as_deref() != direct.as_ref())
+            {
+                *pools = (0..self.threads).map(new_pool).collect();
+            }
             let region = &endpoint.locality.region;
             let metrics = cache.metrics.entry((service.clone(), tier.clone()));
             let metrics =

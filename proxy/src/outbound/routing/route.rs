@@ -88,12 +88,17 @@ impl OutboundRoute {
     }
 }
 
-/// Names the FailoverPolicies and drills that exclude endpoints of a plan, if it has no usable endpoint left.
+/// Names the policies and drills that exclude endpoints of a plan, if it has no usable endpoint left.
 pub(super) fn describe_exclusions(plan: &FailoverPlan) -> Option<String> {
     if plan.level != PlanAvailability::Nobody {
         return None;
     }
-    let exclusions = Vec::from_iter(plan.policy_exclusions().into_iter().chain(plan.drill_exclusions()));
+    let exclusions = [
+        plan.policy_exclusions(),
+        plan.drill_exclusions(),
+        plan.endpoint_exclusions(),
+    ];
+    let exclusions = Vec::from_iter(exclusions.into_iter().flatten());
     (!exclusions.is_empty()).then(|| format!("it has no usable endpoint; {}", exclusions.join("; ")))
 }
 

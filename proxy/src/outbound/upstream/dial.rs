@@ -34,6 +34,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
+    direct::DirectTlsConfigs,
     health::{EndpointStats, HealthTracker},
     open_connections::ConnectionPath,
     outlier_detection::OutlierDetector,
@@ -188,6 +189,7 @@ pub(crate) struct UpstreamDialer {
     pub(crate) health: Arc<HealthTracker>,
     /// Whether failures count toward the ejection of endpoints and gateways.
     pub(crate) records_failures: bool,
+    pub(crate) direct_tls: Arc<DirectTlsConfigs>,
 }
 
 impl UpstreamDialer {

@@ -97,6 +97,10 @@ pub(crate) struct LoadBalancer {
     reserve: Vec<Arc<RouteEndpoint>>,
     /// The probability that a request that started in the client's region may be retried in another.
     leave_probability: f64,
+    /// When hashing by source address, the key of this proxy's own workload.
+    pub(crate) own_key: Option<u64>,
+    /// Set if that workload stays on an earlier endpoint, whatever its key now maps to.
+    pinned: Option<Arc<RouteEndpoint>>,
 }
 
 impl LoadBalancer {
@@ -116,7 +120,27 @@ impl LoadBalancer {
             } else {
                 1.0
             },
+            own_key: None,
+            pinned: None,
         }
+    }
+
+    /// Sets the hash key of this proxy's own workload. It stays on the endpoint that `previous` gave it, as long as
+    /// that is in the tier of its session.
+    pub(crate) fn assign_own_session(&mut self, key: u64, previous: Option<&Self>) {
+        let find_owner = |previous: &Self| {
+            let hashed = || previous.session_tier(key)?.choose(Some(key), |_| true);
+            let owner = &previous.pinned.as_ref().or_else(hashed)?.upstream.endpoint.id;
+            let mut members = self.session_tier(key)?.members.iter();
+            members.find(|member| member.upstream.endpoint.id == *owner).cloned()
+        };
+        self.pinned = previous.and_then(find_owner);
+        self.own_key = Some(key);
+    }
+
+    fn session_tier(&self, key: u64) -> Option<&RouteTier> {
+        self.tiers
+            .get(self.session_shares.sample(rendezvous::hash_to_fraction(key))?)
     }
 
     /// Draws whether the retries of a request must stay in the region of its first endpoint. Call it once per request.
@@ -175,9 +199,10 @@ impl LoadBalancer {
         if let Some(tier) = self.tiers.iter().find(is_drawn) {
             return tier.choose(Some(key), |member| !member.upstream.is_ejected());
         }
-        let tier = self
-            .tiers
-            .get(self.session_shares.sample(rendezvous::hash_to_fraction(key))?)?;
+        if self.pinned.is_some() && self.own_key == Some(key) {
+            return self.pinned.as_ref();
+        }
+        let tier = self.session_tier(key)?;
         let owner = tier.choose(Some(key), |_| true)?;
         let (name, weight) = hash_bidder(&owner.upstream.endpoint);
         let score = rendezvous::rendezvous_score(key, name, weight);

@@ -3,6 +3,7 @@
 //! retired once its replacement is open. Retired connections drain, under a limit of their own.
 
 mod connection;
+mod spare_backoff;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -17,9 +18,10 @@ use tokio::sync::oneshot;
 use tracing::debug;
 
 pub(crate) use self::connection::ConnectionLease;
-use self::connection::PooledConnection;
+use self::{connection::PooledConnection, spare_backoff::SpareDialBackoff};
 use super::{
     dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
+    direct::DirectUpstream,
     open_connections::OpenConnections,
 };
 use crate::http::{
@@ -68,12 +70,15 @@ struct PendingDials {
     count: usize,
     /// Whether a standby or spare connection is being opened. No request waits for it.
     is_warming: bool,
+    spare_backoff: SpareDialBackoff,
 }
 
 /// Connection pool for one endpoint port on one thread.
 pub(crate) struct EndpointPool {
     service: ServiceName,
     port: u16,
+    /// Set if the endpoint has no proxy.
+    pub(crate) direct: Option<Box<DirectUpstream>>,
     open: ArcSwap<Vec<Arc<PooledConnection>>>,
     dials: Mutex<PendingDials>,
 }
@@ -84,10 +89,11 @@ fn connection_request_limit(upstream: &UpstreamEndpoint) -> Option<u32> {
 }
 
 impl EndpointPool {
-    pub(crate) fn new(service: ServiceName, port: u16) -> Self {
+    pub(crate) fn new(service: ServiceName, port: u16, direct: Option<DirectUpstream>) -> Self {
         Self {
             service,
             port,
+            direct: direct.map(Box::new),
             open: ArcSwap::default(),
             dials: Mutex::default(),
         }
@@ -199,11 +205,16 @@ impl EndpointPool {
         let tasks = pool.tasks.clone();
         tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
             let dialer = pool.dialer.without_health_records();
-            let target = (&endpoint_pool.service, endpoint_pool.port);
-            let opened = PooledConnection::open(&pool, &dialer, target, &upstream).await;
-            match replaced {
-                Some(replaced) => replaced.retire(),
-                None => endpoint_pool.dials.lock().is_warming = false,
+            let opened = PooledConnection::open(&pool, &dialer, &endpoint_pool, &upstream).await;
+            if let Some(replaced) = replaced {
+                replaced.retire();
+            } else {
+                let mut dials = endpoint_pool.dials.lock();
+                dials.is_warming = false;
+                match opened {
+                    Ok(_) => dials.spare_backoff.record_success(),
+                    Err(_) => dials.spare_backoff.record_failure(pool.dialer.health.started.elapsed()),
+                }
             }
             let service = &endpoint_pool.service;
             let opened = opened.inspect_err(|error| debug!(%service, %error, "connecting ahead failed"));
@@ -241,8 +252,7 @@ impl EndpointPool {
         let (endpoint_pool, pool, upstream) = (Arc::clone(self), Arc::clone(pool), Arc::clone(upstream));
         let tasks = pool.tasks.clone();
         tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
-            let target = (&endpoint_pool.service, endpoint_pool.port);
-            let opened = PooledConnection::open(&pool, &pool.dialer, target, &upstream).await;
+            let opened = PooledConnection::open(&pool, &pool.dialer, &endpoint_pool, &upstream).await;
             let running = endpoint_pool.finish_dial(opened, connection_request_limit(&upstream));
             endpoint_pool.run_connection(&pool, &upstream, running).await;
         });
@@ -284,7 +294,7 @@ impl EndpointPool {
             return;
         }
         let mut dials = self.dials.lock();
-        if dials.count == 0 && !dials.is_warming {
+        if dials.count == 0 && !dials.is_warming && dials.spare_backoff.may_dial(pool.dialer.health.started.elapsed()) {
             dials.is_warming = true;
             drop(dials);
             self.dial_ahead(pool, upstream, None);

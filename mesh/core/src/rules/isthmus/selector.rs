@@ -8,6 +8,16 @@ use crate::{
     rules::{ObjectMetadata, SpecField},
 };
 
+/// Holds a Service's `sessionAffinity`. An annotation, because older proxies cannot read new fields.
+pub const SESSION_AFFINITY_ANNOTATION: &str = "kubernetes.isthmus.dev/session-affinity";
+/// Holds a Service's `internalTrafficPolicy`.
+pub const INTERNAL_TRAFFIC_POLICY_ANNOTATION: &str = "kubernetes.isthmus.dev/internal-traffic-policy";
+/// `"true"` if the Service's endpoints without a sidecar must be called with TLS.
+pub const ENDPOINT_TLS_ANNOTATION: &str = "kubernetes.isthmus.dev/endpoint-tls";
+/// Stands in for the selector of a Service that has none, because a ServiceSelector needs one. No pod can match it: the
+/// value is not valid in a Kubernetes label.
+pub const NO_SELECTOR: (&str, &str) = ("isthmus.dev/selector", "(none)");
+
 /// A parsed ServiceSelector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSelectorSpec {
@@ -24,9 +34,28 @@ pub struct ServiceSelectorSpec {
     pub cluster: Option<ClusterId>,
     /// The service ports and their target ports.
     pub ports: Vec<SelectedPort>,
+    /// `sessionAffinity: ClientIP`: each client keeps using one endpoint.
+    pub has_session_affinity: bool,
+    /// `internalTrafficPolicy: Local`: a pod uses only the endpoints on its node.
+    pub is_node_local: bool,
+    /// Whether clients must use ordinary TLS for endpoints without a sidecar.
+    pub has_endpoint_tls: bool,
 }
 
 impl ServiceSelectorSpec {
+    /// Whether this describes a Kubernetes Service in `cluster`. The selector of a headless Service names no cluster.
+    #[must_use]
+    pub fn is_service_in(&self, cluster: &ClusterId) -> bool {
+        self.cluster.as_ref().map_or(self.headless, |own| own == cluster)
+    }
+
+    /// Whether the Kubernetes Service has pods or hand-written endpoints, ready or not.
+    #[must_use]
+    pub fn has_backends(&self) -> bool {
+        // A Service without a selector gets a ServiceSelector only while it has endpoints.
+        !self.accounts.is_empty() || self.labels.get(NO_SELECTOR.0) == Some(NO_SELECTOR.1)
+    }
+
     /// Returns the numeric target port of a service port. `None` if it is unknown or named.
     #[must_use]
     pub fn application_port(&self, port: u16) -> Option<u16> {
@@ -85,6 +114,9 @@ pub(in crate::rules) fn read_service_selector(
         cluster_ips: cluster_ips.iter().filter_map(read_address).collect(),
         cluster: cluster.parse(),
         ports: ports.read_items(read_port),
+        has_session_affinity: own.annotations.get(SESSION_AFFINITY_ANNOTATION) == Some("ClientIP"),
+        is_node_local: own.annotations.get(INTERNAL_TRAFFIC_POLICY_ANNOTATION) == Some("Local"),
+        has_endpoint_tls: own.annotations.get(ENDPOINT_TLS_ANNOTATION) == Some("true"),
     })
 }
 

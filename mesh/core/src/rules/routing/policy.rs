@@ -14,6 +14,9 @@ pub struct PortTrafficPolicies {
     pub all: TrafficPolicy,
     /// Per-port policies. Each replaces `all` entirely, without inheriting from it.
     pub ports: BTreeMap<u16, TrafficPolicy>,
+    /// Whether `tls.mode` is `ISTIO_MUTUAL`, by port (`None` for all). Not in `TrafficPolicy`, because a policy costs
+    /// something per request, and this only selects endpoints.
+    pub istio_mutual: BTreeMap<Option<u16>, bool>,
 }
 
 impl PortTrafficPolicies {
@@ -36,10 +39,17 @@ impl PortTrafficPolicies {
         }
     }
 
-    /// Whether nothing is set.
+    /// Whether `port` requires the mesh's mutual TLS. `None` if the policy does not say.
+    #[must_use]
+    pub fn is_istio_mutual(&self, port: u16) -> Option<bool> {
+        let mode = self.istio_mutual.get(&Some(port));
+        mode.or_else(|| self.istio_mutual.get(&None)).copied()
+    }
+
+    /// Whether no traffic policy is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+        self.all == TrafficPolicy::default() && self.ports.is_empty()
     }
 }
 

@@ -4,7 +4,10 @@
 use std::{io, sync::Arc};
 
 use http::StatusCode;
-use mesh::route::eject::{FailureKind, MonotonicTime};
+use mesh::{
+    model::Protocol,
+    route::eject::{FailureKind, MonotonicTime},
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::SemaphorePermit,
@@ -14,13 +17,14 @@ use super::early_data::{EarlyData, StatusError};
 use crate::{
     http::{
         body::ReadBody,
-        tunnel::{TunnelStatus, TunnelStream},
+        tunnel::{TunnelStatus, TunnelStream, TunnelTransport},
     },
     outbound::{
         local_reply::OutboundError,
         routing::{route::OutboundRoute, state::OutboundState},
         upstream::{
             dial::{TrackedGateway, UpstreamDialError, UpstreamTrafficKind},
+            direct::DirectUpstream,
             endpoint::RouteEndpoint,
             health::InFlightGuard,
             load_balancer::RetryEndpointExclusion,
@@ -91,7 +95,8 @@ impl<'a> TunnelConnector<'a> {
             } else {
                 RetryEndpointExclusion::Nothing
             };
-            let Some(endpoint) = self.route.balancer.pick(None, self.tried, avoid).cloned() else {
+            let balancer = &self.route.balancer;
+            let Some(endpoint) = balancer.pick(balancer.own_key, self.tried, avoid).cloned() else {
                 break;
             };
             self.tried.push(Arc::clone(&endpoint));
@@ -203,18 +208,20 @@ async fn dial_tunnel(
     endpoint: &RouteEndpoint,
 ) -> Result<TunnelStream, UpstreamDialError> {
     let (dialer, target) = (&shared.pool.dialer, &route.target);
-    let opened = dialer.open(
-        &endpoint.upstream,
-        &target.service,
-        target.port,
-        UpstreamTrafficKind::Tunnel,
-    );
-    let opened = opened.await?;
+    let upstream = &endpoint.upstream;
+    let (io, gateway) = match DirectUpstream::for_endpoint(&upstream.endpoint, target.port, Protocol::Tcp) {
+        Some(direct) => (Box::pin(direct.open(dialer, upstream)).await?, None),
+        None => {
+            let opened = dialer.open(upstream, &target.service, target.port, UpstreamTrafficKind::Tunnel);
+            let opened = opened.await?;
+            (TunnelTransport::Mesh(opened.stream.into()), opened.gateway)
+        }
+    };
     let settings = shared.settings.load();
-    let path = endpoint.upstream.path_via(opened.gateway.as_ref(), Some(target.port));
-    let mut stream = TunnelStream::new(opened.stream, settings.tunnel_silence_max, settings.tunnel_idle);
+    let path = upstream.path_via(gateway.as_ref(), Some(target.port));
+    let mut stream = TunnelStream::with_transport(io, settings.tunnel_silence_max, settings.tunnel_idle);
     shared.pool.connections.add_tunnel(path, stream.abort_handle());
-    stream.observe_stalls(build_stall_observer(shared, endpoint, opened.gateway));
+    stream.observe_stalls(build_stall_observer(shared, endpoint, gateway));
     Ok(stream)
 }
 

@@ -10,22 +10,23 @@ use std::{
 
 use mesh::{
     identity::{LocalIdentity, PeerSide},
-    model::{ServiceName, Timestamp},
+    model::Timestamp,
     ops::format_error_chain,
     route::eject::{FailureKind, MonotonicTime},
     runtime::clock,
 };
 use rustls_pki_types::CertificateDer;
 
-use super::ConnectionPoolContext;
+use super::{ConnectionPoolContext, EndpointPool};
 use crate::{
     http::{
         keepalive::ConnectionStatus,
         memory::FlowControlWindows,
         multiplexed::{ConnectionDriver, MultiplexedConnection},
     },
-    outbound::upstream::dial::{
-        TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint, UpstreamTrafficKind,
+    outbound::upstream::{
+        dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint, UpstreamTrafficKind},
+        direct::bridge::open_bridge,
     },
 };
 
@@ -37,7 +38,8 @@ pub(super) struct PooledConnection {
     pub(super) transport: MultiplexedConnection,
     created_at: MonotonicTime,
     max_age: Duration,
-    chain: Vec<CertificateDer<'static>>,
+    /// `None` if the endpoint has no proxy, and so no identity.
+    chain: Option<Vec<CertificateDer<'static>>>,
     handshake_at: Timestamp,
     gateway: Option<TrackedGateway>,
     /// Whether it leads to any endpoint of the service, instead of this pool's.
@@ -57,9 +59,16 @@ impl PooledConnection {
     pub(super) async fn open(
         pool: &Arc<ConnectionPoolContext>,
         dialer: &UpstreamDialer,
-        (service, port): (&ServiceName, u16),
+        owner: &EndpointPool,
         upstream: &Arc<UpstreamEndpoint>,
     ) -> Result<(Arc<Self>, ConnectionDriver), UpstreamDialError> {
+        let (service, port) = (&owner.service, owner.port);
+        if let Some(direct) = &owner.direct {
+            let (transport, drive) = Box::pin(open_bridge(pool, dialer, direct, upstream)).await?;
+            pool.connections
+                .add(upstream.path_via(None, Some(port)), transport.status());
+            return Ok((Arc::new(Self::new(pool, transport, false)), drive));
+        }
         let opened = dialer.open(upstream, service, port, UpstreamTrafficKind::Http).await?;
         let on_unresponsive = {
             let (pool, upstream, gateway) = (Arc::clone(pool), Arc::clone(upstream), opened.gateway.clone());
@@ -87,26 +96,31 @@ impl PooledConnection {
         if let Some(gateway) = &opened.gateway {
             gateway.add_connections(1);
         }
-        let age = if opened.is_fallback {
+        let mut connection = Self::new(pool, transport, opened.is_fallback);
+        (connection.chain, connection.gateway) = (Some(opened.chain), opened.gateway);
+        Ok((Arc::new(connection), drive))
+    }
+
+    fn new(pool: &ConnectionPoolContext, transport: MultiplexedConnection, is_fallback: bool) -> Self {
+        let age = if is_fallback {
             pool.age.min(FALLBACK_AGE_MAX)
         } else {
             pool.age
         };
-        let connection = Arc::new(Self {
+        Self {
             transport,
             created_at: pool.dialer.health.started.elapsed(),
             max_age: age.mul_f64(1.0 - fastrand::f64() / 10.0),
-            chain: opened.chain,
+            chain: None,
             handshake_at: clock::wall(),
-            gateway: opened.gateway,
-            is_fallback: opened.is_fallback,
+            gateway: None,
+            is_fallback,
             was_used: AtomicBool::new(true),
             is_aged: AtomicBool::new(false),
             is_being_replaced: AtomicBool::new(false),
             idle_checks: AtomicU32::new(0),
             request_count: AtomicU32::new(0),
-        });
-        Ok((connection, drive))
+        }
     }
 
     pub(super) fn status(&self) -> &ConnectionStatus {
@@ -125,8 +139,12 @@ impl PooledConnection {
     }
 
     pub(super) fn is_trusted(&self, identity: &LocalIdentity) -> bool {
-        let verified = identity.reverify_peer(&self.chain, PeerSide::Server, self.handshake_at);
-        verified.is_ok()
+        let chain = self.chain.as_deref();
+        chain.is_none_or(|chain| {
+            identity
+                .reverify_peer(chain, PeerSide::Server, self.handshake_at)
+                .is_ok()
+        })
     }
 
     pub(super) fn check_age(&self, now: MonotonicTime) {

@@ -27,11 +27,17 @@ pub(super) fn read_traffic_policy(field: &SpecField<'_>, host: Option<&RuleHost>
         let field = field.get(unsupported);
         field.warn_if_present("is not supported: endpoints are reached directly or through mesh gateways");
     }
+    let is_istio_mutual = |policy: &SpecField<'_>| {
+        let mode = policy.peek()?.pointer("/tls/mode")?;
+        Some(mode == "ISTIO_MUTUAL")
+    };
     let mut ports = BTreeMap::new();
+    let mut istio_mutual = BTreeMap::from_iter(is_istio_mutual(field).map(|is_set| (None, is_set)));
     for item in field.get("portLevelSettings").items() {
         let (number, own) = (item.get("port").get("number"), read_policy_blocks(&item, host));
         match number.integer() {
             Some(port) if port > 0 => {
+                istio_mutual.insert(Some(port), is_istio_mutual(&item).unwrap_or(false));
                 if ports.insert(port, own).is_some() {
                     number.reject(format!("{port} is listed twice"));
                 }
@@ -43,6 +49,7 @@ pub(super) fn read_traffic_policy(field: &SpecField<'_>, host: Option<&RuleHost>
     PortTrafficPolicies {
         all: read_policy_blocks(field, host),
         ports,
+        istio_mutual,
     }
 }
 

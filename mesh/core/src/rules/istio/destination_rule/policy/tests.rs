@@ -204,6 +204,7 @@ fn port_policy_replaces_and_subset_policy_overrides() {
             ..TrafficPolicy::default()
         },
         ports: BTreeMap::new(),
+        istio_mutual: BTreeMap::new(),
     };
     let both = subset.merge_over(&on_81, 81);
     assert_eq!(

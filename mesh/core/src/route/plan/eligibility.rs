@@ -1,0 +1,171 @@
+//! Excludes the endpoints that a client may not use: those without a proxy where mutual TLS is required, and those on
+//! other nodes under `internalTrafficPolicy: Local`. Deterministic, no I/O.
+
+use super::{RankReason, RouteQuery};
+use crate::{
+    access::{EffectiveMtlsModes, PolicyWorkload},
+    model::{Endpoint, NODE_LABEL},
+    route::policy::{local_selectors, requires_istio_mutual},
+    rules::access::MtlsMode,
+};
+
+/// Returns the reason if the query's client may not use the endpoint.
+pub(super) fn check_eligible(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Result<(), RankReason> {
+    check_node(query, endpoint)?;
+    let Some(target) = endpoint.direct_target() else {
+        return Ok(());
+    };
+    let (view, source, service) = (query.view, query.source, &endpoint.service);
+    if endpoint.cluster != source.cluster {
+        return Err(RankReason::DirectInOtherCluster(endpoint.cluster.clone()));
+    }
+    let port = target.port(query.port).ok_or(RankReason::NotThisPort(query.port))?;
+    // The identity of an endpoint without a proxy proves nothing, so the namespace is that of its service.
+    let workload = PolicyWorkload {
+        namespace: service.namespace().clone(),
+        labels: endpoint.labels.clone(),
+        mesh: Vec::new(),
+    };
+    if let Some((MtlsMode::Strict, policy)) = EffectiveMtlsModes::compile(view, &workload).for_port(port) {
+        return Err(RankReason::MutualTlsRequired(format!("{policy} is STRICT").into()));
+    }
+    if requires_istio_mutual(
+        query.entry,
+        view.region(),
+        (service, query.port, query.subset),
+        &source.client,
+    ) {
+        let rule = format!("the DestinationRule for {service} sets ISTIO_MUTUAL");
+        return Err(RankReason::MutualTlsRequired(rule.into()));
+    }
+    Ok(())
+}
+
+/// Applies `internalTrafficPolicy: Local`. Older sidecars report no node, so an unknown node excludes nothing.
+fn check_node(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Result<(), RankReason> {
+    let source = query.source;
+    let Some(node) = source.client.labels.get(NODE_LABEL) else {
+        return Ok(());
+    };
+    let mut selectors = local_selectors(query.entry, query.view.region());
+    let applies = selectors.any(|selector| selector.is_node_local && selector.is_service_in(&source.cluster));
+    // A name that selects a region is not the Kubernetes Service.
+    let is_elsewhere =
+        || endpoint.cluster != source.cluster || endpoint.labels.get(NODE_LABEL).is_some_and(|other| other != node);
+    match applies && query.region.is_none() && is_elsewhere() {
+        true => Err(RankReason::OtherNode),
+        false => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::{Value, json};
+
+    use crate::{
+        model::{CatalogResource, ConfigObject, DirectTarget, EndpointTransport, NODE_LABEL, ObjectId, Timestamp},
+        route::failover::fixture::TestMesh,
+        rules::INTERNAL_TRAFFIC_POLICY_ANNOTATION,
+    };
+
+    /// A mesh in which the endpoints with the version `bare` have no proxy and listen on port 8080.
+    fn build_mixed_mesh(ids: &str) -> TestMesh {
+        let mut mesh = TestMesh::new(ids);
+        let target = Arc::new(DirectTarget {
+            ports: [(80, 8080)].into(),
+            ..DirectTarget::default()
+        });
+        for endpoint in mesh.endpoints.iter_mut().filter(|it| it.id.as_str().ends_with("bare")) {
+            endpoint.transport = EndpointTransport::Direct(Arc::clone(&target));
+        }
+        mesh
+    }
+
+    fn describe_exclusions(mesh: &TestMesh) -> Vec<String> {
+        let excluded = mesh.plan().excluded.into_iter();
+        excluded
+            .map(|it| format!("{}: {}", it.endpoint.id, it.reason))
+            .collect()
+    }
+
+    #[test]
+    fn endpoints_without_a_proxy_share_their_tier_but_only_in_their_cluster() {
+        let mesh = build_mixed_mesh("eu-a eu-a-bare us-a us-a-bare");
+        assert_eq!(mesh.shares(), "eu-a 50, eu-a-bare 50");
+        assert_eq!(
+            describe_exclusions(&mesh),
+            ["us-a-bare: has no proxy, so only clients in cluster us can reach it"]
+        );
+    }
+
+    #[test]
+    fn endpoints_without_a_proxy_are_excluded_where_mutual_tls_is_required() {
+        let peer = |namespace, spec: Value| ("security.istio.io", "PeerAuthentication", namespace, spec);
+        let rule = |policy: Value| {
+            let spec = json!({"host": "pay", "trafficPolicy": policy});
+            ("networking.istio.io", "DestinationRule", "shop", spec)
+        };
+        let (strict, mutual) = (json!({"mode": "STRICT"}), json!({"mode": "ISTIO_MUTUAL"}));
+        let version = |version| json!({"matchLabels": {"version": version}});
+        let by_port = |port: &str| json!({"selector": version("bare"), "portLevelMtls": {port: strict}});
+        let port_level = |port: u16| json!([{"port": {"number": port}, "tls": mutual}]);
+        for ((group, kind, namespace, spec), cause) in [
+            (peer("shop", json!({"mtls": strict})), Some("is STRICT")),
+            (peer("istio-system", json!({"mtls": strict})), Some("is STRICT")),
+            (peer("other", json!({"mtls": strict})), None),
+            (peer("shop", json!({"mtls": {"mode": "PERMISSIVE"}})), None),
+            (peer("shop", json!({"selector": version("v2"), "mtls": strict})), None),
+            (peer("shop", by_port("8080")), Some("is STRICT")),
+            (peer("shop", by_port("80")), None),
+            (rule(json!({"tls": mutual})), Some("sets ISTIO_MUTUAL")),
+            (
+                rule(json!({"portLevelSettings": port_level(80)})),
+                Some("sets ISTIO_MUTUAL"),
+            ),
+            (rule(json!({"portLevelSettings": port_level(81)})), None),
+        ] {
+            let mesh = build_mixed_mesh("eu-a eu-a-bare").object(group, kind, namespace, &spec);
+            let excluded = describe_exclusions(&mesh);
+            assert_eq!(excluded.len(), usize::from(cause.is_some()), "{spec}: {excluded:?}");
+            if let Some(cause) = cause {
+                assert!(excluded[0].starts_with("eu-a-bare: has no proxy, and "), "{excluded:?}");
+                assert!(excluded[0].ends_with(cause), "{excluded:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn local_traffic_policy_keeps_a_client_on_its_node() {
+        let mut mesh = TestMesh::new("eu-a-here eu-a-there us-a-here");
+        for endpoint in &mut mesh.endpoints {
+            let node = endpoint.labels.get("version").unwrap().to_owned();
+            endpoint.labels = [(NODE_LABEL, node)].into_iter().collect();
+        }
+        let annotations = json!({INTERNAL_TRAFFIC_POLICY_ANNOTATION: "Local"});
+        let body = json!({
+            "apiVersion": "isthmus.dev/v1", "kind": "ServiceSelector",
+            "metadata": {"name": "pay", "namespace": "shop", "annotations": annotations},
+            "spec": {"selector": {"app": "pay"}, "accounts": [], "ports": [{"port": 80}],
+                "cluster": "eu", "clusterIPs": ["10.96.0.7"]},
+        });
+        mesh.resources.push(CatalogResource::Object(ConfigObject {
+            id: ObjectId::new("ServiceSelector", "shop".parse().unwrap(), "pay", "eu".parse().unwrap()).unwrap(),
+            body: body.to_string().into(),
+            created_at: Timestamp(1),
+            generation: 1,
+        }));
+        assert_eq!(mesh.shares(), "eu-a-here 50, eu-a-there 50", "the client is not a pod");
+        mesh.client_labels = [(NODE_LABEL, "here")].into_iter().collect();
+        assert_eq!(mesh.shares(), "eu-a-here 100");
+        mesh.client_labels = [(NODE_LABEL, "empty")].into_iter().collect();
+        assert_eq!(
+            mesh.plan().candidates().count(),
+            0,
+            "as with kube-proxy, nothing else is tried"
+        );
+        mesh.pinned = "us".parse().ok();
+        assert_eq!(mesh.shares(), "us-a-here 100");
+    }
+}

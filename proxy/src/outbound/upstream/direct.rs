@@ -1,0 +1,112 @@
+//! Connects to an endpoint without a proxy, in plain text or with ordinary TLS. Route planning has already excluded
+//! such endpoints wherever mutual TLS is required.
+
+pub(super) mod bridge;
+
+use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
+
+use mesh::{
+    model::{DirectTls, Endpoint, Protocol},
+    net::dial::{DialError, dial_address},
+    ops::format_error_chain,
+    runtime::clock,
+};
+use parking_lot::Mutex;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use tokio::{net::TcpStream, time::Instant};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+
+use super::dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint};
+use crate::{http::tunnel::TunnelTransport, roots};
+
+/// A full cache of TLS configurations is cleared.
+const TLS_CONFIGS_MAX: usize = 64;
+/// After this time a CA file is read again, so that it can be rotated.
+const TLS_CONFIG_AGE_MAX: Duration = Duration::from_secs(60);
+
+/// The application behind one service port of an endpoint without a proxy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DirectUpstream {
+    address: SocketAddr,
+    tls: Option<DirectTls>,
+    protocol: Protocol,
+}
+
+impl DirectUpstream {
+    /// Returns `None` if the endpoint has a proxy, or does not serve the port.
+    pub(crate) fn for_endpoint(endpoint: &Endpoint, port: u16, protocol: Protocol) -> Option<Self> {
+        let target = endpoint.direct_target()?;
+        Some(Self {
+            address: SocketAddr::new(endpoint.address, target.port(port)?),
+            tls: target.tls.clone(),
+            protocol,
+        })
+    }
+
+    /// Opens a connection. A failure counts toward the endpoint's ejection.
+    pub(crate) async fn open(
+        &self,
+        dialer: &UpstreamDialer,
+        upstream: &UpstreamEndpoint,
+    ) -> Result<TunnelTransport, UpstreamDialError> {
+        let connected = self.connect(&dialer.direct_tls, dialer.timeout(upstream)).await;
+        connected.map_err(|error| dialer.record_connect_failure(upstream, &format_error_chain(&error)))
+    }
+
+    /// `timeout` applies to TCP and to the TLS handshake.
+    async fn connect(&self, configs: &DirectTlsConfigs, timeout: Duration) -> Result<TunnelTransport, DialError> {
+        let tcp = dial_address(self.address, timeout).await?;
+        let Some(tls) = &self.tls else {
+            return Ok(TunnelTransport::Plain(tcp));
+        };
+        let handshake = tokio::time::timeout(timeout, Box::pin(self.start_tls(configs, tls, tcp))).await;
+        let handshake = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        handshake
+            .map(TunnelTransport::Tls)
+            .map_err(|source| DialError::Connect {
+                target: format!("{} with TLS as {}", self.address, tls.server_name),
+                source,
+            })
+    }
+
+    async fn start_tls(
+        &self,
+        configs: &DirectTlsConfigs,
+        tls: &DirectTls,
+        tcp: TcpStream,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let name = ServerName::try_from(tls.server_name.to_string()).map_err(io::Error::other)?;
+        let config = configs.get(tls, self.protocol).map_err(io::Error::other)?;
+        TlsConnector::from(config).connect(name, tcp).await
+    }
+}
+
+/// A CA file (`None` for the system's) and the protocol to offer.
+type TlsConfigKey = (Option<Box<str>>, Protocol);
+
+/// Caches the TLS configurations for endpoints without a proxy. The lock is a leaf.
+#[derive(Default)]
+pub(crate) struct DirectTlsConfigs(Mutex<HashMap<TlsConfigKey, (Instant, Arc<ClientConfig>)>>);
+
+impl DirectTlsConfigs {
+    fn get(&self, tls: &DirectTls, protocol: Protocol) -> Result<Arc<ClientConfig>, String> {
+        let key = (tls.roots.clone(), protocol);
+        let cached = self.0.lock().get(&key).cloned();
+        if let Some((_, config)) = cached.filter(|(built_at, _)| built_at.elapsed() < TLS_CONFIG_AGE_MAX) {
+            return Ok(config);
+        }
+        let mut config = roots::client_config_builder(tls.roots.as_deref())?.with_no_client_auth();
+        config.alpn_protocols = match protocol {
+            Protocol::Tcp => Vec::new(),
+            Protocol::Http => vec![b"http/1.1".to_vec()],
+            Protocol::Http2 | Protocol::Grpc => vec![b"h2".to_vec()],
+        };
+        let (config, mut configs) = (Arc::new(config), self.0.lock());
+        if configs.len() >= TLS_CONFIGS_MAX {
+            configs.clear();
+        }
+        configs.insert(key, (clock::now(), Arc::clone(&config)));
+        Ok(config)
+    }
+}
