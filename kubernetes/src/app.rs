@@ -1,6 +1,6 @@
 //! Controller startup and shutdown. Every replica serves the injection webhook; the elected leader also reconciles.
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, path::PathBuf, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use mesh::{
@@ -83,8 +83,9 @@ async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
     let account = ServiceAccount::parse(system::SystemRole::Controller.as_str());
     options.expected = Namespace::parse(system::NAMESPACE).ok().zip(account.ok());
     let identity = obtain_identity(options, tasks, &metrics).await?;
-    // Subscribe to no services: the registry sends trust bundles and configuration objects regardless.
-    let settings = SubscriptionConfig::new(nodes.clone(), "controller".to_owned(), WatchInterest::default(), None);
+    // Subscribe to the names of all services, but to no endpoints.
+    let interest = WatchInterest::on_demand(BTreeSet::new());
+    let settings = SubscriptionConfig::new(nodes.clone(), "controller".to_owned(), interest, None);
     let subscription = Subscription::spawn(settings, identity.clone(), tasks, &metrics, &ready);
     drop(waiting);
 
@@ -94,6 +95,8 @@ async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
         trust_domain: identity.trust_domain().to_string(),
         roots_pem: encode_roots_pem(&identity),
         image: config.image,
+        resources: config.sidecar_resources,
+        cni: config.sidecar_cni,
         registry: config.registry,
     }));
     spawn_critical_task(

@@ -27,10 +27,6 @@ pub const METHODS: &[&str] = include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 /// Registration, watches, certificates and the catalog's resource types.
 pub mod registry {
     /// Version 1.
-    #[expect(
-        clippy::large_enum_variant,
-        reason = "boxing a generated variant would change the public API"
-    )]
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/isthmus.registry.v1.rs"));
     }

@@ -10,6 +10,7 @@ mod change;
 mod command;
 pub mod digest;
 mod digest_update;
+mod direct;
 mod drill_run;
 mod effects;
 mod entry;
@@ -42,6 +43,7 @@ pub use command::{
     CatalogCommand, CommandRejection, CommandReply, FailoverDrill, ImportSet, PeerRecord, TokenDigest, TokenGrant,
     TokenRecord,
 };
+pub use direct::{DIRECT_ENDPOINTS_LEVEL, DirectEndpointChange, DirectEndpointRecord, DirectSetKey};
 pub use drill_run::{DRILL_RUNS_LEVEL, DrillPhase, DrillRunRecord, DrillRunState};
 pub(crate) use effects::parse_drill_effect;
 pub use entry::{GatewayLeaseRecord, PeerImportState, ServiceDefinition, WorkloadLeaseRecord};

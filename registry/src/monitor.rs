@@ -6,3 +6,4 @@ pub(crate) mod legacy_gaps;
 pub(crate) mod objectives;
 pub(crate) mod peer_traffic;
 pub(crate) mod saving;
+pub(crate) mod workload_entries;

@@ -9,6 +9,7 @@ mod page;
 mod report;
 #[cfg(test)]
 mod testing;
+mod text;
 mod words;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -47,7 +48,7 @@ pub(super) async fn run(context: &CommandContext, command: AccessCommand) -> Cli
                 let written = std::fs::write(&file, page::render_html(&report));
                 written.or_fail_with(format!("cannot write {}", file.display()))?;
             }
-            context.print_output(&report, report::render_access_report)
+            context.print_output(&report, text::render_access_report)
         }
     }
 }

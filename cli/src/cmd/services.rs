@@ -119,10 +119,18 @@ pub(crate) fn build_endpoint_table(endpoints: &[Endpoint]) -> TextTable {
             &format_endpoint_address(endpoint),
             &format_endpoint_state(endpoint),
             &endpoint.weight,
-            &endpoint.spiffe_id,
+            &describe_direct_transport(endpoint).unwrap_or_else(|| endpoint.spiffe_id.clone()),
         ]);
     }
     table
+}
+
+/// Says how an endpoint without a proxy is called; `None` if it has a proxy.
+pub(super) fn describe_direct_transport(endpoint: &Endpoint) -> Option<String> {
+    Some(match endpoint.direct.as_ref()?.tls_server_name.as_str() {
+        "" => "no proxy, plain text".to_owned(),
+        name => format!("no proxy, TLS to {name}"),
+    })
 }
 
 pub(super) fn format_locality(endpoint: &Endpoint) -> String {
@@ -192,6 +200,21 @@ mod tests {
         assert_eq!(parse_locality("eu/b"), ("eu".to_owned(), "b".to_owned()));
         assert_eq!(parse_locality("eu"), ("eu".to_owned(), String::new()));
         assert_eq!(parse_locality(""), (String::new(), String::new()));
+    }
+
+    #[test]
+    fn endpoint_without_a_proxy_shows_its_transport_instead_of_an_identity() {
+        let endpoints = ["", "db.example.com"].map(|name| Endpoint {
+            spiffe_id: "spiffe://eu/no-proxy".into(),
+            direct: Some(proto::registry::v1::DirectTarget {
+                tls_server_name: name.into(),
+                ..Default::default()
+            }),
+            ..Endpoint::default()
+        });
+        let text = build_endpoint_table(&endpoints).render_or("none");
+        assert!(text.contains("no proxy, plain text") && text.contains("no proxy, TLS to db.example.com"));
+        assert!(!text.contains("spiffe"), "{text}");
     }
 
     #[test]

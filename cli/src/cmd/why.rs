@@ -74,7 +74,10 @@ pub(crate) fn build_candidate_table(reply: &WhyReply) -> TextTable {
             &services::format_locality(endpoint),
             &services::format_endpoint_state(endpoint),
             &candidate.via_gateway,
-            &candidate.reason,
+            &match services::describe_direct_transport(endpoint) {
+                Some(transport) => format!("{} ({transport})", candidate.reason),
+                None => candidate.reason.clone(),
+            },
         ]);
     }
     table

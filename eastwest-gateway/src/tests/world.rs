@@ -83,6 +83,7 @@ pub(crate) fn build_test_endpoint(id: &str, service: &str, inbound_port: u16) ->
         ports: vec![80],
         unverified: false,
         hostname: String::new(),
+        transport: mesh::model::EndpointTransport::MutualTls,
     }
 }
 

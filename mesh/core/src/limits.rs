@@ -40,6 +40,12 @@ pub const IMPORT_SERVICES: NamedLimit =
     NamedLimit::new("import-services", 100_000, "services", "accept all services instead");
 /// Maximum ports per service. Proxies and peers cannot decode more.
 pub const SERVICE_PORTS: NamedLimit = NamedLimit::new("service-ports", 64, "ports", "use several services");
+/// Maximum endpoints without a proxy that one cluster or the WorkloadEntries declare for a service. One call carries them all.
+pub const DIRECT_ENDPOINTS: NamedLimit =
+    NamedLimit::new("direct-endpoints", 2_000, "endpoints", "use several services");
+/// Maximum endpoints without a proxy per region. They have no lease that would bound them.
+pub const REGION_DIRECT_ENDPOINTS: NamedLimit =
+    NamedLimit::new("direct-endpoints-per-region", 100_000, "endpoints", "remove some first");
 /// Maximum peers per region. Proxies cannot decode a service that is defined in more than 256 regions.
 pub const PEERS: NamedLimit = NamedLimit::new("peers", 255, "peers", "remove a peer first");
 /// Maximum size of one region's root certificates. Every issued certificate is sent with the roots of all regions.

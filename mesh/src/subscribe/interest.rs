@@ -20,6 +20,8 @@ pub struct WatchInterest {
     pub exported_by: Option<ClusterId>,
     /// Definitions of all services visible in the region, with endpoints only for `services`.
     pub names: bool,
+    /// Also endpoints without a proxy, and the services that have no others. Fixed for the life of a watch stream.
+    pub direct_endpoints: bool,
 }
 
 impl WatchInterest {
@@ -27,6 +29,7 @@ impl WatchInterest {
     pub fn everything() -> Self {
         Self {
             everything: true,
+            direct_endpoints: true,
             ..Self::default()
         }
     }
@@ -36,6 +39,7 @@ impl WatchInterest {
     pub fn on_demand(services: BTreeSet<ServiceName>) -> Self {
         Self {
             names: true,
+            direct_endpoints: true,
             services,
             ..Self::default()
         }
@@ -75,6 +79,7 @@ impl WatchInterest {
             names: self.names,
             endpoints_of,
             sequence,
+            direct_endpoints: self.direct_endpoints,
         }
     }
 
@@ -96,6 +101,7 @@ impl WatchInterest {
             services: services.map(|name| name.parse().ok()).collect::<Option<_>>()?,
             exported_by: cluster.map(ClusterId::parse).transpose().ok()?,
             names: wire.names,
+            direct_endpoints: wire.direct_endpoints,
         })
     }
 }

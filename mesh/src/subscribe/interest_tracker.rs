@@ -66,6 +66,8 @@ impl InterestTracker {
     pub(super) fn open_stream(&mut self, interest: WatchInterest) -> WatchStreamParams {
         let (resumes, view_interest) = match &self.complete_for {
             Some(before) if *before == interest => (true, None),
+            // A view that an older release saved lacks the endpoints without a proxy, and a delta would not add them.
+            Some(before) if before.direct_endpoints != interest.direct_endpoints => (false, None),
             // A catalog view of all resources already covers an on-demand interest, so resume from it. Unwanted
             // endpoints are dropped locally.
             Some(before) if interest.names && before.everything => (true, None),
@@ -185,6 +187,16 @@ mod tests {
         );
         assert_eq!(tracker.on_update(7, false), Err(SnapshotNeeded), "never asked for");
         assert_eq!(tracker.satisfied_interest(), None);
+    }
+
+    #[test]
+    fn view_saved_without_direct_endpoints_is_replaced_by_a_snapshot() {
+        let interest = build_on_demand_interest(&["pay.shop"]);
+        let mut tracker = InterestTracker::new(Some(WatchInterest {
+            direct_endpoints: false,
+            ..interest.clone()
+        }));
+        assert_eq!(tracker.open_stream(interest), build_stream_params(1, false, None));
     }
 
     #[test]

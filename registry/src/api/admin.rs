@@ -7,6 +7,7 @@ mod audit_log;
 mod authority;
 mod catalogue;
 pub(crate) mod diagnose;
+mod direct;
 mod drill_runs;
 mod drills;
 mod events;
@@ -199,6 +200,8 @@ methods! {
     list_endpoints(pb::ListEndpointsRequest) -> pb::EndpointList;
     remove_service(pb::RemoveServiceRequest) -> pb::Committed;
     set_maintenance(pb::SetMaintenanceRequest) -> pb::EndpointList;
+    set_direct_endpoints(pb::SetDirectEndpointsRequest) -> pb::Committed;
+    list_direct_services(pb::ListDirectServicesRequest) -> pb::DirectServiceList;
     resolve(pb::ResolveRequest) -> pb::ResolveReply;
     why(pb::WhyRequest) -> pb::WhyReply;
     list_tenants(pb::ReadOptions) -> pb::TenantList;

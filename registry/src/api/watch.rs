@@ -95,7 +95,7 @@ impl WatchService {
             return Err(Status::invalid_argument("the first message must be start"));
         };
         let interest = start.interest.unwrap_or_default();
-        let sequence = interest.sequence;
+        let (sequence, wants_direct) = (interest.sequence, interest.direct_endpoints);
         let scope = parse_watch_scope(interest, role)?;
         let shown = start
             .shown
@@ -117,11 +117,15 @@ impl WatchService {
         // which a delta would not correct.
         let held = start.held.map(Into::into).filter(|_| release == ClientVersion::Current);
         let send_permits = self.snapshot_limiter.for_caller(caller.and_then(|caller| caller.id));
+        let mut subscriber = match shown {
+            Some(shown) => WatchSubscriber::resumed(&self.hub, scope, held, shown),
+            None => WatchSubscriber::new(&self.hub, scope, held),
+        };
+        if !wants_direct {
+            subscriber.withhold_direct_endpoints();
+        }
         Ok(WatchResponseBody {
-            subscriber: match shown {
-                Some(shown) => WatchSubscriber::resumed(&self.hub, scope, held, shown),
-                None => WatchSubscriber::new(&self.hub, scope, held),
-            },
+            subscriber,
             ticket,
             role,
             release,

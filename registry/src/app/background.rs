@@ -18,7 +18,10 @@ use crate::{
     drill,
     federation::PeerSideMessage,
     health,
-    monitor::{consistency::ConsistencyChecker, gauges::GaugeUpdater, legacy_gaps, objectives, peer_traffic, saving},
+    monitor::{
+        consistency::ConsistencyChecker, gauges::GaugeUpdater, legacy_gaps, objectives, peer_traffic, saving,
+        workload_entries,
+    },
     node::{self, CaRotationTask, CertificateRenewalTask},
     rollout,
 };
@@ -50,6 +53,8 @@ pub(super) fn spawn_background_tasks(
     saving::start_history_saving(parts);
     legacy_gaps::start_enforcement_gap_monitor(parts, metrics);
     spawn("expiry", StopProcess, crate::api::expire_objects(node()).boxed());
+    let entries = workload_entries::reconcile_workload_entries(node());
+    spawn("workload-entries", StopProcess, entries.boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
     spawn("announce", Ignore, node::announce_addresses(node()).boxed());
     tasks.spawn("gauges", StopProcess, GaugeUpdater::new(node(), metrics).run());

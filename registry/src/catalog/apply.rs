@@ -2,6 +2,7 @@
 //! Deterministic, no I/O.
 
 mod account;
+mod direct;
 mod drill;
 mod drill_run;
 mod export;
@@ -73,7 +74,8 @@ impl CatalogState {
             replies.push(reply.unwrap_or_else(|| transaction.replay_with_snapshots(&before, batch, replies.len())));
         }
         transaction.touch_exported_objects();
-        let BatchTransaction { touched, dirty, .. } = transaction;
+        let BatchTransaction { mut touched, dirty, .. } = transaction;
+        touch_direct_only_services(&before, self, &mut touched);
         let mut digests = before.digests.clone();
         digests.update(&before, self, &dirty);
         self.digests = digests;
@@ -92,11 +94,28 @@ impl CatalogState {
     }
 }
 
+/// Adds the services that older proxies start or stop seeing, because they get none that has only endpoints without a
+/// proxy.
+fn touch_direct_only_services(before: &CatalogState, after: &CatalogState, touched: &mut BTreeSet<ResourceKey>) {
+    let services = touched.iter().filter_map(|key| match key {
+        ResourceKey::Endpoint(service, _) => Some(service),
+        _ => None,
+    });
+    let mut services: Vec<_> = services.collect();
+    services.dedup();
+    services.retain(|name| before.is_direct_only(name) != after.is_direct_only(name));
+    let keys: Vec<_> = services.into_iter().cloned().map(ResourceKey::Service).collect();
+    touched.extend(keys);
+}
+
 fn has_resource_changed(before: &CatalogState, after: &CatalogState, key: &ResourceKey) -> bool {
     if let ResourceKey::Endpoint(service, id) = key {
         // Fast path for the most common change: compare endpoints without cloning.
         let endpoints = (before.endpoint(service, id), after.endpoint(service, id));
         return endpoints.0 != endpoints.1 || before.audience(key) != after.audience(key);
+    }
+    if matches!(key, ResourceKey::Service(name) if before.is_direct_only(name) != after.is_direct_only(name)) {
+        return true;
     }
     before.resource(key) != after.resource(key) || before.exported_resource(key) != after.exported_resource(key)
 }
@@ -205,6 +224,7 @@ impl BatchTransaction<'_> {
             CatalogCommand::AdoptWorkload(lease) => Ok(self.grant_legacy_workload(lease)),
             CatalogCommand::PutDrillRun { id, expected, run } => self.put_drill_run(id, *expected, run),
             CatalogCommand::LeaseDrillRun { id, lease, ends_at } => self.lease_drill_run(id, *lease, *ends_at),
+            CatalogCommand::ChangeDirectEndpoints(change) => self.change_direct_endpoints(change),
         }
     }
 

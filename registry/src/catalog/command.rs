@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunState, GatewayLease,
-    LeaseHolderId, ObjectChange, RotateStep, WorkloadAccount, WorkloadLease,
+    AuthorityRecord, DigestCheckpoint, DirectEndpointChange, DivergenceFinding, DivergenceSubject, DrillRunState,
+    GatewayLease, LeaseHolderId, ObjectChange, RotateStep, WorkloadAccount, WorkloadLease,
 };
 
 /// A change to the catalog, replicated through Raft. Each `epoch` is the one that [`CommandReply::Attached`] returned.
@@ -139,7 +139,7 @@ pub enum CatalogCommand {
         add: ExportAudience,
         remove: BTreeSet<RegionId>,
     },
-    /// Removes a service without endpoints, along with its export.
+    /// Removes a service that no proxy serves, along with its export and its endpoints without a proxy.
     RemoveService(ServiceName),
     /// Starts or ends maintenance, which keeps a workload's endpoints out of service across restarts.
     SetMaintenance {
@@ -182,6 +182,8 @@ pub enum CatalogCommand {
         lease: Duration,
         ends_at: Timestamp,
     },
+    /// Changes the endpoints without a proxy that one source declares for a service.
+    ChangeDirectEndpoints(Box<DirectEndpointChange>),
 }
 
 /// SHA-256 of a token's secret: the secret itself is never stored.

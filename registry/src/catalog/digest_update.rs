@@ -164,7 +164,7 @@ fn hash_exported_service(state: &CatalogState, name: &ServiceName) -> CategoryDi
     parts.add(DigestCategory::Services, hash_own_definition(state, name));
     for endpoint in state
         .endpoints(name)
-        .filter(|e| state.is_own_region(&e.locality.region))
+        .filter(|e| state.is_own_region(&e.locality.region) && !e.is_direct())
     {
         let key = RecordKey::Endpoint(name.clone(), endpoint.id.clone());
         parts.add(DigestCategory::Endpoints, hash_record(&key, endpoint));

@@ -8,6 +8,7 @@
 //! - 5: objects.
 //! - 6: records over 128 KiB, log entries over 1 MiB, objects over 64 KiB.
 //! - 7: drills that the registry runs, and their reports; changes to the exports that an unchanged VirtualService requires.
+//! - 8: endpoints without a proxy.
 
 use mesh::model::Timestamp;
 
@@ -15,7 +16,7 @@ use super::{CatalogCommand, CatalogState};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 7;
+pub const LEVEL: u32 = 8;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
@@ -80,6 +81,7 @@ impl CatalogCommand {
             Self::ChangeObject(_) | Self::ImportObjects { .. } => 5,
             Self::AdoptWorkload(_) => 6,
             Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => 7,
+            Self::ChangeDirectEndpoints(_) => 8,
         }
     }
 }

@@ -111,6 +111,7 @@ fn may_grow_records(state: &CatalogState, command: &CatalogCommand) -> bool {
         | CatalogCommand::Checkpoint(_)
         | CatalogCommand::AllocateNode
         | CatalogCommand::LeaseDrillRun { .. }
+        | CatalogCommand::ChangeDirectEndpoints(_)
         | CatalogCommand::Sweep => false,
         CatalogCommand::Import { .. } | CatalogCommand::ImportObjects { .. } => !state.has_large_records(),
         CatalogCommand::AttachWorkload(lease) => !state.has_large_records() || lease.services.iter().any(adds_port),

@@ -5,12 +5,12 @@
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use mesh::model::{Endpoint, compute_virtual_ips};
+use mesh::model::{Endpoint, EndpointId, ServiceName, compute_virtual_ips};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use super::{
-    CatalogState, LEVEL, WorkloadLeaseRecord,
+    CatalogState, DirectEndpointRecord, LEVEL, WorkloadLeaseRecord,
     digest::CatalogDigests,
     level_2,
     record_key::{RecordKey, VERSION, encode_value},
@@ -110,7 +110,12 @@ impl CatalogState {
         match key {
             RecordKey::Meta => encode_value(out, &self.meta),
             RecordKey::Definition(name, region) => encode_value(out, self.definitions.get(name)?.get(region)?),
-            RecordKey::Endpoint(name, id) => encode_value(out, self.endpoint(name, id)?),
+            RecordKey::Endpoint(name, id) => encode_value(out, self.endpoint(name, id).filter(|it| !it.is_direct())?),
+            RecordKey::DirectEndpoint(name, id) => {
+                // Encoded like a `DirectEndpointRecord`.
+                let endpoint = self.endpoint(name, id)?;
+                encode_value(out, &(endpoint, endpoint.direct_target()?))
+            }
             RecordKey::Workload(id) => encode_value(out, self.workloads.get(id)?),
             RecordKey::Gateway(id) => encode_value(out, self.gateways.get(id)?),
             RecordKey::GatewayLease(id) => encode_value(out, self.gateway_leases.get(id)?),
@@ -150,14 +155,15 @@ impl CatalogState {
         let definitions = self.definitions.iter();
         let definitions =
             definitions.flat_map(|(name, set)| set.keys().map(|id| RecordKey::Definition(name.clone(), id.clone())));
-        let endpoints = self.endpoints.iter();
-        let endpoints =
-            endpoints.flat_map(|(name, set)| set.keys().map(|id| RecordKey::Endpoint(name.clone(), id.clone())));
+        let endpoints = |is_direct: bool| -> CatalogKeyIterator<'_> {
+            let of_kind = self.all_endpoints().filter(move |it| it.is_direct() == is_direct);
+            Box::new(of_kind.map(|it| RecordKey::for_endpoint(it)))
+        };
         let single = |key| -> CatalogKeyIterator<'_> { Box::new(std::iter::once(key)) };
         let kinds = [
             single(RecordKey::Meta),
             Box::new(definitions),
-            Box::new(endpoints),
+            endpoints(false),
             map_record_keys(&self.workloads, RecordKey::Workload),
             map_record_keys(&self.gateways, RecordKey::Gateway),
             map_record_keys(&self.gateway_leases, RecordKey::GatewayLease),
@@ -182,6 +188,7 @@ impl CatalogState {
             single(RecordKey::UpgradedAt),
             map_record_keys(&self.drill_runs, RecordKey::DrillRun),
             map_record_keys(&self.drill_leases, RecordKey::DrillLease),
+            endpoints(true),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
         kinds.into_iter().flatten()
@@ -205,15 +212,10 @@ impl CatalogState {
                 name.intern(&mut self.texts);
                 decode_into_map(self.definitions.entry(name).or_default(), region, key, bytes)?;
             }
-            RecordKey::Endpoint(name, id) => {
-                let mut endpoint: Endpoint = decode_value(key, bytes)?;
-                if endpoint.id == id {
-                    endpoint.id = id.clone();
-                }
-                self.intern_endpoint(&mut endpoint);
-                let name = self.interned_service_name(name);
-                let set = self.endpoints.entry(name).or_default();
-                set.insert(id, Arc::new(endpoint));
+            RecordKey::Endpoint(name, id) => self.load_endpoint(name, id, decode_value(key, bytes)?),
+            RecordKey::DirectEndpoint(name, id) => {
+                let record: DirectEndpointRecord = decode_value(key, bytes)?;
+                self.load_endpoint(name, id, record.into_endpoint());
             }
             RecordKey::Workload(id) => {
                 let mut hold: WorkloadLeaseRecord = decode_value(key, bytes)?;
@@ -264,6 +266,15 @@ impl CatalogState {
             }
         }
         Ok(())
+    }
+
+    fn load_endpoint(&mut self, name: ServiceName, id: EndpointId, mut endpoint: Endpoint) {
+        if endpoint.id == id {
+            endpoint.id = id.clone();
+        }
+        self.intern_endpoint(&mut endpoint);
+        let name = self.interned_service_name(name);
+        self.endpoints.entry(name).or_default().insert(id, Arc::new(endpoint));
     }
 
     /// Rebuilds the indexes and digests, which are not stored.

@@ -5,8 +5,8 @@ use std::{fmt::Display, io::Write as _};
 use mesh::{
     identity::TrustDomain,
     model::{
-        EndpointId, GatewayId, Namespace, NodeId, ObjectId, OverrideId, RegionId, ResourceKey, ServiceName, TenantId,
-        WorkloadId,
+        Endpoint, EndpointId, GatewayId, Namespace, NodeId, ObjectId, OverrideId, RegionId, ResourceKey, ServiceName,
+        TenantId, WorkloadId,
     },
 };
 use serde::Serialize;
@@ -52,6 +52,7 @@ pub(super) enum RecordKey {
     UpgradedAt,
     DrillRun(OverrideId),
     DrillLease(OverrideId),
+    DirectEndpoint(ServiceName, EndpointId),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -69,11 +70,21 @@ fn join_key_parts(kind: u8, parts: &[&dyn Display]) -> Vec<u8> {
 }
 
 impl RecordKey {
+    pub(super) fn for_endpoint(endpoint: &Endpoint) -> Self {
+        let (name, id) = (endpoint.service.clone(), endpoint.id.clone());
+        match endpoint.is_direct() {
+            true => Self::DirectEndpoint(name, id),
+            false => Self::Endpoint(name, id),
+        }
+    }
+
     /// The resource that subscribers see for this record, if any.
     pub(super) fn resource_key(&self) -> Option<ResourceKey> {
         Some(match self {
             Self::Definition(name, _) => ResourceKey::Service(name.clone()),
-            Self::Endpoint(name, id) => ResourceKey::Endpoint(name.clone(), id.clone()),
+            Self::Endpoint(name, id) | Self::DirectEndpoint(name, id) => {
+                ResourceKey::Endpoint(name.clone(), id.clone())
+            }
             Self::Gateway(id) => ResourceKey::Gateway(id.clone()),
             Self::Tenant(id) => ResourceKey::Tenant(id.clone()),
             Self::Bundle(domain) => ResourceKey::Bundle(domain.clone()),
@@ -117,6 +128,7 @@ impl RecordKey {
             Self::UpgradedAt => vec![31],
             Self::DrillRun(id) => join_key_parts(32, &[id]),
             Self::DrillLease(id) => join_key_parts(33, &[id]),
+            Self::DirectEndpoint(name, id) => join_key_parts(34, &[name.namespace(), &name.name(), id]),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -168,6 +180,7 @@ impl RecordKey {
             31 => Self::UpgradedAt,
             32 => Self::DrillRun(part()?.parse().ok()?),
             33 => Self::DrillLease(part()?.parse().ok()?),
+            34 => Self::DirectEndpoint(name(part(), part())?, part()?.parse().ok()?),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

@@ -344,14 +344,17 @@ impl CatalogState {
         self.tenants.get(self.owners.get(namespace)?)
     }
 
-    /// Number of services and endpoints in a tenant's namespaces, including imported ones.
+    /// Number of services and endpoints in a tenant's namespaces, including imported ones. Endpoints without a proxy
+    /// and the services that have no others do not count, so that they never keep a proxy from registering.
     #[must_use]
     pub fn tenant_usage(&self, tenant: &Tenant) -> (usize, usize) {
         let (mut services, mut endpoints) = (0, 0);
         for namespace in &tenant.namespaces {
-            services += entries_in_namespace(&self.definitions, namespace).count();
+            let defined = entries_in_namespace(&self.definitions, namespace);
+            services += defined.filter(|(name, _)| !self.is_direct_only(name)).count();
             let sets = entries_in_namespace(&self.endpoints, namespace);
-            endpoints += sets.map(|(_, set)| set.len()).sum::<usize>();
+            let all = sets.flat_map(|(_, set)| set.values());
+            endpoints += all.filter(|endpoint| !endpoint.is_direct()).count();
         }
         (services, endpoints)
     }

@@ -51,6 +51,7 @@ tags!(CatalogCommand {
     39 => AdoptWorkload(lease),
     40 => PutDrillRun { id, expected, run },
     41 => LeaseDrillRun { id, lease, ends_at },
+    42 => ChangeDirectEndpoints(change),
 });
 
 tags!(DrillPhase {

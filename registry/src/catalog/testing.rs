@@ -244,7 +244,33 @@ pub(crate) fn build_endpoint(name: &str, service: &str, region: &str) -> Endpoin
         ports: vec![80],
         unverified: false,
         hostname: String::new(),
+        transport: mesh::model::EndpointTransport::MutualTls,
     }
+}
+
+/// A command that gives `pay.shop` the endpoint `direct-1`, which has no proxy.
+pub(crate) fn direct_endpoint_command() -> CatalogCommand {
+    use mesh::model::{DirectSource, DirectTarget, DirectTls};
+
+    let record = super::DirectEndpointRecord {
+        endpoint: build_endpoint("direct-1", "pay.shop", "eu"),
+        target: DirectTarget {
+            ports: [(80, 8443)].into(),
+            tls: Some(DirectTls::new("pay.example.com", "/etc/ca.pem").unwrap()),
+            source: DirectSource::WorkloadEntry,
+        },
+    };
+    CatalogCommand::ChangeDirectEndpoints(Box::new(super::DirectEndpointChange {
+        set: super::DirectSetKey {
+            service: parse_id("pay.shop"),
+            cluster: parse_id("eu-1"),
+            source: DirectSource::WorkloadEntry,
+        },
+        ports: vec![build_port("", 80, Protocol::Http)],
+        headless: false,
+        put: vec![record],
+        remove: vec![parse_id("direct-0")],
+    }))
 }
 
 pub(crate) fn build_import_set(revision: u64, full: bool) -> ImportSet {

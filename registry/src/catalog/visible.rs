@@ -1,6 +1,7 @@
 //! Which catalog resources are visible to local subscribers, gateways and peers. Pure.
 //!
-//! Peers see only what this region owns: imports are never re-exported.
+//! Peers see only what this region owns: imports are never re-exported. Neither peers nor gateways see endpoints without
+//! a proxy, because a gateway passes only mutual TLS.
 
 use std::sync::Arc;
 
@@ -63,7 +64,7 @@ impl CatalogState {
         match key {
             ResourceKey::Service(name) => self.own_definition(name).map(|_| self.export_audience(name)),
             ResourceKey::Endpoint(service, id) => {
-                let region = &self.endpoint(service, id)?.locality.region;
+                let region = &self.endpoint(service, id).filter(|it| !it.is_direct())?.locality.region;
                 self.is_own_region(region).then(|| self.export_audience(service))
             }
             ResourceKey::Gateway(id) => everybody_if_own(&self.gateways.get(id)?.region),
@@ -91,7 +92,7 @@ impl CatalogState {
         let is_wanted = match key {
             ResourceKey::Service(name) => self.own_definition(name).is_some() && self.is_exported(name),
             ResourceKey::Endpoint(service, id) => {
-                let endpoint = self.endpoint(service, id)?;
+                let endpoint = self.endpoint(service, id).filter(|it| !it.is_direct())?;
                 endpoint.cluster == *cluster
                     && self.is_own_region(&endpoint.locality.region)
                     && self.is_exported(service)

@@ -180,5 +180,9 @@ fn validate_fault(state: &CatalogState, fault: &pb::FaultInjection) -> ApiResult
         .endpoints(&service)
         .any(|it| state.region() == Some(&it.locality.region));
     let problem = format!("{service} has no endpoint in this region; run the drill where it has one");
-    require(is_local, "fault.service", problem)
+    require(is_local, "fault.service", problem)?;
+    let mut endpoints = state.endpoints(&service);
+    let has_proxy = endpoints.any(|it| state.region() == Some(&it.locality.region) && !it.is_direct());
+    let problem = format!("{service} has no proxy in this region to inject the fault; use a VirtualService's fault");
+    require(has_proxy, "fault.service", problem)
 }

@@ -120,6 +120,7 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         | CatalogCommand::EndDrill(_)
         | CatalogCommand::PutDrillRun { .. }
         | CatalogCommand::LeaseDrillRun { .. }
+        | CatalogCommand::ChangeDirectEndpoints(_)
         | CatalogCommand::Init { .. }
         | CatalogCommand::RemoveExport(_)
         | CatalogCommand::ChangeExport { .. }

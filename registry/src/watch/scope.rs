@@ -33,6 +33,8 @@ pub enum WatchScope {
 pub(super) enum ScopeVisibility {
     /// A subscriber inside the region, whatever subset it watches.
     Inside,
+    /// A subscriber inside the region that did not ask for endpoints without a proxy.
+    InsideWithoutDirect,
     /// The gateways of a cluster.
     Cluster(ClusterId),
     /// A peer region.
@@ -224,6 +226,20 @@ impl WatchScope {
         update.removed.dedup();
         true
     }
+}
+
+/// Rewrites an update for a subscriber that cannot use endpoints without a proxy. It must not learn of a service that
+/// has no others either, or it would fail the requests that it passes on to their original address otherwise.
+pub(super) fn hide_direct_endpoints(mut update: CatalogUpdate, state: &CatalogState) -> CatalogUpdate {
+    update.upserts.retain(|resource| match resource {
+        CatalogResource::Endpoint(endpoint) => !endpoint.is_direct(),
+        CatalogResource::Service(service) if state.is_direct_only(&service.name) => {
+            update.removed.extend((!update.full).then(|| resource.key()));
+            false
+        }
+        _ => true,
+    });
+    update
 }
 
 fn endpoint_keys<'a>(state: &'a CatalogState, name: &'a ServiceName) -> impl Iterator<Item = ResourceKey> + 'a {

@@ -20,7 +20,9 @@ use tokio::{
 };
 
 use super::{
-    CatalogVersion, SharedUpdate, WatchHub, WatchScope, scope::ScopeVisibility, shared_update::WatchUpdateCache,
+    CatalogVersion, SharedUpdate, WatchHub, WatchScope,
+    scope::{ScopeVisibility, hide_direct_endpoints},
+    shared_update::WatchUpdateCache,
     wakers::WakerRegistration,
 };
 use crate::catalog::CatalogState;
@@ -41,6 +43,7 @@ pub struct WatchSubscriber {
     update_cache: Arc<WatchUpdateCache>,
     scope: WatchScope,
     visibility: ScopeVisibility,
+    withholds_direct: bool,
     /// The catalog position up to which the subscriber has been sent everything that it may see.
     cursor: Option<Cursor>,
     /// Cursor and catalog state of the last update sent.
@@ -77,6 +80,7 @@ impl WatchSubscriber {
             waker: hub.wakers.register(),
             update_cache: Arc::clone(&hub.update_cache),
             visibility: scope.visibility(),
+            withholds_direct: false,
             scope,
             cursor,
             last_sent: None,
@@ -97,9 +101,20 @@ impl WatchSubscriber {
         }
     }
 
+    /// Withholds endpoints without a proxy, and the services that have no others.
+    pub fn withhold_direct_endpoints(&mut self) {
+        if self.visibility == ScopeVisibility::Inside {
+            self.visibility = ScopeVisibility::InsideWithoutDirect;
+        }
+        self.withholds_direct = true;
+    }
+
     /// Changes the scope. The next update carries the difference, and is sent even if empty.
     pub fn set_scope(&mut self, scope: WatchScope) {
         self.visibility = scope.visibility();
+        if self.withholds_direct {
+            self.withhold_direct_endpoints();
+        }
         let old = std::mem::replace(&mut self.scope, scope);
         // If the scope changes twice between updates, keep the one that was last sent.
         self.previous_scope.get_or_insert(old);
@@ -174,14 +189,18 @@ impl WatchSubscriber {
     }
 
     fn build_update(&self, version: &Arc<CatalogVersion>) -> Option<SharedUpdate> {
-        let snapshot = || self.scope.snapshot(version).map(SharedUpdate::unshared);
+        let restrict = |update| match self.visibility {
+            ScopeVisibility::InsideWithoutDirect => hide_direct_endpoints(update, &version.state),
+            _ => update,
+        };
+        let snapshot = || self.scope.snapshot(version).map(restrict).map(SharedUpdate::unshared);
         let Some(touched) = self.cursor.and_then(|held| self.scope.missed_changes(version, held)) else {
             return snapshot();
         };
         let build_delta = || self.scope.build_delta(version, &touched);
         let Some(old) = &self.previous_scope else {
             let cache = &self.update_cache;
-            return cache.get_or_make(version, &self.visibility, &touched, build_delta);
+            return cache.get_or_make(version, &self.visibility, &touched, || build_delta().map(restrict));
         };
         let mut update = build_delta()?;
         // After a resume, the catalog state that the subscriber was last sent is unknown.
@@ -189,7 +208,7 @@ impl WatchSubscriber {
         if !self.scope.apply_scope_change(&mut update, old, shown, &version.state) {
             return snapshot();
         }
-        Some(SharedUpdate::unshared(update))
+        Some(SharedUpdate::unshared(restrict(update)))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of lossless update delivery, and the fixture that all watch tests share.
 
+mod direct;
 mod interest;
 mod shared;
 mod visibility;

@@ -37,6 +37,7 @@ pub(crate) fn add_forged_endpoints(from: u8, to: u8, update: &mut pb::Update) {
                 ports: vec![80],
                 unverified: false,
                 hostname: String::new(),
+                transport: mesh::model::EndpointTransport::MutualTls,
             };
             update.upserts.push(CatalogResource::from(endpoint).into());
         }

@@ -36,7 +36,7 @@ use crate::{
         services::{format_export_targets, format_service_name},
         top::{format_missing_node, gather::RegionTraffic},
     },
-    render::{self, TextTable, join_items},
+    render::{self, join_items},
 };
 
 /// Describes the allowed callers when no ALLOW policy restricts them. Scripts match this exact text in the JSON report.
@@ -151,7 +151,8 @@ pub(super) fn build_access_report(
             exceptions: Vec::new(),
             exported_to: row.export.as_ref().map(format_export_targets).unwrap_or_default(),
         };
-        if own.is_empty() && !others.is_empty() {
+        let own = report_direct_endpoints(&mut entry, own);
+        if own.is_empty() && !endpoints.is_empty() {
             return Some(entry);
         }
         let workloads = build_policy_workloads(service.namespace.parse().ok()?, &domain, &own);
@@ -161,9 +162,10 @@ pub(super) fn build_access_report(
         let view = &super::build_catalog_view(view.region()?.as_str(), objects).ok()?;
         used.extend(about.iter().map(|ruling| ruling.object.id.clone()));
         let known = Some(&called).filter(|_| uncounted.is_empty());
-        entry.callers = about.iter().flat_map(|ruling| build_rule_rows(ruling, known)).collect();
+        let rules = about.iter().flat_map(|ruling| build_rule_rows(ruling, known));
+        entry.callers.extend(rules);
         entry.callers.extend(build_default_allow_row(&about, &own));
-        entry.mtls = Some(effective_mtls_mode(view, &workloads));
+        entry.mtls.get_or_insert_with(|| effective_mtls_mode(view, &workloads));
         let guarded = ServicePolicies {
             view,
             selecting: &about,
@@ -229,6 +231,23 @@ fn build_default_allow_row(about: &[&Arc<ParsedObject>], own: &[&Endpoint]) -> O
         by,
         never_called: Vec::new(),
     })
+}
+
+/// Adds a row for the endpoints without a proxy, at which no policy is enforced. Returns the other endpoints.
+fn report_direct_endpoints<'a>(report: &mut ServiceAccessReport, own: Vec<&'a Endpoint>) -> Vec<&'a Endpoint> {
+    let all = own.len();
+    let (direct, proxied): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| it.direct.is_some());
+    if !direct.is_empty() {
+        report.mtls = Some(MtlsMode::Permissive.to_string());
+        report.callers.push(PolicyRuleRow {
+            action: "-".to_owned(),
+            who: "anybody who can reach the address".to_owned(),
+            what: "anything".to_owned(),
+            by: format!("no proxy at {} of its {all} endpoints", direct.len()),
+            never_called: Vec::new(),
+        });
+    }
+    proxied
 }
 
 fn collect_endpoint_labels(endpoint: &Endpoint) -> Labels {
@@ -307,218 +326,5 @@ fn build_rule_rows(ruling: &ParsedObject, called: Option<&callers::ServiceCaller
     rules.iter().enumerate().map(one).collect()
 }
 
-pub(super) fn render_access_report(report: &AccessReport) -> String {
-    let mut table = TextTable::new("SERVICE | MTLS | ACTION | WHO | NEVER CALLED | WHAT | BY | EXPORTED TO");
-    for service in &report.services {
-        for (at, callers) in service.callers.iter().enumerate() {
-            let once = |text: &str| if at == 0 { text.to_owned() } else { String::new() };
-            table.add_row(&[
-                &once(&service.name),
-                &once(service.mtls.as_deref().unwrap_or_default()),
-                &callers.action,
-                &callers.who,
-                &callers.never_called.join(", "),
-                &callers.what,
-                &callers.by,
-                &once(&service.exported_to),
-            ]);
-        }
-        if let Some(ask) = &service.ask {
-            table.add_row(&[&service.name, &"", &"", ask]);
-        }
-    }
-    let mut text = table.render_or("no services");
-    let mut called = TextTable::new("SERVICE | CALLED BY | REQUESTS");
-    for service in &report.services {
-        for (caller, requests) in service.caller_rows() {
-            called.add_row(&[&service.name, &caller, &requests]);
-        }
-    }
-    let calls = called.render_or("no calls recorded");
-    text += &format!("\n{calls}\n{}", report.describe_counted_period());
-    let mut exceptions = TextTable::new("EXCEPTION | BY | OBJECT CHANGED");
-    let mut seen = BTreeSet::new();
-    for exception in report.services.iter().flat_map(|service| &service.exceptions) {
-        if seen.insert((&exception.what, &exception.by)) {
-            exceptions.add_row(&[&exception.what, &exception.by, &format_utc(exception.changed_at_ms)]);
-        }
-    }
-    text += &format!("\n\n{}", exceptions.render_or("no exceptions"));
-    for object in &report.without_effect {
-        text += &format!(
-            "\n{object} selects no running workload in this region; compare its selector with `isthmus endpoints`"
-        );
-    }
-    text
-}
-
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use mesh::{
-        model::ConfigObject,
-        traffic::{TrafficCallee, TrafficCaller, TrafficEdge},
-    };
-    use proto::registry::v1 as pb;
-    use serde_json::json;
-
-    use super::*;
-    use crate::cmd::{access::testing::build_test_object, top::gather::TrafficStats};
-
-    fn build_test_policy(at: i64, name: &str, spec: &Value) -> ConfigObject {
-        build_test_object(at, "AuthorizationPolicy", name, spec)
-    }
-
-    fn build_pay_service() -> ServiceRow {
-        let port = Port {
-            number: 80,
-            protocol: "http".into(),
-            ..Port::default()
-        };
-        ServiceRow {
-            service: Some(pb::Service {
-                name: "pay".into(),
-                namespace: "shop".into(),
-                ports: vec![port],
-                ..pb::Service::default()
-            }),
-            ..ServiceRow::default()
-        }
-    }
-
-    fn build_test_endpoint(region: &str, label: &str) -> Endpoint {
-        Endpoint {
-            labels: [("app".to_owned(), label.to_owned())].into(),
-            region: region.into(),
-            ..Endpoint::default()
-        }
-    }
-
-    #[test]
-    fn report_for_remote_service_only_names_the_region_to_query() {
-        let objects = [
-            build_test_policy(0, "open", &json!({"rules": [{}]})),
-            build_test_object(0, "PeerAuthentication", "strict", &json!({"mtls": {"mode": "STRICT"}})),
-        ];
-        let view = super::super::build_catalog_view("eu", objects.into_iter()).unwrap();
-        let services = [(
-            build_pay_service(),
-            vec![build_test_endpoint("us", "pay"), build_test_endpoint("us", "pay")],
-        )];
-        let report = build_access_report(
-            &view,
-            &BTreeMap::new(),
-            &services,
-            &RegionTraffic::default(),
-            Timestamp(0),
-        );
-        let ask = "only us knows: isthmus --in us access report";
-        let service = serde_json::to_value(&report.services[0]).unwrap();
-        assert_eq!(
-            (
-                &service["ask"],
-                &service["mtls"],
-                &service["callers"],
-                &service["exceptions"]
-            ),
-            (&json!(ask), &Value::Null, &json!([]), &json!([]))
-        );
-        for shown in [render_access_report(&report), super::super::page::render_html(&report)] {
-            assert!(shown.contains(ask), "{shown}");
-            assert!(!shown.contains("STRICT") && !shown.contains("rule 1"), "{shown}");
-        }
-        let services = [(
-            build_pay_service(),
-            vec![build_test_endpoint("us", "pay"), build_test_endpoint("eu", "pay")],
-        )];
-        let report = build_access_report(
-            &view,
-            &BTreeMap::new(),
-            &services,
-            &RegionTraffic::default(),
-            Timestamp(0),
-        );
-        assert_eq!(report.services[0].callers.len(), 1, "of the copies here");
-        let ask = "only us knows who may call the replicas there: isthmus --in us access report";
-        for shown in [render_access_report(&report), super::super::page::render_html(&report)] {
-            assert!(shown.contains(ask) && shown.contains("rule 1"), "{shown}");
-        }
-    }
-
-    #[test]
-    fn each_rule_has_a_row_and_unmatched_selectors_are_reported() {
-        let objects = [
-            build_test_policy(
-                0,
-                "readers",
-                &json!({"selector": {"matchLabels": {"app": "pay"}}, "rules": [{
-                    "from": [{"source": {"principals": ["cluster.local/ns/shop/sa/web", "cluster.local/ns/shop/sa/old"]}}],
-                    "to": [{"operation": {"methods": ["GET"], "paths": ["/pay"]}}],
-                }]}),
-            ),
-            build_test_policy(1_000, "open", &json!({"rules": [{}]})),
-            build_test_policy(2_000, "lost", &json!({"selector": {"matchLabels": {"app": "pya"}}})),
-        ];
-        let view = super::super::build_catalog_view("eu", objects.iter().cloned()).unwrap();
-        let mut traffic = RegionTraffic {
-            complete_window: Duration::from_secs(2),
-            ..RegionTraffic::default()
-        };
-        for (caller, count) in [("shop/web", 12_400), ("none", 3)] {
-            let edge = TrafficEdge {
-                callee: TrafficCallee::new("pay.shop".parse().unwrap(), "", "eu"),
-                caller: TrafficCaller::from_wire(caller).unwrap(),
-            };
-            let mut measured = TrafficStats::default();
-            measured.counts.times.add_to_bucket(100, count);
-            traffic.edges.insert(edge, measured);
-        }
-        let report = build_access_report(
-            &view,
-            &[(objects[1].id.clone(), Timestamp(4_000))].into(),
-            &[(build_pay_service(), vec![build_test_endpoint("eu", "pay")])],
-            &traffic,
-            Timestamp(5_000),
-        );
-        let service = &report.services[0];
-        let readers = PolicyRuleRow {
-            action: "ALLOW".into(),
-            who: "principals cluster.local/ns/shop/sa/web, cluster.local/ns/shop/sa/old".into(),
-            what: "methods GET and paths /pay".into(),
-            by: "AuthorizationPolicy shop/readers, rule 1".into(),
-            never_called: vec!["cluster.local/ns/shop/sa/old".into()],
-        };
-        assert_eq!(
-            (service.mtls.as_deref(), &service.callers[0], service.callers.len()),
-            (Some("PERMISSIVE"), &readers, 2)
-        );
-        let changed = service.exceptions.iter().map(|exception| exception.changed_at_ms);
-        assert_eq!(changed.collect::<Vec<_>>(), [4_000], "not when it was created");
-        assert_eq!(report.without_effect, ["AuthorizationPolicy shop/lost"]);
-        assert_eq!((service.called.len(), report.counted_since_ms), (2, 3_000));
-        let text = render_access_report(&report);
-        assert!(text.contains("12,400") && text.contains("since 1970-01-01"), "{text}");
-        assert!(
-            text.contains("OBJECT CHANGED")
-                && text.contains("1970-01-01 00:00:04")
-                && text.contains("shop/lost selects no running workload"),
-            "{text}"
-        );
-        let view = super::super::build_catalog_view("eu", [objects[0].clone()].into_iter()).unwrap();
-        let report = build_access_report(
-            &view,
-            &BTreeMap::new(),
-            &[(
-                build_pay_service(),
-                vec![build_test_endpoint("eu", "pay"), build_test_endpoint("eu", "old")],
-            )],
-            &traffic,
-            Timestamp(5_000),
-        );
-        let open = &report.services[0].callers[1];
-        assert!(open.by.contains("1 of its 2 endpoints"), "{open:?}");
-        let page = super::super::page::render_html(&report);
-        assert!(page.contains("shop/readers") && !page.contains("<script"), "{page}");
-    }
-}
+mod tests;

@@ -26,6 +26,8 @@ impl<'a> WorkloadIndex<'a> {
     pub fn new(view: &'a View) -> Self {
         let mut by_label: HashMap<_, Vec<&Labels>> = HashMap::new();
         let endpoints = view.services().flat_map(|(_, entry)| entry.endpoints.values());
+        // Nothing enforces a policy for an endpoint without a proxy.
+        let endpoints = endpoints.filter(|endpoint| !endpoint.is_direct());
         for endpoint in endpoints.filter(|endpoint| Some(&endpoint.locality.region) == view.region()) {
             for (key, value) in endpoint.labels.iter() {
                 for namespace in [Some(endpoint.service.namespace()), None] {

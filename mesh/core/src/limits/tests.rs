@@ -128,6 +128,8 @@ fn reference_page_agrees_with_the_constants() {
         EXPORT_REGIONS,
         IMPORT_SERVICES,
         SERVICE_PORTS,
+        DIRECT_ENDPOINTS,
+        REGION_DIRECT_ENDPOINTS,
         PEERS,
         TRUST_BUNDLE_SIZE,
         RECORD_SIZE,

@@ -3,17 +3,18 @@
 mod error;
 mod object;
 mod policy;
+mod transport;
 mod update;
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use proto::registry::v1 as pb;
 
 pub use self::error::WireError;
 use self::error::{check_max_len, map_field_error, parse_repeated_field};
 use super::{
-    CatalogResource, Cursor, Endpoint, EndpointState, ExportAudience, Gateway, Incarnation, Locality, Port,
-    ResourceKey, Revision, Service, ServiceName, Timestamp,
+    CatalogResource, Cursor, Endpoint, EndpointState, EndpointTransport, ExportAudience, Gateway, Incarnation,
+    Locality, Port, ResourceKey, Revision, Service, ServiceName, Timestamp,
 };
 use crate::spiffe::{SpiffeId, TrustBundle, TrustDomain};
 
@@ -169,6 +170,7 @@ impl From<&Endpoint> for pb::Endpoint {
             ports: endpoint.ports.iter().copied().map(u32::from).collect(),
             unverified: endpoint.unverified,
             hostname: endpoint.hostname.clone(),
+            direct: endpoint.direct_target().map(Into::into),
         }
     }
 }
@@ -204,6 +206,10 @@ impl TryFrom<pb::Endpoint> for Endpoint {
             labels: endpoint.labels.into_iter().collect(),
             unverified: endpoint.unverified,
             hostname: endpoint.hostname,
+            transport: match endpoint.direct {
+                None => EndpointTransport::MutualTls,
+                Some(target) => EndpointTransport::Direct(Arc::new(target.try_into()?)),
+            },
         })
     }
 }

@@ -5,3 +5,4 @@ pub(super) mod service_entry;
 pub(super) mod sidecar;
 pub mod telemetry;
 pub(super) mod virtual_service;
+pub(super) mod workload_entry;

@@ -99,6 +99,7 @@ fn build_endpoint(service: &str, id: &str) -> CatalogResource {
         ports: vec![80],
         unverified: false,
         hostname: String::new(),
+        transport: crate::model::EndpointTransport::MutualTls,
     })
 }
 

@@ -60,6 +60,14 @@ pub(super) fn authorize_per_endpoint<'a>(
     let mut add = |verdict, text, endpoint: &Endpoint| {
         found.entry((verdict, text)).or_default().push(endpoint.id.to_string());
     };
+    let (direct, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|endpoint| endpoint.is_direct());
+    for endpoint in direct {
+        let (verdict, text) = match caller {
+            SimulatedCaller::Unspecified => ("unknown", "none is enforced, because the endpoint has no proxy"),
+            _ => ("allowed", "the endpoint has no proxy, so no policy is enforced"),
+        };
+        add(verdict, text.to_owned(), endpoint);
+    }
     for (workload, endpoints) in group_by_workload(own, |one| PolicyWorkload::from_endpoint(one)) {
         let authorizer = Authorizer::compile(view, &workload);
         for endpoint in endpoints {

@@ -43,11 +43,11 @@ impl BatchTransaction<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// Removes a service that has no local endpoints, along with its export. Without this command the definition would
+    /// Removes a service that no local proxy serves, along with its export. Without this command the definition would
     /// expire on its own, but the export would stay.
     pub(super) fn remove_service(&mut self, name: &ServiceName) -> CommandResult {
         let region = self.own_region()?;
-        let endpoints = self.state.endpoints(name);
+        let endpoints = self.state.endpoints(name).filter(|endpoint| !endpoint.is_direct());
         let own = endpoints.filter(|endpoint| endpoint.locality.region == region).count();
         if own > 0 {
             let text = format!("service {name} has {own} endpoints in this region; stop their proxies first");
@@ -55,6 +55,10 @@ impl BatchTransaction<'_> {
         }
         if self.state.own_definition(name).is_none() && self.state.export(name).is_none() {
             return Err(not_found_error("service", name));
+        }
+        // Nothing else removes the endpoints without a proxy of a cluster that no longer exists.
+        for endpoint in self.state.endpoint_map(name).values().filter(|it| it.is_direct()) {
+            self.remove_endpoint(name, &endpoint.id);
         }
         self.set_export(name, None);
         self.remove_definition(name, &region);

@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesh::{
     identity::TrustBundle,
-    model::{Cursor, Endpoint, Gateway, ObjectId, RegionId, ResourceKey, Service, Tenant, TrafficOverride},
+    model::{
+        Cursor, Endpoint, EndpointTransport, Gateway, ObjectId, RegionId, ResourceKey, Service, Tenant, TrafficOverride,
+    },
 };
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error};
@@ -138,6 +140,8 @@ impl BatchTransaction<'_> {
         }
         if peer.record.import.accepts(&endpoint.service) {
             let mut endpoint = endpoint.clone();
+            // A peer's endpoints are reached by mutual TLS, whatever it says. The log does not store the transport.
+            endpoint.transport = EndpointTransport::MutualTls;
             self.state.intern_endpoint(&mut endpoint);
             self.put_endpoint(endpoint);
         }

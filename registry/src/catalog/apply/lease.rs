@@ -4,7 +4,9 @@
 
 use std::sync::Arc;
 
-use mesh::model::{Endpoint, EndpointState, GatewayId, Locality, Port, RegionId, WorkloadId};
+use mesh::model::{
+    Endpoint, EndpointState, EndpointTransport, GatewayId, Locality, Port, RegionId, ServiceName, WorkloadId,
+};
 
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::catalog::{
@@ -91,7 +93,8 @@ impl BatchTransaction<'_> {
         }
         let (services, endpoints) = self.state.tenant_usage(tenant);
         let names = lease.services.iter().map(|service| &service.name);
-        let new_services = names.filter(|name| !self.state.definitions.contains_key(*name)).count();
+        let is_new = |name: &&ServiceName| !self.state.is_defined(name) || self.state.is_direct_only(name);
+        let new_services = names.filter(is_new).count();
         let old_endpoints = before.map_or(0, |before| before.services.len());
         let new_endpoints = lease.services.len().saturating_sub(old_endpoints);
         let limits = [
@@ -119,7 +122,9 @@ impl BatchTransaction<'_> {
             |text: String| conflict_error(format!("workload {id} {text}; make all workloads of the service agree"));
         let mut ports: Vec<Port> = Vec::new();
         let before = self.state.own_definition(name).cloned();
-        let is_other = |other: &Arc<Endpoint>| other.locality.region == *region && other.id != service.endpoint;
+        let is_other = |other: &Arc<Endpoint>| {
+            other.locality.region == *region && other.id != service.endpoint && !other.is_direct()
+        };
         let is_shared = self.state.endpoints(name).any(is_other);
         if let Some(definition) = before.as_ref().filter(|_| is_shared) {
             if definition.headless != service.headless {
@@ -143,6 +148,9 @@ impl BatchTransaction<'_> {
                 }
             }
         }
+        if !is_shared {
+            self.keep_direct_ports(name, &mut ports);
+        }
         sort_ports(&mut ports);
         let definition = ServiceDefinition {
             ports,
@@ -156,10 +164,19 @@ impl BatchTransaction<'_> {
 
     /// Removes a workload's endpoint. Records the time if it was the service's last one in this region.
     pub(super) fn withdraw_endpoint(&mut self, region: &RegionId, service: &WorkloadService) {
-        let name = &service.name;
-        self.remove_endpoint(name, &service.endpoint);
-        let is_served = self.state.endpoints(name).any(|other| other.locality.region == *region);
-        if !is_served && let Some(definition) = self.state.own_definition(name) {
+        self.remove_endpoint(&service.name, &service.endpoint);
+        self.record_if_unserved(region, &service.name);
+    }
+
+    pub(super) fn has_own_endpoint(&self, region: &RegionId, name: &ServiceName) -> bool {
+        self.state.endpoints(name).any(|other| other.locality.region == *region)
+    }
+
+    /// Starts the retention period of a definition that has no endpoint left in this region.
+    pub(super) fn record_if_unserved(&mut self, region: &RegionId, name: &ServiceName) {
+        if !self.has_own_endpoint(region, name)
+            && let Some(definition) = self.state.own_definition(name)
+        {
             let mut definition = ServiceDefinition::clone(definition);
             definition.empty_since = Some(self.at);
             self.put_definition(name, region, definition);
@@ -187,6 +204,7 @@ impl BatchTransaction<'_> {
                 ports: service.ports.iter().map(|port| port.number).collect(),
                 unverified,
                 hostname: lease.hostname.clone(),
+                transport: EndpointTransport::MutualTls,
             });
         }
     }

@@ -113,10 +113,10 @@ impl BatchTransaction<'_> {
     }
 
     pub(super) fn put_endpoint(&mut self, endpoint: Endpoint) {
-        let (name, id) = (endpoint.service.clone(), endpoint.id.clone());
-        let set = self.state.endpoints.entry(name.clone()).or_default();
+        let (key, id) = (RecordKey::for_endpoint(&endpoint), endpoint.id.clone());
+        let set = self.state.endpoints.entry(endpoint.service.clone()).or_default();
         if update_map_entry(set, &id, Some(endpoint)) {
-            self.mark_written(RecordKey::Endpoint(name, id));
+            self.mark_written(key);
         }
     }
 
@@ -124,13 +124,13 @@ impl BatchTransaction<'_> {
         let Some(set) = self.state.endpoints.get_mut(name) else {
             return;
         };
-        if set.remove(id).is_none() {
+        let Some(removed) = set.remove(id) else {
             return;
-        }
+        };
         if set.is_empty() {
             self.state.endpoints.remove(name);
         }
-        self.mark_written(RecordKey::Endpoint(name.clone(), id.clone()));
+        self.mark_written(RecordKey::for_endpoint(&removed));
     }
 
     pub(super) fn put_workload(&mut self, epoch: u64, lease: Arc<WorkloadLease>, unverified: bool) {

@@ -129,6 +129,7 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         AdoptWorkload => CatalogCommand::AdoptWorkload(Arc::new(sample_workload())),
         PutDrillRun => sample_drill_run(Some(Revision(40))),
         LeaseDrillRun => sample_drill_lease(),
+        ChangeDirectEndpoints => direct_endpoint_command(),
     })
 }
 
@@ -250,6 +251,7 @@ fn build_full_catalog() -> CatalogState {
         change_object_command("pay", Some("{}")),
         sample_drill_run(None),
         sample_drill_lease(),
+        direct_endpoint_command(),
     ];
     for command in commands {
         let reply = world.apply_command(command.clone());
@@ -288,11 +290,12 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::UpgradedAt => "UpgradedAt",
         RecordKey::DrillRun(_) => "DrillRun",
         RecordKey::DrillLease(_) => "DrillLease",
+        RecordKey::DirectEndpoint(..) => "DirectEndpoint",
         RecordKey::Retired(_) => unreachable!("only release 0.1.0 wrote these; its samples are in golden::releases"),
     }
 }
 
-const KINDS: usize = 27;
+const KINDS: usize = 28;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

@@ -41,6 +41,7 @@ fn pay_endpoint() -> Endpoint {
         ports: vec![80],
         unverified: false,
         hostname: String::new(),
+        transport: crate::model::EndpointTransport::MutualTls,
     }
 }
 

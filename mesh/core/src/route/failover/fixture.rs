@@ -80,6 +80,7 @@ pub(crate) fn build_endpoint(id: &str) -> Endpoint {
         ports: vec![80],
         unverified: false,
         hostname: String::new(),
+        transport: crate::model::EndpointTransport::MutualTls,
     }
 }
 

@@ -7,7 +7,7 @@ use crate::rules::{
     access::{limit, peer, policy, priority, provider, same_mesh, token},
     gateway_api::{GROUP as GATEWAY_API, connection_route, grpc_route, http_route},
     isthmus::{drill, drill_effect, egress, failover, objective, open_slo, records, rollout, selector},
-    istio::{destination_rule, service_entry, sidecar, telemetry, virtual_service},
+    istio::{destination_rule, service_entry, sidecar, telemetry, virtual_service, workload_entry},
 };
 
 /// A kind of configuration object.
@@ -80,6 +80,8 @@ const DEFINITIONS: &[KindDefinition] = &[
         |_, spec, meta| Some(Spec::Routes(connection_route::read_tcp_route(spec, meta)))),
     define_kind("ServiceEntry", "se", &[ISTIO_NETWORKING], WATCHED,
         |_, spec, meta| service_entry::read_service_entry(spec, meta).map(Spec::Outside)),
+    define_kind("WorkloadEntry", "we", &[ISTIO_NETWORKING], WATCHED,
+        |_, spec, meta| Some(Spec::WorkloadEntry(workload_entry::read_workload_entry(spec, meta)?.into()))),
     define_kind("EgressPolicy", "egress", &[ISTHMUS], WATCHED | PROTECTS,
         |_, spec, _| egress::read_egress_policy(spec).map(Spec::Egress)),
     define_kind("FailoverPolicy", "failover", &[ISTHMUS], WATCHED | PROTECTS,

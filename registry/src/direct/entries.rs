@@ -1,0 +1,80 @@
+//! Matches WorkloadEntries with the ServiceSelectors of their namespace. Deterministic, no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh::{
+    model::{ClusterId, DirectSource, DirectTarget, Namespace, Port, View},
+    rules::{ServiceSelectorSpec, Spec, WorkloadEntrySpec},
+};
+use proto::{admin::v1::DeclaredEndpoint, registry::v1::EndpointState};
+
+use super::DeclaredService;
+use crate::catalog::DirectSetKey;
+
+/// The endpoints that a region's WorkloadEntries declare. An entry is in the cluster that its `network` names, or else
+/// in that of the selector. If neither names one, it is reachable from each of the `clusters`.
+pub(crate) fn declare_workload_entries(
+    view: &View,
+    clusters: &BTreeSet<ClusterId>,
+) -> BTreeMap<DirectSetKey, DeclaredService> {
+    let mut entries = BTreeMap::<&Namespace, Vec<&WorkloadEntrySpec>>::new();
+    let mut selectors = Vec::new();
+    for parsed in view.objects() {
+        match &parsed.rule {
+            _ if Some(parsed.object.id.region()) != view.region() => {}
+            Spec::WorkloadEntry(entry) => entries.entry(parsed.object.id.namespace()).or_default().push(entry),
+            Spec::Selector(selector) => selectors.push(selector),
+            _ => {}
+        }
+    }
+    let mut sets = BTreeMap::new();
+    for selector in selectors {
+        let candidates = entries.get(selector.service.namespace()).into_iter().flatten();
+        for entry in candidates.filter(|entry| entry.labels.has_all(&selector.labels)) {
+            let Some(endpoint) = declare_endpoint(entry, selector) else {
+                continue;
+            };
+            let named = entry.cluster.as_ref().or(selector.cluster.as_ref());
+            for cluster in named.map_or_else(|| clusters.iter().collect(), |named| vec![named]) {
+                let key = DirectSetKey {
+                    service: selector.service.clone(),
+                    cluster: cluster.clone(),
+                    source: DirectSource::WorkloadEntry,
+                };
+                let set = sets.entry(key).or_insert_with(|| declare_service(selector));
+                set.endpoints.push(endpoint.clone());
+            }
+        }
+    }
+    sets
+}
+
+fn declare_service(selector: &ServiceSelectorSpec) -> DeclaredService {
+    let ports = selector.ports.iter();
+    let ports = ports.map(|port| Port::for_selected(&port.name, port.number, port.protocol));
+    DeclaredService {
+        ports: ports.collect(),
+        headless: selector.headless,
+        endpoints: Vec::new(),
+    }
+}
+
+/// `None` if the entry serves none of the service's ports.
+fn declare_endpoint(entry: &WorkloadEntrySpec, selector: &ServiceSelectorSpec) -> Option<DeclaredEndpoint> {
+    let ports = selector.ports.iter();
+    let ports = ports.filter_map(|port| Some((port.number, entry.application_port(port)?)));
+    let target = DirectTarget {
+        ports: ports.collect(),
+        tls: entry.tls.clone(),
+        source: DirectSource::WorkloadEntry,
+    };
+    (!target.ports.is_empty()).then(|| DeclaredEndpoint {
+        address: entry.address.to_string(),
+        target: Some((&target).into()),
+        state: EndpointState::Ready.into(),
+        zone: entry.zone.as_ref().map(ToString::to_string).unwrap_or_default(),
+        weight: entry.weight,
+        labels: (&entry.labels).into(),
+        hostname: String::new(),
+    })
+}
