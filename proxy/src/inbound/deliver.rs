@@ -31,6 +31,7 @@ use super::{
 use crate::http::{
     body::{BodyError, BodyTransfer, EmptyBody, ReadBody, ResponseWriter},
     call::{ProxyRequest, RequestHandler, ResponseOutcome},
+    connection_auth::may_be_authenticated,
     exchange::{self, ExchangeError},
     headers::{self, REASON, SPILLOVER},
     http1,
@@ -247,7 +248,7 @@ impl InboundHandler {
                 return Err(DeliveryError::NoUpgrade(StatusCode::BAD_GATEWAY, text));
             }
             slot.into_iter().for_each(ConcurrencyPermit::record_response);
-            let keep_alive = response.keep_alive && may_keep;
+            let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
             let end_of_stream = response_body.is_end_stream();
             exchange::start_response(respond, &body, self.finalize_response(call, head), end_of_stream)
                 .map_err(DeliveryError::from_unsent_response)?;

@@ -214,3 +214,28 @@ async fn head_that_is_too_large_for_an_http2_application_gets_431() {
     }
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_authenticated_with_ntlm_is_not_given_to_another_client() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_custom_application(|stream, _| async move {
+        let (mut stream, mut line, mut user) = (BufReader::new(stream), String::new(), "nobody");
+        while let Ok(1..) = stream.read_line(&mut line).await {
+            if line.contains(": NTLM ") {
+                user = "alice";
+            } else if line == "\r\n" {
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{user}", user.len());
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+            line.clear();
+        }
+    });
+    let application = application.await;
+    let _pay = world.start_workload("ep-1", "pay.shop", "eu", application);
+    let caller = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let request = "GET / HTTP/1.1\r\nHost: pay.shop\r\nAuthorization: NTLM TlRMTVNTUAAD\r\nConnection: close\r\n\r\n";
+    let response = send_raw_request(caller.address(), request).await;
+    assert!(response.ends_with("alice"), "{response}");
+    assert_eq!(send_test_get(caller.address(), "pay.shop", "/").await.body, "nobody");
+    world.tasks.shutdown().trigger();
+}
