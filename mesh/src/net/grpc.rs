@@ -12,6 +12,7 @@ mod server;
 
 use std::{net::SocketAddr, sync::Arc};
 
+pub use body::is_max_age_status;
 pub use client::{ChannelTimeouts, ClientCredentials, GrpcDialError, connect_any_node, connect_first_node, dial_grpc};
 pub use exchange::CallAbortHandle;
 pub use interceptor::{AdmissionPermit, AllowAllInterceptor, CallInterceptor};

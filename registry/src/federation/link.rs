@@ -19,7 +19,7 @@ use super::{
     FederationContext,
     dial::PeerDialError,
     freshness,
-    session::{OUT_MAX, PeerSession},
+    session::{OUT_MAX, PeerSession, PeerSessionError},
     slot::PeerStreamSlot,
 };
 use crate::catalog::CatalogCommand;
@@ -156,7 +156,11 @@ impl PeerLink {
             slot_guard,
         };
         let error = session.run(incoming).await;
-        warn!(peer = %self.peer, address, error = format_error_chain(&error), "stream closed");
+        if matches!(&error, PeerSessionError::Stream(status) if mesh::net::grpc::is_max_age_status(status)) {
+            info!(peer = %self.peer, address, "replacing the stream's connection, which reached its maximum age");
+        } else {
+            warn!(peer = %self.peer, address, error = format_error_chain(&error), "stream closed");
+        }
         Ok(())
     }
 

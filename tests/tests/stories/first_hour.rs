@@ -417,6 +417,16 @@ fn readme_quick_start_works_as_written() {
     let mut caller = ShellSession::open(home.path(), &command);
     assert_eq!(caller.wait_for_exit(), 0, "{}", caller.output());
     drop(files);
+    // The application sees only a reset, so the proxy says why.
+    let command =
+        format!("isthmus run --in eu --upstream {local}:fiels.shop:7000 -- curl -s http://127.0.0.1:{local}/");
+    let mut typo = ShellSession::open(home.path(), &command);
+    assert_ne!(typo.wait_for_exit(), 0, "{}", typo.output());
+    let begun = clock::now();
+    while !typo.output().contains("fiels.shop") {
+        assert!(begun.elapsed() < TEST_TIMEOUT, "no reason: {}", typo.output());
+        thread::sleep(Duration::from_millis(20));
+    }
 
     // Issued credentials connect to the region that signed them, not to the region that runs on the default ports.
     for command in [

@@ -11,9 +11,18 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use hyper::body::Incoming;
-use tonic::{Status, body::Body};
+use tonic::{Code, Status, body::Body};
 
 use super::AdmissionPermit;
+
+/// Clients recognize this exact text, also from older servers.
+const MAX_AGE_MESSAGE: &str = "connection reached its maximum age; retry";
+
+/// Whether a stream ended only because its connection reached the server's maximum age, which is routine.
+#[must_use]
+pub fn is_max_age_status(status: &Status) -> bool {
+    status.code() == Code::Unavailable && status.message() == MAX_AGE_MESSAGE
+}
 
 /// A request body with an optional size limit.
 pub(super) struct LimitedRequestBody {
@@ -98,7 +107,7 @@ impl HttpBody for PermitHoldingResponseBody {
         // Dropping the body tells its producer to stop.
         self.body = Body::empty();
         let mut trailers = HeaderMap::new();
-        let status = Status::unavailable("connection reached its maximum age; retry");
+        let status = Status::unavailable(MAX_AGE_MESSAGE);
         // Cannot fail: the message is a valid header value.
         let _ = status.add_header(&mut trailers);
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))

@@ -13,7 +13,7 @@ use tokio::{
     io::{AsyncRead, ReadBuf},
     net::TcpStream,
 };
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::{
     http::{
@@ -32,6 +32,9 @@ use crate::{
         },
     },
 };
+
+/// Minimum time between two warnings about refused connections.
+const REFUSAL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Relays a TCP connection from an upstream's listener or from capture.
 pub(crate) async fn serve_tcp(local: &OutboundWorker, mut client: TcpStream, route: Arc<OutboundRoute>) {
@@ -117,8 +120,20 @@ pub(crate) fn refuse_connection(local: &OutboundWorker, client: &TcpStream, refu
     reset_on_close(client);
 }
 
-/// Counts and logs a refused connection.
+/// Counts and logs a refused connection. The application sees only a reset, so this is a warning, unless there has just
+/// been one.
 pub(crate) fn log_refusal(local: &OutboundWorker, refusal: &OutboundError) {
     let (_, reason) = forward::build_local_reply(&local.shared, refusal, false);
-    info!(reason = reason.trim_end(), "connection refused");
+    let now = local.shared.health.started.elapsed();
+    let mut warned_at = local.shared.refusal_warned_at.lock();
+    let is_recent = warned_at.is_some_and(|at| now.saturating_sub(at) < REFUSAL_WARNING_INTERVAL);
+    if !is_recent {
+        *warned_at = Some(now);
+    }
+    drop(warned_at);
+    if is_recent {
+        info!(reason = reason.trim_end(), "connection refused");
+    } else {
+        warn!(reason = reason.trim_end(), "connection refused");
+    }
 }

@@ -94,7 +94,9 @@ async fn max_age_ends_streams_cleanly_and_client_reconnects() {
         .expect("the stream ends at the maximum connection age");
     let status = ended.expect_err("the stream ends with a status");
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    assert!(status.message().contains("maximum age"), "{status}");
+    assert!(crate::net::grpc::is_max_age_status(&status), "{status}");
+    let outage = tonic::Status::unavailable("no leader");
+    assert!(!crate::net::grpc::is_max_age_status(&outage));
     let only_one = || {
         server
             .metrics
