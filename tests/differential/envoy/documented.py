@@ -36,7 +36,8 @@ def _has_other_verdict(comparison: Comparison, mismatch: Mismatch) -> bool:
     if mismatch.aspect == "status":
         denials = ("rbac_access_denied_matched_policy", "ext_authz_denied", "ext_authz_error")
         is_closed = comparison.request.mode == "tcp"
-        return is_closed or comparison.isthmus_reason == "access-denied" or comparison.envoy_reason in denials
+        reasons = ("access-denied", "refused-by-provider", "provider-down")
+        return is_closed or comparison.isthmus_reason in reasons or comparison.envoy_reason in denials
     outcomes = (comparison.envoy, comparison.isthmus)
     return len({any("x-checked" in dict(item.headers) for item in side.deliveries) for side in outcomes}) == 2
 

@@ -103,8 +103,9 @@ pub(super) fn find_routes_for_host<'a>(
     found
 }
 
-/// Objects in the client's namespace override those in the service's. Otherwise the oldest wins: a VirtualService
-/// applies alone, while Gateway API routes of the same kind are merged.
+/// Objects in the client's namespace override those in the service's, and VirtualServices whose `exportTo` names the
+/// client's namespace override objects for all. Otherwise the oldest wins: a VirtualService applies alone, while
+/// Gateway API routes of the same kind are merged.
 fn keep_winners<'a>(
     mut found: Vec<(&'a ParsedObject, &'a RouteSet)>,
     client: &ClientAttributes,
@@ -112,6 +113,9 @@ fn keep_winners<'a>(
     let is_clients = |parsed: &ParsedObject| client.namespace.as_ref() == Some(parsed.object.id.namespace());
     if found.iter().any(|(parsed, _)| is_clients(parsed)) {
         found.retain(|(parsed, _)| is_clients(parsed));
+    }
+    if found.iter().any(|(_, routes)| routes.names_clients()) {
+        found.retain(|(_, routes)| routes.names_clients());
     }
     let Some((_, first)) = found.first() else {
         return found;

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::{
     model::{Namespace, ObjectId, ServiceName},
     rules::{
-        HeaderPolicy, ParsedObject, RouteAction, RouteDelegate, RouteMatch, RouteRule, RouteSet, Spec,
+        ParsedObject, RequestMirror, RouteAction, RouteDelegate, RouteMatch, RouteRule, RouteSet, Spec,
         access::ROOT_NAMESPACES,
     },
     view::View,
@@ -144,20 +144,37 @@ fn merge_matches(outer: &[RouteMatch], inner: &[RouteMatch]) -> Result<Vec<Route
 
 /// The delegate's rule inherits each policy that it does not set.
 fn merge_rule(outer: &RouteRule, target: &RouteDelegate, inner: &RouteRule, matches: Vec<RouteMatch>) -> RouteRule {
-    let has_headers = inner.headers != HeaderPolicy::default();
+    let with_headers = if inner.written.headers { inner } else { outer };
     RouteRule {
         traffic: inner.traffic,
         name: format!("{} via {target}, {}", outer.name, inner.name),
         matches,
         action: inner.action.clone(),
-        headers: if has_headers { inner } else { outer }.headers.clone(),
+        headers: with_headers.headers.clone(),
+        host_header: with_headers.host_header.clone(),
         rewrite: inner.rewrite.as_ref().or(outer.rewrite.as_ref()).cloned(),
         timeout: inner.timeout.or(outer.timeout),
         retry: inner.retry.as_ref().or(outer.retry.as_ref()).cloned(),
         fault: inner.fault.as_ref().or(outer.fault.as_ref()).cloned(),
-        mirrors: if inner.mirrors.is_empty() { outer } else { inner }.mirrors.clone(),
+        mirrors: merge_mirrors(outer, inner),
         cors: inner.cors.as_ref().or(outer.cors.as_ref()).cloned(),
+        written: inner.written,
     }
+}
+
+/// `mirror`, `mirrorPercentage` and `mirrors` are inherited separately.
+fn merge_mirrors(outer: &RouteRule, inner: &RouteRule) -> Vec<RequestMirror> {
+    let single = |rule: &RouteRule| rule.mirrors.first().filter(|_| rule.written.mirror).cloned();
+    let merged = match (single(inner), single(outer)) {
+        (Some(own), Some(RequestMirror { percent, .. })) if !inner.written.mirror_percent => {
+            Some(RequestMirror { percent, ..own })
+        }
+        (own, inherited) => own.or(inherited),
+    };
+    let has_list = |rule: &&RouteRule| !rule.written.mirror && !rule.mirrors.is_empty();
+    let listed = [inner, outer].into_iter().find(has_list);
+    let listed = listed.into_iter().flat_map(|rule| rule.mirrors.iter().cloned());
+    merged.into_iter().chain(listed).collect()
 }
 
 /// Iterates over the delegates that an object uses.
@@ -166,15 +183,19 @@ fn list_delegates<'a>(view: &'a View, root: &'a ParsedObject) -> impl Iterator<I
     targets.filter_map(|target| Some(find_delegate(view, &root.object.id, target).ok()?.0))
 }
 
-/// Whether `root` uses `delegate`.
-fn delegates_to(view: &View, root: &ParsedObject, delegate: &ObjectId) -> bool {
+/// Returns the reference with which `root` names `delegate`, whether or not it may use it.
+fn find_reference<'a>(root: &'a ParsedObject, delegate: &ObjectId) -> Option<&'a RouteDelegate> {
     let is_named =
         |target: &&RouteDelegate| *target.name == *delegate.name() && target.namespace == *delegate.namespace();
     let mut targets = root.rule.routes().into_iter().flat_map(RouteSet::delegates);
-    let target = targets
+    targets
         .find(is_named)
-        .filter(|_| root.object.id.region() == delegate.region());
-    target.is_some_and(|target| find_delegate(view, &root.object.id, target).is_ok())
+        .filter(|_| root.object.id.region() == delegate.region())
+}
+
+/// Whether `root` uses `delegate`.
+fn delegates_to(view: &View, root: &ParsedObject, delegate: &ObjectId) -> bool {
+    find_reference(root, delegate).is_some_and(|target| find_delegate(view, &root.object.id, target).is_ok())
 }
 
 /// Returns the objects that delegate to `delegate`, oldest first.
@@ -190,9 +211,9 @@ pub(super) fn find_roots<'a>(view: &'a View, delegate: &ParsedObject) -> Vec<&'a
     roots
 }
 
-/// Whether a VirtualService without hosts is in use as a delegate, and so does not apply to its only destination by
-/// itself. Only its own namespace, a root namespace or one named in its `exportTo` can make it so: otherwise any
-/// namespace could switch off the rules of another.
+/// Whether a VirtualService without hosts is named as a delegate, and so does not apply to its only destination by
+/// itself, even if its `exportTo` keeps it from being used. Only its own namespace, a root namespace or one named in its
+/// `exportTo` can make it so: otherwise any namespace could switch off the rules of another.
 pub(super) fn is_only_delegate(view: &View, id: &ObjectId, routes: &RouteSet) -> bool {
     if !routes.is_delegate {
         return false;
@@ -205,7 +226,7 @@ pub(super) fn is_only_delegate(view: &View, id: &ObjectId, routes: &RouteSet) ->
         .chain(roots.iter().flatten())
         .chain([id.namespace()]);
     let mut candidates = trusted.flat_map(|namespace| view.indirect_routes_in(namespace));
-    candidates.any(|root| delegates_to(view, root, id))
+    candidates.any(|root| find_reference(root, id).is_some())
 }
 
 /// Returns the services that must all be exported to a peer before it receives an object. An object is sent only with

@@ -6,7 +6,7 @@ mod cache;
 mod entries;
 mod sidecar;
 
-use std::{collections::HashMap, net::IpAddr, sync::Arc};
+use std::{cmp::Reverse, collections::HashMap, net::IpAddr, sync::Arc};
 
 use self::{
     entries::{NamespacePrecedence, ServiceEntries},
@@ -20,7 +20,7 @@ use crate::{
     model::{ObjectId, Timestamp},
     rules::{
         ClientTlsSettings, DestinationRuleSpec, EgressPolicySpec, ParsedObject, RequestAttributes, RouteMatch,
-        RouteRule, RuleHost, Spec, TrafficKind, TrafficPolicy,
+        RouteRule, RouteSet, RuleHost, Spec, TrafficKind, TrafficPolicy,
         access::{NormalizedPath, is_root_namespace},
     },
     view::View,
@@ -38,6 +38,8 @@ pub struct EgressRoutes {
     entries: ServiceEntries,
     /// The DestinationRule that applies to each host or wildcard.
     destination_rules: HashMap<String, Arc<ParsedObject>>,
+    /// Every DestinationRule for a wildcard, after the end that its hosts share, such as `.example.com`.
+    wildcard_rules: Vec<(Box<str>, Arc<ParsedObject>)>,
     /// The VirtualService that applies to each host or wildcard, if it sets a timeout or retries, or may select TLS.
     virtual_services: HashMap<String, Arc<ParsedObject>>,
 }
@@ -103,7 +105,13 @@ impl EgressRoutes {
         // settings.
         objects.sort_by_key(|parsed| {
             let rule = parsed.rule.destination_rule();
-            rule.map(|rule| (rule.workloads.is_empty(), !has_tls(rule)))
+            // As for services, a VirtualService that names its clients comes first. Other namespaces cannot use that.
+            let is_trusted = NamespacePrecedence::for_object(parsed, client, None) != NamespacePrecedence::Other;
+            let names_clients = is_trusted && parsed.rule.routes().is_some_and(RouteSet::names_clients);
+            (
+                rule.map(|rule| (rule.workloads.is_empty(), !has_tls(rule))),
+                !names_clients,
+            )
         });
         for parsed in objects {
             routes_for_client.add_rule(view, parsed);
@@ -112,13 +120,11 @@ impl EgressRoutes {
         let has_wildcard_policy =
             (virtual_services.iter()).any(|(host, parsed)| host.starts_with('*') && has_request_policy(parsed));
         virtual_services.retain(|host, parsed| {
-            let rule = routes_for_client.destination_rule(host);
+            let mut rules = routes_for_client.find_destination_rules(host);
             has_request_policy(parsed)
                 // It hides the VirtualService of a wider host.
                 || has_wildcard_policy
-                || rule
-                    .and_then(|parsed| parsed.rule.destination_rule())
-                    .is_some_and(has_tls)
+                || rules.any(|parsed| parsed.rule.destination_rule().is_some_and(has_tls))
                 || routes_for_client.has_tls_under_wildcard(host)
         });
         Self {
@@ -137,6 +143,9 @@ impl EgressRoutes {
                 if client.is_in_namespaces(rule.clients.as_ref())
                     && (rule.workloads.is_empty() || is_callers && client.labels.has_all(&rule.workloads)) =>
             {
+                if let Some(end) = rule.host.to_string().strip_prefix('*').filter(|end| !end.is_empty()) {
+                    self.wildcard_rules.push((end.into(), Arc::clone(parsed)));
+                }
                 (&mut self.destination_rules, vec![&rule.host])
             }
             Spec::Routes(routes) if client.is_in_namespaces(routes.clients.as_ref()) => {
@@ -218,8 +227,19 @@ impl EgressRoutes {
         })
     }
 
-    fn destination_rule(&self, host: &str) -> Option<&Arc<ParsedObject>> {
-        find_by_host(&self.destination_rules, host)
+    /// Returns the DestinationRules of a host in the order in which they are searched for TLS settings. As in Istio, a
+    /// wildcard in a preferred namespace comes before the most specific rule. Unlike there, that rule still applies
+    /// if the wildcard has no TLS: a rule for a whole domain must not switch encryption off.
+    fn find_destination_rules(&self, host: &str) -> impl Iterator<Item = &Arc<ParsedObject>> {
+        let nearest = find_by_host(&self.destination_rules, host);
+        let wildcards = || self.wildcard_rules.iter().filter(|(end, _)| host.ends_with(&**end));
+        let preferred = nearest.filter(|_| wildcards().next().is_some()).and_then(|nearest| {
+            let namespace = self.entries.namespace_of(host);
+            let precedence = |parsed: &ParsedObject| NamespacePrecedence::for_object(parsed, &self.client, namespace);
+            let (_, best) = wildcards().min_by_key(|(end, parsed)| (precedence(parsed), Reverse(end.len())))?;
+            (precedence(best) < precedence(nearest)).then_some(best)
+        });
+        preferred.into_iter().chain(nearest)
     }
 
     /// Whether `host` is a wildcard that covers the host of a DestinationRule with TLS.
@@ -235,7 +255,8 @@ impl EgressRoutes {
     ///
     /// A route to a port or subset with TLS applies to the whole port, whatever else it matches: encrypting too much is the safe error.
     fn tls_origination(&self, host: &str, port: u16) -> Option<(u16, ClientTlsSettings)> {
-        let rule = self.destination_rule(host)?;
+        let mut rules = self.find_destination_rules(host).peekable();
+        rules.peek()?;
         let nearest = find_by_host(&self.virtual_services, host);
         // Another namespace that names the host must not switch off the TLS that a wildcard selects.
         let precedence = |parsed: &ParsedObject| NamespacePrecedence::for_object(parsed, &self.client, None);
@@ -254,20 +275,27 @@ impl EgressRoutes {
             .map(|backend| &backend.to)
             .filter(|to| matches!(to.host, RuleHost::Wildcard(_)) || to.host.to_string() == host);
         let destinations = destinations.map(|to| (to.port.unwrap_or(port), to.subset.as_deref()));
-        let mut candidates = destinations.chain([(port, None)]);
-        candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)))
+        let candidates = destinations.chain([(port, None)]);
+        rules.find_map(|rule| {
+            let mut candidates = candidates.clone();
+            candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)))
+        })
     }
 
     fn has_rules(&self, host: &str, port: u16) -> bool {
         self.entries.find(host, port).is_some()
-            || self.destination_rule(host).is_some()
+            || find_by_host(&self.destination_rules, host).is_some()
             || find_by_host(&self.virtual_services, host).is_some()
     }
 
     /// Whether an SNI or Host header can change the route of a connection to this port of an allowed address.
     #[must_use]
     pub fn depends_on_server_name(&self, port: u16) -> bool {
-        let mut rules = self.destination_rules.values();
+        // A wildcard that lost to another can still apply if its namespace has the ServiceEntry of a host.
+        let precedence = |parsed: &ParsedObject| NamespacePrecedence::for_object(parsed, &self.client, None);
+        let wildcards = self.wildcard_rules.iter().map(|(_, parsed)| parsed);
+        let wildcards = wildcards.filter(|parsed| precedence(parsed) == NamespacePrecedence::Other);
+        let mut rules = self.destination_rules.values().chain(wildcards);
         !self.virtual_services.is_empty()
             || rules.any(|rule| find_tls_settings(rule, port, None).is_some())
             || self.entries.redirects_port(port)

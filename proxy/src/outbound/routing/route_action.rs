@@ -10,10 +10,7 @@ use http::{
 };
 use mesh::{
     route::{RouteEntry, RouteTarget},
-    rules::{
-        CorsPolicy, ExchangeInfo, HeaderOrder, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch,
-        StringMatcher,
-    },
+    rules::{CorsPolicy, ExchangeInfo, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch, StringMatcher},
 };
 
 use super::{
@@ -76,18 +73,9 @@ fn build_reply_changes(
     backend: Option<&RouteBackend>,
     origin: Option<&HeaderValue>,
 ) -> Box<LocalReplyChanges> {
-    // The changes of a rule's only destination apply even before it is picked.
-    let only = || {
-        entry
-            .rule
-            .action
-            .backends()
-            .first()
-            .filter(|it| it.header_order == HeaderOrder::Together)
-    };
     Box::new(LocalReplyChanges {
         rule: Arc::clone(&entry.rule),
-        backend: backend.or_else(only).cloned(),
+        backend: backend.cloned(),
         origin: origin.cloned(),
     })
 }
@@ -106,6 +94,17 @@ pub(crate) async fn apply_rule<'a>(
         trace.set_rule(&matched.entry.name);
     }
     let rule = &*matched.entry.rule;
+    // The backend is picked first, because its header changes also apply to the proxy's own errors.
+    let picked = matched.entry.pick_backend(fastrand::f64());
+    let on_failure = |origin: Option<&HeaderValue>| {
+        let backend = picked.map(|(backend, _)| backend);
+        Some(build_reply_changes(matched.entry, backend, origin))
+    };
+    // As in Istio, faults come before CORS: they apply to preflight requests, and their errors have no CORS headers.
+    if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
+        let injected = Box::pin(fault::inject_request_fault(fault, &matched.entry.name, respond)).await;
+        injected.inspect_err(|_| context.reply_changes = on_failure(None))?;
+    }
     let origin = rule
         .cors
         .as_ref()
@@ -115,11 +114,6 @@ pub(crate) async fn apply_rule<'a>(
         && is_preflight(call)
     {
         return respond_directly(respond, build_preflight_response(cors, origin, call), "").await;
-    }
-    if let Some(fault) = rule.fault.as_ref().filter(|fault| !fault.is_behind_retries) {
-        let injected = Box::pin(fault::inject_request_fault(fault, &matched.entry.name, respond)).await;
-        // As in Istio, an injected error comes before CORS.
-        injected.inspect_err(|_| context.reply_changes = Some(build_reply_changes(matched.entry, None, None)))?;
     }
     match &rule.action {
         RouteAction::Answer(direct) => {
@@ -140,12 +134,12 @@ pub(crate) async fn apply_rule<'a>(
         }
         RouteAction::Send(_) | RouteAction::Delegate(_) => {}
     }
-    let on_failure = |backend| Some(build_reply_changes(matched.entry, backend, origin.as_ref()));
-    let (backend, target) = pick_backend(matched.entry).inspect_err(|_| context.reply_changes = on_failure(None))?;
+    let resolved = require_target(matched.entry, picked);
+    let (backend, target) = resolved.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
     let mut other_route = None;
     if target != original {
         let slot = local.find_backend_route(target).await;
-        let slot = slot.inspect_err(|_| context.reply_changes = on_failure(Some(backend)))?;
+        let slot = slot.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
         slot.record_request();
         let route = slot.load();
         context.route = Some(Arc::clone(&route));
@@ -178,15 +172,19 @@ pub(crate) async fn pick_backend_route(
     local: &OutboundWorker,
     entry: &RouteEntry,
 ) -> Result<Arc<OutboundRoute>, OutboundError> {
-    let slot = local.find_backend_route(pick_backend(entry)?.1).await?;
+    let (_, target) = require_target(entry, entry.pick_backend(fastrand::f64()))?;
+    let slot = local.find_backend_route(target).await?;
     slot.record_request();
     Ok(slot.load())
 }
 
-/// Picks one of a rule's backends at random, by weight.
-fn pick_backend(entry: &RouteEntry) -> Result<(&RouteBackend, &RouteTarget), OutboundError> {
+/// Fails if no backend was picked, or if its destination does not exist.
+fn require_target<'a>(
+    entry: &RouteEntry,
+    picked: Option<(&'a RouteBackend, Option<&'a RouteTarget>)>,
+) -> Result<(&'a RouteBackend, &'a RouteTarget), OutboundError> {
     let nowhere = || OutboundError::no_backend(&entry.name, "nowhere", StatusCode::SERVICE_UNAVAILABLE);
-    let (backend, target) = entry.pick_backend(fastrand::f64()).ok_or_else(nowhere)?;
+    let (backend, target) = picked.ok_or_else(nowhere)?;
     let Some(target) = target else {
         let subset = backend.to.subset.as_ref();
         let subset = subset.map_or_else(String::new, |subset| format!(" subset {subset}"));
@@ -226,20 +224,24 @@ fn build_preflight_response(cors: &CorsPolicy, origin: &HeaderValue, call: &Prox
         (
             header::ACCESS_CONTROL_ALLOW_METHODS,
             &cors.methods,
-            request.get(header::ACCESS_CONTROL_REQUEST_METHOD),
+            header::ACCESS_CONTROL_REQUEST_METHOD,
         ),
         (
             header::ACCESS_CONTROL_ALLOW_HEADERS,
             &cors.headers,
-            request.get(header::ACCESS_CONTROL_REQUEST_HEADERS),
+            header::ACCESS_CONTROL_REQUEST_HEADERS,
         ),
-        (header::ACCESS_CONTROL_MAX_AGE, &cors.max_age, None),
     ] {
-        if let Some(value) = value {
-            // With credentials, browsers read `*` as a name, so repeat what they asked for.
-            let value = asked.filter(|_| value == "*").unwrap_or(value);
-            head.headers.insert(name, value.clone());
-        }
+        let Some(value) = value else { continue };
+        // With credentials, browsers read `*` as a name, so repeat what they asked for, even if that is nothing.
+        let value = match value == "*" {
+            true => request.get(asked).cloned().unwrap_or(HeaderValue::from_static("")),
+            false => value.clone(),
+        };
+        head.headers.insert(name, value);
+    }
+    if let Some(age) = &cors.max_age {
+        head.headers.insert(header::ACCESS_CONTROL_MAX_AGE, age.clone());
     }
     head
 }

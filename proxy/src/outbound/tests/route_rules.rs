@@ -102,5 +102,44 @@ async fn redirects_cors_and_local_replies_follow_istio() {
     let preflight = Request::options("/").header("access-control-request-method", "PUT");
     let allowed = send(preflight.header("access-control-request-headers", "x-tier")).await;
     assert_eq!(allowed["access-control-allow-headers"], "x-tier");
+    let without_headers = send(Request::options("/").header("access-control-request-method", "PUT")).await;
+    assert_eq!(without_headers["access-control-allow-headers"], "");
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_get_the_headers_of_a_weighted_destination_and_faults_precede_cors() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_application("pay").await;
+    world.start_workload("ep-1", "pay.shop", "eu", application);
+    let route = |host: &str| {
+        let headers = json!({"response": {"set": {"x-to": host}}});
+        json!([{"destination": {"host": "pay"}}, {"destination": {"host": host}, "weight": 1, "headers": headers}])
+    };
+    let rules = json!([
+        {"match": [{"uri": {"exact": "/gone"}}], "route": route("gone")},
+        {"route": route("pay"), "fault": {"abort": {"httpStatus": 418, "percentage": {"value": 100}}},
+         "corsPolicy": {"allowOrigins": [{"exact": "*"}]}},
+    ]);
+    let spec = json!({"hosts": ["pay"], "http": rules});
+    world.put_object(ISTIO, "VirtualService", "pay", &spec);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    for (request, status, destination) in [
+        (Request::get("/gone"), 503, "gone"),
+        (Request::get("/"), 418, "pay"),
+        (
+            Request::options("/").header("access-control-request-method", "PUT"),
+            418,
+            "pay",
+        ),
+    ] {
+        let request = request
+            .header("host", "pay.shop")
+            .header("origin", "https://a.example.com");
+        let response = send_test_request(client.address(), request.body(Full::default()).unwrap()).await;
+        assert_eq!(response.status, status);
+        assert_eq!(response.headers["x-to"], destination);
+        assert!(!response.headers.contains_key("access-control-allow-origin"));
+    }
     world.tasks.shutdown().trigger();
 }

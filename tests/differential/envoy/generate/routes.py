@@ -152,6 +152,14 @@ def _generate_action(rng: Choices, own: list[Json]) -> Json:
     return {"route": _generate_route(rng, own, can_fail=not mirrors)} | mirrors | options
 
 
+def _keep_one_authority(rule: Json) -> Json:
+    """Istio rejects a rule that sets the host both in `rewrite` and in `headers` (validateAuthorityRewrite)."""
+    if "authority" in rule.get("rewrite", {}):
+        for name in ("host", "Host"):
+            rule.get("headers", {}).get("request", {}).get("set", {}).pop(name, None)
+    return rule
+
+
 def _generate_rules(rng: Choices, prefix: str, own: list[Json]) -> list[Json]:
     rules = []
     for index in range(count := rng.randint(1, 4)):
@@ -165,7 +173,7 @@ def _generate_rules(rng: Choices, prefix: str, own: list[Json]) -> list[Json]:
         if rng.chance(0.7):
             # Tells rules apart that have the same effect.
             rule.setdefault("headers", {}).setdefault("response", {}).setdefault("set", {})["x-rule"] = rule["name"]
-        rules.append(rule)
+        rules.append(_keep_one_authority(rule))
     return rules
 
 
@@ -243,7 +251,7 @@ def generate_delegates(rng: Choices, name: str, service: str) -> Generated:
             corsPolicy=(0.1, lambda: _generate_cors(rng)),
         )
         match = {"match": [prefix if rng.chance(0.6) else generate_match(rng)]} if rng.chance(0.85) else {}
-        rules.append({"name": f"root{index}", "delegate": reference} | match | inherited)
+        rules.append({"name": f"root{index}", "delegate": reference} | match | _keep_one_authority(inherited))
     rules += _generate_rules(rng, "rule", own)[-1:] if rng.chance(0.7) else []
     objects.append(make_object("VirtualService", "shop", name, {"hosts": [service], "http": rules}))
     return objects, _generate_requests(rng, [_shop(service)], objects)

@@ -227,6 +227,40 @@ fn destination_rules_follow_namespace_precedence() {
 }
 
 #[test]
+fn wildcard_of_a_preferred_namespace_comes_before_an_exact_host() {
+    let rule = |namespace: &str, host: &str, has_tls: bool| {
+        let policy = match has_tls {
+            true => json!({"tls": {"mode": "SIMPLE", "sni": namespace}}),
+            false => json!({"connectionPool": {"tcp": {"connectTimeout": "1s"}}}),
+        };
+        let spec = json!({"host": host, "trafficPolicy": policy});
+        build_object("DestinationRule", "networking.istio.io", namespace, &spec)
+    };
+    let (exact, wide, root) = ("api.eu.example.com", "*.eu.example.com", "istio-system");
+    let entry = build_static_entry("vendor", exact, 80, "192.0.2.1");
+    for (objects, expected) in [
+        (vec![rule("a", exact, false), rule("shop", wide, true)], "shop"),
+        (vec![rule(root, exact, true), rule("shop", wide, true)], "shop"),
+        (vec![rule("a", exact, false), rule(root, wide, true)], root),
+        (
+            vec![rule("a", wide, false), rule("shop", "*.example.com", true)],
+            "shop",
+        ),
+        (
+            vec![rule(root, wide, true), rule("vendor", wide, true), entry],
+            "vendor",
+        ),
+        (vec![rule(root, exact, true), rule("a", wide, true)], root),
+        (vec![rule(root, exact, true), rule("shop", wide, false)], root),
+    ] {
+        let route = route_egress(&compile_egress(objects), exact, None, 80).unwrap();
+        assert_eq!(route.tls.unwrap().server_name.as_deref(), Some(expected));
+    }
+    let exempted = compile_egress(vec![rule("shop", exact, false), rule(root, wide, true)]);
+    assert_eq!(route_egress(&exempted, exact, None, 80).unwrap().tls, None);
+}
+
+#[test]
 fn traffic_allowed_by_name_dials_that_name() {
     let allow = json!(["api.example.com", "*.example.org", "10.0.0.0/8"]);
     let outsides = compile_egress(vec![

@@ -67,7 +67,7 @@ pub(super) fn check_wildcard_hosts(view: &View, parsed: &ParsedObject, routes: &
         other.object.id.region() == id.region()
             && other.creation_order() < parsed.creation_order()
             && theirs.parents.iter().any(|parent| parent.host == *host)
-            && (theirs.clients.is_none() || theirs.clients == routes.clients)
+            && theirs.clients == routes.clients
             && protocols.any(|protocol| routes.applies_to(protocol) && theirs.applies_to(protocol))
     };
     let warnings = routes.wildcard_hosts().filter_map(|host| {

@@ -90,11 +90,10 @@ impl RouteFilters {
             list.reject("has RequestRedirect and URLRewrite; a redirected request has nothing to rewrite");
         }
         if location != FilterLocation::Backend {
-            filters.rewrite = UrlRewrite::with_host_headers(
-                filters.rewrite,
-                &filters.headers.request.take_host_header_values(),
-                list,
-            );
+            let hosts = filters.headers.request.take_host_header_values();
+            if let Some(host) = UrlRewrite::read_host_header(filters.rewrite.as_ref(), &hosts, list) {
+                filters.rewrite.get_or_insert_default().authority = Some(host);
+            }
         }
         filters
     }

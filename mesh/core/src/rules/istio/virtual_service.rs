@@ -21,6 +21,7 @@ use crate::{
     rules::{
         CorsPolicy, DirectResponse, HttpRedirect, ObjectMetadata, PathChange, RouteAction, RouteDelegate,
         RouteMergeMode, RouteParent, RouteRule, RouteSet, RuleHost, SpecField, StringMatcher, TrafficKind, UrlRewrite,
+        WrittenFields,
         routing::fields::{format_rule_name, read_export_to, read_path, read_scheme},
     },
 };
@@ -136,21 +137,34 @@ fn read_rule(rule: &SpecField<'_>, at: usize, metadata: &ObjectMetadata, is_for_
     let timeout = rule.get("timeout").duration();
     let mut headers = read_header_policy(&rule.get("headers"));
     let rewrite = rewrite.optional(read_rewrite);
-    let rewrite = UrlRewrite::with_host_headers(rewrite, &headers.request.take_host_header_values(), rule);
+    let host_header = UrlRewrite::read_host_header(rewrite.as_ref(), &headers.request.take_host_header_values(), rule);
     let matches = matches
         .iter()
         .map(|test| matches::read_route_match(test, is_for_mesh))
         .collect();
     Some(Arc::new(RouteRule {
         headers,
+        host_header,
         rewrite,
         timeout,
         retry: resilience::read_retries(&rule.get("retries"), timeout),
         fault: resilience::read_fault(&error, metadata),
         mirrors: resilience::read_mirrors(rule, own),
         cors: rule.get("corsPolicy").optional(read_cors),
+        written: find_written_fields(rule),
         ..RouteRule::new(TrafficKind::Http, name, matches, action)
     }))
+}
+
+fn find_written_fields(rule: &SpecField<'_>) -> WrittenFields {
+    let has = |key| rule.get(key).is_some();
+    let mirror = has("mirror");
+    WrittenFields {
+        headers: has("headers"),
+        mirror,
+        // Without `mirror`, these must stay unread so that they are reported.
+        mirror_percent: mirror && (has("mirrorPercentage") || has("mirrorPercent")),
+    }
 }
 
 fn read_redirect(field: &SpecField<'_>) -> HttpRedirect {

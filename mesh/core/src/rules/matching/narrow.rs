@@ -77,9 +77,9 @@ fn narrow_named<K: Clone + PartialEq>(
     Ok(merged)
 }
 
-/// Only exact values and prefixes are compared. Any other pair counts as a conflict.
+/// Only exact values and prefixes that are not empty are compared. Any other pair counts as a conflict.
 fn covers(outer: &StringMatcher, inner: &StringMatcher) -> bool {
-    let Some(text) = inner.literal_prefix() else {
+    let Some(text) = inner.literal_prefix().filter(|text| !text.is_empty()) else {
         return false;
     };
     match outer.rewritable_prefix() {

@@ -153,10 +153,10 @@ impl RouteRule {
             extras.extend(delay.map(|(delay, part)| format!("{part}{of} delayed by {}", format_duration(delay))));
             extras.extend(abort.map(|(abort, part)| format!("{part}{of} aborted with {abort}")));
         }
-        if let Some(UrlRewrite { path, authority }) = &self.rewrite {
-            extras.extend(path.iter().map(|path| format!("sent to {path}")));
-            extras.extend(authority.iter().map(|host| format!("sent to host {host}")));
+        if let Some(UrlRewrite { path: Some(path), .. }) = &self.rewrite {
+            extras.push(format!("sent to {path}"));
         }
+        extras.extend(self.authority().map(|host| format!("sent to host {host}")));
         let changes = [&self.headers.request, &self.headers.response];
         if changes.iter().any(|changes| !changes.is_empty()) {
             extras.push("headers changed".to_owned());

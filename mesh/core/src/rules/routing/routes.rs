@@ -48,6 +48,11 @@ impl RouteSet {
         })
     }
 
+    /// Whether this is a VirtualService whose `exportTo` lists namespaces. Istio prefers it to one for all namespaces.
+    pub(crate) fn names_clients(&self) -> bool {
+        self.style == RouteMergeMode::Whole && self.clients.is_some()
+    }
+
     /// Whether the rules can affect a service that they do not name as a host.
     pub(crate) fn is_indirect(&self) -> bool {
         self.is_delegate || self.wildcard_hosts().next().is_some() || self.delegates().next().is_some()
@@ -108,6 +113,8 @@ pub struct RouteRule {
     /// What to do with a matching request.
     pub action: RouteAction,
     pub headers: HeaderPolicy,
+    /// The host that a VirtualService's `headers` sets. It is inherited with them, and `rewrite` overrides it.
+    pub host_header: Option<Box<str>>,
     pub rewrite: Option<UrlRewrite>,
     /// Time from the end of the request body to the response headers, over all attempts. `None` uses the proxy's
     /// default, and zero disables it.
@@ -118,6 +125,18 @@ pub struct RouteRule {
     /// Destinations that receive a copy of the request.
     pub mirrors: Vec<RequestMirror>,
     pub cors: Option<CorsPolicy>,
+    pub written: WrittenFields,
+}
+
+/// Which fields a VirtualService rule has, where the parsed values cannot tell. A delegate inherits the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WrittenFields {
+    /// `headers`, even if it is empty.
+    pub headers: bool,
+    /// `mirror`, as opposed to `mirrors`.
+    pub mirror: bool,
+    /// `mirrorPercentage` or `mirrorPercent`.
+    pub mirror_percent: bool,
 }
 
 impl RouteRule {
@@ -130,13 +149,22 @@ impl RouteRule {
             matches,
             action,
             headers: HeaderPolicy::default(),
+            host_header: None,
             rewrite: None,
             timeout: None,
             retry: None,
             fault: None,
             mirrors: Vec::new(),
             cors: None,
+            written: WrittenFields::default(),
         }
+    }
+
+    /// Returns the authority that the rule sets for all its backends.
+    #[must_use]
+    pub fn authority(&self) -> Option<&str> {
+        let rewritten = self.rewrite.as_ref().and_then(|rewrite| rewrite.authority.as_deref());
+        rewritten.or(self.host_header.as_deref())
     }
 
     /// Iterates over the hosts of all backends and mirrors.
@@ -196,7 +224,7 @@ impl RouteBackend {
     /// Returns the authority to send to this backend, if it or its rule sets one.
     #[must_use]
     pub fn rewritten_authority<'a>(&'a self, rule: &'a RouteRule) -> Option<&'a str> {
-        let of_rule = rule.rewrite.as_ref().and_then(|rewrite| rewrite.authority.as_deref());
+        let of_rule = rule.authority();
         match self.header_order {
             HeaderOrder::Together => of_rule.or(self.authority.as_deref()),
             HeaderOrder::RuleLast | HeaderOrder::Nested => self.authority.as_deref().or(of_rule),
@@ -230,21 +258,18 @@ pub struct UrlRewrite {
 }
 
 impl UrlRewrite {
-    /// Merges `Host` header changes into a rewrite. Records an error on `field` if the host is set more than once.
-    pub(in crate::rules) fn with_host_headers(
-        rewrite: Option<Self>,
+    /// Returns the host that `Host` header changes set. Records an error on `field` if they and `rewrite` set it more
+    /// than once, as Istio does.
+    pub(in crate::rules) fn read_host_header(
+        rewrite: Option<&Self>,
         hosts: &[HeaderValue],
         field: &SpecField<'_>,
-    ) -> Option<Self> {
-        let [host, more @ ..] = hosts else {
-            return rewrite;
-        };
-        let mut rewrite = rewrite.unwrap_or_default();
-        if rewrite.authority.is_some() || !more.is_empty() {
+    ) -> Option<Box<str>> {
+        let (host, more) = hosts.split_first()?;
+        if rewrite.is_some_and(|rewrite| rewrite.authority.is_some()) || !more.is_empty() {
             field.reject("sets the host in more than one place; choose one");
         }
-        rewrite.authority = host.to_str().ok().map(Into::into);
-        Some(rewrite)
+        host.to_str().ok().map(Into::into)
     }
 }
 

@@ -50,6 +50,67 @@ fn delegate_narrows_the_match_and_inherits_what_it_does_not_set() {
     assert_eq!(world.review(), [""; 0]);
 }
 
+/// Returns the rule that results from a delegating rule and a delegate's rule with these fields.
+fn merge_fields(mut outer: Value, mut inner: Value) -> Arc<RouteRule> {
+    (outer["delegate"], inner["route"]) = (json!({"name": "api"}), build_destination("new.shop"));
+    let world = RoutingFixture::default()
+        .with_object("VirtualService", "pay", json!({"hosts": ["pay"], "http": [outer]}))
+        .with_object("VirtualService", "api", json!({"http": [inner]}));
+    Arc::clone(&world.table("pay.shop:80", "shop").entries()[0].rule)
+}
+
+#[test]
+fn empty_headers_of_a_delegate_replace_the_inherited_ones() {
+    let outer = || json!({"headers": {"request": {"remove": ["x-user"]}}});
+    assert_eq!(merge_fields(outer(), json!({})).headers.request.remove, ["x-user"]);
+    let only_host = json!({"request": {"set": {"host": "a.example.com"}}});
+    for headers in [json!({}), json!({"response": {}}), only_host] {
+        let rule = merge_fields(outer(), json!({"headers": headers}));
+        assert!(rule.headers.request.is_empty(), "{headers}");
+    }
+}
+
+#[test]
+fn host_header_is_inherited_with_headers_and_yields_to_a_rewrite() {
+    let header = || json!({"headers": {"request": {"set": {"host": "set.example.com"}}}});
+    let authority = || json!({"rewrite": {"authority": "new.example.com"}});
+    let path = || json!({"rewrite": {"uri": "/new"}});
+    for (outer, inner, expected) in [
+        (authority(), header(), (Some("new.example.com"), false)),
+        (header(), authority(), (Some("new.example.com"), false)),
+        (path(), header(), (Some("set.example.com"), true)),
+        (header(), path(), (Some("set.example.com"), true)),
+        (header(), json!({"headers": {}}), (None, false)),
+    ] {
+        let case = format!("{outer} {inner}");
+        let rule = merge_fields(outer, inner);
+        let changes_path = rule.rewrite.as_ref().is_some_and(|rewrite| rewrite.path.is_some());
+        let authority = rule.action.backends()[0].rewritten_authority(&rule);
+        assert_eq!((authority, changes_path), expected, "{case}");
+    }
+}
+
+#[test]
+fn mirror_its_percentage_and_mirrors_are_inherited_separately() {
+    let outer = || json!({"mirror": {"host": "a"}, "mirrorPercentage": {"value": 10}});
+    for (inner, expected) in [
+        (json!({}), "a.shop 1000"),
+        (json!({"mirror": {"host": "b"}}), "b.shop 1000"),
+        (
+            json!({"mirror": {"host": "b"}, "mirrorPercentage": {"value": 5}}),
+            "b.shop 500",
+        ),
+        (
+            json!({"mirrors": [{"destination": {"host": "b"}}]}),
+            "a.shop 1000, b.shop 10000",
+        ),
+    ] {
+        let rule = merge_fields(outer(), inner);
+        let mirrors = Vec::from_iter(rule.mirrors.iter().map(|it| format!("{} {}", it.to.host, it.percent.0)));
+        assert_eq!(mirrors.join(", "), expected);
+    }
+}
+
 #[test]
 fn conflicting_rule_of_a_delegate_is_skipped_and_reported() {
     for (outer, inner, field) in [
@@ -60,6 +121,11 @@ fn conflicting_rule_of_a_delegate_is_skipped_and_reported() {
             json!({"headers": {"x": {"exact": "1"}}}),
             json!({"headers": {"x": {"exact": "2"}}}),
             "headers",
+        ),
+        (
+            json!({"queryParams": {"q": {"exact": ""}}}),
+            json!({"queryParams": {"q": {"exact": ""}}}),
+            "queryParams",
         ),
         (json!({"port": 80}), json!({"port": 8080}), "port"),
         (json!({"sourceNamespace": "shop"}), prefix("/api"), "sourceNamespace"),
@@ -123,6 +189,7 @@ fn only_trusted_namespaces_turn_rules_without_hosts_into_a_delegate() {
         is_reported
     };
     assert!(!applies_alone("shop/web", json!(["*"])));
+    assert!(!applies_alone("shop/web", json!(["site"])));
     assert!(!applies_alone("istio-system/web", json!(["*"])));
     assert!(!applies_alone("site/web", json!(["site"])));
     assert!(applies_alone("site/web", json!(["*"])));

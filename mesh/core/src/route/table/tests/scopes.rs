@@ -59,6 +59,23 @@ fn object_is_shadowed_only_where_an_older_one_has_its_clients() {
 }
 
 #[test]
+fn object_that_names_the_clients_namespace_comes_before_an_older_one_for_all() {
+    for host in ["pay", "*.shop"] {
+        let for_all = json!({"hosts": [host], "http": [{"route": build_destination("pay")}]});
+        let mut for_some = for_all.clone();
+        for_some["exportTo"] = json!([".", "site"]);
+        let world = RoutingFixture::default()
+            .with_object("VirtualService", "a", for_all)
+            .with_object("VirtualService", "b", for_some);
+        for (client, winner) in [("shop", "b"), ("site", "b"), ("third", "a")] {
+            let expected = format!("VirtualService shop/{winner}, rule 1 -> pay.shop:80");
+            assert_eq!(decide_request(&world.table("pay.shop:80", client), "GET /"), expected);
+        }
+        assert_eq!(world.review(), [""; 0], "{host}");
+    }
+}
+
+#[test]
 fn object_whose_only_delegate_is_missing_is_passed_over_and_reported() {
     let spec = json!({"hosts": ["pay"], "http": [{"delegate": {"name": "api"}}]});
     let world = RoutingFixture::default().with_object("VirtualService", "pay", spec);

@@ -459,7 +459,7 @@ fn all_rule_fields_are_parsed() {
     assert_eq!(rule.fault.as_ref().unwrap().delay.unwrap().1.0, 50);
     let rewrite = rule.rewrite.as_ref().unwrap();
     assert_eq!(
-        (rewrite.path.clone(), rewrite.authority.as_deref()),
+        (rewrite.path.clone(), rule.authority()),
         (Some(PathChange::Text("/v2".into())), Some("inner.shop"))
     );
     assert!(rule.headers.request.is_empty());
