@@ -1,6 +1,8 @@
-//! The mutating admission webhook that injects sidecars. It has no side effects, so dry runs need no special handling.
+//! The admission webhooks, which inject sidecars and validate rule objects. They have no side effects, so dry runs need
+//! no special handling.
 
 mod server;
+mod validate;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
@@ -15,7 +17,7 @@ pub use crate::compat::webhook::*;
 
 const API_VERSION: &str = "admission.k8s.io/v1";
 
-/// The request is not a valid AdmissionReview for a pod.
+/// The request is not a valid AdmissionReview for its webhook.
 #[derive(Debug, Error)]
 pub enum AdmissionRequestError {
     #[error("the body is not JSON")]
@@ -32,19 +34,13 @@ pub enum AdmissionRequestError {
 pub struct AdmissionResult {
     /// The AdmissionReview to send back.
     pub answer: Value,
-    /// `injected`, `refused`, or why the pod was skipped; for metrics.
+    /// What happened to the object, such as `injected` or `refused`; for metrics.
     pub outcome: &'static str,
 }
 
 /// Handles an AdmissionReview for a pod. Fails if `body` is not one.
 pub fn review_admission(body: &[u8], mesh: &InjectionConfig) -> Result<AdmissionResult, AdmissionRequestError> {
-    let review: Value = serde_json::from_slice(body)?;
-    if review["apiVersion"] != API_VERSION || review["kind"] != "AdmissionReview" {
-        return Err(AdmissionRequestError::Kind);
-    }
-    let request = &review["request"];
-    let uid = request["uid"].as_str();
-    let uid = uid.ok_or(AdmissionRequestError::Missing("request.uid"))?;
+    let request = parse_review(body)?;
     let pod = Some(&request["object"]).filter(|pod| pod.is_object());
     let pod = pod.ok_or(AdmissionRequestError::Missing("request.object"))?;
     if pod["kind"] != "Pod" {
@@ -52,7 +48,7 @@ pub fn review_admission(body: &[u8], mesh: &InjectionConfig) -> Result<Admission
         return Err(AdmissionRequestError::NoPod(kind.to_owned()));
     }
     let namespace = request["namespace"].as_str().unwrap_or_default();
-    let mut response = json!({"uid": uid, "allowed": true});
+    let mut response = json!({"uid": request["uid"], "allowed": true});
     let outcome = match inject_sidecar(pod, namespace, mesh) {
         InjectionOutcome::Injected(patch) => {
             response["patchType"] = "JSONPatch".into();
@@ -70,10 +66,24 @@ pub fn review_admission(body: &[u8], mesh: &InjectionConfig) -> Result<Admission
     let name = metadata["name"].as_str().or(metadata["generateName"].as_str());
     let dry_run = request["dryRun"] == true;
     info!(namespace, pod = name, outcome, dry_run, "pod reviewed");
-    Ok(AdmissionResult {
-        answer: json!({"apiVersion": API_VERSION, "kind": "AdmissionReview", "response": response}),
-        outcome,
-    })
+    let answer = build_answer(&response);
+    Ok(AdmissionResult { answer, outcome })
+}
+
+/// Returns the `request` of an AdmissionReview.
+fn parse_review(body: &[u8]) -> Result<Value, AdmissionRequestError> {
+    let mut review: Value = serde_json::from_slice(body)?;
+    if review["apiVersion"] != API_VERSION || review["kind"] != "AdmissionReview" {
+        return Err(AdmissionRequestError::Kind);
+    }
+    match review["request"]["uid"].is_string() {
+        true => Ok(review["request"].take()),
+        false => Err(AdmissionRequestError::Missing("request.uid")),
+    }
+}
+
+fn build_answer(response: &Value) -> Value {
+    json!({"apiVersion": API_VERSION, "kind": "AdmissionReview", "response": response})
 }
 
 #[cfg(test)]

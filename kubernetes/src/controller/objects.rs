@@ -302,10 +302,7 @@ impl RegistrySyncState {
 /// Joins the findings of severity `verdict` into one text, each prefixed with its field path.
 pub(super) fn format_findings(findings: &[FieldFinding], verdict: FindingSeverity) -> String {
     let findings = findings.iter().filter(|finding| finding.verdict == verdict);
-    let texts = findings.map(|finding| match finding.path.as_str() {
-        "" => finding.text.clone(),
-        path => format!("{path}: {}", finding.text),
-    });
+    let texts = findings.map(crate::rule_object::format_finding);
     texts.collect::<Vec<_>>().join("; ")
 }
 

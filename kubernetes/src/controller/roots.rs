@@ -1,30 +1,50 @@
-//! Keeps the webhook's `caBundle` set to the region's root certificates, across rotations and overwrites.
+//! Keeps the `caBundle` of the webhooks set to the region's root certificates, across rotations and overwrites.
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
-use k8s_openapi::{ByteString, api::admissionregistration::v1::MutatingWebhookConfiguration};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
 use kube::{
-    Api, Error,
+    Api, Client, Error,
     api::{Patch, PatchParams},
 };
 use mesh::identity::LocalIdentity;
+use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
-/// Name of the chart's MutatingWebhookConfiguration.
+/// Name of the chart's webhook configurations.
 const NAME: &str = "isthmus";
 /// Poll interval for detecting overwrites. Polling one object needs fewer permissions than a watch.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reconciles `caBundle`. Never returns.
-pub(super) async fn run_ca_bundle_reconciler(api: Api<MutatingWebhookConfiguration>, identity: &LocalIdentity) {
+pub(super) async fn run_ca_bundle_reconciler(client: &Client, identity: &LocalIdentity) {
+    let mutating = Api::<MutatingWebhookConfiguration>::all(client.clone());
+    let validating = Api::<ValidatingWebhookConfiguration>::all(client.clone());
+    tokio::join!(
+        keep_ca_bundle(&mutating, identity, "MutatingWebhookConfiguration"),
+        keep_ca_bundle(&validating, identity, "ValidatingWebhookConfiguration"),
+    );
+}
+
+async fn keep_ca_bundle<K>(api: &Api<K>, identity: &LocalIdentity, kind: &str)
+where
+    K: Clone + Debug + DeserializeOwned + Serialize,
+{
     let mut changed = identity.changed();
+    let mut last_error = None;
     loop {
-        match update_ca_bundle(&api, &encode_roots_pem(identity)).await {
-            Ok(false) => {}
-            Ok(true) => info!("updated the webhook's caBundle"),
-            Err(error) => warn!(%error, "cannot write caBundle of the MutatingWebhookConfiguration {NAME}"),
+        let updated = update_ca_bundle(api, &encode_roots_pem(identity)).await;
+        match &updated {
+            Ok(true) => info!("updated caBundle of the {kind} {NAME}"),
+            // A permission stays missing until the chart is upgraded, so each error is logged once.
+            Err(error) if last_error != Some(error.to_string()) => {
+                warn!(%error, "cannot write caBundle of the {kind} {NAME}; check that the chart is up to date");
+            }
+            Ok(false) | Err(_) => {}
         }
+        last_error = updated.err().map(|error| error.to_string());
         tokio::select! {
             // Waiting for a change cannot fail while `identity` is alive.
             Ok(()) = changed.changed() => {}
@@ -33,11 +53,14 @@ pub(super) async fn run_ca_bundle_reconciler(api: Api<MutatingWebhookConfigurati
     }
 }
 
-/// Patches the webhook's `caBundle` if it is outdated. Returns whether a patch was needed.
-async fn update_ca_bundle(api: &Api<MutatingWebhookConfiguration>, roots: &str) -> Result<bool, Error> {
-    // A missing configuration means injection is disabled; do not create it.
+/// Patches the `caBundle` of a webhook configuration if it is outdated. Returns whether a patch was needed.
+async fn update_ca_bundle<K>(api: &Api<K>, roots: &str) -> Result<bool, Error>
+where
+    K: Clone + Debug + DeserializeOwned + Serialize,
+{
+    // A missing configuration means that the webhook is disabled; do not create it.
     let held = api.get_opt(NAME).await?;
-    let Some(patch) = held.and_then(|held| build_ca_bundle_patch(&held, roots)) else {
+    let Some(patch) = held.and_then(|held| build_ca_bundle_patch(&json!(held), roots)) else {
         return Ok(false);
     };
     api.patch(NAME, &PatchParams::default(), &Patch::Strategic(patch))
@@ -52,14 +75,14 @@ pub(crate) fn encode_roots_pem(identity: &LocalIdentity) -> String {
 }
 
 /// A patch that sets every webhook's `caBundle` to `roots`, or `None` if all match.
-fn build_ca_bundle_patch(held: &MutatingWebhookConfiguration, roots: &str) -> Option<Value> {
-    let roots = ByteString(roots.as_bytes().to_vec());
-    let webhooks = held.webhooks.iter().flatten();
-    let wrong = webhooks.filter(|webhook| webhook.client_config.ca_bundle.as_ref() != Some(&roots));
+fn build_ca_bundle_patch(held: &Value, roots: &str) -> Option<Value> {
+    let roots = STANDARD.encode(roots);
+    let webhooks = held["webhooks"].as_array().into_iter().flatten();
+    let wrong = webhooks.filter(|webhook| webhook["clientConfig"]["caBundle"] != roots);
     let patches: Vec<_> = wrong
-        .map(|webhook| json!({"name": webhook.name, "clientConfig": {"caBundle": roots}}))
+        .map(|webhook| json!({"name": webhook["name"], "clientConfig": {"caBundle": roots}}))
         .collect();
-    (!patches.is_empty() && !roots.0.is_empty()).then(|| json!({"webhooks": patches}))
+    (!patches.is_empty() && !roots.is_empty()).then(|| json!({"webhooks": patches}))
 }
 
 #[cfg(test)]
@@ -70,9 +93,9 @@ mod tests {
     #[tokio::test]
     async fn ca_bundle_is_patched_only_once() {
         let server = MockApiServer::start().await;
-        let api = Api::all(server.client());
+        let api = Api::<ValidatingWebhookConfiguration>::all(server.client());
         assert!(!update_ca_bundle(&api, "roots").await.unwrap(), "there is none");
-        server.put("apis/admissionregistration.k8s.io/v1", "mutatingwebhookconfigurations", json!({
+        server.put("apis/admissionregistration.k8s.io/v1", "validatingwebhookconfigurations", json!({
             "metadata": {"name": NAME},
             "webhooks": [{"name": "a.isthmus.dev", "sideEffects": "None", "admissionReviewVersions": ["v1"], "clientConfig": {}}],
         }));
@@ -87,7 +110,7 @@ mod tests {
             json!({"name": name, "sideEffects": "None", "admissionReviewVersions": ["v1"],
                 "clientConfig": {"service": {"name": "isthmus-controller", "namespace": "isthmus-system"}, "caBundle": bundle}})
         };
-        let held = |webhooks: &[Value]| serde_json::from_value(json!({"metadata": {}, "webhooks": webhooks})).unwrap();
+        let held = |webhooks: &[Value]| json!({"metadata": {}, "webhooks": webhooks});
         let object = held(&[webhook("a.isthmus.dev", "cm9vdHM="), webhook("b.isthmus.dev", "b2xk")]);
         let expected = json!({"webhooks": [{"name": "b.isthmus.dev", "clientConfig": {"caBundle": "cm9vdHM="}}]});
         assert_eq!(build_ca_bundle_patch(&object, "roots"), Some(expected));

@@ -21,11 +21,14 @@ use mesh::{
     runtime::{ExitPolicy, HyperExecutor, Shutdown, TaskSupervisor},
 };
 use rustls::ServerConfig;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::Semaphore};
 use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
-use super::{AdmissionResult, review_admission};
+use super::{
+    AdmissionRequestError, AdmissionResult, review_admission,
+    validate::{NamespaceOwner, review_rule},
+};
 use crate::inject::InjectionConfig;
 
 /// Maximum open connections; an API server needs only one. Clients are unauthenticated, so at the limit the oldest
@@ -46,7 +49,7 @@ const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 /// Time for in-flight requests to finish when a connection or the server closes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the injection webhook until shutdown. Each request uses the current injection configuration in `mesh`.
+/// Serves the admission webhooks until shutdown. Each request uses the current injection configuration in `mesh`.
 pub async fn serve_webhook(
     listener: TcpListener,
     tls: Arc<ServerConfig>,
@@ -60,6 +63,7 @@ pub async fn serve_webhook(
         tls: TlsAcceptor::from(tls),
         mesh,
         metrics,
+        validation: Arc::new(Semaphore::new(1)),
         tasks: TaskSupervisor::new(stop.clone()),
     });
     while let Some(accepted) = stop.run_until_triggered(acceptor.accept()).await {
@@ -75,6 +79,8 @@ struct WebhookServer {
     tls: TlsAcceptor,
     mesh: Arc<ArcSwap<InjectionConfig>>,
     metrics: MetricsRegistry,
+    /// Lets one rule object be validated at a time, so that large ones cannot delay the injection of sidecars.
+    validation: Arc<Semaphore>,
     tasks: TaskSupervisor,
 }
 
@@ -130,6 +136,11 @@ impl WebhookServer {
         if request.method() != Method::POST {
             return build_text_response(StatusCode::METHOD_NOT_ALLOWED, "send an AdmissionReview with POST");
         }
+        let validation = match request.uri().path() {
+            "/validate" => Some(NamespaceOwner::Isthmus),
+            "/validate-other" => Some(NamespaceOwner::Unknown),
+            _ => None,
+        };
         let body = Limited::new(request.into_body(), BODY_BYTES_MAX).collect();
         let body = match tokio::time::timeout(IO_TIMEOUT, body).await {
             Ok(Ok(body)) => body.to_bytes(),
@@ -139,19 +150,55 @@ impl WebhookServer {
             Ok(Err(_)) => return build_text_response(StatusCode::BAD_REQUEST, "the body is incomplete"),
             Err(_) => return build_text_response(StatusCode::REQUEST_TIMEOUT, "the body did not arrive within 10 s"),
         };
-        let (outcome, response) = match review_admission(&body, &self.mesh.load()) {
-            Ok(AdmissionResult { answer, outcome }) => (
-                outcome,
-                build_response(StatusCode::OK, "application/json", answer.to_string()),
-            ),
-            Err(error) => (
-                "malformed",
-                build_text_response(StatusCode::BAD_REQUEST, &format_error_chain(&error)),
-            ),
-        };
+        match validation {
+            Some(namespace) => self.validate_rule(body, namespace).await,
+            None => self.inject_pod(&body),
+        }
+    }
+
+    fn inject_pod(&self, body: &[u8]) -> Response<Full<Bytes>> {
+        let (outcome, response) = build_review_response(review_admission(body, &self.mesh.load()));
         let (name, help) = ("isthmus_injections_total", "admission requests for pods, by outcome");
         self.metrics.counter(name, help, &[("outcome", outcome)]).increment(1);
         response
+    }
+
+    async fn validate_rule(&self, body: Bytes, namespace: NamespaceOwner) -> Response<Full<Bytes>> {
+        let reviewing = async {
+            let permit = Arc::clone(&self.validation).acquire_owned().await.ok()?;
+            // Compiling an object's regular expressions can take long.
+            let review = move || {
+                let _permit = permit;
+                review_rule(&body, namespace)
+            };
+            tokio::task::spawn_blocking(review).await.ok()
+        };
+        let (outcome, response) = match tokio::time::timeout(IO_TIMEOUT, reviewing).await {
+            Ok(Some(reviewed)) => build_review_response(reviewed),
+            Ok(None) | Err(_) => {
+                let text = "the object was not validated within 10 s";
+                ("failed", build_text_response(StatusCode::SERVICE_UNAVAILABLE, text))
+            }
+        };
+        let (name, help) = ("isthmus_validations_total", "admission requests for rules, by outcome");
+        self.metrics.counter(name, help, &[("outcome", outcome)]).increment(1);
+        response
+    }
+}
+
+/// Returns the outcome for metrics, and the response.
+fn build_review_response(
+    reviewed: Result<AdmissionResult, AdmissionRequestError>,
+) -> (&'static str, Response<Full<Bytes>>) {
+    match reviewed {
+        Ok(AdmissionResult { answer, outcome }) => (
+            outcome,
+            build_response(StatusCode::OK, "application/json", answer.to_string()),
+        ),
+        Err(error) => (
+            "malformed",
+            build_text_response(StatusCode::BAD_REQUEST, &format_error_chain(&error)),
+        ),
     }
 }
 

@@ -125,10 +125,14 @@ impl WebhookTestClient {
     }
 
     async fn send(&self, alpn: &str, method: Method, body: Vec<u8>) -> (StatusCode, String) {
+        self.send_to("/inject", alpn, method, body).await
+    }
+
+    async fn send_to(&self, path: &str, alpn: &str, method: Method, body: Vec<u8>) -> (StatusCode, String) {
         let io = self.connect(alpn).await;
         let request = Request::builder()
             .method(method)
-            .uri("https://x/inject")
+            .uri(format!("https://x{path}"))
             .header("host", "x");
         let request = request.body(Full::new(Bytes::from(body))).unwrap();
         let tasks = TaskSupervisor::new(Shutdown::default());
@@ -195,8 +199,15 @@ async fn serves_reviews_over_http1_and_http2() {
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
     let (status, _) = caller.send("h2", Method::POST, vec![b' '; 3 * 1024 * 1024 + 1]).await;
     assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
+    let rule = json!({"apiVersion": "networking.istio.io/v1", "kind": "DestinationRule", "metadata": {"name": "pay"}});
+    let body = build_admission_review(rule).to_string().into_bytes();
+    for (path, expected) in [("/validate", false), ("/validate-other", true)] {
+        let (_, answer) = caller.send_to(path, "h2", Method::POST, body.clone()).await;
+        assert!(answer.contains(&format!("\"allowed\":{expected}")), "{answer}");
+    }
     let counted = metrics.render();
     for line in [
+        "isthmus_validations_total{outcome=\"rejected\"} 1",
         "isthmus_injections_total{outcome=\"injected\"} 2",
         "isthmus_injections_total{outcome=\"malformed\"} 2",
     ] {

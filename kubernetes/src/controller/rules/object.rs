@@ -9,10 +9,7 @@ use super::super::{
     kinds::InstalledKind,
     objects::{MANAGED_BY, RegistryObjectKey},
 };
-
-pub(super) const GATEWAY_API: &str = "gateway.networking.k8s.io";
-/// Annotation in which kubectl stores a copy of the whole object.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+use crate::rule_object::{GATEWAY_API, LAST_APPLIED, list_service_parents};
 
 /// Strips the status and server-set metadata, except the creation time. Returns `None` for a route with only Gateway
 /// parents, which belongs to another controller.
@@ -20,7 +17,7 @@ pub(super) fn to_registry_object(
     source: &InstalledKind,
     object: &DynamicObject,
 ) -> Option<(RegistryObjectKey, Arc<Value>)> {
-    if source.resource.group == GATEWAY_API && list_service_parents(object).next().is_none() {
+    if source.resource.group == GATEWAY_API && list_service_parents(&object.data).next().is_none() {
         return None;
     }
     let name = RegistryObjectKey::from_metadata(source.kind, &object.metadata);
@@ -43,20 +40,4 @@ pub(super) fn to_registry_object(
     }
     fields.insert("metadata".to_owned(), metadata);
     Some((name, rule.into()))
-}
-
-/// A route's Service and ServiceImport parents, each with its index in `parentRefs`.
-pub(super) fn list_service_parents(route: &DynamicObject) -> impl Iterator<Item = (usize, &Value)> {
-    let refs = route.data["spec"]["parentRefs"].as_array().into_iter().flatten();
-    refs.enumerate()
-        .filter(|(_, parent)| is_service_reference(parent, GATEWAY_API))
-}
-
-/// Whether a reference is to a Service or ServiceImport. `group` is the default if it names none.
-pub(super) fn is_service_reference(reference: &Value, group: &str) -> bool {
-    let text = |key: &str| reference[key].as_str();
-    matches!(
-        (text("group").unwrap_or(group), text("kind")),
-        ("" | "core", None | Some("Service")) | ("multicluster.x-k8s.io", Some("ServiceImport"))
-    )
 }

@@ -2,16 +2,14 @@
 //! Gateway API routes. Other controllers' entries are preserved. Deterministic, no I/O.
 
 use kube::{ResourceExt, core::DynamicObject};
-use mesh::rules::{FieldFinding, FindingSeverity};
+use mesh::rules::FindingSeverity;
 use serde_json::{Map, Value, json};
 
-use super::{
-    super::{
-        condition::StatusCondition,
-        objects::{ObjectSyncOutcome, format_findings},
-    },
-    object::{GATEWAY_API, is_service_reference, list_service_parents},
+use super::super::{
+    condition::StatusCondition,
+    objects::{ObjectSyncOutcome, format_findings},
 };
+use crate::rule_object::{GATEWAY_API, is_relevant_finding, is_service_reference, list_service_parents};
 
 /// The `controllerName` of our entries in a route's `status.parents`.
 const CONTROLLER: &str = "isthmus.dev/controller";
@@ -25,7 +23,7 @@ pub(in crate::controller) fn build_status_patch(
 ) -> Option<Value> {
     let held = &object.data["status"];
     if is_gateway_api_route(object) {
-        let own = list_service_parents(object).map(|(_, parent)| {
+        let own = list_service_parents(&object.data).map(|(_, parent)| {
             let old = filter_parent_statuses(held, true).find(|old| old["parentRef"] == *parent);
             let old = old.map_or(&Value::Null, |old| &old["conditions"]);
             let conditions = [build_accepted_condition, resolved_refs_condition];
@@ -81,7 +79,7 @@ fn build_accepted_condition(object: &DynamicObject, outcome: &ObjectSyncOutcome)
     let (is_true, reason, message) = match outcome {
         ObjectSyncOutcome::Accepted(findings) => {
             let mut warnings = findings.clone();
-            warnings.retain(|finding| is_relevant_finding(object, finding));
+            warnings.retain(|finding| is_relevant_finding(&object.data, finding));
             match format_findings(&warnings, FindingSeverity::Warned) {
                 warnings if warnings.is_empty() => (true, "Accepted", "in effect".to_owned()),
                 warnings => (true, "Accepted", format!("in effect with warnings: {warnings}")),
@@ -135,13 +133,4 @@ fn resolved_refs_condition(object: &DynamicObject, outcome: &ObjectSyncOutcome) 
     };
     let texts: Vec<_> = missing.into_iter().map(|(_, text)| text).collect();
     StatusCondition::new("ResolvedRefs", texts.is_empty(), reason, texts.join("; "))
-}
-
-/// False for findings about a route's Gateway parents, which belong to other controllers.
-fn is_relevant_finding(object: &DynamicObject, finding: &FieldFinding) -> bool {
-    let Some(rest) = finding.path.strip_prefix("spec.parentRefs[") else {
-        return true;
-    };
-    let at = rest.split(']').next().and_then(|at| at.parse::<usize>().ok());
-    list_service_parents(object).any(|(own, _)| Some(own) == at)
 }

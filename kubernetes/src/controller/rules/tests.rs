@@ -59,7 +59,7 @@ fn build_http_route(parents: &[(&str, &str)]) -> DynamicObject {
 }
 
 const SERVICE: (&str, &str) = ("", "Service");
-const GATEWAY: (&str, &str) = (object::GATEWAY_API, "Gateway");
+const GATEWAY: (&str, &str) = (crate::rule_object::GATEWAY_API, "Gateway");
 
 fn build_test_finding(path: &str, verdict: FindingSeverity, text: &str) -> FieldFinding {
     FieldFinding {
@@ -179,7 +179,7 @@ fn rule_is_synced_without_server_metadata() {
 
 #[test]
 fn gateway_only_route_is_ignored() {
-    let source = build_installed_kind(object::GATEWAY_API, "HTTPRoute");
+    let source = build_installed_kind(crate::rule_object::GATEWAY_API, "HTTPRoute");
     let mut theirs = build_http_route(&[GATEWAY]);
     assert_eq!(object::to_registry_object(&source, &theirs), None);
     assert_eq!(status::cleanup_status_patch(&theirs), None);
