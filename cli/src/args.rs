@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 pub(crate) use access::AccessCommand;
+pub(crate) use cni::{CniAgentArgs, CniCommand};
 pub(crate) use daemon::{
     CaptureArgs, CaptureCommand, DaemonArgs, GatewayArgs, LogArgs, ProxyArgs, RegistryArgs, RegistryCommand,
     SnapshotCommand,
@@ -28,6 +29,7 @@ pub(crate) use what_if::{WhatIfArgs, WhatIfEvent};
 pub(crate) use self::settings::ConfigSource;
 
 mod access;
+mod cni;
 mod daemon;
 mod drill;
 mod inject;
@@ -146,6 +148,9 @@ pub(crate) enum CliCommand {
     Controller(DaemonArgs),
     /// Run the shared proxy for Kubernetes pods that have no sidecar
     SharedProxy(DaemonArgs),
+    /// Run the CNI plugin or its node agent, which capture pods' traffic without a privileged init container
+    #[command(subcommand)]
+    Cni(CniCommand),
     /// Print the Kubernetes installation manifests: `isthmus install --region eu | kubectl apply -f -`
     Install(InstallArgs),
     /// Check a Kubernetes cluster before or after installation. Exits with 1 if a check fails

@@ -158,6 +158,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         | CliCommand::Gateway(_)
         | CliCommand::Controller(_)
         | CliCommand::SharedProxy(_)
+        | CliCommand::Cni(_)
         | CliCommand::Proxy(_)
         | CliCommand::Dashboard(_)
         | CliCommand::Demo(_)

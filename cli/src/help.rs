@@ -17,7 +17,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("Security", "token accounts operators access ca"),
     (
         "Daemon",
-        "init registry gateway proxy controller shared-proxy capture reload drain",
+        "init registry gateway proxy controller shared-proxy cni capture reload drain",
     ),
     ("Other", "version completion"),
 ];

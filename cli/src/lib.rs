@@ -39,6 +39,7 @@ pub use crate::compat::root::*;
 /// Parses the arguments and runs the command. Errors are printed to standard error.
 #[must_use]
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let arguments = daemon::cni::expand_plugin_arguments(arguments.into_iter().collect());
     let matches = help::build_grouped_command().try_get_matches_from(arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -96,6 +97,7 @@ async fn dispatch_command(cli: Cli) -> CliResult<ExitCode> {
     let done = match cli.command {
         CliCommand::Run(args) => return local::run::run(&cli.global, &args).await,
         CliCommand::Proxy(args) => return daemon::run_proxy(args).await,
+        CliCommand::Cni(command) => return daemon::cni::run(command).await,
         CliCommand::Up(args) => local::up::run(&args, context.printer.clone()).await,
         CliCommand::Registry(args) => match args.command {
             Some(command) => cmd::registry::run(&context, command).await,

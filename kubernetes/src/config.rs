@@ -8,8 +8,10 @@ use std::{
 use mesh::{
     admin,
     model::{ClusterId, RegionId},
-    ops::{ConfigErrors, ConfigSection},
+    ops::{ConfigErrors, ConfigSection, ConfigValue},
 };
+
+use crate::inject::SidecarResources;
 
 /// The registry Service that the Helm chart creates.
 const REGISTRY: &str = "isthmus-registry.isthmus-system:15012";
@@ -28,6 +30,10 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// `image`: container image of injected sidecars. Default `isthmus:<own version>`.
     pub image: String,
+    /// `sidecar.resources`: the default `resources` of injected containers, as JSON. Default: requests of 100m and 32Mi.
+    pub sidecar_resources: SidecarResources,
+    /// `sidecar.cni`: whether the CNI plugin applies capture rules, in place of an init container. Default false.
+    pub sidecar_cni: bool,
     /// `webhook.listen`: listen address of the sidecar injection webhook. Default `0.0.0.0:15017`.
     pub webhook: SocketAddr,
     /// `same_mesh`: the peers whose workloads `cluster.local` also matches in this region's policies. Default none.
@@ -50,6 +56,10 @@ impl Config {
         let data_dir = file.get_or("data_dir", PathBuf::from("/var/lib/isthmus"));
         let image = file.get_or("image", format!("isthmus:{}", env!("CARGO_PKG_VERSION")));
         let same_mesh = file.get_or("same_mesh", Vec::new());
+        let sidecar = file.section("sidecar");
+        let sidecar_resources = sidecar.get_or("resources", SidecarResources::default());
+        let sidecar_cni = sidecar.get_or("cni", false);
+        sidecar.finish_section();
         let section = file.section("webhook");
         let webhook = section.get_or("listen", SocketAddr::from(([0, 0, 0, 0], 15017)));
         section.finish_section();
@@ -65,11 +75,19 @@ impl Config {
             registry,
             data_dir,
             image,
+            sidecar_resources,
+            sidecar_cni,
             webhook,
             same_mesh,
             identity,
             admin,
         })
+    }
+}
+
+impl ConfigValue for SidecarResources {
+    fn read(value: &toml::Value) -> Result<Self, String> {
+        <String as ConfigValue>::read(value)?.parse()
     }
 }
 

@@ -8,6 +8,7 @@ mod stories {
     mod autonomy;
     mod calls;
     mod capture;
+    mod cni;
     mod config_faults;
     mod dashboard;
     mod data_path;

@@ -15,6 +15,9 @@ pub(crate) struct InjectArgs {
     /// The image of the sidecar
     #[arg(long, default_value = concat!("isthmus:", env!("CARGO_PKG_VERSION")))]
     pub(crate) image: String,
+    /// Leave the capture rules to the CNI plugin (`cni.enabled` in the chart), and add no privileged init container
+    #[arg(long)]
+    pub(crate) cni: bool,
     /// The region [default: read from the current kubectl context's cluster, as are --cluster and --roots]
     #[arg(long, requires_all = ["cluster", "roots"], value_name = "REGION")]
     pub(crate) region: Option<String>,

@@ -27,7 +27,10 @@ pub(super) async fn run(context: &CommandContext, args: InjectArgs) -> CliResult
         Some(trust) => trust,
         None => fetch_cluster_trust(context.global.context.as_deref()).await?,
     };
-    let mesh = InjectionConfig::new(&trust, args.image);
+    let mesh = InjectionConfig {
+        cni: args.cni,
+        ..InjectionConfig::new(&trust, args.image)
+    };
     let manifests =
         InjectedManifests::inject(&text, &mesh).map_err(|error| CliError::new(CliExitCode::Usage, error))?;
     for result in manifests.said.iter().filter(|result| result.skipped.is_some()) {

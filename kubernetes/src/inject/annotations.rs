@@ -1,18 +1,16 @@
 //! Parses a pod's sidecar annotations. Invalid values are rejected, since a silently ignored limit would surface only
 //! in production.
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tracing_subscriber::EnvFilter;
 
-use super::InjectAnnotationError;
+use super::{
+    InjectAnnotationError,
+    resources::{SidecarResources, parse_quantity},
+};
 
 /// Annotation that records the version that injected the sidecar.
 pub(super) const INJECTED: &str = "isthmus.dev/injected";
-
-/// Valid suffixes of a Kubernetes quantity.
-const UNITS: [&str; 14] = [
-    "", "m", "k", "M", "G", "T", "P", "E", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei",
-];
 
 const SKIP_INBOUND: &str = "isthmus.dev/skip-inbound-ports";
 
@@ -32,39 +30,49 @@ impl SkippedInboundPorts {
     }
 }
 
-/// Sidecar options from a pod's annotations, with defaults.
-pub(super) struct InjectOptions {
-    /// `isthmus.dev/proxy-cpu`, `-memory`, `-cpu-limit`, `-memory-limit`. Default: requests of 10m and 32Mi and no
-    /// limits, because CPU throttling adds latency.
-    pub(super) resources: Value,
+/// The exceptions to a pod's capture rules.
+pub(super) struct CaptureOptions {
     /// `isthmus.dev/skip-ports`: outbound ports that are not captured. Default none.
     pub(super) skip_ports: Vec<u16>,
     /// `isthmus.dev/skip-inbound-ports`: application ports that bypass the proxy, so the application sees the addresses
     /// of non-mesh clients; or `all`. Default none.
     pub(super) skip_inbound: SkippedInboundPorts,
-    /// `isthmus.dev/log`: the proxy's log filter.
-    pub(super) log: Option<String>,
 }
 
-impl InjectOptions {
+impl CaptureOptions {
     pub(super) fn from_annotations(pod: &Value) -> Result<Self, InjectAnnotationError> {
-        let cpu = parse_quantity(pod, "isthmus.dev/proxy-cpu")?.unwrap_or("10m");
-        let memory = parse_quantity(pod, "isthmus.dev/proxy-memory")?.unwrap_or("32Mi");
-        let mut resources = json!({"requests": {"cpu": cpu, "memory": memory}});
-        if let Some(limit) = parse_quantity(pod, "isthmus.dev/proxy-cpu-limit")? {
-            resources["limits"]["cpu"] = limit.into();
-        }
-        if let Some(limit) = parse_quantity(pod, "isthmus.dev/proxy-memory-limit")? {
-            resources["limits"]["memory"] = limit.into();
-        }
         Ok(Self {
-            resources,
             skip_ports: parse_ports(pod, "isthmus.dev/skip-ports")?,
             skip_inbound: if get_annotation(pod, SKIP_INBOUND).is_some_and(|value| value == "all") {
                 SkippedInboundPorts::All
             } else {
                 SkippedInboundPorts::Ports(parse_ports(pod, SKIP_INBOUND)?)
             },
+        })
+    }
+}
+
+/// Sidecar options from a pod's annotations, with defaults.
+pub(super) struct InjectOptions {
+    /// `isthmus.dev/proxy-cpu`, `-memory`, `-cpu-limit`, `-memory-limit`. Default: the cluster's `sidecar.resources`.
+    pub(super) resources: Value,
+    pub(super) capture: CaptureOptions,
+    /// `isthmus.dev/log`: the proxy's log filter.
+    pub(super) log: Option<String>,
+}
+
+impl InjectOptions {
+    pub(super) fn from_annotations(pod: &Value, defaults: &SidecarResources) -> Result<Self, InjectAnnotationError> {
+        let mut resources = defaults.clone();
+        for (name, request, limit) in [
+            ("cpu", "isthmus.dev/proxy-cpu", "isthmus.dev/proxy-cpu-limit"),
+            ("memory", "isthmus.dev/proxy-memory", "isthmus.dev/proxy-memory-limit"),
+        ] {
+            resources.set(name, parse_amount(pod, request)?, parse_amount(pod, limit)?);
+        }
+        Ok(Self {
+            resources: resources.to_json(),
+            capture: CaptureOptions::from_annotations(pod)?,
             log: parse_log_filter(pod, "isthmus.dev/log")?,
         })
     }
@@ -93,12 +101,9 @@ fn parse_annotation<'a, T>(
     value.as_str().and_then(parse).map(Some).ok_or_else(invalid)
 }
 
-fn parse_quantity<'a>(pod: &'a Value, key: &'static str) -> Result<Option<&'a str>, InjectAnnotationError> {
+fn parse_amount<'a>(pod: &'a Value, key: &'static str) -> Result<Option<&'a str>, InjectAnnotationError> {
     parse_annotation(pod, key, "write for example \"100m\" or \"64Mi\"", |text| {
-        let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let number = text.strip_suffix(unit)?;
-        let is_amount = number.parse::<f64>().is_ok_and(|number| number > 0.0) && UNITS.contains(&unit);
-        is_amount.then_some(text)
+        parse_quantity(text).is_some_and(|amount| amount > 0.0).then_some(text)
     })
 }
 

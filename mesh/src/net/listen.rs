@@ -1,6 +1,11 @@
 //! TCP listeners, and an accept loop that limits open connections and survives running out of file descriptors.
 
-use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    fmt, io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use metrics::{Counter, Gauge};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
@@ -37,16 +42,39 @@ pub struct ListenError {
     source: io::Error,
 }
 
-/// Binds a listener to `address`. Port 0 picks a free port.
+impl ListenError {
+    /// Whether another socket holds the port, as opposed to the machine lacking the address or its family.
+    #[must_use]
+    pub fn is_address_in_use(&self) -> bool {
+        self.source.kind() == io::ErrorKind::AddrInUse
+    }
+}
+
+/// Binds a listener to `address`. Port 0 picks a free port. `[::]` accepts both address families, or only IPv4 on a
+/// machine without IPv6.
 ///
 /// # Errors
 /// Fails if the address is in use or not local.
 pub fn listen_tcp(address: SocketAddr) -> Result<TcpListener, ListenError> {
-    bind_listener(address).map_err(|source| ListenError { address, source })
+    bind_with_ipv4_fallback(address, bind_listener).map_err(|source| ListenError { address, source })
+}
+
+fn bind_with_ipv4_fallback<T>(address: SocketAddr, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
+    let lacks_ipv6 = |error: &io::Error| matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL));
+    match bind(address) {
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && lacks_ipv6(&error) => {
+            bind((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        bound => bound,
+    }
 }
 
 fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if address.ip() == Ipv6Addr::UNSPECIFIED {
+        // Do not depend on net.ipv6.bindv6only.
+        socket.set_only_v6(false)?;
+    }
     // Allow rebinding while the previous process's connections are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
@@ -336,6 +364,21 @@ mod tests {
             text.contains("isthmus_newcomers_evicted_total{listener=\"test\"} 2"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn only_the_ipv6_wildcard_falls_back_to_ipv4() {
+        for (address, code, expected) in [
+            ("[::]:15021", libc::EAFNOSUPPORT, Some("0.0.0.0:15021")),
+            ("[::]:15021", libc::EADDRINUSE, None),
+            ("[::1]:15021", libc::EAFNOSUPPORT, None),
+        ] {
+            let bound = bind_with_ipv4_fallback(address.parse().unwrap(), |address| match address {
+                SocketAddr::V4(_) => Ok(address.to_string()),
+                SocketAddr::V6(_) => Err(io::Error::from_raw_os_error(code)),
+            });
+            assert_eq!(bound.ok().as_deref(), expected, "{address}, {code}");
+        }
     }
 
     #[tokio::test]

@@ -32,6 +32,9 @@ const STARTUP: Duration = Duration::from_secs(30);
 /// Timeout of one probe. A loopback connection takes this long only if the firewall drops it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What `/ready` reports until required rules are first seen.
+const REQUIRED_RULES: &str = "capture rules (the CNI plugin has not applied them; check this node's isthmus-cni pod)";
+
 /// Which traffic a set of capture rules redirects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaptureDirection {
@@ -101,6 +104,9 @@ pub(crate) fn spawn_capture_monitors(
             continue;
         }
         let mut monitor = CaptureMonitor::new(direction, &config.data_dir, ready, metrics);
+        if config.capture_required {
+            monitor.require_rules();
+        }
         let (stop, marker) = (tasks.shutdown().clone(), direction.marker_address(listener.port()));
         tasks.spawn("capture-monitor", ExitPolicy::StopProcess, async move {
             stop.run_until_triggered(monitor.run(marker)).await;
@@ -115,6 +121,8 @@ struct CaptureMonitor {
     record: PathBuf,
     expected: CaptureRuleEvidence,
     last: Option<CaptureRuleEvidence>,
+    /// Whether the rules must be there from the start. They then come from the CNI plugin.
+    is_required: bool,
     ready: Readiness,
     unready: Option<ReadinessGuard>,
     missing: Gauge,
@@ -133,6 +141,7 @@ impl CaptureMonitor {
                 CaptureRuleEvidence::None
             },
             last: None,
+            is_required: false,
             ready: ready.clone(),
             unready: was_seen.then(|| ready.hold(direction.unready_reason())),
             missing: metrics.gauge(
@@ -141,6 +150,11 @@ impl CaptureMonitor {
                 &[("direction", direction.name())],
             ),
         }
+    }
+
+    fn require_rules(&mut self) {
+        self.is_required = true;
+        self.unready = Some(self.ready.hold(REQUIRED_RULES));
     }
 
     async fn run(&mut self, marker: Ipv4Addr) {
@@ -161,6 +175,12 @@ impl CaptureMonitor {
             return;
         }
         let direction = self.direction.name();
+        if self.is_required && evidence < CaptureRuleEvidence::Marker {
+            self.missing.set(1);
+            error!(direction, "not ready: waiting for {REQUIRED_RULES}");
+            self.unready.get_or_insert_with(|| self.ready.hold(REQUIRED_RULES));
+            return;
+        }
         let is_removed = evidence < self.expected;
         let is_missing = is_removed || evidence == CaptureRuleEvidence::None;
         self.missing.set(u8::from(is_missing));
@@ -242,6 +262,20 @@ mod tests {
                 monitor.update(*evidence);
                 assert_eq!(ready.pending().is_empty(), *is_ready, "{why}: {evidence:?}");
             }
+        }
+    }
+
+    #[test]
+    fn proxy_is_unready_until_required_rules_are_seen() {
+        use CaptureRuleEvidence::{Marker, None, Tracking};
+        let (directory, ready) = (tempfile::tempdir().unwrap(), Readiness::default());
+        let metrics = MetricsRegistry::default();
+        let mut monitor = CaptureMonitor::new(CaptureDirection::Outbound, directory.path(), &ready, &metrics);
+        monitor.require_rules();
+        assert_eq!(ready.pending(), [REQUIRED_RULES], "before the first probe");
+        for (evidence, is_ready) in [(None, false), (Tracking, false), (Marker, true), (None, false)] {
+            monitor.update(evidence);
+            assert_eq!(ready.pending().is_empty(), is_ready, "{evidence:?}");
         }
     }
 

@@ -37,20 +37,20 @@ fn curl_with_timeout(seconds: &str, url: &str) -> Output {
     command.env_clear().output().unwrap()
 }
 
-fn run_ip_command(args: &str) {
+pub(super) fn run_ip_command(args: &str) {
     let done = Command::new("ip").args(args.split(' ')).status().unwrap();
     assert!(done.success(), "ip {args}");
 }
 
-/// Runs `body` in a network namespace, by running the test `story` again in a child process.
-fn run_in_netns(story: &str, body: fn()) {
+/// Runs `body` in a network namespace, by running the test `story` (`file::name`) again in a child process.
+pub(super) fn run_in_netns(story: &str, body: fn()) {
     if env::var_os(INSIDE).is_some() {
         return body();
     }
     let mut command = Command::new("unshare");
     command.arg("--net").arg(env::current_exe().unwrap());
     let output = command
-        .args(["--exact", &format!("stories::capture::{story}"), "--nocapture"])
+        .args(["--exact", &format!("stories::{story}"), "--nocapture"])
         .env(INSIDE, "1")
         .output()
         .unwrap();
@@ -62,14 +62,14 @@ fn run_in_netns(story: &str, body: fn()) {
 #[test]
 fn capture_needs_no_application_config() {
     require!(NetworkNamespace, Tool("ip"), Tool("nft"), Tool("curl"));
-    run_in_netns("capture_needs_no_application_config", check_outbound_capture);
+    run_in_netns("capture::capture_needs_no_application_config", check_outbound_capture);
 }
 
 /// A network namespace that acts as another host on the same network. Removed on drop.
-struct ExternalHost(Child);
+pub(super) struct ExternalHost(pub(super) Child);
 
 impl ExternalHost {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let machine = Command::new("unshare").args(["--net", "sleep", "600"]).spawn().unwrap();
         let outside = Self(machine);
         let process = outside.0.id().to_string();
@@ -119,7 +119,10 @@ impl Drop for ExternalHost {
 #[test]
 fn policies_apply_to_callers_outside_the_mesh() {
     require!(NetworkNamespace, Tool("ip"), Tool("nft"), Tool("curl"));
-    run_in_netns("policies_apply_to_callers_outside_the_mesh", check_inbound_capture);
+    run_in_netns(
+        "capture::policies_apply_to_callers_outside_the_mesh",
+        check_inbound_capture,
+    );
 }
 
 #[tokio::main]
@@ -330,7 +333,7 @@ async fn check_outbound_capture() {
 fn captured_dns_query_is_answered_by_the_server_that_it_was_sent_to() {
     require!(NetworkNamespace, Tool("ip"), Tool("nft"), Tool("bash"));
     run_in_netns(
-        "captured_dns_query_is_answered_by_the_server_that_it_was_sent_to",
+        "capture::captured_dns_query_is_answered_by_the_server_that_it_was_sent_to",
         check_original_dns_server,
     );
 }
@@ -412,7 +415,7 @@ fn check_ipv6_capture() {
 fn captured_traffic_follows_a_service_entry_and_removed_rules_are_noticed() {
     require!(NetworkNamespace, Tool("ip"), Tool("nft"), Tool("curl"));
     run_in_netns(
-        "captured_traffic_follows_a_service_entry_and_removed_rules_are_noticed",
+        "capture::captured_traffic_follows_a_service_entry_and_removed_rules_are_noticed",
         check_firewall_rule_removal,
     );
 }

@@ -38,6 +38,10 @@ def create_node_network() -> None:
         path.write_text("1")
     create_root(NODE_ROOT, {})
     bind(Path("/run/netns"), NODE_ROOT / "run/netns", read_only=False)
+    # The agent chains its plugin only if it finds the network's own.
+    programs = NODE_ROOT / CNI_PROGRAMS.lstrip("/")
+    programs.mkdir(parents=True)
+    (programs / "bridge").touch()
     CNI_CONFIG.parent.mkdir(parents=True)
     CNI_CONFIG.write_text(json.dumps({"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge"}]}))
 

@@ -1,0 +1,95 @@
+//! Injection in clusters with Pod Security levels, quotas, Windows nodes or IPv6.
+
+use super::*;
+
+fn inject_pod(mut pod: Value, mesh: &InjectionConfig) -> Value {
+    let InjectionOutcome::Injected(patch) = inject_sidecar(&pod, "shop", mesh) else {
+        panic!("{pod} is not injected")
+    };
+    patch.apply(&mut pod);
+    pod
+}
+
+#[test]
+fn with_the_cni_plugin_nothing_injected_violates_the_restricted_level() {
+    let mesh = InjectionConfig {
+        cni: true,
+        ..test_injection_config()
+    };
+    let spec = json!({"initContainers": [{"name": "migrate"}], "containers": [{"name": "a"}]});
+    let pod = inject_pod(json!({"spec": spec}), &mesh);
+    assert_eq!(list_container_names(&pod, "initContainers"), [PROXY, "migrate"]);
+    let security = &pod["spec"]["initContainers"][0]["securityContext"];
+    assert_eq!(security["capabilities"], json!({"drop": ["ALL"]}));
+    assert_eq!(security["allowPrivilegeEscalation"], false);
+    assert_eq!(security["runAsNonRoot"], true);
+    assert_eq!(security["seccompProfile"]["type"], "RuntimeDefault");
+    assert!(iter_spec_list(&pod, "volumes").all(|one| one["emptyDir"].is_object() || one["projected"].is_object()));
+    assert_eq!(proxy_config_value(&pod, "capture_required").as_deref(), Some("true"));
+}
+
+#[test]
+fn annotations_override_default_resources_without_a_request_above_its_limit() {
+    let defaults = json!({"requests": {"cpu": "100m", "memory": "32Mi"}, "limits": {"cpu": "1", "memory": "128Mi"}});
+    let mesh = InjectionConfig {
+        resources: defaults.to_string().parse().unwrap(),
+        ..test_injection_config()
+    };
+    for (key, value, [cpu, cpu_limit, memory, memory_limit]) in [
+        ("log", "info", ["100m", "1", "32Mi", "128Mi"]),
+        ("proxy-cpu", "500m", ["500m", "1", "32Mi", "128Mi"]),
+        ("proxy-cpu-limit", "50m", ["50m", "50m", "32Mi", "128Mi"]),
+        ("proxy-memory", "1Gi", ["100m", "1", "1Gi", "1Gi"]),
+    ] {
+        let metadata = json!({"annotations": {format!("isthmus.dev/{key}"): value}});
+        let pod = inject_pod(
+            json!({"metadata": metadata, "spec": {"containers": [{"name": "a"}]}}),
+            &mesh,
+        );
+        let expected =
+            json!({"requests": {"cpu": cpu, "memory": memory}, "limits": {"cpu": cpu_limit, "memory": memory_limit}});
+        // A ResourceQuota on limits needs them on init containers too.
+        let found: Vec<_> = iter_spec_list(&pod, "initContainers")
+            .map(|one| &one["resources"])
+            .collect();
+        assert_eq!(found, [&expected, &expected], "{key}");
+    }
+}
+
+#[test]
+fn windows_pods_are_left_alone() {
+    let term = |operator: &str, values: &[&str]| json!({"matchExpressions": [{"key": "kubernetes.io/os", "operator": operator, "values": values}]});
+    let affinity = |terms: &[Value]| {
+        let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}});
+        json!({"affinity": {"nodeAffinity": required}})
+    };
+    for (spec, is_windows) in [
+        (json!({"os": {"name": "windows"}}), true),
+        (json!({"nodeSelector": {"kubernetes.io/os": "windows"}}), true),
+        (
+            json!({"nodeSelector": {"node.kubernetes.io/windows-build": "10.0.20348"}}),
+            true,
+        ),
+        (affinity(&[term("In", &["windows"]), term("NotIn", &["linux"])]), true),
+        (affinity(&[term("In", &["windows"]), term("In", &["linux"])]), false),
+        (affinity(&[term("In", &["windows", "linux"])]), false),
+        (affinity(&[term("NotIn", &["windows"])]), false),
+        (json!({"os": {"name": "linux"}}), false),
+    ] {
+        let outcome = inject_sidecar(&json!({"spec": spec}), "shop", &test_injection_config());
+        assert_eq!(
+            outcome == InjectionOutcome::Skipped(SkipReason::Windows),
+            is_windows,
+            "{spec}"
+        );
+    }
+}
+
+#[test]
+fn sidecar_listens_on_both_address_families() {
+    let metadata = json!({"annotations": {"isthmus.dev/skip-inbound-ports": "all"}});
+    let pod = inject_pod(json!({"metadata": metadata, "spec": {}}), &test_injection_config());
+    for key in ["inbound.listen", "admin.ready", "admin.metrics"] {
+        assert!(proxy_config_value(&pod, key).unwrap().starts_with("\"[::]:"), "{key}");
+    }
+}
