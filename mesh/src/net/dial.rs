@@ -109,6 +109,9 @@ pub fn start_connect(address: SocketAddr) -> io::Result<TcpStream> {
     let kind = Type::STREAM.nonblocking();
     let socket = Socket::new(Domain::for_address(address), kind, Some(Protocol::TCP))?;
     socket.set_tcp_nodelay(true)?;
+    // The handshake's last ACK then travels with the first data, which saves a packet.
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_quickack(false)?;
     match socket.connect(&address.into()) {
         Err(error) if Errno::from_io_error(&error) != Some(Errno::INPROGRESS) => Err(error),
         _ => TcpStream::from_std(socket.into()),
