@@ -63,6 +63,8 @@ pub(super) fn render_process_metrics(text: &mut String) {
     write("process_open_fds", "open file descriptors", open);
     let open_max = getrlimit(Resource::Nofile).current.map(|limit| limit as f64);
     write("process_max_fds", "limit on open file descriptors", open_max);
+    let help = "asynchronous tasks that are running, such as one per connection";
+    write("isthmus_tasks", help, Some(super::tasks::count_running_tasks() as f64));
     let started = parse_start_time(&read_text("/proc/self/stat"), &read_text("/proc/stat"));
     write(
         "process_start_time_seconds",

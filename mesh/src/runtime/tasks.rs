@@ -4,7 +4,10 @@
 use std::{
     future::Future,
     panic::AssertUnwindSafe,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -36,6 +39,29 @@ pub enum TaskError {
     /// The task panicked; the panic message is in the log.
     #[error("task {0} panicked")]
     Panicked(&'static str),
+}
+
+/// The supervised tasks of this process that have not ended.
+static RUNNING_TASKS: AtomicUsize = AtomicUsize::new(0);
+
+pub(super) fn count_running_tasks() -> usize {
+    RUNNING_TASKS.load(Ordering::Relaxed)
+}
+
+/// Counts a task until it ends or is dropped.
+struct RunningTask;
+
+impl RunningTask {
+    fn begin() -> Self {
+        RUNNING_TASKS.fetch_add(1, Ordering::Relaxed);
+        Self
+    }
+}
+
+impl Drop for RunningTask {
+    fn drop(&mut self) {
+        RUNNING_TASKS.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// Spawns and supervises the tasks of one daemon.
@@ -79,7 +105,9 @@ impl TaskSupervisor {
     #[track_caller]
     fn spawn_boxed(&self, name: &'static str, on_exit: ExitPolicy, task: BoxFuture<'static, ()>) {
         let state = (on_exit == ExitPolicy::StopProcess).then(|| Arc::clone(&self.state));
+        let running = RunningTask::begin();
         let task = AssertUnwindSafe(task).catch_unwind().map(move |outcome| {
+            drop(running);
             let panicked = outcome.is_err();
             if panicked {
                 error!(task = name, "task panicked");
