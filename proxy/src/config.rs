@@ -128,7 +128,10 @@ impl Config {
             file.add_error("workload.address", error);
         }
         if capture_required && !outbound.capture && !inbound.capture {
-            file.add_error("capture_required", "has no effect; also set outbound.capture or inbound.capture");
+            file.add_error(
+                "capture_required",
+                "has no effect; also set outbound.capture or inbound.capture",
+            );
         }
         let (dns, dns_listen) = read_dns_config(&file, outbound.capture);
         let admin = admin::AdminListenConfig::read(&file.section("admin"));

@@ -18,6 +18,7 @@ pub(crate) mod memory;
 pub(crate) mod multiplexed;
 pub(crate) mod mux;
 pub(crate) mod original;
+pub(crate) mod rarely_ready;
 pub(crate) mod relay;
 pub(crate) mod task_pool;
 pub(crate) mod tunnel;

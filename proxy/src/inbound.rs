@@ -58,8 +58,8 @@ use crate::{
     telemetry::ProxyTelemetry,
 };
 pub use client_address::client_address_rules;
-pub(crate) use pod_port::SIDECAR_ADMIN_PORTS;
 pub(crate) use delivery_error::DeliveryError;
+pub(crate) use pod_port::SIDECAR_ADMIN_PORTS;
 pub use settings::{InboundConfig, InboundService, ServedPort};
 
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! Thread-local I/O buffers, borrowed only during a read or write so that idle connections hold no memory.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     io,
     pin::Pin,
     task::{Context, Poll, ready},
@@ -13,14 +13,34 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(crate) const READ_BYTES: usize = 32 * 1024;
 /// Maximum reads per poll of a multiplexed connection, so that it cannot starve other tasks on its thread.
 pub(crate) const READS_MAX: u32 = 8;
-/// Larger write buffers are freed instead of reused.
+/// How many buffers a thread keeps for reuse. A multiplexed connection holds one while its streams use another.
+const KEPT_BUFFERS_MAX: usize = 2;
+/// Larger buffers are freed instead of reused.
 const KEPT_BYTES_MAX: usize = 128 * 1024;
+/// The initial size of a buffer, which fits most messages.
+const NEW_BUFFER_BYTES: usize = 2 * 1024;
 /// Maximum unused capacity that a blocked write buffer may keep.
 const SPARE_BYTES_MAX: usize = 16 * 1024;
 
 thread_local! {
     static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into_boxed_slice());
-    static WRITE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static KEPT: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Takes the empty buffer that this thread used last.
+fn take_buffer() -> Vec<u8> {
+    KEPT.with_borrow_mut(Vec::pop)
+        .unwrap_or_else(|| Vec::with_capacity(NEW_BUFFER_BYTES))
+}
+
+/// Keeps a buffer for [`take_buffer`], or frees it.
+fn return_buffer(mut bytes: Vec<u8>) {
+    KEPT.with_borrow_mut(|kept| {
+        if kept.len() < KEPT_BUFFERS_MAX && (1..=KEPT_BYTES_MAX).contains(&bytes.capacity()) {
+            bytes.clear();
+            kept.push(bytes);
+        }
+    });
 }
 
 /// Reads once into the thread-local buffer and passes the bytes to `on_data`. An empty slice means end of stream.
@@ -44,10 +64,10 @@ pub(crate) struct WriteBuffer {
 }
 
 impl WriteBuffer {
-    /// The buffer to append to. Takes the thread-local buffer on first use.
+    /// The buffer to append to. Takes one of the thread's buffers on first use.
     pub(crate) fn bytes(&mut self) -> &mut Vec<u8> {
         if self.bytes.capacity() == 0 {
-            self.bytes = WRITE.take();
+            self.bytes = take_buffer();
         }
         &mut self.bytes
     }
@@ -73,12 +93,8 @@ impl WriteBuffer {
                 Poll::Ready(written) => self.sent += written,
             }
         }
-        let mut bytes = std::mem::take(&mut self.bytes);
         self.sent = 0;
-        if bytes.capacity() <= KEPT_BYTES_MAX {
-            bytes.clear();
-            WRITE.set(bytes);
-        }
+        return_buffer(std::mem::take(&mut self.bytes));
         Poll::Ready(Ok(()))
     }
 

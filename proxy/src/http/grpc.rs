@@ -3,6 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header::CONTENT_TYPE};
 
+use super::headers::find_header;
+
 /// The gRPC status, found in the trailers or in the headers of a trailers-only response.
 pub(crate) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -18,7 +20,7 @@ pub(crate) fn encode_grpc_frame(message: &[u8]) -> Bytes {
 
 /// Parses `grpc-status` from headers or trailers.
 pub(crate) fn parse_grpc_status(headers: &HeaderMap) -> Option<u8> {
-    headers.get(STATUS)?.to_str().ok()?.parse().ok()
+    find_header(headers, &STATUS)?.to_str().ok()?.parse().ok()
 }
 
 /// Sets `grpc-status` and `grpc-message`.

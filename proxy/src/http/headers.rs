@@ -29,6 +29,29 @@ pub(crate) const HEADER_OVERHEAD_BYTES: usize = 100;
 /// A request with more hops is considered to be looping.
 const HOPS_MAX: u32 = 16;
 
+/// Parses a header name. Those that proxies add to every request need no allocation.
+pub(crate) fn parse_header_name(name: &[u8]) -> Option<HeaderName> {
+    match name {
+        b"x-request-id" => Some(REQUEST_ID),
+        b"x-isthmus-hops" => Some(HOPS),
+        b"x-isthmus-spillover" => Some(SPILLOVER),
+        _ => HeaderName::from_bytes(name).ok(),
+    }
+}
+
+/// Like [`HeaderMap::get`], for a name that is not a standard one. Hashing such a name costs more than comparing it
+/// with the few headers of a message.
+#[inline]
+pub(crate) fn find_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a HeaderValue> {
+    headers.iter().find(|(other, _)| *other == name).map(|(_, value)| value)
+}
+
+/// Like [`HeaderMap::remove`], for a name that is usually absent. Returns whether it was present.
+#[inline]
+pub(crate) fn remove_rare_header(headers: &mut HeaderMap, name: &HeaderName) -> bool {
+    headers.keys().any(|other| other == name) && headers.remove(name).is_some()
+}
+
 /// Whether an application could read `name` as starting with `other`. CGI, WSGI and PHP treat all non-alphanumeric
 /// characters as equal.
 fn has_confusable_prefix(name: &str, other: &str) -> bool {
@@ -40,14 +63,11 @@ fn has_confusable_prefix(name: &str, other: &str) -> bool {
 /// look-alike spellings.
 pub(crate) fn set_client_cert(headers: &mut HeaderMap, identity: Option<&HeaderValue>) {
     let own = CLIENT_CERT;
-    let disguised = |name: &HeaderName| {
-        *name != own && name.as_str().len() == own.as_str().len() && has_confusable_prefix(name.as_str(), own.as_str())
-    };
-    remove_matching_headers(headers, disguised);
-    match identity {
-        Some(identity) => headers.insert(own, identity.clone()),
-        None => headers.remove(own),
-    };
+    let looks_like_own = |name: &str, own: &str| name.len() == own.len() && has_confusable_prefix(name, own);
+    remove_matching_headers(headers, |name| looks_like_own(name.as_str(), own.as_str()));
+    if let Some(identity) = identity {
+        headers.insert(own, identity.clone());
+    }
 }
 
 /// Removes every header whose name matches.
@@ -115,9 +135,13 @@ pub(crate) fn sanitize_trailers(mut trailers: HeaderMap) -> HeaderMap {
 /// Whether a header is connection-specific. These control message framing, so only the connection's own writer may emit
 /// them.
 pub(crate) fn is_connection_header(name: &HeaderName) -> bool {
-    matches!(*name, CONNECTION | CONTENT_LENGTH | TRANSFER_ENCODING | UPGRADE)
-        || *name == KEEP_ALIVE
-        || *name == PROXY_CONNECTION
+    matches!(*name, CONNECTION | CONTENT_LENGTH | TRANSFER_ENCODING | UPGRADE) || is_legacy_connection_header(name)
+}
+
+/// Whether a header is one of the connection-specific ones that HTTP/1.0 clients send.
+pub(crate) fn is_legacy_connection_header(name: &HeaderName) -> bool {
+    static NAMES: [HeaderName; 2] = [KEEP_ALIVE, PROXY_CONNECTION];
+    NAMES.contains(name)
 }
 
 /// Whether another response follows this status: any 1xx except 101, after which the protocol changes.
@@ -148,7 +172,7 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// Increments the hop count. Returns `false` if the request is looping.
 pub(crate) fn increment_hop_count(headers: &mut HeaderMap) -> bool {
-    let Some(hops) = headers.get(HOPS) else {
+    let Some(hops) = find_header(headers, &HOPS) else {
         headers.insert(HOPS, HeaderValue::from_static("1"));
         return true;
     };
@@ -160,16 +184,13 @@ pub(crate) fn increment_hop_count(headers: &mut HeaderMap) -> bool {
 /// Formats `random` as a version 4 UUID, like Envoy's request IDs.
 pub(crate) fn format_request_id(random: u128) -> HeaderValue {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    /// Where the two digits of each byte go, between the hyphens.
+    const POSITIONS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let random = random & !(0xf << 76) & !(0x3 << 62) | 0x4 << 76 | 0x2 << 62;
-    let mut text = *b"--------_----_----_----_------------";
-    let mut shift = 128;
-    for byte in &mut text {
-        if *byte == b'_' {
-            *byte = b'-';
-            continue;
-        }
-        shift -= 4;
-        *byte = DIGITS[(random >> shift) as usize & 0xf];
+    let mut text = [b'-'; 36];
+    for (byte, at) in random.to_be_bytes().into_iter().zip(POSITIONS) {
+        text[at] = DIGITS[usize::from(byte >> 4)];
+        text[at + 1] = DIGITS[usize::from(byte & 0xf)];
     }
     HeaderValue::from_bytes(&text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }

@@ -187,28 +187,30 @@ impl InboundHandler {
             }
         }
         let head = &mut call.head;
-        let hosts = head.headers.get_all(HOST).iter().count();
-        if hosts > 1 || hosts == 0 && head.version == Version::HTTP_11 {
+        let mut hosts = head.headers.get_all(HOST).iter();
+        let host = hosts.next();
+        let has_host = host.is_some();
+        if hosts.next().is_some() || !has_host && head.version == Version::HTTP_11 {
             return Err(DeliveryError::BadRequest("a request needs exactly one Host header"));
         }
         // Policies and the application must see the same host.
-        let host = head.headers.get(HOST).map_or(&b""[..], HeaderValue::as_bytes);
+        let host = host.map_or(&b""[..], HeaderValue::as_bytes);
         let host = head.uri.authority().map_or(host, |named| named.as_str().as_bytes());
         if !headers::is_valid_host(host) {
             return Err(DeliveryError::BadRequest("malformed host; write name or name:port"));
         }
         headers::set_client_cert(&mut head.headers, self.client_cert.as_ref());
-        if head.uri.authority().is_some() {
-            head.headers.remove(HOST);
-        } else if !head.headers.contains_key(HOST) {
-            head.headers.insert(HOST, HeaderValue::from_static(""));
-        }
+        match (head.uri.authority(), has_host) {
+            (Some(_), true) => head.headers.remove(HOST),
+            (None, false) => head.headers.insert(HOST, HeaderValue::from_static("")),
+            _ => None,
+        };
         Ok(())
     }
 
     /// Strips proxy-only headers from a response, applies provider edits and counts it.
     fn finalize_response(&self, call: &ProxyRequest, mut head: response::Parts) -> response::Parts {
-        head.headers.remove(REASON);
+        headers::remove_rare_header(&mut head.headers, &REASON);
         apply_response_headers(&call.head, &mut head.headers);
         self.local.shared.metrics.classes.count(head.status);
         head
@@ -387,7 +389,7 @@ impl InboundHandler {
         if self.client_cert.is_none() {
             self.load.add_plaintext(1);
         }
-        let can_spill = call.head.headers.remove(SPILLOVER).is_some();
+        let can_spill = headers::remove_rare_header(&mut call.head.headers, &SPILLOVER);
         let Err(error) = self.authorize_and_deliver(call, can_spill, &mut *body, respond).await else {
             return (ResponseOutcome::Complete, None);
         };

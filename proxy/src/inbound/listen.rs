@@ -43,6 +43,7 @@ use crate::{
         http2::ReadAheadSocket,
         memory::FlowControlWindows,
         mux,
+        rarely_ready::RarelyReady,
         tunnel::ALPN_TUNNEL,
     },
     telemetry::{DEPLOYMENT_LABEL, EdgeMetrics, InboundLoadCounter, WorkloadLabels},
@@ -151,7 +152,7 @@ async fn serve_admitted_connection(
     let (id, declared) = (let_in.admitted.caller.clone(), let_in.admitted.service.clone());
     let edge = find_client_metrics(shared, &let_in.admitted, let_in.port.protocol);
     let origin = let_in.origin;
-    let revoked = wait_until_untrusted(Arc::clone(shared), changed, let_in.admitted);
+    let revoked = std::pin::pin!(wait_until_untrusted(Arc::clone(shared), changed, let_in.admitted));
     let served = async {
         let Some(declared) = declared else {
             return Box::pin(serve_undeclared_port(shared, stream, &id, &origin, &edge)).await;
@@ -177,7 +178,7 @@ async fn serve_admitted_connection(
     };
     tokio::select! {
         served = served => served,
-        () = revoked => {
+        () = RarelyReady::new(revoked) => {
             info!(caller = %id, "connection closed: the caller is no longer trusted, or the service is no longer exported to its region");
             Ok(())
         }

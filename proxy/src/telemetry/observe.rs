@@ -13,7 +13,7 @@ use crate::http::{
     body::{BodyError, BodyFrame, BodyObserver, ObservedBody, ReadBody, ResponseWriter, WriteBody},
     error::ResetCode,
     grpc,
-    headers::REASON,
+    headers::{REASON, find_header},
 };
 
 /// The gRPC status recorded when a response ends without one.
@@ -203,7 +203,7 @@ impl<R: ResponseWriter> ResponseWriter for ObservedResponder<'_, R> {
 
     fn send_head(&mut self, head: response::Parts, end_of_stream: bool) -> Result<(), BodyError> {
         self.summary.code = head.status.as_u16();
-        self.summary.reason = head.headers.get(REASON).map(|reason| {
+        self.summary.reason = find_header(&head.headers, &REASON).map(|reason| {
             let known = RESPONSE_FLAGS.iter().find(|(code, _)| reason == code);
             known.copied().unwrap_or(("refused", "-"))
         });

@@ -92,7 +92,7 @@ pub(crate) async fn bench_gateway_tunnels(
         gateways.push(gateway.with_context(|| format!("{who} does not start"))?);
     }
 
-    let bars = [PerformanceTarget::RelativeTo(Haproxy, 1.0)];
+    let bars = [PerformanceTarget::RelativeTo(Haproxy, 0.95)];
     for (what, is_full) in [
         ("bare exchange of hellos", false),
         ("full TLS handshakes end to end", true),

@@ -13,7 +13,7 @@ use http::{
 use super::{BodyFraming, HEAD_BYTES_MAX, HEADERS_MAX, Http1ParseError, target};
 use crate::http::{
     body::Trailers,
-    headers::{KEEP_ALIVE, PROXY_CONNECTION, sanitize_trailers, split_header_tokens},
+    headers::{is_legacy_connection_header, sanitize_trailers, split_header_tokens},
     original::{HeaderNames, OriginalHead},
 };
 
@@ -179,7 +179,7 @@ fn read_headers(
                 options.upgrade = Some(value);
                 continue;
             }
-            ref name if *name == KEEP_ALIVE || *name == PROXY_CONNECTION => continue,
+            ref name if is_legacy_connection_header(name) => continue,
             _ => {}
         }
         headers.append(name, value);

@@ -3,6 +3,7 @@
 
 use std::{
     future::poll_fn,
+    pin::Pin,
     sync::atomic::{AtomicBool, Ordering},
     task::{Context, Poll},
 };
@@ -19,6 +20,7 @@ use crate::http::{
     call::{ProxyRequest, RequestHandler, ResponseOutcome},
     exchange, headers,
     original::OriginalHead,
+    rarely_ready::RarelyReady,
 };
 
 /// Serves requests until the connection ends. Once `retire` completes, it closes after the current response.
@@ -35,14 +37,15 @@ where
     R: AsyncRead + Unpin + Send,
     W: AsyncWrite + Unpin + Send,
 {
-    let mut retire = std::pin::pin!(retire);
+    let retire = std::pin::pin!(retire);
+    let mut retire = RarelyReady::new(retire);
     let mut retired = false;
     loop {
         let next = poll_fn(|cx| {
             if let Poll::Ready(request) = reader.poll_request(cx) {
                 return Poll::Ready(request);
             }
-            retired = retired || retire.as_mut().poll(cx).is_ready();
+            retired = retired || Pin::new(&mut retire).poll(cx).is_ready();
             // When draining, close only between requests: a partially received request is still read and served.
             if retired && reader.peek().is_empty() {
                 Poll::Ready(Ok(None))

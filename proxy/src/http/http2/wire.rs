@@ -2,16 +2,16 @@
 //! so that the frames of many requests share few TLS records and one system call.
 
 use std::{
-    cell::RefCell,
+    cell::Cell,
     io,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use parking_lot::Mutex;
 use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 
@@ -21,7 +21,8 @@ use crate::http::buffers::{READ_BYTES, READS_MAX, WriteBuffer};
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
-    static READ: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into_boxed_slice());
+    /// An empty read buffer. A socket holds it until its reader has taken all bytes.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// A read-ahead wrapper for the socket beneath TLS. TLS reads 4 KiB at a time; this reads all available data and
@@ -41,6 +42,18 @@ impl ReadAheadSocket {
             consumed: 0,
         }
     }
+
+    fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut bytes = SPARE.take();
+        bytes.reserve_exact(READ_BYTES);
+        let read = pin!(self.socket.read_buf(&mut bytes)).poll(cx);
+        if bytes.is_empty() {
+            SPARE.set(bytes);
+        } else {
+            self.buffered = bytes;
+        }
+        read.map_ok(drop)
+    }
 }
 
 impl AsyncRead for ReadAheadSocket {
@@ -50,21 +63,16 @@ impl AsyncRead for ReadAheadSocket {
             if into.remaining() >= READ_BYTES {
                 return Pin::new(&mut this.socket).poll_read(cx, into);
             }
-            return READ.with_borrow_mut(|bytes| {
-                let mut read = ReadBuf::new(bytes);
-                ready!(Pin::new(&mut this.socket).poll_read(cx, &mut read))?;
-                let (now, later) = read.filled().split_at(read.filled().len().min(into.remaining()));
-                into.put_slice(now);
-                this.buffered.extend_from_slice(later);
-                Poll::Ready(Ok(()))
-            });
+            ready!(this.poll_read_ahead(cx))?;
         }
         let rest = &this.buffered[this.consumed..];
         let now = rest.len().min(into.remaining());
         into.put_slice(&rest[..now]);
         this.consumed += now;
-        if this.consumed == this.buffered.len() {
-            (this.buffered, this.consumed) = (Vec::new(), 0);
+        if now > 0 && this.consumed == this.buffered.len() {
+            this.consumed = 0;
+            this.buffered.clear();
+            SPARE.set(std::mem::take(&mut this.buffered));
         }
         Poll::Ready(Ok(()))
     }

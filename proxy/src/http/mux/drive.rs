@@ -26,6 +26,7 @@ use crate::http::{
     call::ProxyRequest,
     keepalive::{ConnectionStatus, KeepAliveConfig, KeepAliveMonitor},
     memory::{FlowControlWindows, MemoryBudget},
+    rarely_ready::RarelyReady,
 };
 
 /// How long a draining server without open streams waits for the client to close. A request may still be in flight and
@@ -246,7 +247,8 @@ where
 {
     let shared = SharedMuxConnection::new(version, Some(streams_max), windows, memory);
     let mut driver = MuxDriver::new(io, shared);
-    let mut retire = std::pin::pin!(retire);
+    let retire = std::pin::pin!(retire);
+    let mut retire = RarelyReady::new(retire);
     let mut close_timer = std::pin::pin!(tokio::time::sleep(CLOSE_TIMEOUT));
     let mut accepted = Vec::new();
     let ended = poll_fn(|cx| {
@@ -255,14 +257,17 @@ where
         }
         for request in accepted.drain(..) {
             let handle = || MuxStreamHandle::new(&driver.shared, request.stream);
-            let (body, respond) = (MuxRecvBody(handle()), MuxSendBody::new(handle()));
-            on_request(request.head, request.upgrade, body, respond);
+            let body = MuxRecvBody {
+                handle: handle(),
+                has_ended: request.is_bodiless,
+            };
+            on_request(request.head, request.upgrade, body, MuxSendBody::new(handle()));
         }
         let (is_retired, is_idle) = {
             let state = driver.shared.lock_state();
             (state.is_retired, state.is_idle())
         };
-        if !is_retired && retire.as_mut().poll(cx).is_ready() {
+        if !is_retired && Pin::new(&mut retire).poll(cx).is_ready() {
             driver.shared.lock_state().retire();
             close_timer.as_mut().reset(clock::now() + CLOSE_TIMEOUT);
         }

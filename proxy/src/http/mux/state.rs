@@ -31,6 +31,7 @@ pub(super) struct AcceptedRequest {
     pub(super) stream: u32,
     pub(super) head: request::Parts,
     pub(super) upgrade: Option<HeaderValue>,
+    pub(super) is_bodiless: bool,
 }
 
 /// What the decoder expects next.

@@ -5,7 +5,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::response;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -78,24 +78,34 @@ impl PendingResponse for MuxResponseFuture {
 
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<UpstreamResponseHead<MuxRecvBody>, BodyError>> {
         let handle = self.0.as_ref().ok_or(BodyError::Closed)?;
-        let head = ready!(handle.shared.lock_state().poll_response(handle.stream_id, cx))?;
+        let mut state = handle.shared.lock_state();
+        let head = ready!(state.poll_response(handle.stream_id, cx))?;
+        let has_ended = state.is_end_stream(handle.stream_id);
+        drop(state);
         if headers::is_interim_status(head.status) {
             return Poll::Ready(Ok(UpstreamResponseHead::Informational(head)));
         }
         let handle = self.0.take().ok_or(BodyError::Closed)?;
-        Poll::Ready(Ok(UpstreamResponseHead::Final(head, MuxRecvBody(handle))))
+        Poll::Ready(Ok(UpstreamResponseHead::Final(head, MuxRecvBody { handle, has_ended })))
     }
 }
 
-pub(crate) struct MuxRecvBody(pub(super) MuxStreamHandle);
+pub(crate) struct MuxRecvBody {
+    pub(super) handle: MuxStreamHandle,
+    /// The whole body has been read. Saves looking up the stream.
+    pub(super) has_ended: bool,
+}
 
 impl ReadBody for MuxRecvBody {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
-        Poll::Ready(Ok(ready!(self.0.shared.lock_state().poll_frame(self.0.stream_id, cx))?))
+        let mut state = self.handle.shared.lock_state();
+        let frame = ready!(state.poll_frame(self.handle.stream_id, cx))?;
+        self.has_ended = state.is_end_stream(self.handle.stream_id);
+        Poll::Ready(Ok(frame))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.shared.lock_state().is_end_stream(self.0.stream_id)
+        self.has_ended || self.handle.shared.lock_state().is_end_stream(self.handle.stream_id)
     }
 }
 
@@ -131,8 +141,9 @@ impl MuxSendBody {
         while self.pending.is_some() {
             let window = ready!(self.handle.shared.lock_state().poll_window(self.handle.stream_id, cx))?;
             if let Some((mut data, is_last)) = self.pending.take() {
-                let now = data.split_to(window.min(data.len()));
-                self.send(&now, is_last && data.is_empty())?;
+                let length = window.min(data.len());
+                self.send(&data[..length], is_last && length == data.len())?;
+                data.advance(length);
                 self.pending = (!data.is_empty()).then_some((data, is_last));
             }
         }

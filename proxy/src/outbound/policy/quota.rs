@@ -82,11 +82,12 @@ impl TenantLimiter {
         })));
     }
 
-    /// Charges the tenant for one request. Fails with a retry delay if its quota is exhausted.
-    pub(crate) fn charge(&self, now: MonotonicTime) -> Result<(), OutboundError> {
+    /// Charges the tenant for one request. Fails with a retry delay if its quota is exhausted. `started` is the origin of
+    /// the limiter's time.
+    pub(crate) fn charge(&self, started: Instant) -> Result<(), OutboundError> {
         let tenant = self.tenant.load();
         let Some(tenant) = tenant.as_ref() else { return Ok(()) };
-        if let Err(after) = tenant.limiter.admit(now) {
+        if let Err(after) = tenant.limiter.admit(started.elapsed()) {
             tenant.refused.increment(1);
             self.spending.record_rejected();
             let tenant = tenant.id.to_string();

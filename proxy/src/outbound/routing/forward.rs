@@ -106,7 +106,7 @@ fn match_and_admit_request<'a>(
     };
     sanitize::prepare_request(call, authority, &route.target)?;
     // An ID that the application set is kept.
-    if !call.head.headers.contains_key(REQUEST_ID) {
+    if headers::find_header(&call.head.headers, &REQUEST_ID).is_none() {
         let id = headers::format_request_id(fastrand::u128(..));
         call.head.headers.insert(REQUEST_ID, id);
     }

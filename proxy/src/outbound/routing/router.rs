@@ -72,8 +72,9 @@ impl Router<'_> {
         };
         let AffinityKey { hash, cookie } = self.hash_key(call, context.caller);
         let body = self.waiting.watch_body(body);
-        let mut active = ActiveRequest::new(self, call, body, deadline, hash, context);
-        active.attempt_with_retries(call, respond).await?;
+        let now = self.local.shared.health.started.elapsed();
+        let mut active = ActiveRequest::new(self, call, body, deadline, hash, now, context);
+        active.attempt_with_retries(call, now, respond).await?;
         self.waiting.finish();
         let response = active.take_response(call, cookie)?;
         request::forward_to_client(&self.local.upstream, call, response, &mut active.body, respond).await
@@ -116,6 +117,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         body: B,
         deadline: RequestDeadline,
         hash: Option<u64>,
+        now: MonotonicTime,
         context: &'a mut RequestContext,
     ) -> Self {
         let shared = &router.local.shared;
@@ -125,7 +127,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         Self {
             router,
             tries: RetryState::new(call, tries_max, router.policy.retry(), hash, history),
-            limiter: RetryLimiter::new(router.budget, breaker, shared.health.started.elapsed()),
+            limiter: RetryLimiter::new(router.budget, breaker, now),
             tracer: AttemptTracer::new(context.trace.as_deref_mut()),
             deadline,
             body: ReplayBody::new(body),
@@ -139,6 +141,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     async fn attempt_with_retries(
         &mut self,
         call: &mut ProxyRequest,
+        mut began: MonotonicTime,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), OutboundRequestError> {
         if self.router.route.can_spill {
@@ -149,7 +152,6 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
             self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
             self.router.waiting.set_edge(&member.edge, call);
-            let began = self.router.local.shared.health.started.elapsed();
             let result = self.attempt(&mut member, call, respond).await;
             let Some(retries) = self.on_result(member, result, began)? else {
                 break;
@@ -165,6 +167,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             }
             self.body.rewind();
             retries.increment(1);
+            began = self.router.local.shared.health.started.elapsed();
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //! URI and no proxy-only headers. Deterministic, no I/O.
 
 use http::{
-    Version,
+    HeaderName, Version,
     header::HOST,
     uri::{Authority, Scheme},
 };
@@ -12,10 +12,13 @@ use super::request_target::make_uri_absolute;
 use crate::{
     http::{
         call::ProxyRequest,
-        headers::{self, CLIENT_CERT, REASON},
+        headers::{self, CLIENT_CERT, REASON, SPILLOVER},
     },
     outbound::local_reply::OutboundError,
 };
+
+/// Headers that an application may not set.
+static PROXY_HEADERS: [HeaderName; 3] = [CLIENT_CERT, REASON, SPILLOVER];
 
 /// Validates the request and rewrites its headers for forwarding.
 pub(crate) fn prepare_request(
@@ -38,9 +41,7 @@ pub(crate) fn prepare_request(
         return Err(OutboundError::Loop);
     }
     head.headers.remove(HOST);
-    head.headers.remove(CLIENT_CERT);
-    head.headers.remove(REASON);
-    head.headers.remove(headers::SPILLOVER);
+    headers::remove_matching_headers(&mut head.headers, |name| PROXY_HEADERS.contains(name));
     make_uri_absolute(head, Scheme::HTTP, authority).map_err(OutboundError::bad_request)?;
     head.version = Version::HTTP_2;
     Ok(())

@@ -98,7 +98,7 @@ pub(crate) struct OutboundState {
 impl OutboundState {
     /// Charges this workload's tenant for one request or connection.
     pub(crate) fn charge_tenant(&self) -> Result<(), OutboundError> {
-        self.tenant_limiter.charge(self.health.started.elapsed())
+        self.tenant_limiter.charge(self.health.started)
     }
 
     /// Whether `host` may name a host outside the mesh.

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     http::{
-        headers::{BAD_RESPONSE, REASON, get_header_str},
+        headers::{BAD_RESPONSE, REASON, find_header},
         http1,
     },
     outbound::local_reply::OutboundError,
@@ -64,7 +64,7 @@ pub(crate) enum AttemptError {
 }
 
 fn get_reason_code(head: &response::Parts) -> &str {
-    get_header_str(&head.headers, REASON).unwrap_or_default()
+    find_header(&head.headers, &REASON).map_or("", |reason| reason.to_str().unwrap_or_default())
 }
 
 /// Whether the upstream proxy responded without the application having processed the request.
@@ -131,7 +131,7 @@ pub(crate) fn record_response(
     if NEUTRAL_REASONS.contains(&reason) || CLIENT_DENIED_REASONS.contains(&reason) && !upstream.stats.is_ejected() {
         return false;
     }
-    if is_unprocessed(head) {
+    if UNPROCESSED_REASONS.contains(&reason) {
         health.record_failure(&upstream.stats, FailureKind::Connect, upstream.has_others);
     } else if let Some(outliers) = &upstream.outliers {
         let verdict = outlier_detection::classify_response(head);

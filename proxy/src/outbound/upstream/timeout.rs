@@ -7,11 +7,13 @@ use std::{
     time::Duration,
 };
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use mesh::runtime::clock;
 use tokio::time::{Instant, Sleep};
 
-const GRPC_TIMEOUT: &str = "grpc-timeout";
+use crate::http::headers::find_header;
+
+static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The deadline of one request. Allocates no timer if there is no timeout.
 #[derive(Debug, Default)]
@@ -24,7 +26,7 @@ pub(crate) struct RequestDeadline {
 impl RequestDeadline {
     /// A zero `limit` means no timeout.
     pub(crate) fn new(limit: Duration, headers: &HeaderMap) -> Self {
-        let own = headers.get(GRPC_TIMEOUT);
+        let own = find_header(headers, &GRPC_TIMEOUT);
         let own = own.and_then(|text| parse_grpc_timeout(text.as_bytes()));
         Self {
             limit: Some(limit).filter(|limit| !limit.is_zero()),

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes};
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
+    HeaderMap, HeaderValue, Method, StatusCode, Uri, Version,
     header::{CONTENT_LENGTH, TE},
     request, response,
     uri::{Authority, PathAndQuery, Scheme},
@@ -23,6 +23,8 @@ const MALFORMED_HEADER: MuxError = MuxError::Protocol("malformed header");
 pub(super) const HEAD_PAYLOAD_BYTES_MAX: usize = 144 * 1024;
 /// Maximum number of headers. Covers the most that HTTP/1 or HTTP/2 accepts, and those that proxies add.
 const HEAD_HEADERS_MAX: usize = 2 * HEADERS_MAX + 100;
+/// A decoded header list starts with room for this many.
+const USUAL_HEADERS_MAX: usize = 12;
 /// An `isthmus/1` peer closes the connection above these limits.
 const V1_PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 const V1_HEADERS_MAX: usize = 200;
@@ -127,31 +129,42 @@ pub(in crate::http::mux) fn write_trailers(out: &mut Vec<u8>, version: MuxVersio
 }
 
 /// A cursor that decodes fields from a frame payload.
-struct PayloadReader(Bytes);
+struct PayloadReader<'a> {
+    payload: &'a Bytes,
+    rest: &'a [u8],
+}
 
-impl PayloadReader {
-    fn read_u16(&mut self) -> Result<u16, MuxError> {
-        self.0.try_get_u16().map_err(|_| TRUNCATED)
+impl<'a> PayloadReader<'a> {
+    fn new(payload: &'a Bytes) -> Self {
+        Self { payload, rest: payload }
     }
 
-    fn read_string(&mut self) -> Result<Bytes, MuxError> {
+    fn read_u16(&mut self) -> Result<u16, MuxError> {
+        self.rest.try_get_u16().map_err(|_| TRUNCATED)
+    }
+
+    fn read_string(&mut self) -> Result<&'a [u8], MuxError> {
         let length = usize::from(self.read_u16()?);
-        if length > self.0.len() {
-            return Err(TRUNCATED);
-        }
-        Ok(self.0.split_to(length))
+        self.rest.split_off(..length).ok_or(TRUNCATED)
+    }
+
+    /// Reads a string that outlives the reader, and shares the payload's memory.
+    fn read_shared_string(&mut self) -> Result<Bytes, MuxError> {
+        Ok(self.payload.slice_ref(self.read_string()?))
     }
 
     /// Reads the rest of the payload. Pseudo-headers go to `extensions`.
     fn read_header_list(mut self, extensions: &mut http::Extensions) -> Result<HeaderMap, MuxError> {
-        let mut headers = HeaderMap::with_capacity(16);
-        while !self.0.is_empty() {
-            let (name, value) = (self.read_string()?, self.read_string()?);
+        let mut headers = HeaderMap::with_capacity(USUAL_HEADERS_MAX);
+        while !self.rest.is_empty() {
+            let name = self.read_string()?;
             if name.starts_with(b":") {
-                read_pseudo_header(&name, value, OriginalHead::attach(extensions))?;
+                read_pseudo_header(name, self.read_string()?, OriginalHead::attach(extensions))?;
                 continue;
             }
-            let (Ok(name), Ok(value)) = (HeaderName::from_bytes(&name), HeaderValue::from_maybe_shared(value)) else {
+            let value = self.read_shared_string()?;
+            let (Some(name), Ok(value)) = (headers::parse_header_name(name), HeaderValue::from_maybe_shared(value))
+            else {
                 return Err(MALFORMED_HEADER);
             };
             if headers.len() >= HEAD_HEADERS_MAX {
@@ -169,13 +182,13 @@ impl PayloadReader {
     }
 }
 
-fn read_pseudo_header(name: &[u8], value: Bytes, original: &mut OriginalHead) -> Result<(), MuxError> {
+fn read_pseudo_header(name: &[u8], value: &[u8], original: &mut OriginalHead) -> Result<(), MuxError> {
     match name {
-        NAMES => original.names.set_encoded(&value),
+        NAMES => original.names.set_encoded(value),
         REASON if value.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') => return Err(MALFORMED_HEADER),
-        REASON => original.reason = Some(value),
+        REASON => original.reason = Some(Bytes::copy_from_slice(value)),
         // The HTTP/1 writer compares it with the path.
-        TARGET => original.target = Some(value),
+        TARGET => original.target = Some(Bytes::copy_from_slice(value)),
         // A later release may add others.
         _ => {}
     }
@@ -184,22 +197,22 @@ fn read_pseudo_header(name: &[u8], value: Bytes, original: &mut OriginalHead) ->
 
 /// Decodes request headers and the upgrade protocol, if any.
 pub(in crate::http::mux) fn read_request(payload: Bytes) -> Result<(request::Parts, Option<HeaderValue>), MuxError> {
-    let mut payload = PayloadReader(payload);
+    let mut payload = PayloadReader::new(&payload);
     let (mut head, ()) = http::Request::new(()).into_parts();
-    head.method = Method::from_bytes(&payload.read_string()?).map_err(|_| MuxError::Protocol("malformed method"))?;
+    head.method = Method::from_bytes(payload.read_string()?).map_err(|_| MuxError::Protocol("malformed method"))?;
     let mut uri = http::uri::Parts::default();
-    let authority = payload.read_string()?;
+    let authority = payload.read_shared_string()?;
     if !authority.is_empty() {
         let authority = Authority::from_maybe_shared(authority);
         uri.authority = Some(authority.map_err(|_| MuxError::Protocol("malformed authority"))?);
         uri.scheme = Some(Scheme::HTTP);
     }
-    let path = PathAndQuery::from_maybe_shared(payload.read_string()?);
+    let path = PathAndQuery::from_maybe_shared(payload.read_shared_string()?);
     uri.path_and_query = Some(path.map_err(|_| MuxError::Protocol("malformed path"))?);
     head.uri = Uri::from_parts(uri).map_err(|_| MuxError::Protocol("malformed target"))?;
     head.version = Version::HTTP_2;
     let upgrade = payload.read_string()?;
-    let upgrade = (!upgrade.is_empty()).then(|| HeaderValue::from_maybe_shared(upgrade));
+    let upgrade = (!upgrade.is_empty()).then(|| HeaderValue::from_bytes(upgrade));
     let upgrade = upgrade
         .transpose()
         .map_err(|_| MuxError::Protocol("malformed protocol"))?;
@@ -208,7 +221,7 @@ pub(in crate::http::mux) fn read_request(payload: Bytes) -> Result<(request::Par
 }
 
 pub(in crate::http::mux) fn read_response(payload: Bytes) -> Result<response::Parts, MuxError> {
-    let mut payload = PayloadReader(payload);
+    let mut payload = PayloadReader::new(&payload);
     let (mut head, ()) = http::Response::new(()).into_parts();
     head.status = StatusCode::from_u16(payload.read_u16()?).map_err(|_| MuxError::Protocol("malformed status"))?;
     head.version = Version::HTTP_2;
@@ -218,7 +231,7 @@ pub(in crate::http::mux) fn read_response(payload: Bytes) -> Result<response::Pa
 
 pub(in crate::http::mux) fn read_trailers(payload: Bytes) -> Result<Trailers, MuxError> {
     let mut extensions = http::Extensions::new();
-    let headers = headers::sanitize_trailers(PayloadReader(payload).read_header_list(&mut extensions)?);
+    let headers = headers::sanitize_trailers(PayloadReader::new(&payload).read_header_list(&mut extensions)?);
     Ok(Trailers { headers, extensions })
 }
 

@@ -1,5 +1,7 @@
 //! Decodes received frames and applies them to the connection's streams.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 use super::{
@@ -66,7 +68,7 @@ impl MuxConnectionState {
                         break;
                     };
                     self.reading = FrameDecodeState::Header;
-                    self.on_frame(prefix, payload, accepted)?;
+                    self.on_frame(prefix, payload.into_owned().into(), accepted)?;
                 }
             }
         }
@@ -74,15 +76,15 @@ impl MuxConnectionState {
     }
 
     /// Consumes input until `count` bytes have accumulated, and then returns them.
-    fn accumulate_bytes(&mut self, bytes: &mut &[u8], count: usize) -> Option<Bytes> {
+    fn accumulate_bytes<'a>(&mut self, bytes: &mut &'a [u8], count: usize) -> Option<Cow<'a, [u8]>> {
         let missing = count - self.partial.len();
         let (now, later) = bytes.split_at(missing.min(bytes.len()));
         *bytes = later;
         if self.partial.is_empty() && now.len() == count {
-            return Some(Bytes::copy_from_slice(now));
+            return Some(Cow::Borrowed(now));
         }
         self.partial.extend_from_slice(now);
-        (self.partial.len() == count).then(|| Bytes::from(std::mem::take(&mut self.partial)))
+        (self.partial.len() == count).then(|| Cow::Owned(std::mem::take(&mut self.partial)))
     }
 
     fn on_data(&mut self, stream: u32, data: &[u8], is_last: bool) -> Result<(), MuxError> {
@@ -205,6 +207,7 @@ impl MuxConnectionState {
             stream: prefix.stream,
             head,
             upgrade,
+            is_bodiless: prefix.is_last,
         });
         Ok(())
     }
