@@ -110,10 +110,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn grpc_timeout_applies_and_zero_limit_never_expires() {
-        let headers = HeaderMap::from_iter([(
-            http::HeaderName::from_static(GRPC_TIMEOUT),
-            HeaderValue::from_static("2S"),
-        )]);
+        let headers = HeaderMap::from_iter([(GRPC_TIMEOUT.clone(), HeaderValue::from_static("2S"))]);
         let mut request_deadline = RequestDeadline::new(Duration::ZERO, &headers);
         assert_eq!(
             poll_fn(|cx| request_deadline.poll(cx, false)).await,
