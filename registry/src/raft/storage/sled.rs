@@ -142,7 +142,8 @@ impl StorageEngine for SledEngine {
         for (number, item) in self.tree(space).range(from).enumerate() {
             let (key, value) = self.with_path_context(item)?;
             if number % LEAF_ENTRIES_MIN == 0 {
-                self.with_path_context(self.cache_limiter.record_access(1))?;
+                self.cache_limiter.record_access(&key);
+                self.with_path_context(self.cache_limiter.evict_if_due())?;
             }
             if each(&key, &value).is_break() {
                 break;
@@ -153,9 +154,11 @@ impl StorageEngine for SledEngine {
 
     fn write(&self, space: DatabaseTable, writes: WriteBatch) -> Result<(), EngineError> {
         let changes = writes.into_changes();
-        let records = changes.len();
+        for (key, _) in &changes {
+            self.cache_limiter.record_access(key);
+        }
         self.with_path_context(self.tree(space).write(changes))?;
-        self.with_path_context(self.cache_limiter.record_access(records))
+        self.with_path_context(self.cache_limiter.evict_if_due())
     }
 
     fn sync(&self) -> Result<(), EngineError> {

@@ -1,8 +1,8 @@
 //! Keeps sled's page cache near its capacity. sled queues accesses per cache shard and evicts only when a queue fills,
-//! so about 10,000 pages stay cached regardless of capacity. After many page accesses, this reads dummy entries until
+//! so about 10,000 pages stay cached regardless of capacity. After many pages were accessed, this reads dummy entries until
 //! every queue has filled. Records are unaffected.
 
-use std::cell::Cell;
+use std::{cell::RefCell, collections::HashSet, hash::BuildHasher};
 
 /// Capacity of each of sled's access queues.
 const ACCESS_QUEUE_LEN: u32 = 64;
@@ -14,10 +14,12 @@ const PAGES_PER_SHARD: u32 = 2;
 /// Pages that may stay cached beyond the capacity: about 10 MB.
 const TOUCHED_MAX: usize = 2_048;
 
-/// Counts page accesses and periodically forces sled to evict.
+/// Counts accessed pages and periodically forces sled to evict.
 pub(super) struct SledCacheLimiter {
     small: sled::Tree,
-    touched: Cell<usize>,
+    /// Hashes of the keys accessed since the last eviction. Accessing a key again caches no further page, so a small
+    /// database never needs the dummy entries, which take 2.5 MB.
+    touched: RefCell<HashSet<u64>>,
 }
 
 impl SledCacheLimiter {
@@ -25,18 +27,25 @@ impl SledCacheLimiter {
     pub(super) fn new(small: sled::Tree) -> Self {
         Self {
             small,
-            touched: Cell::new(0),
+            touched: RefCell::default(),
         }
     }
 
-    /// Records that up to `pages` pages were accessed.
-    pub(super) fn record_access(&self, pages: usize) -> sled::Result<()> {
-        let touched = self.touched.get() + pages;
-        if touched < TOUCHED_MAX {
-            self.touched.set(touched);
+    /// Records an access to the page that holds `key`.
+    pub(super) fn record_access(&self, key: &[u8]) {
+        let mut touched = self.touched.borrow_mut();
+        if touched.len() < TOUCHED_MAX {
+            let hash = touched.hasher().hash_one(key);
+            touched.insert(hash);
+        }
+    }
+
+    /// Makes sled evict pages if many were accessed.
+    pub(super) fn evict_if_due(&self) -> sled::Result<()> {
+        if self.touched.borrow().len() < TOUCHED_MAX {
             return Ok(());
         }
-        self.touched.set(0);
+        self.touched.borrow_mut().clear();
         if self.small.is_empty() {
             for entry in 0..DUMMY_ENTRIES {
                 self.small.insert(entry.to_be_bytes(), &[])?;
@@ -48,5 +57,23 @@ impl SledCacheLimiter {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_distinct_keys_cause_an_eviction() {
+        let database = sled::Config::new().temporary(true).open().unwrap();
+        let limiter = SledCacheLimiter::new(database.open_tree("small").unwrap());
+        for (distinct, is_evicted) in [(10, false), (TOUCHED_MAX, true)] {
+            for number in 0..2 * TOUCHED_MAX {
+                limiter.record_access(&(number % distinct).to_be_bytes());
+                limiter.evict_if_due().unwrap();
+            }
+            assert_eq!(!limiter.small.is_empty(), is_evicted);
+        }
     }
 }
