@@ -243,7 +243,7 @@ def run(args: argparse.Namespace) -> int:
             time.sleep(1)
             mesh.check_alive()
             for daemon in mesh.daemons:
-                samples[daemon.name].append(sample_usage(daemon.pid))
+                samples[daemon.name].append(sample_usage(daemon))
         load.stopped.set()
         for barrier in barriers:
             barrier.abort()

@@ -10,16 +10,18 @@ from differential.mesh import Daemon, fetch_page
 
 # Growth that counts as noise: an amount, and a share of the first value. Allocators keep freed pages, and the number
 # of draining connections varies.
-TOLERANCES = {"memory KiB": (512, 0.05), "descriptors": (4, 0.0), "threads": (2, 0.0)}
+TOLERANCES = {"memory KiB": (512, 0.05), "descriptors": (4, 0.0), "threads": (2, 0.0), "tasks": (8, 0.1)}
 
 
-def sample_usage(pid: int) -> dict[str, int]:
+def sample_usage(daemon: Daemon) -> dict[str, int]:
     """Memory is anonymous memory: the kernel loads and drops the pages of the binary as it likes."""
+    pid = daemon.pid
     status = dict(re.findall(r"^(\w+):\s+(\d+)", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE))
     return {
         "memory KiB": int(status["RssAnon"]) + int(status["VmSwap"]),
         "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
         "threads": int(status["Threads"]),
+        "tasks": int(read_metric(daemon, "isthmus_tasks")),
     }
 
 
