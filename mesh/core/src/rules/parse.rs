@@ -21,7 +21,14 @@ use super::{
 use crate::model::{ConfigObject, Labels, Namespace, ObjectId};
 
 /// The known annotations under `isthmus.dev/`.
-const ANNOTATIONS: [&str; 4] = ["collector", "expires-at", "faults", "hedge"];
+const ANNOTATIONS: [&str; 6] = [
+    "collector",
+    "expires-at",
+    "faults",
+    "hedge",
+    "tls-ca-certificates",
+    "tls-server-name",
+];
 
 /// Parses and validates a new object of any kind. Returns its metadata and spec unless it is rejected, and all
 /// findings.

@@ -32,7 +32,11 @@ const FREE_MAPS: [&str; 14] = [
 ];
 
 /// Maps with user-chosen or controller-written keys, by kind.
-const FREE_MAPS_OF_KINDS: [(&str, &str); 2] = [("ServiceSelector", "spec.selector"), ("ClusterExport", "spec")];
+const FREE_MAPS_OF_KINDS: [(&str, &str); 3] = [
+    ("WorkloadEntry", "spec.ports"),
+    ("ServiceSelector", "spec.selector"),
+    ("ClusterExport", "spec"),
+];
 
 /// Maps in which an unknown key gets a warning instead of an error: Envoy's own configuration, and kinds without
 /// effect.

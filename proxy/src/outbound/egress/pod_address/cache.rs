@@ -1,4 +1,4 @@
-//! What this proxy knows about the holders of addresses. Deterministic, no I/O.
+//! What this proxy knows about the holders of addresses.
 //!
 //! A pod's entry does not expire: each handshake verifies it, a failed one replaces it, and so it outlasts a registry
 //! outage. Nothing verifies that an address has no such pod, so that entry expires.

@@ -440,3 +440,14 @@ apiVersion: isthmus.dev/v1
 kind: Peer
 metadata: {name: us}
 spec: {tokenSecret: peer-us}
+---
+apiVersion: networking.istio.io/v1
+kind: WorkloadEntry
+metadata: {name: db, namespace: shop}
+spec:
+  address: 10.2.0.7
+  ports: {sql: 6432}
+  labels: {app: db}
+  network: eu-1
+  locality: eu/b
+  weight: 2
