@@ -1,6 +1,11 @@
 //! A test region: registry nodes, a gateway, and the workloads that a test adds.
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use admin_client::{RegistryAdminClient, load_credentials};
 use mesh::{identity::LocalIdentity, ops::MetricsRegistry, runtime::TaskSupervisor};
@@ -9,6 +14,7 @@ use proto::admin::v1::Node as Member;
 
 use crate::{
     admin::TestOperator,
+    application::TestApplication,
     component::TestComponent,
     eventually,
     ground::TestDirAndPorts,
@@ -357,6 +363,14 @@ impl InProcessRegion {
         }
         sidecar.proxy.start_without_waiting();
         sidecar
+    }
+
+    /// Starts an application that has no proxy.
+    pub async fn start_bare_application(&self, name: &str, address: IpAddr) -> TestApplication {
+        let port = || SocketAddr::new(address, self.resources.allocate_port().port());
+        let application = TestApplication::new(name, port(), port());
+        application.part.start().await;
+        application
     }
 
     /// Starts a client-only proxy.

@@ -55,4 +55,5 @@ mod stories {
     mod taps;
     mod watch;
     mod what_if;
+    mod workload_entries;
 }

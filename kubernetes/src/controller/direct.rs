@@ -30,6 +30,8 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 const UPGRADE_RETRY: Duration = Duration::from_secs(30);
 /// How often all Services are compared with the registry.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The errors that concern one Service: a limit or an invalid field, a conflict, and a message that is too large.
+const REFUSALS: [Code; 3] = [Code::InvalidArgument, Code::FailedPrecondition, Code::OutOfRange];
 
 /// Reconciles the endpoints without a sidecar. Never returns.
 pub(super) async fn run_direct_reconciler(
@@ -107,14 +109,17 @@ impl DirectReconciler<'_> {
                 .set_direct_endpoints(declared.to_request(&service, self.cluster))
                 .await
             {
-                Ok(_) => self.backoff.reset(),
+                Ok(_) => {
+                    self.backoff.reset();
+                    self.planner.confirm(service, declared);
+                }
                 // Sending the same again would not help, and must not hold up other Services.
-                Err(status) if status.code() == Code::InvalidArgument => {
+                Err(status) if REFUSALS.contains(&status.code()) => {
                     warn!(%service, "registry refused the endpoints without a sidecar: {}", status.message());
+                    self.planner.withdraw(service);
                 }
                 Err(status) => return Err(status.into()),
             }
-            self.planner.confirm(service, declared);
         }
     }
 }

@@ -72,6 +72,13 @@ impl CatalogState {
         self.endpoints(&set.service).filter(|endpoint| set.contains(endpoint))
     }
 
+    /// Whether a set's service has other endpoints in this region.
+    #[must_use]
+    pub fn has_endpoints_beside(&self, set: &DirectSetKey) -> bool {
+        let mut endpoints = self.endpoints(&set.service);
+        endpoints.any(|endpoint| self.is_own_region(&endpoint.locality.region) && !set.contains(endpoint))
+    }
+
     /// The size of every set that has an endpoint. Scans all endpoints.
     #[must_use]
     pub fn direct_set_sizes(&self) -> BTreeMap<DirectSetKey, usize> {

@@ -135,6 +135,20 @@ fn peer_cannot_make_clients_dial_an_address_directly() {
 }
 
 #[test]
+fn only_endpoints_of_its_own_region_keep_a_set_in_the_mesh() {
+    let (mut world, set) = (TestCatalog::new("eu"), slice_set("eu-1"));
+    store(&mut world, &set, &declare(&["10.1.0.2"]));
+    world.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+    let mut imports = build_import_set(1, true);
+    imports.endpoints.push(build_endpoint("ep-us", "pay.shop", "us"));
+    world.apply_command(import_command("us", imports));
+    assert_eq!(world.state.endpoints(&pay()).count(), 2);
+    assert!(!world.state.has_endpoints_beside(&set));
+    world.attach(build_workload_lease("pay-1", &["pay.shop"]));
+    assert!(world.state.has_endpoints_beside(&set));
+}
+
+#[test]
 fn direct_endpoints_never_keep_a_proxy_from_registering() {
     let mut world = TestCatalog::new("eu");
     let mut tenant = build_tenant("acme", &["shop"], "eu", 0.0);

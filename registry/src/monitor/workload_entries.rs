@@ -53,7 +53,8 @@ impl WorkloadEntryReconciler {
         {
             return;
         }
-        let mut clusters = BTreeSet::new();
+        // The node's own cluster counts without a lease, so that its first or only proxy finds the endpoints at once.
+        let mut clusters = BTreeSet::from([parts.config.node.cluster.clone()]);
         for (_, record) in state.workloads() {
             if !clusters.contains(&record.lease.cluster) {
                 clusters.insert(record.lease.cluster.clone());

@@ -26,6 +26,9 @@ use crate::{
 
 /// How long a Service stays in the mesh without a reason, such as after its last sidecar. Longer than a redeployment.
 pub(super) const RETENTION: Duration = Duration::from_secs(600);
+/// How many unchanged Services each resync sends again. The registry may have other endpoints than those last sent, for
+/// example after a late call of the previous leader. Far below the registry's limit of calls per second.
+const RESENT_PER_RESYNC: usize = 200;
 
 /// What the catalog says about a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,7 +47,11 @@ struct CatalogInterest {
 struct PublishedService {
     /// `None` if not known, as after a change of leader.
     sent: Option<DirectService>,
+    /// The planner's `confirmations` when it was last sent.
+    sent_order: u64,
     has_other_endpoints: bool,
+    /// Whether its last reason was only a rule or a peer that names it.
+    is_only_named: bool,
     unneeded_since: Option<Instant>,
 }
 
@@ -56,6 +63,9 @@ pub(super) struct DirectEndpointPlanner {
     /// Services to check, by priority.
     changed: BTreeSet<ServiceName>,
     unchecked: BTreeSet<ServiceName>,
+    /// Services that stay out of the mesh until the next resync, because the registry refused their endpoints.
+    refused: BTreeSet<ServiceName>,
+    confirmations: u64,
     is_resync_due: bool,
 }
 
@@ -74,6 +84,12 @@ impl DirectEndpointPlanner {
             }
             self.published.insert(name, published);
         }
+        let mut oldest: Vec<_> = self.published.values_mut().collect();
+        oldest.sort_by_key(|published| published.sent_order);
+        for published in oldest.into_iter().take(RESENT_PER_RESYNC) {
+            published.sent = None;
+        }
+        self.refused.clear();
         self.is_resync_due = true;
     }
 
@@ -91,6 +107,17 @@ impl DirectEndpointPlanner {
             .iter()
             .filter(|(name, now)| before.get(*name) != Some(*now));
         self.changed.extend(new.map(|(name, _)| name.clone()));
+        // A registry that was restored from a snapshot has the endpoints of that time.
+        let is_restored = view.cursor().incarnation != self.view.cursor().incarnation;
+        let has_new_rules = !view.has_same_objects(&self.view);
+        for (name, published) in &mut self.published {
+            if is_restored {
+                published.sent = None;
+            }
+            if is_restored || has_new_rules && published.is_only_named {
+                self.unchecked.insert(name.clone());
+            }
+        }
         self.view = view;
     }
 
@@ -122,18 +149,29 @@ impl DirectEndpointPlanner {
         None
     }
 
-    /// Records that the registry has answered the call for a change.
+    /// Records that the registry has stored a change.
     pub(super) fn confirm(&mut self, name: ServiceName, declared: DirectService) {
         if declared.endpoints.is_empty() {
             self.published.remove(&name);
         } else {
-            self.published.entry(name).or_default().sent = Some(declared);
+            self.confirmations += 1;
+            let published = self.published.entry(name).or_default();
+            (published.sent, published.sent_order) = (Some(declared), self.confirmations);
+        }
+    }
+
+    /// Records that the registry has refused a change. The Service leaves the mesh, since other pods may get the
+    /// addresses that the registry still has.
+    pub(super) fn withdraw(&mut self, name: ServiceName) {
+        // If the withdrawal is refused too, it waits for the next resync.
+        if self.refused.insert(name.clone()) {
+            self.changed.insert(name);
         }
     }
 
     fn declare(&mut self, index: &DiscoveryIndex, name: &ServiceName, now: Instant) -> DirectService {
         let service = index.service(&ObjectName::new(name.namespace().as_str(), name.name()));
-        let Some(service) = service.filter(|service| !service.ports.is_empty()) else {
+        let Some(service) = service.filter(|service| !service.ports.is_empty() && !self.refused.contains(name)) else {
             return DirectService::default();
         };
         if let Err(error) = &service.direct_tls {
@@ -141,17 +179,21 @@ impl DirectEndpointPlanner {
         }
         let declared = DirectService::from_index(index, service);
         let interest = self.interests.get(name).copied().unwrap_or_default();
-        let is_needed = interest.is_shared
-            || service.direct_tls != Ok(None)
-            || has_sidecar_endpoint(index, service)
-            // A rule or a peer must not cut off a Service that sidecars can reach only through kube-proxy.
-            || (interest.is_named_by_rule || interest.is_imported) && !self.requires_mtls(name, &declared);
+        let has_own_reason =
+            interest.is_shared || service.direct_tls != Ok(None) || has_sidecar_endpoint(index, service);
+        let is_only_named = !has_own_reason && (interest.is_named_by_rule || interest.is_imported);
+        // A rule or a peer must not cut off a Service that sidecars can reach only through kube-proxy.
+        let is_cut_off = is_only_named && self.requires_mtls(name, &declared);
+        let is_needed = has_own_reason || is_only_named && !is_cut_off;
         let is_in_mesh = match self.published.get_mut(name) {
             None => is_needed || interest.is_defined,
             Some(published) if is_needed || published.has_other_endpoints => {
                 published.unneeded_since = None;
+                published.is_only_named = is_only_named && !published.has_other_endpoints;
                 true
             }
+            // It has no sidecars that could return, so retention would only prolong the outage.
+            Some(published) if is_cut_off && published.is_only_named => false,
             Some(published) => now < *published.unneeded_since.get_or_insert(now) + RETENTION,
         };
         if is_in_mesh { declared } else { DirectService::default() }

@@ -20,6 +20,7 @@ struct Cluster {
     planner: DirectEndpointPlanner,
     /// The services in the catalog.
     services: Vec<CatalogResource>,
+    cursor: Cursor,
     now: Instant,
 }
 
@@ -36,6 +37,7 @@ impl Cluster {
             index,
             planner: DirectEndpointPlanner::default(),
             services: Vec::new(),
+            cursor: Cursor::default(),
             now: clock::now().into_std(),
         };
         cluster.set_rules(&[]);
@@ -56,7 +58,7 @@ impl Cluster {
         self.planner
             .set_view(Arc::new(View::default().with_update(CatalogUpdate {
                 region: "eu".parse().unwrap(),
-                held: Cursor::default(),
+                held: self.cursor,
                 full: true,
                 upserts: rules.iter().map(object).chain(self.services.clone()).collect(),
                 removed: Vec::new(),
@@ -122,7 +124,7 @@ fn pods_without_a_sidecar_are_published_beside_those_with_one_and_outlast_them()
     assert_eq!(cluster.set_endpoints(&[meshed(), bare(true)]), PUBLISHED);
     assert!(cluster.set_endpoints(&[bare(true)]).is_empty(), "the last sidecar goes");
     cluster.now += RETENTION / 2;
-    assert!(cluster.resync("pay.shop", false).is_empty());
+    assert_eq!(cluster.resync("pay.shop", false), PUBLISHED);
     cluster.now += RETENTION / 2;
     assert_eq!(cluster.resync("pay.shop", false), ["pay.shop leaves"]);
 }
@@ -149,6 +151,51 @@ fn rule_brings_a_service_into_the_mesh_unless_that_would_cut_it_off() {
     cluster.set_rules(&[rule]);
     cluster.planner.resync(&[]);
     assert_eq!(cluster.drain(), PUBLISHED);
+}
+
+#[test]
+fn strict_mode_returns_a_service_to_kube_proxy_at_once_unless_it_had_a_sidecar() {
+    let rule = ("networking.istio.io", "DestinationRule", json!({"host": "pay"}));
+    let strict = json!({"mtls": {"mode": "STRICT"}});
+    let strict = [rule.clone(), ("security.istio.io", "PeerAuthentication", strict)];
+
+    let mut cluster = Cluster::new();
+    cluster.set_rules(&[rule]);
+    assert_eq!(cluster.set_endpoints(&[bare(true)]), PUBLISHED);
+    cluster.resync("pay.shop", false);
+    cluster.set_rules(&strict);
+    assert_eq!(cluster.drain(), ["pay.shop leaves"]);
+
+    assert_eq!(cluster.set_endpoints(&[meshed(), bare(true)]), PUBLISHED);
+    cluster.resync("pay.shop", false);
+    assert!(cluster.set_endpoints(&[bare(true)]).is_empty(), "may be a redeployment");
+}
+
+#[test]
+fn unchanged_endpoints_are_sent_again_after_a_restore_and_at_a_resync() {
+    let mut cluster = Cluster::new();
+    assert_eq!(cluster.set_endpoints(&[meshed(), bare(true)]), PUBLISHED);
+    cluster.set_rules(&[]);
+    assert!(cluster.drain().is_empty());
+    cluster.cursor.incarnation.0 += 1;
+    cluster.set_rules(&[]);
+    assert_eq!(cluster.drain(), PUBLISHED);
+    assert_eq!(cluster.resync("pay.shop", false), PUBLISHED);
+}
+
+#[test]
+fn refused_change_withdraws_the_stale_endpoints_until_the_next_resync() {
+    let mut cluster = Cluster::new();
+    assert_eq!(cluster.set_endpoints(&[meshed(), bare(true)]), PUBLISHED);
+    let moved = slice_json("pay-a", "pay", &[meshed(), json!({"addresses": ["10.9.0.1"]})]);
+    cluster.planner.record_changes(cluster.index.put_slice(moved));
+    for expected in [1, 0] {
+        let (name, declared) = cluster.planner.next_change(&cluster.index, cluster.now).unwrap();
+        assert_eq!(declared.endpoints.len(), expected);
+        cluster.planner.withdraw(name);
+    }
+    assert!(cluster.drain().is_empty(), "a refused withdrawal is not repeated");
+    assert_eq!(cluster.resync("pay.shop", false), ["pay.shop [10.9.0.1:8080 ready]"]);
 }
 
 #[test]

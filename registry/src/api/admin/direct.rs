@@ -45,12 +45,9 @@ impl AdminHandler {
         let state = &reading.state;
         let sets = state.direct_set_sizes().into_keys();
         let sets = sets.filter(|set| set.cluster == cluster && set.source == DirectSource::EndpointSlice);
-        let row = |set: DirectSetKey| {
-            let mut endpoints = state.endpoints(&set.service);
-            pb::DirectService {
-                has_other_endpoints: endpoints.any(|endpoint| !set.contains(endpoint)),
-                service: set.service.to_string(),
-            }
+        let row = |set: DirectSetKey| pb::DirectService {
+            has_other_endpoints: state.has_endpoints_beside(&set),
+            service: set.service.to_string(),
         };
         Ok(pb::DirectServiceList {
             services: sets.map(row).collect(),

@@ -1,10 +1,8 @@
 //! The command that changes endpoints without a proxy. Deterministic, no I/O.
 
-use std::sync::Arc;
-
 use mesh::{
     limits::SERVICE_PORTS,
-    model::{Endpoint, Port, RegionId, ServiceName},
+    model::{Port, RegionId, ServiceName},
 };
 
 use super::{BatchTransaction, CommandResult, conflict_error};
@@ -49,8 +47,7 @@ impl BatchTransaction<'_> {
     fn define_direct_service(&mut self, region: &RegionId, change: &DirectEndpointChange) {
         let name = &change.set.service;
         let before = self.state.own_definition(name).cloned();
-        let is_other = |it: &Arc<Endpoint>| it.locality.region == *region && !change.set.contains(it);
-        let is_shared = self.state.endpoints(name).any(is_other);
+        let is_shared = self.state.has_endpoints_beside(&change.set);
         let kept = before.as_ref().filter(|_| is_shared || change.ports.is_empty());
         let mut ports = kept.map(|kept| kept.ports.clone()).unwrap_or_default();
         add_missing_ports(&mut ports, &change.ports);
