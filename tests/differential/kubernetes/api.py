@@ -1,16 +1,19 @@
 """A client of the Kubernetes API, with an administrator's rights."""
 
+import contextlib
 import http.client
 import json
 import ssl
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError
 
 Object = dict[str, Any]
+# Takes the method, the path and the body.
+RequestSender = Callable[[str, str, Object], None]
 
 API_PORT = 6443
 ADMIN_TOKEN = "admin-token"
@@ -32,6 +35,18 @@ def build_object(kind: str, name: str, version: str = "v1", **fields: object) ->
     return {"apiVersion": version, "kind": kind, "metadata": {"name": name}, **fields}
 
 
+def send_request(
+    connection: http.client.HTTPConnection, method: str, path: str, body: Object | None, persistence: str
+) -> http.client.HTTPResponse:
+    content_type = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
+    headers = {"Authorization": f"Bearer {ADMIN_TOKEN}", "Content-Type": content_type, "Connection": persistence}
+    connection.request(method, path, None if body is None else json.dumps(body), headers)
+    response = connection.getresponse()
+    if response.status >= 300:
+        raise ApiError(f"{method} {path}", response.status, response.read().decode())
+    return response
+
+
 class KubernetesApi:
     """Threads may share it, because each request has its own connection."""
 
@@ -50,15 +65,21 @@ class KubernetesApi:
         }
         kubeconfig.write_text(json.dumps(config))
 
+    def _connect(self, timeout: float | None) -> http.client.HTTPSConnection:
+        return http.client.HTTPSConnection(self.address, API_PORT, timeout=timeout, context=self._tls)
+
     def _send(self, method: str, path: str, body: Object | None, timeout: float | None) -> http.client.HTTPResponse:
-        connection = http.client.HTTPSConnection(self.address, API_PORT, timeout=timeout, context=self._tls)
-        content_type = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
-        headers = {"Authorization": f"Bearer {ADMIN_TOKEN}", "Content-Type": content_type, "Connection": "close"}
-        connection.request(method, path, None if body is None else json.dumps(body), headers)
-        response = connection.getresponse()
-        if response.status >= 300:
-            raise ApiError(f"{method} {path}", response.status, response.read().decode())
-        return response
+        return send_request(self._connect(timeout), method, path, body, "close")
+
+    @contextlib.contextmanager
+    def keep_alive(self) -> Iterator[RequestSender]:
+        """Lets one thread send many requests over one connection. Their responses are discarded."""
+        with contextlib.closing(self._connect(SETUP_TIMEOUT_SECONDS)) as connection:
+
+            def send(method: str, path: str, body: Object) -> None:
+                send_request(connection, method, path, body, "keep-alive").read()
+
+            yield send
 
     def request(self, method: str, path: str, body: Object | None = None) -> Object:
         with self._send(method, path, body, SETUP_TIMEOUT_SECONDS) as response:

@@ -57,11 +57,12 @@ class Cluster:
         """Installs or upgrades the chart, and waits until its pods are ready."""
         settings = [f"--set={value}" for value in ("gateway.replicas=1", *values)]
         self.api.apply(run_command(self.isthmus, "install", "--region=eu", *settings))
-        self.wait_until("Isthmus is ready", SYSTEM_NAMESPACE, self._is_rolled_out)
+        self.wait_until("Isthmus is ready", SYSTEM_NAMESPACE, self.is_rolled_out)
         self.wait_until("the webhook injects sidecars", SYSTEM_NAMESPACE, lambda: self.is_injecting("default"))
 
-    def _is_rolled_out(self) -> bool:
-        if not all(pod.is_ready for pod in self.kubelet.list_pods(SYSTEM_NAMESPACE)):
+    def is_rolled_out(self) -> bool:
+        # A replaced controller answers on the API server's open connections until it exits.
+        if not all(pod.is_ready and not pod.is_terminating for pod in self.kubelet.list_pods(SYSTEM_NAMESPACE)):
             return False
         for kind in ("StatefulSet", "Deployment", "DaemonSet"):
             for workload in self.api.request("GET", build_path(kind, SYSTEM_NAMESPACE, version="apps/v1"))["items"]:

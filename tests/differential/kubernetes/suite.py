@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from differential.differences import Differences
 from differential.kubernetes.cluster import Cluster
 from differential.kubernetes.namespace import Namespace
-from differential.kubernetes.scenarios import admission, headless, membership, routing, sentinel
+from differential.kubernetes.scenarios import admission, headless, membership, routing, scale, sentinel
 from differential.mesh import SetupError
 
 # The longest come first.
@@ -37,22 +37,30 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
 EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
     "registry-down": routing.stop_registry,
     "restricted": admission.run_restricted,
+    "cni-agent-down": admission.stop_cni_agent,
 }
 SCENARIOS = CONCURRENT | EXCLUSIVE
+# A measurement, which runs only by itself.
+SCALE = "scale"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = f"--only takes scenarios, separated by commas: {', '.join(SCENARIOS)}"
+    parser.epilog = f"--only takes scenarios, separated by commas: {', '.join(SCENARIOS)}; or {SCALE} alone"
     parser.add_argument("--jobs", type=int, default=5, help="scenarios that run at once (default: %(default)s)")
     parser.add_argument(
         "--timeout", type=float, default=45, help="seconds until a difference counts (default: %(default)s)"
     )
+    parser.add_argument("--pods", type=int, default=10_000, help="pods in `scale` (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, default=120, help="how long `scale` measures (default: %(default)s)")
 
 
 def run(args: argparse.Namespace) -> int:
     names = args.only.split(",") if args.only else list(SCENARIOS)
-    if unknown := [name for name in names if name not in SCENARIOS]:
-        raise SetupError(f"unknown scenario {unknown[0]}; use one of {', '.join(SCENARIOS)}")
+    scenarios, exclusive = SCENARIOS, list(EXCLUSIVE)
+    if names == [SCALE]:
+        scenarios, exclusive = {SCALE: lambda space: scale.measure(space, args.pods, args.seconds, args.seed)}, names
+    if unknown := [name for name in names if name not in scenarios]:
+        raise SetupError(f"unknown scenario {unknown[0]}; use some of {', '.join(SCENARIOS)}, or {SCALE} alone")
     differences, started = Differences(args), time.monotonic()
     cluster = Cluster(args.isthmus, args.directory)
     cluster.install()
@@ -61,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
     def run_scenario(name: str) -> None:
         space, started = Namespace(cluster, name, differences, args.timeout), time.monotonic()
         try:
-            SCENARIOS[name](space)
+            scenarios[name](space)
         except SetupError as error:
             space.report("cannot continue", str(error))
         space.remove_pods()
@@ -70,7 +78,7 @@ def run(args: argparse.Namespace) -> int:
 
     with ThreadPoolExecutor(args.jobs) as pool:
         list(pool.map(run_scenario, [name for name in CONCURRENT if name in names]))
-    for name in EXCLUSIVE:
+    for name in exclusive:
         if name in names:
             run_scenario(name)
     return differences.report()

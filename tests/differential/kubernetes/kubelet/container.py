@@ -81,6 +81,10 @@ class Container:
         self._failures: Counter[str] = Counter()
 
     @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
     def exit_code(self) -> int | None:
         return self._process.poll()
 

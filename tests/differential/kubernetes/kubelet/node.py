@@ -13,6 +13,8 @@ from differential.mesh import HOST_ADDRESS, SetupError
 NODE = "node-a"
 # Has no kube-proxy and no DaemonSets, and gets only the pods that name it. They are on the same bridge.
 OTHER_NODE = "node-b"
+# A pod with this annotation is not run, and its scenario writes its status.
+SIMULATED = "test.isthmus.dev/simulated"
 LOAD_BALANCER_NETWORK = ipaddress.ip_network("198.51.100.0/24")
 
 
@@ -58,6 +60,8 @@ class Kubelet:
     def _run_pods(self) -> None:
         for event, pod in self._api.watch(build_path("Pod")):
             metadata = pod["metadata"]
+            if SIMULATED in metadata.get("annotations", {}):
+                continue
             key = (metadata["namespace"], metadata["name"])
             worker = self._workers.get(key)
             if worker and worker.pod["metadata"]["uid"] == metadata["uid"]:
