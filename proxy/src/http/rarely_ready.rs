@@ -73,8 +73,7 @@ mod tests {
             assert!(poll!(&mut event).is_pending());
         }
         assert_eq!(polls.get(), 1);
-        tokio::spawn(async { sender.send(7) });
-        assert_eq!(event.await, Ok(7));
+        assert_eq!(tokio::join!(event, async { sender.send(7) }), (Ok(7), Ok(())));
         assert_eq!(polls.get(), 2);
     }
 }
