@@ -185,7 +185,8 @@ impl KubeClusterClient {
 
     /// Keeps `discovery` up to date. Never returns.
     pub async fn run_discovery(&self, discovery: &ClusterDiscovery) {
-        discovery.run(self.client.clone()).await;
+        let policies = discovery.follow_network_policies(self.client.clone());
+        tokio::join!(discovery.run(self.client.clone()), policies);
     }
 
     fn system_namespace_api<K>(&self) -> Api<K>

@@ -1,7 +1,9 @@
 //! One index of the cluster's pods, Services and EndpointSlices, and the watches that feed it. Every registry node and
-//! the leading controller run their own. An API server outage leaves the index unchanged.
+//! the leading controller run their own. A registry node's also has the NetworkPolicies. An API server outage
+//! leaves the index unchanged.
 
 mod index;
+mod ingress_policy;
 mod objects;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -63,7 +65,7 @@ impl ClusterDiscovery {
         }
     }
 
-    /// Notifies when one pod or its membership in a Service may have changed. The pod need not exist yet.
+    /// Notifies when one pod, its open ports or its membership in a Service may have changed. The pod need not exist yet.
     #[must_use]
     pub fn watch_pod(&self, name: &ObjectName) -> watch::Receiver<()> {
         let mut receiver = None;

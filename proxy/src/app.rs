@@ -151,14 +151,15 @@ async fn start_components(
     };
     let served = register::build_inbound_services(&config.services, &EndpointIds::new());
     let pod_tracker = PodStateTracker::load(&config);
+    let labels: mesh::model::Labels = pod_tracker.pod().workload_labels(&config).into_iter().collect();
     let inbound_config = inbound::InboundConfig {
-        labels: pod_tracker.pod().workload_labels(&config).into_iter().collect(),
+        labels: labels.clone(),
         ..config.inbound.clone()
     };
     let inbound = InboundProxy::new(inbound_config, served, deps).map_err(Error::for_listener("inbound"))?;
     let client = ClientAttributes {
         namespace: Some(workload.namespace.clone()),
-        labels: workload.labels.clone().into_iter().collect(),
+        labels,
     };
     let is_captured_pod = workload.pod.is_some() && config.outbound.capture;
     let pod_dialer = workload.address.filter(|_| is_captured_pod).map(|own_address| {
@@ -177,7 +178,7 @@ async fn start_components(
         source: RouteSource {
             locality: config.locality(),
             cluster: config.cluster.clone(),
-            client: client.clone(),
+            client,
         },
         namespace: workload.namespace.clone(),
         spending: Arc::clone(&spending),
@@ -229,7 +230,7 @@ async fn start_components(
             };
             let settings = dns::DnsConfig {
                 pods: config.outbound.capture.then_some(pods),
-                captured: config.outbound.capture.then_some(client),
+                captured: config.outbound.capture.then(|| outbound.client()),
                 ..config.dns.clone()
             };
             let serving = dns::start_dns_server(settings, listen, demand, config.locality(), &tasks, &metrics);

@@ -119,6 +119,7 @@ pub(crate) struct InboundState {
     pub(crate) authorizer: InboundAuthorizer,
     faults: FaultInjector,
     client_addresses: ClientAddressDialer,
+    open_ports: pod_port::OpenPodPorts,
     pub(crate) served: ArcSwap<Vec<InboundService>>,
     /// Notifies open connections that the workload's services have changed.
     pub(crate) served_changed: watch::Sender<()>,
@@ -229,6 +230,7 @@ impl InboundProxy {
         let authorizer = InboundAuthorizer::new(&settings, &deps);
         let shared = Arc::new(InboundState {
             client_addresses: ClientAddressDialer::new(settings.pod_address),
+            open_ports: pod_port::OpenPodPorts::new(),
             settings,
             authorizer,
             faults: FaultInjector::new(deps.views.clone(), Arc::clone(&deps.telemetry)),
@@ -301,6 +303,11 @@ impl InboundProxy {
     pub fn set_services(&self, served: Vec<InboundService>) {
         self.shared.served.store(Arc::new(served));
         self.shared.served_changed.send_replace(());
+    }
+
+    /// Replaces the ports that clients may reach by the pod's address although no service has them.
+    pub(crate) fn set_open_ports(&self, ports: proto::registry::v1::OpenPorts) {
+        self.shared.open_ports.set(ports);
     }
 
     /// Replaces the labels that policy selectors match.

@@ -26,10 +26,10 @@ use std::{
 use arc_swap::ArcSwap;
 use mesh::{
     identity::LocalIdentity,
-    model::{Namespace, PodAddresses, ServiceName},
+    model::{Labels, Namespace, PodAddresses, ServiceName},
     net::listen::{AcceptedConnection, BoundedAcceptor, ListenError, listen_tcp as bind},
     ops::MetricsRegistry,
-    route::{RouteExplanation, RouteSource, SampleRequest},
+    route::{LiveClient, RouteExplanation, RouteSource, SampleRequest},
     runtime::{DrainTracker, ExitPolicy, Shutdown, TaskSupervisor, WorkerPool, clock},
     subscribe::{EndpointLoader, UsageReporter, demand::EndpointsNotLoaded},
 };
@@ -180,6 +180,18 @@ impl OutboundProxy {
         self.shared.settings.store(Arc::new(settings));
     }
 
+    /// Replaces the labels by which rules select this workload as a client.
+    pub(crate) fn set_labels(&self, labels: Labels) {
+        if self.shared.routes.builder.client.set_labels(labels) {
+            self.shared.labels_changed.notify_one();
+        }
+    }
+
+    /// The workload as a client. Follows [`Self::set_labels`].
+    pub(crate) fn client(&self) -> LiveClient {
+        self.shared.routes.builder.client.clone()
+    }
+
     /// The bound address of the HTTP listener.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
@@ -295,7 +307,9 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         ejections: EjectionCounters::new(&deps.metrics),
     });
     let builder = RouteBuilder {
-        source: deps.source,
+        locality: deps.source.locality,
+        cluster: deps.source.cluster,
+        client: deps.source.client.into(),
         namespace: deps.namespace,
         failover: settings.failover.clone(),
         endpoints_max: settings.endpoints_max,
@@ -334,6 +348,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         telemetry: deps.telemetry,
         applied_view: ArcSwap::default(),
         mirrors: MirrorStats::new(&deps.metrics),
+        labels_changed: tokio::sync::Notify::new(),
         refusal_warned_at: parking_lot::Mutex::default(),
         pool: Arc::new(pool),
         tenant_limiter: TenantLimiter::new(Arc::clone(&deps.spending)),

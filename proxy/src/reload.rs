@@ -7,12 +7,18 @@ mod state;
 
 use std::{future::pending, sync::Arc};
 
-use mesh::{model::ServiceName, subscribe::LeaseAttachment};
+use mesh::{
+    model::{Labels, ServiceName},
+    subscribe::LeaseAttachment,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
-use self::state::{RegistrationStatus, ReloadState};
+use self::{
+    pod_state::ReportedPod,
+    state::{RegistrationStatus, ReloadState},
+};
 use crate::{
     agent::register::{self, LocalState},
     config::{Config, LocalService, live_pod::LivePod},
@@ -102,12 +108,19 @@ impl LiveConfig {
         });
     }
 
+    /// Applies the pod's labels and open ports. They are not part of the configuration, so that a rejected registration
+    /// does not roll them back.
+    pub(crate) fn set_pod_metadata(&self, pod: &ReportedPod) {
+        let labels: Labels = pod.workload_labels(&self.current()).into_iter().collect();
+        self.parts.inbound.set_labels(labels.clone());
+        self.parts.outbound.set_labels(labels);
+        if let Some(ports) = &pod.open_ports {
+            self.parts.inbound.set_open_ports(ports.clone());
+        }
+    }
+
     /// Replaces the selected services, and what follows from the state of the pod.
     pub(crate) fn set_selected_services(&self, selected: Vec<LocalService>, pod: LivePod) {
-        // Policies follow the labels even if the registry rejects the registration.
-        if let Some(labels) = &pod.labels {
-            self.parts.inbound.set_labels(labels.clone().into_iter().collect());
-        }
         self.update(|state| {
             let mut next = Config::clone(&state.current);
             (next.selected, next.live_pod) = (selected, pod);

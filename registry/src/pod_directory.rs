@@ -37,6 +37,8 @@ pub struct PodSnapshot {
     pub pod: ClusterPod,
     pub version: pb::ObservedVersion,
     pub memberships: pb::PodMemberships,
+    /// `None` while the NetworkPolicies have not been read.
+    pub open_ports: Option<pb::OpenPorts>,
 }
 
 /// Why the directory cannot tell whether a pod exists.

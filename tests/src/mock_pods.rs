@@ -45,6 +45,9 @@ impl FakePodDirectory {
                 is_terminating: false,
             },
             version,
+            open_ports: Some(pb::OpenPorts {
+                ranges: vec![pb::PortRange { first: 1, last: 65_535 }],
+            }),
             memberships: pb::PodMemberships {
                 version: Some(version),
                 services: vec![membership],

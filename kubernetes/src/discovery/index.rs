@@ -5,6 +5,7 @@ mod update;
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     net::IpAddr,
+    ops::RangeInclusive,
     sync::Arc,
 };
 
@@ -12,7 +13,10 @@ use mesh::model::{Labels, ServiceAccount};
 use tokio::time::Instant;
 
 pub(super) use self::update::IndexedObject;
-use super::objects::{EndpointConditions, ObjectName, PodInfo, ServiceInfo, SliceEndpoint, SliceInfo};
+use super::{
+    ingress_policy::{IngressPolicy, find_open_ports},
+    objects::{EndpointConditions, ObjectName, PodInfo, ServiceInfo, SliceEndpoint, SliceInfo},
+};
 
 /// The kinds of objects in the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +24,7 @@ pub enum WatchedKind {
     Pods,
     Services,
     EndpointSlices,
+    NetworkPolicies,
 }
 
 impl WatchedKind {
@@ -30,6 +35,7 @@ impl WatchedKind {
             Self::Pods => "pods",
             Self::Services => "services",
             Self::EndpointSlices => "endpointslices",
+            Self::NetworkPolicies => "networkpolicies",
         }
     }
 }
@@ -111,7 +117,7 @@ type PodGroups = HashMap<(Labels, ServiceAccount), usize>;
 /// The cluster's pods, Services and EndpointSlices. Its size follows the cluster's.
 #[derive(Debug, Default)]
 pub struct DiscoveryIndex {
-    statuses: [WatchStatus; 3],
+    statuses: [WatchStatus; 4],
     pods: HashMap<ObjectName, Arc<PodInfo>>,
     /// An address has several pods if it is reused before the previous pod's last events arrive.
     pods_by_address: HashMap<IpAddr, Vec<Arc<PodInfo>>>,
@@ -120,6 +126,7 @@ pub struct DiscoveryIndex {
     slices: HashMap<ObjectName, Arc<SliceInfo>>,
     slices_by_service: HashMap<ObjectName, Vec<Arc<SliceInfo>>>,
     slices_by_address: HashMap<IpAddr, Vec<Arc<SliceInfo>>>,
+    ingress_policies: BTreeMap<ObjectName, IngressPolicy>,
 }
 
 impl DiscoveryIndex {
@@ -128,10 +135,11 @@ impl DiscoveryIndex {
         self.statuses[kind as usize]
     }
 
-    /// Whether all three kinds have been listed.
+    /// Whether pods, Services and EndpointSlices have been listed.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        self.statuses.iter().all(WatchStatus::is_synced)
+        let kinds = [WatchedKind::Pods, WatchedKind::Services, WatchedKind::EndpointSlices];
+        kinds.into_iter().all(|kind| self.status(kind).is_synced())
     }
 
     #[must_use]
@@ -203,6 +211,14 @@ impl DiscoveryIndex {
             membership.ports.extend(slice.ports.iter().cloned());
         }
         by_service.into_values().collect()
+    }
+
+    /// The TCP ports that a pod's NetworkPolicies open to everybody who may reach its sidecar's inbound port.
+    #[must_use]
+    pub fn open_ports(&self, pod: &PodInfo) -> Vec<RangeInclusive<u16>> {
+        let policies = self.ingress_policies.range(ObjectName::new(&pod.name.namespace, "")..);
+        let own = policies.take_while(|(name, _)| name.namespace == pod.name.namespace);
+        find_open_ports(own.map(|(_, policy)| policy), &pod.labels)
     }
 
     /// The service accounts of the pods that a Service's selector matches, whether or not a slice lists them yet.

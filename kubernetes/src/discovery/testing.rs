@@ -1,6 +1,6 @@
 //! Builds an index from JSON objects for tests.
 
-use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
+use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice, networking::v1::NetworkPolicy};
 use mesh::runtime::clock;
 use serde_json::{Value, json};
 
@@ -38,12 +38,13 @@ pub(crate) fn endpoint_json(pod: &str, address: &str, ready: bool) -> Value {
 }
 
 impl DiscoveryIndex {
-    /// An index whose three lists were empty.
+    /// An index whose lists were empty.
     pub(crate) fn synced() -> Self {
         let mut index = Self::default();
         index.replace_all::<WatchedPod>(Vec::new(), clock::now());
         index.replace_all::<Service>(Vec::new(), clock::now());
         index.replace_all::<EndpointSlice>(Vec::new(), clock::now());
+        index.replace_all::<NetworkPolicy>(Vec::new(), clock::now());
         index
     }
 

@@ -1,4 +1,4 @@
-//! The three watches that feed the index.
+//! The watches that feed the index.
 
 use std::{fmt::Debug, mem, pin::pin, time::Duration};
 
@@ -6,6 +6,7 @@ use futures_util::StreamExt;
 use k8s_openapi::api::{
     core::v1::{Pod, Service},
     discovery::v1::EndpointSlice,
+    networking::v1::NetworkPolicy,
 };
 use kube::{
     Api, Client,
@@ -28,16 +29,20 @@ const OBJECTS_PER_PAGE: u32 = 200;
 const FORBIDDEN_RETRY: Duration = Duration::from_secs(10);
 
 impl ClusterDiscovery {
-    /// Keeps the index up to date. Never returns.
+    /// Keeps the pods, Services and EndpointSlices up to date. Never returns.
     pub async fn run(&self, client: Client) {
-        let config = watcher::Config::default().timeout(WATCH_SECONDS);
-        let config = config.page_size(OBJECTS_PER_PAGE);
+        let config = build_watch_config();
         let pods = Api::<WatchedPod>::all_with(client.clone(), &ApiResource::erase::<Pod>(&()));
         tokio::join!(
             Box::pin(self.follow(pods, config.clone().fields(NON_TERMINATED_PODS))),
             Box::pin(self.follow(Api::<Service>::all(client.clone()), config.clone())),
             Box::pin(self.follow(Api::<EndpointSlice>::all(client), config)),
         );
+    }
+
+    /// Keeps the NetworkPolicies up to date. Never returns.
+    pub(crate) async fn follow_network_policies(&self, client: Client) {
+        Box::pin(self.follow(Api::<NetworkPolicy>::all(client), build_watch_config())).await;
     }
 
     async fn follow<K>(&self, api: Api<K>, config: watcher::Config)
@@ -84,6 +89,11 @@ impl ClusterDiscovery {
         }
         has_listed
     }
+}
+
+fn build_watch_config() -> watcher::Config {
+    let config = watcher::Config::default().timeout(WATCH_SECONDS);
+    config.page_size(OBJECTS_PER_PAGE)
 }
 
 fn is_forbidden(error: &watcher::Error) -> bool {

@@ -34,7 +34,7 @@ mod tier;
 pub mod what_if;
 
 pub use claim::find_route_conflicts;
-pub use client::ClientAttributes;
+pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::may_dial_cluster_ip;
 pub use delegate::{find_delegation_partners, find_required_exports};
 pub use egress::{EgressRoutes, EgressRoutesCache, ExternalRoute};

@@ -170,7 +170,7 @@ pub async fn start_dns_server(
         demand,
         from,
         pods: settings.pods,
-        namespace: settings.captured.as_ref().and_then(|client| client.namespace.clone()),
+        namespace: settings.captured.as_ref().and_then(|it| it.load().namespace.clone()),
         external_hosts: settings.captured.map(EgressRoutesCache::new),
         ttl: u32::try_from(settings.ttl.as_secs()).unwrap_or(u32::MAX),
         idle: settings.idle,

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use super::DnsUpstreams;
-use crate::{model::PodAddresses, ops::ConfigSection, route::ClientAttributes};
+use crate::{model::PodAddresses, ops::ConfigSection, route::LiveClient};
 
 /// The `[dns]` table.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,7 +28,7 @@ pub struct DnsConfig {
     /// The virtual pod address mapping, set when the application's traffic is captured. Not configurable.
     pub pods: Option<PodAddresses>,
     /// The captured workload, which determines the ServiceEntry hosts that resolve. Not configurable.
-    pub captured: Option<ClientAttributes>,
+    pub captured: Option<LiveClient>,
 }
 
 impl Default for DnsConfig {

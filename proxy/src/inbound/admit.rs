@@ -22,6 +22,8 @@ pub(crate) enum AdmissionError {
     NotServed { service: ServiceName, port: u16 },
     #[error("port {0} is not captured, so the caller has to connect to it directly")]
     PortNotCaptured(u16),
+    #[error("port {0} has no service and a NetworkPolicy may block it, so the caller has to connect to it directly")]
+    PortNotOpen(u16),
     #[error("caller {0} is in another trust domain, and may call only exported services")]
     ForeignCaller(SpiffeId),
     /// The SNI names another endpoint, perhaps one that previously had this address.
@@ -47,7 +49,9 @@ impl AdmissionError {
     pub(crate) fn reason_code(&self) -> &'static str {
         match self {
             Self::NoName | Self::Name(_) => "bad-name",
-            Self::NotServed { .. } | Self::OtherEndpoint(_) | Self::PortNotCaptured(_) => "not-served",
+            Self::NotServed { .. } | Self::OtherEndpoint(_) | Self::PortNotCaptured(_) | Self::PortNotOpen(_) => {
+                "not-served"
+            }
             Self::NotExported(..) | Self::ForeignCaller(_) => "not-exported",
             Self::Policy(..) | Self::PlaintextDenied(_) => "access-denied",
             Self::TooManyConnections(_) => "too-many",

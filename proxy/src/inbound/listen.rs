@@ -256,10 +256,14 @@ async fn handshake_and_admit(
     let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAheadSocket::new(stream));
     let mut start = start.await.map_err(InboundConnectionError::Tls)?;
     let served = shared.served.load();
-    let found = match start.client_hello().server_name().and_then(PodSni::parse) {
+    let pod_name = start.client_hello().server_name().and_then(PodSni::parse);
+    let found = match pod_name {
         Some(PodSni { port }) => {
             let listener = start.io.socket.local_addr().map_err(InboundConnectionError::Tls)?;
-            pod_port::find_pod_port(&shared.settings, &served, listener, port)
+            match pod_port::find_pod_port(&shared.settings, &served, listener, port) {
+                Ok((None, _)) if !shared.open_ports.contains(port).await => Err(AdmissionError::PortNotOpen(port)),
+                found => found,
+            }
         }
         None => admit::find_service(&served, start.client_hello().server_name())
             .map(|(service, port)| (Some(service), port.clone())),

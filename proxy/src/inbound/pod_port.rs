@@ -1,9 +1,15 @@
 //! Mutual TLS connections to this pod's address instead of a service. They reach the ports that a plaintext connection
-//! would reach through this proxy, and no others.
+//! would reach through this proxy, and no others. A port without a service must also be open in the pod's
+//! NetworkPolicies, because the network plugin sees only the inbound port.
 
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
-use mesh::model::Protocol;
+use mesh::{model::Protocol, runtime::clock};
+use proto::registry::v1 as pb;
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     InboundState,
@@ -13,6 +19,40 @@ use super::{
 
 /// The sidecar's readiness and metrics ports, which are never captured.
 pub(crate) const SIDECAR_ADMIN_PORTS: [u16; 2] = [15021, 15090];
+
+/// How long after the start connections wait for the first report of open ports. A client that is refused uses plain
+/// text for a while.
+const FIRST_REPORT_WAIT: Duration = Duration::from_secs(3);
+
+/// The ports that the pod's NetworkPolicies open to everybody who may reach the inbound listener. There are none until
+/// the registry reports them.
+pub(super) struct OpenPodPorts {
+    reported: watch::Sender<Option<pb::OpenPorts>>,
+    awaited_until: Instant,
+}
+
+impl OpenPodPorts {
+    pub(super) fn new() -> Self {
+        Self {
+            reported: watch::Sender::new(None),
+            awaited_until: clock::now() + FIRST_REPORT_WAIT,
+        }
+    }
+
+    pub(super) fn set(&self, ports: pb::OpenPorts) {
+        self.reported.send_replace(Some(ports));
+    }
+
+    pub(super) async fn contains(&self, port: u16) -> bool {
+        let mut reported = self.reported.subscribe();
+        let Ok(Ok(ports)) = tokio::time::timeout_at(self.awaited_until, reported.wait_for(Option::is_some)).await
+        else {
+            return false;
+        };
+        let mut ranges = ports.iter().flat_map(|ports| &ports.ranges);
+        ranges.any(|range| (range.first..=range.last).contains(&u32::from(port)))
+    }
+}
 
 /// Finds the application port for a connection that arrived at `listener`, and its service if it has one.
 pub(super) fn find_pod_port<'a>(
@@ -65,6 +105,21 @@ pub(super) async fn wait_until_declared_http(shared: &InboundState, port: u16) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn no_port_is_open_until_the_registry_reports_it() {
+        assert!(!OpenPodPorts::new().contains(80).await);
+        let open = OpenPodPorts::new();
+        let report = async {
+            tokio::time::sleep(FIRST_REPORT_WAIT / 2).await;
+            let ranges = vec![pb::PortRange { first: 80, last: 81 }];
+            open.set(pb::OpenPorts { ranges });
+        };
+        let (is_open, ()) = tokio::join!(open.contains(80), report);
+        assert!(is_open, "a connection waits for the first report");
+        tokio::time::sleep(FIRST_REPORT_WAIT).await;
+        assert!(open.contains(81).await && !open.contains(82).await);
+    }
 
     fn build_settings() -> InboundConfig {
         InboundConfig {

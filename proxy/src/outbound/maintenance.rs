@@ -1,4 +1,4 @@
-//! The outbound background task. Rebuilds routes on view and health changes, probes ejected endpoints and gateways,
+//! The outbound background task. Rebuilds routes on view, label and health changes, probes ejected endpoints and gateways,
 //! closes idle connections, keeps failover connections warm, reports which services are in use, and closes connections
 //! to peers that are no longer trusted or that a drill drains.
 
@@ -11,6 +11,7 @@ use std::{
 };
 
 use mesh::{
+    model::View,
     route::{
         HealthState, RouteTarget,
         report::{EndpointCondition, HealthReport, encode_health_report},
@@ -51,13 +52,13 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
     // If a publisher is dropped, keep its last value and stop polling it.
     let (mut is_watching_views, mut is_watching_bundles) = (true, true);
     let mut counts = HashMap::new();
-    let mut health_changed = true;
+    let mut needs_rebuild = true;
     let mut drainer = DrillDrainer::default();
     let mut standby = StandbyConnections::default();
     let (mut steering_tick, mut activity) = (tokio::time::interval(REFRESH_INTERVAL), SteeringActivity::Idle);
     steering_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let is_time_dependent = shared.routes.refresh(std::mem::take(&mut health_changed));
+        let is_time_dependent = shared.routes.refresh(std::mem::take(&mut needs_rebuild));
         let is_draining = drainer.update(&shared);
         // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
         let report = build_health_report(&shared);
@@ -80,13 +81,17 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
             changed = generation.changed(), if is_watching_bundles => match changed {
                 Ok(()) => {
                     close_untrusted_connections(&shared);
-                    health_changed = true;
+                    needs_rebuild = true;
                 }
                 Err(_) => is_watching_bundles = false,
             },
+            () = shared.labels_changed.notified() => {
+                apply_objects(&egress, &shared.views.load());
+                needs_rebuild = true;
+            }
             () = shared.health.wake.notified() => {
                 tokio::time::sleep(HEALTH_DEBOUNCE).await;
-                health_changed = true;
+                needs_rebuild = true;
             }
             () = tokio::time::sleep(REFRESH_INTERVAL), if is_time_dependent || is_draining => {}
             () = wait_for_steering_change(&shared, &mut steering_tick, &mut activity) => {}
@@ -120,13 +125,19 @@ async fn wait_for_steering_change(shared: &OutboundState, tick: &mut Interval, a
 pub(crate) fn apply_latest_view(egress: &EgressState) {
     let shared = &egress.shared;
     let (view, now) = (shared.views.load(), shared.health.started.elapsed());
-    let (namespace, source) = (&shared.routes.builder.namespace, &shared.routes.builder.source);
+    let namespace = &shared.routes.builder.namespace;
     if !view.has_same_objects(&shared.applied_view.swap(Arc::clone(&view))) {
-        egress.update(&view);
-        shared.telemetry.apply_view(&view, namespace, &source.client.labels);
+        apply_objects(egress, &view);
     }
     let metrics = &shared.metrics.metrics;
     shared.tenant_limiter.update(&view, namespace, metrics, now);
+}
+
+/// Applies the egress rules and telemetry settings that select the workload by its current labels.
+fn apply_objects(egress: &EgressState, view: &Arc<View>) {
+    let (builder, telemetry) = (&egress.shared.routes.builder, &egress.shared.telemetry);
+    egress.update(view);
+    telemetry.apply_view(view, &builder.namespace, &builder.client.load().labels);
 }
 
 /// The registry keeps this many entries of a health report.

@@ -25,6 +25,8 @@ pub(crate) struct ReportedPod {
     /// `None` until the first report.
     pub(super) labels: Option<BTreeMap<String, String>>,
     pub(super) addresses: Vec<IpAddr>,
+    /// The ports that the pod's NetworkPolicies open to all clients of the inbound listener. `None` until reported.
+    pub(super) open_ports: Option<pb::OpenPorts>,
     /// The Services whose EndpointSlices list the pod. `None` if the registry does not report them; selectors and the
     /// proxy's own health checks then decide.
     pub(super) memberships: Option<Vec<pb::PodMembership>>,
@@ -89,6 +91,7 @@ impl PodStateTracker {
         ReportedPod {
             labels: metadata.map(|metadata| metadata.labels.clone()),
             addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
+            open_ports: metadata.and_then(|metadata| metadata.open_ports.clone()),
             memberships: memberships.map(|memberships| memberships.services.clone()),
         }
     }
@@ -98,11 +101,17 @@ impl PodStateTracker {
         if !report.unavailable.is_empty() {
             // Nobody would correct the memberships. The last labels are still better than those from injection.
             (state.memberships, state.unavailable) = (None, report.unavailable);
+            // Nor would anybody report a new NetworkPolicy.
+            if let Some(metadata) = &mut state.metadata {
+                metadata.open_ports = Some(pb::OpenPorts::default());
+            }
             return;
         }
-        if let Some(metadata) = report.metadata {
+        if let Some(mut metadata) = report.metadata {
             let held = state.metadata.as_ref().and_then(|held| held.version);
             if accept_version(metadata.version, held, &mut self.metadata_since, now) {
+                let last_ports = state.metadata.take().and_then(|held| held.open_ports);
+                metadata.open_ports = metadata.open_ports.or(last_ports);
                 state.metadata = Some(metadata);
                 // A pod without an address is in no EndpointSlice.
                 state.memberships.get_or_insert_default();
@@ -180,6 +189,7 @@ mod tests {
                 version: Some(version(pod_version)),
                 labels: [("role".to_owned(), role.to_owned())].into(),
                 addresses: vec!["10.0.0.5".to_owned()],
+                open_ports: None,
             }),
             memberships: Some(pb::PodMemberships {
                 version: Some(version(slices_version)),
@@ -251,6 +261,25 @@ mod tests {
         };
         tracker.merge(without_address, now);
         assert_eq!(describe(&tracker.pod()), "replica in []");
+    }
+
+    #[test]
+    fn open_ports_outlast_a_node_that_is_starting_but_not_one_that_cannot_report() {
+        let now = clock::now();
+        let ports = pb::OpenPorts {
+            ranges: vec![pb::PortRange { first: 1, last: 80 }],
+        };
+        let mut report = build_report("primary", 1, 1, 0);
+        report.metadata.as_mut().unwrap().open_ports = Some(ports.clone());
+        let mut tracker = PodStateTracker::new(report, PathBuf::new(), now);
+        tracker.merge(build_report("primary", 2, 2, 0), now);
+        assert_eq!(tracker.pod().open_ports, Some(ports));
+        let unavailable = pb::PodState {
+            unavailable: "too old".to_owned(),
+            ..pb::PodState::default()
+        };
+        tracker.merge(unavailable, now);
+        assert_eq!(tracker.pod().open_ports, Some(pb::OpenPorts::default()));
     }
 
     #[tokio::test]

@@ -26,10 +26,15 @@ pub(crate) async fn sync_selected_services(
 ) {
     let (mut seen, mut logged) = (None::<Arc<View>>, Vec::new());
     let mut departures = Departures::default();
+    let mut applied = None;
     loop {
+        let pod = pods.borrow_and_update().clone();
+        if applied.as_ref() != Some(&pod) {
+            settings.set_pod_metadata(&pod);
+        }
         let (view, config, now) = (views.load(), settings.current(), clock::now());
         let is_same = seen.as_ref().is_some_and(|seen| seen.has_same_objects(&view));
-        let mut selection = select_services(&view, &config, &pods.borrow_and_update());
+        let mut selection = select_services(&view, &config, &pod);
         let due = departures.delay(&mut selection, now);
         if !is_same || config.selected != selection.services || config.live_pod != selection.pod {
             settings.set_selected_services(selection.services, selection.pod);
@@ -40,7 +45,7 @@ pub(crate) async fn sync_selected_services(
             }
             logged = selection.missing;
         }
-        seen = Some(view);
+        (seen, applied) = (Some(view), Some(pod));
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = pods.changed() => {}

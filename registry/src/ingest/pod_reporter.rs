@@ -110,6 +110,7 @@ impl PodWatch {
             pod,
             version,
             mut memberships,
+            open_ports,
         }) = found
         else {
             // A pod that this node has seen was deleted. One that it has not seen may be too new.
@@ -134,6 +135,7 @@ impl PodWatch {
                 version: Some(version),
                 labels: (&pod.labels).into(),
                 addresses: pod.addresses.iter().map(ToString::to_string).collect(),
+                open_ports,
             }),
             memberships,
             unavailable: String::new(),
@@ -221,6 +223,7 @@ mod tests {
             pod,
             version,
             memberships,
+            open_ports: None,
         }))
     }
 

@@ -345,7 +345,7 @@ async fn check_original_dns_server() {
     run_ip_command("link set lo up");
     let settings = mesh::dns::DnsConfig {
         upstreams: mesh::dns::DnsUpstreams::System,
-        captured: Some(mesh::route::ClientAttributes::default()),
+        captured: Some(mesh::route::ClientAttributes::default().into()),
         pods: Some(mesh::model::PodAddresses::new("west".parse().unwrap(), 7)),
         ..Default::default()
     };

@@ -31,6 +31,7 @@ impl PodDirectory for WatchedPodDirectory {
                 Some(PodSnapshot {
                     pod: to_cluster_pod(pod)?,
                     version: to_observed_version(pod.resource_version, pods_listed_at),
+                    open_ports: find_open_ports(index, pod),
                     memberships: pb::PodMemberships {
                         version: Some(to_observed_version(slices_version, slices_listed_at)),
                         services: index.memberships(pod).into_iter().map(to_wire_membership).collect(),
@@ -52,6 +53,22 @@ fn require_listed(index: &DiscoveryIndex, kind: WatchedKind) -> Result<Instant, 
         return Err(PodDirectoryError::Forbidden(kind.as_str()));
     }
     status.listed_at.ok_or(PodDirectoryError::NotSynced)
+}
+
+/// No port is open if the NetworkPolicies may not be read.
+fn find_open_ports(index: &DiscoveryIndex, pod: &PodInfo) -> Option<pb::OpenPorts> {
+    let ranges = match require_listed(index, WatchedKind::NetworkPolicies) {
+        Ok(_) => index.open_ports(pod),
+        Err(PodDirectoryError::Forbidden(_)) => Vec::new(),
+        Err(PodDirectoryError::NotSynced) => return None,
+    };
+    let ranges = ranges.into_iter().map(|range| pb::PortRange {
+        first: (*range.start()).into(),
+        last: (*range.end()).into(),
+    });
+    Some(pb::OpenPorts {
+        ranges: ranges.collect(),
+    })
 }
 
 fn to_observed_version(resource_version: u64, listed_at: Instant) -> pb::ObservedVersion {

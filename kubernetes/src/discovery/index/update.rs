@@ -1,5 +1,6 @@
 //! Applies watch events to the index and reports what they changed. The cost of an event follows the size of its object.
-//! Only the first and the last pod with a set of labels are compared with the Services of their namespace.
+//! Only the first and the last pod with a set of labels are compared with the Services of their namespace. A changed
+//! NetworkPolicy is the exception: it concerns all pods of its namespace.
 
 use std::{
     collections::{HashMap, HashSet, hash_map::Entry},
@@ -7,12 +8,15 @@ use std::{
     sync::Arc,
 };
 
-use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
+use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice, networking::v1::NetworkPolicy};
 use kube::Resource;
 use tokio::time::Instant;
 
 use super::{DiscoveryChanges, DiscoveryIndex, WatchStatus, WatchedKind};
-use crate::discovery::objects::{ObjectName, PodInfo, ServiceInfo, SliceInfo, WatchedPod, parse_resource_version};
+use crate::discovery::{
+    ingress_policy::IngressPolicy,
+    objects::{ObjectName, PodInfo, ServiceInfo, SliceInfo, WatchedPod, parse_resource_version},
+};
 
 /// A kind of object that the index holds.
 pub(crate) trait IndexedObject: Resource + Sized {
@@ -261,6 +265,36 @@ impl IndexedObject for EndpointSlice {
             index.record_slice_change(&new, old.as_deref(), &mut changes);
             index.slices.insert(new.name.clone(), new);
         }
+        changes
+    }
+}
+
+impl IndexedObject for NetworkPolicy {
+    const KIND: WatchedKind = WatchedKind::NetworkPolicies;
+    type Info = IngressPolicy;
+
+    fn summarize(self) -> Option<IngressPolicy> {
+        IngressPolicy::from_watched(self)
+    }
+
+    fn names(index: &DiscoveryIndex) -> Vec<ObjectName> {
+        index.ingress_policies.keys().cloned().collect()
+    }
+
+    fn store(index: &mut DiscoveryIndex, name: ObjectName, policy: Option<IngressPolicy>) -> DiscoveryChanges {
+        let mut changes = DiscoveryChanges::default();
+        if index.ingress_policies.get(&name) == policy.as_ref() {
+            return changes;
+        }
+        // A list is reported as a change of everything.
+        if index.status(Self::KIND).is_synced() {
+            let neighbors = index.pods.keys().filter(|pod| pod.namespace == name.namespace);
+            changes.pods.extend(neighbors.cloned());
+        }
+        match policy {
+            Some(policy) => index.ingress_policies.insert(name, policy),
+            None => index.ingress_policies.remove(&name),
+        };
         changes
     }
 }

@@ -1,5 +1,9 @@
 //! The client that routes are selected for. Deterministic, no I/O.
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
 use crate::{
     model::{Labels, Namespace},
     rules::MatchScope,
@@ -31,5 +35,41 @@ impl ClientAttributes {
     /// Whether an object that is exported to these namespaces (`None` for all) applies to this client.
     pub(super) fn is_in_namespaces(&self, clients: Option<&Vec<Namespace>>) -> bool {
         clients.is_none_or(|all| self.namespace.as_ref().is_some_and(|own| all.contains(own)))
+    }
+}
+
+/// The current attributes of a client whose labels can change, as a pod's do. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct LiveClient(Arc<ArcSwap<ClientAttributes>>);
+
+impl LiveClient {
+    /// The same `Arc` is returned until the labels change.
+    #[must_use]
+    pub fn load(&self) -> Arc<ClientAttributes> {
+        self.0.load_full()
+    }
+
+    /// Replaces the labels, and returns whether they changed.
+    #[must_use]
+    pub fn set_labels(&self, labels: Labels) -> bool {
+        let before = self.load();
+        let is_changed = before.labels != labels;
+        if is_changed {
+            let namespace = before.namespace.clone();
+            self.0.store(Arc::new(ClientAttributes { namespace, labels }));
+        }
+        is_changed
+    }
+}
+
+impl From<ClientAttributes> for LiveClient {
+    fn from(client: ClientAttributes) -> Self {
+        Self(Arc::new(ArcSwap::from_pointee(client)))
+    }
+}
+
+impl PartialEq for LiveClient {
+    fn eq(&self, other: &Self) -> bool {
+        self.load() == other.load()
     }
 }

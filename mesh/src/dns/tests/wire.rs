@@ -318,7 +318,7 @@ async fn a_captured_application_resolves_the_static_hosts_of_service_entries() {
     });
     let addresses = EgressRoutes::compile(&view, &ClientAttributes::default()).virtual_addresses("api.vendor.test");
     let settings = DnsConfig {
-        captured: Some(ClientAttributes::default()),
+        captured: Some(ClientAttributes::default().into()),
         ..DnsConfig::default()
     };
     let server = start_test_dns_server(view, settings).await;

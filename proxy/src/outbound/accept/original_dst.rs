@@ -18,7 +18,7 @@ use crate::outbound::{
 pub(crate) fn resolve_original_authority(shared: &OutboundState, to: SocketAddr) -> Arc<str> {
     let address = to.to_string();
     let (view, params) = (shared.views.load(), &shared.routes.builder);
-    match matcher::resolve_target(&address, &view, &params.namespace, &params.source.cluster) {
+    match matcher::resolve_target(&address, &view, &params.namespace, &params.cluster) {
         Ok(target) => format!("{}:{}", target.service, target.port).into(),
         Err(_) => address.into(),
     }
@@ -40,13 +40,13 @@ pub(crate) fn should_pass_through(
         Ok(slot) => {
             let route = slot.load();
             let requires_mutual_tls = || {
-                let (source, port) = (&params.source, (&route.target.service, route.target.port, None));
+                let (source, port) = (params.source(), (&route.target.service, route.target.port, None));
                 route::requires_istio_mutual(&route.built_from.1, Some(&source.locality.region), port, &source.client)
             };
             route.has_no_endpoint() && !route.table.has_rules() && !requires_mutual_tls()
         }
         Err(OutboundError::EndpointsUnknown(_)) => {
-            route::may_dial_cluster_ip(&shared.views.load(), &params.source, &params.namespace, to)
+            route::may_dial_cluster_ip(&shared.views.load(), &params.source(), &params.namespace, to)
         }
         Err(refusal) => matches!(refusal, OutboundError::UnknownService(_)),
     }

@@ -63,7 +63,7 @@ pub(crate) struct EgressState {
 impl EgressState {
     pub(crate) fn new(shared: Arc<OutboundState>, members: PodDirectory, pod_dialer: Option<PodAddressDialer>) -> Self {
         Self {
-            rules: EgressRoutesCache::new(shared.routes.builder.source.client.clone()),
+            rules: EgressRoutesCache::new(shared.routes.builder.client.clone()),
             shared,
             passing: PassthroughConnections::default(),
             members,

@@ -40,12 +40,15 @@ use crate::{
 /// Why a pod did not accept mutual TLS.
 #[derive(Debug, Error)]
 enum PodDialError {
-    #[error("the port bypasses its proxy, or its proxy is from an earlier release")]
+    #[error("the port bypasses its proxy, a NetworkPolicy restricts it, or its proxy is from an earlier release")]
     Unsupported,
     #[error("its proxy's port does not respond; allow it in the pod's NetworkPolicy")]
     ConnectTimedOut,
     #[error("its proxy is not running")]
     ConnectFailed,
+    /// How proxies up to release 0.3.0 reject a name that they do not know.
+    #[error("its proxy closed the connection during the handshake")]
+    Closed,
     #[error("TLS: {0}")]
     Handshake(String),
 }
@@ -54,6 +57,13 @@ impl PodDialError {
     fn from_handshake(error: &io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::AlertReceived(AlertDescription::UnrecognisedName)) => Self::Unsupported,
+            None if matches!(
+                error.kind(),
+                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+            ) =>
+            {
+                Self::Closed
+            }
             _ => Self::Handshake(format_error_chain(error)),
         }
     }
@@ -61,7 +71,7 @@ impl PodDialError {
     /// The value of the `reason` metric label.
     fn reason_code(&self) -> &'static str {
         match self {
-            Self::Unsupported => "unsupported",
+            Self::Unsupported | Self::Closed => "unsupported",
             Self::ConnectTimedOut | Self::ConnectFailed => "unreachable",
             Self::Handshake(_) => "handshake",
         }
@@ -125,9 +135,11 @@ impl PodAddressDialer {
         let has_connected = self.lookup.cache.lock().has_connected(to.ip());
         let is_lasting = match error {
             PodDialError::Handshake(_) if is_confirmed => return Err(unreachable_error(to, error)),
-            // The port was open before, so this is packet loss and not a NetworkPolicy.
-            PodDialError::ConnectTimedOut if is_confirmed && has_connected => return Err(unreachable_error(to, error)),
-            PodDialError::ConnectTimedOut => !has_connected,
+            // The pod has accepted mutual TLS before, so the cause is neither a NetworkPolicy nor an earlier release.
+            PodDialError::ConnectTimedOut | PodDialError::Closed if is_confirmed && has_connected => {
+                return Err(unreachable_error(to, error));
+            }
+            PodDialError::ConnectTimedOut | PodDialError::Closed => !has_connected,
             PodDialError::Unsupported => true,
             PodDialError::ConnectFailed | PodDialError::Handshake(_) => false,
         };
@@ -163,7 +175,7 @@ impl PodAddressDialer {
             Err(_) => return Err(PodDialError::Handshake(format!("no handshake within {limit:?}"))),
         };
         self.lookup.cache.lock().mark_connected(to.ip());
-        let region = &shared.routes.builder.source.locality.region;
+        let region = &shared.routes.builder.locality.region;
         let server = WorkloadLabels::new(&pod.identity, region, |key| {
             infer_pod_owner(&pod.name).filter(|_| key == DEPLOYMENT_LABEL)
         });

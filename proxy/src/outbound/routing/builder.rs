@@ -4,11 +4,11 @@
 use std::{collections::BTreeMap, sync::Arc, vec::IntoIter};
 
 use mesh::{
-    model::{ClusterId, EndpointId, Namespace, RegionId, ServiceEntry, ServiceName, View},
+    model::{ClusterId, EndpointId, Locality, Namespace, RegionId, ServiceEntry, ServiceName, View},
     ops::MetricsRegistry,
     route::{
-        self, EndpointArrival, EndpointPath, FailoverPlan, RankReason, RouteCandidate, RouteQuery, RouteSource,
-        RouteTable, RouteTarget, TargetError, eject,
+        self, ClientAttributes, EndpointArrival, EndpointPath, FailoverPlan, LiveClient, RankReason, RouteCandidate,
+        RouteQuery, RouteSource, RouteTable, RouteTarget, TargetError, eject,
     },
     rules::{ConsistentHashKey, LbAlgorithm},
     runtime::clock,
@@ -45,8 +45,10 @@ pub enum RouteLookupError {
 
 /// Builds routes. Holds the inputs that all routes of a proxy have in common.
 pub(crate) struct RouteBuilder {
-    /// This proxy's locality, cluster and labels.
-    pub(crate) source: RouteSource,
+    pub(crate) locality: Locality,
+    pub(crate) cluster: ClusterId,
+    /// The workload's namespace and current labels.
+    pub(crate) client: LiveClient,
     /// The default namespace for short names.
     pub(crate) namespace: Namespace,
     /// Failover regions, in order of preference.
@@ -65,6 +67,15 @@ pub(crate) struct RouteBuilder {
 }
 
 impl RouteBuilder {
+    /// This proxy as a client, with its current labels.
+    pub(crate) fn source(&self) -> RouteSource {
+        RouteSource {
+            locality: self.locality.clone(),
+            cluster: self.cluster.clone(),
+            client: ClientAttributes::clone(&self.client.load()),
+        }
+    }
+
     pub(super) fn build_route(
         &self,
         cache: &mut RouteCache,
@@ -75,7 +86,8 @@ impl RouteBuilder {
         let unknown = || RouteLookupError::Target(TargetError::Unknown(target.service.clone()));
         let (service, entry) = view.service(&target.service).ok_or_else(unknown)?;
         service.port(target.port).ok_or_else(unknown)?;
-        let client = &self.source.client;
+        let source = self.source();
+        let client = &source.client;
         let newest = RouteTable::compile(view, entry, &target, client);
         let last = cache.slots.get(&target).map(|slot| slot.load());
         let kept = last
@@ -97,7 +109,7 @@ impl RouteBuilder {
         let entry = subset.as_ref().unwrap_or(entry);
         let key = (target.service.clone(), target.subset.clone());
         let memory = cache.memory.entry(key).or_default();
-        let usable = route::group_ready_endpoints(entry, &self.source.locality);
+        let usable = route::group_ready_endpoints(entry, &self.locality);
         let arrivals = memory.observe_all(&usable, now, &self.health.pace);
         // Reset endpoint health only when routing to the whole service: an endpoint that is new to a subset may not be
         // new to the service.
@@ -119,7 +131,7 @@ impl RouteBuilder {
         let mut pace = self.health.pace;
         pace.ramp = warmup.unwrap_or(pace.ramp);
         let recovering = memory.expire_recoveries(now, &pace);
-        let query = self.build_query(view, entry, &target);
+        let query = self.build_query(view, entry, &target, &source);
         let mut evidence = cache.health_observations(&target, now, &pace);
         let mut plan = route::build_plan(&query, &evidence);
         let rule = policy.and_then(|state| state.policy.outliers.as_ref());
@@ -219,6 +231,7 @@ impl RouteBuilder {
         view: &'a View,
         entry: &'a ServiceEntry,
         target: &'a RouteTarget,
+        source: &'a RouteSource,
     ) -> RouteQuery<'a> {
         RouteQuery {
             view,
@@ -227,7 +240,7 @@ impl RouteBuilder {
             subset: target.subset.as_deref(),
             routed_from: target.routed_from.as_ref(),
             region: target.region.as_ref(),
-            source: &self.source,
+            source,
             prefer: &self.failover,
             now: clock::wall(),
         }

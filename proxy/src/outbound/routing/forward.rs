@@ -171,7 +171,7 @@ pub(crate) fn build_local_reply(
     is_grpc: bool,
 ) -> (response::Parts, String) {
     shared.metrics.record_refusal(refusal);
-    refusal.to_response(is_grpc, &shared.routes.builder.source.locality)
+    refusal.to_response(is_grpc, &shared.routes.builder.locality)
 }
 
 impl MirrorSender for OutboundWorker {

@@ -95,7 +95,7 @@ impl RouteManager {
 
     /// Resolves an authority to a target whose endpoints are loaded.
     fn resolve(&self, authority: &str, view: &View) -> Result<RouteTarget, RouteLookupError> {
-        let target = matcher::resolve_target(authority, view, &self.builder.namespace, &self.builder.source.cluster)?;
+        let target = matcher::resolve_target(authority, view, &self.builder.namespace, &self.builder.cluster)?;
         require_loaded_endpoints(view, target)
     }
 
@@ -104,12 +104,12 @@ impl RouteManager {
         self.cache.lock().slots.values().cloned().collect()
     }
 
-    /// Rebuilds the routes affected by a new view, or all of them if health changed. Returns whether any route is time
-    /// dependent.
-    pub(crate) fn refresh(&self, health_changed: bool) -> bool {
+    /// Rebuilds the routes affected by a new view, or all of them if health or the workload's labels changed. Returns
+    /// whether any route is time dependent.
+    pub(crate) fn refresh(&self, rebuilds_all: bool) -> bool {
         let view = self.views.load();
         let before = self.last_view.swap(Arc::clone(&view));
-        let same_surroundings = !health_changed && view.has_same_routing_context(&before);
+        let same_surroundings = !rebuilds_all && view.has_same_routing_context(&before);
         let mut cache = self.cache.lock();
         self.forget_ended_faults(&mut cache, &view);
         // A fault can expire without a new view.
@@ -157,7 +157,7 @@ impl RouteManager {
                 steering.reset(self.builder.health.started.elapsed());
             }
             for member in slot.load().balancer.all_endpoints() {
-                if member.upstream.endpoint.locality.region == self.builder.source.locality.region {
+                if member.upstream.endpoint.locality.region == self.builder.locality.region {
                     member.upstream.stats.forget_bad_responses();
                 }
             }
@@ -218,13 +218,14 @@ impl RouteManager {
         let Some((_, entry)) = view.service(&target.service) else {
             return Err(TargetError::Unknown(target.service).into());
         };
-        let table = RouteTable::compile(&view, entry, &target, &self.builder.source.client);
+        let source = self.builder.source();
+        let table = RouteTable::compile(&view, entry, &target, &source.client);
         let is_unused = |service: &&ServiceName| view.service(service).is_some() && !view.holds_endpoints_of(service);
         if let Some(unused) = table.referenced_services().into_iter().find(is_unused) {
             return Err(RouteLookupError::Endpoints(unused.clone()));
         }
         let (cache, now) = (self.cache.lock(), self.builder.health.started.elapsed());
-        let query = self.builder.build_query(&view, entry, &target);
+        let query = self.builder.build_query(&view, entry, &target, &source);
         let route = cache.slots.get(&target).map(|slot| slot.load());
         let last = route.as_ref().map(|route| &route.table);
         let evidence = |target: &_| cache.health_observations(target, now, &self.builder.health.pace);
@@ -233,7 +234,7 @@ impl RouteManager {
 
     /// Returns the gateways into a cluster: empty for the local cluster, `None` if it has no gateway.
     pub(crate) fn gateways_for_cluster(&self, cluster: &ClusterId) -> Option<Arc<[TrackedGateway]>> {
-        if *cluster == self.builder.source.cluster {
+        if *cluster == self.builder.cluster {
             return Some(Arc::default());
         }
         let (view, now) = (self.views.load(), clock::wall());

@@ -87,6 +87,8 @@ pub(crate) struct OutboundState {
     pub(crate) metrics: OutboundMetrics,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
     pub(crate) mirrors: MirrorStats,
+    /// Tells the background task that the workload's labels have changed.
+    pub(crate) labels_changed: tokio::sync::Notify,
     /// When a refused connection was last logged as a warning.
     pub(crate) refusal_warned_at: Mutex<Option<MonotonicTime>>,
     pub(crate) tasks: TaskSupervisor,

@@ -143,3 +143,24 @@ async fn errors_get_the_headers_of_a_weighted_destination_and_faults_precede_cor
     }
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_follow_the_clients_current_labels() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_application("pay").await;
+    world.start_workload("ep-1", "pay.shop", "eu", application);
+    let rules = json!([
+        {"match": [{"sourceLabels": {"role": "canary"}}], "directResponse": {"status": 418}},
+        {"route": [{"destination": {"host": "pay"}}]},
+    ]);
+    let spec = json!({"hosts": ["pay"], "http": rules});
+    world.put_object(ISTIO, "VirtualService", "pay", &spec);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let status = async || send_test_get(client.address(), "pay.shop", "/").await.status;
+    assert_eq!(status().await, 200);
+    for (role, expected) in [("canary", 418), ("stable", 200)] {
+        client.set_labels([("role", role)].into_iter().collect());
+        eventually("the route follows the label", async || status().await == expected).await;
+    }
+    world.tasks.shutdown().trigger();
+}

@@ -52,6 +52,7 @@ fn build_membership(service: &str, ready: bool) -> pb::PodMembership {
 
 fn build_pod(role: &str, memberships: &[pb::PodMembership]) -> ReportedPod {
     ReportedPod {
+        open_ports: None,
         labels: Some([("role".to_owned(), role.to_owned())].into()),
         addresses: vec!["10.0.0.5".parse().unwrap()],
         memberships: Some(memberships.to_vec()),

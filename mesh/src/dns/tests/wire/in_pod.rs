@@ -116,7 +116,7 @@ async fn assert_answers(view: View, families: IpFamilies, upstream_names: &str, 
     let settings = DnsConfig {
         upstreams: DnsUpstreams::Servers(vec![upstream]),
         pods: Some(pod_addresses(families)),
-        captured: Some(ClientAttributes::default()),
+        captured: Some(ClientAttributes::default().into()),
         ..DnsConfig::default()
     };
     let server = start_test_dns_server(view, settings).await;

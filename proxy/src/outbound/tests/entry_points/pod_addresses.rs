@@ -1,5 +1,7 @@
 //! Captured connections to a pod's address that the view does not know.
 
+use proto::registry::v1 as pb;
+
 use super::*;
 use crate::{
     inbound::{InboundService, ServedPort},
@@ -27,6 +29,8 @@ impl PodPair {
         let application = world.start_application("pay").await;
         let server = world.start_workload("ep-1", "pay.shop", "eu", application);
         world.resources.pop();
+        let ranges = vec![pb::PortRange { first: 1, last: 65_535 }];
+        server.inbound.set_open_ports(pb::OpenPorts { ranges });
         let pods = FakePodSource::default();
         pods.put(LOOPBACK, server.endpoint.identity.clone());
         world.pod_dialer = Some(PodAddressDialer {
@@ -87,6 +91,19 @@ async fn port_without_a_service_is_reachable_under_strict_and_policies_apply() {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn port_that_a_network_policy_restricts_is_not_reached_through_the_inbound_port() {
+    let pair = PodPair::start(true).await;
+    pair.server.inbound.set_open_ports(pb::OpenPorts::default());
+    assert!(pair.get_headers().await.contains(CLIENT_ID), "a service has the port");
+    let counted = "isthmus_pod_plaintext_fallbacks_total{reason=\"unsupported\"}";
+    assert!(!pair.world.metrics.render().contains(counted));
+    pair.server.inbound.set_services(Vec::new());
+    // The client connects to the port itself, where the network plugin decides.
+    assert!(pair.get_headers().await.starts_with("HTTP/1.1 200"));
+    assert!(pair.world.metrics.render().contains(counted));
 }
 
 #[tokio::test]
@@ -153,4 +170,28 @@ async fn older_server_and_unavailable_registry_fall_back_to_plain_text() {
         let counted = "isthmus_pod_plaintext_fallbacks_total{reason=\"unsupported\"}";
         assert_eq!(pair.world.metrics.render().contains(counted), !is_pod);
     }
+}
+
+#[tokio::test]
+async fn older_server_that_closes_without_an_alert_gets_plain_text() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_application("pay").await;
+    let close_after_hello = |mut stream: TcpStream, _| async move {
+        let _ = stream.read(&mut [0; 4096]).await;
+    };
+    let sidecar = world.start_custom_application(close_after_hello).await;
+    let pods = FakePodSource::default();
+    pods.put(LOOPBACK, world.regions["eu"].id("pay"));
+    world.pod_dialer = Some(PodAddressDialer {
+        lookup: PodAddressLookup::spawn(pods, Arc::clone(&world.contact), &world.tasks, &world.metrics),
+        own_address: LOOPBACK,
+        inbound_port: sidecar.address.port(),
+    });
+    let client = EntryPointClient::start(&mut world, "localhost", application.address.port());
+    for _ in 0..2 {
+        client.assert_responses(&[CAPTURED], ("/", ""), (200, "pay")).await;
+    }
+    let counted = "isthmus_pod_plaintext_fallbacks_total{reason=\"unsupported\"}";
+    assert!(world.metrics.render().contains(counted));
+    world.tasks.shutdown().trigger();
 }

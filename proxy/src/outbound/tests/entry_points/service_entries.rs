@@ -165,3 +165,20 @@ async fn an_attempt_that_exceeds_the_per_try_timeout_is_retried() {
     );
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test]
+async fn sidecar_selects_a_client_by_its_current_labels() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_application("outside").await;
+    let spec = json!({
+        "workloadSelector": {"labels": {"role": "locked"}}, "outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"},
+    });
+    world.put_object("networking.istio.io/v1", "Sidecar", "locked", &spec);
+    let client = EntryPointClient::start(&mut world, "localhost", application.address.port());
+    for (role, status) in [("free", 200), ("locked", 403), ("free", 200)] {
+        client.proxy.set_labels([("role", role)].into_iter().collect());
+        let entries = [ProxyEntryPoint::HttpProxy];
+        client.assert_responses(&entries, ("/", ""), (status, "")).await;
+    }
+    world.tasks.shutdown().trigger();
+}
