@@ -185,9 +185,7 @@ impl KubectlFailure {
                 "install it: isthmus install --region NAME | kubectl --context {context} apply -f -; \
                  if you have, run `isthmus --context {context} check`"
             ),
-            Self::Unreachable => {
-                return CliError::unreachable(text).with_hint(advise_on_unreachable_api_server(Some(context)));
-            }
+            Self::Unreachable => advise_on_unreachable_api_server(Some(context)),
             Self::Other => return CliError::failed(text),
         };
         CliError::failed(text).with_hint(next)
@@ -251,7 +249,9 @@ async fn start_port_forward(context: &str) -> CliResult<(PortForward, String)> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let text = format!("kubectl --context {context} port-forward {SERVICE}: {}", stderr.trim());
     if KubectlFailure::classify(&stderr) == KubectlFailure::Forbidden {
-        return Err(KubectlFailure::Forbidden.into_error(context, text));
+        let mut error = KubectlFailure::Forbidden.into_error(context, text);
+        error.exit = CliExitCode::Unreachable;
+        return Err(error);
     }
     let pods = format!("kubectl --context {context} --namespace {NAMESPACE} get pods");
     Err(CliError::unreachable(text).with_hint(pods))
@@ -280,48 +280,38 @@ mod tests {
 
     #[test]
     fn only_a_missing_object_gets_the_advice_to_install() {
-        let (failed, unreachable) = (CliExitCode::Failed, CliExitCode::Unreachable);
-        for (stderr, exit, advice) in [
+        for (stderr, advice) in [
             (
                 r#"Error from server (NotFound): namespaces "isthmus-system" not found"#,
-                failed,
                 "install it",
             ),
             (
                 "The connection to the server 127.0.0.1:6443 was refused",
-                unreachable,
                 "cluster-info",
             ),
             (
                 "Unable to connect to the server: context deadline exceeded",
-                unreachable,
                 "cluster-info",
             ),
             (
                 "Unable to connect to the server: getting credentials: exec: not found",
-                failed,
                 "log in",
             ),
-            (
-                "error: You must be logged in to the server (Unauthorized)",
-                failed,
-                "log in",
-            ),
+            ("error: You must be logged in to the server (Unauthorized)", "log in"),
             (
                 r#"error: failed to create token: serviceaccounts "operator" is forbidden"#,
-                failed,
                 "rolebinding",
             ),
-            (r#"error: context "a" does not exist"#, failed, "get-contexts"),
+            (r#"error: context "a" does not exist"#, "get-contexts"),
             (
                 "Error in configuration: context was not found for specified context: a",
-                failed,
                 "get-contexts",
             ),
         ] {
             let error = KubectlFailure::classify(stderr).into_error("a", "failed".to_owned());
             let text = error.to_string();
-            assert!(error.exit == exit && text.contains(advice), "{stderr}: {text}");
+            assert!(error.exit == CliExitCode::Failed, "{stderr}");
+            assert!(text.contains(advice), "{stderr}: {text}");
             assert_eq!(text.contains("install"), advice == "install it", "{stderr}: {text}");
         }
     }

@@ -417,6 +417,22 @@ mod tests {
         assert_eq!(files, known);
     }
 
+    /// `helm upgrade --reuse-values` has only the values of the installed release. Null removes a default.
+    #[test]
+    fn helm_renders_without_the_values_that_earlier_releases_lack() {
+        test_support::require!(Tool("helm"));
+        let mut helm = Command::new("helm");
+        helm.args(["template", "isthmus", CHART, "--namespace", NAMESPACE]);
+        helm.args(["--kube-version=1.33.0", "--set=region=eu"]);
+        let absent = ["cni", "sidecar", "networkPolicy", "rbac", "nodeSelector"];
+        helm.args(absent.map(|key| format!("--set={key}=null")));
+        let output = helm.output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let objects = parse_objects_by_name(&String::from_utf8(output.stdout).unwrap());
+        let controller = objects["Deployment isthmus-controller"].to_string();
+        assert!(!controller.contains("--set=sidecar."), "{controller}");
+    }
+
     #[test]
     fn helm_renders_the_same_objects() {
         test_support::require!(Tool("helm"));

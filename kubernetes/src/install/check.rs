@@ -44,16 +44,12 @@ pub(super) async fn client_for_context(context: Option<&str>) -> Result<Client, 
     Client::try_from(config).map_err(CheckError::Away)
 }
 
-/// Checks the cluster of a kubeconfig context, by default the current one. Fails only if the API server cannot be
-/// reached.
+/// Checks the cluster of a kubeconfig context, by default the current one. Fails if the API server cannot be reached,
+/// or does not show whether Isthmus is installed and running.
 pub async fn check_cluster(context: Option<&str>) -> Result<Vec<InstallFinding>, CheckError> {
     let client = client_for_context(context).await?;
-    let version = with_api_timeout(client.apiserver_version())
-        .await
-        .map_err(|error| match error {
-            KubeClusterError::Api(error) => CheckError::Away(error),
-            silent => CheckError::Away(kube::Error::Service(silent.into())),
-        })?;
+    let version = with_api_timeout(client.apiserver_version()).await;
+    let version = version.map_err(into_check_error)?;
     let mut findings = vec![prerequisites::check_version(&version)];
     let webhooks = Api::<MutatingWebhookConfiguration>::all(client.clone());
     let webhook = with_api_timeout(webhooks.get_opt("isthmus")).await;
@@ -70,15 +66,23 @@ pub async fn check_cluster(context: Option<&str>) -> Result<Vec<InstallFinding>,
                 next,
             ));
         }
-        (Some(Err(error)), Ok(None) | Err(_)) => findings.push(InstallFinding::unknown("installation", &error)),
+        (Some(Err(error)), Ok(None) | Err(_)) => return Err(into_check_error(error)),
         // The role `view` cannot read webhooks, but the region's ConfigMap shows that Isthmus is installed.
         (Some(webhook), trust) => {
             let region = or_unknown("region", trust.map(|trust| vec![components::check_region(trust)]));
             let webhook = webhook.map(|webhook| vec![components::check_webhook_ca_bundle(&webhook)]);
-            findings.extend(Box::pin(check_installation(&client, region, or_unknown("webhook", webhook))).await);
+            let installation = check_installation(&client, region, or_unknown("webhook", webhook));
+            findings.extend(Box::pin(installation).await.map_err(into_check_error)?);
         }
     }
     Ok(findings)
+}
+
+fn into_check_error(error: KubeClusterError) -> CheckError {
+    match error {
+        KubeClusterError::Api(error) => CheckError::Away(error),
+        other => CheckError::Away(kube::Error::Service(other.into())),
+    }
 }
 
 fn or_unknown(check: &'static str, result: CheckResult) -> Vec<InstallFinding> {
@@ -89,8 +93,8 @@ async fn check_installation(
     client: &Client,
     region: Vec<InstallFinding>,
     mut webhook: Vec<InstallFinding>,
-) -> Vec<InstallFinding> {
-    let mut findings = or_unknown("pods", components::check_components(client).await);
+) -> CheckResult {
+    let mut findings = components::check_components(client).await?;
     findings.extend(or_unknown("pods", check_rejected_components(client).await));
     let is_fault = |finding: &InstallFinding| finding.level == CheckSeverity::Fault;
     if let Some(down) = findings
@@ -114,7 +118,7 @@ async fn check_installation(
     findings.extend(region.into_iter().chain(webhook));
     findings.extend(or_unknown("addresses", exposure::check_external_services(client).await));
     findings.extend(or_unknown("sidecars", sidecars::check_sidecars(client, dry_run).await));
-    findings
+    Ok(findings)
 }
 
 /// Reports Isthmus's own workloads whose pods the API server rejects.

@@ -145,6 +145,7 @@ impl TemplateContext<'_> {
             ("not", [value]) => (!is_truthy(value)).into(),
             ("and", [one, other]) => if is_truthy(one) { other } else { one }.clone(),
             ("or", [one, other]) => if is_truthy(one) { one } else { other }.clone(),
+            ("dict", []) => Map::new().into(),
             ("dict", [Value::String(key), value]) => Map::from_iter([(key.clone(), value.clone())]).into(),
             // Only for maps of strings. The first map wins.
             ("merge", [Value::Object(first), Value::Object(second)]) => {
@@ -250,6 +251,7 @@ mod tests {
                 "a\n{{- define \"n\" }}{{ if .Values.yes }}{{ .Values.n }}{{ end }}!{{ end }} {{ include \"n\" . | quote }}",
                 "a \"3!\"",
             ),
+            ("{{ (default (dict) .Values.none) | toJson }}", "{}"),
             ("{{ div 100 .Values.n }}", "33"),
             ("{{ if ne .Values.name \"eu\" }}a{{ else }}b{{ end }}", "b"),
         ] {

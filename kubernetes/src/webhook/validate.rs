@@ -80,6 +80,11 @@ fn find_audience(object: &Value, namespace: NamespaceOwner) -> ObjectAudience {
         (_, Some("VirtualService")) if count("hosts") == 0 => return ObjectAudience::Shared,
         // For a gateway or waypoint. The warning matters, because such a policy fails closed in Isthmus.
         _ if count("targetRefs") > 0 || spec["targetRef"].is_object() => return ObjectAudience::Shared,
+        // Valid for an Istio gateway, which can read Secrets and call host names.
+        (_, Some("WorkloadEntry")) => return ObjectAudience::Shared,
+        (_, Some("DestinationRule")) if spec.to_string().contains("\"credentialName\":") => {
+            return ObjectAudience::Shared;
+        }
         _ => (1, 1),
     };
     let is_our_namespace = namespace == NamespaceOwner::Isthmus || object["metadata"]["namespace"] == "isthmus-system";

@@ -1,4 +1,7 @@
-{{- if .Values.cni.enabled }}
+{{- if and .Values.cni .Values.cni.enabled }}
+{{- if not (and (and .Values.cni.confDir .Values.cni.binDir) (and .Values.cni.netnsDir .Values.cni.runDir)) }}
+{{- fail "cni.confDir, binDir, netnsDir or runDir is missing; upgrade with --reset-then-reuse-values instead of --reuse-values" }}
+{{- end }}
 # The node agent of the CNI plugin, which applies pods' capture rules in place of a privileged init container.
 apiVersion: v1
 kind: ServiceAccount

@@ -68,8 +68,12 @@ spec:
             # The image for injected sidecars.
             - {{ include "isthmus.image" . | printf "--set=image=%s" | quote }}
             - --set=webhook.listen=0.0.0.0:15017
+{{- if .Values.sidecar }}
+{{- if ne (toJson .Values.sidecar.resources) (include "isthmus.defaultSidecarResources" .) }}
             - {{ .Values.sidecar.resources | toJson | printf "--set=sidecar.resources='%s'" | quote }}
-{{- if .Values.cni.enabled }}
+{{- end }}
+{{- end }}
+{{- if and .Values.cni .Values.cni.enabled }}
             - --set=sidecar.cni=true
 {{- end }}
             - --set=admin.ready=0.0.0.0:15021

@@ -12,7 +12,7 @@ metadata:
   namespace: isthmus-system
   labels: {app.kubernetes.io/name: isthmus-gateway, app.kubernetes.io/component: gateway, {{ include "isthmus.labels" . }}}
 {{- if .Values.gateway.advertise }}
-  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.gateway.advertise) .Values.gateway.service.annotations | toJson }}
+  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.gateway.advertise) (default (dict) .Values.gateway.service.annotations) | toJson }}
 {{- else }}
   annotations: {{ .Values.gateway.service.annotations | toJson }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- if .Values.networkPolicy.enabled }}
+{{- if and .Values.networkPolicy .Values.networkPolicy.enabled }}
 # The ports are listed in docs/reference/ports.md. The kubelet's probes need no rule: a pod's own node is always allowed.
 #
 # Only registry nodes reach Raft.

@@ -43,7 +43,7 @@ metadata:
   namespace: isthmus-system
   labels: {app.kubernetes.io/name: isthmus-registry, app.kubernetes.io/component: registry, {{ include "isthmus.labels" . }}}
 {{- if .Values.federation.advertise }}
-  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.federation.advertise) .Values.federation.service.annotations | toJson }}
+  annotations: {{ merge (dict "isthmus.dev/advertise" .Values.federation.advertise) (default (dict) .Values.federation.service.annotations) | toJson }}
 {{- else }}
   annotations: {{ .Values.federation.service.annotations | toJson }}
 {{- end }}

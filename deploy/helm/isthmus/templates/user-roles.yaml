@@ -25,7 +25,7 @@ rules:
     resources: [pods/portforward]
     resourceNames: [isthmus-registry-0, isthmus-registry-1, isthmus-registry-2]
     verbs: [get, create]
-{{- if .Values.rbac.viewers }}
+{{- if and .Values.rbac .Values.rbac.viewers }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -36,7 +36,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: isthmus-viewer}
 subjects: {{ .Values.rbac.viewers | toJson }}
 {{- end }}
-{{- if .Values.rbac.aggregate }}
+{{- if and .Values.rbac .Values.rbac.aggregate }}
 ---
 # Kubernetes adds these rules to `view`, and so to `edit` and `admin`.
 apiVersion: rbac.authorization.k8s.io/v1

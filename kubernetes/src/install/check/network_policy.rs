@@ -115,7 +115,7 @@ fn find_blocked_traffic(
     blocked
 }
 
-/// Returns one fault for each kind of traffic that is blocked for any of a namespace's pods with a sidecar.
+/// Returns one finding for each kind of traffic that is blocked for any of a namespace's pods with a sidecar.
 pub(super) fn check_network_policies(
     namespace: &str,
     policies: &[NetworkPolicy],
@@ -160,12 +160,12 @@ pub(super) fn check_network_policies(
             "for pod {namespace}/{}{more}, NetworkPolicy {policies} blocks {effect}",
             pods[0]
         );
-        InstallFinding::new(
-            CheckSeverity::Fault,
-            "network",
-            seen,
-            format!("{fix}; see docs/reference/ports.md"),
-        )
+        // The application's port is enough where the other side has no sidecar.
+        let level = match traffic {
+            BlockedTraffic::Inbound | BlockedTraffic::Outbound => CheckSeverity::Warning,
+            BlockedTraffic::Registry => CheckSeverity::Fault,
+        };
+        InstallFinding::new(level, "network", seen, format!("{fix}; see docs/reference/ports.md"))
     };
     affected.into_iter().map(describe).collect()
 }

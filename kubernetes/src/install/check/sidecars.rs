@@ -103,8 +103,8 @@ async fn check_namespace(
             Err(error) => findings.push(unknown("sidecars", error)),
         }
     }
-    // A full quota is a problem only for a workload that needs another pod, which the events show.
-    let rejection = rejection.filter(|rejection| rejection.cause != RejectionCause::QuotaExceeded);
+    let pods = list_pods(&Api::namespaced(client.clone(), name), ListParams::default()).await;
+    let rejection = rejection.filter(|rejection| applies_to_workloads(rejection.cause, pods.as_deref().unwrap_or(&[])));
     match rejection.as_ref().and_then(|rejection| rejection.to_finding(name)) {
         Some(fault) => findings.push(fault),
         None => match find_rejected_workloads(client, name).await {
@@ -121,7 +121,7 @@ async fn check_namespace(
             Err(error) => findings.push(unknown("sidecars", error)),
         },
     }
-    match list_pods(&Api::namespaced(client.clone(), name), ListParams::default()).await {
+    match pods {
         Ok(pods) => {
             let (with, missing) = sort_pods(namespace, &pods);
             // A restart is no advice while new pods are rejected.
@@ -137,6 +137,17 @@ async fn check_namespace(
         Err(error) => findings.push(unknown("sidecars", error)),
     }
     (findings, rejection.map(|rejection| rejection.cause))
+}
+
+/// Whether the dry run's rejection also holds for the namespace's own pods. If it may not, their events decide.
+fn applies_to_workloads(cause: RejectionCause, pods: &[Pod]) -> bool {
+    const LIMITS: [&str; 2] = ["isthmus.dev/proxy-cpu-limit", "isthmus.dev/proxy-memory-limit"];
+    let sets_limits = |pod: &Pod| LIMITS.iter().any(|key| pod.annotations().contains_key(*key));
+    match cause {
+        RejectionCause::QuotaExceeded => false,
+        RejectionCause::QuotaNeedsLimits => !pods.iter().any(sets_limits),
+        _ => true,
+    }
 }
 
 /// Returns the unfinished pods that have a sidecar, and the number of those that would get one if they were recreated.
@@ -168,6 +179,16 @@ fn check_injected_count(namespace: &str, with: usize, missing: usize) -> Install
 #[cfg(test)]
 mod tests {
     use super::{super::finding::testing::*, *};
+
+    #[test]
+    fn quota_on_limits_is_no_fault_where_pods_set_them_by_annotation() {
+        let mut pods = [Pod::default()];
+        assert!(applies_to_workloads(RejectionCause::QuotaNeedsLimits, &pods));
+        let limit = ("isthmus.dev/proxy-memory-limit".to_owned(), "256Mi".to_owned());
+        pods[0].metadata.annotations = Some([limit].into());
+        assert!(!applies_to_workloads(RejectionCause::QuotaNeedsLimits, &pods));
+        assert!(applies_to_workloads(RejectionCause::PodSecurity, &pods));
+    }
 
     #[test]
     fn only_running_pods_that_would_be_injected_need_a_restart() {

@@ -67,7 +67,13 @@ fn object_that_another_controller_may_use_is_never_rejected() {
     let service = json!({"group": "", "kind": "Service", "name": "pay"});
     let for_waypoint = json!({"targetRefs": [service]});
     let for_waypoint = build_object("security.istio.io", "AuthorizationPolicy", &for_waypoint);
+    let istio = |kind: &str, spec: Value| build_object("networking.istio.io", kind, &spec);
+    let tls = json!({"mode": "MUTUAL", "credentialName": "client"});
+    let with_secret = json!({"host": "api.example.com", "trafficPolicy": {"tls": tls}});
+    let with_name = json!({"address": "vm.example.com"});
     for (object, expected) in [
+        (istio("DestinationRule", with_secret), "invalid_admitted"),
+        (istio("WorkloadEntry", with_name), "invalid_admitted"),
         (with("gateways", json!(["mesh"])), "rejected"),
         (with("gateways", json!(["mesh", "public"])), "invalid_admitted"),
         (with("gateways", json!(["public"])), "skipped"),

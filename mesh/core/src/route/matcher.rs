@@ -103,7 +103,7 @@ pub fn resolve_target(
 }
 
 /// Finds the service for a virtual IP or cluster IP. A cluster IP only applies in its own cluster, for that Service's
-/// ports, and if this region defines the service: a peer's service of the same name is not the same destination.
+/// ports and those that only peers define. A peer's service of the same name never replaces pods outside the mesh.
 fn find_service_by_address<'a>(
     address: IpAddr,
     port: Option<u16>,
@@ -117,8 +117,11 @@ fn find_service_by_address<'a>(
         .selector_by_cluster_ip(address)
         .filter(|selector| selector.cluster.as_ref() == Some(cluster))?;
     let (service, _) = view.service(&selector.service)?;
-    let has_port = port.is_none_or(|port| selector.ports.iter().any(|other| other.number == port));
-    (has_port && service.origins.contains(view.region()?)).then_some(&service.name)
+    let is_listed = |port| selector.ports.iter().any(|other| other.number == port);
+    let has_port = port.is_none_or(|port| is_listed(port) || service.peer_ports.contains(&port));
+    // A client may have resolved the name before the last pod went.
+    let is_same_service = service.origins.contains(view.region()?) || !selector.has_backends();
+    (has_port && is_same_service).then_some(&service.name)
 }
 
 /// Finds the service to which a ServiceEntry assigns `address`. Entries in the client's namespace win over those in the
@@ -412,6 +415,10 @@ mod tests {
 
     /// Builds the ServiceSelector that a region's controller writes for the Service `web.shop`.
     fn build_selector(region: &str) -> CatalogResource {
+        build_selector_with_accounts(region, r#"["web"]"#)
+    }
+
+    fn build_selector_with_accounts(region: &str, accounts: &str) -> CatalogResource {
         let id = ObjectId::new(
             "ServiceSelector",
             shop_namespace(),
@@ -422,10 +429,26 @@ mod tests {
             "spec": {"selector": {"app": "web"}, "accounts": [], "ports": [{"port": 80}], "cluster": "eu-1", "clusterIPs": ["10.96.0.7", "fd00::7"]}}"#;
         CatalogResource::Object(ConfigObject {
             id: id.expect("valid"),
-            body: body.into(),
+            body: body.replace("[]", accounts).into(),
             created_at: Timestamp(1),
             generation: 1,
         })
+    }
+
+    #[test]
+    fn cluster_ip_leads_to_peers_for_their_ports_and_without_local_pods() {
+        let services: &[(&str, &[_])] = &[("web.shop", &[(80, Protocol::Http), (9999, Protocol::Tcp)])];
+        let find_port = |view: &View, authority: &str| {
+            resolve_target(authority, view, &shop_namespace(), &test_cluster_id()).map(|target| target.port)
+        };
+        let view = build_view_with_origin("us", services, vec![build_selector_with_accounts("eu", "[]")]);
+        assert_eq!(find_port(&view, "10.96.0.7:80"), Ok(80));
+
+        let view = build_view_with_origin("eu", services, Vec::new());
+        let mut service = Service::clone(view.service(&ServiceName::parse("web.shop").unwrap()).unwrap().0);
+        service.peer_ports = vec![9999];
+        let view = build_view_with_origin("eu", &[], vec![CatalogResource::Service(service), build_selector("eu")]);
+        assert_eq!(find_port(&view, "10.96.0.7:9999"), Ok(9999));
     }
 
     #[test]
