@@ -119,13 +119,23 @@ mod tests {
         assert!(parse_controller_config(&set).sidecar_cni);
     }
 
+    /// The controller of release 0.3.0 rejects the section.
+    #[test]
+    fn default_values_pass_no_sidecar_setting() {
+        let Some(CliCommand::Controller(args)) = parse_chart_command("isthmus-controller", &[]) else {
+            panic!("the chart has no controller")
+        };
+        let settings = args.settings.merged_toml().unwrap();
+        assert!(!settings.contains("sidecar"), "{settings}");
+    }
+
     #[test]
     fn sidecar_resources_reach_the_controller() {
-        assert_eq!(
-            parse_controller_config(&[]).sidecar_resources,
-            kubernetes::inject::SidecarResources::default()
-        );
-        for resources in ["{}", r#"{"limits": {"cpu": 2, "memory": "256Mi"}}"#] {
+        for resources in [
+            "{}",
+            r#"{"requests": {"cpu": "100m", "memory": "32Mi"}}"#,
+            r#"{"limits": {"cpu": 2, "memory": "256Mi"}}"#,
+        ] {
             let config = parse_controller_config(&[&format!("sidecar.resources={resources}")]);
             assert_eq!(Ok(config.sidecar_resources), resources.parse());
         }
