@@ -19,6 +19,8 @@ FAILED = "failed"
 POLL_SECONDS = 0.2
 # A result counts once this many rounds in a row agree with it, so that a passing state does not.
 ROUNDS = 3
+# On a busy machine, a timeout alone would leave room for too few.
+ATTEMPTS_MIN = 5 * ROUNDS
 
 
 @dataclass(frozen=True)
@@ -61,9 +63,10 @@ def describe(expected: Expected) -> str:
 
 def poll(timeout: float, condition: Callable[[], bool]) -> bool:
     """Returns whether `condition` became true."""
-    deadline = time.monotonic() + timeout
+    deadline, attempts = time.monotonic() + timeout, 0
     while not condition():
-        if time.monotonic() > deadline:
+        attempts += 1
+        if attempts >= ATTEMPTS_MIN and time.monotonic() > deadline:
             return False
         time.sleep(POLL_SECONDS)
     return True

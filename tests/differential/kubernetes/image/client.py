@@ -11,7 +11,8 @@ import sys
 import threading
 import time
 
-TIMEOUT_SECONDS = 2
+# Long enough that a busy machine does not look like a failure.
+TIMEOUT_SECONDS = 5
 PAUSE_SECONDS = 0.01
 
 

@@ -4,6 +4,7 @@ Everything is on a tmpfs over /run in the suite's mount namespace, so nothing is
 deleted. A container sees the machine's libraries, read-only, and copies of a few programs.
 """
 
+import contextlib
 import ctypes
 import os
 import shutil
@@ -40,7 +41,8 @@ def bind(source: Path, target: Path, *, read_only: bool) -> None:
         target.mkdir(parents=True, exist_ok=True)
     else:
         target.parent.mkdir(parents=True, exist_ok=True)
-        target.touch()
+        with contextlib.suppress(FileExistsError):
+            os.mknod(target)
     mount(source, target, MS_BIND | MS_REC)
     # New mounts below the source appear here, but unmounting this does not remove them there.
     mount("none", target, MS_SLAVE | MS_REC)
@@ -85,7 +87,10 @@ def build_image(isthmus: Path) -> None:
 
 
 def create_root(root: Path, files: dict[str, str]) -> None:
-    """Mounts a writable root directory with the image and `files`. Unmounting it removes everything below."""
+    """Mounts a writable root directory with the image and `files`. Unmounting it removes everything below.
+
+    No file in it is opened for writing: another thread's child would inherit that, and `make_read_only` would fail.
+    """
     root.mkdir(parents=True)
     mount("tmpfs", root, 0, b"tmpfs")
     bind(IMAGE, root / "usr", read_only=True)
@@ -105,4 +110,6 @@ def create_root(root: Path, files: dict[str, str]) -> None:
             (IMAGE / prefix.relative_to("/usr")).mkdir(parents=True, exist_ok=True)
         bind(prefix, root / prefix.relative_to("/"), read_only=True)
     for path, text in files.items():
-        (root / path).write_text(text)
+        source = root.with_name(f"{root.name}.{Path(path).name}")
+        source.write_text(text)
+        bind(source, root / path, read_only=False)

@@ -1,5 +1,6 @@
 """Gives each pod a network namespace on a bridge, and then runs the CNI plugins that were chained to the node's."""
 
+import contextlib
 import ipaddress
 import itertools
 import json
@@ -9,7 +10,7 @@ from pathlib import Path
 from differential.kubernetes.api import Object
 from differential.kubernetes.control_plane import POD_NETWORK, run_command
 from differential.kubernetes.kubelet.filesystem import NODE_ROOT, bind, build_entry_command, create_root
-from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError
+from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError, wait_until
 
 NETWORK = ipaddress.ip_network(POD_NETWORK)
 GATEWAY = NETWORK[1]
@@ -55,6 +56,8 @@ class PodNetwork:
         self._name = f"pod{number}"
         self.namespace = f"/var/run/netns/{self._name}"
         self._metadata = metadata
+
+    def create(self) -> None:
         outside = f"""netns add {self._name}
             link add {self._name} type veth peer name eth0 netns {self._name}
             link set {self._name} master pods up
@@ -98,5 +101,12 @@ class PodNetwork:
                 result = json.loads(done.stdout)
 
     def remove(self) -> None:
-        self.run_plugins("DEL")
+        def has_deleted() -> bool:
+            """A runtime tries again too: a plugin may be removed after the configuration was read."""
+            with contextlib.suppress(CniError):
+                self.run_plugins("DEL")
+                return True
+            return False
+
+        wait_until(f"the CNI plugins have removed pod {self._metadata['name']}", has_deleted)
         run_command("ip", "-batch", "-", stdin=f"link delete {self._name}\nnetns delete {self._name}")

@@ -50,9 +50,15 @@ class PodWorker:
         self._volumes: dict[str, Path] | None = None
         self._reported: Object = {}
 
+    @property
+    def is_terminating(self) -> bool:
+        return self.is_removed or "deletionTimestamp" in self.pod["metadata"]
+
     def run(self) -> None:
         self.logs.mkdir(parents=True, exist_ok=True)
-        while not self.is_removed and "deletionTimestamp" not in self.pod["metadata"]:
+        if self._network:
+            self._network.create()
+        while not self.is_terminating:
             try:
                 self._start_containers()
             except (MissingInputError, CniError, ApiError) as error:

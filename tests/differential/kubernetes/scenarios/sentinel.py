@@ -16,8 +16,9 @@ SENTINEL = """cd /tmp
 until test -e start; do sleep 0.2; done
 exec redis-server sentinel.conf --sentinel
 """
+# The delay is shortened once the primary is gone, so that a busy machine cannot cause the failover.
 SENTINEL_CONFIG = """sentinel monitor main %s 6379 2
-sentinel down-after-milliseconds main 2000
+sentinel down-after-milliseconds main 600000
 sentinel failover-timeout main 5000
 """
 
@@ -67,5 +68,7 @@ def fail_over(space: Namespace) -> None:
             return
     # The replacement pod waits for /tmp/start, so the primary stays down.
     space.cluster.api.request("DELETE", build_path("Pod", space.name, "redis-0"), {"gracePeriodSeconds": 0})
+    for pod in SENTINELS:
+        expect("Sentinel takes a setting", pod, "-p 26379 sentinel set main down-after-milliseconds 2000", "OK")
     if expect("failover", MESHED, "-h sentinel -p 26379 sentinel get-master-addr-by-name main", f"{replica}\n"):
         expect("the new primary takes writes", MESHED, f"-h {replica} incr before", "2\n")
