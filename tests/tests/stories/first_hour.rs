@@ -283,9 +283,15 @@ fn check_readonly_readme_command(home: &Path, step: &ReadmeStep) {
 /// Runs an `isthmus install` command, and checks that its manifests name its region and no image other than `image`.
 fn check_install_command(command: &str, image: &str) {
     let home = tempfile::tempdir().unwrap();
-    let output = build_shell(home.path(), command).output().unwrap();
-    let manifests = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{command}:\n{manifests}");
+    // Like the README's pipe, take only standard output.
+    let script = format!("{command} >manifests.yaml");
+    let output = build_shell(home.path(), &script)
+        .current_dir(home.path())
+        .output()
+        .unwrap();
+    let messages = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{command}:\n{messages}");
+    let manifests = fs::read_to_string(home.path().join("manifests.yaml")).unwrap();
     mesh::yaml::read_documents(&manifests).unwrap();
 
     let images = manifests.lines().filter_map(|line| line.trim().strip_prefix("image: "));
