@@ -80,15 +80,12 @@ fn execute_command(cli: Cli) -> CliResult<ExitCode> {
         _ => tokio::runtime::Builder::new_current_thread(),
     };
     let runtime = memory::build_tokio_runtime(runtime.enable_all())?;
-    let is_proxy = matches!(
+    let has_access_log = matches!(
         cli.command,
         CliCommand::Run(_) | CliCommand::Proxy(_) | CliCommand::SharedProxy(_)
     );
-    if !is_proxy {
-        memory::shorten_purge_delay();
-    }
     let done = runtime.block_on(dispatch_command(cli));
-    if is_proxy {
+    if has_access_log {
         // The access log's last write blocks forever if standard output is not being read.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     }

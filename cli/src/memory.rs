@@ -17,7 +17,7 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(5);
 /// `mi_option_purge_delay`, which the bindings do not export. In mimalloc's header it precedes
 /// `mi_option_use_numa_nodes`.
 const PURGE_DELAY: mi_option_t = mi_option_use_numa_nodes - 1;
-/// How long an unused page is kept before it is purged, instead of the default of one second.
+/// How long an unused page is kept before it is purged. The default is one second.
 const PURGE_DELAY_MS: c_long = 10;
 
 /// The current memory collection round. Incremented whenever all threads should release their free memory.
@@ -28,19 +28,14 @@ thread_local! {
     static COLLECTED_ROUND: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Lowers peak memory by purging unused pages sooner. Not for a proxy, which would fault the same pages in again with
-/// each batch of requests.
-pub(crate) fn shorten_purge_delay() {
+/// Builds a runtime whose threads release free memory when they park. Each thread must do so itself, because only a
+/// page's owner sees the frees of other threads.
+pub(crate) fn build_tokio_runtime(runtime: &mut Builder) -> io::Result<Runtime> {
     #[expect(unsafe_code, reason = "the allocator has no other interface")]
     // SAFETY: the function takes only two integers.
     unsafe {
         mi_option_set(PURGE_DELAY, PURGE_DELAY_MS);
     }
-}
-
-/// Builds a runtime whose threads release free memory when they park. Each thread must do so itself, because only a
-/// page's owner sees the frees of other threads.
-pub(crate) fn build_tokio_runtime(runtime: &mut Builder) -> io::Result<Runtime> {
     let runtime = runtime.on_thread_park(release_idle_memory).build()?;
     runtime.spawn(async {
         loop {
