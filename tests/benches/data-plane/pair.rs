@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Connection counts, each with the maximum CPU per request relative to HAProxy and to Envoy.
-const LEVELS: [(usize, f64, f64); 3] = [(1, 1.0, 0.35), (32, 1.2, 0.25), (256, 1.2, 0.25)];
+const LEVELS: [(usize, f64, f64); 3] = [(1, 0.7, 0.35), (32, 0.8, 0.25), (256, 0.8, 0.25)];
 /// Number of concurrent gRPC calls.
 const STREAMS: usize = 32;
 
