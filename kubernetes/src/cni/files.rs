@@ -126,7 +126,7 @@ fn write_script(path: &Path, text: &str) -> io::Result<()> {
     replace_file(path, text, Permissions::from_mode(0o755), || true)
 }
 
-/// Replaces a file atomically, unless `is_current` finds at the last moment that somebody else has changed it.
+/// Replaces a file atomically, unless `is_current` finds just before the rename that another process changed it.
 pub(super) fn replace_file(
     path: &Path,
     text: &str,

@@ -140,7 +140,7 @@ impl PodInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceInfo {
     pub name: ObjectName,
-    /// Empty if somebody else writes the Service's EndpointSlices.
+    /// Empty if the Service's EndpointSlices are written by hand or by another controller.
     pub selector: Labels,
     pub is_headless: bool,
     /// Empty for a headless Service.

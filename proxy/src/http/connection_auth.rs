@@ -12,7 +12,7 @@ use http::{
 const NTLM_CHALLENGE: &[u8] = b"NTLMSSP\0\x02";
 
 /// Whether the server may now treat the connection as a user's, so that it must not be reused. A connection in the
-/// middle of a handshake is nobody's yet, and the client's next request needs it.
+/// middle of a handshake is not authenticated yet, and the client's next request needs it.
 pub(crate) fn may_be_authenticated(request: &HeaderMap, response: &response::Parts) -> bool {
     let mut credentials = request.get_all(AUTHORIZATION).iter();
     if !credentials.any(|value| has_connection_token(value.as_bytes())) {

@@ -22,8 +22,8 @@ pub(crate) const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason"
 /// The [`REASON`] for a response that was malformed or too large. Its request was processed, and is never retried.
 pub(crate) const BAD_RESPONSE: &str = "bad-response";
 
-pub(crate) const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-pub(crate) const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
+const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
+const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 /// Estimated memory that a parsed header takes besides its name and value.
 pub(crate) const HEADER_OVERHEAD_BYTES: usize = 100;
 /// A request with more hops is considered to be looping.

@@ -99,7 +99,7 @@ impl PodStateTracker {
     fn merge(&mut self, report: pb::PodState, now: Instant) {
         let state = &mut self.state;
         if !report.unavailable.is_empty() {
-            // Nobody would correct the memberships. The last labels are still better than those from injection.
+            // The memberships would get no more updates. The last labels are still better than those from injection.
             (state.memberships, state.unavailable) = (None, report.unavailable);
             // Nor would anybody report a new NetworkPolicy.
             if let Some(metadata) = &mut state.metadata {

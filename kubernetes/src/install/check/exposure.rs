@@ -125,7 +125,7 @@ fn is_private(address: &str) -> bool {
     }
 }
 
-/// A node port is open to whoever reaches a node.
+/// A node port is open to every client that can reach a node.
 fn check_node_addresses(nodes: &[Node]) -> Option<InstallFinding> {
     let statuses = nodes.iter().filter_map(|node| node.status.as_ref());
     let mut addresses = statuses.flat_map(|status| status.addresses.iter().flatten());

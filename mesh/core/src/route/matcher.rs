@@ -144,7 +144,7 @@ fn find_assigned_service<'a>(address: IpAddr, view: &'a View, own: &Namespace) -
 }
 
 /// Whether an authority that matches no service may be an external host. A name in the client's namespace, or in one
-/// in which this region defines services, is treated as a typo, so that the request does not leak to whoever owns that
+/// in which this region defines services, is treated as a typo, so that the request does not leak to the owner of that
 /// domain. A peer's export claims only its own name.
 #[must_use]
 pub fn may_be_external(authority: &str, view: &View, own: &Namespace) -> bool {

@@ -70,7 +70,7 @@ impl PodAddressCache {
         }
     }
 
-    /// Stores an answer of the registry, and returns the number of entries that were evicted for it.
+    /// Stores a lookup result, and returns the number of entries that were evicted for it.
     pub(super) fn insert(&mut self, address: IpAddr, pod: Option<Arc<MeshedPod>>, now: Instant) -> usize {
         let before = self.addresses.remove(&address).map(|entry| entry.holder);
         let holder = match (pod, before) {

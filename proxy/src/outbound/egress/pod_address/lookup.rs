@@ -46,7 +46,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// First and maximum delay between attempts while the registry cannot answer.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
-/// An address, and a sender that is used once the answer is in the cache.
+/// An address, and a sender that signals when its lookup result is in the cache.
 type LookupRequest = (IpAddr, oneshot::Sender<()>);
 
 /// The registry did not answer.
