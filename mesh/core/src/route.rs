@@ -36,8 +36,12 @@ pub mod what_if;
 pub use claim::find_route_conflicts;
 pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::may_dial_cluster_ip;
+pub(crate) use delegate::merge_delegated_rules;
 pub use delegate::{find_delegation_partners, find_required_exports};
-pub use egress::{EgressRoutes, EgressRoutesCache, ExternalRoute};
+pub use egress::{
+    EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes, EgressGatewayTarget,
+    EgressRoutes, EgressRoutesCache, ExternalRoute,
+};
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
 pub use explain::{ExplanationRow, RouteExplanation, explain_routing};
 pub use failover::FailoverPolicies;
@@ -56,6 +60,7 @@ pub use review::{
 };
 pub use sample_request::{SampleRequest, SampleRequestError};
 pub use spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};
+pub(crate) use table::IngressCompiler;
 pub use table::{RouteDecision, RouteEntry, RouteTable};
 pub use tier::{TierKey, rank_peer_region, sort_peer_regions};
 

@@ -99,7 +99,10 @@ impl DnsForwarder {
         };
         let (address, port) = (server.ip().to_canonical(), server.port());
         // No network routes a virtual address.
-        let is_allowed = !is_virtual_address(address) && egress.check_allowed(&address.to_string(), port, now).is_ok();
+        // An egress gateway carries no DNS queries, and they must not bypass it.
+        let is_allowed = !is_virtual_address(address)
+            && egress.gateway().is_none()
+            && egress.check_allowed(&address.to_string(), port, now).is_ok();
         is_allowed || system.servers().await.contains(&SocketAddr::new(address, port))
     }
 

@@ -48,7 +48,7 @@ pub async fn dial_tcp(target: &str, timeout: Duration) -> Result<TcpStream, Dial
             let source = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
             return Err(resolve(source));
         }
-        let connected = race_connections(interleave_families(addresses)).await;
+        let connected = connect_any_address(addresses).await;
         connected.map_err(|source| DialError::Connect {
             target: target.to_owned(),
             source,
@@ -59,6 +59,11 @@ pub async fn dial_tcp(target: &str, timeout: Duration) -> Result<TcpStream, Dial
         target: target.to_owned(),
         waited: timeout,
     })?
+}
+
+/// Connects to one of the addresses that a name has resolved to, as [`dial_tcp`] does. Has no timeout.
+pub async fn connect_any_address(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    race_connections(interleave_families(addresses)).await
 }
 
 /// Connects to one address.

@@ -21,6 +21,11 @@ pub(crate) fn rewrite_for_0_2(kind: &str, body: &str) -> LegacyObjectRewrite {
     if kind == "RequestLimit" && !is_large {
         return rewrite_request_limit(body);
     }
+    if kind == "EgressPolicy"
+        && let Some(closed) = close_gateway_policy(body)
+    {
+        return LegacyObjectRewrite::Stricter(closed);
+    }
     let policy = (kind == "AuthorizationPolicy").then(|| serde_json::from_str::<Value>(body).ok());
     let Some(original) = policy.flatten().filter(|policy| policy["spec"].is_object()) else {
         return match is_large {
@@ -51,6 +56,18 @@ pub(crate) fn rewrite_for_0_2(kind: &str, body: &str) -> LegacyObjectRewrite {
         body if is_stricter => LegacyObjectRewrite::Stricter(body),
         body => LegacyObjectRewrite::Equivalent(body),
     }
+}
+
+/// Release 0.2.0 would ignore an EgressPolicy that names a gateway, and call every host directly. Returns one that denies.
+fn close_gateway_policy(body: &str) -> Option<String> {
+    let policy = serde_json::from_str::<Value>(body).ok()?;
+    policy["spec"].get("gateway")?;
+    let metadata = json!({"name": policy["metadata"]["name"], "namespace": policy["metadata"]["namespace"]});
+    let spec = json!({"default": "deny"});
+    Some(
+        json!({"apiVersion": policy["apiVersion"], "kind": policy["kind"], "metadata": metadata, "spec": spec})
+            .to_string(),
+    )
 }
 
 /// Removes the fields that would make 0.2.0 ignore an enforced limit. It then enforces the same rate with the default
@@ -110,6 +127,19 @@ mod tests {
 
     fn build_policy_json(action: &str, rules: &Value) -> String {
         json!({"spec": {"selector": {"matchLabels": {"app": "pay"}}, "action": action, "rules": rules}}).to_string()
+    }
+
+    #[test]
+    fn egress_policy_with_a_gateway_denies() {
+        let body = |spec: Value| {
+            let metadata = json!({"name": "default", "namespace": "shop"});
+            json!({"apiVersion": "isthmus.dev/v1", "kind": "EgressPolicy", "metadata": metadata, "spec": spec})
+                .to_string()
+        };
+        let rewrite = |spec| rewrite_for_0_2("EgressPolicy", &body(spec));
+        let closed = LegacyObjectRewrite::Stricter(body(json!({"default": "deny"})));
+        assert_eq!(rewrite(json!({"default": "allow", "gateway": "a.b"})), closed);
+        assert_eq!(rewrite(json!({"default": "allow"})), LegacyObjectRewrite::Unchanged);
     }
 
     #[test]

@@ -41,6 +41,9 @@ spec:
                   description: Hosts (port optional), IP addresses and CIDR blocks, such as api.example.com:443 or 10.0.0.0/8.
                   type: array
                   items: {type: string}
+                gateway:
+                  description: The egress gateway that carries all allowed traffic, such as egress-gateway.isthmus-egress.
+                  type: string
                 openUntil:
                   description: Emergency override that allows all egress until this time.
                   type: string
@@ -183,6 +186,16 @@ spec:
               type: object
               required: [descriptors]
               properties:
+                targetRefs:
+                  description: The Gateways that this applies to, instead of a selector.
+                  type: array
+                  items:
+                    type: object
+                    required: [kind, name]
+                    properties:
+                      group: {description: Must be gateway.networking.k8s.io., type: string}
+                      kind: {description: Gateway or GatewayClass., type: string}
+                      name: {description: The name of the target., type: string}
                 selector:
                   description: Selects the workloads in the namespace that this applies to. Defaults to all.
                   type: object
@@ -363,8 +376,29 @@ spec:
               required: [address]
               properties:
                 address:
-                  description: The host:port of the gRPC service.
+                  description: The host:port of the service.
                   type: string
+                protocol:
+                  description: GRPC for Envoy's ext_authz API, or HTTP. Defaults to GRPC.
+                  type: string
+                  enum: [GRPC, HTTP]
+                grpc:
+                  description: Settings for protocol GRPC.
+                  type: object
+                  properties:
+                    allowedHeaders: {description: The request headers to send. Defaults to all., type: array, items: {type: string}}
+                http:
+                  description: Settings for protocol HTTP.
+                  type: object
+                  properties:
+                    path: {description: The prefix of the request's path., type: string}
+                    allowedHeaders: {description: Additional request headers to send., type: array, items: {type: string}}
+                    allowedResponseHeaders: {description: The headers to copy into an allowed request. Defaults to all., type: array, items: {type: string}}
+                forwardBody:
+                  description: Sends the request body. Only an ingress can.
+                  type: object
+                  properties:
+                    maxSize: {description: The largest body in bytes. A larger one gets status 413., type: integer}
                 timeout:
                   description: Response timeout. Defaults to 1s.
                   type: string

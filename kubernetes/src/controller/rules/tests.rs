@@ -1,5 +1,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -14,10 +15,7 @@ use super::{
     },
     *,
 };
-use crate::{
-    controller::objects::RegistryObjects,
-    install::{self, ChartValues},
-};
+use crate::install::{self, ChartValues};
 
 const ISTIO: &str = "networking.istio.io/v1";
 const NOW: &str = "2026-01-31T18:00:00Z";
@@ -70,7 +68,7 @@ fn build_test_finding(path: &str, verdict: FindingSeverity, text: &str) -> Field
 }
 
 /// Validates objects as the registry would.
-fn fake_sync_report(wanted: &Arc<RegistryObjects>) -> RegistrySyncReport {
+pub(in crate::controller) fn fake_sync_report(wanted: &Arc<RegistryObjects>) -> RegistrySyncReport {
     let outcome = |(name, rule): (&RegistryObjectKey, &Arc<Value>)| {
         let outcome = match rules::parse_object(rule) {
             (Some(_), findings) => ObjectSyncOutcome::Accepted(findings),
@@ -85,6 +83,7 @@ fn fake_sync_report(wanted: &Arc<RegistryObjects>) -> RegistrySyncReport {
         wanted: Arc::clone(wanted),
         outcomes: wanted.iter().map(outcome).collect(),
         states: RegistryObjects::new(),
+        stored: RegistryObjects::clone(wanted),
     }
 }
 
@@ -154,7 +153,7 @@ async fn rules_are_synced_and_status_reports_the_outcome() {
         assert!(gone.is_ok_and(|gone| gone.is_ok()));
     };
     tokio::select! {
-        () = plan_rule_changes(&client, &sources, &wanted, outcomes, &due) => {}
+        () = plan_rule_changes(&client, &sources, None, &wanted, outcomes, &due) => {}
         () = pending_write::run_kube_writer(&client, statuses) => {}
         () = registry => {}
         () = steps => {}
@@ -281,7 +280,7 @@ fn rollout_status_shows_progress() {
 fn build_example_objects() -> BTreeMap<&'static str, Value> {
     let rate = json!({"unit": "minute", "requests_per_unit": 100, "burst": 10});
     [
-        ("EgressPolicy", json!({"default": "deny", "allow": ["api.example.com:443"], "openUntil": "2026-01-31T18:00:00Z"})),
+        ("EgressPolicy", json!({"default": "deny", "allow": ["api.example.com:443"], "openUntil": "2026-01-31T18:00:00Z", "gateway": "out.shop"})),
         ("FailoverPolicy", json!({"service": "pay", "mode": "nearest", "order": ["us"], "allowedRegions": ["eu", "us"],
             "deniedRegions": ["ap"], "localOnly": false, "maxRemotePercent": 50,
             "evidence": {"errors": true, "latency": false, "capacity": true}, "weights": {"eu": 70, "us": 30}})),

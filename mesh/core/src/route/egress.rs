@@ -4,9 +4,15 @@
 
 mod cache;
 mod entries;
+mod gateway;
 mod sidecar;
 
-use std::{cmp::Reverse, collections::HashMap, net::IpAddr, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{HashMap, HashSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use self::{
     entries::{NamespacePrecedence, ServiceEntries},
@@ -17,7 +23,7 @@ use super::{
     delegate::{inline_delegates, is_only_delegate},
 };
 use crate::{
-    model::{ObjectId, Timestamp},
+    model::{Namespace, ObjectId, ServiceName, Timestamp},
     rules::{
         ClientTlsSettings, DestinationRuleSpec, EgressPolicySpec, ParsedObject, RequestAttributes, RouteMatch,
         RouteRule, RouteSet, RuleHost, Spec, TrafficKind, TrafficPolicy,
@@ -26,7 +32,10 @@ use crate::{
     view::View,
 };
 
-pub use self::cache::EgressRoutesCache;
+pub use self::{
+    cache::EgressRoutesCache,
+    gateway::{EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes, EgressGatewayTarget},
+};
 
 /// The egress policies and routing rules for external hosts that apply to one client.
 #[derive(Clone, Debug, Default)]
@@ -35,6 +44,8 @@ pub struct EgressRoutes {
     /// EgressPolicies of the client's namespace, or else of the root namespace.
     policies: Vec<Arc<ParsedObject>>,
     registry_only: Option<RegistryOnlyPolicy>,
+    /// The private cluster IPs of Kubernetes Services, which need no gateway. Empty without a gateway.
+    service_addresses: HashSet<IpAddr>,
     entries: ServiceEntries,
     /// The DestinationRule that applies to each host or wildcard.
     destination_rules: HashMap<String, Arc<ParsedObject>>,
@@ -53,6 +64,10 @@ pub struct ExternalRoute {
     weights: Vec<u32>,
     /// TLS that the proxy originates. Its server name is always set.
     pub tls: Option<ClientTlsSettings>,
+    /// The namespace of the DestinationRule that `tls` comes from.
+    tls_namespace: Option<Namespace>,
+    /// The egress gateway and what to ask it for. If set, only the gateway connects to `endpoints` and originates `tls`.
+    pub gateway: Option<Box<(ServiceName, EgressGatewayTarget)>>,
     port: u16,
     virtual_service: Option<Arc<ParsedObject>>,
 }
@@ -101,6 +116,9 @@ impl EgressRoutes {
             entries: ServiceEntries::compile(view, &objects, client),
             ..Self::default()
         };
+        if routes_for_client.gateway().is_some() {
+            routes_for_client.service_addresses = list_service_addresses(&objects);
+        }
         // Stable sort by precedence: DestinationRules with a workload selector come first, then those with TLS
         // settings.
         objects.sort_by_key(|parsed| {
@@ -201,7 +219,8 @@ impl EgressRoutes {
             (Err(denier), None) => return Err(denier),
         };
         let fallback = if may_keep_dialed { &dialed } else { host };
-        let (tls_port, tls) = self.tls_origination(host, port).unzip();
+        let (origination, tls_namespace) = self.tls_origination(host, port).unzip();
+        let (tls_port, tls) = origination.unzip();
         let upstream_port = tls_port.unwrap_or(port);
         let virtual_service = find_by_host(&self.virtual_services, host).filter(|parsed| has_request_policy(parsed));
         let entry = self.entries.find(host, upstream_port);
@@ -215,7 +234,17 @@ impl EgressRoutes {
             Some(entry) => entry.upstream_addresses(host, upstream_port),
             None => vec![(fallback.clone(), upstream_port)],
         };
+        let is_service = |host: &str| host.parse().is_ok_and(|to| self.service_addresses.contains(&to));
+        let gateway = self.gateway();
+        let gateway = gateway.filter(|_| !endpoints.iter().all(|(host, _)| is_service(host)));
+        let target = || EgressGatewayTarget {
+            host: dialed.clone(),
+            port,
+            server_name: (*host != dialed).then(|| host.clone()),
+        };
         Ok(ExternalRoute {
+            gateway: gateway.map(|gateway| Box::new((gateway.clone(), target()))),
+            tls_namespace: tls_namespace.cloned(),
             endpoints,
             weights,
             tls: tls.map(|tls| ClientTlsSettings {
@@ -224,6 +253,15 @@ impl EgressRoutes {
             }),
             port,
             virtual_service: virtual_service.cloned(),
+        })
+    }
+
+    /// The egress gateway of the oldest EgressPolicy that names one.
+    #[must_use]
+    pub fn gateway(&self) -> Option<&ServiceName> {
+        self.policies.iter().find_map(|parsed| match &parsed.rule {
+            Spec::Egress(egress) => egress.gateway.as_ref(),
+            _ => None,
         })
     }
 
@@ -251,10 +289,10 @@ impl EgressRoutes {
         rules.any(|(host, parsed)| host.ends_with(end) && parsed.rule.destination_rule().is_some_and(has_tls))
     }
 
-    /// The TLS that the proxy originates for a port, and the port that it connects to.
+    /// The TLS that the proxy originates for a port, the port that it connects to, and the namespace of the rule.
     ///
     /// A route to a port or subset with TLS applies to the whole port, whatever else it matches: encrypting too much is the safe error.
-    fn tls_origination(&self, host: &str, port: u16) -> Option<(u16, ClientTlsSettings)> {
+    fn tls_origination(&self, host: &str, port: u16) -> Option<((u16, ClientTlsSettings), &Namespace)> {
         let mut rules = self.find_destination_rules(host).peekable();
         rules.peek()?;
         let nearest = find_by_host(&self.virtual_services, host);
@@ -278,7 +316,8 @@ impl EgressRoutes {
         let candidates = destinations.chain([(port, None)]);
         rules.find_map(|rule| {
             let mut candidates = candidates.clone();
-            candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)))
+            let found = candidates.find_map(|(port, subset)| Some((port, find_tls_settings(rule, port, subset)?)));
+            found.map(|found| (found, rule.object.id.namespace()))
         })
     }
 
@@ -363,6 +402,16 @@ impl EgressRoutes {
         };
         routes.rules.iter().find(applies)
     }
+}
+
+/// The cluster IPs of Services. A public address is left out, so that no object can lead to the internet directly.
+fn list_service_addresses(objects: &[&Arc<ParsedObject>]) -> HashSet<IpAddr> {
+    let services = objects.iter().filter_map(|parsed| match &parsed.rule {
+        Spec::Selector(service) => Some(service.cluster_ips.iter().copied()),
+        _ => None,
+    });
+    let internet = EgressAddressFilter::default();
+    services.flatten().filter(|ip| !internet.allows(*ip)).collect()
 }
 
 /// The object for a host, or else for its longest wildcard.

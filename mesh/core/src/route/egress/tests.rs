@@ -1,3 +1,4 @@
+mod gateways;
 mod sidecars;
 
 use std::time::Duration;
@@ -31,20 +32,23 @@ fn build_istio_object(kind: &str, spec: &Value) -> CatalogResource {
     build_object(kind, "networking.istio.io", "shop", spec)
 }
 
-fn compile_egress(objects: Vec<CatalogResource>) -> EgressRoutes {
-    let view = View::default().with_update(CatalogUpdate {
+fn build_view(objects: Vec<CatalogResource>) -> View {
+    View::default().with_update(CatalogUpdate {
         region: RegionId::parse("eu").unwrap(),
         held: Cursor::default(),
         full: true,
         upserts: objects,
         removed: Vec::new(),
         committed_at: None,
-    });
+    })
+}
+
+fn compile_egress(objects: Vec<CatalogResource>) -> EgressRoutes {
     let client = ClientAttributes {
         namespace: Namespace::parse("shop").ok(),
         labels: Labels::from_iter([("app", "web")]),
     };
-    EgressRoutes::compile(&view, &client)
+    EgressRoutes::compile(&build_view(objects), &client)
 }
 
 #[test]

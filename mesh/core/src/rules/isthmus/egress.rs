@@ -4,7 +4,7 @@
 use std::str::FromStr;
 
 use crate::{
-    model::Timestamp,
+    model::{ServiceName, Timestamp},
     rules::{IpRange, SpecField, istio::service_entry::host_matches},
 };
 
@@ -16,6 +16,8 @@ pub struct EgressPolicySpec {
     pub allowed: Vec<EgressAllowRule>,
     /// Allows all egress until this time, for emergencies.
     pub open_until: Option<Timestamp>,
+    /// The egress gateway that carries all allowed traffic.
+    pub gateway: Option<ServiceName>,
 }
 
 /// One allowed egress destination: hosts and an optional port.
@@ -90,10 +92,16 @@ pub(in crate::rules) fn read_egress_policy(spec: &SpecField<'_>) -> Option<Egres
     if until.is_some() && open_until.is_none() {
         until.reject("is not a time; write for example 2026-01-31T18:00:00Z");
     }
+    let named = spec.get("gateway");
+    let gateway = named.text().and_then(|name| ServiceName::parse(name).ok());
+    if named.is_some() && gateway.is_none() {
+        named.reject("is not a service; write NAME.NAMESPACE, such as egress-gateway.isthmus-egress");
+    }
     Some(EgressPolicySpec {
         denies,
         allowed: allowed.read_items(SpecField::parse),
         open_until,
+        gateway,
     })
 }
 

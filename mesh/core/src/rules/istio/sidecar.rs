@@ -49,7 +49,7 @@ pub(in crate::rules) fn read_sidecar(spec: &SpecField<'_>, metadata: &ObjectMeta
     let policy = spec.get("outboundTrafficPolicy");
     policy
         .get("egressProxy")
-        .warn_if_present("has no effect: there is no egress gateway");
+        .warn_if_present("has no effect; set spec.gateway in an EgressPolicy");
     // As in Istio's protobuf, a policy without a mode is REGISTRY_ONLY. Istio's Go types write that mode as `{}`.
     let mode = policy.get("mode").one_of(&["REGISTRY_ONLY", "ALLOW_ANY"]);
     if !policy.is_some() && (!selector.is_empty() || !is_root_namespace(own)) {

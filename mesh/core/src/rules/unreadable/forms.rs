@@ -7,7 +7,7 @@ use super::{
     UnreadableFallback,
     node::{FieldWithErrors, PartlyParsedPolicy, collect_readable_labels, is_unknown_field},
 };
-use crate::rules::access::ROOT_NAMESPACES;
+use crate::rules::access::{PolicyTarget, ROOT_NAMESPACES};
 
 /// A JWK set without a usable key, so that every token is rejected.
 const NO_KEYS: &str = r#"{"keys": [{"kty": "unreadable"}]}"#;
@@ -18,7 +18,7 @@ const NO_ROOTS: &str = "/dev/null/unreadable-tls-settings";
 
 /// Fail-closed PeerAuthentication: an unreadable mode becomes STRICT.
 pub(super) fn rewrite_peer_authentication(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
-    let outline = PartlyParsedPolicy::analyze(root, &["mtls", "portLevelMtls"])?;
+    let outline = PartlyParsedPolicy::analyze(root, &["mtls", "portLevelMtls"]).filter(|it| it.gateways.is_empty())?;
     let (mtls, ports) = (outline.spec.get("mtls"), outline.spec.get("portLevelMtls"));
     let may_be_strict = |field: &FieldWithErrors<'_>| {
         field.any_leaf(&|leaf| !matches!(leaf.as_str(), Some("PERMISSIVE" | "DISABLE" | "UNSET")))
@@ -153,11 +153,19 @@ fn rewrite_descriptor(item: &FieldWithErrors<'_>) -> Value {
 pub(super) fn rewrite_envoy_filter(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
     let spec = root.get("spec");
     let text = spec.get("configPatches").value.to_string().to_lowercase();
-    if !text.contains("ratelimit") && !text.contains("rate_limit") || !spec.get("targetRefs").is_blank() {
+    let targets = spec.get("targetRefs");
+    let names_gateway = targets
+        .items()
+        .iter()
+        .any(|it| PolicyTarget::from_reference(it.value).is_some());
+    if !text.contains("ratelimit") && !text.contains("rate_limit") || !targets.is_blank() && !names_gateway {
         return None;
     }
     let selector = json!({"labels": collect_readable_labels(&spec.get("workloadSelector").get("labels"))});
-    let form = |patches| json!({"workloadSelector": selector, "configPatches": patches});
+    let form = |patches| match names_gateway {
+        true => json!({"targetRefs": targets.value, "configPatches": patches}),
+        false => json!({"workloadSelector": selector, "configPatches": patches}),
+    };
     if !root.has_error() {
         let patches = spec.get("configPatches").without_rejected_fields(is_unknown_field);
         return Some((form(patches), UnreadableFallback::Partial));
@@ -171,13 +179,19 @@ pub(super) fn rewrite_envoy_filter(root: &FieldWithErrors<'_>) -> Option<(Value,
     Some((form(json!([patch])), UnreadableFallback::Closed))
 }
 
-/// Fail-closed EgressPolicy: an unreadable default denies, and an unreadable exception allows nothing.
+/// Fail-closed EgressPolicy: an unreadable default denies, an unreadable exception allows nothing, and an unreadable
+/// gateway becomes one that does not exist, so that the hosts of ServiceEntries are not called directly.
 pub(super) fn rewrite_egress_policy(root: &FieldWithErrors<'_>) -> Option<(Value, UnreadableFallback)> {
     let spec = root.get("spec");
     let mut extras = root.unreadable_fields_except(&["apiVersion", "kind", "metadata", "spec"]);
     extras.extend(spec.unreadable_fields_except(&["default", "allow", "openUntil"]));
     if root.has_error() || extras.iter().any(|(_, field)| !field.value.is_null()) {
-        return Some((json!({"default": "deny"}), UnreadableFallback::Closed));
+        let (mut form, gateway) = (json!({"default": "deny"}), spec.get("gateway"));
+        if !gateway.value.is_null() {
+            let missing = || "unreadable.isthmus-system".into();
+            form["gateway"] = gateway.value_if_valid().cloned().unwrap_or_else(missing);
+        }
+        return Some((form, UnreadableFallback::Closed));
     }
     let mut form = spec.readable_entries();
     form.entry("default").or_insert_with(|| "deny".into());

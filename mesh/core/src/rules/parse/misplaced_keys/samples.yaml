@@ -169,7 +169,7 @@ spec:
 apiVersion: isthmus.dev/v1
 kind: EgressPolicy
 metadata: {name: pay, namespace: shop}
-spec: {default: deny, allow: [api.example.com], openUntil: "2026-01-31T18:00:00Z"}
+spec: {default: deny, allow: [api.example.com], openUntil: "2026-01-31T18:00:00Z", gateway: egress-gateway.isthmus-egress}
 ---
 apiVersion: security.istio.io/v1
 kind: PeerAuthentication
@@ -299,7 +299,7 @@ spec:
 apiVersion: networking.istio.io/v1
 kind: Gateway
 metadata: {name: pay, namespace: shop}
-spec: {selector: {istio: ingressgateway}, servers: [{hosts: ["*"]}]}
+spec: {selector: {istio: ingressgateway}, servers: [{hosts: ["*"], port: {number: 80, protocol: HTTP}}]}
 ---
 apiVersion: networking.istio.io/v1
 kind: Sidecar
@@ -451,3 +451,28 @@ spec:
   network: eu-1
   locality: eu/b
   weight: 2
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: ListenerSet
+metadata: {name: pay, namespace: shop}
+spec:
+  parentRef: {name: public}
+  listeners: [{name: http, port: 80, protocol: HTTP, hostname: shop.example}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: ReferenceGrant
+metadata: {name: pay, namespace: shop}
+spec:
+  from: [{group: gateway.networking.k8s.io, kind: HTTPRoute, namespace: site}]
+  to: [{kind: Service, name: pay}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: BackendTLSPolicy
+metadata: {name: pay, namespace: shop}
+spec:
+  targetRefs: [{group: "", kind: Service, name: pay, sectionName: https}]
+  validation: {hostname: pay.example, wellKnownCACertificates: System}
+---
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop, labels: {team: a}}
