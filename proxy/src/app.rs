@@ -1,26 +1,24 @@
 //! Starts a proxy and wires its components together. If one fails to start, those already started are stopped.
 
-mod running;
+pub(crate) mod running;
+pub(crate) mod startup;
 
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use mesh::{
     admin, dns,
-    net::nodes::RegistryNodes,
     ops::MetricsRegistry,
-    renew::ObtainIdentityError,
-    route::{ClientAttributes, RouteSource},
-    runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor, WorkerPool},
-    subscribe::{
-        EndpointIds, LeaseAttachment, Subscription, SubscriptionConfig as SubscribeSettings, TrafficSource,
-        UsageReporter, attach,
-    },
+    runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
+    subscribe::{EndpointIds, TrafficSource, attach},
 };
 use tokio::sync::watch;
 
-use self::running::{JOIN_DEADLINE, ListenerShutdown};
 pub use self::running::{ProxyExit, Running};
+use self::{
+    running::ListenerShutdown,
+    startup::{WorkloadRuntime, spawn_until_shutdown, stop_if_failed},
+};
 use crate::{
     addresses::Addresses,
     agent::{capture, probe, register},
@@ -34,7 +32,7 @@ use crate::{
     },
     pages::{self, DrainSignal, ProxyAdminListeners},
     reload::{self, LiveConfig, pod_state::PodStateTracker, service_selector},
-    telemetry::{self, ProxyTelemetry},
+    telemetry::ProxyTelemetry,
 };
 
 /// Buffer memory budgets for each direction, shared by all proxies in a process.
@@ -68,23 +66,7 @@ pub(crate) fn start_with_budgets(
 async fn start_proxy(config: Config, stop: Shutdown, budgets: MemoryBudgets) -> Result<Running, Error> {
     let inner = TaskSupervisor::new(Shutdown::default());
     let started = start_components(config, stop, inner.clone(), budgets).await;
-    if started.is_err() {
-        inner.shutdown().trigger();
-        // The startup error is more useful than any task error.
-        let _ = inner.join(JOIN_DEADLINE).await;
-    }
-    started
-}
-
-/// Spawns a task that runs `work` until it completes or `tasks` shuts down.
-fn spawn_until_shutdown<F>(tasks: &TaskSupervisor, name: &'static str, on_exit: ExitPolicy, work: F)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let stop = tasks.shutdown().clone();
-    tasks.spawn(name, on_exit, async move {
-        stop.run_until_triggered(work).await.unwrap_or(())
-    });
+    stop_if_failed(started, &inner).await
 }
 
 fn build_traffic_source(telemetry: &Arc<ProxyTelemetry>, inbound: &InboundProxy) -> TrafficSource {
@@ -100,51 +82,23 @@ async fn start_components(
     budgets: MemoryBudgets,
 ) -> Result<Running, Error> {
     let (metrics, ready) = (MetricsRegistry::default(), Readiness::default());
-    spawn_until_shutdown(&tasks, "metrics", ExitPolicy::StopProcess, metrics.clone().run_upkeep());
     // Held until the capture monitors have taken their own holds.
     let unmonitored = config.capture_required.then(|| ready.hold("listeners"));
     let mut pages = ProxyAdminListeners::bind(&config.admin)?;
     let application = probe::build_probe_routes(config.workload.asked.clone(), tasks.clone());
     pages.serve_startup_routes(&ready, &metrics, &application, &tasks);
 
-    let waiting = ready.hold("identity");
-    let nodes = RegistryNodes::persisted_in(config.data_dir.join("nodes"), config.registry.clone());
-    let mut obtain = config.identity.obtain_options(nodes.clone()).await?;
-    let workload = &config.workload;
-    obtain.expected = Some((workload.namespace.clone(), workload.service_account.clone()));
-    obtain.workload = Some(workload.id.clone());
-    let identity = tokio::select! {
-        identity = mesh::renew::obtain_identity(obtain, &tasks, &metrics) => identity?,
-        // Waiting for the registry must not block shutdown.
-        () = shutdown.triggered() => return Err(ObtainIdentityError::Stopped.into()),
-    };
-    drop(waiting);
-
-    let subscribe = SubscribeSettings::new(
-        nodes.clone(),
-        format!("proxy/{}", workload.id),
-        config.outbound.interest(),
-        Some(config.data_dir.join("view")),
-    );
-    let subscription = Subscription::spawn(subscribe, identity.clone(), &tasks, &metrics, &ready);
-    let views = subscription.views();
-    let demand = subscription.endpoint_loader(config.outbound.demand, config.outbound.pinned(), &metrics);
+    let runtime = WorkloadRuntime::start(&config, &shutdown, &tasks, &metrics, &ready).await?;
+    let (workload, views, telemetry) = (&config.workload, runtime.views.clone(), Arc::clone(&runtime.telemetry));
     let (inbound_side, outbound_side) = (ListenerShutdown::new(&tasks), ListenerShutdown::new(&tasks));
-    let workers = WorkerPool::start(config.threads, &tasks).map_err(Error::Threads)?;
-    let own = telemetry::WorkloadLabels::new(&identity.id(), &config.region, |key| {
-        workload.labels.get(key).map(String::as_str)
-    });
-    let telemetry = ProxyTelemetry::new(own, &workload.id, config.telemetry.clone(), &metrics, &tasks);
-    let pods = outbound::egress::pods::load_pod_addresses(config.cluster.clone(), &config.data_dir);
-    let spending = Arc::new(UsageReporter::default());
     let deps = inbound::InboundDeps {
-        identity: identity.clone(),
+        identity: runtime.identity.clone(),
         views: views.clone(),
-        spending: Arc::clone(&spending),
+        spending: Arc::clone(&runtime.spending),
         metrics: metrics.clone(),
         telemetry: Arc::clone(&telemetry),
         tasks: tasks.clone(),
-        workers: workers.clone(),
+        workers: runtime.workers.clone(),
         memory: budgets.inbound,
         accept: inbound_side.accept.clone(),
         drain: inbound_side.drain.clone(),
@@ -157,48 +111,28 @@ async fn start_components(
         ..config.inbound.clone()
     };
     let inbound = InboundProxy::new(inbound_config, served, deps).map_err(Error::for_listener("inbound"))?;
-    let client = ClientAttributes {
-        namespace: Some(workload.namespace.clone()),
-        labels,
-    };
     let is_captured_pod = workload.pod.is_some() && config.outbound.capture;
     let pod_dialer = workload.address.filter(|_| is_captured_pod).map(|own_address| {
-        let source = RegistryPodSource::new(nodes.clone(), identity.clone(), config.cluster.clone());
+        let source = RegistryPodSource::new(runtime.nodes.clone(), runtime.identity.clone(), config.cluster.clone());
         PodAddressDialer {
-            lookup: PodAddressLookup::spawn(source, subscription.connectivity(), &tasks, &metrics),
+            lookup: PodAddressLookup::spawn(source, runtime.subscription.connectivity(), &tasks, &metrics),
             own_address,
             inbound_port: inbound.address().port(),
         }
     });
     let deps = outbound::OutboundDeps {
         pod_dialer,
-        pods: pods.clone(),
-        demand: demand.clone(),
-        identity: identity.clone(),
-        source: RouteSource {
-            locality: config.locality(),
-            cluster: config.cluster.clone(),
-            client,
-        },
-        namespace: workload.namespace.clone(),
-        spending: Arc::clone(&spending),
-        metrics: metrics.clone(),
-        telemetry: Arc::clone(&telemetry),
-        tasks: tasks.clone(),
-        workers,
-        memory: budgets.outbound,
-        accept: outbound_side.accept.clone(),
-        drain: outbound_side.drain.clone(),
+        ..runtime.outbound_deps(&config, labels, budgets.outbound, &outbound_side)
     };
-    let outbound = OutboundProxy::new(config.outbound.clone(), deps).map_err(Error::for_listener("outbound"))?;
+    let outbound = match &config.egress_gateway {
+        None => OutboundProxy::new(config.outbound.clone(), deps).map_err(Error::for_listener("outbound"))?,
+        Some(gateway) => {
+            let outbound = OutboundProxy::without_listeners(config.outbound.clone(), deps);
+            outbound.serve_as_egress_gateway(gateway.clone(), &inbound);
+            outbound
+        }
+    };
 
-    // After a restart with a cached catalog view, readiness does not wait for registration: other proxies still know
-    // this workload's endpoints.
-    let registered = if views.load().region().is_some() {
-        Readiness::default()
-    } else {
-        ready.clone()
-    };
     let (pod_states, pod_reports) = watch::channel(Default::default());
     let (pod_sender, reported_pod) = watch::channel(pod_tracker.pod());
     spawn_until_shutdown(
@@ -209,14 +143,10 @@ async fn start_components(
     );
     let attach = attach::AttachConfig {
         pod_states: workload.pod.is_some().then_some(pod_states),
-        spending: Some(spending),
-        measured: Some(build_traffic_source(&telemetry, &inbound).with_drills(views.clone())),
-        tapped: Arc::clone(&telemetry.tapped),
-        ..attach::AttachConfig::new(nodes)
+        ..runtime.attach_config(build_traffic_source(&telemetry, &inbound))
     };
     let registration = register::build_registration(&config, inbound.address());
-    let attachment = LeaseAttachment::spawn(attach, registration, identity.clone(), &tasks, &metrics, &registered);
-    let attachment = Arc::new(attachment);
+    let attachment = Arc::new(runtime.register(attach, registration));
     let (services, checked) = watch::channel(config.services.clone());
     let healthy = probe::spawn_health_checks(checked, &tasks, &metrics);
     let (draining, drains) = watch::channel(false);
@@ -224,6 +154,7 @@ async fn start_components(
     let dns = match config.dns_listen {
         None => None,
         Some(listen) => {
+            let (pods, demand) = (runtime.pods, runtime.demand);
             let pods = match config.identity.pod {
                 Some(_) => pods.in_pod(dns::detect_ip_families()),
                 None => pods,
@@ -285,7 +216,7 @@ async fn start_components(
         shutdown,
         tasks,
         attachment,
-        subscription,
+        subscription: runtime.subscription,
         drainer,
         outbound,
         inbound_side,

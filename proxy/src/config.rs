@@ -1,6 +1,7 @@
 //! Validated proxy configuration. Parsing reports all errors at once, each with its key and a fix. Does no file I/O.
 //! Defaults are documented on the fields.
 
+mod egress_gateway;
 pub(crate) mod health_check;
 pub mod live_pod;
 mod services;
@@ -69,6 +70,8 @@ pub struct Config {
     pub telemetry: telemetry::TelemetryConfig,
     /// The `[drain]` table: graceful shutdown timing.
     pub drain: DrainConfig,
+    /// The `[egress_gateway]` table. Set by [`Self::parse_egress_gateway`].
+    pub egress_gateway: Option<outbound::EgressGatewayConfig>,
     /// The application's address when it is not local. Set by the shared proxy for each pod, not from the file.
     pub application: Option<IpAddr>,
     /// Command prefix for launching the application. Set by the code that starts the proxy, not from the file.
@@ -98,16 +101,37 @@ impl Config {
     /// Returns all errors in the file at once.
     pub fn parse(text: &str) -> Result<Self, ConfigErrors> {
         let file = ConfigSection::parse(text)?;
+        let config = Self::read(&file);
+        if let Some(Self { inbound, workload, .. }) = &config
+            && inbound.listen.ip().is_unspecified()
+            && workload.address.is_none()
+        {
+            let error = format!(
+                "is missing, and inbound.listen = \"{}\" is not an address that others could reach",
+                inbound.listen
+            );
+            file.add_error("workload.address", error);
+        }
+        file.finish()?;
+        config.ok_or_else(Self::incomplete)
+    }
+
+    pub(crate) fn incomplete() -> ConfigErrors {
+        ConfigErrors(vec!["the configuration is incomplete".into()])
+    }
+
+    /// Reads a proxy's keys and records their errors in `file`, which the caller must finish.
+    pub(crate) fn read(file: &ConfigSection) -> Option<Self> {
         let region = file.required("region");
         let cluster = file.required("cluster");
         let zone = file.optional("zone").or_else(|| Zone::parse("a").ok());
-        let registry = read_registry_addresses(&file);
+        let registry = read_registry_addresses(file);
         let data_dir: Option<PathBuf> = file.required("data_dir");
-        let threads = read_worker_config(&file);
+        let threads = read_worker_config(file);
         let capture_required = file.get_or("capture_required", false);
         let workload = WorkloadConfig::read(&file.section("workload"), cluster.as_ref());
         let identity =
-            mesh::renew::IdentityConfig::read(&file, data_dir.as_deref().unwrap_or(Path::new("")), region.as_ref());
+            mesh::renew::IdentityConfig::read(file, data_dir.as_deref().unwrap_or(Path::new("")), region.as_ref());
         let namespace = workload.as_ref().map(|workload| &workload.namespace);
         let services = services::read_local_services(&file.sections("service"), namespace);
         let (inbound_section, outbound_section) = (file.section("inbound"), file.section("outbound"));
@@ -119,40 +143,27 @@ impl Config {
         inbound_section.finish_section();
         let outbound = outbound::OutboundConfig::read(&outbound_section, &file.sections("upstream"));
         outbound_section.finish_section();
-        if inbound.listen.ip().is_unspecified() && workload.as_ref().is_some_and(|workload| workload.address.is_none())
-        {
-            let error = format!(
-                "is missing, and inbound.listen = \"{}\" is not an address that others could reach",
-                inbound.listen
-            );
-            file.add_error("workload.address", error);
-        }
         if capture_required && !outbound.capture && !inbound.capture {
             file.add_error(
                 "capture_required",
                 "has no effect; also set outbound.capture or inbound.capture",
             );
         }
-        let (dns, dns_listen) = read_dns_config(&file, outbound.capture);
+        let (dns, dns_listen) = read_dns_config(file, outbound.capture);
         let admin = admin::AdminListenConfig::read(&file.section("admin"));
         let telemetry_section = file.section("telemetry");
         let telemetry = telemetry::TelemetryConfig::read(&telemetry_section);
         telemetry_section.finish_section();
-        let drain = read_drain_config(&file);
-        file.finish()?;
-        let whole = (region, cluster, zone, registry, data_dir, workload);
-        let (Some(region), Some(cluster), Some(zone), Some(registry), Some(data_dir), Some(workload)) = whole else {
-            return Err(ConfigErrors(vec!["the configuration is incomplete".into()]));
-        };
-        Ok(Self {
-            region,
-            cluster,
-            zone,
-            registry,
-            data_dir,
+        let drain = read_drain_config(file);
+        Some(Self {
+            region: region?,
+            cluster: cluster?,
+            zone: zone?,
+            registry: registry?,
+            data_dir: data_dir?,
             threads,
             capture_required,
-            workload,
+            workload: workload?,
             identity,
             services,
             selected: Vec::new(),
@@ -164,6 +175,7 @@ impl Config {
             admin,
             telemetry,
             drain,
+            egress_gateway: None,
             application: None,
             launcher: Vec::new(),
         })

@@ -2,7 +2,7 @@
 //! application. Connections go through `listen` and `admit`, or `plain` if they come from outside the mesh; each
 //! request then goes through `access` and `deliver`, and opaque TCP through `tunnel`. Makes no routing decisions.
 
-mod access;
+pub(crate) mod access;
 mod admit;
 mod application;
 mod capacity;
@@ -22,7 +22,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -57,10 +57,12 @@ use crate::{
     http::{classes::StatusClassCounters, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
+pub use application::ApplicationDialer;
 pub use client_address::client_address_rules;
 pub(crate) use delivery_error::DeliveryError;
 pub(crate) use pod_port::SIDECAR_ADMIN_PORTS;
 pub use settings::{InboundConfig, InboundService, ServedPort};
+pub(crate) use tunnel::{BuiltinService, TunnelClient};
 
 #[doc(hidden)]
 pub use crate::compat::inbound::*;
@@ -120,6 +122,7 @@ pub(crate) struct InboundState {
     faults: FaultInjector,
     client_addresses: ClientAddressDialer,
     open_ports: pod_port::OpenPodPorts,
+    builtin: OnceLock<Box<dyn BuiltinService>>,
     pub(crate) served: ArcSwap<Vec<InboundService>>,
     /// Notifies open connections that the workload's services have changed.
     pub(crate) served_changed: watch::Sender<()>,
@@ -141,7 +144,10 @@ pub(crate) struct InboundState {
 impl InboundState {
     /// Connects to a TCP port of the application on behalf of a client.
     async fn connect_application(&self, origin: &access::ConnectionAttributes) -> Result<TcpStream, DialError> {
-        self.client_addresses.dial(origin, self.settings.connect_timeout).await
+        match &self.settings.application_dialer {
+            Some(dialer) => dialer.0(origin.to).await,
+            None => self.client_addresses.dial(origin, self.settings.connect_timeout).await,
+        }
     }
 }
 
@@ -172,6 +178,7 @@ impl InboundWorker {
         let make = || {
             ApplicationPool::new(
                 address,
+                settings.application_dialer.clone(),
                 protocol,
                 timeouts,
                 gate(),
@@ -231,6 +238,7 @@ impl InboundProxy {
         let shared = Arc::new(InboundState {
             client_addresses: ClientAddressDialer::new(settings.pod_address),
             open_ports: pod_port::OpenPodPorts::new(),
+            builtin: OnceLock::new(),
             settings,
             authorizer,
             faults: FaultInjector::new(deps.views.clone(), Arc::clone(&deps.telemetry)),
@@ -303,6 +311,11 @@ impl InboundProxy {
     pub fn set_services(&self, served: Vec<InboundService>) {
         self.shared.served.store(Arc::new(served));
         self.shared.served_changed.send_replace(());
+    }
+
+    /// Serves one of the workload's TCP services in the proxy itself. Only the first call has an effect.
+    pub(crate) fn set_builtin_service(&self, service: Box<dyn BuiltinService>) {
+        self.shared.builtin.get_or_init(|| service);
     }
 
     /// Replaces the ports that clients may reach by the pod's address although no service has them.

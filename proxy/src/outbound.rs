@@ -8,7 +8,7 @@
 mod accept;
 pub(crate) mod egress;
 mod inspector;
-mod local_reply;
+pub(crate) mod local_reply;
 mod maintenance;
 mod policy;
 mod pool_metrics;
@@ -59,8 +59,11 @@ use crate::{
     http::{keepalive::KeepAliveConfig, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
+pub(crate) use accept::tcp_proxy::{connect_and_relay, log_refusal};
+pub use egress::gateway::server::EgressGatewayConfig;
 pub use routing::builder::RouteLookupError;
 pub use settings::{OutboundConfig, UpstreamListenerConfig};
+pub(crate) use upstream::direct::{DirectTlsConfigs, DirectUpstream};
 
 #[doc(hidden)]
 pub use crate::compat::outbound::*;
@@ -105,7 +108,7 @@ impl OutboundProxy {
     ///
     /// # Errors
     /// Fails if an address cannot be bound.
-    pub fn new(settings: OutboundConfig, mut deps: OutboundDeps) -> Result<Self, ListenError> {
+    pub fn new(settings: OutboundConfig, deps: OutboundDeps) -> Result<Self, ListenError> {
         let acceptor = |address, name| -> Result<(BoundedAcceptor, SocketAddr), ListenError> {
             let listener = bind(address)?;
             // The fallback is never used: `local_addr` does not fail on a bound socket.
@@ -130,6 +133,19 @@ impl OutboundProxy {
             upstreams.push((bound, upstream.service.clone(), upstream.port));
             listeners.push((acceptor, Some(upstream_authority(upstream))));
         }
+        let mut proxy = Self::without_listeners(settings, deps);
+        (proxy.address, proxy.upstreams) = (address, upstreams.into());
+        let tasks = &proxy.shared.tasks;
+        for (acceptor, upstream) in listeners {
+            let task = listener::accept_outbound_connections(Arc::clone(&proxy.workers), acceptor, upstream);
+            tasks.spawn("outbound-listen", ExitPolicy::StopProcess, task);
+        }
+        Ok(proxy)
+    }
+
+    /// Starts the forwarding path alone, for a workload without an application. No local process can call as it.
+    pub(crate) fn without_listeners(settings: OutboundConfig, mut deps: OutboundDeps) -> Self {
+        let address = settings.listen;
         let (members, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
         let shared = Arc::new(build_outbound_state(settings, deps));
         let egress = Arc::new(EgressState::new(Arc::clone(&shared), members, pod_dialer));
@@ -152,16 +168,17 @@ impl OutboundProxy {
         tasks.spawn("outbound-meter", ExitPolicy::StopProcess, async move {
             quota::apply_rate_caps(&state.tenant_limiter, started, state.tasks.shutdown()).await;
         });
-        for (acceptor, upstream) in listeners {
-            let task = listener::accept_outbound_connections(Arc::clone(&workers), acceptor, upstream);
-            tasks.spawn("outbound-listen", ExitPolicy::StopProcess, task);
-        }
-        Ok(Self {
+        Self {
             workers,
             shared,
             address,
-            upstreams: upstreams.into(),
-        })
+            upstreams: Arc::default(),
+        }
+    }
+
+    /// The forwarding state of the worker thread with this index.
+    pub(crate) fn worker(&self, at: usize) -> &Arc<OutboundWorker> {
+        &self.workers[at].local
     }
 
     /// Serves a connection accepted elsewhere, sending all its traffic to `authority`. `permit` is held until it
@@ -175,6 +192,12 @@ impl OutboundProxy {
         listener::dispatch_connection(&self.workers, accepted.stream, (accepted.slot, permit), Some(authority));
     }
 
+    /// Makes `inbound` serve the egress gateway's service, whose connections leave through this proxy.
+    pub(crate) fn serve_as_egress_gateway(&self, config: EgressGatewayConfig, inbound: &crate::inbound::InboundProxy) {
+        let service = egress::gateway::server::EgressGatewayService::new(config, Arc::clone(&self.workers[0].egress));
+        inbound.set_builtin_service(Box::new(service));
+    }
+
     /// Replaces the configuration. Only values that are read per request take effect.
     pub(crate) fn set_config(&self, settings: OutboundConfig) {
         self.shared.settings.store(Arc::new(settings));
@@ -184,6 +207,19 @@ impl OutboundProxy {
     pub(crate) fn set_labels(&self, labels: Labels) {
         if self.shared.routes.builder.client.set_labels(labels) {
             self.shared.labels_changed.notify_one();
+        }
+    }
+
+    /// Applies an ingress's BackendTLSPolicies to all later requests.
+    pub(crate) fn set_backend_tls(
+        &self,
+        gateway: &Arc<mesh::edge::CompiledGateway>,
+        certificate: Arc<dyn rustls::client::ResolvesClientCert>,
+    ) {
+        if self.shared.routes.builder.backend_tls.update(gateway, certificate) {
+            self.shared.routes.refresh(true);
+            // The background task must learn whether a rebuilt route is time dependent.
+            self.shared.health.wake.notify_one();
         }
     }
 
@@ -316,6 +352,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         seed: fastrand::u64(..),
         threads: deps.workers.count(),
         retry_ratio: settings.retry_ratio,
+        backend_tls: upstream::backend_tls::BackendTlsTable::default(),
         health: Arc::clone(&health),
         metrics: deps.metrics.clone(),
         telemetry: Arc::clone(&deps.telemetry),

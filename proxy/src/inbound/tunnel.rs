@@ -1,8 +1,9 @@
 //! Serves an admitted connection to a TCP port: authorizes it, connects to the application, tells the client the result
 //! and relays. The application sees no connection before the client is authenticated and authorized.
 
-use std::time::Duration;
+use std::{net::IpAddr, time::Duration};
 
+use futures_util::future::BoxFuture;
 use mesh::{identity::SpiffeId, model::ServiceName};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -22,6 +23,27 @@ use crate::telemetry::InboundLoadCounter;
 /// How long a refused client may take to close. Several round trips between distant regions.
 const REFUSAL_LINGER: Duration = Duration::from_secs(2);
 
+/// A TCP service that the proxy serves itself, in place of an application.
+pub(crate) trait BuiltinService: Send + Sync {
+    fn name(&self) -> &ServiceName;
+
+    /// Serves an authorized connection. The future is dropped if the client loses access.
+    fn serve<'a>(&'a self, stream: TunnelStream, client: TunnelClient<'a>) -> BoxFuture<'a, ()>;
+}
+
+/// The client of a [`BuiltinService`].
+pub(crate) struct TunnelClient<'a> {
+    pub(crate) caller: &'a SpiffeId,
+    pub(crate) from: Option<IpAddr>,
+    pub(crate) counters: &'a TcpTrafficCounters,
+}
+
+/// What serves an authorized connection.
+enum TunnelBackend<'a> {
+    Application(TcpStream),
+    Builtin(&'a dyn BuiltinService),
+}
+
 pub(super) async fn serve_tunnel(
     shared: &InboundState,
     mut stream: TlsStream<ReadAheadSocket>,
@@ -36,22 +58,35 @@ pub(super) async fn serve_tunnel(
     if !matches!(connected, Err(InboundConnectionError::Application(_))) {
         load.count_request();
     }
-    let application = match connected {
-        Ok(application) => application,
+    let backend = match connected {
+        Ok(backend) => backend,
         Err(error) => {
             refuse_tunnel(&mut stream, &error).await;
             return Err(error);
         }
     };
     let mut stream = TunnelStream::new(stream, settings.tunnel_silence_max, settings.tunnel_idle);
-    // The client may be gone before the relay starts.
-    begin_relay(Some(&application));
+    if let TunnelBackend::Application(application) = &backend {
+        // The client may be gone before the relay starts.
+        begin_relay(Some(application));
+    }
     let relayed = async {
         if stream.has_status() {
             stream.write_u8(TunnelStatus::Accepted as u8).await?;
             stream.flush().await?;
         }
-        relay_streams(stream, application, settings.tunnel_idle, counters).await
+        match backend {
+            TunnelBackend::Application(application) => {
+                relay_streams(stream, application, settings.tunnel_idle, counters)
+                    .await
+                    .map(Some)
+            }
+            TunnelBackend::Builtin(service) => {
+                let from = origin.from;
+                service.serve(stream, TunnelClient { caller, from, counters }).await;
+                Ok(None)
+            }
+        }
     };
     tokio::select! {
         ended = relayed => debug!(?ended, "tunnel ended"),
@@ -60,12 +95,12 @@ pub(super) async fn serve_tunnel(
     Ok(())
 }
 
-async fn connect_application(
-    shared: &InboundState,
+async fn connect_application<'a>(
+    shared: &'a InboundState,
     caller: &SpiffeId,
     service: Option<&ServiceName>,
     origin: &ConnectionAttributes,
-) -> Result<TcpStream, InboundConnectionError> {
+) -> Result<TunnelBackend<'a>, InboundConnectionError> {
     let authorized = shared.authorizer.authorize_connection(origin).await;
     authorized.map_err(|because| AdmissionError::Policy(caller.clone(), because))?;
     if shared.faults.is_active()
@@ -74,8 +109,13 @@ async fn connect_application(
     {
         return Err(InboundConnectionError::Injected);
     }
+    if let Some(builtin) = shared.builtin.get().filter(|builtin| Some(builtin.name()) == service) {
+        return Ok(TunnelBackend::Builtin(&**builtin));
+    }
     let application = shared.connect_application(origin).await;
-    application.map_err(InboundConnectionError::Application)
+    application
+        .map(TunnelBackend::Application)
+        .map_err(InboundConnectionError::Application)
 }
 
 /// Tells the client why it is refused, if it has negotiated `isthmus-tcp/1`.

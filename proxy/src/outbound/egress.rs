@@ -5,6 +5,7 @@ pub(crate) mod connection;
 pub(crate) mod direct;
 pub(crate) mod external;
 pub(crate) mod failures;
+pub(crate) mod gateway;
 pub(crate) mod loop_detection;
 pub(crate) mod passthrough;
 pub(crate) mod pod_address;

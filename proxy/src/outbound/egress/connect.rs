@@ -4,28 +4,32 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mesh::{
     model::View,
-    net::dial::dial_tcp,
+    net::dial::{connect_any_address, dial_tcp},
     ops::format_error_chain,
-    route::{EgressRoutes, EgressRoutesCache, ExternalRoute},
+    route::{EgressAddressFilter, EgressRoutes, EgressRoutesCache, ExternalRoute},
     rules::ClientTlsSettings,
     runtime::clock,
 };
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
     connection::{DirectConnection, new_direct_stream},
     failures::ConnectFailures,
+    gateway::client::connect_through_gateway,
     loop_detection::PassthroughConnections,
     pod_address::PodAddressDialer,
     pods::PodDirectory,
     retry::{ExternalRetryBudgets, TriedEndpoint},
 };
 use crate::{
-    outbound::{local_reply::OutboundError, routing::state::OutboundState},
+    outbound::{
+        local_reply::OutboundError,
+        routing::state::{OutboundState, OutboundWorker},
+    },
     roots,
 };
 
@@ -55,6 +59,8 @@ pub(crate) struct EgressState {
     pub(crate) pod_dialer: Option<PodAddressDialer>,
     pub(crate) budgets: ExternalRetryBudgets,
     failures: ConnectFailures,
+    /// Finds the routes to egress gateways.
+    gateway_routes: Arc<OutboundWorker>,
     rules: EgressRoutesCache,
     /// TLS configurations built from certificate files. Cleared when configuration objects change.
     configs: Mutex<TlsConfigs>,
@@ -64,6 +70,7 @@ impl EgressState {
     pub(crate) fn new(shared: Arc<OutboundState>, members: PodDirectory, pod_dialer: Option<PodAddressDialer>) -> Self {
         Self {
             rules: EgressRoutesCache::new(shared.routes.builder.client.clone()),
+            gateway_routes: OutboundWorker::new(Arc::clone(&shared), 0),
             shared,
             passing: PassthroughConnections::default(),
             members,
@@ -116,8 +123,7 @@ pub(crate) async fn connect_external_host(
     Ok(connect_any_endpoint(egress, target, route, alpn, &[]).await?.0)
 }
 
-/// Tries the endpoints of a route by weight until one connects, and also returns its index. Prefers those that are not
-/// in `tried`.
+/// Connects through the route's egress gateway if it has one, and otherwise like [`dial_any_endpoint`].
 pub(crate) async fn connect_any_endpoint(
     egress: &EgressState,
     target: &str,
@@ -125,42 +131,89 @@ pub(crate) async fn connect_any_endpoint(
     alpn: EgressAlpn,
     tried: &[TriedEndpoint],
 ) -> Result<(DirectConnection, usize), OutboundError> {
-    let failed = |reason| OutboundError::external_failed(target, reason);
+    let Some(gateway) = &route.gateway else {
+        return dial_any_endpoint(egress, target, (route, None), alpn, tried).await;
+    };
+    let tls = route.tls.is_some().then_some(alpn);
+    let connection = Box::pin(connect_through_gateway(&egress.gateway_routes, gateway, target, tls)).await?;
+    Ok((connection, 0))
+}
+
+/// A route, and in an egress gateway the addresses that it may lead to.
+type FilteredRoute<'a> = (&'a ExternalRoute, Option<&'a EgressAddressFilter>);
+
+/// Tries the endpoints of a route by weight until one connects, and also returns its index. Prefers those that are not
+/// in `tried`.
+pub(super) async fn dial_any_endpoint(
+    egress: &EgressState,
+    target: &str,
+    (route, filter): FilteredRoute<'_>,
+    alpn: EgressAlpn,
+    tried: &[TriedEndpoint],
+) -> Result<(DirectConnection, usize), OutboundError> {
     if let [only] = &route.endpoints[..] {
-        let connection = connect_endpoint(egress, only, route, alpn).await.map_err(failed)?;
-        return Ok((connection, 0));
+        return Ok((connect_endpoint(egress, target, only, (route, filter), alpn).await?, 0));
     }
     let mut order = route.order_endpoints(fastrand::f64);
     egress.failures.sort_endpoints(&mut order, &route.endpoints, tried);
-    let (began, mut last) = (clock::now(), String::new());
+    let (began, mut last) = (clock::now(), OutboundError::external_failed(target, String::new()));
     for at in order.into_iter().take(ENDPOINT_ATTEMPTS_MAX) {
         let pending = egress.failures.begin_connect(&route.endpoints[at]);
-        let connected = connect_endpoint(egress, &route.endpoints[at], route, alpn).await;
+        let connected = connect_endpoint(egress, target, &route.endpoints[at], (route, filter), alpn).await;
         pending.finish(&connected);
         match connected {
             Ok(connection) => return Ok((connection, at)),
-            Err(reason) => last = reason,
+            Err(error) => last = error,
         }
         if began.elapsed() >= NEXT_ENDPOINT_DEADLINE {
             break;
         }
     }
-    Err(failed(last))
+    Err(last)
+}
+
+/// Resolves a name once and connects only to the addresses that pass `filter`, so that a second answer cannot differ.
+async fn dial_filtered(
+    target: &str,
+    authority: &str,
+    filter: &EgressAddressFilter,
+) -> Result<TcpStream, OutboundError> {
+    let failed = |reason| OutboundError::external_failed(target, reason);
+    let dial = async {
+        let resolved = lookup_host(authority).await;
+        let resolved = resolved.map_err(|error| failed(format!("cannot resolve {authority}: {error}")))?;
+        let allowed: Vec<_> = resolved.filter(|address| filter.allows(address.ip())).collect();
+        if allowed.is_empty() {
+            return Err(OutboundError::EgressDenied {
+                target: target.to_owned(),
+                by: "egress_gateway.allowed_ranges, which must list its internal address,".to_owned(),
+            });
+        }
+        let connected = connect_any_address(allowed).await;
+        connected.map_err(|error| failed(format!("cannot connect to {authority}: {error}")))
+    };
+    let dialed = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
+    dialed.map_err(|_| failed(format!("no response from {authority} within {CONNECT_TIMEOUT:?}")))?
 }
 
 async fn connect_endpoint(
     egress: &EgressState,
+    target: &str,
     (host, port): &(String, u16),
-    route: &ExternalRoute,
+    (route, filter): FilteredRoute<'_>,
     alpn: EgressAlpn,
-) -> Result<DirectConnection, String> {
-    let stream = dial_tcp(&format_authority(host, *port), CONNECT_TIMEOUT).await;
-    let stream = stream.map_err(|error| format_error_chain(&error))?;
+) -> Result<DirectConnection, OutboundError> {
+    let failed = |reason| OutboundError::external_failed(target, reason);
+    let authority = format_authority(host, *port);
+    let stream = match filter {
+        Some(filter) => Box::pin(dial_filtered(target, &authority, filter)).await?,
+        None => (dial_tcp(&authority, CONNECT_TIMEOUT).await).map_err(|error| failed(format_error_chain(&error)))?,
+    };
     let guard = Box::new(egress.passing.register(&stream));
     egress.shared.metrics.outside.increment(1);
     let io = match &route.tls {
         None => new_direct_stream(stream),
-        Some(tls) => new_direct_stream(egress.originate_tls(stream, tls, alpn).await?),
+        Some(tls) => new_direct_stream(egress.originate_tls(stream, tls, alpn).await.map_err(failed)?),
     };
     let flow = Arc::clone(&egress.shared.telemetry.external_host_metrics(true).flow);
     Ok(DirectConnection { io, flow, guard })

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use http::{
     HeaderMap, Method, StatusCode, Version,
     header::HOST,
@@ -15,6 +16,7 @@ use http::{
 };
 use mesh::{ops::format_error_chain, route::ExternalRoute, rules::RouteRule, runtime::ExitPolicy};
 use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
 
 use super::{
     connect::{self, EgressAlpn, EgressState},
@@ -296,6 +298,10 @@ impl<B: ReadBody> DirectRequest<'_, B> {
             let upstream = (to, Http1Writer::start_tunnel, response);
             self.finish_exchange(endpoint, upstream, respond).await
         };
+        if ended.is_ok() && upgrade.is_none() && peer.route().is_some_and(|route| route.gateway.is_some()) {
+            // Without this, the gateway logs the connection as broken. It closes either way.
+            let _ = io.shutdown().now_or_never();
+        }
         end_relay(upgrade.and(io.socket()), ended.is_ok()).await;
         ended
     }

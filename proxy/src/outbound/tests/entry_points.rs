@@ -1,6 +1,7 @@
 //! Every rule has the same effect through `http_proxy`, an upstream's listener and capture. Captured connections get their original
 //! destination from the test instead of the firewall.
 
+mod egress_gateway;
 mod outside;
 mod pod_addresses;
 mod resets;

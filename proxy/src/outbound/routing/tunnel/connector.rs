@@ -39,7 +39,14 @@ pub(crate) struct EndpointTunnel {
     /// The client's bytes that were sent before the relay started.
     pub(crate) early_bytes: usize,
     began: MonotonicTime,
-    _in_flight: InFlightGuard,
+    in_flight: InFlightGuard,
+}
+
+impl EndpointTunnel {
+    /// Returns the stream, and a guard to hold for as long as it is open.
+    pub(crate) fn into_stream(self) -> (TunnelStream, InFlightGuard) {
+        (self.stream, self.in_flight)
+    }
 }
 
 /// The attempts for one client connection. Holds its place in the circuit breaker, so it must outlive the relay.
@@ -109,7 +116,7 @@ impl<'a> TunnelConnector<'a> {
                         endpoint,
                         early_bytes: 0,
                         began,
-                        _in_flight: in_flight,
+                        in_flight,
                     });
                 }
                 Err(error) => {
@@ -210,7 +217,10 @@ async fn dial_tunnel(
     let (dialer, target) = (&shared.pool.dialer, &route.target);
     let upstream = &endpoint.upstream;
     let (io, gateway) = match DirectUpstream::for_endpoint(&upstream.endpoint, target.port, Protocol::Tcp) {
-        Some(direct) => (Box::pin(direct.open(dialer, upstream)).await?, None),
+        Some(direct) => {
+            let direct = direct.with_policy(shared.routes.builder.backend_tls.lookup(&target.service, target.port));
+            (Box::pin(direct.open(dialer, upstream)).await?, None)
+        }
         None => {
             let opened = dialer.open(upstream, &target.service, target.port, UpstreamTrafficKind::Tunnel);
             let opened = opened.await?;

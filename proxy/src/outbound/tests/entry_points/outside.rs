@@ -54,14 +54,14 @@ async fn start_client(world: &mut ProxyTestMesh, server: &TestApplication) -> (E
 }
 
 /// A TLS server that responds with the bytes that it received up to an empty line.
-struct TlsEchoServer {
-    application: TestApplication,
+pub(super) struct TlsEchoServer {
+    pub(super) application: TestApplication,
     connector: TlsConnector,
-    roots: tempfile::NamedTempFile,
+    pub(super) roots: tempfile::NamedTempFile,
 }
 
 impl TlsEchoServer {
-    async fn start(world: &ProxyTestMesh, name: &str) -> Self {
+    pub(super) async fn start(world: &ProxyTestMesh, name: &str) -> Self {
         let certified = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
         let roots = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(roots.path(), certified.cert.pem()).unwrap();
