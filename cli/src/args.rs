@@ -12,6 +12,8 @@ pub(crate) use daemon::{
     SnapshotCommand,
 };
 pub(crate) use drill::{DrillCommand, DrillKind, DrillOptions, EvacuateArgs, parse_percentage};
+pub(crate) use egress_gateway::{EgressGatewayArgs, EgressGatewayCommand};
+pub(crate) use ingress::IngressArgs;
 pub(crate) use inject::InjectArgs;
 pub(crate) use install::InstallArgs;
 pub(crate) use kind::{KindArgs, KindCommand};
@@ -32,6 +34,8 @@ mod access;
 mod cni;
 mod daemon;
 mod drill;
+mod egress_gateway;
+mod ingress;
 mod inject;
 mod install;
 mod kind;
@@ -138,6 +142,8 @@ pub(crate) enum CliCommand {
     Up(UpArgs),
     /// Run a command as a workload of a region on this machine
     Run(RunArgs),
+    /// Run an ingress, which serves a Gateway's listeners to clients outside the mesh
+    Ingress(IngressArgs),
     /// Run or manage a registry node
     Registry(RegistryArgs),
     /// Run an east-west gateway
@@ -148,6 +154,8 @@ pub(crate) enum CliCommand {
     Controller(DaemonArgs),
     /// Run the shared proxy for Kubernetes pods that have no sidecar
     SharedProxy(DaemonArgs),
+    /// Run an egress gateway, which carries the traffic to external hosts that an EgressPolicy sends to it
+    EgressGateway(EgressGatewayArgs),
     /// Run the CNI plugin or its node agent, which capture pods' traffic without a privileged init container
     #[command(subcommand)]
     Cni(CniCommand),
@@ -312,7 +320,7 @@ pub(crate) struct InitArgs {
     /// The region that the daemon belongs to
     #[arg(long, value_name = "REGION")]
     pub(crate) region: Option<String>,
-    /// The cluster (network) that the daemon is in; gateway and proxy only
+    /// The cluster (network) that the daemon is in; not for a registry node
     #[arg(long, value_name = "CLUSTER")]
     pub(crate) cluster: Option<String>,
     /// The zone (failure domain) that the daemon is in
@@ -336,6 +344,8 @@ pub(crate) enum DaemonKind {
     Gateway,
     /// A sidecar proxy, run by `isthmus proxy`
     Proxy,
+    /// An ingress, run by `isthmus ingress`
+    Ingress,
 }
 
 #[derive(Debug, Args)]

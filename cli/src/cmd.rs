@@ -154,10 +154,12 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Completion { shell } => print_completion(shell),
         CliCommand::Up(_)
         | CliCommand::Run(_)
+        | CliCommand::Ingress(_)
         | CliCommand::Registry(_)
         | CliCommand::Gateway(_)
         | CliCommand::Controller(_)
         | CliCommand::SharedProxy(_)
+        | CliCommand::EgressGateway(_)
         | CliCommand::Cni(_)
         | CliCommand::Proxy(_)
         | CliCommand::Dashboard(_)

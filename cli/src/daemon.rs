@@ -3,6 +3,8 @@
 
 pub(crate) mod cni;
 mod config;
+pub(crate) mod egress_gateway;
+pub(crate) mod ingress;
 pub(crate) mod launch;
 mod pod;
 mod reload;
@@ -85,7 +87,16 @@ pub(crate) async fn run_shared_proxy(args: DaemonArgs) -> CliResult {
 pub(crate) async fn run_proxy(args: ProxyArgs) -> CliResult<ExitCode> {
     let (file, config) = ReloadableConfig::read(args.settings, parse_proxy_config)?;
     init_logging(&args.log)?;
-    let (stop, hangup) = (stop_on_signals()?, signal(SignalKind::hangup())?);
+    serve_proxy(file, config, &args.command, stop_on_signals()?).await
+}
+
+async fn serve_proxy(
+    file: ReloadableConfig<proxy::Config>,
+    config: proxy::Config,
+    command: &[String],
+    stop: Shutdown,
+) -> CliResult<ExitCode> {
+    let hangup = signal(SignalKind::hangup())?;
     let running = match proxy::start(config, stop.clone()).await {
         Err(proxy::Error::Identity(ObtainIdentityError::Stopped)) => return Ok(ExitCode::SUCCESS),
         started => started.or_fail()?,
@@ -93,7 +104,7 @@ pub(crate) async fn run_proxy(args: ProxyArgs) -> CliResult<ExitCode> {
     let settings = running.settings();
     let take = move |config| settings.reload(&config);
     running.set_reload_handler(file.reload_on_hangup(hangup, proxy::is_live, take, &stop));
-    let ended = match args.command.as_slice() {
+    let ended = match command {
         [] => running.finish().await.map(|()| proxy::ProxyExit::Stopped(None)),
         command => running.run_with_application(command.to_vec(), &[]).await,
     };

@@ -7,7 +7,7 @@ use crate::args::Cli;
 /// The title of each group, and its space-separated commands in the order shown. Every visible command is in exactly
 /// one group.
 pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
-    ("Local", "demo up run"),
+    ("Local", "demo up run ingress"),
     ("Kubernetes", "install check inject coredns kind"),
     ("Object", "apply get describe diff delete lint history rollback"),
     ("Service", "services endpoints resolve rollout tenants"),
@@ -17,7 +17,7 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("Security", "token accounts operators access ca"),
     (
         "Daemon",
-        "init registry gateway proxy controller shared-proxy cni capture reload drain",
+        "init registry gateway proxy controller shared-proxy egress-gateway cni capture reload drain",
     ),
     ("Other", "version completion"),
 ];

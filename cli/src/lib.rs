@@ -82,7 +82,7 @@ fn execute_command(cli: Cli) -> CliResult<ExitCode> {
     let runtime = memory::build_tokio_runtime(runtime.enable_all())?;
     let has_access_log = matches!(
         cli.command,
-        CliCommand::Run(_) | CliCommand::Proxy(_) | CliCommand::SharedProxy(_)
+        CliCommand::Run(_) | CliCommand::Ingress(_) | CliCommand::Proxy(_) | CliCommand::SharedProxy(_)
     );
     let done = runtime.block_on(dispatch_command(cli));
     if has_access_log {
@@ -103,8 +103,11 @@ async fn dispatch_command(cli: Cli) -> CliResult<ExitCode> {
             Some(command) => cmd::registry::run(&context, command).await,
             None => Box::pin(daemon::run_registry(args)).await,
         },
+        CliCommand::Ingress(args) if args.is_local() => local::ingress::run(&cli.global, &args).await,
+        CliCommand::Ingress(args) => daemon::ingress::run_ingress(&args).await,
         CliCommand::Gateway(args) => daemon::run_gateway(args).await,
         CliCommand::Controller(args) => daemon::run_controller(args).await,
+        CliCommand::EgressGateway(args) => return Box::pin(daemon::egress_gateway::run_egress_gateway(args)).await,
         CliCommand::SharedProxy(args) => daemon::run_shared_proxy(args).await,
         CliCommand::Dashboard(args) => dashboard::run(&context, args).await,
         CliCommand::Demo(args) => Box::pin(demo::run(&args, &context.global)).await,

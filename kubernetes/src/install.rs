@@ -30,18 +30,20 @@ macro_rules! embed_templates {
 const HELPERS: (&str, &str) = embed_templates!["_helpers.tpl"][0];
 
 /// The chart's templates, in the order in which their objects are applied.
-const TEMPLATES: [(&str, &str); 12] = embed_templates![
+const TEMPLATES: [(&str, &str); 14] = embed_templates![
     "crds.yaml",
     "peers.yaml",
     "mcs.yaml",
     "access.yaml",
     "user-roles.yaml",
+    "ingress.yaml",
     "network-policies.yaml",
     "registry.yaml",
     "gateway.yaml",
     "cni.yaml",
     "controller.yaml",
     "shared-proxy.yaml",
+    "egress-gateway.yaml",
     "webhook.yaml",
 ];
 
@@ -188,6 +190,17 @@ mod tests {
         );
         assert!(render_test_install(ChartValues::default(), &[]).contains_key(name));
         assert!(!render_test_install(ChartValues::default(), &[off]).contains_key(name));
+    }
+
+    #[test]
+    fn egress_gateway_is_optional_and_gets_its_ranges() {
+        let name = "Deployment isthmus-egress-gateway";
+        assert!(!render_test_install(ChartValues::default(), &[]).contains_key(name));
+        let set = ["egressGateway.enabled=true", r#"egressGateway.allowedRanges=["10.1.0.0/16"]"#];
+        let objects = render_test_install(ChartValues::default(), &set);
+        let args = &objects[name]["spec"]["template"]["spec"]["containers"][0]["args"];
+        let expected = json!(r#"--set=egress_gateway.allowed_ranges=["10.1.0.0/16"]"#);
+        assert!(args.as_array().unwrap().contains(&expected), "{args}");
     }
 
     #[test]
@@ -424,7 +437,7 @@ mod tests {
         let mut helm = Command::new("helm");
         helm.args(["template", "isthmus", CHART, "--namespace", NAMESPACE]);
         helm.args(["--kube-version=1.33.0", "--set=region=eu"]);
-        let absent = ["cni", "sidecar", "networkPolicy", "rbac", "nodeSelector"];
+        let absent = ["cni", "ingress", "sidecar", "networkPolicy", "rbac", "nodeSelector"];
         helm.args(absent.map(|key| format!("--set={key}=null")));
         let output = helm.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -442,7 +455,7 @@ mod tests {
             (ChartValues::highly_available(), &[], &["--values", &ha]),
             (ChartValues::default(), &NODE_PORTS, &[]),
             (ChartValues::default(), &HARDENED, &[]),
-            (ChartValues::default(), &["cni.enabled=true"], &[]),
+            (ChartValues::default(), &["cni.enabled=true", "ingress.enabled=true"], &[]),
         ] {
             let mut helm = Command::new("helm");
             helm.args([

@@ -39,8 +39,27 @@ pub(crate) fn widen_listeners(settings: &mut ConfigSource, pod_addresses: &str) 
 /// Parses a proxy's configuration and adds the process hooks and environment variables.
 pub(super) fn parse_proxy_config(text: &str) -> Result<proxy::Config, ConfigErrors> {
     let mut config = proxy::Config::parse(text)?;
-    config.threads.on_idle = memory::release_idle_memory;
     config.launcher = launch::build_launcher_args();
+    add_process_hooks(&mut config);
+    Ok(config)
+}
+
+/// Like [`parse_proxy_config`], for an ingress.
+pub(super) fn parse_ingress_config(text: &str) -> Result<proxy::edge::IngressConfig, ConfigErrors> {
+    let mut config = proxy::edge::IngressConfig::parse(text)?;
+    add_process_hooks(&mut config.proxy);
+    Ok(config)
+}
+
+/// Like [`parse_proxy_config`], for an egress gateway.
+pub(super) fn parse_egress_gateway_config(text: &str) -> Result<proxy::Config, ConfigErrors> {
+    let mut config = proxy::Config::parse_egress_gateway(text)?;
+    add_process_hooks(&mut config);
+    Ok(config)
+}
+
+fn add_process_hooks(config: &mut proxy::Config) {
+    config.threads.on_idle = memory::release_idle_memory;
     #[expect(clippy::disallowed_methods, reason = "variables are read here")]
     let variable = |name: &str| env::var(name).ok();
     config.telemetry.variable = variable;
@@ -48,5 +67,4 @@ pub(super) fn parse_proxy_config(text: &str) -> Result<proxy::Config, ConfigErro
     if let Err(error) = config.telemetry.apply_environment(variable) {
         render::print_stderr(&format!("isthmus: tracing is off: {error}"));
     }
-    Ok(config)
 }

@@ -280,6 +280,36 @@ pub(crate) async fn add_gateway_config(settings: &mut ConfigSource, stop: &Shutd
     }
 }
 
+/// Adds the region's trust roots to the configuration of a workload outside the system namespace, which cannot mount
+/// them. Waits until the region exists.
+pub(super) async fn add_trust_config(settings: &mut ConfigSource, stop: &Shutdown) -> CliResult {
+    let cluster = KubeClusterClient::in_cluster().await.or_fail()?;
+    let cache = ClusterConfigCache::for_config(settings)?;
+    loop {
+        let found = match cluster.fetch_trust().await {
+            Ok(trust) => trust.map(|trust| {
+                cache.store(vec![
+                    format!("identity.pod_token_file={}", cluster::TOKEN_FILE),
+                    format!("identity.anchors={}", trust.roots),
+                    format!("identity.trust_domain={}", trust.trust_domain),
+                ])
+            }),
+            Err(error) => {
+                warn!(%error, "cannot read ConfigMap {}", cluster::TRUST);
+                cache.load()
+            }
+        };
+        if let Some(found) = found {
+            settings.set.extend(found);
+            return Ok(());
+        }
+        info!("waiting for the region's trust roots");
+        if stop.run_until_triggered(sleep(POLL_INTERVAL)).await.is_none() {
+            return Err(CliError::failed("stopped before the region existed"));
+        }
+    }
+}
+
 /// Triggers shutdown when the gateway's address changes. The address is part of a gateway's identity, so the pod
 /// restarts with the new one.
 pub(crate) async fn stop_on_address_change(cluster: KubeClusterClient, settings: ConfigSource, stop: Shutdown) {

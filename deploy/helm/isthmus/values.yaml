@@ -80,6 +80,25 @@ controller:
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 
+# An ingress for each Gateway of the class `isthmus`. See docs/guides/ingress-kubernetes.md.
+ingress:
+  # Lets the controller read Secrets, and create Deployments, Services and Roles, in every namespace.
+  enabled: false
+  # Pods for each Gateway. 0 leaves the number to `kubectl scale` or an autoscaler.
+  replicas: 1
+  service:
+    # LoadBalancer, NodePort or ClusterIP. With the last two, a Gateway's address is its Service's cluster IP.
+    type: LoadBalancer
+    # For the Services of all Gateways. A Gateway adds its own in spec.infrastructure.annotations.
+    annotations: {}
+    # Local keeps the client's address. Cluster replaces it with a node's.
+    externalTrafficPolicy: Local
+  # Keys of the [ingress] table for all Gateways, such as {trusted_ranges: ["10.0.0.0/8"]}.
+  config: {}
+  # A busy node divides CPU by requests, so raise them for production.
+  resources:
+    requests: {cpu: 20m, memory: 32Mi}
+
 # Defaults for injected sidecars. A change applies to new pods.
 sidecar:
   # A busy node divides CPU by requests. Add limits for namespaces with a ResourceQuota on limits. The annotations
@@ -108,6 +127,22 @@ sharedProxy:
   replicas: 1
   resources:
     requests: {cpu: 100m, memory: 128Mi}
+
+# An egress gateway, which EgressPolicies name as egress-gateway.isthmus-egress. See docs/guides/egress-gateway.md.
+egressGateway:
+  # Creates the namespace isthmus-egress.
+  enabled: false
+  replicas: 2
+  # Internal CIDR blocks that the gateway may connect to. It refuses loopback, link-local and private ones by default.
+  allowedRanges: []
+  # More CIDR blocks to refuse, such as the cluster's own public ranges.
+  internalRanges: []
+  # A Secret in isthmus-egress, mounted at /etc/isthmus/egress for DestinationRules with client certificates.
+  certificateSecret: ""
+  # The nodes whose source address partners allow. Defaults to the common nodeSelector.
+  nodeSelector: {}
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
 
 # The Multi-Cluster Services API: export Services with ServiceExport, and list imports as ServiceImports.
 mcs:

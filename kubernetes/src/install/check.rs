@@ -3,13 +3,14 @@
 
 mod admission;
 mod components;
+mod egress_gateway;
 mod exposure;
 mod finding;
 mod network_policy;
 mod prerequisites;
 mod sidecars;
 
-use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
+use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
 use kube::{
     Api, Client, Config,
     config::{KubeConfigOptions, KubeconfigError},
@@ -70,12 +71,24 @@ pub async fn check_cluster(context: Option<&str>) -> Result<Vec<InstallFinding>,
         // The role `view` cannot read webhooks, but the region's ConfigMap shows that Isthmus is installed.
         (Some(webhook), trust) => {
             let region = or_unknown("region", trust.map(|trust| vec![components::check_region(trust)]));
-            let webhook = webhook.map(|webhook| vec![components::check_webhook_ca_bundle(&webhook)]);
+            let webhook = match webhook {
+                Ok(mutating) => Ok(check_webhooks(&client, &mutating).await),
+                Err(error) => Err(error),
+            };
             let installation = check_installation(&client, region, or_unknown("webhook", webhook));
             findings.extend(Box::pin(installation).await.map_err(into_check_error)?);
         }
     }
     Ok(findings)
+}
+
+async fn check_webhooks(client: &Client, mutating: &MutatingWebhookConfiguration) -> Vec<InstallFinding> {
+    let configurations = Api::<ValidatingWebhookConfiguration>::all(client.clone());
+    let validation = match with_api_timeout(configurations.get_opt("isthmus")).await {
+        Ok(validating) => components::check_validating_webhook(validating.as_ref(), mutating),
+        Err(error) => InstallFinding::unknown("validation", &error),
+    };
+    vec![components::check_webhook_ca_bundle(mutating), validation]
 }
 
 fn into_check_error(error: KubeClusterError) -> CheckError {

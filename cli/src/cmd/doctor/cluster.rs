@@ -42,6 +42,7 @@ fn name_problem(finding: &InstallFinding) -> &'static str {
         ("sidecars" | "pods", CheckSeverity::Fault) => "pods-rejected",
         ("sidecars", _) => "sidecars-missing",
         ("network", _) => "port-blocked",
+        ("egress", _) => "egress-unenforced",
         ("exposure", _) => "federation-open",
         _ => "installation-incomplete",
     }

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use super::{
     admission::{RejectionCause, dry_run_pod, find_rejected_workloads},
+    egress_gateway::EgressGatewayUsers,
     finding::{CheckResult, CheckSeverity, InstallFinding},
     network_policy::check_network_policies,
 };
@@ -57,11 +58,15 @@ pub(super) async fn check_sidecars(client: &Client, mut dry_run: DryRun) -> Chec
         .into_iter()
         .map(|(name, is_labeled)| MeshedNamespace { name, is_labeled });
     let mut findings = Vec::new();
+    let egress = EgressGatewayUsers::fetch(client).await.unwrap_or_else(|error| {
+        findings.push(InstallFinding::unknown("egress", &error));
+        EgressGatewayUsers::default()
+    });
     for batch in namespaces.collect::<Vec<_>>().chunks(CONCURRENCY) {
         for (found, cause) in join_all(
             batch
                 .iter()
-                .map(|namespace| check_namespace(client, namespace, dry_run)),
+                .map(|namespace| check_namespace(client, namespace, &egress, dry_run)),
         )
         .await
         {
@@ -91,6 +96,7 @@ async fn list_pods(api: &Api<Pod>, params: ListParams) -> Result<Vec<Pod>, KubeC
 async fn check_namespace(
     client: &Client,
     namespace: &MeshedNamespace,
+    egress: &EgressGatewayUsers,
     dry_run: DryRun,
 ) -> (Vec<InstallFinding>, Option<RejectionCause>) {
     let unknown = |check, error| InstallFinding::unknown(check, &error);
@@ -130,7 +136,10 @@ async fn check_namespace(
             }
             let policies = Api::<NetworkPolicy>::namespaced(client.clone(), name);
             match with_api_timeout(policies.list(&ListParams::default())).await {
-                Ok(policies) => findings.extend(check_network_policies(name, &policies.items, &with)),
+                Ok(policies) => {
+                    findings.extend(check_network_policies(name, &policies.items, &with));
+                    findings.extend(egress.check(name, &policies.items, &with));
+                }
                 Err(error) => findings.push(unknown("network", error)),
             }
         }
