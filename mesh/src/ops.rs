@@ -2,10 +2,12 @@
 
 mod chain;
 mod config;
+mod file;
 mod log;
 
 pub use chain::format_error_chain;
 pub use config::{ConfigErrors, ConfigSection, ConfigValue, diff_config_keys};
+pub use file::write_atomically;
 pub use log::{LogFormat, init_log};
 
 pub use crate::runtime::metrics::MetricsRegistry;

@@ -2,8 +2,7 @@
 //! incompatible file is logged and replaced by the next write. All functions block.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write},
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -12,7 +11,10 @@ use proto::registry::v1 as pb;
 use thiserror::Error;
 
 use super::{WatchInterest, shares};
-use crate::model::{CatalogUpdate, Timestamp, View};
+use crate::{
+    model::{CatalogUpdate, Timestamp, View},
+    ops::write_atomically,
+};
 
 #[doc(hidden)]
 pub use crate::compat::subscribe_cache::*;
@@ -177,19 +179,6 @@ pub(super) fn write_view_file(
         path: path.to_owned(),
         source,
     })
-}
-
-fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let directory = directory.unwrap_or(Path::new("."));
-    fs::create_dir_all(directory)?;
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]

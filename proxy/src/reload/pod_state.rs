@@ -1,14 +1,9 @@
 //! What the registry has reported about this proxy's Kubernetes pod. A report from a node that is behind changes nothing.
 //! The state is saved, so that it outlasts a restart of the container while the registry is down.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
-use mesh::{model::NODE_LABEL, runtime::clock};
+use mesh::{model::NODE_LABEL, ops::write_atomically, runtime::clock};
 use prost::Message;
 use proto::registry::v1 as pb;
 use tokio::{sync::watch, time::Instant};
@@ -127,7 +122,19 @@ impl PodStateTracker {
     }
 
     /// Merges, publishes and saves each report. Returns when the lease task has ended.
-    pub(crate) async fn run(mut self, mut reports: watch::Receiver<pb::PodState>, pod: watch::Sender<ReportedPod>) {
+    pub(crate) async fn run(self, reports: watch::Receiver<pb::PodState>, pod: watch::Sender<ReportedPod>) {
+        // A slow disk must not delay the next report.
+        let (unsaved, states) = watch::channel(pb::PodState::default());
+        let saving = save_states(self.file.clone(), states);
+        tokio::join!(self.follow_reports(reports, pod, unsaved), saving);
+    }
+
+    async fn follow_reports(
+        mut self,
+        mut reports: watch::Receiver<pb::PodState>,
+        pod: watch::Sender<ReportedPod>,
+        unsaved: watch::Sender<pb::PodState>,
+    ) {
         while reports.changed().await.is_ok() {
             let (report, before) = (reports.borrow_and_update().clone(), self.state.clone());
             self.merge(report, clock::now());
@@ -141,9 +148,7 @@ impl PodStateTracker {
                 info!("following the pod's labels and EndpointSlices");
             }
             pod.send_if_modified(|held| std::mem::replace(held, now.clone()) != now);
-            if let Err(error) = write_atomically(&self.file, self.state.encode_to_vec()).await {
-                warn!(%error, "cannot save the pod's state to {}", self.file.display());
-            }
+            unsaved.send_replace(self.state.clone());
         }
     }
 }
@@ -166,10 +171,15 @@ fn accept_version(
     is_accepted
 }
 
-async fn write_atomically(file: &Path, bytes: Vec<u8>) -> std::io::Result<()> {
-    let temporary = file.with_extension("new");
-    tokio::fs::write(&temporary, bytes).await?;
-    tokio::fs::rename(temporary, file).await
+/// Saves the latest state until its sender is dropped.
+async fn save_states(file: PathBuf, mut states: watch::Receiver<pb::PodState>) {
+    while states.changed().await.is_ok() {
+        let (path, bytes) = (file.clone(), states.borrow_and_update().encode_to_vec());
+        let written = tokio::task::spawn_blocking(move || write_atomically(&path, &bytes)).await;
+        if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+            warn!(%error, "cannot save the pod's state to {}", file.display());
+        }
+    }
 }
 
 #[cfg(test)]
