@@ -4,6 +4,7 @@ use regex::Regex;
 use serde_json::Value;
 
 use super::InstallError;
+use crate::inject::SidecarResources;
 
 const DEFAULTS: &str = include_str!("../../../deploy/helm/isthmus/values.yaml");
 const HIGHLY_AVAILABLE: &str = include_str!("../../../deploy/helm/isthmus/values-ha.yaml");
@@ -41,7 +42,12 @@ impl ChartValues {
         };
         let (_, rule) = known.iter().find(|(name, _)| name == key).ok_or_else(unknown)?;
         let place = self.0.pointer_mut(&format!("/{}", key.replace('.', "/")));
-        *place.ok_or_else(unknown)? = parse_value(given, rule).map_err(|expected| InstallError::Invalid {
+        let value = parse_value(given, rule).and_then(|value| match key {
+            // The controller would refuse to start, and the schema can compare no quantities.
+            "sidecar.resources" => given.parse::<SidecarResources>().map(|_| value),
+            _ => Ok(value),
+        });
+        *place.ok_or_else(unknown)? = value.map_err(|expected| InstallError::Invalid {
             key: key.to_owned(),
             given: given.to_owned(),
             expected,
@@ -286,5 +292,22 @@ mod tests {
             free.push(key.as_str());
         }
         assert!(free.contains(&"image.tag") && free.contains(&"log"), "{free:?}");
+    }
+
+    #[test]
+    fn sidecar_resources_are_checked_as_the_controller_does() {
+        let set = |resources: &str| ChartValues::default().set(&format!("sidecar.resources={resources}"));
+        set(r#"{"requests": {"cpu": 1}, "limits": {"memory": "256Mi"}}"#).unwrap();
+        for (resources, expected) in [
+            (r#"{"request": {"cpu": "1"}}"#, "request is unknown"),
+            (r#"{"limits": {"memory": "256MB"}}"#, "limits.memory"),
+            (
+                r#"{"requests": {"cpu": "2"}, "limits": {"cpu": "1"}}"#,
+                "requests.cpu is above limits.cpu",
+            ),
+        ] {
+            let error = set(resources).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }

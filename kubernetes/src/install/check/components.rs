@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use k8s_openapi::{
-    api::{admissionregistration::v1::MutatingWebhookConfiguration, coordination::v1::Lease, core::v1::Pod},
+    api::{
+        admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration},
+        coordination::v1::Lease,
+        core::v1::Pod,
+    },
     jiff::Timestamp,
 };
 use kube::{Api, Client, ResourceExt, api::ListParams};
@@ -124,6 +128,26 @@ pub(super) fn check_webhook_ca_bundle(webhook: &MutatingWebhookConfiguration) ->
     InstallFinding::new(CheckSeverity::Fault, "webhook", seen, CONTROLLER_LOGS)
 }
 
+/// The API server ignores failures of the validating webhook, so nothing else shows that it has the wrong certificate.
+pub(super) fn check_validating_webhook(
+    validating: Option<&ValidatingWebhookConfiguration>,
+    mutating: &MutatingWebhookConfiguration,
+) -> InstallFinding {
+    let Some(validating) = validating else {
+        return InstallFinding::ok("validation", "off; `kubectl apply` accepts rules with mistakes");
+    };
+    // The controller writes the same roots to both.
+    let injection = mutating.webhooks.iter().flatten().next();
+    let roots = injection.and_then(|webhook| webhook.client_config.ca_bundle.as_ref());
+    let roots = roots.filter(|roots| !roots.0.is_empty());
+    let mut webhooks = validating.webhooks.iter().flatten();
+    if roots.is_some() && webhooks.all(|webhook| webhook.client_config.ca_bundle.as_ref() == roots) {
+        return InstallFinding::ok("validation", "`kubectl apply` checks rules");
+    }
+    let seen = "the webhook lacks the controller's certificate; `kubectl apply` accepts rules with mistakes";
+    InstallFinding::new(CheckSeverity::Warning, "validation", seen, CONTROLLER_LOGS)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -199,5 +223,24 @@ mod tests {
         let renewed = Timestamp::from_second(1_000).ok();
         assert!(is_recent(renewed, 1_020_000));
         assert!(!is_recent(renewed, 1_090_000) && !is_recent(None, 1_020_000));
+    }
+
+    #[test]
+    fn validating_webhook_without_the_current_roots_is_a_warning() {
+        let configuration = |bundle: Value| {
+            let webhook = json!({"name": "x", "admissionReviewVersions": ["v1"], "sideEffects": "None",
+                "clientConfig": {"caBundle": bundle}});
+            json!({"metadata": {}, "webhooks": [webhook]})
+        };
+        let mutating = parse_test_object(configuration(json!("cm9vdHM=")));
+        assert_eq!(check_validating_webhook(None, &mutating).level, CheckSeverity::Ok);
+        for (bundle, expected) in [
+            (json!("cm9vdHM="), CheckSeverity::Ok),
+            (json!("b2xk"), CheckSeverity::Warning),
+            (Value::Null, CheckSeverity::Warning),
+        ] {
+            let validating = parse_test_object(configuration(bundle));
+            assert_eq!(check_validating_webhook(Some(&validating), &mutating).level, expected);
+        }
     }
 }
