@@ -1,16 +1,21 @@
 //! Derives the registry's desired ServiceSelector objects from the discovery index. Deterministic, no I/O.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use mesh::{
     identity::system,
     model::{ClusterId, Namespace, ServiceName},
     rules::{
-        API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_SELECTOR,
+        API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_BACKENDS_ANNOTATION, NO_SELECTOR,
         SESSION_AFFINITY_ANNOTATION, TargetPort,
     },
 };
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::objects::{MANAGED_BY, RegistryObjectKey, RegistryObjects};
 use crate::discovery::{DiscoveryChanges, DiscoveryIndex, ObjectName, ServiceInfo, ServicePortInfo, WatchedKind};
@@ -21,12 +26,17 @@ pub(super) const SELECTOR: &str = "ServiceSelector";
 pub(super) const EXCLUDED_NAMESPACES: [&str; 2] = [system::NAMESPACE, "kube-system"];
 /// The namespace and name of the API server's Service.
 pub(super) const API_SERVER: (&str, &str) = ("default", "kubernetes");
+/// How long a Service without pods keeps the accounts of its last ones, so that a new primary can register without
+/// waiting for the controller.
+const ACCOUNT_RETENTION: Duration = Duration::from_secs(600);
 
 /// The ServiceSelectors of one cluster's Services.
 #[derive(Debug, Default)]
 pub(super) struct ServiceSelectors {
     /// `None` until the index is complete, since missing objects would look deleted.
     objects: Option<RegistryObjects>,
+    /// The Services that have lost all their pods, and when they lose those pods' accounts.
+    retained_until: BTreeMap<ObjectName, Instant>,
 }
 
 impl ServiceSelectors {
@@ -34,8 +44,19 @@ impl ServiceSelectors {
         self.objects.as_ref()
     }
 
+    /// When [`Self::update`] is due even without a change.
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
+        self.retained_until.values().min().copied()
+    }
+
     /// Regenerates the objects of the changed Services. Returns whether any object differs.
-    pub(super) fn update(&mut self, index: &DiscoveryIndex, changes: &DiscoveryChanges, cluster: &ClusterId) -> bool {
+    pub(super) fn update(
+        &mut self,
+        index: &DiscoveryIndex,
+        changes: &DiscoveryChanges,
+        cluster: &ClusterId,
+        now: Instant,
+    ) -> bool {
         let slices = index.status(WatchedKind::EndpointSlices);
         let is_listed = |kind| index.status(kind).is_synced();
         // Only Services without a selector need EndpointSlices, so a missing permission must not hold up the others.
@@ -46,6 +67,8 @@ impl ServiceSelectors {
         let mut is_new = self.objects.is_none();
         let objects = self.objects.get_or_insert_default();
         let mut names = changes.services.clone();
+        let expired = self.retained_until.iter().filter(|(_, until)| **until <= now);
+        names.extend(expired.map(|(name, _)| name.clone()));
         if is_new || changes.is_everything {
             names.extend(index.services().map(|service| service.name.clone()));
             names.extend(objects.keys().map(|key| ObjectName::new(&key.namespace, &key.name)));
@@ -56,8 +79,18 @@ impl ServiceSelectors {
                 namespace: name.namespace.to_string(),
                 name: name.name.to_string(),
             };
-            let service = index.service(&name);
-            let object = service.and_then(|service| build_selector_object(index, service, cluster));
+            let until = self.retained_until.remove(&name).unwrap_or(now + ACCOUNT_RETENTION);
+            let last = objects.get(&key).map(|object| &object["spec"]["accounts"]);
+            let last = last.filter(|accounts| now < until && accounts.get(0).is_some());
+            let object = index.service(&name).and_then(|service| {
+                let accounts = list_accounts(index, service);
+                let retained = last.filter(|_| accounts.is_empty());
+                if retained.is_some() {
+                    self.retained_until.insert(name.clone(), until);
+                }
+                let accounts = retained.cloned().unwrap_or_else(|| json!(accounts));
+                build_selector_object(index, service, cluster, accounts, retained.is_some())
+            });
             if objects.get(&key).map(Arc::as_ref) != object.as_ref() {
                 is_new = true;
                 match object {
@@ -70,24 +103,40 @@ impl ServiceSelectors {
     }
 }
 
-/// Returns `None` for a Service that is outside the mesh, has no TCP port, or has neither a selector nor an endpoint.
-fn build_selector_object(index: &DiscoveryIndex, service: &ServiceInfo, cluster: &ClusterId) -> Option<Value> {
+/// A selected pod's account is allowed before any slice lists the pod, so that it registers as soon as one does.
+fn list_accounts<'a>(index: &'a DiscoveryIndex, service: &'a ServiceInfo) -> BTreeSet<&'a str> {
+    let listed = index
+        .endpoints(&service.name)
+        .into_iter()
+        .filter_map(|endpoint| endpoint.pod);
+    let listed = listed.filter(|pod| pod.name.namespace == service.name.namespace);
+    let accounts = index.selected_accounts(service).chain(listed.map(|pod| &pod.account));
+    accounts.map(|account| account.as_str()).collect()
+}
+
+/// Returns `None` for a Service that is outside the mesh, has no TCP port, or has no selector, endpoint or account.
+fn build_selector_object(
+    index: &DiscoveryIndex,
+    service: &ServiceInfo,
+    cluster: &ClusterId,
+    accounts: Value,
+    are_retained: bool,
+) -> Option<Value> {
     let (namespace, name) = (&*service.name.namespace, &*service.name.name);
     ServiceName::new(name, Namespace::parse(namespace).ok()?).ok()?;
     if service.ports.is_empty() || EXCLUDED_NAMESPACES.contains(&namespace) || (namespace, name) == API_SERVER {
         return None;
     }
-    let endpoints = index.endpoints(&service.name);
-    let selector = match service.selector.is_empty() {
-        true if endpoints.is_empty() => return None,
-        true => json!({NO_SELECTOR.0: NO_SELECTOR.1}),
-        false => json!(service.selector),
+    let (selector, is_vacant) = match service.selector.is_empty() {
+        true => (
+            json!({NO_SELECTOR.0: NO_SELECTOR.1}),
+            index.endpoints(&service.name).is_empty(),
+        ),
+        false => (json!(service.selector), are_retained),
     };
-    // A selected pod's account is allowed before any slice lists the pod, so that it registers as soon as one does.
-    let listed = endpoints.iter().filter_map(|endpoint| endpoint.pod);
-    let listed = listed.filter(|pod| pod.name.namespace == service.name.namespace);
-    let accounts = index.selected_accounts(service).chain(listed.map(|pod| &pod.account));
-    let accounts: BTreeSet<_> = accounts.map(|account| account.as_str()).collect();
+    if is_vacant && !are_retained {
+        return None;
+    }
     let ports: Vec<_> = service.ports.iter().map(port_to_json).collect();
     let mut object = json!({
         "apiVersion": API_VERSION,
@@ -106,6 +155,9 @@ fn build_selector_object(index: &DiscoveryIndex, service: &ServiceInfo, cluster:
     }
     if service.direct_tls != Ok(None) {
         object["metadata"]["annotations"][ENDPOINT_TLS_ANNOTATION] = "true".into();
+    }
+    if is_vacant {
+        object["metadata"]["annotations"][NO_BACKENDS_ANNOTATION] = "true".into();
     }
     if service.is_node_local {
         object["metadata"]["annotations"][INTERNAL_TRAFFIC_POLICY_ANNOTATION] = "Local".into();
@@ -134,7 +186,7 @@ mod tests {
     use crate::discovery::testing::{WatchedPod, endpoint_json, pod_json, service_json, slice_json};
 
     fn update(selectors: &mut ServiceSelectors, index: &DiscoveryIndex, changes: &DiscoveryChanges) -> bool {
-        selectors.update(index, changes, &"eu".parse().unwrap())
+        selectors.update(index, changes, &"eu".parse().unwrap(), clock::now())
     }
 
     /// Generates all objects, and checks that the registry would accept them.
@@ -279,5 +331,38 @@ mod tests {
         assert_eq!(selectors.objects(), None);
         let changes = index.set_forbidden(WatchedKind::EndpointSlices);
         assert!(update(&mut selectors, &index, &changes));
+    }
+
+    #[test]
+    fn service_keeps_the_accounts_of_its_last_pods_for_a_while() {
+        for selector in [json!({"role": "primary"}), json!({})] {
+            let (mut index, mut selectors) = (DiscoveryIndex::synced(), ServiceSelectors::default());
+            let spec = json!({"selector": selector, "ports": [{"name": "http", "port": 80}]});
+            index.put_service(service_json("db", spec));
+            let (start, cluster) = (clock::now(), "eu".parse().unwrap());
+            // Makes the only pod the primary with this account, or a replica. Describes the ServiceSelector.
+            let mut step = |elapsed, account: Option<&str>| {
+                let labels = json!({"role": account.map_or("replica", |_| "primary")});
+                let mut changes = index.put_pod(pod_json("db-0", account.unwrap_or("db"), "10.1.0.1", labels));
+                let listed = Vec::from_iter(account.map(|_| endpoint_json("db-0", "10.1.0.1", true)));
+                changes.merge(&index.put_slice(slice_json("db-a", "db", &listed)));
+                selectors.update(&index, &changes, &cluster, start + elapsed);
+                let object = selectors.objects().unwrap().values().next();
+                let (accounts, has_backends) = match object.and_then(|object| mesh::rules::parse_object(object).0) {
+                    Some((_, mesh::rules::Spec::Selector(spec))) => (spec.accounts.clone(), spec.has_backends()),
+                    _ => (Vec::new(), false),
+                };
+                let accounts: Vec<_> = accounts.iter().map(ToString::to_string).collect();
+                let expiry = selectors.next_expiry().map(|at| (at - start).as_secs());
+                format!("[{}] {has_backends} {expiry:?}", accounts.join(","))
+            };
+            let seconds = Duration::from_secs;
+            assert_eq!(step(seconds(0), Some("db")), "[db] true None");
+            assert_eq!(step(seconds(1), None), "[db] false Some(601)");
+            assert_eq!(step(seconds(2), Some("other")), "[other] true None");
+            assert_eq!(step(seconds(3), None), "[other] false Some(603)");
+            assert_eq!(step(seconds(602), None), "[other] false Some(603)");
+            assert_eq!(step(seconds(603), None), "[] false None");
+        }
     }
 }

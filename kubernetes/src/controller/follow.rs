@@ -13,7 +13,7 @@ use kube::{
         watcher::{self, Event, watcher},
     },
 };
-use mesh::model::ClusterId;
+use mesh::{model::ClusterId, runtime::clock};
 use tokio::sync::watch;
 
 use super::{
@@ -45,8 +45,13 @@ pub(super) async fn publish_service_selectors(
 ) {
     let (mut subscription, mut selectors) = (discovery.subscribe(), ServiceSelectors::default());
     loop {
-        let changes = subscription.next_changes().await;
-        if discovery.read(|index| selectors.update(index, &changes, id)) {
+        let changes = match selectors.next_expiry() {
+            Some(due) => tokio::time::timeout_at(due, subscription.next_changes())
+                .await
+                .unwrap_or_default(),
+            None => subscription.next_changes().await,
+        };
+        if discovery.read(|index| selectors.update(index, &changes, id, clock::now())) {
             publish_desired_objects(wanted, selectors.objects().cloned());
             tokio::time::sleep(SELECTOR_INTERVAL).await;
         }

@@ -14,7 +14,7 @@ use mesh::{
     model::{DirectTls, Labels, Protocol, ServiceAccount},
     rules::TargetPort,
 };
-use serde::Deserialize;
+use serde::{Deserialize, de::IgnoredAny};
 
 use crate::pod::PROXY;
 
@@ -41,7 +41,7 @@ impl ObjectName {
         }
     }
 
-    pub(super) fn from_metadata(metadata: &ObjectMeta) -> Self {
+    pub(crate) fn from_metadata(metadata: &ObjectMeta) -> Self {
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
         Self::new(namespace, metadata.name.as_deref().unwrap_or_default())
     }
@@ -67,13 +67,15 @@ pub(crate) type WatchedPod = Object<WatchedPodSpec, WatchedPodStatus>;
 pub(crate) struct WatchedPodSpec {
     service_account_name: String,
     host_network: bool,
-    init_containers: Vec<ContainerName>,
+    init_containers: Vec<WatchedContainer>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct ContainerName {
+#[serde(rename_all = "camelCase", default)]
+struct WatchedContainer {
     name: String,
+    startup_probe: Option<IgnoredAny>,
+    liveness_probe: Option<IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -103,6 +105,8 @@ pub struct PodInfo {
     /// One address per IP family, the primary one first. Empty until the kubelet reports them.
     pub addresses: Box<[IpAddr]>,
     pub has_sidecar: bool,
+    /// Whether the sidecar predates EndpointSlice reports, and so registers only for Services that select its pod.
+    pub has_legacy_sidecar: bool,
     /// Whether `addresses` are the node's.
     pub is_host_network: bool,
     pub is_terminating: bool,
@@ -120,6 +124,7 @@ impl PodInfo {
             "" => "default",
             account => account,
         };
+        let sidecar = spec.init_containers.iter().find(|container| container.name == PROXY);
         let others = status.pod_ips.iter().map(|address| &address.ip);
         let addresses = std::iter::once(&status.pod_ip).chain(others.filter(|other| **other != status.pod_ip));
         Some(Self {
@@ -129,7 +134,9 @@ impl PodInfo {
             account: ServiceAccount::parse(account).ok()?,
             labels: metadata.labels.unwrap_or_default().into_iter().collect(),
             addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
-            has_sidecar: spec.init_containers.iter().any(|container| container.name == PROXY),
+            has_sidecar: sidecar.is_some(),
+            // The release that introduced the reports also added the liveness probe.
+            has_legacy_sidecar: sidecar.is_some_and(|it| it.startup_probe.is_some() && it.liveness_probe.is_none()),
             is_host_network: spec.host_network,
             is_terminating: metadata.deletion_timestamp.is_some(),
         })

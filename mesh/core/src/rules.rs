@@ -31,7 +31,8 @@ pub use isthmus::objective::{SloSpec, SloTarget};
 pub use isthmus::records::{API_VERSION, RecordSpec};
 pub use isthmus::rollout::{self, RolloutSpec};
 pub use isthmus::selector::{
-    ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION,
+    ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_BACKENDS_ANNOTATION, NO_SELECTOR,
+    SESSION_AFFINITY_ANNOTATION,
 };
 pub use isthmus::selector::{SelectedPort, ServiceSelectorSpec, TargetPort};
 pub use istio::destination_rule::{DestinationRuleSpec, EndpointSubset};
@@ -41,7 +42,7 @@ pub use istio::telemetry;
 pub use istio::workload_entry::WorkloadEntrySpec;
 pub use matching::host::{RuleHost, read_host};
 pub use matching::ip_net::IpRange;
-pub use matching::matches::{MatchScope, RequestAttributes, RouteMatch};
+pub use matching::matches::{GatewayScope, MatchScope, RequestAttributes, RouteMatch};
 pub(crate) use matching::path_prefix::PathPrefixFilter;
 pub use matching::pattern::StringMatcher;
 pub use metadata::ObjectMetadata;
@@ -49,6 +50,7 @@ pub use notes::{FieldFinding, FindingCollector, FindingSeverity, join_field_path
 pub use parse::kinds::{KINDS, ObjectKind};
 pub use parse::owner::ObjectOwner;
 pub use parse::{canonicalize_object, parse_object, parse_stored_object};
+pub use routing::gateway;
 pub use routing::headers::{HeaderChanges, HeaderOperation, HeaderOrder, HeaderPolicy};
 pub use routing::locality::{
     LocalityLbSettings, LocalityPattern, LocalityWeights, PriorityCriterion, PriorityKey, TrafficDistribution,

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use mesh::{
     limits::DIRECT_ENDPOINTS,
     model::{
-        ClusterId, DirectSource, DirectTarget, DirectTls, EndpointState, Labels, NODE_LABEL, Port, ServiceName, Zone,
-        check_direct_address,
+        ClusterId, DirectSource, DirectTarget, DirectTls, EndpointState, FRONTED_ADDRESS_LABEL, Labels, NODE_LABEL,
+        Port, ServiceName, Zone, check_direct_address,
     },
 };
 use proto::{
@@ -90,7 +90,12 @@ pub(super) fn has_sidecar_endpoint(index: &DiscoveryIndex, service: &ServiceInfo
     let endpoints = index.endpoints(&service.name);
     endpoints
         .iter()
-        .any(|it| find_own_pod(service, it).is_some_and(|pod| pod.has_sidecar))
+        .any(|it| find_own_pod(service, it).is_some_and(|pod| registers_itself(service, pod)))
+}
+
+/// A pod whose old sidecar cannot register is called in plain text, as kube-proxy would.
+fn registers_itself(service: &ServiceInfo, pod: &PodInfo) -> bool {
+    pod.has_sidecar && (!pod.has_legacy_sidecar || service.selects(&pod.labels))
 }
 
 /// An endpoint's pod, unless it is in another namespace: a sidecar registers only in its own.
@@ -101,7 +106,7 @@ fn find_own_pod<'a>(service: &ServiceInfo, found: &ServiceEndpoint<'a>) -> Optio
 fn read_endpoint(service: &ServiceInfo, found: &ServiceEndpoint<'_>, tls: Option<DirectTls>) -> Option<DirectEndpoint> {
     let (endpoint, pod) = (found.endpoint, find_own_pod(service, found));
     // A pod that is not known yet may have a sidecar.
-    if endpoint.pod.is_some() && found.pod.is_none() || pod.is_some_and(|pod| pod.has_sidecar) {
+    if endpoint.pod.is_some() && found.pod.is_none() || pod.is_some_and(|pod| registers_itself(service, pod)) {
         return None;
     }
     check_direct_address(endpoint.address).ok()?;
@@ -120,7 +125,15 @@ fn read_endpoint(service: &ServiceInfo, found: &ServiceEndpoint<'_>, tls: Option
     };
     // A pod must be in the same zone as with a sidecar, or clients would prefer its neighbors that have one.
     let zone = pod.map_or(endpoint.zone.as_deref(), |pod| pod.labels.get(ZONE_LABEL));
-    let labels = pod.map(|pod| pod.labels.clone()).unwrap_or_default();
+    let mut labels = pod.map(|pod| pod.labels.clone()).unwrap_or_default();
+    // Lets clients recognize the pod behind the shared proxy, which knows it by its first address.
+    if let Some(first) = pod
+        .and_then(|pod| pod.addresses.first())
+        .filter(|first| **first != endpoint.address)
+    {
+        let first = first.to_string();
+        labels = labels.iter().chain([(FRONTED_ADDRESS_LABEL, first.as_str())]).collect();
+    }
     (!target.ports.is_empty()).then(|| DirectEndpoint {
         address: endpoint.address,
         target,

@@ -154,6 +154,15 @@ fn rule_brings_a_service_into_the_mesh_unless_that_would_cut_it_off() {
 }
 
 #[test]
+fn backend_of_a_gateway_is_published_without_any_sidecar() {
+    let mut cluster = Cluster::new();
+    assert!(cluster.set_endpoints(&[bare(true)]).is_empty());
+    let backends = ["pay.shop".parse().unwrap()].into();
+    cluster.planner.set_gateway_backends(&backends);
+    assert_eq!(cluster.drain(), PUBLISHED);
+}
+
+#[test]
 fn strict_mode_returns_a_service_to_kube_proxy_at_once_unless_it_had_a_sidecar() {
     let rule = ("networking.istio.io", "DestinationRule", json!({"host": "pay"}));
     let strict = json!({"mtls": {"mode": "STRICT"}});
@@ -246,4 +255,41 @@ fn new_leader_removes_the_endpoints_of_a_deleted_service_but_only_once_it_knows_
     cluster.index = known;
     cluster.planner.record_changes(DiscoveryChanges::everything());
     assert_eq!(cluster.drain(), ["gone.shop leaves"]);
+}
+
+#[test]
+fn pod_whose_old_sidecar_cannot_register_is_called_directly() {
+    let mut cluster = Cluster::new();
+    let mut old = pod_json("old", "pay", "10.1.0.3", json!({"app": "pay"}));
+    old["spec"]["initContainers"][0]["startupProbe"] = json!({"periodSeconds": 1});
+    cluster.index.put_pod(old);
+    let mut new = pod_json("meshed", "pay", "10.1.0.1", json!({"app": "pay"}));
+    for probe in ["startupProbe", "livenessProbe"] {
+        new["spec"]["initContainers"][0][probe] = json!({"periodSeconds": 1});
+    }
+    cluster.index.put_pod(new);
+    let listed = [meshed(), endpoint_json("old", "10.1.0.3", true)];
+    assert!(cluster.set_endpoints(&listed).is_empty(), "the selector matches it");
+
+    let mut service = pay_service();
+    service["spec"]["selector"] = json!({});
+    cluster.planner.record_changes(cluster.index.put_service(service));
+    assert_eq!(cluster.drain(), ["pay.shop [10.1.0.3:8080 ready]"]);
+    assert!(cluster.set_endpoints(&listed[1..]).is_empty(), "it stays published");
+}
+
+#[test]
+fn dual_stack_pod_in_a_service_of_its_second_family_names_its_first_address() {
+    let mut cluster = Cluster::new();
+    let mut pod = pod_json("bare", "pay", "fd00::2", json!({"app": "pay"}));
+    pod["spec"]["initContainers"] = json!([]);
+    pod["status"]["podIPs"] = json!([{"ip": "fd00::2"}, {"ip": "10.1.0.2"}]);
+    cluster.index.put_pod(pod);
+    let changes = cluster
+        .index
+        .put_slice(slice_json("pay-a", "pay", &[meshed(), bare(true)]));
+    cluster.planner.record_changes(changes);
+    let (_, declared) = cluster.planner.next_change(&cluster.index, cluster.now).unwrap();
+    let label = declared.endpoints[0].labels.get(mesh::model::FRONTED_ADDRESS_LABEL);
+    assert_eq!(label, Some("fd00::2"));
 }

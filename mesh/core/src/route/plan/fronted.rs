@@ -19,7 +19,11 @@ pub(super) fn find_duplicates<'a>(query: &RouteQuery<'a>) -> BTreeMap<&'a Endpoi
     let endpoints = query.entry.endpoints.values();
     let local = endpoints.filter(|it| it.cluster == query.source.cluster && it.ports.contains(&query.port));
     let (direct, proxied): (Vec<&Arc<Endpoint>>, Vec<_>) = local.partition(|it| it.is_direct());
-    let direct: BTreeMap<IpAddr, _> = direct.into_iter().map(|it| (it.address, it)).collect();
+    // A dual-stack pod that is called at its second address names its first one, as the shared proxy does.
+    let direct = direct
+        .into_iter()
+        .map(|it| (it.fronted_address().unwrap_or(it.address), it));
+    let direct: BTreeMap<IpAddr, _> = direct.collect();
     let mut duplicates = BTreeMap::new();
     for shared in proxied {
         let pod = shared
@@ -78,5 +82,13 @@ mod tests {
             let mesh = build_mesh().object("security.istio.io", kind, "shop", &spec);
             assert_eq!(mesh.shares(), "eu-a-meshed 50, eu-a-shared 50", "{kind}");
         }
+    }
+
+    #[test]
+    fn dual_stack_pod_counts_once_in_a_service_of_its_second_family() {
+        let mut mesh = build_mesh();
+        mesh.endpoints[1].address = "fd00::2".parse().unwrap();
+        mesh.endpoints[1].labels = mesh.endpoints[2].labels.clone();
+        assert_eq!(mesh.shares(), "eu-a-meshed 50, eu-a-pod 50");
     }
 }

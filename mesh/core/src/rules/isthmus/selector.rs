@@ -14,6 +14,8 @@ pub const SESSION_AFFINITY_ANNOTATION: &str = "kubernetes.isthmus.dev/session-af
 pub const INTERNAL_TRAFFIC_POLICY_ANNOTATION: &str = "kubernetes.isthmus.dev/internal-traffic-policy";
 /// `"true"` if the Service's endpoints without a sidecar must be called with TLS.
 pub const ENDPOINT_TLS_ANNOTATION: &str = "kubernetes.isthmus.dev/endpoint-tls";
+/// `"true"` if the Service has no backends, and `accounts` are those of its last pods.
+pub const NO_BACKENDS_ANNOTATION: &str = "kubernetes.isthmus.dev/no-backends";
 /// Stands in for the selector of a Service that has none, because a ServiceSelector needs one. No pod can match it: the
 /// value is not valid in a Kubernetes label.
 pub const NO_SELECTOR: (&str, &str) = ("isthmus.dev/selector", "(none)");
@@ -40,6 +42,8 @@ pub struct ServiceSelectorSpec {
     pub is_node_local: bool,
     /// Whether clients must use ordinary TLS for endpoints without a sidecar.
     pub has_endpoint_tls: bool,
+    /// Whether the Service has no backends, although it may still list accounts.
+    pub is_vacant: bool,
 }
 
 impl ServiceSelectorSpec {
@@ -52,8 +56,8 @@ impl ServiceSelectorSpec {
     /// Whether the Kubernetes Service has pods or hand-written endpoints, ready or not.
     #[must_use]
     pub fn has_backends(&self) -> bool {
-        // A Service without a selector gets a ServiceSelector only while it has endpoints.
-        !self.accounts.is_empty() || self.labels.get(NO_SELECTOR.0) == Some(NO_SELECTOR.1)
+        // A Service with neither a selector nor endpoints is vacant, or has no ServiceSelector.
+        !self.is_vacant && (!self.accounts.is_empty() || self.labels.get(NO_SELECTOR.0) == Some(NO_SELECTOR.1))
     }
 
     /// Returns the numeric target port of a service port. `None` if it is unknown or named.
@@ -117,6 +121,7 @@ pub(in crate::rules) fn read_service_selector(
         has_session_affinity: own.annotations.get(SESSION_AFFINITY_ANNOTATION) == Some("ClientIP"),
         is_node_local: own.annotations.get(INTERNAL_TRAFFIC_POLICY_ANNOTATION) == Some("Local"),
         has_endpoint_tls: own.annotations.get(ENDPOINT_TLS_ANNOTATION) == Some("true"),
+        is_vacant: own.annotations.get(NO_BACKENDS_ANNOTATION) == Some("true"),
     })
 }
 
