@@ -186,7 +186,8 @@ impl KubeClusterClient {
     /// Keeps `discovery` up to date. Never returns.
     pub async fn run_discovery(&self, discovery: &ClusterDiscovery) {
         let policies = discovery.follow_network_policies(self.client.clone());
-        tokio::join!(discovery.run(self.client.clone()), policies);
+        let probe = discovery.probe_api_server(self.client.clone());
+        tokio::join!(discovery.run(self.client.clone()), policies, probe);
     }
 
     fn system_namespace_api<K>(&self) -> Api<K>

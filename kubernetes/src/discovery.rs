@@ -39,6 +39,7 @@ struct DiscoveryState {
     pod_watchers: HashMap<ObjectName, watch::Sender<()>>,
     /// The size of `pod_watchers` at which unused entries are removed next.
     prune_at: usize,
+    is_cut_off: bool,
 }
 
 impl Default for ClusterDiscovery {
@@ -54,6 +55,12 @@ impl ClusterDiscovery {
     /// Reads the index. Updates wait until `read` returns, and it must not call this handle.
     pub fn read<T>(&self, read: impl FnOnce(&DiscoveryIndex) -> T) -> T {
         read(&self.state.borrow().index)
+    }
+
+    /// Whether the API server has stopped responding, so that the index may be stale. Only a registry node checks this.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.state.borrow().is_cut_off
     }
 
     /// Subscribes to all changes. The first result says that everything has changed.

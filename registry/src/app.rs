@@ -166,6 +166,7 @@ async fn assemble_node(
         files: machine.files,
         pods: machine.pods,
         pod_directory: machine.pod_directory,
+        redirects_pods: Default::default(),
         addresses: OnceLock::new(),
         diagnose_permits: Semaphore::new(api::DIAGNOSES_MAX),
     });

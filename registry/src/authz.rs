@@ -57,7 +57,7 @@ impl CallerRole {
             (true, Some(SystemRole::Controller)) => Self::Controller,
             (true, Some(SystemRole::Operator)) => Self::Administrator,
             (false, Some(SystemRole::Registry)) => Self::Peer,
-            (true, None) if is_workload(id) => Self::Workload,
+            (true, None) if has_workload_role(id) => Self::Workload,
             _ => Self::Foreigner,
         }
     }
@@ -86,10 +86,11 @@ impl CallerRole {
     }
 }
 
-/// Identities in the system namespace are not workloads.
-fn is_workload(id: &SpiffeId) -> bool {
-    id.workload()
-        .is_some_and(|(namespace, _)| namespace.as_str() != system::NAMESPACE)
+/// In the system namespace only the shared proxy has this role, to watch the catalog. Nothing there may register.
+fn has_workload_role(id: &SpiffeId) -> bool {
+    id.workload().is_some_and(|(namespace, account)| {
+        namespace.as_str() != system::NAMESPACE || account.as_str() == system::SHARED_PROXY
+    })
 }
 
 impl fmt::Display for CallerRole {
@@ -197,6 +198,7 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "GetServiceHealth" [Reader Registry] ""
         "ListEndpointLoad" [Registry] ""
         "GetDrillTraffic" [Registry] "the leader filters what it forwards to a peer"
+        "GetPodWatchStatus" [Registry] ""
     }
     "raft.v1.Raft" {
         "AppendEntries" [Registry] "same incarnation of the region only"
@@ -351,6 +353,8 @@ mod tests {
         for (text, who) in [
             ("spiffe://eu/ns/shop/sa/pay", CallerRole::Workload),
             ("spiffe://eu/ns/shop/sa/operator", CallerRole::Workload),
+            ("spiffe://eu/ns/isthmus-system/sa/shared-proxy", CallerRole::Workload),
+            ("spiffe://us/ns/isthmus-system/sa/shared-proxy", CallerRole::Foreigner),
             ("spiffe://eu/ns/isthmus-system/sa/gateway", CallerRole::Gateway),
             ("spiffe://eu/ns/isthmus-system/sa/operator", CallerRole::Administrator),
             (
@@ -383,9 +387,14 @@ mod tests {
         for rule in METHOD_PERMISSIONS {
             // Registry nodes may call the measurement methods, because they query each other.
             let is_measured = |method| rule.method.ends_with(method);
-            if ["/TakeVisits", "/ListEndpointLoad", "/GetDrillTraffic"]
-                .into_iter()
-                .any(is_measured)
+            if [
+                "/TakeVisits",
+                "/ListEndpointLoad",
+                "/GetDrillTraffic",
+                "/GetPodWatchStatus",
+            ]
+            .into_iter()
+            .any(is_measured)
             {
                 assert_eq!(rule.who, [CallerRole::Registry], "only nodes call it");
                 continue;

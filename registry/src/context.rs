@@ -71,6 +71,8 @@ pub(crate) struct NodeContext {
     pub(crate) pods: Option<Arc<dyn PodAuthenticator>>,
     /// The cluster's pods and EndpointSlices; `None` outside Kubernetes.
     pub(crate) pod_directory: Option<Arc<dyn PodDirectory>>,
+    /// Whether pods must attach elsewhere, because this node's `pod_directory` is stale and another node's is not.
+    pub(crate) redirects_pods: tokio::sync::watch::Sender<bool>,
     /// The listener addresses, set once they are bound.
     pub(crate) addresses: OnceLock<Addresses>,
     /// Limits concurrent `Diagnose` calls.

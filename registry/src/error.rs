@@ -99,6 +99,9 @@ pub(crate) enum RegistryApiError {
     HeartbeatTimeout(Duration),
     #[error("this node is stopping; use another one")]
     Stopping,
+    /// This node's copy of the Kubernetes pods is stale, and another node's is not.
+    #[error("this node cannot watch the cluster's pods; use another one")]
+    StalePods,
     /// A joining node is too old for the region's feature level.
     #[error(
         "this binary supports feature level {level}, but the region is at {region}; use the version that the \
@@ -165,7 +168,7 @@ impl RegistryApiError {
             Self::Limited { .. } | Self::Busy { .. } => (Code::ResourceExhausted, Later),
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),
-            Self::Stopping | Self::Empty => (Code::Unavailable, Later),
+            Self::Stopping | Self::StalePods | Self::Empty => (Code::Unavailable, Later),
             Self::Authority(_) | Self::Unexpected => (Code::Internal, Never),
         }
     }

@@ -5,5 +5,6 @@ pub(crate) mod gauges;
 pub(crate) mod legacy_gaps;
 pub(crate) mod objectives;
 pub(crate) mod peer_traffic;
+pub(crate) mod pod_watch;
 pub(crate) mod saving;
 pub(crate) mod workload_entries;

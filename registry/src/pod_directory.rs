@@ -16,6 +16,14 @@ pub trait PodDirectory: Send + Sync + 'static {
     fn pod_by_name(&self, namespace: &Namespace, name: &str) -> Result<Option<PodSnapshot>, PodDirectoryError>;
     /// Notifies whenever the result of [`Self::pod_by_name`] may have changed.
     fn watch_pod(&self, namespace: &Namespace, name: &str) -> watch::Receiver<()>;
+    /// Whether an address is the cluster IP of a Service.
+    fn is_cluster_ip(&self, _address: IpAddr) -> Result<bool, PodDirectoryError> {
+        Ok(false)
+    }
+    /// Whether the copy is complete and the API server is reachable.
+    fn is_current(&self) -> bool {
+        true
+    }
 }
 
 /// A pod of the cluster.

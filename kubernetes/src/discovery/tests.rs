@@ -154,3 +154,21 @@ async fn watchers_hear_only_of_their_pod_and_slow_subscribers_of_everything() {
     }
     assert!(subscription.next_changes().await.is_everything);
 }
+
+#[tokio::test]
+async fn probe_notices_an_api_server_outage_and_its_end() {
+    let server = crate::controller::testing::MockApiServer::start().await;
+    let discovery = ClusterDiscovery::default();
+    let mut state = discovery.state.subscribe();
+    let steps = async {
+        server.start_outage().await;
+        drop(state.wait_for(|state| state.is_cut_off).await.unwrap());
+        server.end_outage();
+        drop(state.wait_for(|state| !state.is_cut_off).await.unwrap());
+    };
+    tokio::select! {
+        () = discovery.probe_api_server(server.client()) => {}
+        done = tokio::time::timeout(std::time::Duration::from_secs(30), steps) => done.unwrap(),
+    }
+    assert!(!discovery.is_cut_off());
+}

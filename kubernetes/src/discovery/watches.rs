@@ -27,6 +27,9 @@ use crate::watch::{NON_TERMINATED_PODS, WATCH_SECONDS, log_watch_error};
 const OBJECTS_PER_PAGE: u32 = 200;
 /// How long to wait before listing again after a 403.
 const FORBIDDEN_RETRY: Duration = Duration::from_secs(10);
+/// The time between two probes of the API server, and the timeout of each.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl ClusterDiscovery {
     /// Keeps the pods, Services and EndpointSlices up to date. Never returns.
@@ -43,6 +46,20 @@ impl ClusterDiscovery {
     /// Keeps the NetworkPolicies up to date. Never returns.
     pub(crate) async fn follow_network_policies(&self, client: Client) {
         Box::pin(self.follow(Api::<NetworkPolicy>::all(client), build_watch_config())).await;
+    }
+
+    /// Keeps [`Self::is_cut_off`] up to date. A watch is no evidence: it notices a silent network only when it times out.
+    /// Never returns.
+    pub(crate) async fn probe_api_server(&self, client: Client) {
+        loop {
+            let is_cut_off = match tokio::time::timeout(PROBE_TIMEOUT, client.apiserver_version()).await {
+                Ok(Ok(_) | Err(kube::Error::SerdeError(_))) => false,
+                Ok(Err(kube::Error::Api(status))) => status.code >= 500,
+                Ok(Err(_)) | Err(_) => true,
+            };
+            self.state.send_modify(|state| state.is_cut_off = is_cut_off);
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
     }
 
     async fn follow<K>(&self, api: Api<K>, config: watcher::Config)

@@ -232,6 +232,7 @@ methods! {
     evacuate(pb::EvacuateRequest) -> pb::Drill;
     what_if(pb::WhatIfRequest) -> pb::Prediction;
     list_endpoint_load(pb::EndpointLoadRequest) -> pb::EndpointLoadList;
+    get_pod_watch_status(pb::PodWatchStatusRequest) -> pb::PodWatchStatus;
     get_drill_traffic(proto::federation::v1::DrillTrafficQuery) -> proto::federation::v1::DrillTrafficReport;
     get_service_health(pb::ServiceHealthRequest) -> pb::ServiceHealthList;
     release_unverified(pb::ReleaseUnverifiedRequest) -> pb::Committed;

@@ -215,10 +215,14 @@ impl AgentSession {
         let agents = Arc::clone(&self.agents);
         let (stop, ttl) = (agents.parts.tasks.shutdown(), agents.parts.config.lease.ttl);
         let mut deadline = clock::now() + ttl;
+        let mut redirects = agents.parts.redirects_pods.subscribe();
         loop {
+            let is_redirected = async { redirects.wait_for(|redirects| *redirects).await.is_ok() };
+            let follows_pod = matches!(self.pod, Some(PodReporter::Watching(_)));
             let message = tokio::select! {
                 biased; // check for shutdown first, so that the agent can attach to another node at once
                 () = stop.triggered() => return Err(RegistryApiError::Stopping),
+                true = is_redirected, if follows_pod => return Err(RegistryApiError::StalePods),
                 // Before messages: a heartbeat response that precedes any pod state identifies an older registry.
                 pod = next_pod_state(&mut self.pod) => {
                     if !self.send_reply(agent_reply::Kind::Pod(pod)).await {

@@ -1,6 +1,13 @@
 //! Tests of Kubernetes pods that authenticate with service account tokens, as workloads and as registry nodes.
 
-use std::{fs, sync::Arc};
+use std::{
+    fs,
+    net::IpAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use futures_util::future::BoxFuture;
 use mesh::{
@@ -16,7 +23,9 @@ use proto::{
 use registry::{
     Config, NodeEnvironment, NodeJoinCredential,
     authority::pods::{PodAuthError, PodAuthenticator, PodIdentity},
+    pod_directory::{ClusterPod, PodDirectory, PodDirectoryError, PodSnapshot},
 };
+use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use crate::world::*;
@@ -134,8 +143,14 @@ async fn pod_gets_certificate_only_for_its_own_account_and_name() {
     let svid = svid.unwrap();
     assert_eq!(svid.id().as_str(), "spiffe://eu/ns/shop/sa/cart");
     assert_eq!(svid.name(), Some(stands_in.as_str()));
+    let own = issue_svid_for_pod(&region, build_pod_token(shared), "", "").await;
+    assert_eq!(
+        own.unwrap().id().as_str(),
+        "spiffe://eu/ns/isthmus-system/sa/shared-proxy"
+    );
     for (subject, workload, pod) in [
-        (shared, "", ""),
+        (shared, "", "shop/cart@192.0.2.1@1"),
+        ("isthmus-system/shared-proxy/", "", ""),
         (shared, "", "shop/meshed"),
         (shared, "", "cart-bare"),
         (shared, "", "isthmus-system/gateway-bare"),
@@ -229,6 +244,90 @@ async fn registry_pod_joins_and_rejoins_after_volume_loss() {
         stop.trigger();
         running.wait_until_stopped().await.unwrap();
     }
+    stop.trigger();
+    second.wait_until_stopped().await.unwrap();
+    region.shutdown().await;
+}
+
+/// One node's copy of a cluster without pods.
+#[derive(Default)]
+struct EmptyPodDirectory {
+    is_cut_off: AtomicBool,
+    changes: watch::Sender<()>,
+}
+
+impl PodDirectory for EmptyPodDirectory {
+    fn pod_by_address(&self, _: IpAddr) -> Result<Option<ClusterPod>, PodDirectoryError> {
+        Ok(None)
+    }
+
+    fn pod_by_name(&self, _: &Namespace, _: &str) -> Result<Option<PodSnapshot>, PodDirectoryError> {
+        Ok(None)
+    }
+
+    fn watch_pod(&self, _: &Namespace, _: &str) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    fn is_current(&self) -> bool {
+        !self.is_cut_off.load(Ordering::Relaxed)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_the_api_server_sends_pods_away_only_while_another_node_has_it() {
+    let [own, other] = [(); 2].map(|()| Arc::new(EmptyPodDirectory::default()));
+    let environment = |directory: &Arc<EmptyPodDirectory>, config: &Config| NodeEnvironment {
+        pod_directory: Some(directory.clone()),
+        ..NodeEnvironment::real(config)
+    };
+    let settings = "[node]\ncluster = 'eu-a'\n[lease]\nttl = '60s'\n";
+    let region = TestRegistryRegion::start_with_environment("eu", settings, |config| environment(&own, config)).await;
+    let request = admin::CreateNodeTokenRequest { ttl_seconds: 60 };
+    let token = region.connect_as_operator().await.create_node_token(request).await;
+    let token = NodeJoinCredential::Token(token.unwrap().into_inner().token);
+    let (dir, stop) = (tempfile::tempdir().unwrap(), Shutdown::default());
+    let config = build_config(&dir.path().join("second"), "");
+    let second = registry::start_on(environment(&other, &config), config, Some(token), stop.clone());
+    let second = Box::pin(second).await.unwrap();
+
+    let token = region.create_join_token("shop", "pay", 1).await;
+    let channel = region
+        .channel_with_svid(region.redeem_join_token(&token).await.unwrap())
+        .await;
+    let attach = async |is_pod: bool| {
+        let pod = is_pod.then(|| pb::OwnPod {
+            name: "pay-1".to_owned(),
+            address: "127.0.0.1".to_owned(),
+        });
+        let workload = pb::Workload {
+            pod,
+            ..build_workload("pay-1")
+        };
+        let mut agent = TestAgent::attach(channel.clone(), pb::agent_message::Kind::Attach(workload)).await?;
+        agent.next().await?;
+        // A pod's second reply is its state, unless the node sends it away.
+        match is_pod {
+            true => agent.next().await.map(|_| agent),
+            false => agent
+                .send_and_receive(pb::agent_message::Kind::Heartbeat(Default::default()))
+                .await
+                .map(|_| agent),
+        }
+    };
+    let mut agent = eventually("the pod attaches", async || attach(true).await.ok()).await;
+    own.is_cut_off.store(true, Ordering::Relaxed);
+    let ended = loop {
+        if let Err(status) = agent.next().await {
+            break status;
+        }
+    };
+    assert_eq!(ended.code(), Code::Unavailable);
+    assert!(ended.message().contains("cannot watch the cluster's pods"), "{ended}");
+    eventually("other workloads stay", async || attach(false).await.ok()).await;
+
+    other.is_cut_off.store(true, Ordering::Relaxed);
+    eventually("no node is better", async || attach(true).await.ok()).await;
     stop.trigger();
     second.wait_until_stopped().await.unwrap();
     region.shutdown().await;

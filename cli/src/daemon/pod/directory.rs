@@ -44,6 +44,19 @@ impl PodDirectory for WatchedPodDirectory {
     fn watch_pod(&self, namespace: &Namespace, name: &str) -> watch::Receiver<()> {
         self.0.watch_pod(&ObjectName::new(namespace.as_str(), name))
     }
+
+    fn is_cluster_ip(&self, address: IpAddr) -> Result<bool, PodDirectoryError> {
+        self.0.read(|index| {
+            require_listed(index, WatchedKind::Services)?;
+            Ok(index.services().any(|service| service.cluster_ips.contains(&address)))
+        })
+    }
+
+    fn is_current(&self) -> bool {
+        let kinds = [WatchedKind::Pods, WatchedKind::EndpointSlices];
+        let is_listed = |index: &DiscoveryIndex| kinds.iter().all(|kind| require_listed(index, *kind).is_ok());
+        !self.0.is_cut_off() && self.0.read(is_listed)
+    }
 }
 
 /// Returns when a kind was last listed.

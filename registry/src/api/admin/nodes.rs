@@ -11,6 +11,13 @@ use crate::{
 };
 
 impl AdminHandler {
+    pub(crate) async fn get_pod_watch_status(&self, _: pb::PodWatchStatusRequest) -> ApiResult<pb::PodWatchStatus> {
+        let directory = self.parts.pod_directory.as_ref();
+        Ok(pb::PodWatchStatus {
+            is_current: directory.is_some_and(|directory| directory.is_current()),
+        })
+    }
+
     pub(crate) async fn remove_node(&self, request: pb::RemoveNodeRequest) -> ApiResult<pb::Committed> {
         let node = NodeId(request.node);
         let known = self.parts.replica.nodes().into_iter().find(|status| status.id == node);
