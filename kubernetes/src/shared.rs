@@ -143,6 +143,12 @@ impl ClusterPods {
         Ok(Arc::clone(pod))
     }
 
+    /// The pod that has this IP now, with or without a sidecar.
+    #[must_use]
+    pub fn owner(&self, address: IpAddr) -> Option<Arc<TrackedPod>> {
+        self.0.borrow().by_address.get(&address).cloned()
+    }
+
     /// The configuration that a sidecar of this pod would have; `None` if the pod is gone.
     #[must_use]
     pub fn proxy_config(&self, name: &str, uid: &str) -> Option<Vec<String>> {

@@ -1,8 +1,11 @@
 //! The shared proxy for pods without a sidecar. Runs one proxy instance per pod, with the pod's own certificate, so its
 //! requests are routed and identified as if from a sidecar. Each service port has its own listener, and the source
-//! address identifies the calling pod.
+//! address identifies the calling pod. Exported endpoints that are not pods get an instance too, which only serves.
 
+mod endpoints;
 mod metrics;
+mod origination;
+mod plan;
 
 use std::{
     collections::BTreeMap,
@@ -29,6 +32,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use self::plan::FrontedEndpoint;
 use crate::{
     app::{self, MemoryBudgets},
     config::Config,
@@ -43,9 +47,11 @@ pub use crate::compat::shared::*;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long readiness waits for the initial proxies, so that one rejected by the registry does not block the rest.
 const INITIAL_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long readiness waits to learn which endpoints that are not pods it must serve.
+const FIRST_PLAN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum and maximum backoff before restarting a failed proxy.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// Maximum pods; each uses about half a megabyte.
+/// Maximum pods and other endpoints; each uses about half a megabyte.
 const PODS_MAX: usize = 2_000;
 /// How long to wait for tasks to exit after the proxies have drained.
 const JOIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -70,6 +76,10 @@ pub trait PodLookup: Send + Sync + 'static {
     fn at(&self, address: IpAddr) -> BoxFuture<'_, Result<SidecarlessPod, &'static str>>;
     /// The configuration that a sidecar of the pod would have, or `None` if the pod is gone.
     fn settings(&self, pod: &SidecarlessPod) -> Option<Config>;
+    /// The pod that has this address now, even if it has a sidecar.
+    fn owner(&self, _address: IpAddr) -> Option<SidecarlessPod> {
+        None
+    }
 }
 
 struct PodProxy {
@@ -201,7 +211,7 @@ impl SharedProxy {
 
     /// Starts a proxy for a pod so that it can receive mesh traffic while it runs. Idempotent.
     pub fn ensure_proxy(&self, pod: &SidecarlessPod) {
-        if self.get_or_start_proxy(pod).is_none() {
+        if self.get_or_start_proxy(pod, None).is_none() {
             warn!(pod = %pod.name, "not reachable yet: limit of {PODS_MAX} pods without a sidecar reached");
         }
     }
@@ -212,8 +222,12 @@ impl SharedProxy {
         let Some(pending) = self.0.initial_sync.lock().take() else {
             return;
         };
-        let shared = self.clone();
+        let (shared, planned) = (self.clone(), Shutdown::default());
+        let serving = self.clone().serve_exported_endpoints(planned.clone());
+        self.0.tasks.spawn("shared-endpoints", ExitPolicy::Ignore, serving);
         self.0.tasks.spawn("first", ExitPolicy::Ignore, async move {
+            // Without the registry, the pods must still be served.
+            let _ = tokio::time::timeout(FIRST_PLAN_TIMEOUT, planned.triggered()).await;
             let started = shared.0.proxy_receivers();
             let all = started.iter().map(async |proxy| {
                 // The wait fails if the pod has terminated; there is then no proxy to wait for.
@@ -251,7 +265,7 @@ impl SharedProxy {
         let found = async {
             let permit = self.try_acquire_connection(caller);
             let permit = permit.ok_or("it has too many connections open")?;
-            let proxy = self.get_or_start_proxy(&self.0.pods.at(caller).await?);
+            let proxy = self.get_or_start_proxy(&self.0.pods.at(caller).await?, None);
             let mut proxy = proxy.ok_or("too many pods without a sidecar have a proxy already")?;
             let started = tokio::time::timeout(START_TIMEOUT, proxy.wait_for(Option::is_some)).await;
             let proxy = started.ok().and_then(|proxy| proxy.ok()?.clone());
@@ -278,8 +292,8 @@ impl SharedProxy {
         Some(PodConnectionPermit(self.clone(), caller))
     }
 
-    /// Returns a pod's proxy, starting it if needed. Returns `None` at `PODS_MAX`.
-    fn get_or_start_proxy(&self, pod: &SidecarlessPod) -> Option<PodProxyReceiver> {
+    /// Returns a pod's proxy, starting it if needed. Returns `None` at `PODS_MAX`. With an `endpoint`, `pod` only names it.
+    fn get_or_start_proxy(&self, pod: &SidecarlessPod, endpoint: Option<&FrontedEndpoint>) -> Option<PodProxyReceiver> {
         let mut proxies = self.0.proxies.lock();
         // Replace an entry whose task has died.
         let entry = proxies.get(&pod.uid);
@@ -296,18 +310,27 @@ impl SharedProxy {
         };
         proxies.insert(Arc::clone(&pod.uid), entry);
         self.0.running.set(proxies.len() as f64);
-        let supervisor = self.clone().supervise_proxy(pod.clone(), sender);
+        let supervisor = self.clone().supervise_proxy(pod.clone(), endpoint.cloned(), sender);
         self.0.tasks.spawn("shared-pod", ExitPolicy::Ignore, supervisor);
         Some(started)
     }
 
     /// Runs a pod's proxy, restarting it on failure, until the pod terminates or the process shuts down.
-    async fn supervise_proxy(self, pod: SidecarlessPod, sender: watch::Sender<Option<Arc<PodProxy>>>) {
+    async fn supervise_proxy(
+        self,
+        pod: SidecarlessPod,
+        endpoint: Option<FrontedEndpoint>,
+        sender: watch::Sender<Option<Arc<PodProxy>>>,
+    ) {
         let stop = &self.0.proxies_stop;
         let is_over = || stop.is_triggered() || pod.gone.is_triggered();
         let mut backoff = ExponentialBackoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
         while !is_over() {
-            let Some(config) = self.0.pod_config(&pod) else { break };
+            let config = match &endpoint {
+                Some(endpoint) => self.0.endpoint_config(&pod, endpoint),
+                None => self.0.pod_config(&pod),
+            };
+            let Some(config) = config else { break };
             let ended = self.run_pod_proxy(&pod, config, &sender).await;
             if sender.send_replace(None).is_some() {
                 backoff.reset();
@@ -410,12 +433,17 @@ impl SharedProxyState {
     /// Adapts a pod's sidecar configuration for running in this process.
     fn pod_config(&self, pod: &SidecarlessPod) -> Option<Config> {
         let mut config = self.pods.settings(pod)?;
-        config.application = config.workload.address;
-        config.workload.address = self.own.workload.address;
-        config.workload.id = self.workload_id(pod);
         let (_, name) = pod.name.split_once('/').unwrap_or_default();
         config.workload.add_deployment_label(name);
         config.workload.pod = Some(name.to_owned());
+        Some(self.adapt_config(pod, config))
+    }
+
+    /// Moves a proxy from the application's address, which is `workload.address`, into this process.
+    fn adapt_config(&self, pod: &SidecarlessPod, mut config: Config) -> Config {
+        config.application = config.workload.address;
+        config.workload.address = self.own.workload.address;
+        config.workload.id = self.workload_id(pod);
         config.data_dir = self.pod_data_dir(pod);
         config.identity.directory = config.data_dir.join("identity");
         if let Some(own) = &mut config.identity.pod {
@@ -432,7 +460,7 @@ impl SharedProxyState {
         };
         config.outbound.listen = loopback;
         config.inbound.listen.set_port(0);
-        Some(config)
+        config
     }
 }
 

@@ -2,6 +2,7 @@
 //! Deterministic, no I/O.
 
 mod entries;
+mod fronted;
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +15,10 @@ use mesh::{
 use proto::{admin::v1::DeclaredEndpoint, registry::v1 as pb};
 use sha2::{Digest, Sha256};
 
-pub(crate) use self::entries::declare_workload_entries;
+pub(crate) use self::{
+    entries::{declare_workload_entries, describe_excess_entries},
+    fronted::FrontedAddress,
+};
 use crate::catalog::{
     CatalogCommand, CatalogState, CommandBatch, DirectEndpointChange, DirectEndpointRecord, DirectSetKey,
     merge::find_overlapping_port,

@@ -1,7 +1,8 @@
 //! Per-thread connection pool for one application port: reusable HTTP/1 connections, or shared HTTP/2 connections.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use mesh::{
     model::Protocol,
     net::dial::{DialError, dial_address},
@@ -32,6 +33,18 @@ const FRESH_IDLE_MAX: Duration = Duration::from_secs(1);
 /// and would only retransmit it after a second.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
+type DialFunction = dyn Fn(SocketAddr) -> BoxFuture<'static, Result<TcpStream, DialError>> + Send + Sync;
+
+/// Connects to an application that needs more than a TCP connection to its address.
+#[derive(Clone)]
+pub struct ApplicationDialer(pub(crate) Arc<DialFunction>);
+
+impl fmt::Debug for ApplicationDialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ApplicationDialer")
+    }
+}
+
 /// An HTTP/1 connection to the application.
 #[derive(Debug)]
 pub(crate) struct ApplicationHttp1Connection {
@@ -42,6 +55,7 @@ pub(crate) struct ApplicationHttp1Connection {
 /// Connection pool for one application port.
 pub(crate) struct ApplicationPool {
     address: SocketAddr,
+    dialer: Option<ApplicationDialer>,
     pub(crate) protocol: Protocol,
     /// Shared with the pools of the other threads.
     pub(crate) gate: Arc<ConcurrencyGate>,
@@ -57,6 +71,7 @@ pub(crate) struct ApplicationPool {
 impl ApplicationPool {
     pub(crate) fn new(
         address: SocketAddr,
+        dialer: Option<ApplicationDialer>,
         protocol: Protocol,
         (connect_timeout, idle): (Duration, Duration),
         gate: Arc<ConcurrencyGate>,
@@ -65,6 +80,7 @@ impl ApplicationPool {
     ) -> Arc<Self> {
         Arc::new(Self {
             address,
+            dialer,
             protocol,
             gate,
             connect_timeout,
@@ -102,6 +118,9 @@ impl ApplicationPool {
     }
 
     pub(crate) async fn dial(&self) -> Result<TcpStream, DialError> {
+        if let Some(dialer) = &self.dialer {
+            return dialer.0(self.address).await;
+        }
         let until = clock::now() + self.connect_timeout;
         let mut attempt_timeout = FIRST_CONNECT_TIMEOUT;
         loop {
@@ -161,7 +180,7 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let limits = (Duration::from_millis(900), Duration::from_secs(60));
         let (tasks, memory) = (TaskSupervisor::default(), MemoryBudget::default());
-        let application = ApplicationPool::new(address, Protocol::Http, limits, Arc::default(), tasks, memory);
+        let application = ApplicationPool::new(address, None, Protocol::Http, limits, Arc::default(), tasks, memory);
         // Fill the accept queue: with a listen backlog of one, the kernel queues two connections.
         let _queued = (
             application.connect_http1().await.unwrap(),

@@ -13,6 +13,8 @@ use mesh::{
     ops::ConfigSection,
 };
 
+use super::application::ApplicationDialer;
+
 /// The `[inbound]` table.
 #[derive(Clone, Debug)]
 pub struct InboundConfig {
@@ -54,6 +56,8 @@ pub struct InboundConfig {
     pub pod_address: Option<IpAddr>,
     /// Other trust domains that `cluster.local` also matches in policies. Default none.
     pub trust_domain_aliases: Vec<TrustDomain>,
+    /// Replaces plain connections to the application. Set by the shared proxy, not from the file.
+    pub application_dialer: Option<ApplicationDialer>,
 }
 
 impl Default for InboundConfig {
@@ -76,6 +80,7 @@ impl Default for InboundConfig {
             skip_ports: Vec::new(),
             pod_address: None,
             trust_domain_aliases: Vec::new(),
+            application_dialer: None,
         }
     }
 }

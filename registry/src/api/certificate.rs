@@ -1,6 +1,6 @@
 //! `isthmus.registry.v1.Certificates`: issues an SVID in exchange for a token or a valid SVID. A token yields only the
-//! identity that it was created for (a shared proxy's token, that of a pod without a sidecar), and a renewal only the
-//! presented identity. The CSR supplies nothing but the key.
+//! identity that it was created for (a shared proxy's token, also that of an endpoint that it may serve), and a renewal
+//! only the presented identity. The CSR supplies nothing but the key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,10 +20,11 @@ use crate::{
     authority::{
         IssuingCa, OPERATOR_LIFETIME,
         attest::{self, AttestationProof},
-        pods::{PodIdentity, is_pod_token},
+        pods::{PodAuthError, PodIdentity, is_pod_token},
     },
     catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenDigest, TokenGrant},
     context::{ApiResult, NodeContext},
+    direct::FrontedAddress,
     error::RegistryApiError,
     registration::RegistrationError,
 };
@@ -135,6 +136,12 @@ impl CertificateApi {
         let mut holder = review_pod_token(&self.0, token).await?;
         if !pod.is_empty() {
             holder = delegated_pod_identity(&self.0, &holder, pod).await?;
+        } else if holder.is_shared_proxy() {
+            let id = self
+                .0
+                .trust_domain
+                .workload_id(&holder.namespace, &holder.service_account);
+            return Ok((id, None));
         }
         let id = attest::approve_identity(AttestationProof::Token(&holder.grant()), &self.0.trust_domain)?.id;
         match system::parse_system_role(&id) {
@@ -181,7 +188,7 @@ pub(super) async fn review_pod_token(parts: &NodeContext, token: &str) -> ApiRes
     Ok(pods.whose(token).await?)
 }
 
-/// Returns the identity under which a shared proxy acts for a pod without a sidecar.
+/// Returns the identity under which a shared proxy acts for a pod without a sidecar, or for an endpoint that is not a pod.
 async fn delegated_pod_identity(parts: &NodeContext, proxy: &PodIdentity, pod: &str) -> ApiResult<PodIdentity> {
     if !proxy.is_shared_proxy() {
         let account = &proxy.service_account;
@@ -194,11 +201,36 @@ async fn delegated_pod_identity(parts: &NodeContext, proxy: &PodIdentity, pod: &
     let (Some((namespace, name)), Some(pods)) = (named, parts.pods.as_ref()) else {
         return Err(invalid_field("pod", "is not NAMESPACE/NAME of an application's pod"));
     };
-    let mut holder = pods.bare(&namespace, name).await?;
+    let mut holder = match FrontedAddress::parse(&namespace, name) {
+        Some(fronted) => fronted_address_identity(parts, &fronted)?,
+        None => pods.bare(&namespace, name).await?,
+    };
     // Make the workload ID unique per shared proxy and pod instance, and distinct from the ID that a sidecar would use.
     let ids = proxy.pod.as_ref().zip(holder.pod);
     holder.pod = ids.map(|(proxy, pod)| format!("{name}/{proxy}/{pod}"));
     Ok(holder)
+}
+
+/// An endpoint that is not a pod gets the account that is named after its service, which may serve it without a grant.
+fn fronted_address_identity(parts: &NodeContext, fronted: &FrontedAddress<'_>) -> ApiResult<PodIdentity> {
+    let (service, address) = (&fronted.service, fronted.address);
+    let refused = |reason: &str| token_error(format!("is for {address} in service {service}, but {reason}"));
+    let checked = fronted.check(&parts.replica.state(), &parts.config.node.cluster);
+    checked.map_err(refused)?;
+    // The shared proxy may reach every namespace, so it must not lead around a NetworkPolicy.
+    let directory = parts.pod_directory.as_ref();
+    let directory = directory.ok_or_else(|| refused("the registry does not know the cluster's addresses"))?;
+    let pod = directory.pod_by_address(address);
+    let is_taken = pod.and_then(|pod| Ok(pod.is_some() || directory.is_cluster_ip(address)?));
+    if is_taken.map_err(|error| PodAuthError::Away(error.to_string()))? {
+        return Err(refused("a pod or Service of the cluster has that address"));
+    }
+    let account = service.name().parse();
+    Ok(PodIdentity {
+        namespace: service.namespace().clone(),
+        service_account: account.map_err(|_| refused("no service account can have that name"))?,
+        pod: Some(fronted.version.to_owned()),
+    })
 }
 
 /// Consumes one use of a token and returns its grant. Unknown tokens are rejected without a Raft proposal, so that

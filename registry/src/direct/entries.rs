@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
+    limits::DIRECT_ENDPOINTS,
     model::{ClusterId, DirectSource, DirectTarget, Namespace, Port, View},
     rules::{ServiceSelectorSpec, Spec, WorkloadEntrySpec},
 };
@@ -12,11 +13,35 @@ use super::DeclaredService;
 use crate::catalog::DirectSetKey;
 
 /// The endpoints that a region's WorkloadEntries declare. An entry is in the cluster that its `network` names, or else
-/// in that of the selector. If neither names one, it is reachable from each of the `clusters`.
+/// in that of the selector. If neither names one, it is reachable from each of the `clusters`. Entries beyond the limit
+/// are left out, since refusing the whole set would keep the endpoints of deleted ones.
 pub(crate) fn declare_workload_entries(
     view: &View,
     clusters: &BTreeSet<ClusterId>,
 ) -> BTreeMap<DirectSetKey, DeclaredService> {
+    let mut sets = match_entries(view, clusters);
+    for set in sets.values_mut() {
+        set.endpoints.truncate(DIRECT_ENDPOINTS.max);
+    }
+    sets
+}
+
+/// A warning for each service that has more WorkloadEntries than it can use.
+pub(crate) fn describe_excess_entries(view: &View, own: &ClusterId) -> Vec<String> {
+    let describe = |(key, set): (DirectSetKey, DeclaredService)| {
+        let (service, cluster, count, max) = (key.service, key.cluster, set.endpoints.len(), DIRECT_ENDPOINTS.max);
+        (count > max).then(|| {
+            format!(
+                "{count} WorkloadEntries match {service} in cluster {cluster}, and only the first {max} by name get \
+                 traffic; use several services, and see: isthmus endpoints {service}"
+            )
+        })
+    };
+    let sets = match_entries(view, &BTreeSet::from([own.clone()]));
+    sets.into_iter().filter_map(describe).collect()
+}
+
+fn match_entries(view: &View, clusters: &BTreeSet<ClusterId>) -> BTreeMap<DirectSetKey, DeclaredService> {
     let mut entries = BTreeMap::<&Namespace, Vec<&WorkloadEntrySpec>>::new();
     let mut selectors = Vec::new();
     for parsed in view.objects() {

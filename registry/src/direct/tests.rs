@@ -224,3 +224,48 @@ fn workload_entry_serves_the_services_that_select_it_in_its_namespace() {
     let found: Vec<_> = found.collect::<BTreeSet<_>>().into_iter().collect();
     assert_eq!(found, ["eu-1 10.2.0.1:8080", "eu-2 10.2.0.2:8080"]);
 }
+
+#[test]
+fn workload_entries_beyond_the_limit_are_left_out_and_reported() {
+    let labels = json!({"app": "pay"});
+    let selector = json!({"selector": labels, "accounts": [], "ports": [{"port": 80}]});
+    let entries = (0..=DIRECT_ENDPOINTS.max).map(|at| {
+        let spec = json!({"address": format!("10.2.{}.{}", at / 200, at % 200), "labels": labels});
+        build_object("networking.istio.io", "WorkloadEntry", "shop", &format!("e{at}"), &spec)
+    });
+    let selector = build_object("isthmus.dev", "ServiceSelector", "shop", "pay", &selector);
+    let view = View::default().with_update(CatalogUpdate {
+        region: parse_id("eu"),
+        held: Cursor::default(),
+        full: true,
+        upserts: entries.chain([selector]).collect(),
+        removed: Vec::new(),
+        committed_at: None,
+    });
+    let sets = declare_workload_entries(&view, &[parse_id("eu-1")].into());
+    let sizes: Vec<_> = sets.values().map(|set| set.endpoints.len()).collect();
+    assert_eq!(sizes, [DIRECT_ENDPOINTS.max]);
+    let warnings = describe_excess_entries(&view, &parse_id("eu-1"));
+    assert_eq!(warnings.len(), 1);
+    assert!(
+        warnings[0].starts_with("2001 WorkloadEntries match pay.shop"),
+        "{warnings:?}"
+    );
+}
+
+#[test]
+fn shared_proxy_may_front_only_a_listed_address_of_an_exported_service() {
+    let mut world = TestCatalog::new("eu");
+    store(&mut world, &slice_set("eu-1"), &declare(&["10.1.0.1", "fd00::1"]));
+    let is_allowed = |world: &TestCatalog, name, cluster| {
+        let fronted = FrontedAddress::parse(&parse_id("shop"), name).unwrap();
+        fronted.check(&world.state, &parse_id(cluster)).is_ok()
+    };
+    assert!(!is_allowed(&world, "pay@10.1.0.1@1", "eu-1"), "not exported");
+    world.apply_command(export_command("pay.shop", ExportAudience::Everybody));
+    assert!(is_allowed(&world, "pay@10.1.0.1@1", "eu-1") && is_allowed(&world, "pay@fd00::1@1", "eu-1"));
+    assert!(!is_allowed(&world, "pay@10.1.0.2@1", "eu-1"));
+    assert!(!is_allowed(&world, "cart@10.1.0.1@1", "eu-1"));
+    assert!(!is_allowed(&world, "pay@10.1.0.1@1", "eu-2"));
+    assert!(FrontedAddress::parse(&parse_id("shop"), "pay-7d9-x2").is_none());
+}

@@ -8,7 +8,7 @@ use proto::{
 };
 use serde_json::json;
 use test_support::require;
-use tests::{TestFederation, TestOperator, TestSidecarSpec, eventually, run_isthmus};
+use tests::{SharedProxySpec, TestFederation, TestOperator, TestSidecarSpec, eventually, run_isthmus};
 
 use super::capture::{run_in_netns, run_ip_command};
 
@@ -132,4 +132,59 @@ async fn check_workload_entry() {
     run(&["delete", "-f", &file]);
     let is_removed = async || admin.list_services().await.is_ok_and(|services| services.is_empty());
     eventually("the service goes with its entry", is_removed).await;
+}
+
+#[test]
+fn exported_workload_entry_is_reachable_from_another_region_under_its_policies() {
+    require!(NetworkNamespace, Tool("ip"));
+    run_in_netns(
+        "workload_entries::exported_workload_entry_is_reachable_from_another_region_under_its_policies",
+        check_exported_entry,
+    );
+}
+
+#[tokio::main(flavor = "multi_thread", worker_threads = 2)]
+async fn check_exported_entry() {
+    run_ip_command("link set lo up");
+    run_ip_command(&format!("address add {ADDRESS}/32 dev lo"));
+    let world = TestFederation::start_peered(["eu", "us"]).await;
+    let (eu, us) = (world.region("eu"), world.region("us"));
+    let application = us.start_bare_application("db", ADDRESS.parse().unwrap()).await;
+    let object = |api: &str, kind: &str, spec| json!({"apiVersion": api, "kind": kind, "metadata": {"name": "db", "namespace": "shop"}, "spec": spec});
+    let labels = json!({"app": "legacy"});
+    let ports = json!([{"name": "http", "port": 80, "targetPort": application.http.port()}]);
+    let entry = json!({"address": ADDRESS, "labels": labels});
+    let selector = json!({"selector": labels, "accounts": [], "ports": ports});
+    let admin = us.connect_admin().await;
+    let objects = [
+        object("networking.istio.io/v1", "WorkloadEntry", entry),
+        object("isthmus.dev/v1", "ServiceSelector", selector),
+    ];
+    admin.apply_objects(&objects).await;
+    let is_alone = async || admin.list_endpoints("db.shop").await.len() == 1;
+    eventually("the entry is an endpoint", is_alone).await;
+    admin.export_service("db.shop", &[]).await;
+    let shared = us.start_shared_proxy(SharedProxySpec {
+        caller: "nobody",
+        calls: "nothing.shop:80".to_owned(),
+        serves: None,
+    });
+    let (_shared, web) = tokio::join!(shared, eu.start_client_sidecar(TestSidecarSpec::new("web")));
+    web.wait_until_served_by("db.shop", "the entry", |name| name == "db")
+        .await;
+
+    let deny = json!({"selector": {"matchLabels": labels}, "action": "DENY", "rules": [{}]});
+    let deny = object("security.istio.io/v1", "AuthorizationPolicy", deny);
+    admin.apply_objects(&[deny]).await;
+    let is_denied = async || {
+        let called = web.call_service("db.shop").await;
+        called.is_err_and(|error| error.starts_with("403"))
+    };
+    eventually("the shared proxy enforces the policy", is_denied).await;
+
+    let strict = json!({"mtls": {"mode": "STRICT"}});
+    let strict = object("security.istio.io/v1", "PeerAuthentication", strict);
+    admin.apply_objects(&[strict]).await;
+    let is_withdrawn = async || admin.list_endpoints("db.shop").await.len() == 1;
+    eventually("STRICT withdraws the shared proxy's endpoint", is_withdrawn).await;
 }

@@ -37,6 +37,10 @@ impl PodLookup for ClusterPodSource {
         Box::pin(async move { Ok(to_proxy_pod(&*self.pods.find_by_address(address).await?)) })
     }
 
+    fn owner(&self, address: IpAddr) -> Option<SidecarlessPod> {
+        self.pods.owner(address).map(|pod| to_proxy_pod(&pod))
+    }
+
     fn settings(&self, pod: &SidecarlessPod) -> Option<proxy::Config> {
         let mut settings = self.settings.clone();
         settings.set.extend(self.pods.proxy_config(&pod.name, &pod.uid)?);

@@ -14,8 +14,8 @@ pub const NAMESPACE: &str = "isthmus-system";
 /// The controller's host name, used by the Kubernetes API server and included in the controller's certificate.
 pub const CONTROLLER_HOST: &str = "isthmus-controller.isthmus-system.svc";
 
-/// Service account of a cluster's shared proxy. The proxy has no workload identity of its own; it requests certificates
-/// for the accounts that it serves.
+/// Service account of a cluster's shared proxy. Its own certificate only lets it watch the catalog; it requests
+/// certificates for the accounts that it serves.
 pub const SHARED_PROXY: &str = "shared-proxy";
 
 /// The Kubernetes service account whose tokens grant the operator role `read`. The name has a prefix because the

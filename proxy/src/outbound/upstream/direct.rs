@@ -14,10 +14,13 @@ use mesh::{
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::{net::TcpStream, time::Instant};
-use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
 
-use super::dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint};
+use super::{
+    backend_tls::BackendTlsClient,
+    dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
+};
 use crate::{http::tunnel::TunnelTransport, roots};
 
 /// A full cache of TLS configurations is cleared.
@@ -30,6 +33,8 @@ const TLS_CONFIG_AGE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct DirectUpstream {
     address: SocketAddr,
     tls: Option<DirectTls>,
+    /// An ingress's BackendTLSPolicy, which replaces `tls`.
+    policy: Option<Arc<BackendTlsClient>>,
     protocol: Protocol,
 }
 
@@ -40,8 +45,13 @@ impl DirectUpstream {
         Some(Self {
             address: SocketAddr::new(endpoint.address, target.port(port)?),
             tls: target.tls.clone(),
+            policy: None,
             protocol,
         })
+    }
+
+    pub(crate) fn with_policy(self, policy: Option<Arc<BackendTlsClient>>) -> Self {
+        Self { policy, ..self }
     }
 
     /// Opens a connection. A failure counts toward the endpoint's ejection.
@@ -55,30 +65,40 @@ impl DirectUpstream {
     }
 
     /// `timeout` applies to TCP and to the TLS handshake.
-    async fn connect(&self, configs: &DirectTlsConfigs, timeout: Duration) -> Result<TunnelTransport, DialError> {
-        let tcp = dial_address(self.address, timeout).await?;
-        let Some(tls) = &self.tls else {
-            return Ok(TunnelTransport::Plain(tcp));
-        };
-        let handshake = tokio::time::timeout(timeout, Box::pin(self.start_tls(configs, tls, tcp))).await;
-        let handshake = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        handshake
-            .map(TunnelTransport::Tls)
-            .map_err(|source| DialError::Connect {
-                target: format!("{} with TLS as {}", self.address, tls.server_name),
-                source,
-            })
-    }
-
-    async fn start_tls(
+    pub(crate) async fn connect(
         &self,
         configs: &DirectTlsConfigs,
-        tls: &DirectTls,
-        tcp: TcpStream,
-    ) -> io::Result<TlsStream<TcpStream>> {
-        let name = ServerName::try_from(tls.server_name.to_string()).map_err(io::Error::other)?;
-        let config = configs.get(tls, self.protocol).map_err(io::Error::other)?;
-        TlsConnector::from(config).connect(name, tcp).await
+        timeout: Duration,
+    ) -> Result<TunnelTransport, DialError> {
+        let tcp = dial_address(self.address, timeout).await?;
+        let tls = match (&self.policy, &self.tls) {
+            (Some(policy), _) => policy.config().map(|(name, mut config)| {
+                config.alpn_protocols = list_alpn_protocols(self.protocol);
+                (name, Arc::new(config))
+            }),
+            (None, Some(tls)) => ServerName::try_from(tls.server_name.to_string())
+                .map_err(|error| error.to_string())
+                .and_then(|name| Ok((name, configs.get(tls, self.protocol)?))),
+            (None, None) => return Ok(TunnelTransport::Plain(tcp)),
+        };
+        let failure = |name: &str, source| DialError::Connect {
+            target: format!("{} with TLS{name}", self.address),
+            source,
+        };
+        let (name, config) = tls.map_err(|error| failure("", io::Error::other(error)))?;
+        let handshake = Box::pin(TlsConnector::from(config).connect(name.clone(), tcp));
+        let handshake = tokio::time::timeout(timeout, handshake).await;
+        let handshake = handshake.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+        let stream = handshake.map_err(|source| failure(&format!(" as {}", name.to_str()), source))?;
+        Ok(TunnelTransport::Tls(stream))
+    }
+}
+
+fn list_alpn_protocols(protocol: Protocol) -> Vec<Vec<u8>> {
+    match protocol {
+        Protocol::Tcp => Vec::new(),
+        Protocol::Http => vec![b"http/1.1".to_vec()],
+        Protocol::Http2 | Protocol::Grpc => vec![b"h2".to_vec()],
     }
 }
 
@@ -97,11 +117,7 @@ impl DirectTlsConfigs {
             return Ok(config);
         }
         let mut config = roots::client_config_builder(tls.roots.as_deref())?.with_no_client_auth();
-        config.alpn_protocols = match protocol {
-            Protocol::Tcp => Vec::new(),
-            Protocol::Http => vec![b"http/1.1".to_vec()],
-            Protocol::Http2 | Protocol::Grpc => vec![b"h2".to_vec()],
-        };
+        config.alpn_protocols = list_alpn_protocols(protocol);
         let (config, mut configs) = (Arc::new(config), self.0.lock());
         if configs.len() >= TLS_CONFIGS_MAX {
             configs.clear();

@@ -77,6 +77,10 @@ pub(super) fn select_services(view: &View, config: &Config, pod: &ReportedPod) -
 }
 
 fn find_candidates<'a>(view: &'a View, config: &Config, pod: &'a ReportedPod, labels: &Labels) -> Vec<Candidate<'a>> {
+    // For an endpoint that is not a pod, the shared proxy has already chosen the ports that may be served.
+    if config.application.is_some() && config.workload.pod.is_none() {
+        return Vec::new();
+    }
     let local_objects = || {
         view.objects()
             .filter(|parsed| parsed.object.id.region() == &config.region)

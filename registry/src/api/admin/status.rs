@@ -16,6 +16,7 @@ use crate::{
     api::fields::to_strings,
     catalog::{CatalogState, DivergenceSubject},
     context::{ApiResult, NodeContext},
+    direct::describe_excess_entries,
     health::list_unreachable_gateways,
     raft::NodeStatus,
 };
@@ -51,8 +52,9 @@ impl AdminHandler {
             overridden: list_overridden_services(parts),
             stalled: list_ineffective_objects(parts),
         };
+        let excess_entries = describe_excess_entries(&parts.views.load(), &parts.config.node.cluster);
         Ok(pb::Status {
-            warnings: [build_status_warnings(&facts), unreadable].concat(),
+            warnings: [build_status_warnings(&facts), unreadable, excess_entries].concat(),
             nodes: nodes.into_iter().map(|status| node_to_proto(status, state)).collect(),
             peers,
             subscribers: parts.list_subscribers(),
