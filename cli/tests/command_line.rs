@@ -340,27 +340,25 @@ fn invalid_yaml_is_a_usage_error_with_line_number() {
 /// `kubectl` is the given script.
 fn run_kind_with_stubs(kubectl: &str, arguments: &[&str]) -> Output {
     let dir = tempfile::tempdir().unwrap();
-    let programs = dir.path().join("programs");
-    let functions = format!(
-        r#"docker() {{ [ "$*" != "images --quiet shop:1" ] || echo 7f3a9c; }}
-        kind() {{ [ "$1" != get ] || printf 'isthmus-eu\nisthmus-us\n'; }}
-        kubectl() {{ {kubectl}; }}"#
-    );
-    fs::write(&programs, functions).unwrap();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/kind/stubs:/usr/bin:/bin");
     let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
     command
         .current_dir(&dir)
-        .env("BASH_ENV", programs)
+        .env("PATH", path)
+        .env("KUBECTL_SCRIPT", kubectl)
         .env("IMAGE", "shop:1");
     command.arg("kind").args(arguments).output().unwrap()
 }
 
 #[test]
 fn kind_errors_name_the_cause() {
-    let kubectl = r#"cat >/dev/null; [[ $* != *isthmus-eu*deployment/pay* ]]"#;
+    let kubectl = r#"case "$*" in *isthmus-eu*deployment/pay*) exit 1 ;; esac"#;
     for (arguments, exit, text) in [
         (&["up", "--image", "shop:2"][..], 3, "image shop:2 not found in docker"),
         (&["up", "--clusters", "2"], 1, "installation failed in eu;"),
+        (&["up", "--set", "gateway.replica=1"], 2, "unknown value"),
+        (&["up", "--chart", "."], 3, ". has no Chart.yaml"),
+        (&["test", "helm"], 2, "--chart DIR"),
         (&["test", "local", "remot"], 2, "unknown story remot"),
         (&["break", "pause", "ap"], 3, "the lab has: eu us"),
     ] {
@@ -384,6 +382,29 @@ fn kind_test_passes_only_with_requests_and_no_failures() {
             exit_code(&output) == exit && stdout_text(&output).contains(text),
             "{output:?}"
         );
+    }
+}
+
+#[test]
+fn kind_story_with_an_error_cleans_up_and_the_next_one_runs() {
+    let kubectl = r#"case "$*" in
+        *"statefulset/ledger"*) echo "no such StatefulSet" >&2; exit 1 ;;
+        *"delete --ignore-not-found -f -") echo "cannot delete" >&2; exit 1 ;;
+        *demo-load*) echo 1 requests=5 failed=0 slowest_ms=2 us=5 ;;
+    esac"#;
+    let output = run_kind_with_stubs(kubectl, &["test", "headless", "remote"]);
+    assert_eq!(exit_code(&output), 1, "{output:?}");
+    let text = stdout_text(&output);
+    let expected = [
+        ("FAILED  headless: ", "no such StatefulSet"),
+        ("FAILED  headless: cleanup failed", "cannot delete"),
+        ("took    headless: ", " s"),
+        ("ok      remote: ", "us (5)"),
+        ("took    remote: ", " s"),
+    ];
+    assert_eq!(text.lines().count(), expected.len(), "{text}");
+    for (line, (status, end)) in text.lines().zip(expected) {
+        assert!(line.contains(status) && line.ends_with(end), "{text}");
     }
 }
 

@@ -5,6 +5,8 @@ pub mod app;
 mod compat;
 mod config;
 mod formation;
+mod ingress;
+pub mod kind;
 pub mod load;
 mod ports;
 mod process;
@@ -24,6 +26,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use admin_client::join_token;
 pub use formation::{export_to_all, fetch_view, set_tenant};
+pub use ingress::{LabCertificate, LabIngress, apply_objects};
 pub use ports::PortBlock;
 pub use process::{DaemonKind, LabProcess, get};
 pub use region::{LabCaller, LabGateway, LabNode, LabRegion, LabSidecar};
@@ -84,6 +87,9 @@ pub struct LocalFederation {
     pub regions: Vec<LabRegion>,
     /// The callers, all in the first region.
     pub callers: Vec<LabCaller>,
+    /// The ingress, once [`Self::start_ingress`] has started it.
+    pub ingress: Option<LabIngress>,
+    spec: LabSpec,
     // The reserved ports, held so that other test federations do not use them.
     _ports: PortBlock,
 }
@@ -114,6 +120,8 @@ impl LocalFederation {
             dir,
             regions,
             callers,
+            ingress: None,
+            spec: spec.clone(),
             _ports: ports,
         })
     }
@@ -136,14 +144,28 @@ impl LocalFederation {
         found.ok_or_else(|| CliError::not_found(format!("the lab has no caller {name}")))
     }
 
+    /// Starts an ingress in the first region, which must be bootstrapped. With a certificate it also serves HTTPS.
+    ///
+    /// # Errors
+    /// Includes the log of the process if it does not become ready.
+    pub async fn start_ingress(&mut self, certificate: Option<&LabCertificate>) -> CliResult<&mut LabIngress> {
+        let home = self.regions.first();
+        let home = home.ok_or_else(|| CliError::usage("the lab has no region"))?;
+        let ingress = LabIngress::start(home, &self.spec, self.dir.join("ingress"), certificate).await?;
+        Ok(self.ingress.insert(ingress))
+    }
+
     pub fn processes(&self) -> impl Iterator<Item = &LabProcess> {
         let regions = self.regions.iter().flat_map(LabRegion::processes);
-        regions.chain(self.callers.iter().map(|caller| &caller.proxy))
+        let callers = self.callers.iter().map(|caller| &caller.proxy);
+        regions.chain(callers).chain(self.ingress.iter().map(|it| &it.process))
     }
 
     fn processes_mut(&mut self) -> impl Iterator<Item = &mut LabProcess> {
         let regions = self.regions.iter_mut().flat_map(LabRegion::processes_mut);
-        regions.chain(self.callers.iter_mut().map(|caller| &mut caller.proxy))
+        let callers = self.callers.iter_mut().map(|caller| &mut caller.proxy);
+        let ingress = self.ingress.iter_mut().map(|ingress| &mut ingress.process);
+        regions.chain(callers).chain(ingress)
     }
 
     /// Checks that no process has exited unexpectedly.

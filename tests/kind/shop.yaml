@@ -1,5 +1,5 @@
 # What the lab's regions run: `pay` everywhere, `orders` in one region only, and `web`, which calls both; `fresh` has no pods before a story
-# wants some, and answers with their names. In namespace `old` no pod has a sidecar. REGION, IMAGE and ORDERS are replaced by `lab`.
+# wants some, and answers with their names. In namespace `old` no pod has a sidecar.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -52,8 +52,8 @@ spec:
       serviceAccountName: pay
       containers:
         - name: app
-          image: IMAGE
-          args: [demo-app, --listen=0.0.0.0:8080, --region=REGION, --name=$(POD_NAME)]
+          image: __IMAGE__
+          args: [demo-app, "--listen=__WILDCARD__:8080", --region=__REGION__, --name=$(POD_NAME)]
           env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
@@ -62,7 +62,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: orders, namespace: shop}
 spec:
-  replicas: ORDERS
+  replicas: __ORDERS__
   selector: {matchLabels: {app: orders}}
   template:
     metadata: {labels: {app: orders}}
@@ -70,8 +70,8 @@ spec:
       serviceAccountName: orders
       containers:
         - name: app
-          image: IMAGE
-          args: [demo-app, --listen=0.0.0.0:8080, --region=REGION, --name=$(POD_NAME)]
+          image: __IMAGE__
+          args: [demo-app, "--listen=__WILDCARD__:8080", --region=__REGION__, --name=$(POD_NAME)]
           env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
@@ -99,8 +99,8 @@ spec:
       serviceAccountName: fresh
       containers:
         - name: app
-          image: IMAGE
-          args: [demo-app, --listen=0.0.0.0:8080, --region=$(POD_NAME), --name=REGION]
+          image: __IMAGE__
+          args: [demo-app, "--listen=__WILDCARD__:8080", --region=$(POD_NAME), --name=__REGION__]
           env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
@@ -117,8 +117,8 @@ spec:
       serviceAccountName: web
       containers:
         - name: app
-          image: IMAGE
-          args: [demo-app, --listen=0.0.0.0:8080, --region=REGION, --name=web]
+          image: __IMAGE__
+          args: [demo-app, "--listen=__WILDCARD__:8080", --region=__REGION__, --name=web]
           ports: [{name: http, containerPort: 8080}]
 ---
 apiVersion: v1
@@ -136,15 +136,15 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: stock, namespace: old}
 spec:
-  replicas: ORDERS
+  replicas: __ORDERS__
   selector: {matchLabels: {app: stock}}
   template:
     metadata: {labels: {app: stock}}
     spec:
       containers:
         - name: app
-          image: IMAGE
-          args: [demo-app, --listen=0.0.0.0:8080, --region=REGION, --name=$(POD_NAME)]
+          image: __IMAGE__
+          args: [demo-app, "--listen=__WILDCARD__:8080", --region=__REGION__, --name=$(POD_NAME)]
           env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {httpGet: {path: /, port: http}, periodSeconds: 1}
@@ -159,6 +159,6 @@ spec:
     spec:
       containers:
         - name: app
-          image: IMAGE
-          args: [demo-app, --listen=0.0.0.0:8080, --region=REGION, --name=$(POD_NAME)]
+          image: __IMAGE__
+          args: [demo-app, "--listen=__WILDCARD__:8080", --region=__REGION__, --name=$(POD_NAME)]
           env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]

@@ -1,5 +1,7 @@
 //! Arguments of `isthmus kind`, the local multi-cluster test environment.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
@@ -7,6 +9,9 @@ pub(crate) struct KindArgs {
     /// A local Docker image of isthmus. In a source checkout, `up` builds it if it is missing
     #[arg(long, global = true, env = "IMAGE", value_name = "NAME:TAG", default_value = concat!("isthmus:", env!("CARGO_PKG_VERSION")))]
     pub(crate) image: String,
+    /// A local Docker image with Redis, PostgreSQL, nginx and Python, for some scenarios. Built if it is missing
+    #[arg(long, global = true, value_name = "NAME:TAG", default_value = concat!("isthmus-software:", env!("CARGO_PKG_VERSION")))]
+    pub(crate) software_image: String,
     /// The kind node image, if kind cannot pull its default
     #[arg(long, global = true, env = "NODE_IMAGE", value_name = "NAME:TAG")]
     pub(crate) node_image: Option<String>,
@@ -24,12 +29,21 @@ pub(crate) enum KindCommand {
         /// Number of clusters, for the regions eu, us and ap. Most scenarios need two; failover needs three
         #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=3))]
         clusters: u8,
+        /// Set a chart value, as for `isthmus install`. The scenarios keep it. Repeatable
+        #[arg(long, value_name = "KEY=VALUE")]
+        set: Vec<String>,
+        /// Install this chart with Helm, instead of the built-in one with kubectl
+        #[arg(long, value_name = "DIR")]
+        chart: Option<PathBuf>,
     },
     /// Run the test scenarios and print their results. Exits with 1 if one fails
     Test {
-        /// Run only these scenarios [default: all but uninstall]
+        /// Run only these scenarios [default: all but helm and uninstall]
         #[arg(value_name = "STORY")]
         stories: Vec<String>,
+        /// The chart that the scenario helm upgrades to
+        #[arg(long, value_name = "DIR")]
+        chart: Option<PathBuf>,
     },
     /// Break a region's cluster
     Break {

@@ -1,35 +1,44 @@
-//! `isthmus kind`: executes the embedded `tests/kind/lab` script, so no source checkout is needed.
+//! `isthmus kind`: passes the arguments to the kind lab, which needs no source checkout.
 
-use std::{env, os::unix::process::CommandExt, path::Path, process::Command};
+use std::{env, path::Path};
+
+use lab::kind::{ClusterFault, KindLab, KindOptions};
 
 use crate::{
     args::{KindArgs, KindCommand},
-    failure::{CliError, CliResult},
+    failure::CliResult,
+    render::print_stdout,
 };
 
-const LAB: &str = include_str!("../../../tests/kind/lab");
-const SHOP: &str = include_str!("../../../tests/kind/shop.yaml");
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
-/// Replaces this process with the lab script. Returns only if the script cannot be started.
+/// Blocks the runtime, which has no other task.
 pub(super) fn run(args: KindArgs) -> CliResult {
-    let mut bash = Command::new("bash");
-    // Pass the script inline, so there is no temporary file to clean up.
-    bash.args(["-c", LAB, "isthmus kind"]);
-    match &args.command {
-        KindCommand::Up { clusters } => bash.arg("up").args(REGIONS.iter().take(usize::from(*clusters))),
-        KindCommand::Test { stories } => bash.arg("test").args(stories),
-        KindCommand::Break { how, region, from } => bash.args(["break", how, region]).args(from),
-        KindCommand::Heal { region } => bash.args(["heal", region]),
-        KindCommand::Down => bash.arg("down"),
-    };
     let here = env::current_dir()?;
-    let checkout = here.ancestors().find(|dir| dir.join("tests/kind/lab").is_file());
-    bash.env("ISTHMUS", env::current_exe()?)
-        .env("CHECKOUT", checkout.unwrap_or(Path::new("")))
-        .env("SHOP", SHOP)
-        .env("IMAGE", args.image)
-        .env("NODE_IMAGE", args.node_image.unwrap_or_default())
-        .env("KIND_CONFIG", args.kind_config.unwrap_or_default());
-    Err(CliError::from(bash.exec()).context("cannot run bash, which isthmus kind needs"))
+    let checkout = here.ancestors().find(|dir| dir.join("tests/kind/shop.yaml").is_file());
+    let lab = KindLab::open(KindOptions {
+        executable: env::current_exe()?,
+        image: args.image,
+        software_image: args.software_image,
+        // An empty environment variable counts as unset.
+        node_image: args.node_image.filter(|image| !image.is_empty()),
+        kind_config: args.kind_config.filter(|file| !file.is_empty()),
+        checkout: checkout.map(Path::to_owned),
+        // A story must clean up even if its output cannot be written.
+        print: |line| drop(print_stdout(line)),
+    })?;
+    match args.command {
+        KindCommand::Up { clusters, set, chart } => lab.up(&REGIONS[..usize::from(clusters)], chart.as_deref(), set),
+        KindCommand::Test { stories, chart } => lab.test(&stories, chart.as_deref()),
+        KindCommand::Break { how, region, from } => {
+            let fault = match how.as_str() {
+                "pause" => ClusterFault::Pause,
+                "kill" => ClusterFault::Kill,
+                _ => ClusterFault::Cut,
+            };
+            lab.break_region(fault, &region, from.as_deref())
+        }
+        KindCommand::Heal { region } => lab.heal_region(&region),
+        KindCommand::Down => lab.down(),
+    }
 }

@@ -12,7 +12,7 @@ use crate::{assert_no_violations, read_source_files};
 const LAYERS: [(&str, &str); 9] = [
     (
         "mesh/core/src",
-        "input names yaml spiffe model limits rules view traffic quota access route health",
+        "input names yaml spiffe model limits rules view traffic quota access route edge health",
     ),
     ("mesh/src", "input runtime ops identity net renew subscribe admin dns"),
     (
@@ -23,7 +23,7 @@ const LAYERS: [(&str, &str); 9] = [
     (
         "proxy/src",
         "addresses child error roots http client telemetry inbound outbound fuzz config agent reload pages app run \
-         shared",
+         shared edge",
     ),
     (
         "proxy/src/outbound",
@@ -35,9 +35,12 @@ const LAYERS: [(&str, &str); 9] = [
     ),
     (
         "kubernetes/src",
-        "pod watch discovery cluster inject config cni install rule_object webhook shared controller app",
+        "pod watch secrets discovery cluster inject config cni install rule_object webhook shared controller app",
     ),
-    ("lab/src", "app ports process config region formation tally load wan"),
+    (
+        "lab/src",
+        "app ports process config region formation ingress tally load kind wan",
+    ),
     (
         "cli/src",
         "args help hint kubeconfig memory yaml connect regions render kubectl daemon cmd dashboard local demo",

@@ -1,0 +1,119 @@
+//! `isthmus kind`: runs regions in local kind clusters, each installed as in production, and measures how failures
+//! affect clients. Drives docker, kind, kubectl, helm and `isthmus` as child processes, and blocks while they run.
+
+mod cluster;
+mod command;
+mod image;
+mod install;
+mod load;
+mod load_report;
+mod manifest;
+mod namespace;
+mod pod;
+mod settings;
+mod stories;
+mod story;
+mod up;
+
+use std::{path::PathBuf, sync::Arc};
+
+use admin_client::failure::{CliError, CliResult};
+use mesh::runtime::clock;
+
+pub use self::cluster::ClusterFault;
+use self::{
+    cluster::{CLUSTER_PREFIX, KindCluster},
+    command::{ToolCommand, require_program},
+};
+
+/// What all commands of the kind lab share.
+#[derive(Clone, Debug)]
+pub struct KindOptions {
+    /// The `isthmus` binary.
+    pub executable: PathBuf,
+    /// The local Docker image of Isthmus.
+    pub image: String,
+    /// The local Docker image with Redis, PostgreSQL, nginx and Python.
+    pub software_image: String,
+    /// The image of kind's nodes, if not its default.
+    pub node_image: Option<String>,
+    /// A file for `kind create cluster --config`.
+    pub kind_config: Option<String>,
+    /// The source to build a missing image from.
+    pub checkout: Option<PathBuf>,
+    /// Prints one line of output.
+    pub print: fn(&str),
+}
+
+/// The kind clusters on this machine whose names begin with `isthmus-`.
+pub struct KindLab {
+    options: Arc<KindOptions>,
+}
+
+impl KindLab {
+    /// Checks that the tools are installed and that Docker is running.
+    pub fn open(options: KindOptions) -> CliResult<Self> {
+        for program in ["docker", "kind", "kubectl"] {
+            require_program(program, "isthmus kind needs docker, kind and kubectl on PATH")?;
+        }
+        let version = ToolCommand::new("docker").words("version").run();
+        version.map_err(|error| error.context("docker does not answer; start it"))?;
+        Ok(Self {
+            options: Arc::new(options),
+        })
+    }
+
+    /// Breaks a region's cluster. `from` limits a cut to the link with one other region.
+    pub fn break_region(&self, fault: ClusterFault, region: &str, from: Option<&str>) -> CliResult {
+        let cluster = self.find_cluster(region)?;
+        match from {
+            Some(other) => cluster.inject_fault(fault, &[self.find_cluster(other)?]),
+            None => cluster.inject_fault(fault, &self.list_clusters()?),
+        }
+    }
+
+    /// Undoes [`Self::break_region`].
+    pub fn heal_region(&self, region: &str) -> CliResult {
+        self.find_cluster(region)?.heal(&self.list_clusters()?)
+    }
+
+    /// Deletes all clusters.
+    pub fn down(&self) -> CliResult {
+        for cluster in self.list_clusters()? {
+            cluster.kind("delete cluster --quiet").run()?;
+        }
+        Ok(())
+    }
+
+    /// The existing clusters, ordered by region.
+    fn list_clusters(&self) -> CliResult<Vec<KindCluster>> {
+        let names = ToolCommand::new("kind").words("get clusters").run()?;
+        let regions = names.lines().filter_map(|name| name.strip_prefix(CLUSTER_PREFIX));
+        Ok(self.name_clusters(regions.collect()))
+    }
+
+    /// Sorts by region, because the stories identify the first and the last one by name order.
+    fn name_clusters(&self, mut regions: Vec<&str>) -> Vec<KindCluster> {
+        regions.sort_unstable();
+        let name = |region| KindCluster::new(region, Arc::clone(&self.options));
+        regions.into_iter().map(name).collect()
+    }
+
+    fn find_cluster(&self, region: &str) -> CliResult<KindCluster> {
+        let clusters = self.list_clusters()?;
+        let found = clusters.iter().find(|cluster| cluster.region == region);
+        found.cloned().ok_or_else(|| {
+            let known = cluster::join_regions(&clusters);
+            CliError::not_found(format!("region {region} not found; the lab has: {known}"))
+        })
+    }
+}
+
+impl KindOptions {
+    /// Prints a line that begins with the time of day in UTC.
+    fn report(&self, text: &str) {
+        let seconds = clock::wall().0 / 1000;
+        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        (self.print)(&format!("{hour:02}:{minute:02}:{second:02}  {text}"));
+    }
+}

@@ -1,0 +1,149 @@
+//! `isthmus kind test`: the list of stories, and which of them run.
+
+mod control_plane;
+mod drills;
+mod failover;
+mod nginx;
+mod peering;
+mod pods;
+mod postgres;
+mod redis;
+mod services;
+mod traffic;
+mod uninstall;
+mod upgrade;
+
+use std::path::Path;
+
+use admin_client::failure::{CliError, CliResult};
+
+use super::{KindLab, install::find_chart, story::StoryRun};
+
+struct Story {
+    name: &'static str,
+    clusters_min: usize,
+    run: fn(&StoryRun<'_>) -> CliResult,
+}
+
+const fn story(name: &'static str, clusters_min: usize, run: fn(&StoryRun<'_>) -> CliResult) -> Story {
+    Story {
+        name,
+        clusters_min,
+        run,
+    }
+}
+
+/// All stories in their default order. `.ci/run` reads the names from these lines.
+const STORIES: &[Story] = &[
+    story("upgrade", 2, upgrade::apply_new_manifests),
+    story("local", 1, traffic::call_own_region),
+    story("remote", 2, traffic::call_other_region),
+    story("rolling", 2, traffic::update_servers),
+    story("away", 2, traffic::lose_local_pods),
+    story("bare", 2, traffic::call_without_sidecars),
+    story("headless", 2, traffic::call_headless_service),
+    story("strict", 1, traffic::require_mutual_tls),
+    story("fresh", 2, pods::add_pods),
+    story("relabel", 1, pods::remove_pods_from_service),
+    story("services", 1, services::compare_clients),
+    story("redis", 1, redis::fail_over),
+    story("postgres", 1, postgres::replicate),
+    story("nginx", 1, nginx::serve_as_ingress),
+    story("saturated", 1, pods::update_on_saturated_node),
+    story("drill", 2, drills::evacuate_region),
+    story("guard", 2, drills::violate_guard),
+    story("quota", 1, traffic::exceed_quota),
+    story("rotate", 2, control_plane::rotate_root),
+    story("restart", 2, control_plane::restart_everything),
+    story("registry", 1, control_plane::delete_registry_pods),
+    story("three", 1, control_plane::grow_and_shrink_registry),
+    story("peer", 2, peering::peer_by_object),
+    story("silent", 3, failover::pause_serving_cluster),
+    story("cut", 3, failover::cut_serving_cluster),
+    story("dead", 3, failover::kill_serving_cluster),
+    story("helm", 1, upgrade::upgrade_with_helm),
+    story("uninstall", 1, uninstall::remove_isthmus),
+];
+
+/// The named stories, or without names the default ones.
+fn select_stories(names: &[String]) -> CliResult<Vec<&'static Story>> {
+    if names.is_empty() {
+        let is_default = |story: &&Story| !matches!(story.name, "helm" | "uninstall");
+        return Ok(STORIES.iter().filter(is_default).collect());
+    }
+    let mut selected = Vec::new();
+    for name in names {
+        selected.push(STORIES.iter().find(|story| story.name == name).ok_or_else(|| {
+            let known: Vec<_> = STORIES.iter().map(|story| story.name).collect();
+            CliError::usage(format!("unknown story {name}; choose from: {}", known.join(" ")))
+        })?);
+    }
+    // No story can run after it.
+    selected.sort_by_key(|story| story.name == "uninstall");
+    selected.dedup_by(|one, other| one.name == "uninstall" && other.name == "uninstall");
+    Ok(selected)
+}
+
+impl KindLab {
+    /// Runs the named stories, or all but `helm` and `uninstall`. `chart` is the one that `helm` upgrades to. Fails at
+    /// the end if a story failed.
+    pub fn test(&self, names: &[String], chart: Option<&Path>) -> CliResult {
+        let stories = select_stories(names)?;
+        if stories.iter().any(|story| story.name == "helm") != chart.is_some() {
+            return Err(CliError::usage(
+                "the story helm and --chart need each other; run isthmus kind test helm --chart DIR",
+            ));
+        }
+        let chart = chart.map(find_chart).transpose()?;
+        let clusters = self.list_clusters()?;
+        if clusters.is_empty() {
+            return Err(CliError::failed("the stories need a cluster; run isthmus kind up"));
+        }
+        let needs_second = stories.iter().find(|story| story.clusters_min > 1);
+        if let Some(story) = needs_second.filter(|_| clusters.len() == 1 && !names.is_empty()) {
+            let name = story.name;
+            let text = format!("the story {name} needs two clusters or more; run isthmus kind up");
+            return Err(CliError::failed(text));
+        }
+        let mut failed = Vec::new();
+        for story in stories {
+            let run = StoryRun::new(story.name, &clusters, chart.as_deref());
+            if clusters.len() < story.clusters_min {
+                let count = if story.clusters_min == 2 { "two" } else { "three" };
+                run.skip(&format!("needs {count} regions"));
+            } else if !run.execute(story.run) {
+                failed.push(story.name);
+            }
+        }
+        match failed.is_empty() {
+            true => Ok(()),
+            false => Err(CliError::failed(format!("failed stories: {}", failed.join(" ")))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn select_names(names: &[&str]) -> Vec<&'static str> {
+        let names: Vec<_> = names.iter().map(|&name| name.to_owned()).collect();
+        select_stories(&names).unwrap().iter().map(|story| story.name).collect()
+    }
+
+    #[test]
+    fn helm_and_uninstall_run_only_when_named() {
+        let default = select_names(&[]);
+        let all = STORIES.iter().map(|story| story.name);
+        let left_out: Vec<_> = all.filter(|name| !default.contains(name)).collect();
+        assert_eq!(left_out, ["helm", "uninstall"]);
+    }
+
+    #[test]
+    fn named_stories_keep_their_order_and_uninstall_runs_once_at_the_end() {
+        assert_eq!(
+            select_names(&["uninstall", "redis", "local", "local", "uninstall"]),
+            ["redis", "local", "local", "uninstall"]
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! `isthmus kind up`: creates the clusters, installs Isthmus and the shop, and connects the regions.
+
+use std::{path::Path, time::Duration};
+
+use admin_client::failure::{CliError, CliResult};
+use mesh::runtime::clock;
+
+use super::{
+    KindLab,
+    cluster::{KindCluster, join_regions},
+    command::map_in_parallel,
+    image::{ensure_isthmus_image, load_image},
+    install::find_chart,
+    manifest::include_manifest,
+    settings::InstallSettings,
+};
+
+const SHOP: &str = include_manifest!("shop.yaml");
+const STOCK_EXPORT: &str = include_manifest!("stock-export.yaml");
+
+impl KindLab {
+    /// Sets up the regions, reusing clusters that exist. Installs `chart` with Helm if one is given. `values` are chart
+    /// values as `KEY=VALUE`, which later stories keep.
+    pub fn up(&self, regions: &[&str], chart: Option<&Path>, values: Vec<String>) -> CliResult {
+        let (options, started) = (&self.options, clock::now());
+        let clusters = self.name_clusters(regions.to_vec());
+        let (Some(first), Some(last)) = (clusters.first(), clusters.last()) else {
+            return Err(CliError::usage("a lab needs at least one region"));
+        };
+        let settings = InstallSettings {
+            chart: chart.map(find_chart).transpose()?,
+            values,
+            ..InstallSettings::default()
+        };
+        // Find a wrong value before minutes are spent on the image and the clusters.
+        let rendered = first.render_chart(&settings);
+        rendered.map_err(CliError::usage)?;
+        ensure_isthmus_image(options)?;
+
+        options.report(&format!("creating clusters for {}", join_regions(&clusters)));
+        let existing = self.list_clusters()?;
+        for cluster in &clusters {
+            if !existing.iter().any(|other| other.region == cluster.region) {
+                create_cluster(cluster)?;
+            }
+            load_image(cluster, &options.image)?;
+        }
+        options.report("installing isthmus and the shop");
+        install_everywhere(&clusters, last, &settings)?;
+        options.report("connecting the regions");
+        connect_regions(&clusters, last)?;
+        options.report(&format!("done in {} s", started.elapsed().as_secs()));
+
+        let (context, image) = (first.context(), &options.image);
+        (options.print)(&format!(
+            "\nTry next:\n  isthmus --context {context} status\n  isthmus --context {context} why {first} pay.shop\n  \
+             isthmus kind test --image {image}\n  isthmus kind down"
+        ));
+        Ok(())
+    }
+}
+
+fn create_cluster(cluster: &KindCluster) -> CliResult {
+    let mut create = cluster.kind("create cluster --quiet --wait 180s");
+    if let Some(image) = &cluster.options.node_image {
+        create = create.arg("--image").arg(image);
+    }
+    if let Some(file) = &cluster.options.kind_config {
+        create = create.arg("--config").arg(file);
+    }
+    // The first run downloads the node image.
+    create.timeout(Duration::from_secs(3600)).run().map(drop)
+}
+
+fn install_everywhere(clusters: &[KindCluster], last: &KindCluster, settings: &InstallSettings) -> CliResult {
+    let results = map_in_parallel(clusters, |cluster| -> CliResult {
+        cluster.store_settings(settings)?;
+        cluster.install(settings)?;
+        let orders = if cluster.region == last.region { "3" } else { "0" };
+        cluster.apply(&cluster.render(SHOP, &[("ORDERS", orders)])?)?;
+        for (namespace, deployments) in [("shop", &["pay", "orders", "web"][..]), ("old", &["stock", "caller"])] {
+            let namespace = cluster.namespace(namespace);
+            for name in deployments {
+                namespace.wait_for_rollout(&format!("deployment/{name}"))?;
+            }
+        }
+        Ok(())
+    });
+    let outcomes = clusters.iter().zip(results);
+    let failures: Vec<_> = outcomes
+        .filter_map(|(one, result)| Some((one, result.err()?)))
+        .collect();
+    let Some((first, cause)) = failures.first() else {
+        return Ok(());
+    };
+    let regions = join_regions(failures.iter().map(|(cluster, _)| *cluster));
+    Err(CliError::failed(format!(
+        "installation failed in {regions}; run isthmus --context {} check\n{cause}",
+        first.context()
+    )))
+}
+
+fn connect_regions(clusters: &[KindCluster], last: &KindCluster) -> CliResult {
+    for (index, cluster) in clusters.iter().enumerate() {
+        for other in &clusters[index + 1..] {
+            other.join(cluster)?;
+        }
+    }
+    for cluster in clusters {
+        cluster.isthmus("export pay.shop --to all").run()?;
+    }
+    last.apply(STOCK_EXPORT)?;
+    last.isthmus("export orders.shop --to all").run().map(drop)
+}
