@@ -6,6 +6,7 @@ pub(crate) mod buffers;
 pub(crate) mod call;
 pub(crate) mod classes;
 pub(crate) mod connection_auth;
+pub(crate) mod deadline;
 pub(crate) mod either;
 pub(crate) mod error;
 pub(crate) mod exchange;
