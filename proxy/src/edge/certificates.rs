@@ -1,0 +1,163 @@
+//! The certificates that the edge presents and trusts. One task follows their Secrets and files, and handshakes read an
+//! immutable snapshot, so a reload affects no open connection.
+
+mod credentials;
+mod loader;
+mod source;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::{self, Write as _},
+    sync::Arc,
+};
+
+use arc_swap::ArcSwap;
+use mesh::{
+    edge::{CaCertificates, CertificateRef, EdgeListener, NamespacedName},
+    identity::leaf_expiry,
+};
+use rustls::sign::CertifiedKey;
+use rustls_pki_types::{CertificateDer, pem::PemObject};
+use tokio::sync::{Notify, futures::Notified};
+
+use self::credentials::Credentials;
+pub use self::source::{SecretData, SecretDirectory, SecretSource, SecretUpdates};
+pub(super) use self::{
+    credentials::{Authorities, CRYPTO_PROVIDER},
+    loader::CertificateLoader,
+};
+
+/// A Secret or a set of files that is watched as one.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum CredentialOrigin {
+    Secret(NamespacedName),
+    KeyPairFiles { certificate: Arc<str>, key: Arc<str> },
+    AuthorityFile(Arc<str>),
+}
+
+impl CredentialOrigin {
+    fn of_certificate(name: &CertificateRef) -> Self {
+        match name.clone() {
+            CertificateRef::Secret(secret) => Self::Secret(secret),
+            CertificateRef::Files { certificate, key } => Self::KeyPairFiles { certificate, key },
+        }
+    }
+
+    /// Returns `None` for certificates that the Gateway itself holds.
+    fn of_authorities(name: &CaCertificates) -> Option<Self> {
+        match name {
+            CaCertificates::Pem(_) => None,
+            CaCertificates::Secret(secret) => Some(Self::Secret(secret.clone())),
+            CaCertificates::File(path) => Some(Self::AuthorityFile(Arc::clone(path))),
+        }
+    }
+}
+
+impl fmt::Display for CredentialOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Secret(secret) => secret.fmt(f),
+            Self::KeyPairFiles { certificate: path, .. } | Self::AuthorityFile(path) => f.write_str(path),
+        }
+    }
+}
+
+/// The certificates in use at one moment.
+#[derive(Clone, Default)]
+pub(super) struct CertificateSnapshot {
+    /// Increases with each change of a certificate or a listener.
+    pub(super) generation: u64,
+    /// Has an entry once the source has answered, also for a Secret that does not exist.
+    loaded: BTreeMap<CredentialOrigin, Arc<Credentials>>,
+}
+
+impl CertificateSnapshot {
+    /// Whether the source has answered for everything that the listener refers to.
+    pub(super) fn covers(&self, listener: &EdgeListener) -> bool {
+        let authorities = listener.client_validation.iter().flat_map(|it| &it.authorities);
+        let certificates = listener.certificates.iter().map(CredentialOrigin::of_certificate);
+        let mut origins = certificates.chain(authorities.filter_map(CredentialOrigin::of_authorities));
+        origins.all(|origin| self.loaded.contains_key(&origin))
+    }
+
+    pub(super) fn key_pair(&self, name: &CertificateRef) -> Option<Arc<CertifiedKey>> {
+        self.loaded
+            .get(&CredentialOrigin::of_certificate(name))?
+            .key_pair
+            .clone()
+    }
+
+    /// Joins the CAs that are loaded.
+    pub(super) fn authorities(&self, names: &[CaCertificates]) -> Authorities {
+        let mut all = Authorities::default();
+        for name in names {
+            if let CaCertificates::Pem(pem) = name {
+                let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
+                all.certificates.extend(certificates.map_while(Result::ok));
+            } else if let Some(loaded) = CredentialOrigin::of_authorities(name).and_then(|it| self.loaded.get(&it)) {
+                all.certificates.extend_from_slice(&loaded.authorities.certificates);
+                all.revocations.extend_from_slice(&loaded.authorities.revocations);
+            }
+        }
+        all
+    }
+
+    /// Renders the gauges on each scrape, so that a certificate's series disappear with it.
+    fn render_metrics(&self, text: &mut String) {
+        let (mut valid, mut expiry, mut seen) = (String::new(), String::new(), BTreeSet::new());
+        // One file may be named with two keys, or also as a CA.
+        for (origin, loaded) in self.loaded.iter().filter(|(origin, _)| seen.insert(origin.to_string())) {
+            let name = origin.to_string().replace(['"', '\\', '\n'], "_");
+            let has_content = loaded.key_pair.is_some() || !loaded.authorities.certificates.is_empty();
+            let is_valid = u8::from(has_content && loaded.error.is_none());
+            // Writing to a `String` cannot fail.
+            let _ = writeln!(valid, "{VALID_METRIC}{{certificate=\"{name}\"}} {is_valid}");
+            let leaf = loaded.key_pair.as_ref().and_then(|pair| pair.cert.first());
+            if let Some(at) = leaf.and_then(leaf_expiry) {
+                let _ = writeln!(expiry, "{EXPIRY_METRIC}{{certificate=\"{name}\"}} {}", at.0 / 1000);
+            }
+        }
+        for (name, help, series) in [(VALID_METRIC, VALID_HELP, valid), (EXPIRY_METRIC, EXPIRY_HELP, expiry)] {
+            if !series.is_empty() {
+                let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{series}");
+            }
+        }
+    }
+}
+
+const VALID_METRIC: &str = "isthmus_ingress_certificate_valid";
+const VALID_HELP: &str = "0 if a Secret or file that the Gateway refers to is missing or its newest version is invalid";
+const EXPIRY_METRIC: &str = "isthmus_ingress_certificate_expiry_timestamp_seconds";
+const EXPIRY_HELP: &str = "when the certificate in use expires, in seconds since the Unix epoch";
+
+/// Shared handle to the certificates that the Gateway refers to. Readers take no lock.
+#[derive(Clone, Default)]
+pub(crate) struct CertificateStore {
+    current: Arc<ArcSwap<CertificateSnapshot>>,
+    changes: Arc<Notify>,
+}
+
+impl CertificateStore {
+    /// The chain and key of a certificate, if it is loaded and valid. The `Arc` changes only when the certificate does.
+    pub(crate) fn key_pair(&self, name: &CertificateRef) -> Option<Arc<CertifiedKey>> {
+        self.current.load().key_pair(name)
+    }
+
+    pub(super) fn snapshot(&self) -> Arc<CertificateSnapshot> {
+        self.current.load_full()
+    }
+
+    /// Completes at the first snapshot that is published after this call.
+    pub(super) fn changed(&self) -> Notified<'_> {
+        self.changes.notified()
+    }
+
+    pub(super) fn render_metrics(&self, text: &mut String) {
+        self.snapshot().render_metrics(text);
+    }
+
+    fn publish(&self, snapshot: CertificateSnapshot) {
+        self.current.store(Arc::new(snapshot));
+        self.changes.notify_waiters();
+    }
+}

@@ -1,0 +1,139 @@
+//! Watches the Secrets and files that the Gateway refers to, and publishes their certificates.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+};
+
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{AbortHandle, BoxStream, SelectAll, abortable},
+};
+use mesh::{
+    edge::{CaCertificates, CertificateRef, CompiledGateway},
+    runtime::ReadinessGuard,
+};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::{
+    CertificateSnapshot, CertificateStore, CredentialOrigin, SecretData, SecretSource, SecretUpdates,
+    source::watch_files,
+};
+
+type OriginVersion = (CredentialOrigin, Option<SecretData>);
+
+/// The only writer of a [`CertificateStore`].
+pub(in crate::edge) struct CertificateLoader {
+    store: CertificateStore,
+    secrets: Arc<dyn SecretSource>,
+    snapshot: CertificateSnapshot,
+    watches: BTreeMap<CredentialOrigin, AbortHandle>,
+    versions: SelectAll<BoxStream<'static, OriginVersion>>,
+}
+
+impl CertificateLoader {
+    pub(in crate::edge) fn new(store: CertificateStore, secrets: Arc<dyn SecretSource>) -> Self {
+        Self {
+            store,
+            secrets,
+            snapshot: CertificateSnapshot::default(),
+            watches: BTreeMap::new(),
+            versions: SelectAll::new(),
+        }
+    }
+
+    /// Follows the Gateway until its sender is dropped. Drops `ready` once every source has answered.
+    pub(in crate::edge) async fn run(
+        mut self,
+        mut gateways: watch::Receiver<Arc<CompiledGateway>>,
+        ready: Arc<ReadinessGuard>,
+    ) {
+        let mut ready = Some(ready);
+        let mut gateway = Arc::clone(&gateways.borrow_and_update());
+        self.watch_only(gateway.certificates(), gateway.client_authorities());
+        loop {
+            ready.take_if(|_| self.snapshot.loaded.len() == self.watches.len());
+            tokio::select! {
+                changed = gateways.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    let next = Arc::clone(&gateways.borrow_and_update());
+                    if !next.has_same_listeners(&gateway) {
+                        self.watch_only(next.certificates(), next.client_authorities());
+                    }
+                    gateway = next;
+                }
+                Some(()) = self.load_next() => {}
+            }
+        }
+    }
+
+    /// Starts the watches that are missing and stops all others.
+    pub(in crate::edge) fn watch_only<'a>(
+        &mut self,
+        certificates: impl IntoIterator<Item = &'a CertificateRef>,
+        authorities: impl IntoIterator<Item = &'a CaCertificates>,
+    ) {
+        let certificates = certificates.into_iter().map(CredentialOrigin::of_certificate);
+        let authorities = authorities.into_iter().filter_map(CredentialOrigin::of_authorities);
+        let wanted: BTreeSet<_> = certificates.chain(authorities).collect();
+        self.snapshot.loaded.retain(|origin, _| wanted.contains(origin));
+        self.watches.retain(|origin, watch| {
+            if !wanted.contains(origin) {
+                watch.abort();
+            }
+            !watch.is_aborted()
+        });
+        for origin in wanted {
+            if !self.watches.contains_key(&origin) {
+                let (versions, watch) = abortable(self.start_watch(&origin));
+                self.watches.insert(origin.clone(), watch);
+                self.versions
+                    .push(versions.map(move |data| (origin.clone(), data)).boxed());
+            }
+        }
+        self.publish();
+    }
+
+    fn start_watch(&self, origin: &CredentialOrigin) -> SecretUpdates {
+        let file = |key, path: &str| (key, PathBuf::from(path));
+        match origin {
+            CredentialOrigin::Secret(secret) => self.secrets.watch(secret.namespace.as_str(), &secret.name),
+            CredentialOrigin::KeyPairFiles { certificate, key } => {
+                watch_files(vec![file("tls.crt", certificate), file("tls.key", key)])
+            }
+            CredentialOrigin::AuthorityFile(path) => watch_files(vec![file("ca.crt", path)]),
+        }
+    }
+
+    /// Waits for new versions and publishes them together. Returns `None` if nothing is watched. Cancel-safe.
+    pub(in crate::edge) async fn load_next(&mut self) -> Option<()> {
+        let mut next = Some(self.versions.next().await?);
+        while let Some((origin, data)) = next {
+            self.apply_version(origin, data);
+            next = self.versions.next().now_or_never().flatten();
+        }
+        self.publish();
+        Some(())
+    }
+
+    fn apply_version(&mut self, origin: CredentialOrigin, data: Option<SecretData>) {
+        let data = data.unwrap_or_default();
+        let loaded = self.snapshot.loaded.entry(origin.clone()).or_default();
+        *loaded = Arc::new(loaded.with_version(&data));
+        let certificate = origin.to_string();
+        match &loaded.error {
+            Some(error) => warn!(certificate, %error, "invalid certificate; the last valid one, if any, stays in use"),
+            None if data.is_empty() => warn!(certificate, "certificate not found; TLS handshakes that need it fail"),
+            None => info!(certificate, "certificate loaded"),
+        }
+    }
+
+    fn publish(&mut self) {
+        self.snapshot.generation += 1;
+        self.store.publish(self.snapshot.clone());
+    }
+}

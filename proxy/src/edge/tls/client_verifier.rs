@@ -1,0 +1,118 @@
+//! Verifies client certificates against a listener's CAs and names.
+
+use std::sync::Arc;
+
+use mesh::edge::{ClientCertificateMode, ClientValidation};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    client::danger::HandshakeSignatureValid,
+    server::{
+        VerifierBuilderError, WebPkiClientVerifier,
+        danger::{ClientCertVerified, ClientCertVerifier},
+    },
+};
+use rustls_pki_types::{CertificateDer, UnixTime};
+use x509_parser::{extensions::GeneralName, parse_x509_certificate};
+
+use crate::edge::certificates::{Authorities, CRYPTO_PROVIDER};
+
+#[derive(Debug)]
+pub(super) struct ClientVerifier {
+    chains: Arc<dyn ClientCertVerifier>,
+    validation: Arc<ClientValidation>,
+}
+
+impl ClientVerifier {
+    /// Fails if there is no usable CA, or a revocation list is malformed.
+    pub(super) fn new(
+        validation: Arc<ClientValidation>,
+        authorities: Authorities,
+    ) -> Result<Self, VerifierBuilderError> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authorities.certificates);
+        let chains = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&CRYPTO_PROVIDER))
+            .with_crls(authorities.revocations)
+            // One CA having a revocation list does not require the others to have one.
+            .allow_unknown_revocation_status()
+            .build()?;
+        Ok(Self { chains, validation })
+    }
+
+    /// Returns the leaf of the chain that a completed handshake accepted, unless it was accepted without being valid.
+    pub(super) fn verified_leaf(&self, chain: &[CertificateDer<'static>]) -> Option<CertificateDer<'static>> {
+        let (leaf, issuers) = chain.split_first()?;
+        let is_valid = !self.accepts_invalid() || self.verify(leaf, issuers, UnixTime::now()).is_ok();
+        is_valid.then(|| leaf.clone())
+    }
+
+    fn accepts_invalid(&self) -> bool {
+        self.validation.mode == ClientCertificateMode::InsecureFallback
+    }
+
+    fn verify(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+        self.chains.verify_client_cert(leaf, issuers, now)?;
+        let allowed = &self.validation.subject_alt_names;
+        if allowed.is_empty() || has_alt_name(leaf, allowed) {
+            return Ok(());
+        }
+        Err(CertificateError::NotValidForName.into())
+    }
+}
+
+/// Whether the certificate has one of these DNS names or URIs. A wildcard matches only itself.
+fn has_alt_name(leaf: &CertificateDer<'_>, allowed: &[Box<str>]) -> bool {
+    let Ok((_, certificate)) = parse_x509_certificate(leaf) else {
+        return false;
+    };
+    let extension = certificate.subject_alternative_name().ok().flatten();
+    let names = extension.map_or(&[][..], |it| it.value.general_names.as_slice());
+    names.iter().any(|name| match name {
+        GeneralName::DNSName(name) => allowed.iter().any(|listed| listed.eq_ignore_ascii_case(name)),
+        GeneralName::URI(uri) => allowed.iter().any(|listed| **listed == **uri),
+        _ => false,
+    })
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.validation.mode == ClientCertificateMode::Required
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.chains.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if !self.accepts_invalid() {
+            self.verify(leaf, issuers, now)?;
+        }
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls12_signature(message, leaf, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.chains.verify_tls13_signature(message, leaf, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.chains.supported_verify_schemes()
+    }
+}
