@@ -36,9 +36,14 @@ pub(crate) struct ReadAheadSocket {
 
 impl ReadAheadSocket {
     pub(crate) fn new(socket: TcpStream) -> Self {
+        Self::with_buffered(socket, Vec::new())
+    }
+
+    /// Reads begin with `buffered`, which was already taken from the socket.
+    pub(crate) fn with_buffered(socket: TcpStream, buffered: Vec<u8>) -> Self {
         Self {
             socket,
-            buffered: Vec::new(),
+            buffered,
             consumed: 0,
         }
     }

@@ -9,16 +9,13 @@ use std::{
 
 use bytes::Bytes;
 use mesh::{net::listen::reset_on_close, route::RouteDecision};
-use tokio::{
-    io::{AsyncRead, ReadBuf},
-    net::TcpStream,
-};
+use tokio::{io::ReadBuf, net::TcpStream};
 use tracing::{debug, info, warn};
 
 use crate::{
     http::{
         body::{BodyError, BodyFrame, ReadBody},
-        relay::{begin_relay, relay_streams},
+        relay::{RelayStream, begin_relay, relay_streams},
     },
     outbound::{
         inspector,
@@ -58,12 +55,14 @@ fn record_refusal(route: &OutboundRoute, refusal: &OutboundError) {
         .record_connect_result(Err(refusal.reason_code()), Duration::ZERO);
 }
 
-async fn connect_and_relay(
+/// Opens a tunnel to one of the route's endpoints and relays until either side closes. After an error, the caller must
+/// reset the client's connection.
+pub(crate) async fn connect_and_relay(
     shared: &OutboundState,
-    client: &mut TcpStream,
+    client: &mut impl RelayStream,
     route: &OutboundRoute,
 ) -> Result<(), OutboundError> {
-    begin_relay(Some(&*client));
+    begin_relay(client.socket());
     let mut tried = Vec::new();
     let mut connector =
         TunnelConnector::new(shared, route, &mut tried).inspect_err(|full| record_refusal(route, full))?;
@@ -80,7 +79,7 @@ async fn connect_and_relay(
 }
 
 /// Reads a socket as a body. Has no buffer, so the relay can take the socket over at any time.
-struct SocketBody<'a>(&'a mut TcpStream);
+struct SocketBody<'a>(&'a mut dyn RelayStream);
 
 impl ReadBody for SocketBody<'_> {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {

@@ -1,0 +1,133 @@
+//! Opens and closes the ports of the Gateway, and takes each connection up to its first request or its tunnel.
+
+mod accept;
+mod context;
+mod handshake;
+mod http;
+mod limits;
+mod metrics;
+mod stream;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use mesh::{
+    net::listen::{BoundedAcceptor, listen_tcp},
+    runtime::{ExitPolicy, ReadinessGuard, Shutdown},
+};
+use tracing::{info, warn};
+
+use self::{accept::PortAcceptor, context::ListenerContext, http::HttpRequestPools};
+use super::{
+    certificates::{CertificateLoader, SecretSource},
+    state::EdgeState,
+};
+
+/// How often a port that could not be opened is tried again.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often request tasks that have stayed idle are stopped.
+const SHRINK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Starts the tasks that load the Gateway's certificates into `state.certificates` and serve its ports, until
+/// `state.accept` is triggered. Call it once the first Gateway is published. `ready` is dropped when its certificates are
+/// loaded and its ports are open; one bad port does not hold back the others.
+pub(super) fn start_listeners(state: &Arc<EdgeState>, secrets: Arc<dyn SecretSource>, ready: ReadinessGuard) {
+    let ready = Arc::new(ready);
+    let certificates = state.certificates.clone();
+    state
+        .metrics
+        .add_renderer(move |text| certificates.render_metrics(text));
+    let loader = CertificateLoader::new(state.certificates.clone(), secrets);
+    let loading = loader.run(state.gateway.subscribe(), Arc::clone(&ready));
+    let ports = PortManager {
+        context: Arc::new(ListenerContext::new(Arc::clone(state))),
+        pools: HttpRequestPools::new(state),
+        open: BTreeMap::new(),
+        failed: BTreeSet::new(),
+    };
+    let stop = state.tasks.shutdown().clone();
+    state
+        .tasks
+        .spawn("edge-certificates", ExitPolicy::StopProcess, async move {
+            stop.run_until_triggered(loading).await;
+        });
+    let stop = state.tasks.shutdown().clone();
+    state.tasks.spawn("edge-ports", ExitPolicy::StopProcess, async move {
+        stop.run_until_triggered(ports.run(ready)).await;
+    });
+}
+
+/// Keeps a socket open for each port of the Gateway. A change of a port's listeners keeps its socket.
+struct PortManager {
+    context: Arc<ListenerContext>,
+    pools: HttpRequestPools,
+    /// The signal that closes each port, and ends its HTTP connections after their requests.
+    open: BTreeMap<u16, Shutdown>,
+    failed: BTreeSet<u16>,
+}
+
+impl PortManager {
+    async fn run(mut self, ready: Arc<ReadinessGuard>) {
+        let mut gateways = self.context.state.gateway.subscribe();
+        let mut shrink = tokio::time::interval(SHRINK_INTERVAL);
+        let mut ready = Some(ready);
+        loop {
+            let wanted = gateways.borrow_and_update().ports().map(|port| port.number).collect();
+            self.open_only(&wanted);
+            ready.take_if(|_| self.failed.is_empty() || !self.open.is_empty());
+            tokio::select! {
+                Ok(()) = gateways.changed() => {}
+                () = tokio::time::sleep(BIND_RETRY_INTERVAL), if !self.failed.is_empty() => {}
+                _ = shrink.tick() => self.pools.shrink(),
+            }
+        }
+    }
+
+    fn open_only(&mut self, wanted: &BTreeSet<u16>) {
+        self.failed.retain(|port| wanted.contains(port));
+        self.open.retain(|port, close| {
+            if !wanted.contains(port) {
+                info!(port, "port closed");
+                close.trigger();
+            }
+            wanted.contains(port)
+        });
+        for port in wanted {
+            if !self.open.contains_key(port) && !self.context.state.accept.is_triggered() {
+                self.open_port(*port);
+            }
+        }
+        self.context.metrics.unbound_ports.set(self.failed.len() as f64);
+    }
+
+    fn open_port(&mut self, port: u16) {
+        let state = &self.context.state;
+        let address = state.config.listen_address(port);
+        let listener = match listen_tcp(address) {
+            Ok(listener) => listener,
+            Err(error) => {
+                if self.failed.insert(port) {
+                    warn!(port, %error, "cannot open a port; below 1024 it needs CAP_NET_BIND_SERVICE or ingress.port_offset");
+                }
+                return;
+            }
+        };
+        info!(port, %address, "port opened");
+        let close = state.accept.child();
+        let acceptor = PortAcceptor {
+            context: Arc::clone(&self.context),
+            pools: self.pools.clone(),
+            port,
+            close: close.clone(),
+        };
+        let socket = BoundedAcceptor::new(listener, "ingress", state.config.connections_max, &state.metrics);
+        state
+            .tasks
+            .spawn("edge-accept", ExitPolicy::Ignore, acceptor.run(socket));
+        self.failed.remove(&port);
+        self.open.insert(port, close);
+    }
+}

@@ -1,0 +1,93 @@
+//! Accepts the connections of one port. Each is pinned to a worker thread, which runs its handshake and then serves it.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use mesh::{
+    net::listen::{AcceptedConnection, BoundedAcceptor, reset_on_close},
+    runtime::Shutdown,
+};
+use tokio::net::TcpStream;
+use tracing::debug;
+
+use super::{
+    context::ListenerContext,
+    handshake::{EstablishedConnection, establish_connection},
+    http::{HttpClient, HttpRequestPools},
+    limits::ConnectionPermit,
+    metrics::ConnectionRefusal,
+};
+use crate::edge::tcp::{NoRouteError, serve_tcp_connection};
+
+pub(super) struct PortAcceptor {
+    pub(super) context: Arc<ListenerContext>,
+    pub(super) pools: HttpRequestPools,
+    /// The port as the Gateway declares it.
+    pub(super) port: u16,
+    /// Triggered when the Gateway loses the port, or the ingress drains.
+    pub(super) close: Shutdown,
+}
+
+impl PortAcceptor {
+    pub(super) async fn run(self, mut socket: BoundedAcceptor) {
+        let acceptor = Arc::new(self);
+        while let Some(accepted) = acceptor.close.run_until_triggered(socket.accept()).await {
+            acceptor.dispatch(accepted);
+        }
+    }
+
+    fn dispatch(self: &Arc<Self>, AcceptedConnection { stream, peer, slot }: AcceptedConnection) {
+        let permit = match self.context.limits.try_acquire() {
+            Ok(permit) => permit,
+            Err(refusal) => {
+                reset_on_close(&stream);
+                return self.record_refusal(peer, refusal);
+            }
+        };
+        // Deregister the socket here; the worker registers it with its own reactor.
+        let Ok(socket) = stream.into_std() else {
+            return;
+        };
+        let state = &self.context.state;
+        let held = (slot, state.drain.guard());
+        state.workers.spawn("edge-client", |worker| {
+            let (acceptor, socket) = (Arc::clone(self), TcpStream::from_std(socket));
+            async move {
+                let _held = held;
+                if let Ok(socket) = socket {
+                    acceptor.serve(worker, socket, peer, permit).await;
+                }
+            }
+        });
+    }
+
+    /// The handshake and the relay are boxed, so that an idle HTTP connection does not hold their memory.
+    async fn serve(&self, worker: usize, socket: TcpStream, peer: SocketAddr, mut permit: ConnectionPermit) {
+        let (context, state) = (&self.context, &self.context.state);
+        let handshake = Box::pin(establish_connection(context, self.port, socket, peer, &mut permit));
+        let established = tokio::time::timeout(state.config.handshake_timeout, handshake).await;
+        let EstablishedConnection {
+            connection,
+            mut stream,
+            is_http,
+        } = match established.unwrap_or(Err(Some(ConnectionRefusal::HandshakeTimeout))) {
+            Ok(established) => established,
+            Err(Some(refusal)) => return self.record_refusal(peer, refusal),
+            Err(None) => return,
+        };
+        if is_http {
+            let client = HttpClient::new(Arc::clone(context), worker, connection);
+            client
+                .serve(&mut stream, self.pools.of_worker(worker), &self.close)
+                .await;
+        } else if let Err(NoRouteError) = Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream)).await
+        {
+            self.record_refusal(peer, ConnectionRefusal::NoRoute);
+        }
+    }
+
+    /// Anybody can cause a refusal, so it is counted, but logged only for debugging.
+    fn record_refusal(&self, peer: SocketAddr, refusal: ConnectionRefusal) {
+        debug!(port = self.port, %peer, ?refusal, "connection refused");
+        self.context.metrics.record_refusal(refusal);
+    }
+}

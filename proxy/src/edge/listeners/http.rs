@@ -1,0 +1,240 @@
+//! Serves a client's HTTP/1 or HTTP/2 connection, with a deadline for every phase.
+
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
+
+use http::{Request, StatusCode, Version};
+use mesh::{
+    net::close::reset_after_delivery,
+    runtime::{Shutdown, clock},
+};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tracing::debug;
+
+use super::{context::ListenerContext, stream::ClientStream};
+use crate::{
+    edge::{connection::EdgeConnection, request::EdgeHandler, state::EdgeState, tls::ALPN_HTTP2},
+    http::{
+        body::{ReadBody, ResponseWriter, WriteBody},
+        call::{ProxyRequest, RequestHandler, ResponseOutcome},
+        deadline::{ActivityReader, ClientTimeouts, ConnectionActivity, ConnectionDeadline, handle_with_deadlines},
+        exchange::new_response_head,
+        http1::{
+            Http1Reader, Http1Writer, serve_http1_connection,
+            writer::{Http1RequestInfo, ResponseFraming},
+        },
+        http2::{Http2RecvBody, Http2Responder, detect_http2_preface, serve_http2_connection},
+        memory::FlowControlWindows,
+        task_pool::{TaskPool, TaskPoolJob},
+    },
+};
+
+/// The most request data that one HTTP/2 connection can make the edge buffer.
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+/// Time for sending a 408, a GOAWAY or `close_notify` before a connection is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The task pool of each worker thread, which runs its HTTP/2 requests.
+#[derive(Clone)]
+pub(super) struct HttpRequestPools(Arc<[Arc<TaskPool<Http2RequestJob>>]>);
+
+impl HttpRequestPools {
+    pub(super) fn new(state: &EdgeState) -> Self {
+        let pools = (0..state.workers.count()).map(|_| TaskPool::new("edge-request", state.tasks.clone()));
+        Self(pools.collect())
+    }
+
+    pub(super) fn of_worker(&self, worker: usize) -> &Arc<TaskPool<Http2RequestJob>> {
+        &self.0[worker]
+    }
+
+    pub(super) fn shrink(&self) {
+        self.0.iter().for_each(|pool| pool.shrink());
+    }
+}
+
+pub(super) struct Http2RequestJob {
+    client: Arc<HttpClient>,
+    request: Request<Http2RecvBody>,
+    reply: Http2Responder,
+}
+
+impl TaskPoolJob for Http2RequestJob {
+    async fn run(mut self) {
+        let (head, body) = self.request.into_parts();
+        let call = ProxyRequest::from_http2(head);
+        if self.client.handle(call, body, &mut self.reply).await == ResponseOutcome::Aborted {
+            self.reply.abort();
+        }
+    }
+}
+
+/// One HTTP connection: its request handler under the deadlines.
+pub(super) struct HttpClient {
+    context: Arc<ListenerContext>,
+    handler: EdgeHandler,
+    timeouts: ClientTimeouts,
+    activity: ConnectionActivity,
+}
+
+impl RequestHandler for HttpClient {
+    async fn handle(
+        &self,
+        call: ProxyRequest,
+        mut body: impl ReadBody,
+        respond: &mut impl ResponseWriter,
+    ) -> ResponseOutcome {
+        let _active = self.activity.begin_request();
+        // Boxed, so that an idle connection does not hold the memory of a request.
+        let handled = Box::pin(handle_with_deadlines(
+            &self.handler,
+            &self.timeouts,
+            call,
+            &mut body,
+            respond,
+        ));
+        let (outcome, missed) = handled.await;
+        if let Some(missed) = missed {
+            self.context.metrics.record_timeout(missed);
+        }
+        outcome
+    }
+}
+
+impl HttpClient {
+    pub(super) fn new(context: Arc<ListenerContext>, worker: usize, connection: EdgeConnection) -> Arc<Self> {
+        let (state, config) = (&context.state, &context.state.config);
+        let timeouts = ClientTimeouts {
+            head: config.head_timeout,
+            body: config.body_timeout,
+            write: config.write_timeout,
+            idle: config.idle_timeout,
+            stream_idle: state.outbound.worker(worker).shared.settings.load().tunnel_idle,
+        };
+        Arc::new(Self {
+            handler: EdgeHandler::new(Arc::clone(state), worker, connection),
+            timeouts,
+            activity: ConnectionActivity::default(),
+            context,
+        })
+    }
+
+    /// Serves requests until the connection ends. Once `retire` is triggered, it ends after those in flight.
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        stream: &mut ClientStream,
+        pool: &Arc<TaskPool<Http2RequestJob>>,
+        retire: &Shutdown,
+    ) {
+        let is_tls = matches!(stream, ClientStream::Tls { .. });
+        // With TLS, only ALPN selects HTTP/2 (RFC 9113, 3.3).
+        let negotiated = is_tls.then(|| stream.alpn() == Some(ALPN_HTTP2));
+        let outcome = {
+            let (activity, (io, write)) = (&self.activity, tokio::io::split(&mut *stream));
+            let mut reader = Http1Reader::new(ActivityReader { io, activity });
+            let mut deadline = ConnectionDeadline {
+                activity,
+                first_head: clock::now() + self.timeouts.head,
+                head: self.timeouts.head,
+                idle: self.timeouts.idle,
+                input_begins_request: true,
+            };
+            let is_http2 = match negotiated {
+                Some(is_http2) => Ok(Some(is_http2)),
+                None => {
+                    let detect = retire.run_until_triggered(detect_http2_preface(&mut reader));
+                    deadline.run(pin!(detect)).await
+                }
+            };
+            match is_http2 {
+                Ok(Some(true)) => {
+                    deadline.input_begins_request = false;
+                    Box::pin(self.serve_http2(reader.join_with_writer(write), deadline, pool, retire)).await;
+                    ResponseOutcome::Complete
+                }
+                Ok(Some(false)) => self.serve_http1(&mut reader, write, deadline, retire).await,
+                Ok(None) => ResponseOutcome::Complete,
+                Err(missed) => {
+                    self.context.metrics.record_timeout(missed);
+                    ResponseOutcome::Complete
+                }
+            }
+        };
+        if outcome == ResponseOutcome::Aborted {
+            Box::pin(reset_after_delivery(stream.tcp())).await;
+        } else if is_tls {
+            // The client may have disconnected.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, stream.shutdown()).await;
+        }
+    }
+
+    async fn serve_http1(
+        &self,
+        reader: &mut Http1Reader<impl AsyncRead + Unpin + Send>,
+        write: impl AsyncWrite + Unpin + Send,
+        deadline: ConnectionDeadline<'_>,
+        retire: &Shutdown,
+    ) -> ResponseOutcome {
+        let mut writer = Http1Writer::new(write);
+        let ended = deadline
+            .run(pin!(serve_http1_connection(
+                reader,
+                &mut writer,
+                retire.triggered(),
+                self
+            )))
+            .await;
+        let missed = match ended {
+            Ok(outcome) => return outcome,
+            Err(missed) => missed,
+        };
+        self.context.metrics.record_timeout(missed);
+        if !reader.peek().is_empty() {
+            let request = Http1RequestInfo {
+                version: Version::HTTP_11,
+                method_is_head: false,
+                keep_alive: false,
+            };
+            let head = new_response_head(StatusCode::REQUEST_TIMEOUT);
+            writer.write_response_head(&head, ResponseFraming::for_response(&head, true, &request));
+            // The connection closes whether or not the client takes it.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, poll_fn(|cx| writer.poll_flush(cx))).await;
+        }
+        ResponseOutcome::Complete
+    }
+
+    async fn serve_http2(
+        self: &Arc<Self>,
+        io: impl AsyncRead + AsyncWrite + Unpin,
+        deadline: ConnectionDeadline<'_>,
+        pool: &Arc<TaskPool<Http2RequestJob>>,
+        retire: &Shutdown,
+    ) {
+        let (state, go_away) = (&self.context.state, retire.child());
+        let windows = FlowControlWindows {
+            connection: CONNECTION_WINDOW_BYTES,
+            ..FlowControlWindows::default()
+        };
+        let on_request = |request, reply| {
+            let client = Arc::clone(self);
+            pool.submit(Http2RequestJob { client, request, reply });
+        };
+        let streams_max = state.config.streams_max;
+        let server = serve_http2_connection(io, windows, streams_max, &state.memory, go_away.triggered(), on_request);
+        let mut server = pin!(server);
+        let mut ended = deadline.run(server.as_mut()).await;
+        if let Err(missed) = ended {
+            self.context.metrics.record_timeout(missed);
+            // A request that crosses the GOAWAY is still served, and the end of the last response may still be buffered.
+            go_away.trigger();
+            let closing = ConnectionDeadline {
+                first_head: clock::now() + CLOSE_TIMEOUT,
+                idle: self.timeouts.write,
+                ..deadline
+            };
+            ended = closing.run(server).await;
+        }
+        if let Ok(Err(error)) = ended {
+            debug!(%error, "client connection ended");
+        }
+    }
+}
