@@ -14,7 +14,7 @@ pub mod renew;
 pub mod runtime;
 pub mod subscribe;
 
-pub use mesh_core::{health, limits, quota, route, traffic, yaml};
+pub use mesh_core::{edge, health, limits, quota, route, traffic, yaml};
 
 pub mod model {
     //! Identifiers, the records of the catalog, and the view that a daemon routes by.

@@ -2,10 +2,11 @@
 //! the same code. Other crates use it through the re-exports of `mesh`.
 //!
 //! Layers, lowest first: `input`, `names` < `yaml`, `spiffe` < `model` < `limits`, `rules` < `view`, `traffic`, `quota` <
-//! `access` < `route` < `health`.
+//! `access` < `route` < `edge`, `health`.
 
 pub mod access;
 mod compat;
+pub mod edge;
 pub mod health;
 pub mod input;
 pub mod limits;

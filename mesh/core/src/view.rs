@@ -1,6 +1,7 @@
 //! The immutable snapshot of the catalog that a daemon routes by. An update produces a new view in time proportional to
 //! the change and shares the rest. A view may have all service names but only some services' endpoints.
 
+mod changes;
 mod drills;
 mod indirect_routes;
 mod local_services;

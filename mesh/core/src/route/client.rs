@@ -6,7 +6,7 @@ use arc_swap::ArcSwap;
 
 use crate::{
     model::{Labels, Namespace},
-    rules::MatchScope,
+    rules::{MatchScope, gateway::NamespacedName},
 };
 
 /// The client attributes that rules can match on.
@@ -28,6 +28,20 @@ impl ClientAttributes {
     pub(super) fn matches_scope(&self, scope: &MatchScope, port: u16) -> bool {
         // Port 0 marks a match that never applies.
         scope.port.is_none_or(|named| named == port && named != 0)
+            && (scope.namespace.is_none() || scope.namespace == self.namespace)
+            && self.labels.has_all(&scope.labels)
+    }
+
+    /// Whether a match with this scope applies to an ingress, on `port` of an Istio Gateway.
+    pub(crate) fn matches_gateway_scope(&self, scope: &MatchScope, gateway: &NamespacedName, port: u16) -> bool {
+        let listed = scope.gateways.as_deref();
+        let is_named =
+            |(namespace, name): &(Namespace, Arc<str>)| (namespace, name) == (&gateway.namespace, &gateway.name);
+        listed.is_none_or(|it| it.names.iter().any(is_named))
+            && listed
+                .map_or(scope.port, |it| it.port)
+                .is_none_or(|named| named == port)
+            && scope.addresses.is_empty()
             && (scope.namespace.is_none() || scope.namespace == self.namespace)
             && self.labels.has_all(&scope.labels)
     }

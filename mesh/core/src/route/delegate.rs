@@ -74,6 +74,11 @@ pub(super) fn merge_delegates(view: &View, root: &ObjectId, routes: &RouteSet) -
     merged
 }
 
+/// Returns the rules of the object `root`, with those of its delegates in place.
+pub(crate) fn merge_delegated_rules(view: &View, root: &ObjectId, routes: &RouteSet) -> Vec<Arc<RouteRule>> {
+    merge_delegates(view, root, routes).rules
+}
+
 /// Returns the object with its delegates merged into its rules.
 pub(super) fn inline_delegates(view: &View, parsed: &Arc<ParsedObject>) -> Arc<ParsedObject> {
     let mut inlined = Arc::clone(parsed);
@@ -159,6 +164,7 @@ fn merge_rule(outer: &RouteRule, target: &RouteDelegate, inner: &RouteRule, matc
         mirrors: merge_mirrors(outer, inner),
         cors: inner.cors.as_ref().or(outer.cors.as_ref()).cloned(),
         written: inner.written,
+        external_auth: None,
     }
 }
 
@@ -234,6 +240,9 @@ pub(super) fn is_only_delegate(view: &View, id: &ObjectId, routes: &RouteSet) ->
 #[must_use]
 pub fn find_required_exports(view: &View, parsed: &ParsedObject) -> Vec<ServiceName> {
     let with_delegates = |root: &ParsedObject| -> BTreeSet<ServiceName> {
+        if root.rule.routes().is_some_and(RouteSet::is_only_for_gateways) {
+            return BTreeSet::new();
+        }
         let objects = list_delegates(view, root).chain([root]);
         objects.filter_map(|it| it.rule.required_exports()).flatten().collect()
     };
@@ -245,7 +254,11 @@ pub fn find_required_exports(view: &View, parsed: &ParsedObject) -> Vec<ServiceN
     } else {
         find_roots(view, parsed)
     };
-    let of_roots: Vec<_> = roots.into_iter().map(with_delegates).collect();
+    let mut of_roots: Vec<_> = roots.into_iter().map(with_delegates).collect();
+    // An object that is never sent does not keep the others from taking the delegate along.
+    if of_roots.iter().any(|services| !services.is_empty()) {
+        of_roots.retain(|services| !services.is_empty());
+    }
     let Some(oldest) = of_roots.first() else {
         return with_delegates(parsed).into_iter().collect();
     };

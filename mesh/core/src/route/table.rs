@@ -2,12 +2,14 @@
 //! same table. Deterministic, no I/O.
 
 mod compile;
+mod ingress;
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use http::HeaderMap;
 
 use self::compile::TableCompiler;
+pub(crate) use self::ingress::IngressCompiler;
 use super::{ClientAttributes, FailoverPolicies, RouteTarget, find_subset};
 use crate::{
     model::ServiceName,
@@ -39,6 +41,15 @@ impl RouteEntry {
             return Some(None);
         }
         self.matches().find(|test| test.matches(request)).map(Some)
+    }
+
+    /// If the rule matches, returns the match that selected it. `path` is the filter of the request's path.
+    pub(crate) fn select(
+        &self,
+        path: PathPrefixFilter,
+        request: &RequestAttributes<'_>,
+    ) -> Option<Option<&RouteMatch>> {
+        self.stem.may_match(path).then(|| self.find_match(request))?
     }
 
     /// Iterates over the route matches that apply to this client and port. Any one selects the rule; a rule without

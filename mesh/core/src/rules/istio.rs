@@ -1,6 +1,7 @@
 //! Parsers for Istio's networking and telemetry kinds. Its security kinds are in `access`. Deterministic, no I/O.
 
 pub(super) mod destination_rule;
+pub(super) mod gateway;
 pub(super) mod service_entry;
 pub(super) mod sidecar;
 pub mod telemetry;

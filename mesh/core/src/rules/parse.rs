@@ -14,7 +14,11 @@ use serde_json::Value;
 use self::kinds::KindDefinition;
 use super::{
     FieldFinding, FindingCollector, ObjectKind, ObjectMetadata, ObjectOwner, Spec, SpecField,
-    access::policy::{DRY_RUN, parse_dry_run},
+    access::{
+        envoy::has_descriptors,
+        policy::{DRY_RUN, parse_dry_run},
+    },
+    gateway_api::references::{CA_KEY, has_ca_certificates},
     isthmus::{cluster_kinds, expiry, records},
     notes::UNKNOWN_FIELD,
 };
@@ -78,7 +82,7 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
     }
     // Written by Kubernetes, not by users.
     object.get("status").mark_all_read();
-    let Some(metadata) = read_metadata(object) else {
+    let Some(mut metadata) = read_metadata(object) else {
         // Without a parser, every field of the spec would be reported as unknown.
         object.get("spec").mark_all_read();
         return None;
@@ -126,6 +130,7 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
         }
         None => return None,
     };
+    metadata.kind = ObjectKind::stored_name(&metadata.group, &metadata.kind).to_owned();
     Some((metadata, rule))
 }
 
@@ -174,6 +179,11 @@ fn read_metadata(object: &SpecField<'_>) -> Option<ObjectMetadata> {
     }
     // As in Kubernetes, an empty namespace counts as absent.
     let namespace = metadata.get("namespace").present();
+    // A Namespace is stored in itself.
+    let namespace = match kind.as_deref() {
+        Some("Namespace") => metadata.get("name").present(),
+        _ => namespace,
+    };
     let namespace = namespace.filter(|namespace| namespace.text() != Some(""));
     let namespace = namespace.map_or_else(|| Namespace::parse("default").ok(), |namespace| namespace.parse());
     let (labels, annotations) = (metadata.get("labels").labels(), metadata.get("annotations").labels());
@@ -214,6 +224,11 @@ pub fn canonicalize_object(body: &Value, metadata: &ObjectMetadata, stored: Opti
     if let Some(fields) = object.as_object_mut() {
         fields.insert("metadata".to_owned(), kept.into());
         fields.remove("status");
+        // Every workload can read the catalog, so the other keys of such a ConfigMap stay out of it.
+        if metadata.kind == "ConfigMap" && has_ca_certificates(&body["data"]) && !has_descriptors(&body["data"]) {
+            fields.insert("data".to_owned(), serde_json::json!({CA_KEY: body["data"][CA_KEY]}));
+            fields.remove("binaryData");
+        }
     }
     object
 }

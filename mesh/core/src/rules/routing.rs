@@ -2,6 +2,7 @@
 
 mod display;
 pub(super) mod fields;
+pub mod gateway;
 pub(super) mod headers;
 pub(super) mod locality;
 pub(super) mod policy;

@@ -11,6 +11,7 @@ use super::{
     },
     drill::DrillScheduleSpec,
     drill_effect::DrillEffectSpec,
+    gateway::{BackendTlsPolicySpec, GatewaySpec, IstioGatewaySpec, ListenerSetSpec, ReferenceGrantSpec},
     rollout::{RolloutInstruction, RolloutSplit},
     telemetry::TelemetrySpec,
 };
@@ -70,6 +71,17 @@ pub enum Spec {
     Expiry(Arc<super::expiry::ObjectExpiry>),
     /// A DrillEffect.
     DrillEffect(Arc<DrillEffectSpec>),
+    /// A Gateway of the Gateway API.
+    Gateway(Box<GatewaySpec>),
+    IstioGateway(IstioGatewaySpec),
+    ListenerSet(ListenerSetSpec),
+    ReferenceGrant(ReferenceGrantSpec),
+    /// A BackendTLSPolicy.
+    BackendTls(Arc<BackendTlsPolicySpec>),
+    /// The PEM text of a ConfigMap's `ca.crt`.
+    CaCertificates(Arc<str>),
+    /// The labels of a Namespace.
+    NamespaceLabels(Labels),
     /// No effect: the kind is unsupported, or the object is unreadable and not security-relevant.
     Nothing,
 }
@@ -98,6 +110,7 @@ impl Spec {
     #[must_use]
     pub fn inbound_selector(&self) -> Option<&Labels> {
         match self {
+            _ if !self.policy_targets().is_empty() => None,
             Self::Policy(policy) => Some(&policy.selector),
             Self::PeerMode(mode) => Some(&mode.selector),
             Self::Tokens(tokens) => Some(&tokens.selector),
@@ -105,6 +118,18 @@ impl Spec {
             Self::Filter(filter) => Some(&filter.selector),
             Self::Priorities(priorities) => Some(&priorities.selector),
             _ => None,
+        }
+    }
+
+    /// Returns the Gateways that an access policy applies to instead of workloads.
+    #[must_use]
+    pub fn policy_targets(&self) -> &[super::access::PolicyTarget] {
+        match self {
+            Self::Policy(policy) => &policy.targets,
+            Self::Tokens(tokens) => &tokens.targets,
+            Self::Limits(limits) => &limits.targets,
+            Self::Filter(filter) => &filter.targets,
+            _ => &[],
         }
     }
 
@@ -134,6 +159,7 @@ impl Spec {
     #[must_use]
     pub fn required_exports(&self) -> Option<Vec<ServiceName>> {
         let hosts: Vec<&RuleHost> = match self {
+            Self::Routes(routes) if routes.is_only_for_gateways() => return None,
             Self::Routes(routes) => {
                 let destinations = routes.rules.iter().flat_map(|rule| rule.destination_hosts());
                 routes
@@ -173,6 +199,13 @@ impl Spec {
             | Self::Sidecar(_)
             | Self::Failover(_)
             | Self::Expiry(_)
+            | Self::Gateway(_)
+            | Self::IstioGateway(_)
+            | Self::ListenerSet(_)
+            | Self::ReferenceGrant(_)
+            | Self::BackendTls(_)
+            | Self::CaCertificates(_)
+            | Self::NamespaceLabels(_)
             | Self::Nothing => return None,
         };
         let services: BTreeSet<_> = hosts.into_iter().filter_map(RuleHost::service).cloned().collect();

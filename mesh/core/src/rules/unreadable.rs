@@ -2,6 +2,7 @@
 //! one: its fail-closed form. Any other object keeps its last good version. Deterministic, no I/O.
 
 mod authorization;
+mod backend_tls;
 mod failover;
 mod fallback;
 mod forms;
@@ -194,6 +195,11 @@ fn build_fail_closed_form(
         "FailoverPolicy" => ("isthmus.dev", kind, failover::rewrite_failover_policy),
         "EnvoyFilter" => ("networking.istio.io", kind, forms::rewrite_envoy_filter),
         "DestinationRule" => ("networking.istio.io", kind, forms::rewrite_destination_rule),
+        "BackendTLSPolicy" => (
+            "gateway.networking.k8s.io",
+            kind,
+            backend_tls::rewrite_backend_tls_policy,
+        ),
         _ if group == Some(SECURITY_GROUP) => (SECURITY_GROUP, "AuthorizationPolicy", authorization::deny_all),
         _ => return None,
     };

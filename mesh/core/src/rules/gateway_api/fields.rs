@@ -1,10 +1,16 @@
 //! Parses the references and header names that routes and their filters share. Deterministic, no I/O.
 
+use std::sync::Arc;
+
 use http::HeaderName;
 
 use crate::{
-    model::{Namespace, ServiceName},
-    rules::{RouteDestination, RuleHost, SpecField},
+    model::{Namespace, ObjectId, ServiceName},
+    rules::{
+        RouteDestination, RuleHost, SpecField,
+        gateway::{NamespacedName, ObjectReference},
+        matching::host::parse_host_pattern,
+    },
 };
 
 /// The API group of the Multi-Cluster Services API.
@@ -60,4 +66,30 @@ pub(super) fn read_header_name(field: &SpecField<'_>) -> Option<HeaderName> {
     field.reject_if_absent("is missing");
     let name = field.text()?.parse::<HeaderName>();
     name.map_err(|_| field.reject("is not a valid header name")).ok()
+}
+
+/// Parses the `name` and `namespace` of a reference to an object.
+pub(super) fn read_namespaced_name(field: &SpecField<'_>, own: &Namespace) -> Option<NamespacedName> {
+    let (name, namespace) = (field.get("name").required(), field.get("namespace").present());
+    let namespace = namespace.map_or_else(|| Some(own.clone()), |namespace| namespace.parse())?;
+    name.ok_or_reject(ObjectId::check_name(name.text()?))?;
+    Some(NamespacedName::new(namespace, name.text()?))
+}
+
+/// Parses a reference to a Secret or ConfigMap. Another kind is kept, so that the status can report it.
+pub(super) fn read_reference(field: &SpecField<'_>, own: &Namespace, expected: &str) -> Option<ObjectReference> {
+    let reference = ObjectReference {
+        group: field.get("group").text().unwrap_or_default().into(),
+        kind: field.get("kind").text().unwrap_or(expected).into(),
+        target: read_namespaced_name(field, own)?,
+    };
+    if !reference.is_core(expected) {
+        field.warn_keep_checking(format!("is not a {expected} of the group \"\", so it cannot be used"));
+    }
+    Some(reference)
+}
+
+/// Parses a host name, which may begin with `*.`.
+pub(super) fn read_host_pattern(field: &SpecField<'_>) -> Option<Arc<str>> {
+    field.ok_or_reject(parse_host_pattern(field.text()?))
 }

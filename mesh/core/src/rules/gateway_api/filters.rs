@@ -8,6 +8,7 @@ use crate::{
     rules::{
         BasisPoints, CorsPolicy, HeaderChanges, HeaderPolicy, HttpRedirect, PathChange, RequestMirror, SpecField,
         StringMatcher, UrlRewrite,
+        gateway::{ExternalAuthFilter, ExternalAuthProtocol},
         routing::fields::{self, is_reserved_header},
     },
 };
@@ -57,6 +58,7 @@ pub(in crate::rules) struct RouteFilters {
     pub(in crate::rules) redirect: Option<HttpRedirect>,
     pub(in crate::rules) rewrite: Option<UrlRewrite>,
     pub(in crate::rules) cors: Option<CorsPolicy>,
+    pub(in crate::rules) external_auth: Option<ExternalAuthFilter>,
 }
 
 impl RouteFilters {
@@ -82,7 +84,7 @@ impl RouteFilters {
                 "RequestRedirect" => filters.redirect = Some(read_redirect(&filter)),
                 "URLRewrite" => filters.rewrite = Some(read_rewrite(&filter)),
                 "CORS" => filters.cors = Some(read_cors(&filter)),
-                "ExternalAuth" => filter.reject("is not supported; write an AuthorizationPolicy with action CUSTOM"),
+                "ExternalAuth" => filters.external_auth = read_external_auth(&filter, own),
                 _ => filter.reject("is not supported: isthmus has no extension filters"),
             }
         }
@@ -165,6 +167,37 @@ fn read_mirror(field: &SpecField<'_>, own: &Namespace) -> Option<RequestMirror> 
     Some(RequestMirror {
         to: read_destination(&field.get("backendRef").required(), own)?,
         percent: part,
+    })
+}
+
+fn read_external_auth(field: &SpecField<'_>, own: &Namespace) -> Option<ExternalAuthFilter> {
+    let (protocol, settings) = match field.get("protocol").required().one_of(&["GRPC", "HTTP"]) {
+        Some("HTTP") => (ExternalAuthProtocol::Http, field.get("http")),
+        _ => (ExternalAuthProtocol::Grpc, field.get("grpc")),
+    };
+    let names = |key| {
+        settings
+            .get(key)
+            .items_up_to(64)
+            .iter()
+            .filter_map(read_header_name)
+            .collect::<Vec<_>>()
+    };
+    let (path_prefix, allowed_response_headers) = match protocol {
+        ExternalAuthProtocol::Http => (
+            fields::read_path(&settings.get("path"), ""),
+            names("allowedResponseHeaders"),
+        ),
+        ExternalAuthProtocol::Grpc => (None, Vec::new()),
+    };
+    let body_bytes_max = field.get("forwardBody").get("maxSize").integer_in(0..=u16::MAX);
+    Some(ExternalAuthFilter {
+        protocol,
+        allowed_headers: names("allowedHeaders"),
+        path_prefix: path_prefix.unwrap_or_default(),
+        allowed_response_headers,
+        body_bytes_max: body_bytes_max.unwrap_or_default().into(),
+        backend: read_destination(&field.get("backendRef").required(), own)?,
     })
 }
 

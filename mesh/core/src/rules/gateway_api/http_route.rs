@@ -25,10 +25,10 @@ fn read_rule(rule: &SpecField<'_>, name: String, own: &Namespace) -> RouteRule {
     let fields = rule.get("matches").items();
     let mut matches: Vec<_> = fields.iter().map(read_match).collect();
     if fields.is_empty() {
-        matches.push(RouteMatch {
+        matches = vec![RouteMatch {
             path: Some(StringMatcher::segments("/")),
             ..RouteMatch::default()
-        });
+        }];
     }
     let filters = RouteFilters::read(&rule.get("filters"), own, FilterLocation::Http);
     check_prefix_replacement(rule, &filters, &matches);
@@ -50,6 +50,7 @@ fn read_rule(rule: &SpecField<'_>, name: String, own: &Namespace) -> RouteRule {
         retry: read_retry(&rule.get("retry"), per_try),
         mirrors: filters.mirrors,
         cors: filters.cors,
+        external_auth: filters.external_auth.map(Into::into),
         ..RouteRule::new(TrafficKind::Http, name, matches, action)
     }
 }

@@ -1,4 +1,4 @@
-//! Parsing shared by all Gateway API routes: parent services, backends and header matches. The most specific match
+//! Parsing shared by all Gateway API routes: parents, backends and header matches. The most specific match
 //! across all routes of a service wins. Deterministic, no I/O.
 
 use std::sync::Arc;
@@ -6,14 +6,19 @@ use std::sync::Arc;
 use http::{HeaderName, StatusCode};
 
 use super::{
-    fields::{CORE_GROUP, MCS_GROUP, describe_kind, read_destination, read_header_name, read_service},
+    fields::{
+        CORE_GROUP, MCS_GROUP, describe_kind, read_destination, read_header_name, read_host_pattern,
+        read_namespaced_name, read_service,
+    },
     filters::{FilterLocation, RouteFilters},
 };
 use crate::{
     model::Namespace,
     rules::{
         DirectResponse, HeaderOrder, ObjectMetadata, RouteAction, RouteBackend, RouteMergeMode, RouteParent, RouteRule,
-        RouteSet, RuleHost, SpecField, StringMatcher, routing::fields::format_rule_name,
+        RouteSet, RuleHost, SpecField, StringMatcher,
+        gateway::{GatewayBinding, GatewayParent, GatewayParentKind},
+        routing::fields::format_rule_name,
     },
 };
 
@@ -28,18 +33,20 @@ pub(super) fn read_route_set(
     metadata: &ObjectMetadata,
     read_rule: impl Fn(&SpecField<'_>, String) -> RouteRule,
 ) -> RouteSet {
-    if metadata.kind != "TLSRoute" && !spec.get("hostnames").items_up_to(16).is_empty() {
-        let text =
-            "is ignored: the rules apply to all requests to the services in parentRefs, whatever host name they use";
-        spec.get("hostnames").warn(text);
-    }
     spec.get("useDefaultGateways")
-        .warn_if_present("is not supported: routes apply to the services in parentRefs");
+        .warn_if_present("is not supported: routes apply to what parentRefs names");
     let refs = spec.get("parentRefs");
     let fields = refs.items_up_to(32);
     reject_duplicate_parents(&fields);
     let own = &metadata.namespace;
-    let parents = fields.iter().filter_map(|field| read_parent(field, own)).collect();
+    let (mut parents, mut gateways) = (Vec::new(), Vec::new());
+    for (index, field) in fields.iter().enumerate() {
+        match find_gateway_kind(field) {
+            Some(kind) => gateways.extend(read_gateway_parent(field, index, kind, own)),
+            None => parents.extend(read_parent(field, own)),
+        }
+    }
+    let gateways = read_binding(spec, metadata, gateways);
     if !refs.is_some() {
         refs.warn_keep_checking(
             "is missing, so the rules apply to nothing; name a service, with group \"\" and kind Service",
@@ -55,7 +62,13 @@ pub(super) fn read_route_set(
         names.extend(name);
         let text = "is not supported; write a DestinationRule with loadBalancer.consistentHash.httpCookie";
         rule.get("sessionPersistence").warn_if_present(text);
-        Arc::new(read_rule(&rule, format_rule_name(at, name)))
+        let read = read_rule(&rule, format_rule_name(at, name));
+        if read.external_auth.is_some() && !parents.is_empty() {
+            rule.get("filters").reject(
+                "has ExternalAuth, which only Gateways apply; for a service, write an AuthorizationPolicy with action CUSTOM",
+            );
+        }
+        Arc::new(read)
     });
     let read = read.collect();
     if matches > MATCHES_MAX {
@@ -67,7 +80,53 @@ pub(super) fn read_route_set(
         rules: read,
         style: RouteMergeMode::Merged,
         is_delegate: false,
+        gateways,
     }
+}
+
+fn find_gateway_kind(parent: &SpecField<'_>) -> Option<GatewayParentKind> {
+    let (group, kind) = (parent.get("group").text(), parent.get("kind").text());
+    match (group.unwrap_or(GROUP), kind.unwrap_or("Gateway")) {
+        (GROUP, "Gateway") => Some(GatewayParentKind::Gateway),
+        (GROUP, "ListenerSet") => Some(GatewayParentKind::ListenerSet),
+        _ => None,
+    }
+}
+
+fn read_gateway_parent(
+    field: &SpecField<'_>,
+    index: usize,
+    kind: GatewayParentKind,
+    own: &Namespace,
+) -> Option<GatewayParent> {
+    Some(GatewayParent {
+        index,
+        kind,
+        section: field.get("sectionName").text().map(Into::into),
+        port: field.get("port").port(),
+        target: read_namespaced_name(field, own)?,
+    })
+}
+
+fn read_binding(
+    spec: &SpecField<'_>,
+    metadata: &ObjectMetadata,
+    parents: Vec<GatewayParent>,
+) -> Option<Box<GatewayBinding>> {
+    let hostnames = spec.get("hostnames");
+    let names = hostnames.items_up_to(16);
+    if parents.is_empty() {
+        if metadata.kind != "TLSRoute" && !names.is_empty() {
+            hostnames.warn(
+                "is ignored: the rules apply to all requests to the services in parentRefs, whatever host name they use",
+            );
+        }
+        return None;
+    }
+    Some(Box::new(GatewayBinding {
+        parents: parents.into(),
+        hostnames: names.iter().filter_map(read_host_pattern).collect(),
+    }))
 }
 
 /// Rejects duplicate parent references. A parent may only repeat with a different port or section.
@@ -104,7 +163,7 @@ fn read_parent(field: &SpecField<'_>, own: &Namespace) -> Option<RouteParent> {
             field.get("name").reject_if_absent("is missing");
             let kind_text = describe_kind(group_text, kind_text);
             field.warn(format!(
-                "is a {kind_text}: no proxy uses it; name a service, with group \"\" and kind Service"
+                "is a {kind_text}: no proxy uses it; name a Gateway or a service, with group \"\" and kind Service"
             ));
             return None;
         }
@@ -137,7 +196,8 @@ pub(super) fn read_action(rule: &SpecField<'_>, own: &Namespace, missing: Status
             missing,
         })
     };
-    let backends: Vec<_> = refs.items_up_to(16).into_iter().filter_map(read).collect();
+    let mut backends: Vec<_> = refs.items_up_to(16).into_iter().filter_map(read).collect();
+    backends.shrink_to_fit();
     if backends.iter().any(|backend| backend.weight > 0) {
         return RouteAction::Send(backends);
     }

@@ -2,6 +2,7 @@
 
 mod connections;
 mod destination;
+mod gateways;
 mod headers;
 mod hosts;
 mod matches;
@@ -30,7 +31,7 @@ use crate::{
 pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<RouteSet> {
     let own = &metadata.namespace;
     let (http, hosts, gateways) = (spec.get("http"), spec.get("hosts"), spec.get("gateways"));
-    let is_for_mesh = gateways_include_mesh(&gateways);
+    let is_for_mesh = gateways::includes_mesh(&gateways);
     let names = hosts::read_hosts(&hosts, own, is_for_mesh);
     let read = |(at, rule)| read_rule(&rule, at, metadata, is_for_mesh);
     let mut rules: Vec<_> = http.items().into_iter().enumerate().filter_map(read).collect();
@@ -68,6 +69,7 @@ pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &Ob
         rules,
         style: RouteMergeMode::Whole,
         is_delegate,
+        gateways: gateways::read_binding(&gateways, &hosts, own),
     })
 }
 
@@ -95,15 +97,6 @@ fn read_delegate(field: &SpecField<'_>, own: &Namespace) -> Option<RouteDelegate
         namespace: namespace?,
         name: text.into(),
     })
-}
-
-fn gateways_include_mesh(gateways: &SpecField<'_>) -> bool {
-    let names = gateways.read_items(SpecField::text);
-    let is_for_mesh = names.is_empty() || names.contains(&"mesh");
-    if !is_for_mesh {
-        gateways.warn("names no `mesh`: the rules apply to these gateways only, and no proxy uses them");
-    }
-    is_for_mesh
 }
 
 fn read_rule(rule: &SpecField<'_>, at: usize, metadata: &ObjectMetadata, is_for_mesh: bool) -> Option<Arc<RouteRule>> {
@@ -140,7 +133,7 @@ fn read_rule(rule: &SpecField<'_>, at: usize, metadata: &ObjectMetadata, is_for_
     let host_header = UrlRewrite::read_host_header(rewrite.as_ref(), &headers.request.take_host_header_values(), rule);
     let matches = matches
         .iter()
-        .map(|test| matches::read_route_match(test, is_for_mesh))
+        .map(|test| matches::read_route_match(test, own, is_for_mesh))
         .collect();
     Some(Arc::new(RouteRule {
         headers,

@@ -1,7 +1,7 @@
 //! Host names in rules. A short name is resolved in the rule's namespace. Unlike in Istio, where it would be external,
 //! `pay.shop` is the mesh service of that name. Deterministic, no I/O.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use crate::{
     model::{Namespace, ServiceName},
@@ -78,6 +78,15 @@ pub fn read_host(field: &SpecField<'_>, own: &Namespace) -> Option<RuleHost> {
         )),
         Err(error) => field.reject_as_none(error.to_string()),
     }
+}
+
+/// Parses a host that clients of an ingress ask for: a name, `*.example.com` or `*`.
+pub(in crate::rules) fn parse_host_pattern(text: &str) -> Result<Arc<str>, &'static str> {
+    let lower = text.trim_end_matches('.').to_ascii_lowercase();
+    if lower == "*" || is_dns_name(lower.strip_prefix("*.").unwrap_or(&lower)) {
+        return Ok(lower.into());
+    }
+    Err("is not a host name; write for example shop.example or *.shop.example, without a port")
 }
 
 /// Whether `text` is a valid DNS host name.

@@ -1,6 +1,6 @@
 //! Request matching for route rules. Deterministic, no I/O.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use http::{HeaderMap, HeaderName, header::HOST};
 
@@ -59,6 +59,17 @@ pub struct MatchScope {
     pub namespace: Option<Namespace>,
     /// Only callers with these labels.
     pub labels: Labels,
+    /// Only on these Istio Gateways. `None` means all that the object is bound to.
+    pub gateways: Option<Box<GatewayScope>>,
+}
+
+/// The Gateways that a VirtualService's match lists.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct GatewayScope {
+    /// Each Gateway's namespace and name.
+    pub names: Vec<(Namespace, Arc<str>)>,
+    /// Only for this port of a Gateway. It replaces [`MatchScope::port`], which is zero unless the list has `mesh`.
+    pub port: Option<u16>,
 }
 
 impl RouteMatch {

@@ -42,7 +42,20 @@ impl MatchScope {
             return Err("sourceLabels");
         }
         let inherited = self.labels.iter().filter(|(key, _)| inner.labels.get(key).is_none());
+        let mut gateways = inner.gateways.as_ref().or(self.gateways.as_ref()).cloned();
+        if let Some(gateways) = &mut gateways {
+            let port = |scope: &Self| scope.gateways.as_ref().map_or(scope.port, |it| it.port);
+            if port(inner).zip(port(self)).is_some_and(|(inner, outer)| inner != outer) {
+                return Err("port");
+            }
+            gateways.port = port(inner).or(port(self));
+            let outer = self.gateways.as_ref();
+            gateways
+                .names
+                .retain(|name| outer.is_none_or(|outer| outer.names.contains(name)));
+        }
         Ok(Self {
+            gateways,
             port: inner.port.or(self.port),
             labels: inherited.chain(inner.labels.iter()).collect(),
             ..inner.clone()

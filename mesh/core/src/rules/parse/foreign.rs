@@ -8,7 +8,8 @@ use crate::{
     model::RegionId,
     rules::{
         Spec, SpecField,
-        access::{RateLimitFilter, envoy},
+        access::{PolicyTarget, RateLimitFilter, envoy},
+        gateway_api::references::read_ca_certificates,
     },
 };
 
@@ -24,16 +25,10 @@ const FILTER_ALTERNATIVES: [(&str, &str); 8] = [
     ("outlier", "write a DestinationRule with outlierDetection"),
 ];
 
-pub(super) fn read_gateway(spec: &SpecField<'_>) -> Spec {
-    spec.warn(
-        "has no effect: isthmus opens no port for external clients; keep your ingress, and let it call services by \
-         name",
-    );
-    Spec::Nothing
-}
-
 pub(super) fn read_config_map(object: &SpecField<'_>) -> Option<Spec> {
-    // Only ConfigMaps for Envoy's rate limit service are relevant.
+    if !envoy::has_descriptors(&object.peek()?["data"]) {
+        return Some(read_ca_certificates(object).map_or(Spec::Nothing, Spec::CaCertificates));
+    }
     let domains = envoy::parse_domains(&object.get("data"))?;
     object.get("immutable").mark_all_read();
     Some(Spec::Domains(domains.into()))
@@ -63,16 +58,19 @@ pub(super) fn warn_istio_operator_ignored(spec: &SpecField<'_>) {
 pub(super) fn read_envoy_filter(spec: &SpecField<'_>) -> Spec {
     spec.get("priority").mark_all_read();
     let targets = spec.get("targetRefs");
-    targets.warn_if_present(
-        "has no effect: isthmus has no waypoints and gateways; choose workloads by workloadSelector.labels",
-    );
     let mut filter = RateLimitFilter::new(spec.get("workloadSelector").get("labels").labels());
+    let references = targets.raw().and_then(|list| list.as_array()).into_iter().flatten();
+    filter.targets = references.filter_map(PolicyTarget::from_reference).collect();
+    let selects_nothing = targets.is_some() && filter.targets.is_empty();
+    if selects_nothing {
+        targets.warn("has no effect: isthmus has no waypoints; name a Gateway, or use workloadSelector.labels");
+    }
     for patch in spec.get("configPatches").items() {
         if !envoy::parse_patch(&patch, &mut filter) {
             warn_unsupported_patch(&patch);
         }
     }
-    if filter.is_empty() || targets.is_some() {
+    if filter.is_empty() || selects_nothing {
         return Spec::Nothing;
     }
     Spec::Filter(Arc::new(filter))

@@ -5,7 +5,8 @@ use super::foreign;
 use crate::rules::{
     ObjectMetadata, Spec, SpecField,
     access::{limit, peer, policy, priority, provider, same_mesh, token},
-    gateway_api::{GROUP as GATEWAY_API, connection_route, grpc_route, http_route},
+    gateway::ISTIO_GATEWAY_KIND,
+    gateway_api::{GROUP as GATEWAY_API, connection_route, gateway, grpc_route, http_route, references},
     isthmus::{drill, drill_effect, egress, failover, objective, open_slo, records, rollout, selector},
     istio::{destination_rule, service_entry, sidecar, telemetry, virtual_service, workload_entry},
 };
@@ -105,7 +106,24 @@ const DEFINITIONS: &[KindDefinition] = &[
     define_kind("EnvoyFilter", "ef", &[ISTIO_NETWORKING], WATCHED,
         |_, spec, _| Some(foreign::read_envoy_filter(spec))),
     define_kind("Gateway", "gw", &[ISTIO_NETWORKING, GATEWAY_API], PLAIN,
-        |_, spec, _| Some(foreign::read_gateway(spec))),
+        |_, spec, meta| Some(match meta.group.as_str() {
+            GATEWAY_API => Spec::Gateway(gateway::read_gateway(spec, meta).into()),
+            _ => Spec::IstioGateway(crate::rules::istio::gateway::read_istio_gateway(spec, meta)),
+        })),
+    // The name under which the Gateways of `networking.istio.io` are stored and listed. No manifest has it.
+    define_kind(ISTIO_GATEWAY_KIND, "igw", &[], PLAIN,
+        |_, _, _| None),
+    define_kind("ListenerSet", "lset", &[GATEWAY_API], PLAIN,
+        |_, spec, meta| gateway::read_listener_set(spec, meta).map(Spec::ListenerSet)),
+    define_kind("ReferenceGrant", "refgrant", &[GATEWAY_API], PROTECTS,
+        |_, spec, _| Some(Spec::ReferenceGrant(references::read_reference_grant(spec)))),
+    define_kind("BackendTLSPolicy", "btlspolicy", &[GATEWAY_API], PROTECTS,
+        |_, spec, meta| Some(Spec::BackendTls(references::read_backend_tls_policy(spec, meta)?.into()))),
+    define_kind("Namespace", "ns", &[""], PLAIN,
+        |_, spec, meta| {
+            spec.mark_all_read();
+            Some(Spec::NamespaceLabels(meta.labels.clone()))
+        }),
     define_kind("Sidecar", "sidecar", &[ISTIO_NETWORKING], WATCHED | PROTECTS,
         |_, spec, meta| Some(Spec::Sidecar(sidecar::read_sidecar(spec, meta)))),
     define_kind("ConfigMap", "cm", &[""], PLAIN,
@@ -179,6 +197,15 @@ impl ObjectKind {
     /// The kinds whose objects the Kubernetes controller copies into the registry.
     pub fn watched() -> impl Iterator<Item = &'static Self> {
         kinds_with_flag(WATCHED)
+    }
+
+    /// Returns the kind in the ID of a stored object, given the API group and kind of its manifest.
+    #[must_use]
+    pub fn stored_name<'a>(group: &str, kind: &'a str) -> &'a str {
+        match (group, kind) {
+            (ISTIO_NETWORKING, "Gateway") => ISTIO_GATEWAY_KIND,
+            _ => kind,
+        }
     }
 
     /// Looks up a kind by its name, plural or short name, ignoring case.

@@ -32,7 +32,7 @@ const RESTRICTING_FIELDS: [&str; 11] = [
 const OPTIONAL_IN_ITEMS: [&str; 2] = ["ignoreUriCase", "method"];
 
 /// Kinds that are not checked for null values, because their `spec` has no effect or is written by a program.
-const UNCHECKED_KINDS: [&str; 4] = ["ClusterExport", "Gateway", "IstioOperator", "RolloutState"];
+const UNCHECKED_KINDS: [&str; 3] = ["ClusterExport", "IstioOperator", "RolloutState"];
 
 /// Fields directly below `spec` that are not checked: Envoy's configuration, which uses the same field names with other
 /// meanings, and the fields of a Sidecar that have no effect.

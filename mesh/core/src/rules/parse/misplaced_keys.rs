@@ -32,7 +32,8 @@ const FREE_MAPS: [&str; 14] = [
 ];
 
 /// Maps with user-chosen or controller-written keys, by kind.
-const FREE_MAPS_OF_KINDS: [(&str, &str); 3] = [
+const FREE_MAPS_OF_KINDS: [(&str, &str); 4] = [
+    ("Gateway", "spec.selector"),
     ("WorkloadEntry", "spec.ports"),
     ("ServiceSelector", "spec.selector"),
     ("ClusterExport", "spec"),
@@ -40,9 +41,8 @@ const FREE_MAPS_OF_KINDS: [(&str, &str); 3] = [
 
 /// Maps in which an unknown key gets a warning instead of an error: Envoy's own configuration, and kinds without
 /// effect.
-const WARNED_MAPS: [(&str, &str); 6] = [
+const WARNED_MAPS: [(&str, &str); 5] = [
     ("EnvoyFilter", "spec.configPatches[].patch.value"),
-    ("Gateway", "spec"),
     ("Sidecar", "spec.egress"),
     ("ConfigMap", "data"),
     ("Telemetry", "spec.metrics[].overrides[].tagOverrides"),
@@ -121,7 +121,8 @@ fn find_unreported_key(sample: &Value, at: &SamplePosition, key: &str, value: &V
 #[test]
 fn every_kind_has_a_valid_sample() {
     let samples = load_samples();
-    for name in KINDS.iter().map(|kind| kind.name).chain(["Drill", "Peer"]) {
+    let written = KINDS.iter().filter(|kind| !kind.groups.is_empty());
+    for name in written.map(|kind| kind.name).chain(["Drill", "Peer"]) {
         let has_sample = samples.iter().any(|sample| sample["kind"] == name);
         assert!(has_sample, "add a {name} with all its fields to samples.yaml");
     }
@@ -219,7 +220,7 @@ fn a_null_is_rejected_wherever_it_would_remove_a_restriction() {
         "maxRemotePercent",
     ];
     let (mut missed, mut tried) = (Vec::new(), 0);
-    for sample in load_samples().iter().filter(|sample| sample["kind"] != "Gateway") {
+    for sample in &load_samples() {
         for (at, _) in list_positions(sample) {
             let mut keys = at.shape.split(['.', '[']);
             let is_optional = at.shape.ends_with("[].method") || at.shape.ends_with("[].ignoreUriCase");

@@ -5,7 +5,9 @@
 use serde_json::Value;
 
 use super::kinds::{KINDS, KindDefinition, ObjectKind};
-use crate::rules::{access::envoy::has_descriptors, isthmus::cluster_kinds};
+use crate::rules::{
+    access::envoy::has_descriptors, gateway_api::references::has_ca_certificates, isthmus::cluster_kinds,
+};
 
 /// The system that an object belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,8 +29,12 @@ impl ObjectOwner {
         };
         let group = parse_api_group(version);
         let skipped = |why: &str| Self::Other(format!("{kind} is left out: {why}"));
-        if (group, kind) == ("", "ConfigMap") && !has_descriptors(&object["data"]) {
-            return skipped("it has no Envoy rate limit descriptors; apply it with kubectl");
+        let data = &object["data"];
+        if (group, kind) == ("", "ConfigMap") && !has_descriptors(data) && !has_ca_certificates(data) {
+            return skipped("it has no Envoy rate limit descriptors and no ca.crt; apply it with kubectl");
+        }
+        if (group, kind) == ("", "Namespace") && !object["metadata"]["labels"].is_object() {
+            return skipped("it has no labels for Gateways to select; apply it with kubectl");
         }
         if KindDefinition::find(group, kind).is_some()
             || cluster_kinds::is_controller_kind(group, kind)
@@ -81,8 +87,8 @@ fn find_similar_kind(kind: &str) -> Option<&'static ObjectKind> {
         let typos = if ours.name.len() > 12 { 2 } else { 1 };
         ours.name.len() > 3 && strsim::damerau_levenshtein(ours.name, kind) <= typos
     };
-    // Kubernetes' `ServiceImport` is a real kind, not a misspelling of `ServiceExport`.
-    let is_candidate = kind.len() < 64 && kind != "ServiceImport";
+    // These are real kinds, not misspellings of ours.
+    let is_candidate = kind.len() < 64 && !matches!(kind, "ServiceImport" | "XListenerSet" | "BackendLBPolicy");
     ObjectKind::find(kind).or_else(|| KINDS.iter().filter(|_| is_candidate).find(is_close))
 }
 
@@ -103,7 +109,9 @@ mod tests {
             ("capsule.clastix.io/v1beta2", "Tenant"),
             ("multicluster.x-k8s.io/v1alpha1", "ServiceImport"),
             ("gateway.networking.k8s.io/v1alpha2", "UDPRoute"),
+            ("gateway.networking.x-k8s.io/v1alpha1", "XListenerSet"),
             ("v1", "ConfigMap"),
+            ("v1", "Namespace"),
         ] {
             for metadata in [
                 json!(null),

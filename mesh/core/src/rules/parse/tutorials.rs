@@ -58,7 +58,7 @@ fn tcp_traffic_shifting_is_accepted() {
     assert_accepted(NETWORKING, "VirtualService", &object, &[]);
     // The tutorial's original version applies to an ingress gateway.
     let object = json!({"hosts": ["*"], "gateways": ["tcp-echo-gateway"], "tcp": shift(31400)});
-    assert_accepted(NETWORKING, "VirtualService", &object, &["spec.gateways"]);
+    assert_accepted(NETWORKING, "VirtualService", &object, &[]);
     let server = json!({"port": {"number": 31400, "name": "tcp", "protocol": "TCP"}, "hosts": ["*"]});
     let gateway = json!({"selector": {"istio": "ingressgateway"}, "servers": [server]});
     parse_valid(&crate::rules::testing::build_test_object(
@@ -194,7 +194,7 @@ fn global_rate_limit_is_accepted() {
         build_insert_patch("GATEWAY", "envoy.filters.http.ratelimit", &config),
         cluster
     ]);
-    let warned = ["spec.configPatches[0].match.context", "spec.configPatches[1]"];
+    let warned = ["spec.configPatches[1]"];
     assert_accepted(
         FILTER,
         "EnvoyFilter",
@@ -206,12 +206,11 @@ fn global_rate_limit_is_accepted() {
     let host = json!({"vhost": {"name": "*:80", "route": {"action": "ANY"}}});
     let patch = json!({"applyTo": "VIRTUAL_HOST", "match": {"context": "GATEWAY", "routeConfiguration": host},
         "patch": {"operation": "MERGE", "value": {"rate_limits": [{"actions": [path]}]}}});
-    let warned = ["spec.configPatches[0].match.context"];
     assert_accepted(
         FILTER,
         "EnvoyFilter",
         &json!({"workloadSelector": ingress, "configPatches": [patch]}),
-        &warned,
+        &[],
     );
 
     let descriptors = "domain: payment-ratelimit\ndescriptors:\n  - key: generic_key\n    value: global\n    rate_limit:\n      \

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use http::{HeaderValue, StatusCode};
 
+use super::gateway::{ExternalAuthFilter, GatewayBinding};
 use crate::{
     model::{Namespace, Protocol},
     rules::{HeaderOrder, HeaderPolicy, RouteMatch, RuleHost, SpecField, StringMatcher},
@@ -24,6 +25,8 @@ pub struct RouteSet {
     /// Whether this is a VirtualService without `hosts`, to which others can delegate. `parents` then holds its only
     /// destination, if it has just one.
     pub is_delegate: bool,
+    /// The Gateways that the rules are attached to.
+    pub gateways: Option<Box<GatewayBinding>>,
 }
 
 impl RouteSet {
@@ -51,6 +54,11 @@ impl RouteSet {
     /// Whether this is a VirtualService whose `exportTo` lists namespaces. Istio prefers it to one for all namespaces.
     pub(crate) fn names_clients(&self) -> bool {
         self.style == RouteMergeMode::Whole && self.clients.is_some()
+    }
+
+    /// Whether only ingresses use the rules.
+    pub(crate) fn is_only_for_gateways(&self) -> bool {
+        self.gateways.is_some() && self.parents.is_empty()
     }
 
     /// Whether the rules can affect a service that they do not name as a host.
@@ -126,6 +134,8 @@ pub struct RouteRule {
     pub mirrors: Vec<RequestMirror>,
     pub cors: Option<CorsPolicy>,
     pub written: WrittenFields,
+    /// Only in routes that have no service as a parent.
+    pub external_auth: Option<Arc<ExternalAuthFilter>>,
 }
 
 /// Which fields a VirtualService rule has, where the parsed values cannot tell. A delegate inherits the others.
@@ -157,6 +167,7 @@ impl RouteRule {
             mirrors: Vec::new(),
             cors: None,
             written: WrittenFields::default(),
+            external_auth: None,
         }
     }
 

@@ -171,7 +171,7 @@ fn service_parent_needs_core_group() {
         "write group: \"\"",
     );
     assert_finding(
-        &to(json!({"name": "public"})),
+        &to(json!({"kind": "Mesh", "name": "public"})),
         "warned",
         "spec.parentRefs[0]",
         "no proxy uses it",

@@ -13,7 +13,7 @@ pub(super) fn read_tls_rules(rules: &SpecField<'_>, hosts: &SpecField<'_>, own: 
     read_connection_rules(rules, TrafficKind::Tls, own, |rule| {
         let (fields, mut tests) = (rule.get("match").required(), Vec::new());
         for field in fields.items() {
-            let (scope, names) = (read_scope(&field), field.get("sniHosts").required());
+            let (scope, names) = (read_scope(&field, own), field.get("sniHosts").required());
             for name in names.items() {
                 hosts::check_sni_in_hosts(&name, hosts, own);
                 tests.extend(read_host(&name, own).map(|host| RouteMatch {
@@ -35,18 +35,18 @@ pub(super) fn read_tcp_rules(rules: &SpecField<'_>, own: &Namespace) -> Vec<Arc<
     read_connection_rules(rules, TrafficKind::Tcp, own, |rule| {
         let tests = rule.get("match").items();
         let tests = tests.iter().map(|field| RouteMatch {
-            scope: read_scope(field),
+            scope: read_scope(field, own),
             ..RouteMatch::default()
         });
         tests.collect()
     })
 }
 
-fn read_scope(field: &SpecField<'_>) -> MatchScope {
+fn read_scope(field: &SpecField<'_>, own: &Namespace) -> MatchScope {
     let subnets = field.get("destinationSubnets").items();
     MatchScope {
         addresses: subnets.iter().filter_map(SpecField::parse).collect(),
-        ..matches::read_match_scope(field)
+        ..matches::read_match_scope(field, own)
     }
 }
 

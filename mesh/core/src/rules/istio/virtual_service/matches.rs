@@ -2,7 +2,11 @@
 
 use http::{HeaderName, header};
 
-use crate::rules::{MatchScope, RouteMatch, SpecField, StringMatcher};
+use super::gateways::{includes_mesh, read_gateway_name};
+use crate::{
+    model::Namespace,
+    rules::{GatewayScope, MatchScope, RouteMatch, SpecField, StringMatcher},
+};
 
 /// Prefix of the pseudo-headers with which Istio gateways match JWT claims.
 const CLAIMS_HEADER_PREFIX: &str = "@request.auth.claims";
@@ -10,41 +14,44 @@ const CLAIMS_HEADER_PREFIX: &str = "@request.auth.claims";
 const NO_PORT: u16 = 0;
 
 /// Parses the conditions of a match that do not depend on the request.
-pub(super) fn read_match_scope(field: &SpecField<'_>) -> MatchScope {
-    let list = field.get("gateways");
-    let gateways = list.read_items(SpecField::text);
-    if !gateways.is_empty() && !gateways.contains(&"mesh") {
-        // The match is only for ingress gateways, whose traffic never passes an outbound proxy.
-        list.warn("names no `mesh`: nothing that a workload sends matches this");
-        field.mark_all_read();
-        return MatchScope {
-            port: Some(NO_PORT),
-            ..MatchScope::default()
-        };
+pub(super) fn read_match_scope(field: &SpecField<'_>, own: &Namespace) -> MatchScope {
+    let (list, port) = (field.get("gateways"), field.get("port").port());
+    let is_for_mesh = includes_mesh(&list);
+    if !is_for_mesh {
+        // Earlier releases did not read such a match.
+        field.ignore(&[]);
     }
+    let names = list.read_items(|item| read_gateway_name(item, own).map(|it| (it.namespace, it.name)));
     MatchScope {
-        port: field.get("port").port(),
+        port: if is_for_mesh { port } else { Some(NO_PORT) },
         namespace: field.get("sourceNamespace").parse(),
         labels: field.get("sourceLabels").labels(),
         addresses: Vec::new(),
+        gateways: (!list.items().is_empty()).then(|| Box::new(GatewayScope { names, port })),
     }
 }
 
-pub(super) fn read_route_match(field: &SpecField<'_>, is_for_mesh: bool) -> RouteMatch {
+pub(super) fn read_route_match(field: &SpecField<'_>, own: &Namespace, is_for_mesh: bool) -> RouteMatch {
     let pattern = |key| field.get(key).present().and_then(|field| StringMatcher::read(&field));
     field.get("name").mark_all_read();
-    let scope = read_match_scope(field);
-    if scope.port == Some(NO_PORT) {
-        return RouteMatch {
-            scope,
-            ..RouteMatch::default()
-        };
+    let mut scope = read_match_scope(field, own);
+    let is_for_mesh = is_for_mesh && scope.port != Some(NO_PORT);
+    let tests_claims = |key| {
+        field
+            .get(key)
+            .entries()
+            .iter()
+            .any(|(name, _)| name.starts_with(CLAIMS_HEADER_PREFIX))
+    };
+    if tests_claims("headers") || tests_claims("withoutHeaders") {
+        // Leaving out only that condition would widen the match.
+        (scope.port, scope.gateways) = (Some(NO_PORT), None);
     }
     field
         .get("statPrefix")
         .warn_if_present("is not supported; metrics are labeled by service");
     let scheme = pattern("scheme");
-    if scheme.as_ref().is_some_and(|scheme| !scheme.matches(Some("http"))) {
+    if is_for_mesh && scheme.as_ref().is_some_and(|scheme| !scheme.matches(Some("http"))) {
         let text = "never matches: applications speak plain HTTP to their proxy";
         field.get("scheme").warn(text);
     }
@@ -79,7 +86,9 @@ fn read_header_matches(field: &SpecField<'_>, is_for_mesh: bool) -> Vec<(HeaderN
         if name.starts_with(CLAIMS_HEADER_PREFIX) {
             match is_for_mesh {
                 true => value.reject("is only supported by Istio gateways; match claims in an AuthorizationPolicy"),
-                false => value.mark_all_read(),
+                false => {
+                    value.warn("is not supported, so this match never applies; match claims in an AuthorizationPolicy")
+                }
             }
             return None;
         }

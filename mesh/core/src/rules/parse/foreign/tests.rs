@@ -24,16 +24,6 @@ fn unsupported_envoy_filter_suggests_alternative() {
 }
 
 #[test]
-fn gateways_are_kept_without_effect() {
-    assert_finding(
-        &build_test_object(ISTIO, "Gateway", &json!({"servers": []})),
-        "warned",
-        "spec",
-        "keep your ingress",
-    );
-}
-
-#[test]
 fn istio_operator_warns_with_isthmus_equivalents() {
     let global = json!({"meshID": "mesh1", "multiCluster": {"clusterName": "eu"}, "network": "network1"});
     let operator = json!({"apiVersion": "install.istio.io/v1alpha1", "kind": "IstioOperator", "spec": {"meshConfig": {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}, "values": {"global": global}}});

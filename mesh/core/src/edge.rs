@@ -1,0 +1,34 @@
+//! The decisions of an ingress: which listeners a Gateway has, which routes attach to them, where a request goes, and the
+//! status conditions that report it. Only objects of the view's own region count. Opens no socket and reads no key: see
+//! the proxy's `edge` module. Deterministic, no I/O.
+//!
+//! Layers, lowest first: `condition`, `hostname` < `references` < `backend_tls`, `listener` < `frontend` < `attach` <
+//! `rule` < `compiled`, `review`, `status`.
+
+mod attach;
+mod backend_tls;
+mod compiled;
+mod condition;
+mod frontend;
+mod hostname;
+mod listener;
+mod references;
+mod review;
+mod rule;
+mod status;
+#[cfg(test)]
+mod tests;
+
+pub use backend_tls::{BackendTls, BackendTlsDecision};
+pub use compiled::{CompiledGateway, EdgeDecision};
+pub use condition::StatusCondition;
+pub use frontend::{GatewaySelector, list_gateways};
+pub use listener::{ClientValidation, EdgeListener, EdgePort, PortProtocol};
+pub use review::GatewayReviewer;
+pub use rule::EdgeRule;
+pub use status::{ClusterFacts, GatewayStatus, ListenerSetStatus, ListenerStatus, PolicyStatus, RouteParentStatus};
+
+pub use crate::rules::gateway::{
+    CaCertificates, CertificateRef, ClientCertificateMode, ExternalAuthFilter, ExternalAuthProtocol, GATEWAY_CLASS,
+    ListenerProtocol, NamespacedName, SubjectAltName,
+};

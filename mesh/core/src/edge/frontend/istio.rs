@@ -1,0 +1,95 @@
+//! The servers of Istio Gateways. The oldest Gateway decides a port's protocol and a host's TLS settings.
+//! Deterministic, no I/O.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{AttachPoint, Frontend};
+use crate::{
+    edge::listener::{ClientValidation, EdgeListener, PortProtocol},
+    model::{Labels, Namespace},
+    rules::{
+        Spec,
+        gateway::{
+            ANY_HOST, CaCertificates, CertificateRef, GatewayParentKind, ISTIO_GATEWAY_KIND, IstioServer,
+            NamespacedName,
+        },
+    },
+    view::View,
+};
+
+impl Frontend {
+    pub(super) fn add_istio_gateways(&mut self, view: &View, namespace: &Namespace, labels: &Labels) {
+        let mut gateways: Vec<_> = view.local_objects_of(ISTIO_GATEWAY_KIND).collect();
+        gateways.sort_by_key(|parsed| parsed.creation_order());
+        // Without TLS, all servers of a port share their routes.
+        let mut plaintext_tables = BTreeMap::new();
+        for parsed in gateways {
+            let (id, spec) = match &parsed.rule {
+                Spec::IstioGateway(spec) if labels.has_all(&spec.selector) => (&parsed.object.id, spec),
+                _ => continue,
+            };
+            let mut points = Vec::new();
+            for (at, server) in spec.servers.iter().enumerate() {
+                let protocol = PortProtocol::from(server.protocol);
+                if self.ports.get(&server.port).is_some_and(|it| it.protocol != protocol) {
+                    continue;
+                }
+                let table = match protocol {
+                    PortProtocol::Tls => self.add_table(),
+                    _ => *plaintext_tables.entry(server.port).or_insert_with(|| self.add_table()),
+                };
+                let name = format!("{id}, server {}", at + 1).into();
+                points.extend(self.add_server(server, &name, namespace, table));
+            }
+            self.gateways.push(NamespacedName::of(id));
+            self.parents
+                .insert((GatewayParentKind::IstioGateway, NamespacedName::of(id)), points);
+        }
+    }
+
+    fn add_server(&mut self, server: &IstioServer, name: &Arc<str>, own: &Namespace, table: usize) -> Vec<AttachPoint> {
+        let secret = |name: &str| NamespacedName::new(own.clone(), name);
+        let secrets = server.credential_names.iter().map(|name| secret(name));
+        let certificates: Vec<_> = secrets
+            .map(CertificateRef::Secret)
+            .chain(server.files.clone())
+            .collect();
+        let client_validation = server.client_certificates.map(|mode| {
+            let names = server.credential_names.iter();
+            let secrets = names.flat_map(|name| [secret(name), secret(&format!("{name}-cacert"))]);
+            let file = server.ca_file.clone().map(CaCertificates::File);
+            Arc::new(ClientValidation {
+                mode,
+                authorities: secrets.map(CaCertificates::Secret).chain(file).collect(),
+                subject_alt_names: server.subject_alt_names.clone(),
+            })
+        });
+        let mut points = Vec::new();
+        for (namespaces, hostname) in &server.hosts {
+            self.serve(EdgeListener {
+                name: Arc::clone(name),
+                port: server.port,
+                protocol: server.protocol,
+                hostname: match PortProtocol::from(server.protocol) {
+                    PortProtocol::Tcp => ANY_HOST.into(),
+                    PortProtocol::Http | PortProtocol::Tls => Arc::clone(hostname),
+                },
+                certificates: certificates.clone(),
+                client_validation: client_validation.clone(),
+                requires_tls13: server.requires_tls13,
+                redirects_to_https: server.redirects_to_https,
+                table,
+            });
+            points.push(AttachPoint {
+                section: Box::default(),
+                port: server.port,
+                protocol: Some(server.protocol),
+                hostname: Arc::clone(hostname),
+                namespaces: namespaces.clone(),
+                kinds: vec!["VirtualService"],
+                table,
+            });
+        }
+        points
+    }
+}

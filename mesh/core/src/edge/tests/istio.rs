@@ -1,0 +1,120 @@
+//! Tests of the routing table for Istio's Gateways.
+
+use super::*;
+use crate::route::find_required_exports;
+
+fn start_ingress(servers: &Value) -> Region {
+    let mut region = Region::new(GatewaySelector::Istio {
+        namespace: "edge".parse().unwrap(),
+        labels: [("istio", "ingressgateway")].into_iter().collect(),
+    });
+    let spec = json!({"selector": {"istio": "ingressgateway"}, "servers": servers});
+    region.apply("IstioGateway", "shop/public", spec);
+    region
+}
+
+fn server(port: u16, protocol: &str, host: &str, tls: &Value) -> Value {
+    json!({"port": {"number": port, "protocol": protocol}, "hosts": [host], "tls": tls})
+}
+
+fn rule(test: &Value, service: &str) -> Value {
+    json!({"match": [test], "route": [{"destination": {"host": service}}]})
+}
+
+fn bind(host: &str, rules: &[Value]) -> Value {
+    json!({"hosts": [host], "gateways": ["shop/public"], "http": rules})
+}
+
+#[test]
+fn virtual_services_of_one_host_are_joined_with_catch_all_rules_last() {
+    let mut region = start_ingress(&json!([server(80, "HTTP", "*", &json!({}))]));
+    let prefix = |path: &str| json!({"uri": {"prefix": path}});
+    region.apply(
+        "VirtualService",
+        "shop/a",
+        bind("a.example.com", &[rule(&prefix("/"), "web")]),
+    );
+    region.apply(
+        "VirtualService",
+        "data/b",
+        bind("a.example.com", &[rule(&prefix("/db"), "db")]),
+    );
+    region.apply(
+        "VirtualService",
+        "shop/c",
+        bind("c.example.com", &[rule(&prefix("/c"), "web")]),
+    );
+    region.apply("VirtualService", "shop/d", bind("*", &[rule(&prefix("/"), "pay")]));
+    for (url, expected) in [
+        ("a.example.com/", "web.shop"),
+        ("a.example.com/db", "db.data"),
+        ("c.example.com/", "404"),
+        ("d.example.com/", "pay.shop"),
+    ] {
+        assert_eq!(region.get(80, None, url), expected, "{url}");
+    }
+}
+
+#[test]
+fn matches_can_name_gateway_port_and_scheme_but_not_claims() {
+    let tls = json!({"mode": "SIMPLE", "credentialName": "cert"});
+    let mut region = start_ingress(&json!([
+        server(80, "HTTP", "*", &json!({"httpsRedirect": true})),
+        server(81, "HTTP", "*", &json!({})),
+        server(82, "HTTP", "*", &json!({})),
+        server(443, "HTTPS", "*", &tls),
+    ]));
+    let rules = [
+        rule(
+            &json!({"headers": {"@request.auth.claims.sub": {"exact": "a"}}}),
+            "db.data",
+        ),
+        rule(&json!({"gateways": ["mesh"]}), "db.data"),
+        rule(&json!({"gateways": ["public"], "port": 81}), "web"),
+        rule(&json!({"scheme": {"exact": "https"}}), "pay"),
+    ];
+    region.apply("VirtualService", "shop/a", bind("*", &rules));
+    assert_eq!(region.get(80, None, "a.com/"), "301");
+    assert_eq!(region.get(81, None, "a.com/"), "web.shop");
+    assert_eq!(region.get(82, None, "a.com/"), "404");
+    assert_eq!(region.get(443, Some("a.com"), "a.com/"), "pay.shop");
+    let secret = CertificateRef::Secret(NamespacedName::new("edge".parse().unwrap(), "cert"));
+    assert_eq!(region.compiled.certificates(), [&secret].into());
+}
+
+#[test]
+fn server_limits_namespaces_and_is_closed_if_a_check_is_unsupported() {
+    let pinned = json!({"mode": "MUTUAL", "credentialName": "cert", "verifyCertificateHash": ["00"]});
+    let servers = json!([
+        server(80, "HTTP", "./*", &json!({})),
+        server(443, "HTTPS", "*", &pinned)
+    ]);
+    let mut region = start_ingress(&servers);
+    region.apply(
+        "VirtualService",
+        "data/db",
+        bind("*", &[rule(&json!({"port": 80}), "db")]),
+    );
+    assert_eq!(region.get(80, None, "a.com/"), "404");
+    assert_eq!(
+        region.compiled.ports().map(|port| port.number).collect::<Vec<_>>(),
+        [80]
+    );
+}
+
+#[test]
+fn delegate_of_a_gateway_route_applies_and_stays_in_its_region() {
+    let mut region = start_ingress(&json!([server(80, "HTTP", "*", &json!({}))]));
+    region.apply(
+        "VirtualService",
+        "shop/root",
+        bind("*", &[json!({"delegate": {"name": "part"}})]),
+    );
+    assert_eq!(region.get(80, None, "a.com/pay"), "404");
+    let part = json!({"http": [rule(&json!({"uri": {"prefix": "/pay"}}), "pay")]});
+    region.apply("VirtualService", "shop/part", part);
+    assert_eq!(region.get(80, None, "a.com/pay"), "pay.shop");
+    for parsed in region.view.objects() {
+        assert_eq!(find_required_exports(&region.view, parsed), [], "{}", parsed.object.id);
+    }
+}

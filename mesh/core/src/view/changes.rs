@@ -1,0 +1,93 @@
+//! Finds a view's objects by kind, and what differs between two views. Deterministic, no I/O.
+
+use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
+
+use imbl::OrdMap;
+
+use super::{ServiceEntry, View};
+use crate::{
+    model::{Namespace, ObjectId, ServiceName},
+    rules::ParsedObject,
+};
+
+/// Sorts before every other namespace, object name and region.
+const FIRST_NAME: &str = "0";
+
+impl View {
+    /// Looks up an object of this region.
+    pub(crate) fn local_object(&self, kind: &str, namespace: &Namespace, name: &str) -> Option<&Arc<ParsedObject>> {
+        let id = ObjectId::new(kind, namespace.clone(), name, self.region()?.clone());
+        self.objects.get(&id.ok()?)
+    }
+
+    /// Iterates over this region's objects of one kind.
+    pub(crate) fn local_objects_of(&self, kind: &'static str) -> impl Iterator<Item = &Arc<ParsedObject>> {
+        self.local_objects_from(kind, FIRST_NAME.parse().ok())
+    }
+
+    /// Iterates over this region's objects of one kind in one namespace.
+    pub(crate) fn local_objects_in(
+        &self,
+        kind: &'static str,
+        namespace: &Namespace,
+    ) -> impl Iterator<Item = &Arc<ParsedObject>> {
+        let objects = self.local_objects_from(kind, Some(namespace.clone()));
+        objects.take_while(move |parsed| parsed.object.id.namespace() == namespace)
+    }
+
+    fn local_objects_from(
+        &self,
+        kind: &'static str,
+        namespace: Option<Namespace>,
+    ) -> impl Iterator<Item = &Arc<ParsedObject>> {
+        let first = namespace.and_then(|it| ObjectId::new(kind, it, FIRST_NAME, FIRST_NAME.parse().ok()?).ok());
+        let ranges = first.map(|first| self.objects.range::<_, ObjectId>(first..));
+        let objects = ranges
+            .into_iter()
+            .flatten()
+            .take_while(move |(id, _)| id.kind() == kind);
+        objects.filter_map(|(id, parsed)| (Some(id.region()) == self.region()).then_some(parsed))
+    }
+
+    /// Returns the old and the new version of each object that differs from `before`.
+    pub(crate) fn changed_objects<'a>(&'a self, before: &'a Self) -> Vec<&'a Arc<ParsedObject>> {
+        let changes = list_changes(&before.objects, &self.objects).into_iter();
+        let changes = changes.filter(|(_, old, new)| old != new);
+        changes.flat_map(|(_, old, new)| old.into_iter().chain(new)).collect()
+    }
+
+    /// Returns the services whose definition or objects differ from `before`. Endpoints do not count.
+    pub(crate) fn changed_services<'a>(&'a self, before: &'a Self) -> BTreeSet<&'a ServiceName> {
+        let is_same = |old: &ServiceEntry, new: &ServiceEntry| old.service == new.service && old.rulings == new.rulings;
+        let changes = list_changes(&before.services, &self.services).into_iter();
+        let changes = changes.filter(|(_, old, new)| !old.zip(*new).is_some_and(|(old, new)| is_same(old, new)));
+        changes.map(|(name, ..)| name).collect()
+    }
+}
+
+/// A key with its old and new value.
+type Change<'a, K, V> = (&'a K, Option<&'a Arc<V>>, Option<&'a Arc<V>>);
+
+/// Returns the entries that two maps do not share. Compares pointers, so equal values may be among them.
+fn list_changes<'a, K: Ord, V>(before: &'a OrdMap<K, Arc<V>>, after: &'a OrdMap<K, Arc<V>>) -> Vec<Change<'a, K, V>> {
+    let mut changes = Vec::new();
+    if before.ptr_eq(after) {
+        return changes;
+    }
+    let (mut before, mut after) = (before.iter().peekable(), after.iter().peekable());
+    loop {
+        let (key, order) = match (before.peek().copied(), after.peek().copied()) {
+            (None, None) => return changes,
+            (Some((_, old)), Some((_, new))) if Arc::ptr_eq(old, new) => {
+                before.next();
+                after.next();
+                continue;
+            }
+            (Some((old, _)), Some((new, _))) => (old.min(new), old.cmp(new)),
+            (Some((old, _)), None) => (old, Ordering::Less),
+            (None, Some((new, _))) => (new, Ordering::Greater),
+        };
+        let (old, new) = (before.next_if(|_| order.is_le()), after.next_if(|_| order.is_ge()));
+        changes.push((key, old.map(|(_, value)| value), new.map(|(_, value)| value)));
+    }
+}
