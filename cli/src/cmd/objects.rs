@@ -128,7 +128,19 @@ pub(super) async fn delete_objects(context: &CommandContext, args: DeleteArgs) -
         }
     };
     let client = context.connect_client().await?;
-    let reply = rpc!(client.apply(request)).await?;
+    let is_gateway = sources.is_empty() && request.removed.iter().all(|name| name.kind == "Gateway");
+    let of_istio = is_gateway.then(|| request.clone());
+    let mut reply = rpc!(client.apply(request)).await?;
+    // On the command line, `gateway` means Istio's kind if the Gateway API's has no object of this name.
+    if let Some(mut request) = of_istio.filter(|_| reply.outcomes.iter().all(|it| it.change == "absent")) {
+        for name in &mut request.removed {
+            mesh::rules::gateway::ISTIO_GATEWAY_KIND.clone_into(&mut name.kind);
+        }
+        let second = rpc!(client.apply(request)).await?;
+        if second.outcomes.iter().all(|it| it.change != "absent") {
+            reply = second;
+        }
+    }
     let absent = reply.outcomes.iter().find(|outcome| outcome.change == "absent");
     if let Some(absent) = absent.filter(|_| sources.is_empty()) {
         let text = absent.findings.first().map(|finding| finding.text.as_str());
@@ -152,6 +164,7 @@ pub(crate) fn object_name_from_args(args: &ObjectArgs) -> CliResult<ObjectName> 
             return Err(CliError::usage(text));
         }
         Some(parts) => parts,
+        None if kind.name == "Namespace" => (args.name.as_str(), args.name.as_str()),
         None => (flag.unwrap_or(NAMESPACE_DEFAULT), args.name.as_str()),
     };
     Ok(ObjectName {

@@ -161,8 +161,10 @@ fn extract_object_name(value: &Value, is_skipped: bool) -> ObjectName {
     let text = |path: &str| value.pointer(path).and_then(Value::as_str).unwrap_or_default();
     // Truncate to a length that exceeds any valid name, but is small enough to keep in memory for every object.
     let short = |text: &str| text.chars().take(300).collect::<String>();
-    let kind = text("/kind");
+    let group = text("/apiVersion").split('/').next().unwrap_or_default();
+    let kind = ObjectKind::stored_name(group, text("/kind"));
     let namespace = match text("/metadata/namespace") {
+        _ if kind == "Namespace" && !is_skipped => text("/metadata/name"),
         "" if has_namespace(kind) && !(is_skipped && text("/metadata/name").is_empty()) => NAMESPACE_DEFAULT,
         namespace => namespace,
     };

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use mesh::{
+    edge::GatewayReviewer,
     limits,
     model::{ConfigObject, ExportAudience, Namespace, ObjectId, RegionId, TenantId, Timestamp},
     route::ObjectReviewer,
@@ -64,9 +65,10 @@ fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectApplyResult>>
         generation: 1,
     };
     let view = build_catalog_view(region.as_str(), objects.iter().map(object))?;
-    let mut reviewer = ObjectReviewer::new(&view);
+    let (mut reviewer, mut gateways) = (ObjectReviewer::new(&view), GatewayReviewer::new(&view));
     for (id, at) in &objects {
-        let findings = view.object(id).map(|parsed| reviewer.review(parsed));
+        let parsed = view.object(id);
+        let findings = parsed.map(|parsed| [reviewer.review(parsed), gateways.review(parsed)].concat());
         let located = LocatedFinding::locate_all(findings.unwrap_or_default(), &sources[*at]);
         lines[*at].findings.extend(located);
     }

@@ -14,12 +14,14 @@ use std::{
 };
 
 use mesh::{
+    edge::GatewayReviewer,
     limits,
     model::{ConfigObject, ObjectId, Revision, ServiceName, Timestamp},
     route::ObjectReviewer,
     rules::{
         self, FieldFinding, FindingSeverity, ObjectKind, Spec,
         access::{DenyBypass, FailoverDenial, WorkloadIndex},
+        gateway::ISTIO_GATEWAY_KIND,
     },
     traffic::TrafficEdge,
 };
@@ -261,6 +263,7 @@ impl AdminHandler {
                 let namespace = check_parsed_field("namespace", target.namespace.parse())?;
                 let region = self.parts.config.region.clone();
                 let id = check_parsed_field("name", ObjectId::new(&target.kind, namespace, &target.name, region))?;
+                let id = find_earlier_istio_gateway(state, &id).unwrap_or(id);
                 let held = state.object_history(&id).and_then(|hold| hold.newest().body.clone());
                 let mut step = ApplyStep::default();
                 step.set_change(held.as_deref(), None);
@@ -281,6 +284,17 @@ impl AdminHandler {
     }
 }
 
+/// If `id` names an Istio Gateway that is not stored, returns the ID under which an earlier release stored it.
+fn find_earlier_istio_gateway(state: &CatalogState, id: &ObjectId) -> Option<ObjectId> {
+    let body = |id: &ObjectId| state.object_history(id)?.newest().body.clone();
+    if id.kind() != ISTIO_GATEWAY_KIND || body(id).is_some() {
+        return None;
+    }
+    let earlier = ObjectId::new("Gateway", id.namespace().clone(), id.name(), id.region().clone()).ok()?;
+    let stored: Value = serde_json::from_str(&body(&earlier)?).ok()?;
+    (extract_object_name(&stored).kind == ISTIO_GATEWAY_KIND).then_some(earlier)
+}
+
 /// Fails as committing the command would, without changing anything.
 fn dry_run_command(state: &CatalogState, command: CatalogCommand, now: Timestamp) -> Result<(), CommandRejection> {
     state.size_limit_checker(now).check(&command)?;
@@ -294,6 +308,7 @@ fn dry_run_command(state: &CatalogState, command: CatalogCommand, now: Timestamp
 /// Validates each object against all others as they will be after the change, and adds the findings to its step.
 fn cross_validate_objects(preview: &ChangePreview, steps: &mut [ApplyStep], policy_warning: Option<&str>) {
     let mut reviewer = ObjectReviewer::new(&preview.after);
+    let mut gateways = GatewayReviewer::new(&preview.after);
     let workloads = LazyCell::new(|| WorkloadIndex::new(&preview.after));
     let exported = LazyCell::new(|| policies::list_exported_services(&preview.after));
     for step in steps {
@@ -312,7 +327,8 @@ fn cross_validate_objects(preview: &ChangePreview, steps: &mut [ApplyStep], poli
         }
         let has_selector = parsed.rule.inbound_selector().is_some_and(|labels| !labels.is_empty());
         let unmatched = has_selector.then(|| workloads.check_selector(parsed)).flatten();
-        for finding in reviewer.review(parsed).into_iter().chain(unmatched) {
+        let findings = reviewer.review(parsed).into_iter().chain(gateways.review(parsed));
+        for finding in findings.chain(unmatched) {
             match finding.verdict {
                 FindingSeverity::Warned => step.warn(&finding.path, &finding.text),
                 FindingSeverity::Refused => step.reject(&finding.path, &finding.text),
@@ -368,8 +384,10 @@ fn extract_object_name(object: &Value) -> pb::ObjectName {
         let text = object.pointer(path).and_then(Value::as_str);
         text.unwrap_or_default().to_owned()
     };
+    let version = text("/apiVersion");
+    let group = version.split('/').next().unwrap_or_default();
     pb::ObjectName {
-        kind: text("/kind"),
+        kind: ObjectKind::stored_name(group, &text("/kind")).to_owned(),
         namespace: text("/metadata/namespace"),
         name: text("/metadata/name"),
     }

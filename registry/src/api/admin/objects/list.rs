@@ -2,7 +2,7 @@
 
 use mesh::{
     model::{Export, ObjectId},
-    rules::{ObjectKind, RecordSpec},
+    rules::{ObjectKind, RecordSpec, gateway::ISTIO_GATEWAY_KIND},
 };
 use proto::admin::v1 as pb;
 
@@ -21,7 +21,8 @@ impl AdminHandler {
         let kind = ObjectKind::find(&request.kind).map_or(request.kind.as_str(), |kind| kind.name);
         let is = |asked: &str, is: &str| asked.is_empty() || asked == is;
         let is_named = |its_kind: &str, namespace: &str, name: &str| {
-            is(kind, its_kind) && is(&request.namespace, namespace) && is(&request.name, name)
+            let is_kind = is(kind, its_kind) || (kind, its_kind) == ("Gateway", ISTIO_GATEWAY_KIND);
+            is_kind && is(&request.namespace, namespace) && is(&request.name, name)
         };
         let has_id = |id: &ObjectId| is_named(id.kind(), id.namespace().as_str(), id.name());
         let is_asked = |row: &pb::ObjectRow| {
