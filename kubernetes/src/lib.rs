@@ -12,9 +12,11 @@ pub mod inject;
 pub mod install;
 mod pod;
 mod rule_object;
+pub mod secrets;
 pub mod shared;
 mod watch;
 pub mod webhook;
 
 pub use app::{Error, run};
-pub use config::Config;
+pub use config::{Config, IngressSettings};
+pub use controller::gateway::resources::derive_resource_name as derive_ingress_name;
