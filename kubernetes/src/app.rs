@@ -107,7 +107,7 @@ async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
     // Each handshake uses the latest certificate. API servers present no client certificate.
     let tls = identity.server_config(ClientAuth::Optional, ALPN);
     let stop = tasks.shutdown();
-    let serving = webhook::serve_webhook(listener, tls, mesh, metrics, stop.clone());
+    let serving = webhook::serve_webhook(listener, tls, Arc::clone(&mesh), metrics.clone(), stop.clone());
     tasks.spawn("webhook", ExitPolicy::StopProcess, serving);
 
     let host = tokio::fs::read_to_string(HOST_NAME).await.unwrap_or_default();
@@ -116,6 +116,9 @@ async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
         cluster: config.cluster,
         views: subscription.views(),
         same_mesh: config.same_mesh,
+        ingress: config.ingress,
+        mesh,
+        metrics,
         name: format!("{}-{}", host.trim(), std::process::id()),
         registry: RegistryAdminClient {
             nodes,

@@ -1,5 +1,7 @@
 //! Controller configuration. Parsing reports all errors at once, each with its key and a fix.
 
+mod ingress;
+
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -11,6 +13,8 @@ use mesh::{
     ops::{ConfigErrors, ConfigSection, ConfigValue},
 };
 
+pub(crate) use self::ingress::IngressServiceType;
+pub use self::ingress::IngressSettings;
 use crate::inject::SidecarResources;
 
 /// The registry Service that the Helm chart creates.
@@ -38,6 +42,9 @@ pub struct Config {
     pub webhook: SocketAddr,
     /// `same_mesh`: the peers whose workloads `cluster.local` also matches in this region's policies. Default none.
     pub same_mesh: Vec<RegionId>,
+    /// `ingress`: the chart's `ingress` values as JSON. With `{"enabled": true}`, the controller runs an ingress for each
+    /// Gateway of the class `isthmus`. Default off.
+    pub ingress: IngressSettings,
     /// `[identity]`: how the controller obtains its certificate.
     pub identity: mesh::renew::IdentityConfig,
     /// `[admin]`: listen addresses of the admin endpoints.
@@ -56,6 +63,7 @@ impl Config {
         let data_dir = file.get_or("data_dir", PathBuf::from("/var/lib/isthmus"));
         let image = file.get_or("image", format!("isthmus:{}", env!("CARGO_PKG_VERSION")));
         let same_mesh = file.get_or("same_mesh", Vec::new());
+        let ingress = file.get_or("ingress", IngressSettings::default());
         let sidecar = file.section("sidecar");
         let sidecar_resources = sidecar.get_or("resources", SidecarResources::default());
         let sidecar_cni = sidecar.get_or("cni", false);
@@ -79,6 +87,7 @@ impl Config {
             sidecar_cni,
             webhook,
             same_mesh,
+            ingress,
             identity,
             admin,
         })

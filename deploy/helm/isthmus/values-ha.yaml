@@ -7,5 +7,7 @@ registry:
   replicas: 3
 controller:
   replicas: 2
+ingress:
+  replicas: 2
 sharedProxy:
   replicas: 2

@@ -6,14 +6,15 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use std::{convert::Infallible, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use mesh::{
-    model::ClusterId,
+    model::{ClusterId, ServiceName},
     runtime::{ExponentialBackoff, clock},
     subscribe::ViewReader,
 };
 use proto::admin::v1::ListDirectServicesRequest;
+use tokio::sync::watch;
 use tonic::Code;
 use tracing::{info, warn};
 
@@ -39,12 +40,14 @@ pub(super) async fn run_direct_reconciler(
     registry: &RegistryAdminClient,
     cluster: &ClusterId,
     views: &ViewReader,
+    gateway_backends: watch::Receiver<BTreeSet<ServiceName>>,
 ) {
     let mut reconciler = DirectReconciler {
         discovery,
         registry,
         cluster,
         views: views.clone(),
+        gateway_backends,
         planner: DirectEndpointPlanner::default(),
         backoff: ExponentialBackoff::new(RETRY.0, RETRY.1),
     };
@@ -66,6 +69,7 @@ struct DirectReconciler<'a> {
     registry: &'a RegistryAdminClient,
     cluster: &'a ClusterId,
     views: ViewReader,
+    gateway_backends: watch::Receiver<BTreeSet<ServiceName>>,
     planner: DirectEndpointPlanner,
     backoff: ExponentialBackoff,
 }
@@ -91,6 +95,9 @@ impl DirectReconciler<'_> {
                     resync_at = clock::now() + RESYNC_INTERVAL;
                 }
                 changed = changes.next_changes() => self.planner.record_changes(changed),
+                Ok(()) = self.gateway_backends.changed() => {
+                    self.planner.set_gateway_backends(&self.gateway_backends.borrow_and_update());
+                }
                 () = tokio::time::sleep_until(view_due.unwrap_or(resync_at)), if view_due.is_some() => {
                     self.planner.set_view(self.views.load());
                     view_due = None;

@@ -69,6 +69,8 @@ pub(super) struct RegistrySyncReport {
     pub(super) outcomes: BTreeMap<RegistryObjectKey, ObjectSyncOutcome>,
     /// The RolloutState of each Rollout.
     pub(super) states: RegistryObjects,
+    /// What the registry has, including manually applied objects and the last accepted versions of rejected ones.
+    pub(super) stored: RegistryObjects,
 }
 
 /// The result of writing one object to the registry.
@@ -268,6 +270,7 @@ impl RegistrySyncState {
         let states = states.map(|(name, state)| (name.with_kind(ROLLOUT), state.clone()));
         RegistrySyncReport {
             states: states.collect(),
+            stored: self.objects.clone(),
             outcomes: wanted.keys().map(|name| (name.clone(), outcome(name))).collect(),
             wanted: Arc::clone(wanted),
         }

@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::warn;
 
+use super::objects::MANAGED_BY;
+
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Field manager for server-side apply.
 const FIELD_MANAGER: &str = "isthmus";
@@ -31,6 +33,8 @@ pub(super) struct PendingKubeWrite {
 pub(super) enum KubeWriteOp {
     /// Creates or updates the object with server-side apply.
     Apply(Value),
+    /// Like `Apply`, but leaves an object of that name alone if this controller did not create it.
+    ApplyUnlessForeign(Value),
     /// Patches the status.
     Status {
         /// The observed `resourceVersion`. The patch fails if the object has changed since.
@@ -76,12 +80,21 @@ pub(super) async fn run_kube_writer(client: &Client, mut changes: watch::Receive
 impl PendingKubeWrite {
     /// Creates or updates the object that `object.metadata` names.
     pub(super) fn apply(resource: &ApiResource, object: Value) -> Self {
+        Self::for_body(resource, object, KubeWriteOp::Apply)
+    }
+
+    /// Like [`Self::apply`], for a name that somebody else may have taken.
+    pub(super) fn apply_unless_foreign(resource: &ApiResource, object: Value) -> Self {
+        Self::for_body(resource, object, KubeWriteOp::ApplyUnlessForeign)
+    }
+
+    fn for_body(resource: &ApiResource, object: Value, change: fn(Value) -> KubeWriteOp) -> Self {
         let text = |key: &str| object["metadata"][key].as_str().unwrap_or_default().to_owned();
         Self {
             resource: resource.clone(),
             namespace: text("namespace"),
             name: text("name"),
-            change: KubeWriteOp::Apply(object),
+            change: change(object),
         }
     }
 
@@ -111,8 +124,16 @@ impl PendingKubeWrite {
             "" => Api::all_with(client.clone(), &self.resource),
             namespace => Api::namespaced_with(client.clone(), namespace, &self.resource),
         };
+        let is_foreign = |held: DynamicObject| held.labels().get(MANAGED_BY.0).is_none_or(|by| by != MANAGED_BY.1);
+        if matches!(self.change, KubeWriteOp::ApplyUnlessForeign(_))
+            && api.get_opt(&self.name).await?.is_some_and(is_foreign)
+        {
+            let (kind, namespace, name) = (&self.resource.kind, &self.namespace, &self.name);
+            warn!("{kind} {namespace}/{name} was not created by Isthmus and is left alone; delete or rename it");
+            return Ok(());
+        }
         match &self.change {
-            KubeWriteOp::Apply(object) => {
+            KubeWriteOp::Apply(object) | KubeWriteOp::ApplyUnlessForeign(object) => {
                 let parameters = PatchParams::apply(FIELD_MANAGER).force();
                 api.patch(&self.name, &parameters, &Patch::Apply(object)).await?;
             }

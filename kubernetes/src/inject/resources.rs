@@ -97,7 +97,7 @@ impl SidecarResources {
         matches!((amount(&self.requests), amount(&self.limits)), (Some(request), Some(limit)) if request > limit)
     }
 
-    pub(super) fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let mut resources = json!({});
         for (section, amounts) in [("requests", &self.requests), ("limits", &self.limits)] {
             if !amounts.is_empty() {

@@ -76,6 +76,9 @@ spec:
 {{- if and .Values.cni .Values.cni.enabled }}
             - --set=sidecar.cni=true
 {{- end }}
+{{- if and .Values.ingress .Values.ingress.enabled }}
+            - {{ .Values.ingress | toJson | toJson | printf "--set=ingress=%s" | quote }}
+{{- end }}
             - --set=admin.ready=0.0.0.0:15021
             - --set=admin.metrics=0.0.0.0:15090
             - --set=identity.pod_token_file=/var/run/secrets/isthmus/token

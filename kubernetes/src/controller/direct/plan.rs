@@ -59,6 +59,8 @@ struct PublishedService {
 pub(super) struct DirectEndpointPlanner {
     view: Arc<View>,
     interests: BTreeMap<ServiceName, CatalogInterest>,
+    /// The Services that an ingress routes to. Each counts as named by a rule.
+    gateway_backends: BTreeSet<ServiceName>,
     published: BTreeMap<ServiceName, PublishedService>,
     /// Services to check, by priority.
     changed: BTreeSet<ServiceName>,
@@ -97,6 +99,12 @@ impl DirectEndpointPlanner {
         self.is_resync_due |= changes.is_everything;
         let names = changes.services.into_iter().filter_map(|name| to_service_name(&name));
         self.changed.extend(names);
+    }
+
+    pub(super) fn set_gateway_backends(&mut self, backends: &BTreeSet<ServiceName>) {
+        self.changed
+            .extend(backends.difference(&self.gateway_backends).cloned());
+        self.gateway_backends.clone_from(backends);
     }
 
     pub(super) fn set_view(&mut self, view: Arc<View>) {
@@ -181,7 +189,8 @@ impl DirectEndpointPlanner {
         let interest = self.interests.get(name).copied().unwrap_or_default();
         let has_own_reason =
             interest.is_shared || service.direct_tls != Ok(None) || has_sidecar_endpoint(index, service);
-        let is_only_named = !has_own_reason && (interest.is_named_by_rule || interest.is_imported);
+        let is_named = interest.is_named_by_rule || interest.is_imported || self.gateway_backends.contains(name);
+        let is_only_named = !has_own_reason && is_named;
         // A rule or a peer must not cut off a Service that sidecars can reach only through kube-proxy.
         let is_cut_off = is_only_named && self.requires_mtls(name, &declared);
         let is_needed = has_own_reason || is_only_named && !is_cut_off;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use kube::core::DynamicObject;
+use mesh::rules::ObjectKind;
 use serde_json::{Value, json};
 
 use super::super::{
@@ -11,8 +12,8 @@ use super::super::{
 };
 use crate::rule_object::{GATEWAY_API, LAST_APPLIED, list_service_parents};
 
-/// Strips the status and server-set metadata, except the creation time. Returns `None` for a route with only Gateway
-/// parents, which belongs to another controller.
+/// Returns `None` for an object of the Gateway API without a Service parent. It belongs to the gateway reconciler or to
+/// another controller.
 pub(super) fn to_registry_object(
     source: &InstalledKind,
     object: &DynamicObject,
@@ -20,7 +21,20 @@ pub(super) fn to_registry_object(
     if source.resource.group == GATEWAY_API && list_service_parents(&object.data).next().is_none() {
         return None;
     }
-    let name = RegistryObjectKey::from_metadata(source.kind, &object.metadata);
+    convert_object(source, object)
+}
+
+/// The name of a kind in the registry, where both kinds of Gateway may have objects of the same name.
+pub(super) fn to_registry_kind(source: &InstalledKind) -> &'static str {
+    ObjectKind::stored_name(&source.resource.group, source.kind)
+}
+
+/// Strips the status and server-set metadata, except the creation time.
+pub(in crate::controller) fn convert_object(
+    source: &InstalledKind,
+    object: &DynamicObject,
+) -> Option<(RegistryObjectKey, Arc<Value>)> {
+    let name = RegistryObjectKey::from_metadata(to_registry_kind(source), &object.metadata);
     let mut labels = object.metadata.labels.clone().unwrap_or_default();
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     let mut annotations: BTreeMap<_, _> = object.metadata.annotations.clone().unwrap_or_default();

@@ -11,8 +11,8 @@ use super::super::{
 };
 use crate::rule_object::{GATEWAY_API, is_relevant_finding, is_service_reference, list_service_parents};
 
-/// The `controllerName` of our entries in a route's `status.parents`.
-const CONTROLLER: &str = "isthmus.dev/controller";
+/// The `controllerName` of our GatewayClass, and of our entries in a route's `status.parents`.
+pub(in crate::controller) const CONTROLLER: &str = "isthmus.dev/controller";
 
 /// The status fields that must change, or `None` if up to date. `state` is a Rollout's RolloutState.
 pub(in crate::controller) fn build_status_patch(
@@ -61,7 +61,12 @@ fn is_gateway_api_route(object: &DynamicObject) -> bool {
 
 fn filter_parent_statuses(status: &Value, own: bool) -> impl Iterator<Item = &Value> {
     let all = status["parents"].as_array().into_iter().flatten();
-    all.filter(move |parent| (parent["controllerName"] == CONTROLLER) == own)
+    all.filter(move |parent| (parent["controllerName"] == CONTROLLER && !is_gateway_parent_status(parent)) == own)
+}
+
+/// Whether an entry of `status.parents` is about a Gateway or ListenerSet, and so belongs to the gateway reconciler.
+pub(in crate::controller) fn is_gateway_parent_status(entry: &Value) -> bool {
+    entry["parentRef"].is_object() && !is_service_reference(&entry["parentRef"], GATEWAY_API)
 }
 
 fn patch_if_changed(held: &Value, key: &str, items: Vec<Value>) -> Option<Value> {
@@ -69,7 +74,10 @@ fn patch_if_changed(held: &Value, key: &str, items: Vec<Value>) -> Option<Value>
     (!is_same).then(|| Map::from_iter([(key.to_owned(), items.into())]).into())
 }
 
-fn build_accepted_condition(object: &DynamicObject, outcome: &ObjectSyncOutcome) -> StatusCondition {
+pub(in crate::controller) fn build_accepted_condition(
+    object: &DynamicObject,
+    outcome: &ObjectSyncOutcome,
+) -> StatusCondition {
     // `UnsupportedValue` is the Gateway API's standard reason.
     let invalid = if is_gateway_api_route(object) {
         "UnsupportedValue"

@@ -312,6 +312,21 @@ fn build_exclusive_drills() -> [Value; 4] {
     ]
 }
 
+/// Specs with the fields that cannot be combined with those of the kind's example, or with each other.
+fn build_exclusive_access_specs(kind: &str) -> Vec<Value> {
+    let gateway = json!({"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public"});
+    let descriptor = json!({"key": "generic_key", "rate_limit": {"unit": "second", "requests_per_unit": 1}});
+    let http = json!({"path": "/check", "allowedHeaders": ["cookie"], "allowedResponseHeaders": ["x-user"]});
+    match kind {
+        "RequestLimit" => vec![json!({"targetRefs": [gateway], "descriptors": [descriptor]})],
+        "ExternalAuthorization" => vec![
+            json!({"address": "opa:9191", "grpc": {"allowedHeaders": ["cookie"]}, "forwardBody": {"maxSize": 1024}}),
+            json!({"address": "login:80", "protocol": "HTTP", "http": http}),
+        ],
+        _ => Vec::new(),
+    }
+}
+
 /// Collects the paths of all schema fields, with `*` for map keys.
 fn fields_of_schema(schema: &Value, path: &str, fields: &mut BTreeSet<String>) {
     for (name, below) in schema["properties"].as_object().into_iter().flatten() {
@@ -374,6 +389,7 @@ fn crd_schemas_match_the_parsed_fields() {
             metadata["namespace"] = "isthmus-system".into();
             specs.extend(build_exclusive_drills().map(|drill| json!({"every": "24h", "drill": drill})));
         }
+        specs.extend(build_exclusive_access_specs(kind.name));
         let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
         let (mut known, mut used) = (BTreeSet::new(), BTreeSet::new());
         fields_of_schema(schema, "", &mut known);
