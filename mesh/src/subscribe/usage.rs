@@ -135,6 +135,12 @@ impl UsageReporter {
         admitted
     }
 
+    /// The number of requests that shared a rate limit counter because the table was full.
+    #[must_use]
+    pub fn limit_overflow_count(&self) -> u64 {
+        self.limits.overflow_count()
+    }
+
     /// Sets the ejected endpoints and gateways to report in the next heartbeat, in the form of [`crate::route::report`].
     /// A change makes that heartbeat due within a second.
     pub fn set_ejected(&self, ids: Vec<String>) {

@@ -127,10 +127,12 @@ pub fn find_workload_objects<'a>(
     view: &'a View,
     workload: &PolicyWorkload,
 ) -> impl Iterator<Item = &'a Arc<ParsedObject>> {
-    let is_about = |parsed: &&Arc<ParsedObject>| {
-        get_workload_selector(parsed).is_some_and(|selector| workload.labels.has_all(selector))
-    };
-    objects_in_scope(view, &workload.namespace).into_iter().filter(is_about)
+    let objects = objects_in_scope(view, &workload.namespace).into_iter();
+    objects.filter(|parsed| selects_workload(parsed, workload))
+}
+
+fn selects_workload(parsed: &ParsedObject, workload: &PolicyWorkload) -> bool {
+    get_workload_selector(parsed).is_some_and(|selector| workload.labels.has_all(selector))
 }
 
 /// Returns an access control object's workload selector, or `None` if it applies to no workload. As in Istio, that
@@ -172,6 +174,27 @@ impl AccessPolicies {
     /// Compiles the policies in `view` that apply to `workload`. Returns `None` if there are none.
     #[must_use]
     pub fn compile(view: &View, workload: &PolicyWorkload) -> Option<Self> {
+        Self::compile_selected(view, workload, |parsed| selects_workload(parsed, workload))
+    }
+
+    /// Compiles the policies of an ingress: those that select it as a workload, and those that target its Gateway of the
+    /// Gateway API, which is in the workload's namespace.
+    #[must_use]
+    pub fn compile_for_ingress(view: &View, workload: &PolicyWorkload, gateway: Option<&str>) -> Option<Self> {
+        Self::compile_selected(view, workload, |parsed| {
+            let is_in_namespace = *parsed.object.id.namespace() == workload.namespace;
+            let mut targets = parsed.rule.policy_targets().iter();
+            let is_targeted = gateway.is_some_and(|name| targets.any(|target| target.includes(name, is_in_namespace)));
+            let is_for_sidecars = matches!(&parsed.rule, Spec::Filter(filter) if !filter.applies_to_ingress);
+            !is_for_sidecars && (is_targeted || selects_workload(parsed, workload))
+        })
+    }
+
+    fn compile_selected(
+        view: &View,
+        workload: &PolicyWorkload,
+        applies: impl Fn(&ParsedObject) -> bool,
+    ) -> Option<Self> {
         let own = objects_in_scope(view, &workload.namespace);
         // A provider in the workload's namespace overrides one in a root namespace.
         let provider = |name: &str| {
@@ -190,19 +213,18 @@ impl AccessPolicies {
             },
             ..Self::default()
         };
-        let is_for = |selector: &Labels| workload.labels.has_all(selector);
         let mut filters = Vec::new();
-        for parsed in &own {
+        for parsed in own.iter().filter(|parsed| applies(parsed)) {
             let name: Arc<str> = parsed.object.id.to_string().into();
             match &parsed.rule {
-                Spec::Policy(policy) if is_for(&policy.selector) => {
+                Spec::Policy(policy) => {
                     let policy = Arc::clone(policy);
                     access.add_policy(NamedPolicy { name, policy }, provider);
                 }
-                Spec::Tokens(tokens) if is_for(&tokens.selector) => access.issuers.extend_from_slice(&tokens.issuers),
-                Spec::Limits(limits) if is_for(&limits.selector) => access.limits.push((name, Arc::clone(limits))),
-                Spec::Filter(filter) if is_for(&filter.selector) => filters.push((&parsed.object.id, &**filter)),
-                Spec::Priorities(priorities) if is_for(&priorities.selector) => {
+                Spec::Tokens(tokens) => access.issuers.extend_from_slice(&tokens.issuers),
+                Spec::Limits(limits) => access.limits.push((name, Arc::clone(limits))),
+                Spec::Filter(filter) => filters.push((&parsed.object.id, &**filter)),
+                Spec::Priorities(priorities) => {
                     access.priorities.get_or_insert_with(|| (name, Arc::clone(priorities)));
                 }
                 _ => {}
@@ -245,6 +267,13 @@ impl AccessPolicies {
     #[must_use]
     pub fn has_providers(&self) -> bool {
         !self.custom.is_empty()
+    }
+
+    /// Whether an external provider may ask for the request body.
+    #[must_use]
+    pub fn may_forward_body(&self) -> bool {
+        let mut providers = self.custom.iter().filter_map(|(_, provider)| provider.as_ref());
+        providers.any(|provider| provider.options.body_bytes_max > 0)
     }
 
     #[must_use]

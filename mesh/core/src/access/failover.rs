@@ -118,7 +118,7 @@ fn find_affected_peers<'a>(
         PeerAccess::Less => policy.admitted_local_clients(id.namespace()),
         PeerAccess::More => policy.denied_local_clients(id.namespace()),
     };
-    if clients.is_empty() || Some(id.region()) != view.region() {
+    if clients.is_empty() || !policy.targets.is_empty() || Some(id.region()) != view.region() {
         return None;
     }
     let is_in_scope =

@@ -2,6 +2,7 @@
 
 mod claims;
 mod corpus;
+mod ingress;
 mod istio;
 mod model;
 mod validation;

@@ -14,6 +14,9 @@ use crate::rules::access::{DescriptorLimit, RequestRate};
 /// Maximum rate limit counters, since their names contain client-supplied values. Beyond it, requests share one counter
 /// per client, configuration object and rate, so a client that invents values exhausts only its own limit.
 const COUNTS_MAX: usize = 10_000;
+/// Maximum counters including those per client, since an ingress has any number of clients. Beyond it, new clients share
+/// one counter per configuration object and rate.
+const COUNTS_WITH_CLIENTS_MAX: usize = 50_000;
 /// Maximum counters created by one client, so that it cannot fill the table.
 const COUNTS_PER_CALLER: u32 = 1_000;
 /// Minimum interval between scans for idle counters.
@@ -55,6 +58,8 @@ struct RateLimitCounterTable {
     due: Option<ReportUrgency>,
     /// Earliest time of the next scan for idle counters.
     next_eviction_at: Duration,
+    /// Requests that got no counter of their own.
+    overflows: u64,
 }
 
 #[derive(Debug)]
@@ -183,6 +188,10 @@ impl RequestLimitCounters {
             }
             if table.is_full_for_client(creator) {
                 counted = compute_counter_key(&format!("{object} {caller}"), limit);
+                table.overflows += 1;
+                if table.counts.len() >= COUNTS_WITH_CLIENTS_MAX && !table.counts.contains_key(&counted) {
+                    counted = compute_counter_key(object, limit);
+                }
             }
         }
         let table = &mut *table;
@@ -195,6 +204,12 @@ impl RequestLimitCounters {
             table.queue_report(counted, due);
         }
         (admitted, table.due > before)
+    }
+
+    /// The number of requests that shared a counter because the table was full.
+    #[must_use]
+    pub fn overflow_count(&self) -> u64 {
+        self.table.lock().overflows
     }
 
     /// Returns the urgency of the pending report, if any.

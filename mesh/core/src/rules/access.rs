@@ -10,21 +10,23 @@ pub(super) mod policy;
 pub(super) mod priority;
 pub(super) mod provider;
 pub(super) mod same_mesh;
+pub(super) mod target;
 mod term;
 mod text;
 pub(super) mod token;
 
 pub use super::matching::escape::percent_decode;
-pub use call::{AccessRequest, HttpAttributes, JwtClaims, UnspecifiedMode};
+pub use call::{AccessRequest, HttpAttributes, IngressClient, JwtClaims, UnspecifiedMode};
 pub use envoy::{RateLimitDomain, RateLimitFilter};
 pub use limit::{DescriptorLimit, LimitDescriptor, RequestLimitSpec, RequestRate, TokenBucketSpec};
 pub use path::NormalizedPath;
 pub use peer::{MtlsMode, PeerAuthenticationSpec};
 pub use policy::{AuthorizationPolicySpec, PolicyAction};
 pub use priority::{PriorityClass, RequestPrioritySpec};
-pub use provider::ExtAuthzProvider;
+pub use provider::{ExtAuthzOptions, ExtAuthzProtocol, ExtAuthzProvider};
 pub(crate) use same_mesh::MeshDomains;
 pub use same_mesh::SameMeshSpec;
+pub use target::PolicyTarget;
 pub use term::header_names_collide;
 pub use token::{JwksSource, JwtRequirement, JwtRule, RequestAuthenticationSpec, TokenLocation};
 
@@ -44,7 +46,8 @@ pub fn is_root_namespace(namespace: &Namespace) -> bool {
 pub(super) fn read_selector(spec: &SpecField<'_>) -> Labels {
     for target in ["targetRef", "targetRefs"].map(|key| spec.get(key)) {
         target.reject_if_present(
-            "is for waypoints and gateways, which isthmus does not support; choose workloads by selector.matchLabels",
+            "is supported only for Gateways, in an AuthorizationPolicy, RequestAuthentication or RequestLimit; choose \
+             workloads by selector.matchLabels",
         );
     }
     let labels = spec.get("selector").get("matchLabels");

@@ -1,6 +1,6 @@
 //! The attributes of a request or connection that policies match on. Deterministic, no I/O.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use http::HeaderMap;
 use serde_json::{Map, Value};
@@ -20,6 +20,8 @@ pub struct AccessRequest<'a> {
     /// The port of the service that the client called.
     pub service_port: Option<u16>,
     pub server_name: Option<&'a str>,
+    /// `None` at a sidecar.
+    pub ingress: Option<IngressClient>,
     /// The HTTP attributes. `None` on opaque TCP ports.
     pub request: Option<HttpAttributes<'a>>,
     /// How to evaluate conditions on unspecified attributes.
@@ -30,6 +32,25 @@ impl AccessRequest<'_> {
     /// Returns a copy that evaluates unspecified attributes differently.
     pub(crate) fn with_unspecified(&self, unsaid: UnspecifiedMode) -> Self {
         Self { unsaid, ..*self }
+    }
+}
+
+/// A client of an ingress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IngressClient {
+    /// The client's address, after the PROXY protocol and the `x-forwarded-for` of trusted peers.
+    pub address: IpAddr,
+    pub is_https: bool,
+}
+
+impl IngressClient {
+    /// What rate limits count the client by: its IPv4 address, or its IPv6 /64, since one host can use all of that.
+    #[must_use]
+    pub fn rate_limit_key(self) -> String {
+        match self.address.to_canonical() {
+            IpAddr::V4(address) => address.to_string(),
+            IpAddr::V6(address) => format!("{}/64", Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
+        }
     }
 }
 

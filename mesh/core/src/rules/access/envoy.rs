@@ -12,7 +12,7 @@ use std::sync::Arc;
 use http::HeaderMap;
 
 use self::{action::RateLimitActions, descriptor::DescriptorNode};
-use super::{DescriptorLimit, LimitDescriptor, RequestLimitSpec, TokenBucketSpec, limit::DescriptorKey};
+use super::{DescriptorLimit, LimitDescriptor, PolicyTarget, RequestLimitSpec, TokenBucketSpec, limit::DescriptorKey};
 use crate::model::{Labels, Namespace, ObjectId};
 
 pub(in crate::rules) use self::config_map::{has_descriptors, parse_domains};
@@ -23,6 +23,10 @@ pub(in crate::rules) use self::patch::parse_patch;
 pub struct RateLimitFilter {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
+    /// The Gateways that it applies to. If there are any, it selects no workload.
+    pub targets: Vec<PolicyTarget>,
+    /// Whether a patch has a context other than `SIDECAR_INBOUND`.
+    pub(crate) applies_to_ingress: bool,
     /// Per-replica limits.
     local: Vec<LocalRateLimit>,
     /// Domains of global limits.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 
-use super::{AccessRequest, HttpAttributes, JwtClaims, read_selector, term::find_remote_ip};
+use super::{
+    AccessRequest, HttpAttributes, JwtClaims, PolicyTarget, target::read_selector_or_targets, term::find_remote_ip,
+};
 use crate::{
     model::{Labels, TenantQuota},
     rules::{SpecField, StringMatcher},
@@ -17,6 +19,8 @@ use crate::{
 pub struct RequestLimitSpec {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
+    /// The Gateways that it applies to. If there are any, it selects no workload.
+    pub targets: Vec<PolicyTarget>,
     /// Top-level descriptors, each evaluated independently.
     pub descriptors: Vec<LimitDescriptor>,
     /// Headers added to rate-limited responses.
@@ -132,7 +136,7 @@ pub(super) enum DescriptorKey {
     Host,
     /// The client's principal, in the format that policies use.
     Caller,
-    /// The connection's source address.
+    /// The connection's source address, or at an ingress the client's.
     Address,
     /// The original client's address, as `remoteIpBlocks` sees it.
     ForwardedAddress,
@@ -155,8 +159,10 @@ pub(in crate::rules) fn read_request_limit(spec: &SpecField<'_>) -> RequestLimit
     if descriptors.items().is_empty() {
         descriptors.reject("is missing; specify what to limit");
     }
+    let (selector, targets) = read_selector_or_targets(spec);
     RequestLimitSpec {
-        selector: read_selector(spec),
+        selector,
+        targets,
         descriptors: descriptors.read_items(read_descriptor),
         is_dry: spec.get("dryRun").flag(),
         ..RequestLimitSpec::default()
@@ -277,6 +283,7 @@ impl DescriptorKey {
             }
             Self::Host => Some(request.host.to_ascii_lowercase()),
             Self::Caller => Some(call.caller?.as_str().trim_start_matches("spiffe://").to_owned()),
+            Self::Address | Self::ForwardedAddress if call.ingress.is_some() => Some(call.ingress?.rate_limit_key()),
             Self::Address => call.from.map(|address| address.to_string()),
             Self::ForwardedAddress => find_remote_ip(call).map(|address| address.to_string()),
             Self::Method => Some(request.method.to_owned()),

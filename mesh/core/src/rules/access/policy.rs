@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    AccessRequest, MeshDomains, read_selector,
+    AccessRequest, MeshDomains, PolicyTarget,
+    target::read_selector_or_targets,
     term::{PolicyAttribute, PolicyCondition, has_values},
 };
 use crate::{
@@ -34,6 +35,8 @@ pub enum PolicyAction {
 pub struct AuthorizationPolicySpec {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
+    /// The Gateways that it applies to. If there are any, it selects no workload.
+    pub targets: Vec<PolicyTarget>,
     pub action: PolicyAction,
     /// Dry run: the policy is evaluated and counted, but not enforced.
     pub is_dry: bool,
@@ -119,7 +122,7 @@ pub(in crate::rules) fn read_authorization_policy(
     let rules = spec.get("rules");
     let dry_run = metadata.annotations.get(DRY_RUN);
     let mut is_dry = dry_run.and_then(parse_dry_run) == Some(true);
-    let selector = read_selector(spec);
+    let (selector, targets) = read_selector_or_targets(spec);
     let read = match action.text() {
         None | Some("ALLOW") => PolicyAction::Allow,
         Some("DENY") => PolicyAction::Deny,
@@ -151,6 +154,7 @@ pub(in crate::rules) fn read_authorization_policy(
     }
     let policy = AuthorizationPolicySpec {
         selector,
+        targets,
         is_dry,
         rules: rules.items().iter().map(|rule| read_rule(rule, &read, own)).collect(),
         action: read,
@@ -242,7 +246,7 @@ fn read_source(source: &SpecField<'_>, own: &Namespace) -> Vec<PolicyCondition> 
     for list in present(["remoteIpBlocks", "notRemoteIpBlocks"]) {
         list.warn_keep_checking(
             "is read from x-forwarded-for, which the client can set; use it to allow requests only together with \
-             principals",
+             principals, or at an ingress, which knows the client's address",
         );
     }
     let fields = [

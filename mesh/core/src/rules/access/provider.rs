@@ -3,21 +3,81 @@
 
 use std::time::Duration;
 
+use http::HeaderName;
+
 use crate::rules::SpecField;
 
 /// Default timeout. Short, because every request waits for the provider.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Each request holds its body in memory until the provider has decided.
+const FORWARDED_BODY_BYTES_MAX: u32 = 1024 * 1024;
 
 /// An external authorization service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtAuthzProvider {
-    /// `host:port` of the gRPC service.
+    /// `host:port` of the service.
     pub address: Box<str>,
     /// Timeout of one check.
     pub timeout: Duration,
     /// Whether to allow requests when the service does not respond.
     pub fails_open: bool,
+    pub options: ExtAuthzOptions,
+}
+
+/// The protocol of an external authorization service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ExtAuthzProtocol {
+    /// `envoy.service.auth.v3.Authorization`.
+    #[default]
+    Grpc,
+    /// The service gets a copy of the request, and allows it with status 200.
+    Http,
+}
+
+/// What an external authorization service receives. An ExternalAuthorization has the same fields for this as the Gateway
+/// API's `ExternalAuth` filter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ExtAuthzOptions {
+    pub protocol: ExtAuthzProtocol,
+    /// For HTTP, the prefix of the request's path, without a trailing slash.
+    pub path_prefix: Box<str>,
+    /// The request headers to send. Empty sends all with gRPC, and only the fixed ones with HTTP.
+    pub request_headers: Vec<HeaderName>,
+    /// For HTTP, the response headers to copy into an allowed request. Empty copies all.
+    pub response_headers: Vec<HeaderName>,
+    /// The largest request body, which is sent to the service. With 0, no body is sent and any size is accepted.
+    pub body_bytes_max: u32,
+}
+
+/// Parses `protocol`, `grpc`, `http` and `forwardBody`.
+pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>) -> ExtAuthzOptions {
+    let (grpc, http) = (spec.get("grpc"), spec.get("http"));
+    let (protocol, own) = match spec.get("protocol").one_of(&["GRPC", "HTTP"]) {
+        Some("HTTP") => {
+            grpc.reject_if_present("is for protocol GRPC only");
+            (ExtAuthzProtocol::Http, &http)
+        }
+        _ => {
+            http.reject_if_present("is for protocol HTTP only");
+            (ExtAuthzProtocol::Grpc, &grpc)
+        }
+    };
+    let path = http.get("path");
+    let prefix = path.text().unwrap_or_default();
+    let is_plain = |char: char| char.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:@".contains(char);
+    if !prefix.is_empty() && (!prefix.starts_with('/') || !prefix.chars().all(is_plain)) {
+        path.reject("is not a path; write for example /check");
+    }
+    let names = |list: SpecField<'_>| list.read_items(|name| name.parse::<HeaderName>());
+    let size = spec.get("forwardBody").get("maxSize");
+    ExtAuthzOptions {
+        protocol,
+        path_prefix: prefix.trim_end_matches('/').into(),
+        request_headers: names(own.get("allowedHeaders")),
+        response_headers: names(http.get("allowedResponseHeaders")),
+        body_bytes_max: size.integer_in(0..=FORWARDED_BODY_BYTES_MAX).unwrap_or(0),
+    }
 }
 
 /// Parses an ExternalAuthorization's `spec`.
@@ -28,7 +88,7 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
         port.parse::<u16>().ok()
     };
     if address.text().and_then(port).is_none_or(|port| port == 0) {
-        address.reject("is not host:port of a gRPC service; write for example \"127.0.0.1:9191\"");
+        address.reject("is not host:port of a gRPC or HTTP service; write for example \"127.0.0.1:9191\"");
     }
     let wait = timeout.duration().unwrap_or(DEFAULT_TIMEOUT);
     if wait.is_zero() || wait > TIMEOUT_MAX {
@@ -38,7 +98,13 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
     if fails_open.flag() {
         fails_open.warn_keep_checking("allows every request while the service is unavailable");
     }
+    let options = read_ext_authz_options(spec);
+    if options.body_bytes_max > 0 {
+        let text = "works only at an ingress; a sidecar denies the requests that this provider must decide";
+        spec.get("forwardBody").warn_keep_checking(text);
+    }
     Some(ExtAuthzProvider {
+        options,
         address: address.text()?.into(),
         timeout: wait,
         fails_open: fails_open.flag(),

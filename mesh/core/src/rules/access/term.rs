@@ -221,6 +221,7 @@ impl PolicyCondition {
             PolicyAttribute::Port => call.to.is_some_and(|to| *matcher == ValueMatcher::Port(to.port())),
             PolicyAttribute::ServerName => call.server_name.is_some_and(text),
             PolicyAttribute::RemoteIp => find_remote_ip(call).is_some_and(|address| matcher.contains_ip(address)),
+            PolicyAttribute::Scheme if call.ingress.is_some_and(|client| client.is_https) => text("https"),
             of_request => {
                 let request = call.request.as_ref();
                 request.is_some_and(|request| matches_http_attribute(of_request, matcher, request, strictness))
@@ -305,7 +306,7 @@ fn strip_authority(host: &str) -> &str {
 }
 
 /// Returns the original client's IP: the last `x-forwarded-for` entry, or else the source IP. The header is ignored for
-/// unauthenticated clients, and if that entry is not an address.
+/// unauthenticated clients, and if that entry is not an address. An ingress has already determined the address.
 pub(super) fn find_remote_ip(call: &AccessRequest<'_>) -> Option<IpAddr> {
     let forwarded = || -> Option<IpAddr> {
         let request = call.request.filter(|_| call.caller.is_some())?;
@@ -314,7 +315,8 @@ pub(super) fn find_remote_ip(call: &AccessRequest<'_>) -> Option<IpAddr> {
         let last = list.as_bytes().rsplit(|byte| *byte == b',').next()?;
         std::str::from_utf8(last).ok()?.trim().parse().ok()
     };
-    forwarded().or(call.from)
+    let at_ingress = call.ingress.map(|client| client.address);
+    at_ingress.or_else(forwarded).or(call.from)
 }
 
 /// The components of a client's SPIFFE ID.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use http::{HeaderName, Uri};
 use serde_json::Value;
 
-use super::read_selector;
+use super::{PolicyTarget, target::read_selector_or_targets};
 use crate::{
     model::Labels,
     rules::{SpecField, routing::fields::is_reserved_header},
@@ -20,6 +20,8 @@ const JWKS_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct RequestAuthenticationSpec {
     /// Selects workloads by label. Empty selects the whole namespace.
     pub selector: Labels,
+    /// The Gateways that it applies to. If there are any, it selects no workload.
+    pub targets: Vec<PolicyTarget>,
     /// The accepted issuers.
     pub issuers: Vec<JwtRule>,
 }
@@ -89,8 +91,10 @@ pub(in crate::rules) fn read_request_authentication(spec: &SpecField<'_>) -> Req
     if issuers.iter().filter(is_required).count() > 1 {
         rules.reject("requires more than one token, which is not supported; require one of them");
     }
+    let (selector, targets) = read_selector_or_targets(spec);
     RequestAuthenticationSpec {
-        selector: read_selector(spec),
+        selector,
+        targets,
         issuers,
     }
 }

@@ -2,9 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
-use crate::rules::{FieldFinding, join_field_path};
+use crate::rules::{
+    FieldFinding,
+    access::{PolicyTarget, target::TARGET_GROUP},
+    join_field_path,
+};
 
 /// Error messages by field path.
 pub(super) struct FieldErrors(BTreeMap<String, String>);
@@ -155,6 +159,8 @@ pub(super) struct PartlyParsedPolicy<'a> {
     pub(super) spec: FieldWithErrors<'a>,
     /// The readable labels of the selector.
     labels: Map<String, Value>,
+    /// The references to Gateways, if the policy targets nothing else.
+    pub(super) gateways: Vec<Value>,
     /// Whether part of the selector is unreadable, so that the remaining labels may select more workloads than the
     /// author meant.
     pub(super) is_widened: bool,
@@ -166,7 +172,7 @@ pub(super) struct PartlyParsedPolicy<'a> {
 
 impl<'a> PartlyParsedPolicy<'a> {
     /// Analyzes a policy. `known` lists its `spec` fields other than the selector. Returns `None` for a policy that
-    /// targets only gateways, which their own controller enforces.
+    /// targets only Gateways and names none.
     pub(super) fn analyze(root: &FieldWithErrors<'a>, known: &[&str]) -> Option<Self> {
         let spec = root.get("spec");
         let (target, targets) = (spec.get("targetRef"), spec.get("targetRefs"));
@@ -176,9 +182,17 @@ impl<'a> PartlyParsedPolicy<'a> {
         let is_gateway =
             |target: &FieldWithErrors<'_>| matches!(target.value["kind"].as_str(), Some("Gateway" | "GatewayClass"));
         let selector = spec.get("selector");
-        if !targets.is_empty() && targets.iter().all(is_gateway) && selector.is_blank() {
+        let is_for_gateways = !targets.is_empty() && targets.iter().all(is_gateway) && selector.is_blank();
+        let named = targets
+            .iter()
+            .filter(|target| is_for_gateways && PolicyTarget::from_reference(target.value).is_some());
+        let reference = |it: &FieldWithErrors<'_>| json!({"group": TARGET_GROUP, "kind": it.value["kind"], "name": it.value["name"]});
+        let gateways: Vec<_> = named.map(reference).collect();
+        if is_for_gateways && gateways.is_empty() {
             return None;
         }
+        let are_targets_readable =
+            is_for_gateways && spec.get("targetRef").is_readable() && spec.get("targetRefs").is_readable();
         let mut extras = root.unreadable_fields_except(&["apiVersion", "kind", "metadata", "spec"]);
         extras.extend(spec.unreadable_fields_except(&[known, &["selector", "targetRef", "targetRefs"]].concat()));
         // Ignore misplaced metadata and selector keys. The policy then applies to its whole namespace, as in release
@@ -188,17 +202,21 @@ impl<'a> PartlyParsedPolicy<'a> {
         extras.retain(|(key, field)| !field.value.is_null() && !is_harmless(key));
         Some(Self {
             labels: collect_readable_labels(&selector.get("matchLabels")),
-            is_widened: has_targets || !selector.is_readable() && !selector.is_blank(),
+            gateways,
+            is_widened: has_targets && !are_targets_readable || !selector.is_readable() && !selector.is_blank(),
             is_spec_unreadable: root.has_error() || spec.has_error() && !spec.value.is_null(),
             extras: extras.into_iter().map(|(_, field)| field).collect(),
             spec,
         })
     }
 
-    /// A `spec` with these fields and the readable part of the selector.
+    /// A `spec` with these fields and the readable part of the selector or the targets.
     pub(super) fn with_selector(&self, mut spec: Value) -> Value {
         if !self.labels.is_empty() {
             spec["selector"]["matchLabels"] = self.labels.clone().into();
+        }
+        if !self.gateways.is_empty() {
+            spec["targetRefs"] = self.gateways.clone().into();
         }
         spec
     }

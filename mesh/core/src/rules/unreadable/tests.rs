@@ -188,7 +188,7 @@ fn an_unreadable_condition_matches_in_a_deny_and_not_in_an_allow() {
             "nnnn",
         ),
         (
-            json!({"targetRefs": [{"kind": "Gateway", "name": "public"}], "rules": [{}]}),
+            json!({"targetRefs": [{"kind": "Gateway", "name": "public", "sectionName": "web"}], "rules": [{}]}),
             "yyyy",
         ),
         (json!(7), "nnnn"),

@@ -60,6 +60,8 @@ pub(in crate::rules) fn parse_patch(patch: &SpecField<'_>, filter: &mut RateLimi
         }
         _ => return false,
     }
+    let context = patch.get("match").get("context").text();
+    filter.applies_to_ingress |= !matches!(context, Some("SIDECAR_INBOUND" | "SIDECAR_OUTBOUND"));
     true
 }
 
@@ -84,19 +86,12 @@ fn read_patch_scope(patch: &SpecField<'_>) -> Option<DescriptorKey> {
         .strip_prefix("inbound|")
         .and_then(|rest| rest.split('|').find_map(|part| part.parse().ok()));
     if port.is_none() {
-        match context.text() {
-            Some("SIDECAR_OUTBOUND") => {
-                patch.warn(
-                    "has no effect: the server's proxy enforces rate limits; write SIDECAR_INBOUND, and select the \
-                     workloads that are called",
-                );
-                return None;
-            }
-            Some("GATEWAY") => context.warn_keep_checking(
-                "applies to the requests that the selected workloads receive: isthmus has no ingress gateway, so \
-                 select your own ingress, or the workloads behind it",
-            ),
-            _ => {}
+        if context.text() == Some("SIDECAR_OUTBOUND") {
+            patch.warn(
+                "has no effect: the server's proxy enforces rate limits; write SIDECAR_INBOUND, and select the \
+                 workloads that are called",
+            );
+            return None;
         }
         if !host.is_empty() && !host.starts_with('*') {
             name.warn_keep_checking("is ignored: the limit applies to all hosts");
