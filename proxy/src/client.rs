@@ -4,14 +4,12 @@
 use std::pin::pin;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
+use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Collected, Full, Limited};
 use hyper::{body::Incoming, client::conn};
 use hyper_util::rt::TokioIo;
 use mesh::runtime::HyperExecutor;
 use tokio::io::{AsyncRead, AsyncWrite};
-
-use crate::http::grpc;
 
 /// Sends one HTTP/1.1 request and passes the response to `read`. The connection closes when `read` completes.
 pub(crate) async fn send_http1<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>>>(
@@ -46,12 +44,6 @@ pub(crate) fn with_grpc_headers<B>(mut request: Request<B>) -> Request<B> {
 /// Reads a whole body with its trailers. Returns `None` if it fails or exceeds `bytes_max`.
 pub(crate) async fn read_limited_body(body: Incoming, bytes_max: usize) -> Option<Collected<Bytes>> {
     Limited::new(body, bytes_max).collect().await.ok()
-}
-
-/// The `grpc-status` of the trailers, or of the headers in a trailers-only response.
-pub(crate) fn find_grpc_status<'a>(headers: &'a HeaderMap, body: &'a Collected<Bytes>) -> Option<&'a HeaderValue> {
-    let status = body.trailers().and_then(|trailers| trailers.get(grpc::STATUS));
-    status.or(headers.get(grpc::STATUS))
 }
 
 pub(crate) fn is_https(uri: &Uri) -> bool {

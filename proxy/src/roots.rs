@@ -32,7 +32,7 @@ fn load_file_certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, St
 
 /// Loads the system trust store, or `SSL_CERT_FILE` and `SSL_CERT_DIR` if set. Unreadable files are an error only if
 /// nothing loads. The store has hundreds of files, so the first successful load is kept for the life of the process.
-fn load_system_certificates() -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn load_system_certificates() -> Result<Vec<CertificateDer<'static>>, String> {
     static CACHED: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     if let Some(certificates) = CACHED.get() {
         return Ok(certificates.clone());

@@ -43,7 +43,7 @@ pub use self::settings::TelemetryConfig;
 pub(crate) use self::{
     edge::EdgeMetrics,
     load::InboundLoadCounter,
-    observe::{CountingBody, DrillClose, ObservedResponder},
+    observe::{CountingBody, DrillClose, ObservedResponder, ResponseSummary},
     overdue::StreamGauges,
     party::{DEPLOYMENT_LABEL, WorkloadLabels},
     trace::RequestTrace,

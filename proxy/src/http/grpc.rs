@@ -7,7 +7,7 @@ use super::headers::find_header;
 
 /// The gRPC status, found in the trailers or in the headers of a trailers-only response.
 pub(crate) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
-const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+pub(crate) const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Frames a message: a zero compression flag, a 4-byte length, then the message.
 pub(crate) fn encode_grpc_frame(message: &[u8]) -> Bytes {

@@ -54,7 +54,7 @@ pub(crate) fn remove_rare_header(headers: &mut HeaderMap, name: &HeaderName) -> 
 
 /// Whether an application could read `name` as starting with `other`. CGI, WSGI and PHP treat all non-alphanumeric
 /// characters as equal.
-fn has_confusable_prefix(name: &str, other: &str) -> bool {
+pub(crate) fn has_confusable_prefix(name: &str, other: &str) -> bool {
     let same = |(a, b): (u8, u8)| a == b || !a.is_ascii_alphanumeric() && !b.is_ascii_alphanumeric();
     name.len() >= other.len() && name.bytes().zip(other.bytes()).all(same)
 }

@@ -3,8 +3,10 @@
 //! in `admit`.
 
 mod changes;
+mod check;
 mod ext_authz;
 mod fetch;
+mod ingress;
 mod provider;
 mod query;
 mod refused;
@@ -21,6 +23,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use bytes::Bytes;
 use http::{Uri, header::HOST, request, uri::PathAndQuery};
 use mesh::{
     identity::SpiffeId,
@@ -28,8 +31,8 @@ use mesh::{
     ops::MetricsRegistry,
     quota::GcraLimiter,
     rules::access::{
-        self, AccessPolicies, AuditNote, DecisionReason, EffectiveMtlsModes, JwtClaims, NormalizedPath, PolicyWorkload,
-        PriorityClass,
+        self, AccessPolicies, AuditNote, DecisionReason, EffectiveMtlsModes, IngressClient, JwtClaims, NormalizedPath,
+        PolicyWorkload, PriorityClass,
     },
     runtime::{Shutdown, TaskSupervisor, clock},
     subscribe::{UsageReporter, ViewReader},
@@ -39,10 +42,13 @@ use tokio::{sync::watch, time::Instant};
 use tracing::warn;
 
 use self::{
-    changes::ExtAuthzChanges, provider::ExtAuthzClient, provider::ExtAuthzDecision, token::JwtAuthenticator,
-    unreadable::UnreadableConfigReporter,
+    changes::ExtAuthzChanges, provider::ExtAuthzClient, token::JwtAuthenticator, unreadable::UnreadableConfigReporter,
 };
-pub(crate) use self::{changes::apply_response_headers, refused::DenialResponse};
+pub(crate) use self::{
+    changes::{ResponseEdits, apply_response_headers},
+    check::{CheckedRequest, ExtAuthzDecision, RESPONSE_BYTES_MAX as CHECK_RESPONSE_BYTES_MAX, read_check_response},
+    refused::DenialResponse,
+};
 use super::{InboundConfig, InboundDeps, capacity::OverloadError};
 use crate::http::headers::get_header_str;
 
@@ -78,15 +84,18 @@ pub(crate) struct ConnectionAttributes {
     pub(crate) to: SocketAddr,
     pub(crate) service_port: u16,
     pub(crate) server_name: Option<Box<str>>,
+    /// `None` at a sidecar.
+    pub(crate) ingress: Option<IngressClient>,
 }
 
 impl ConnectionAttributes {
     /// The client's SPIFFE ID, or else its IP address.
     pub(crate) fn client_name(&self) -> Cow<'_, str> {
-        match (&self.caller, self.from) {
-            (Some(caller), _) => caller.as_str().into(),
-            (None, Some(address)) => address.to_string().into(),
-            (None, None) => "unknown".into(),
+        match (&self.caller, self.ingress, self.from) {
+            (Some(caller), _, _) => caller.as_str().into(),
+            (None, Some(client), _) => client.rate_limit_key().into(),
+            (None, None, Some(address)) => address.to_string().into(),
+            (None, None, None) => "unknown".into(),
         }
     }
 
@@ -111,6 +120,7 @@ impl ConnectionAttributes {
             to: Some(self.to),
             service_port: Some(self.service_port),
             server_name: self.server_name.as_deref(),
+            ingress: self.ingress,
             request,
             ..access::AccessRequest::default()
         })
@@ -128,12 +138,26 @@ impl InboundAuthorizer {
         let namespace = namespace.or_else(|| Namespace::parse("default").ok());
         let domains =
             std::iter::once(deps.identity.trust_domain()).chain(settings.trust_domain_aliases.iter().cloned());
-        let guard = Self {
-            workload: watch::Sender::new(PolicyWorkload {
-                namespace: namespace.expect("`default` is a valid namespace"),
-                labels: settings.labels.clone(),
-                mesh: domains.collect(),
-            }),
+        let workload = PolicyWorkload {
+            namespace: namespace.expect("`default` is a valid namespace"),
+            labels: settings.labels.clone(),
+            mesh: domains.collect(),
+        };
+        let guard = Self::without_policies(own_id, workload, &deps.spending, &deps.metrics, &deps.tasks);
+        guard.apply_view(&deps.views.load());
+        guard
+    }
+
+    /// Creates an authorizer that allows everything until it is given a view.
+    pub(crate) fn without_policies(
+        own_id: SpiffeId,
+        workload: PolicyWorkload,
+        spending: &Arc<UsageReporter>,
+        metrics: &MetricsRegistry,
+        tasks: &TaskSupervisor,
+    ) -> Self {
+        Self {
+            workload: watch::Sender::new(workload),
             own_id,
             current: ArcSwapOption::empty(),
             modes: ArcSwap::default(),
@@ -141,27 +165,28 @@ impl InboundAuthorizer {
             keyring: JwtAuthenticator::default(),
             providers: ExtAuthzClient::default(),
             unreadable: UnreadableConfigReporter::default(),
-            spending: Arc::clone(&deps.spending),
-            metrics: deps.metrics.clone(),
-            tasks: deps.tasks.clone(),
+            spending: Arc::clone(spending),
+            metrics: metrics.clone(),
+            tasks: tasks.clone(),
             log_limiter: GcraLimiter::new(LOG_LINES_PER_SECOND, LOG_LINES_PER_SECOND),
             since: clock::now(),
-        };
-        guard.apply_view(&deps.views.load());
-        guard
+        }
     }
 
     fn apply_view(&self, view: &View) {
         if view.region().is_some() {
             let workload = self.workload.borrow().clone();
-            let access = AccessPolicies::compile(view, &workload).map(Arc::new);
-            let issuers = access.as_ref().map_or(&[][..], |access| access.issuers());
-            self.keyring.set_issuers(issuers, &self.tasks);
-            self.current.store(access);
             self.modes.store(EffectiveMtlsModes::compile(view, &workload).into());
-            self.unreadable.report(view, &self.metrics, &self.spending);
-            self.generation.send_modify(|generation| *generation += 1);
+            self.set_policies(view, AccessPolicies::compile(view, &workload));
         }
+    }
+
+    fn set_policies(&self, view: &View, access: Option<AccessPolicies>) {
+        let issuers = access.as_ref().map_or(&[][..], |access| access.issuers());
+        self.keyring.set_issuers(issuers, &self.tasks);
+        self.current.store(access.map(Arc::new));
+        self.unreadable.report(view, &self.metrics, &self.spending);
+        self.generation.send_modify(|generation| *generation += 1);
     }
 
     pub(crate) fn set_labels(&self, labels: Labels) {
@@ -214,17 +239,19 @@ impl InboundAuthorizer {
             return Ok(());
         };
         if access.has_providers() {
-            let result = Box::pin(self.call_external_providers(&access, origin, None)).await;
+            let result = Box::pin(self.call_external_providers(&access, origin, None, None)).await;
             result.map_err(|(_, reason)| reason)?;
         }
         self.evaluate_policies(&access, origin, None)
     }
 
     /// Authorizes a request and returns its JWT claims. Rewrites the path to the normalized form that the policies saw.
+    /// `body` is for the external providers that ask for it.
     pub(crate) async fn authorize_request(
         &self,
         origin: &ConnectionAttributes,
         head: &mut request::Parts,
+        body: Option<&Bytes>,
     ) -> Result<Option<JwtClaims>, DenialResponse> {
         if let Err(reason) = self.check_mtls_mode(origin) {
             self.log_verdict("refused", &reason, origin, Some((head, None)));
@@ -240,7 +267,7 @@ impl InboundAuthorizer {
         // Same order as Istio: an external provider sees the original tokens, and any token that it adds is verified.
         if access.has_providers() {
             token::remove_output_headers(access.issuers(), &mut head.headers);
-            let asked = Box::pin(self.call_external_providers(&access, origin, Some((&*head, None)))).await;
+            let asked = Box::pin(self.call_external_providers(&access, origin, Some((&*head, None)), body)).await;
             for changes in asked.map_err(|(refused, _)| refused)? {
                 changes.apply(head);
             }
@@ -288,6 +315,7 @@ impl InboundAuthorizer {
         access: &AccessPolicies,
         origin: &ConnectionAttributes,
         request_info: Option<RequestWithClaims<'_>>,
+        body: Option<&Bytes>,
     ) -> Result<Vec<ExtAuthzChanges>, (DenialResponse, DecisionReason)> {
         let providers: Vec<_> = origin.with_attributes(request_info, |call| {
             let providers = access.providers(call).into_iter();
@@ -303,8 +331,16 @@ impl InboundAuthorizer {
                 let error = "there is no ExternalAuthorization of that name";
                 return deny(DenialResponse::provider_failed(&because, error), because);
             };
-            let check_request = provider::build_check_request(origin, &self.own_id, request_info.map(|(head, _)| head));
-            match self.providers.check(&provider, &check_request, &self.tasks).await {
+            let request = CheckedRequest {
+                origin,
+                own_id: &self.own_id,
+                head: request_info.map(|(head, _)| head),
+                body,
+            };
+            if let Err(refusal) = request.check_sendable(&provider.options, because.policy()) {
+                return deny(refusal, because);
+            }
+            match self.providers.check(&provider, &request, &self.tasks).await {
                 Ok(ExtAuthzDecision::Allow(changed)) => changes.push(changed),
                 Ok(ExtAuthzDecision::Deny(status, headers, text)) => {
                     return deny(

@@ -211,6 +211,7 @@ mod tests {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
         let origin = ConnectionAttributes {
+            ingress: None,
             caller: None,
             from: client.parse().ok(),
             to: (own, listener.local_addr().unwrap().port()).into(),

@@ -88,8 +88,8 @@ impl InboundHandler {
     ) -> Result<(), DeliveryError> {
         self.validate_request(call)?;
         let shared = &self.local.shared;
-        let authorized = shared.authorizer.authorize_request(&self.origin, &mut call.head).await;
-        let token = authorized.map_err(|refused| DeliveryError::Refused(Box::new(refused)))?;
+        let authorized = shared.authorizer.authorize_request(&self.origin, &mut call.head, None);
+        let token = authorized.await.map_err(|it| DeliveryError::Refused(Box::new(it)))?;
         if shared.faults.is_active()
             && let Some(service) = &self.fault_target
         {

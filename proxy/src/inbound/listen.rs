@@ -297,6 +297,7 @@ async fn handshake_and_admit(
     };
     let chain = session.peer_certificates().unwrap_or_default();
     let origin = ConnectionAttributes {
+        ingress: None,
         caller: Some(caller.clone()),
         from,
         to: port.application,

@@ -6,6 +6,7 @@ pub(crate) mod context;
 pub(crate) mod drill_drain;
 mod drill_streams;
 pub(crate) mod forward;
+pub(crate) mod ingress;
 pub(crate) mod request_target;
 pub(crate) mod route;
 pub(crate) mod route_action;

@@ -1,5 +1,6 @@
 //! Mesh endpoints: load balancing, connection pools, health and outlier detection, and a single attempt of a request.
 
+pub(crate) mod backend_tls;
 pub(crate) mod dial;
 pub(crate) mod direct;
 pub(crate) mod endpoint;

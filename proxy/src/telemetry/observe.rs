@@ -194,6 +194,10 @@ impl<'a, R: ResponseWriter> ObservedResponder<'a, R> {
         let summary = ResponseSummary::default();
         Self { respond, summary }
     }
+
+    pub(crate) fn inner_mut(&mut self) -> &mut R {
+        self.respond
+    }
 }
 
 impl<R: ResponseWriter> ResponseWriter for ObservedResponder<'_, R> {

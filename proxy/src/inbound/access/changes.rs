@@ -2,12 +2,13 @@
 //! `OkHttpResponse`. Deterministic, no I/O.
 
 use http::{HeaderMap, HeaderName, HeaderValue, header, request};
+use mesh::rules::access::header_names_collide;
 
 use super::{
     ext_authz::{EnvoyHeaderValue, HeaderValueOption, OkHttpResponse},
     query,
 };
-use crate::http::headers::{CLIENT_CERT, is_connection_header};
+use crate::http::headers::{CLIENT_CERT, is_connection_header, remove_matching_headers};
 
 /// Envoy's `HeaderAppendAction`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,10 +47,12 @@ impl HeaderEdit {
 }
 
 /// The request and response changes from one provider.
-#[derive(Debug, PartialEq)]
-pub(super) struct ExtAuthzChanges {
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct ExtAuthzChanges {
     headers: Vec<HeaderEdit>,
     remove_headers: Vec<HeaderName>,
+    /// The headers that only the provider may set. The client's are removed first, in every spelling.
+    reserved_headers: Vec<HeaderName>,
     set_query: Vec<(String, String)>,
     remove_query: Vec<String>,
     response_headers: Vec<HeaderEdit>,
@@ -64,6 +67,7 @@ impl ExtAuthzChanges {
         let names = ok.headers_to_remove.iter().filter_map(|name| name.parse().ok());
         let set_query = ok.query_parameters_to_set.into_iter();
         Self {
+            reserved_headers: Vec::new(),
             remove_headers: names.filter(is_editable_header).collect(),
             // As in Envoy, request headers are overwritten by default, while response headers are appended.
             headers: edits(ok.headers, AppendAction::Overwrite),
@@ -73,8 +77,30 @@ impl ExtAuthzChanges {
         }
     }
 
+    /// Copies the `allowed` headers of an HTTP provider's response, or all if that is empty. An allowed header that the
+    /// provider did not send is removed, so that a client cannot supply it.
+    pub(super) fn copy_headers(headers: &HeaderMap, allowed: &[HeaderName]) -> Self {
+        let describes_response =
+            |name: &HeaderName| matches!(*name, header::DATE | header::SERVER) || name.as_str().starts_with("content-");
+        let is_copied = |name: &&HeaderName| match allowed.is_empty() {
+            true => !describes_response(name),
+            false => allowed.contains(name),
+        };
+        let mut changes = Self::default();
+        for name in headers.keys().filter(is_copied).filter(|name| is_editable_header(name)) {
+            let edit = |value: &HeaderValue| HeaderEdit(AppendAction::Append, name.clone(), value.clone());
+            changes.headers.extend(headers.get_all(name).iter().map(edit));
+            changes.reserved_headers.push(name.clone());
+        }
+        let listed = allowed.iter().filter(|name| is_editable_header(name));
+        changes.reserved_headers.extend(listed.cloned());
+        changes
+    }
+
     /// Changes a request. As in Envoy, removals come last.
-    pub(super) fn apply(self, head: &mut request::Parts) {
+    pub(crate) fn apply(self, head: &mut request::Parts) {
+        let is_reserved = |name: &HeaderName| self.reserved_headers.iter().any(|it| header_names_collide(it, name));
+        remove_matching_headers(&mut head.headers, is_reserved);
         self.headers.iter().for_each(|edit| edit.apply(&mut head.headers));
         for name in self.remove_headers {
             head.headers.remove(name);
@@ -89,12 +115,18 @@ impl ExtAuthzChanges {
 
 /// Response header edits, stored in the request's extensions until the response starts.
 #[derive(Clone, Debug, Default)]
-struct ResponseEdits(Vec<HeaderEdit>);
+pub(crate) struct ResponseEdits(Vec<HeaderEdit>);
+
+impl ResponseEdits {
+    pub(crate) fn apply(&self, headers: &mut HeaderMap) {
+        self.0.iter().for_each(|edit| edit.apply(headers));
+    }
+}
 
 /// Applies the response header edits that providers requested for `request`.
 pub(crate) fn apply_response_headers(request: &request::Parts, headers: &mut HeaderMap) {
-    if let Some(ResponseEdits(edits)) = request.extensions.get() {
-        edits.iter().for_each(|edit| edit.apply(headers));
+    if let Some(edits) = request.extensions.get::<ResponseEdits>() {
+        edits.apply(headers);
     }
 }
 
@@ -107,7 +139,7 @@ pub(super) fn read_header_option(option: HeaderValueOption) -> Option<(HeaderNam
 }
 
 /// A provider may not change the caller's identity, the host or the framing of a message.
-fn is_editable_header(name: &HeaderName) -> bool {
+pub(super) fn is_editable_header(name: &HeaderName) -> bool {
     !is_connection_header(name)
         && *name != header::HOST
         && *name != CLIENT_CERT

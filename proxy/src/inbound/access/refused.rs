@@ -1,7 +1,7 @@
 //! Responses to denied requests: a status, Envoy's message text and the deciding policy. gRPC clients get a gRPC
 //! status.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use http::{
     HeaderMap, HeaderValue, StatusCode,
@@ -21,16 +21,19 @@ pub(crate) struct DenialResponse {
     reason_code: &'static str,
     text: String,
     headers: Box<HeaderMap>,
+    /// The text is a provider's own, which is meant for the client.
+    pub(crate) has_provider_text: bool,
 }
 
 impl DenialResponse {
-    fn new(status: StatusCode, grpc_status: u16, reason_code: &'static str, text: String) -> Self {
+    pub(crate) fn new(status: StatusCode, grpc_status: u16, reason_code: &'static str, text: String) -> Self {
         Self {
             status,
             grpc_status,
             reason_code,
             text,
             headers: Box::default(),
+            has_provider_text: false,
         }
     }
 
@@ -47,23 +50,25 @@ impl DenialResponse {
     }
 
     /// A provider's denial, passed to the client unchanged.
-    pub(super) fn denied_by_provider(
-        reason: &DecisionReason,
+    pub(crate) fn denied_by_provider(
+        reason: &dyn Display,
         status: StatusCode,
         headers: HeaderMap,
         text: String,
     ) -> Self {
         let own = || format!("RBAC: access denied\nisthmus: refused by the provider of {reason}\n");
-        let text = if text.is_empty() { own() } else { text };
+        let has_provider_text = !text.is_empty();
+        let text = if has_provider_text { text } else { own() };
         let grpc = if status == StatusCode::UNAUTHORIZED { 16 } else { 7 };
         Self {
             headers: headers.into(),
+            has_provider_text,
             ..Self::new(status, grpc, "refused-by-provider", text)
         }
     }
 
     /// A provider is missing or failed to respond.
-    pub(super) fn provider_failed(reason: &DecisionReason, error: &str) -> Self {
+    pub(crate) fn provider_failed(reason: &dyn Display, error: &str) -> Self {
         let text = format!("RBAC: access denied\nisthmus: the provider of {reason} did not decide: {error}\n");
         Self::new(StatusCode::FORBIDDEN, 7, "provider-down", text)
     }
@@ -79,6 +84,11 @@ impl DenialResponse {
         let limited = HeaderValue::from_static("true");
         refused.headers.insert("x-envoy-ratelimited", limited);
         refused
+    }
+
+    pub(crate) fn body_too_large(bytes_max: u64) -> Self {
+        let text = format!("isthmus: the request body is larger than {bytes_max} bytes\n");
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, 8, "bad-request", text)
     }
 
     /// The normalized path is not a valid URI.

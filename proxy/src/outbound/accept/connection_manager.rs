@@ -37,7 +37,7 @@ use crate::{
             request_target, tunnel,
         },
     },
-    telemetry::{CompletedRequest, CountingBody, ObservedResponder, ReporterSide, RequestArrival},
+    telemetry::{CountingBody, ObservedResponder, RequestArrival},
 };
 
 /// Maximum concurrent requests on one connection from the application.
@@ -119,29 +119,8 @@ impl RequestHandler for OutboundHandler {
         if context.is_unpacked {
             return handled;
         }
-        let (connections, started) = (&shared.pool.connections, shared.health.started);
-        respond.summary.headers_at = context.headers_at.map(|at| (started, at));
-        if is_failed
-            && let Some(member) = context.tried.last()
-            && let Some(cause) = connections.find_close(&member.upstream.endpoint.id, started.elapsed())
-        {
-            respond.summary.mark_closed_by(cause);
-        }
-        let trace = context.trace.take();
-        let completed = CompletedRequest {
-            side: ReporterSide::Client,
-            began,
-            edge: context.edge_metrics(&shared.telemetry, is_tunnel),
-            head: &call.head,
-            is_grpc: call.is_grpc,
-            is_tunnel,
-            received: body.observer.0,
-            response: respond.summary,
-            aborted_by: context.aborted_by,
-        };
-        completed.edge.record_attempts(context.tried.len());
-        context.record_spillover();
-        context.record_telemetry(&shared.telemetry, &completed, trace);
+        let (request, response) = ((&call, is_tunnel, body.observer.0), (respond.summary, is_failed));
+        forward::report_request(shared, began, request, response, &mut context);
         handled
     }
 }

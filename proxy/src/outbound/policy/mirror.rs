@@ -145,7 +145,7 @@ impl Drop for InFlightMirrorGuard<'_> {
 }
 
 /// The buffered body of a mirrored request.
-pub(crate) struct BufferedMirrorBody(VecDeque<BodyFrame>);
+pub(crate) struct BufferedMirrorBody(pub(crate) VecDeque<BodyFrame>);
 
 impl ReadBody for BufferedMirrorBody {
     fn poll_frame(&mut self, _cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {

@@ -20,6 +20,7 @@ use crate::{
     outbound::{
         policy::traffic_policy::TrafficPolicyState,
         upstream::{
+            backend_tls::BackendTlsTable,
             dial::{TrackedGateway, UpstreamEndpoint},
             direct::DirectUpstream,
             endpoint::{LocalityTierMetrics, RouteEndpoint},
@@ -61,6 +62,7 @@ pub(crate) struct RouteBuilder {
     pub(crate) threads: usize,
     /// The ratio of retries to requests allowed for each service.
     pub(crate) retry_ratio: f64,
+    pub(crate) backend_tls: BackendTlsTable,
     pub(crate) health: Arc<HealthTracker>,
     pub(crate) metrics: MetricsRegistry,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
@@ -272,6 +274,7 @@ impl RouteBuilder {
             let stats = cache.endpoint_stats(id);
             let steering = cache.steering.entry(target.clone()).or_default();
             let direct = DirectUpstream::for_endpoint(endpoint, target.port, target.protocol);
+            let direct = direct.map(|it| it.with_policy(self.backend_tls.lookup(service, target.port)));
             let new_pool = |_| Arc::new(EndpointPool::new(service.clone(), target.port, direct.clone()));
             let pools = cache.pools.entry((id.clone(), target.port)).or_default();
             // The port, protocol or TLS setting of an endpoint without a proxy can change under the same ID.

@@ -19,6 +19,14 @@ use crate::{
 static HOSTNAME: LazyLock<String> =
     LazyLock::new(|| std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default());
 
+/// How a client addressed an ingress, which its redirects repeat.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IngressOrigin {
+    pub(crate) is_https: bool,
+    /// The port in the request's authority, or else the listener's. `None` if a proxy in front has changed the scheme.
+    pub(crate) port: Option<u16>,
+}
+
 /// Per-request state that the stages collect for telemetry.
 #[derive(Default)]
 pub(crate) struct RequestContext {
@@ -42,6 +50,8 @@ pub(crate) struct RequestContext {
     pub(crate) caller: Option<IpAddr>,
     /// The address of the client's socket.
     pub(crate) peer: Option<SocketAddr>,
+    /// `None` at a sidecar.
+    pub(crate) ingress: Option<IngressOrigin>,
     pub(crate) is_outside: bool,
     /// A CONNECT tunnel whose inner requests are counted individually.
     pub(crate) is_unpacked: bool,

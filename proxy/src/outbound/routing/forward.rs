@@ -30,7 +30,7 @@ use crate::{
             route_policy::RoutePolicy,
         },
     },
-    telemetry::{AbortingPeer, ReporterSide, WaitingGuard},
+    telemetry::{AbortingPeer, CompletedRequest, ReporterSide, RequestArrival, ResponseSummary, WaitingGuard},
 };
 
 /// A service port that a request was resolved to, with the version of its route that the request uses.
@@ -62,7 +62,7 @@ pub(crate) async fn forward_to_service(
     let waiting = context.arrival.map(track).unwrap_or_default();
     let mut backend = None;
     if let Some(rule) = rule {
-        backend = route_action::apply_rule(local, &route.target, rule, call, respond, context).await?;
+        backend = route_action::apply_rule(local, Some(&route.target), rule, call, respond, context).await?;
         if backend.is_none() {
             return Ok(());
         }
@@ -164,6 +164,40 @@ pub(crate) async fn finish_request(
     }
 }
 
+/// Reports a finished request, of whose body `received` bytes were read, to metrics, access logs and traces.
+#[inline]
+pub(crate) fn report_request(
+    shared: &OutboundState,
+    began: RequestArrival,
+    (call, is_tunnel, received): (&ProxyRequest, bool, u64),
+    (mut response, is_failed): (ResponseSummary, bool),
+    context: &mut RequestContext,
+) {
+    let (connections, started) = (&shared.pool.connections, shared.health.started);
+    response.headers_at = context.headers_at.map(|at| (started, at));
+    if is_failed
+        && let Some(member) = context.tried.last()
+        && let Some(cause) = connections.find_close(&member.upstream.endpoint.id, started.elapsed())
+    {
+        response.mark_closed_by(cause);
+    }
+    let trace = context.trace.take();
+    let completed = CompletedRequest {
+        side: ReporterSide::Client,
+        began,
+        edge: context.edge_metrics(&shared.telemetry, is_tunnel),
+        head: &call.head,
+        is_grpc: call.is_grpc,
+        is_tunnel,
+        received,
+        response,
+        aborted_by: context.aborted_by,
+    };
+    completed.edge.record_attempts(context.tried.len());
+    context.record_spillover();
+    context.record_telemetry(&shared.telemetry, &completed, trace);
+}
+
 /// Counts a local reply and returns its headers and body.
 pub(crate) fn build_local_reply(
     shared: &OutboundState,
@@ -191,7 +225,7 @@ impl MirrorSender for OutboundWorker {
 
 /// Forwards the copy of a mirrored request and discards the response.
 async fn send_mirror(local: &OutboundWorker, target: RouteTarget, mut call: ProxyRequest, body: BufferedMirrorBody) {
-    let Ok(slot) = local.find_backend_route(&target).await else {
+    let Ok(slot) = local.find_request_route(&target, call.is_grpc).await else {
         return;
     };
     slot.record_request();

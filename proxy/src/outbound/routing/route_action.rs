@@ -10,11 +10,14 @@ use http::{
 };
 use mesh::{
     route::{RouteEntry, RouteTarget},
-    rules::{CorsPolicy, ExchangeInfo, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch, StringMatcher},
+    rules::{
+        CorsPolicy, ExchangeInfo, HttpRedirect, PathChange, RouteAction, RouteBackend, RouteMatch, RouteRule,
+        StringMatcher,
+    },
 };
 
 use super::{
-    context::RequestContext,
+    context::{IngressOrigin, RequestContext},
     route::{OutboundRoute, SharedRouteHandle},
     state::OutboundWorker,
 };
@@ -80,10 +83,10 @@ fn build_reply_changes(
     })
 }
 
-/// Applies a rule to a request for `original`. Returns `None` if the rule has already sent the response.
+/// Applies a rule to a request for `original`, if it names a service. Returns `None` if the rule has already sent the response.
 pub(crate) async fn apply_rule<'a>(
     local: &OutboundWorker,
-    original: &RouteTarget,
+    original: Option<&RouteTarget>,
     matched: MatchedRule<'a>,
     call: &mut ProxyRequest,
     respond: &mut impl ResponseWriter,
@@ -115,6 +118,10 @@ pub(crate) async fn apply_rule<'a>(
     {
         return respond_directly(respond, build_preflight_response(cors, origin, call), "").await;
     }
+    if context.ingress.is_some() && is_cors_preflight(rule, call) {
+        // The Gateway API does not forward the preflight request of an origin that is not allowed.
+        return respond_directly(respond, exchange::new_response_head(StatusCode::OK), "").await;
+    }
     match &rule.action {
         RouteAction::Answer(direct) => {
             let mut head = exchange::new_response_head(direct.status);
@@ -125,7 +132,7 @@ pub(crate) async fn apply_rule<'a>(
         }
         RouteAction::Redirect(redirect) => {
             let mut head = exchange::new_response_head(redirect.status);
-            let location = build_redirect_location(redirect, &call.head.uri, matched.path())?;
+            let location = build_redirect_location(redirect, &call.head.uri, context.ingress, matched.path())?;
             head.headers.insert(LOCATION, location);
             rule.headers
                 .response
@@ -137,8 +144,8 @@ pub(crate) async fn apply_rule<'a>(
     let resolved = require_target(matched.entry, picked);
     let (backend, target) = resolved.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
     let mut other_route = None;
-    if target != original {
-        let slot = local.find_backend_route(target).await;
+    if Some(target) != original {
+        let slot = local.find_request_route(target, call.is_grpc).await;
         let slot = slot.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
         slot.record_request();
         let route = slot.load();
@@ -212,6 +219,11 @@ fn find_allowed_origin<'a>(cors: &CorsPolicy, call: &'a ProxyRequest) -> Option<
     is_allowed.then_some(origin)
 }
 
+/// Whether `call` is a preflight request that the rule's CORS policy is responsible for.
+pub(crate) fn is_cors_preflight(rule: &RouteRule, call: &ProxyRequest) -> bool {
+    rule.cors.is_some() && is_preflight(call) && call.head.headers.contains_key(ORIGIN)
+}
+
 fn is_preflight(call: &ProxyRequest) -> bool {
     call.head.method == Method::OPTIONS && call.head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
@@ -254,12 +266,19 @@ fn bad_rewrite_error() -> OutboundError {
 fn build_redirect_location(
     redirect: &HttpRedirect,
     original: &Uri,
+    ingress: Option<IngressOrigin>,
     matched: Option<&StringMatcher>,
 ) -> Result<HeaderValue, OutboundError> {
-    let scheme = redirect.scheme.as_deref().or(original.scheme_str()).unwrap_or("http");
+    let is_https = ingress.is_some_and(|origin| origin.is_https);
+    let requested_scheme = is_https.then_some("https").or(original.scheme_str());
+    let scheme = redirect.scheme.as_deref().or(requested_scheme).unwrap_or("http");
+    let requested_port = match ingress {
+        Some(origin) if !redirect.keeps_port => origin.port,
+        _ => original.port_u16().filter(|_| redirect.host.is_none()),
+    };
     let host = redirect.host.as_deref().or(original.host()).unwrap_or_default();
     let default_port = if scheme == "https" { 443 } else { 80 };
-    let port = match (redirect.port, original.port_u16().filter(|_| redirect.host.is_none())) {
+    let port = match (redirect.port, requested_port) {
         (None, Some(80)) if scheme == "https" => None,
         (None, requested) if redirect.keeps_port => requested,
         (given, requested) => given

@@ -4,6 +4,7 @@
 use http::{
     HeaderName, Version,
     header::HOST,
+    request,
     uri::{Authority, Scheme},
 };
 use mesh::route::RouteTarget;
@@ -36,7 +37,11 @@ pub(crate) fn prepare_request(
         };
         return Err(OutboundError::WrongProtocol(format!("{service}:{port} {advice}")));
     }
-    let head = &mut call.head;
+    rewrite_for_forwarding(&mut call.head, authority)
+}
+
+/// Rewrites the head of a request, whatever its target.
+pub(crate) fn rewrite_for_forwarding(head: &mut request::Parts, authority: Authority) -> Result<(), OutboundError> {
     if !headers::increment_hop_count(&mut head.headers) {
         return Err(OutboundError::Loop);
     }

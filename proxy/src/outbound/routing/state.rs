@@ -5,7 +5,7 @@ use std::{collections::HashMap, hash::Hash, sync::Arc};
 use arc_swap::ArcSwap;
 use foldhash::fast::RandomState;
 use mesh::{
-    model::View,
+    model::{Protocol, View},
     ops::MetricsRegistry,
     route::{RouteTarget, eject::MonotonicTime, matcher},
     runtime::{DrainTracker, Shutdown, TaskSupervisor, WorkerPool},
@@ -153,6 +153,42 @@ impl OutboundWorker {
         }
         let slot = Box::pin(self.look_up_route(|routes| routes.find_backend_route(target.clone()))).await?;
         Ok(cache_route(&self.targets, target.clone(), slot))
+    }
+
+    /// Returns the route for a request to a rule's backend.
+    pub(crate) async fn find_request_route(
+        &self,
+        target: &RouteTarget,
+        is_grpc: bool,
+    ) -> Result<Arc<SharedRouteHandle>, OutboundError> {
+        match target.protocol.is_http() {
+            true => self.find_backend_route(target).await,
+            false => Box::pin(self.find_route_as_http(target, is_grpc)).await,
+        }
+    }
+
+    /// Returns the route on which an ingress sends requests to a port that is not declared as HTTP, as is usual in
+    /// Kubernetes. This works only without a proxy, which would take the port's bytes for opaque.
+    async fn find_route_as_http(
+        &self,
+        target: &RouteTarget,
+        is_grpc: bool,
+    ) -> Result<Arc<SharedRouteHandle>, OutboundError> {
+        let mut target = target.clone();
+        target.protocol = if is_grpc { Protocol::Grpc } else { Protocol::Http };
+        let slot = self.find_backend_route(&target).await?;
+        let route = slot.load();
+        if route
+            .balancer
+            .all_endpoints()
+            .all(|it| it.upstream.endpoint.is_direct())
+        {
+            return Ok(slot);
+        }
+        Err(OutboundError::NoBackend {
+            status: http::StatusCode::BAD_GATEWAY,
+            detail: format!("{} is opaque TCP; declare the port as HTTP", route.label),
+        })
     }
 
     /// Looks up a route. On the first use of a service, waits a limited time for its endpoints.

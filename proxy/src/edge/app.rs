@@ -1,0 +1,230 @@
+//! Starts an ingress and shuts it down: fails its health checks, waits for what is in front to notice, closes the ports
+//! and finishes the requests in flight.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use axum::{
+    Router,
+    http::StatusCode,
+    routing::{get, post},
+};
+use futures_util::future::BoxFuture;
+use mesh::{
+    admin,
+    edge::{CompiledGateway, EdgePort, PortProtocol},
+    model::{EndpointState, Labels},
+    ops::MetricsRegistry,
+    runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
+    subscribe::{LeaseAttachment, TrafficSource},
+};
+
+use super::{
+    backend_tls::apply_backend_tls,
+    certificates::{CertificateStore, SecretSource},
+    config::IngressConfig,
+    filter::EdgeFilter,
+    health::EdgeHealth,
+    listeners::start_listeners,
+    routes::GatewayUpdater,
+    state::{EdgeState, PublishedGateway},
+};
+use crate::{
+    agent::register::build_registration,
+    app::{
+        running::{JOIN_DEADLINE, ListenerShutdown},
+        startup::{WorkloadRuntime, spawn_until_shutdown, stop_if_failed},
+    },
+    config::{Config, DrainConfig},
+    error::Error,
+    http::memory::MemoryBudget,
+    outbound::OutboundProxy,
+    pages::{self, ProxyAdminListeners},
+};
+
+const INDEX_PAGE: &str = "\
+/ready               what the ingress waits for
+/healthz             whether clients should be sent here
+/why?to=pay.shop     where a request to a backend would go, and why
+/outbound            endpoints, connections and gateways as this ingress sees them
+/config              the settings in force
+/view                everything that it routes by
+/metrics             for Prometheus
+
+POST /access-log?mode=all    log each request (off, errors, all)
+POST /drain                  fail /ready and /healthz before a stop
+";
+
+/// Handle to a running ingress.
+pub struct RunningIngress {
+    /// The listener that serves all admin endpoints.
+    pub pages: SocketAddr,
+    state: Arc<EdgeState>,
+    runtime: WorkloadRuntime,
+    health: EdgeHealth,
+    attachment: LeaseAttachment,
+    clients: ListenerShutdown,
+    drain: DrainConfig,
+    shutdown: Shutdown,
+}
+
+/// Starts an ingress and returns once it has an identity. It opens its ports when it has its routes and certificates.
+///
+/// # Errors
+/// Fails if an admin port is in use or the identity is permanently unavailable. Nothing is left running.
+pub fn start_ingress(
+    config: IngressConfig,
+    secrets: Arc<dyn SecretSource>,
+    stop: Shutdown,
+) -> BoxFuture<'static, Result<RunningIngress, Error>> {
+    // Boxed, so that the data path is compiled in this crate: an `async fn` is compiled by each crate that awaits it.
+    Box::pin(async move {
+        let tasks = TaskSupervisor::new(Shutdown::default());
+        stop_if_failed(start_components(config, secrets, stop, &tasks).await, &tasks).await
+    })
+}
+
+async fn start_components(
+    config: IngressConfig,
+    secrets: Arc<dyn SecretSource>,
+    shutdown: Shutdown,
+    tasks: &TaskSupervisor,
+) -> Result<RunningIngress, Error> {
+    let (metrics, health) = (MetricsRegistry::default(), EdgeHealth::default());
+    metrics.add_process_metrics();
+    let ready = &health.ready;
+    let (loading_routes, opening_ports) = (ready.hold("routes"), ready.hold("certificates and ports"));
+    let mut listeners = ProxyAdminListeners::bind(&config.proxy.admin)?;
+    listeners.serve_startup_routes(ready, &metrics, &health.routes(), tasks);
+    let runtime = WorkloadRuntime::start(&config.proxy, &shutdown, tasks, &metrics, ready).await?;
+    health.follow(&runtime.views);
+
+    let clients = ListenerShutdown::new(tasks);
+    let state = Arc::new(build_edge_state(&config, &runtime, &clients));
+    let updater = GatewayUpdater::new(runtime.demand.clone(), &config.proxy.outbound.demand);
+    let protected = Arc::clone(&state);
+    let updater = updater.before_publishing(move |gateway| {
+        protected.filter.apply_view(gateway.view());
+        apply_backend_tls(&protected, gateway);
+    });
+    let served = Arc::clone(&state);
+    spawn_until_shutdown(tasks, "edge-routes", ExitPolicy::StopProcess, async move {
+        updater.publish_first(&served.gateway).await;
+        drop(loading_routes);
+        start_listeners(&served, secrets, opening_ports);
+        updater.follow(&served.gateway).await;
+    });
+    let attachment = register_ingress(&config.proxy, &runtime);
+    let pages = listeners.pages;
+    listeners.serve(build_admin_routes(&config, &state, &health), tasks);
+    Ok(RunningIngress {
+        pages,
+        state,
+        runtime,
+        health,
+        attachment,
+        clients,
+        drain: config.proxy.drain,
+        shutdown,
+    })
+}
+
+fn build_edge_state(config: &IngressConfig, runtime: &WorkloadRuntime, clients: &ListenerShutdown) -> EdgeState {
+    let proxy = &config.proxy;
+    let labels: Labels = proxy.workload.labels.clone().into_iter().collect();
+    let deps = runtime.outbound_deps(proxy, labels.clone(), MemoryBudget::default(), clients);
+    let selected = (&proxy.workload.namespace, &labels, config.edge.gateway.as_deref());
+    let filter = EdgeFilter::new(
+        selected,
+        &runtime.identity,
+        &runtime.spending,
+        &runtime.metrics,
+        &runtime.tasks,
+    );
+    EdgeState {
+        filter,
+        config: config.edge.clone(),
+        gateway: PublishedGateway::new(Arc::new(CompiledGateway::new(config.selector()))),
+        certificates: CertificateStore::default(),
+        outbound: OutboundProxy::without_listeners(proxy.outbound.clone(), deps),
+        views: runtime.views.clone(),
+        metrics: runtime.metrics.clone(),
+        telemetry: Arc::clone(&runtime.telemetry),
+        tasks: runtime.tasks.clone(),
+        workers: runtime.workers.clone(),
+        memory: MemoryBudget::default(),
+        accept: clients.accept.clone(),
+        drain: clients.drain.clone(),
+    }
+}
+
+/// Registers a workload without services. Its lease carries traffic reports, taps and rate limits.
+fn register_ingress(config: &Config, runtime: &WorkloadRuntime) -> LeaseAttachment {
+    let mut registered = config.clone();
+    // Sidecars would take a registered pod for one with a sidecar, and call its inbound port.
+    registered.workload.pod = None;
+    let telemetry = Arc::clone(&runtime.telemetry);
+    let attach = runtime.attach_config(TrafficSource::new(move || telemetry.take_traffic_report()));
+    let attachment = runtime.register(attach, build_registration(&registered, config.inbound.listen));
+    attachment.set_state(EndpointState::Ready);
+    attachment
+}
+
+fn build_admin_routes(config: &IngressConfig, state: &EdgeState, health: &EdgeHealth) -> Router {
+    let drained = health.clone();
+    let handle_drain = async move || {
+        drained.start_draining();
+        (StatusCode::ACCEPTED, "draining\n")
+    };
+    Router::new()
+        .route("/", get(|| async { INDEX_PAGE }))
+        .route("/drain", post(handle_drain))
+        .merge(health.routes())
+        .merge(admin::readiness_routes(health.ready.clone()))
+        .merge(admin::metrics_routes(state.metrics.clone()))
+        .merge(admin::view_routes(state.views.clone()))
+        .merge(admin::config_routes(config.describe()))
+        .merge(pages::build_access_log_route(Arc::clone(&state.telemetry)))
+        .merge(pages::build_outbound_routes(state.outbound.clone()))
+}
+
+impl RunningIngress {
+    /// Readiness state, including the conditions still pending.
+    #[must_use]
+    pub fn ready(&self) -> &Readiness {
+        &self.health.ready
+    }
+
+    /// Where clients connect: one URL for each of the Gateway's ports.
+    #[must_use]
+    pub fn urls(&self) -> Vec<String> {
+        let format_url = |port: &EdgePort| {
+            let scheme = match port.protocol {
+                PortProtocol::Http => "http",
+                PortProtocol::Tls if port.listeners().any(|listener| listener.protocol.is_http()) => "https",
+                PortProtocol::Tls => "tls",
+                PortProtocol::Tcp => "tcp",
+            };
+            format!("{scheme}://{}", self.state.config.listen_address(port.number))
+        };
+        let gateway = self.state.gateway.load();
+        gateway.ports().map(format_url).collect()
+    }
+
+    /// Waits for shutdown or a critical task failure, then drains and deregisters.
+    ///
+    /// # Errors
+    /// Fails if a critical task exited unexpectedly.
+    pub async fn finish(&self) -> Result<(), Error> {
+        let tasks = &self.runtime.tasks;
+        let is_requested = tasks.shutdown().run_until_triggered(self.shutdown.triggered()).await;
+        let was_ready = self.health.ready.pending().is_empty();
+        self.health.start_draining();
+        if is_requested.is_some() && was_ready {
+            tokio::time::sleep(self.drain.delay).await;
+        }
+        self.clients.close(self.drain.deadline).await;
+        self.attachment.detach().await;
+        tasks.shutdown().trigger();
+        Ok(tasks.join(JOIN_DEADLINE).await?)
+    }
+}

@@ -1,0 +1,168 @@
+//! A client's request body: limited in size, and read ahead only if an external authorization provider asks for it.
+
+use std::{
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::http::body::{BodyError, BodyFrame, ReadBody, Trailers};
+
+/// Why a body was not read ahead.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum BufferError {
+    /// It is larger than this many bytes.
+    TooLarge(u64),
+    /// Other requests' bodies have used up the memory.
+    MemoryExhausted,
+    ClientDisconnected,
+}
+
+/// Fails once the client has sent more than its limit.
+pub(super) struct LimitedBody<B> {
+    body: B,
+    bytes_max: u64,
+    /// The bytes that the client has sent so far.
+    pub(super) received: u64,
+    buffered: Option<Box<BufferedBody>>,
+}
+
+/// A whole body that has been read ahead.
+#[derive(Default)]
+struct BufferedBody {
+    data: Bytes,
+    trailers: Option<Trailers>,
+    /// One permit for each byte, held until the request ends.
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+impl<B: ReadBody> LimitedBody<B> {
+    pub(super) fn new(body: B, bytes_max: u64) -> Self {
+        Self {
+            body,
+            bytes_max,
+            received: 0,
+            buffered: None,
+        }
+    }
+
+    pub(super) fn is_too_large(&self) -> bool {
+        self.received > self.bytes_max
+    }
+
+    /// Reads the whole body and returns it, leaving it to be read again. Takes a permit of `memory` for each byte.
+    pub(super) async fn buffer(&mut self, bytes_max: u64, memory: &Arc<Semaphore>) -> Result<Bytes, BufferError> {
+        if let Some(buffered) = &self.buffered {
+            return Ok(buffered.data.clone());
+        }
+        let bytes_max = bytes_max.min(self.bytes_max);
+        let (mut buffered, mut data) = (Box::<BufferedBody>::default(), BytesMut::new());
+        while !self.body.is_end_stream() {
+            let frame = poll_fn(|cx| self.poll_frame(cx)).await;
+            if self.received > bytes_max {
+                return Err(BufferError::TooLarge(bytes_max));
+            }
+            match frame.map_err(|_| BufferError::ClientDisconnected)? {
+                None => break,
+                Some(BodyFrame::Trailers(trailers)) => buffered.trailers = Some(trailers),
+                Some(BodyFrame::Data(part)) => {
+                    let permit = Arc::clone(memory).try_acquire_many_owned(part.len().try_into().unwrap_or(u32::MAX));
+                    let permit = permit.map_err(|_| BufferError::MemoryExhausted)?;
+                    match &mut buffered.memory {
+                        Some(held) => held.merge(permit),
+                        None => buffered.memory = Some(permit),
+                    }
+                    data.extend_from_slice(&part);
+                }
+            }
+        }
+        buffered.data = data.freeze();
+        Ok(self.buffered.insert(buffered).data.clone())
+    }
+}
+
+impl<B: ReadBody> ReadBody for LimitedBody<B> {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+        if let Some(buffered) = &mut self.buffered {
+            return Poll::Ready(Ok(match buffered.data.is_empty() {
+                false => Some(BodyFrame::Data(std::mem::take(&mut buffered.data))),
+                true => buffered.trailers.take().map(BodyFrame::Trailers),
+            }));
+        }
+        let frame = ready!(self.body.poll_frame(cx))?;
+        self.received += frame.as_ref().map_or(0, BodyFrame::data_len) as u64;
+        Poll::Ready(if self.is_too_large() {
+            Err(BodyError::Length)
+        } else {
+            Ok(frame)
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.buffered {
+            Some(buffered) => buffered.data.is_empty() && buffered.trailers.is_none(),
+            None => self.body.is_end_stream() && !self.is_too_large(),
+        }
+    }
+
+    fn is_cheap_to_discard(&self) -> bool {
+        self.buffered.is_some() || self.body.is_cheap_to_discard()
+    }
+
+    fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.body.poll_disconnected(cx)
+    }
+
+    fn on_write_error(&mut self, error: &BodyError) {
+        self.body.on_write_error(error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Parts(Vec<&'static str>);
+
+    impl ReadBody for Parts {
+        fn poll_frame(&mut self, _: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+            let next = (!self.0.is_empty()).then(|| self.0.remove(0));
+            Poll::Ready(Ok(next.map(|part| BodyFrame::Data(part.into()))))
+        }
+
+        fn is_end_stream(&self) -> bool {
+            self.0.is_empty()
+        }
+    }
+
+    fn build_body(bytes_max: u64) -> LimitedBody<Parts> {
+        LimitedBody::new(Parts(vec!["ab", "cd"]), bytes_max)
+    }
+
+    #[tokio::test]
+    async fn body_over_the_limit_fails_and_never_looks_complete() {
+        let mut body = build_body(3);
+        assert!(poll_fn(|cx| body.poll_frame(cx)).await.is_ok());
+        assert!(poll_fn(|cx| body.poll_frame(cx)).await.is_err());
+        assert!(body.is_too_large() && !body.is_end_stream());
+    }
+
+    #[tokio::test]
+    async fn buffered_body_is_read_again_and_holds_its_memory() {
+        let (mut body, memory) = (build_body(4), Arc::new(Semaphore::new(5)));
+        assert_eq!(body.buffer(4, &memory).await.unwrap(), "abcd");
+        assert_eq!(
+            build_body(4).buffer(4, &memory).await,
+            Err(BufferError::MemoryExhausted)
+        );
+        let frame = poll_fn(|cx| body.poll_frame(cx)).await.unwrap();
+        assert!(matches!(frame, Some(BodyFrame::Data(data)) if data == "abcd"));
+        assert!(body.is_end_stream());
+        drop(body);
+        assert_eq!(build_body(4).buffer(3, &memory).await, Err(BufferError::TooLarge(3)));
+        assert_eq!(memory.available_permits(), 5);
+    }
+}

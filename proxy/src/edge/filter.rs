@@ -1,0 +1,294 @@
+//! Decides whether a client may pass: JWTs, authorization policies, rate limits and external authorization. The policies
+//! are those of a sidecar, so the same code enforces them: see `inbound::access`.
+
+use std::{fmt::Write, net::SocketAddr, pin::Pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http::{
+    StatusCode,
+    header::{CONTENT_LENGTH, EXPECT},
+};
+use mesh::{
+    edge::{EdgeRule, ExternalAuthFilter, ExternalAuthProtocol},
+    identity::{LocalIdentity, SpiffeId},
+    model::{Labels, Namespace, View},
+    ops::MetricsRegistry,
+    route::RouteTarget,
+    rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
+    runtime::TaskSupervisor,
+    subscribe::UsageReporter,
+};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::{
+    body::{BufferError, LimitedBody},
+    connection::EdgeConnection,
+};
+use crate::{
+    http::{
+        body::{ReadBody, ResponseWriter},
+        call::ProxyRequest,
+        exchange,
+        headers::get_header_str,
+    },
+    inbound::access::{
+        CHECK_RESPONSE_BYTES_MAX, CheckedRequest, ConnectionAttributes, DenialResponse, ExtAuthzDecision,
+        InboundAuthorizer, read_check_response,
+    },
+    outbound::{
+        local_reply::OutboundRequestError,
+        routing::{
+            ingress::{CollectedResponse, call_service},
+            state::OutboundWorker,
+        },
+    },
+};
+
+/// The label that the Gateway API gives to the pods of a Gateway. An ingress on a machine has it too.
+const GATEWAY_NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
+/// The memory for all bodies that are read ahead for external authorization.
+const BUFFERED_BYTES_MAX: usize = 64 << 20;
+/// The timeout of an `ExternalAuth` filter, which has no field for it. Leaves time to fail over to another region.
+const EXTERNAL_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Completes when a policy change denies a request that was allowed.
+pub(super) type Revocation<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+
+/// Why the ingress did not complete a request.
+pub(super) enum EdgeError {
+    Denied(Box<DenialResponse>),
+    Forwarding(OutboundRequestError),
+}
+
+impl From<DenialResponse> for EdgeError {
+    fn from(denial: DenialResponse) -> Self {
+        Self::Denied(Box::new(denial))
+    }
+}
+
+/// The access policies of an ingress.
+pub(crate) struct EdgeFilter {
+    authorizer: InboundAuthorizer,
+    own_id: SpiffeId,
+    /// The name of the Gateway API Gateway that `targetRefs` must name.
+    gateway: Option<String>,
+    /// The view of the policies in force. Only the task that publishes the Gateway takes the lock.
+    applied: Mutex<View>,
+    body_memory: Arc<Semaphore>,
+}
+
+impl EdgeFilter {
+    pub(super) fn new(
+        (namespace, labels, gateway): (&Namespace, &Labels, Option<&str>),
+        identity: &LocalIdentity,
+        spending: &Arc<UsageReporter>,
+        metrics: &MetricsRegistry,
+        tasks: &TaskSupervisor,
+    ) -> Self {
+        let workload = PolicyWorkload {
+            namespace: namespace.clone(),
+            labels: labels
+                .iter()
+                .chain(gateway.map(|name| (GATEWAY_NAME_LABEL, name)))
+                .collect(),
+            mesh: vec![identity.trust_domain()],
+        };
+        let limits = Arc::clone(spending);
+        metrics.add_renderer(move |text| {
+            let name = "isthmus_ingress_rate_limit_overflows_total";
+            let help = "requests that shared a rate limit counter because the table was full";
+            let count = limits.limit_overflow_count();
+            // Writing to a `String` cannot fail.
+            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter\n{name} {count}");
+        });
+        Self {
+            authorizer: InboundAuthorizer::without_policies(identity.id(), workload, spending, metrics, tasks),
+            own_id: identity.id(),
+            gateway: gateway.map(str::to_owned),
+            applied: Mutex::default(),
+            body_memory: Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)),
+        }
+    }
+
+    /// Enforces the policies of `view`. Call it before publishing the view's routes, so that none is ever unprotected.
+    pub(super) fn apply_view(&self, view: &View) {
+        let previous = std::mem::replace(&mut *self.applied.lock(), view.clone());
+        if previous.region() != view.region() || !view.has_same_objects(&previous) {
+            self.authorizer.apply_ingress_view(view, self.gateway.as_deref());
+        }
+    }
+
+    pub(super) fn has_policies(&self) -> bool {
+        self.authorizer.has_policies()
+    }
+
+    /// Authorizes a connection to a TLS or TCP listener, and logs and counts a denial. `None` means that the connection
+    /// must be closed, and so does the end of the returned future.
+    pub(super) async fn admit_connection(&self, connection: &EdgeConnection) -> Option<Revocation<'_>> {
+        let client = IngressClient {
+            address: connection.client.ip(),
+            is_https: false,
+        };
+        let origin = describe_origin(connection, client);
+        self.authorizer.authorize_connection(&origin).await.ok()?;
+        Some(Box::pin(async move {
+            self.authorizer.wait_until_revoked(&origin, None).await;
+        }))
+    }
+
+    /// Applies the policies and rate limits to a request. Only a request that may stay open gets a [`Revocation`].
+    pub(super) async fn admit_request(
+        &self,
+        origin: ConnectionAttributes,
+        call: &mut ProxyRequest,
+        body: &mut LimitedBody<impl ReadBody>,
+        respond: &mut impl ResponseWriter,
+    ) -> Result<Option<Revocation<'_>>, EdgeError> {
+        let whole_body = match self.authorizer.forwarded_body_bytes_max(&origin, &call.head) {
+            Some(bytes_max) => Some(self.read_body(bytes_max, call, body, respond).await?),
+            None => None,
+        };
+        let authorized = self
+            .authorizer
+            .authorize_request(&origin, &mut call.head, whole_body.as_ref());
+        let token: Option<JwtClaims> = authorized.await?;
+        self.authorizer.check_rate_limits(&origin, &call.head, token.as_ref())?;
+        if !call.is_grpc && call.upgrade.is_none() {
+            return Ok(None);
+        }
+        let head = call.head.clone();
+        Ok(Some(Box::pin(async move {
+            let request = Some((&head, token.as_ref()));
+            self.authorizer.wait_until_revoked(&origin, request).await;
+        })))
+    }
+
+    /// Asks the service of a rule's `ExternalAuth` filter, and applies its changes to an allowed request.
+    pub(super) async fn apply_external_auth(
+        &self,
+        local: &OutboundWorker,
+        (rule, origin): (&EdgeRule, &ConnectionAttributes),
+        call: &mut ProxyRequest,
+        body: &mut LimitedBody<impl ReadBody>,
+        respond: &mut impl ResponseWriter,
+    ) -> Result<(), EdgeError> {
+        let Some((filter, target)) = rule.external_auth() else {
+            return Ok(());
+        };
+        let (options, name) = (read_options(filter), &*rule.entry.name);
+        let whole_body = match options.body_bytes_max {
+            0 => None,
+            bytes_max => Some(self.read_body(bytes_max, call, body, respond).await?),
+        };
+        let request = CheckedRequest {
+            origin,
+            own_id: &self.own_id,
+            head: Some(&call.head),
+            body: whole_body.as_ref(),
+        };
+        request.check_sendable(&options, name)?;
+        let (denial, reason) = match ask_service(local, target, &options, &request).await {
+            Ok(ExtAuthzDecision::Allow(changes)) => {
+                changes.apply(&mut call.head);
+                return Ok(());
+            }
+            Ok(ExtAuthzDecision::Deny(status, headers, text)) => {
+                let denial = DenialResponse::denied_by_provider(&name, status, headers, text);
+                (denial, name.to_owned())
+            }
+            Err(error) => (
+                DenialResponse::provider_failed(&name, &error),
+                format!("{name}: {error}"),
+            ),
+        };
+        self.authorizer.record_route_denial(&reason, origin, &call.head);
+        Err(denial.into())
+    }
+
+    /// Reads a whole body, for a provider to see. A larger one is refused, or a client could hide data behind the limit.
+    async fn read_body(
+        &self,
+        bytes_max: u32,
+        call: &mut ProxyRequest,
+        body: &mut LimitedBody<impl ReadBody>,
+        respond: &mut impl ResponseWriter,
+    ) -> Result<Bytes, EdgeError> {
+        if call.upgrade.is_some() {
+            return Ok(Bytes::new());
+        }
+        check_declared_length(call, bytes_max.into())?;
+        let disconnected = || EdgeError::Forwarding(OutboundRequestError::ClientDisconnected);
+        if call.head.headers.remove(EXPECT).is_some() {
+            let head = exchange::new_response_head(StatusCode::CONTINUE);
+            respond.send_informational(head).map_err(|_| disconnected())?;
+            let flushed = std::future::poll_fn(|cx| respond.poll_flush(cx)).await;
+            flushed.map_err(|_| disconnected())?;
+        }
+        let buffered = body.buffer(bytes_max.into(), &self.body_memory).await;
+        buffered.map_err(|error| match error {
+            BufferError::TooLarge(bytes_max) => DenialResponse::body_too_large(bytes_max).into(),
+            BufferError::MemoryExhausted => {
+                let text = "isthmus: too many request bodies are waiting for authorization\n".to_owned();
+                DenialResponse::new(StatusCode::SERVICE_UNAVAILABLE, 14, "overflow", text).into()
+            }
+            BufferError::ClientDisconnected => disconnected(),
+        })
+    }
+}
+
+/// The attributes that policies match on. A client certificate gives no mesh identity, since the mesh did not issue it.
+pub(super) fn describe_origin(connection: &EdgeConnection, client: IngressClient) -> ConnectionAttributes {
+    ConnectionAttributes {
+        caller: None,
+        from: Some(connection.client.ip()),
+        to: SocketAddr::new(connection.local.ip(), connection.port),
+        service_port: connection.port,
+        server_name: connection.server_name.as_deref().map(Box::from),
+        ingress: Some(client),
+    }
+}
+
+/// Refuses a request whose `content-length` is over the limit, before its body is read.
+pub(super) fn check_declared_length(call: &ProxyRequest, bytes_max: u64) -> Result<(), DenialResponse> {
+    let length = get_header_str(&call.head.headers, CONTENT_LENGTH).and_then(|text| text.parse::<u64>().ok());
+    match length.is_some_and(|length| length > bytes_max) {
+        true => Err(DenialResponse::body_too_large(bytes_max)),
+        false => Ok(()),
+    }
+}
+
+fn read_options(filter: &ExternalAuthFilter) -> ExtAuthzOptions {
+    ExtAuthzOptions {
+        protocol: match filter.protocol {
+            ExternalAuthProtocol::Grpc => ExtAuthzProtocol::Grpc,
+            ExternalAuthProtocol::Http => ExtAuthzProtocol::Http,
+        },
+        path_prefix: filter.path_prefix.trim_end_matches('/').into(),
+        request_headers: filter.allowed_headers.clone(),
+        response_headers: filter.allowed_response_headers.clone(),
+        body_bytes_max: filter.body_bytes_max.try_into().unwrap_or(u32::MAX),
+    }
+}
+
+/// Sends a check through the mesh, with its load balancing and failover. An error is the reason for the log.
+async fn ask_service(
+    local: &OutboundWorker,
+    target: Option<&RouteTarget>,
+    options: &ExtAuthzOptions,
+    request: &CheckedRequest<'_>,
+) -> Result<ExtAuthzDecision, String> {
+    let target = target.ok_or("its backend does not exist, or no ReferenceGrant permits it")?;
+    let check = request.build_check(options, &format!("{}:{}", target.service, target.port));
+    let check = check.map_err(|error| error.to_string())?;
+    let mut response = CollectedResponse::new(CHECK_RESPONSE_BYTES_MAX);
+    let sent = tokio::time::timeout(EXTERNAL_AUTH_TIMEOUT, call_service(local, target, check, &mut response)).await;
+    match (sent, &response.head) {
+        (Ok(Ok(())), Some(head)) => {
+            read_check_response(options, head, &response.body, &response.trailers).map_err(|error| error.to_string())
+        }
+        (Ok(Err(OutboundRequestError::Refused(error))), _) => Err(error.to_string()),
+        (Ok(_), _) => Err("its response is incomplete or too large".to_owned()),
+        (Err(_), _) => Err("timed out".to_owned()),
+    }
+}

@@ -1,0 +1,334 @@
+//! Handles an HTTP request from outside the mesh: validates it, determines its client, filters it, matches a route and
+//! forwards it through the outbound router. Only what a route names is reachable.
+
+mod response;
+
+use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll};
+
+use http::{
+    HeaderValue, Method, StatusCode,
+    header::{CONTENT_TYPE, LOCATION, UPGRADE},
+    request::Parts,
+    uri::{Authority, PathAndQuery},
+};
+use mesh::{
+    edge::{CompiledGateway, EdgeDecision},
+    rules::{
+        RequestAttributes,
+        access::{IngressClient, NormalizedPath},
+    },
+};
+
+use self::response::{ProviderBody, PublicResponder};
+use super::{
+    body::LimitedBody,
+    connection::EdgeConnection,
+    filter::{EdgeError, check_declared_length, describe_origin},
+    forwarded::ForwardingHeaders,
+    state::EdgeState,
+};
+use crate::{
+    http::{
+        body::{ReadBody, ResponseWriter},
+        call::{ProxyRequest, RequestHandler, ResponseOutcome},
+        exchange, headers,
+    },
+    inbound::access::DenialResponse,
+    outbound::{
+        local_reply::{OutboundError, OutboundRequestError},
+        routing::{
+            context::{IngressOrigin, RequestContext},
+            forward, ingress, request_target,
+            route_action::{self, MatchedRule},
+            state::OutboundWorker,
+        },
+    },
+    telemetry::{ObservedResponder, RequestArrival},
+};
+
+/// The gRPC status codes for a request that no rule matches, and for one that may be sent again on a new connection.
+const GRPC_UNIMPLEMENTED: u16 = 12;
+const GRPC_UNAVAILABLE: u16 = 14;
+
+/// Records a response as the mesh made it, and then removes what a stranger must not see.
+type EdgeResponder<'a, 'b, R> = ObservedResponder<'a, PublicResponder<'b, R>>;
+
+/// The request handler of one client connection.
+pub(super) struct EdgeHandler {
+    state: Arc<EdgeState>,
+    local: Arc<OutboundWorker>,
+    connection: EdgeConnection,
+    forwarding: ForwardingHeaders,
+}
+
+impl RequestHandler for EdgeHandler {
+    async fn handle(
+        &self,
+        mut call: ProxyRequest,
+        body: impl ReadBody,
+        respond: &mut impl ResponseWriter,
+    ) -> ResponseOutcome {
+        let (began, config) = (RequestArrival::record_now(&call.head), &self.state.config);
+        let (client, id) = self
+            .forwarding
+            .rewrite(&mut call.head.headers, config, fastrand::u128(..));
+        // The bytes after an upgrade are not a body.
+        let is_unlimited = config.body_bytes_max == 0 || call.upgrade.is_some();
+        let bytes_max = if is_unlimited { u64::MAX } else { config.body_bytes_max };
+        let (body, mut public) = (
+            &mut LimitedBody::new(body, bytes_max),
+            PublicResponder::new(respond, id),
+        );
+        let respond = &mut ObservedResponder::new(&mut public);
+        respond.summary.is_plain_http = !call.is_grpc;
+        let mut context = RequestContext {
+            arrival: Some(began),
+            caller: Some(client.address),
+            peer: Some((client.address, self.connection.client.port()).into()),
+            ..RequestContext::default()
+        };
+        let mut result = match check_declared_length(&call, bytes_max) {
+            Ok(()) => {
+                self.filter_and_forward(client, &mut call, body, respond, &mut context)
+                    .await
+            }
+            Err(denial) => Err(denial.into()),
+        };
+        if body.is_too_large() && !respond.inner_mut().has_started() {
+            result = Err(DenialResponse::body_too_large(bytes_max).into());
+        }
+        let (shared, is_failed) = (&self.local.shared, result.is_err());
+        let result = match result {
+            Ok(()) => Ok(()),
+            Err(EdgeError::Forwarding(error)) => Err(error),
+            Err(EdgeError::Denied(denial)) => Box::pin(send_denial(*denial, &call, body, respond)).await,
+        };
+        let outcome = forward::finish_request(shared, result, &call, body, respond, &mut context).await;
+        let (request, response) = ((&call, false, body.received), (respond.summary, is_failed));
+        forward::report_request(shared, began, request, response, &mut context);
+        outcome
+    }
+}
+
+impl EdgeHandler {
+    /// Creates the handler of a connection that is served on the worker thread with the index `worker`.
+    pub(super) fn new(state: Arc<EdgeState>, worker: usize, connection: EdgeConnection) -> Self {
+        Self {
+            local: Arc::clone(state.outbound.worker(worker)),
+            forwarding: ForwardingHeaders::new(&connection, &state.config),
+            state,
+            connection,
+        }
+    }
+
+    /// Filters before matching, so that rules see only the claim headers that the ingress wrote, and a denied client does
+    /// not learn which routes exist.
+    async fn filter_and_forward(
+        &self,
+        client: IngressClient,
+        call: &mut ProxyRequest,
+        body: &mut LimitedBody<impl ReadBody>,
+        respond: &mut EdgeResponder<'_, '_, impl ResponseWriter>,
+        context: &mut RequestContext,
+    ) -> Result<(), EdgeError> {
+        let authority = validate_request(call).map_err(bad_request)?;
+        self.forwarding.set_host(&mut call.head.headers, authority.as_str());
+        let listener_port = (client.is_https == self.connection.is_tls).then_some(self.connection.port);
+        context.ingress = Some(IngressOrigin {
+            is_https: client.is_https,
+            port: authority.port_u16().or(listener_port),
+        });
+        // Loaded before the policies, which are published first: they are never older than the routes.
+        let (gateway, filter) = (Arc::clone(&self.state.gateway.load()), &self.state.filter);
+        let origin = || describe_origin(&self.connection, client);
+        let mut revocation = None;
+        if filter.has_policies() {
+            revocation = Box::pin(filter.admit_request(origin(), call, body, respond)).await?;
+        }
+        let decision = match_request(&gateway, &self.connection, &call.head, &authority);
+        let (rule, matched) = match decision.map_err(bad_request)? {
+            EdgeDecision::Rule(rule, matched) => (Arc::clone(rule), matched),
+            EdgeDecision::RedirectToHttps => return Box::pin(redirect_to_https(&authority, call, respond)).await,
+            EdgeDecision::Misdirected => return Err(no_rule(StatusCode::MISDIRECTED_REQUEST, GRPC_UNAVAILABLE)),
+            EdgeDecision::NotFound => return Err(no_rule(StatusCode::NOT_FOUND, GRPC_UNIMPLEMENTED)),
+        };
+        // A preflight request has no credentials, and the rule answers it without a backend.
+        if rule.external_auth().is_some() && !route_action::is_cors_preflight(&rule.entry.rule, call) {
+            context.rule = Some(Arc::clone(&rule.entry.name));
+            Box::pin(filter.apply_external_auth(&self.local, (&*rule, &origin()), call, body, respond)).await?;
+        }
+        if call.upgrade.is_some() {
+            call.head.headers.remove(UPGRADE);
+        }
+        respond.inner_mut().edits = call.head.extensions.remove();
+        // A stream can last for days, and must not keep the whole table of its first day.
+        let matched = matched.and_then(|test| rule.entry.matches().find(|own| std::ptr::eq(*own, test)));
+        drop(gateway);
+        let entry = &rule.entry;
+        let rule = MatchedRule { entry, matched };
+        let mut forwarded = pin!(ingress::forward_by_rule(
+            &self.local,
+            rule,
+            authority,
+            call,
+            body,
+            respond,
+            context
+        ));
+        let result = poll_fn(
+            |cx| match revocation.as_mut().map(|revoked| revoked.as_mut().poll(cx)) {
+                Some(Poll::Ready(())) => Poll::Ready(Err(OutboundRequestError::ResponseReset)),
+                _ => forwarded.as_mut().poll(cx),
+            },
+        );
+        result.await.map_err(EdgeError::Forwarding)
+    }
+}
+
+/// Returns the request's authority and normalizes its path. An error is the reason for a 400 response.
+fn validate_request(call: &mut ProxyRequest) -> Result<Authority, &'static str> {
+    if call.is_tunnel() {
+        return Err("an ingress does not accept CONNECT");
+    }
+    let authority = request_target::parse_request_authority(&call.head, false, None)?;
+    if !call.head.uri.path().starts_with('/') {
+        return Err("the path does not begin with /");
+    }
+    request_target::normalize_path(&mut call.head)?;
+    if let Some(offered) = &call.upgrade {
+        // After an upgrade to HTTP/2 or TLS, requests would pass unfiltered.
+        let protocol = headers::select_upgrade_protocol(offered).ok_or("upgrading to this protocol is not allowed")?;
+        // Policies and rules see an upgrade as HTTP/1 writes it, whatever the client's version.
+        call.head.headers.insert(UPGRADE, protocol.clone());
+        call.upgrade = Some(protocol);
+        if call.head.method == Method::CONNECT {
+            call.head.method = Method::GET;
+        }
+    }
+    Ok(authority)
+}
+
+/// Routes a request with a normalized path. Fails if an application could read the path as one of another rule.
+fn match_request<'a>(
+    gateway: &'a CompiledGateway,
+    connection: &EdgeConnection,
+    head: &Parts,
+    authority: &Authority,
+) -> Result<EdgeDecision<'a>, &'static str> {
+    let (port, listener) = (connection.port, connection.listener.as_deref());
+    let request = request_target::request_attributes(head, authority.as_str());
+    let decision = gateway.route_request(port, listener, &request);
+    if let EdgeDecision::Rule(rule, _) = decision
+        && let Some(path) = find_other_reading(&NormalizedPath::new(request.path))
+    {
+        let other = gateway.route_request(port, listener, &RequestAttributes { path, ..request });
+        if !matches!(other, EdgeDecision::Rule(other, _) if Arc::ptr_eq(&other.entry.rule, &rule.entry.rule)) {
+            return Err("the path matches another rule once it is decoded");
+        }
+    }
+    Ok(decision)
+}
+
+/// The decoded path, if it has other segments. Escapes within a segment, such as `%20`, lead nowhere else.
+fn find_other_reading<'a>(path: &'a NormalizedPath<'_>) -> Option<&'a str> {
+    let separators = ["//", ";", "%2f", "%2F", "%5c", "%5C", "%3b", "%3B"];
+    path.decoded()
+        .filter(|_| separators.iter().any(|it| path.text.contains(it)))
+}
+
+fn bad_request(reason: &str) -> EdgeError {
+    EdgeError::Forwarding(OutboundError::bad_request(reason).into())
+}
+
+fn no_rule(status: StatusCode, grpc_status: u16) -> EdgeError {
+    DenialResponse::new(
+        status,
+        grpc_status,
+        "no-rule",
+        "isthmus: no rule matches the request\n".to_owned(),
+    )
+    .into()
+}
+
+async fn redirect_to_https(
+    authority: &Authority,
+    call: &ProxyRequest,
+    respond: &mut impl ResponseWriter,
+) -> Result<(), EdgeError> {
+    let target = call.head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+    let location = HeaderValue::try_from(format!("https://{}{target}", authority.host()));
+    let mut head = exchange::new_response_head(StatusCode::MOVED_PERMANENTLY);
+    head.headers
+        .insert(LOCATION, location.map_err(|_| bad_request("malformed request target"))?);
+    let sent = exchange::send_local_reply(respond, head, String::new()).await;
+    sent.map_err(|_| EdgeError::Forwarding(OutboundRequestError::ClientDisconnected))
+}
+
+async fn send_denial(
+    denial: DenialResponse,
+    call: &ProxyRequest,
+    body: &mut impl ReadBody,
+    respond: &mut impl ResponseWriter,
+) -> Result<(), OutboundRequestError> {
+    if !body.is_cheap_to_discard() {
+        respond.close_after_response();
+    }
+    let has_provider_text = denial.has_provider_text;
+    let (mut head, text) = denial.into_response(call.is_grpc);
+    if has_provider_text {
+        head.extensions
+            .insert(ProviderBody(head.headers.get(CONTENT_TYPE).cloned()));
+    }
+    let sent = exchange::send_local_reply(respond, head, text).await;
+    sent.map_err(|_| OutboundRequestError::ClientDisconnected)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Request;
+
+    use super::*;
+
+    fn validate(method: Method, target: &str) -> Result<String, &'static str> {
+        let request = Request::builder()
+            .method(method)
+            .uri(target)
+            .header("host", "shop.example");
+        let mut call = ProxyRequest::new(request.body(()).unwrap().into_parts().0, None);
+        validate_request(&mut call).map(|authority| format!("{authority}{}", call.head.uri))
+    }
+
+    #[test]
+    fn paths_are_normalized_and_tunnels_refused() {
+        assert_eq!(
+            validate(Method::GET, "/public/%2e%2e/admin?x=..").unwrap(),
+            "shop.example/admin?x=.."
+        );
+        assert!(validate(Method::CONNECT, "pay.shop:80").is_err());
+        assert!(validate(Method::OPTIONS, "*").is_err());
+    }
+
+    #[test]
+    fn http2_upgrade_is_filtered_as_a_get() {
+        let upgrade = |protocol| {
+            let request = Request::connect("https://shop.example/chat").version(http::Version::HTTP_2);
+            let head = request.body(()).unwrap().into_parts().0;
+            let mut call = ProxyRequest::new(head, Some(HeaderValue::from_static(protocol)));
+            validate_request(&mut call).map(|_| format!("{} {:?}", call.head.method, call.head.headers[UPGRADE]))
+        };
+        assert_eq!(upgrade("websocket").unwrap(), "GET \"websocket\"");
+        assert!(upgrade("h2c").is_err());
+    }
+
+    #[test]
+    fn only_hidden_separators_give_a_path_another_reading() {
+        for (path, other) in [
+            ("/public/a%20b", None),
+            ("/public/..%2Fadmin", Some("/admin")),
+            ("//admin", Some("/admin")),
+            ("/public/..;/admin", Some("/admin")),
+        ] {
+            assert_eq!(find_other_reading(&NormalizedPath::new(path)), other, "{path}");
+        }
+    }
+}

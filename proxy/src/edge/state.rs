@@ -1,0 +1,66 @@
+//! What the listeners and request handlers of an ingress share. One task writes the compiled Gateway: see `routes`.
+
+use std::sync::Arc;
+
+use arc_swap::{ArcSwap, Guard};
+use mesh::{
+    edge::CompiledGateway,
+    ops::MetricsRegistry,
+    runtime::{DrainTracker, Shutdown, TaskSupervisor, WorkerPool},
+    subscribe::ViewReader,
+};
+use tokio::sync::watch;
+
+use super::{certificates::CertificateStore, config::EdgeConfig};
+use crate::{http::memory::MemoryBudget, outbound::OutboundProxy, telemetry::ProxyTelemetry};
+
+/// State shared by all connections of an ingress.
+pub(crate) struct EdgeState {
+    pub(crate) config: EdgeConfig,
+    pub(crate) gateway: PublishedGateway,
+    pub(crate) certificates: CertificateStore,
+    pub(crate) filter: super::filter::EdgeFilter,
+    /// Forwards requests and connections: see [`OutboundProxy::worker`]. It has no listener of its own.
+    pub(crate) outbound: OutboundProxy,
+    pub(crate) views: ViewReader,
+    pub(crate) metrics: MetricsRegistry,
+    pub(crate) telemetry: Arc<ProxyTelemetry>,
+    pub(crate) tasks: TaskSupervisor,
+    pub(crate) workers: WorkerPool,
+    /// Limits the memory buffered for clients' connections.
+    pub(crate) memory: MemoryBudget,
+    /// Signals the listeners to stop accepting. Open connections finish their requests.
+    pub(crate) accept: Shutdown,
+    /// Tracks open connections, so that shutdown can wait for them to finish.
+    pub(crate) drain: DrainTracker,
+}
+
+/// The compiled Gateway in force. Readers take no lock.
+pub(crate) struct PublishedGateway {
+    current: ArcSwap<CompiledGateway>,
+    changes: watch::Sender<Arc<CompiledGateway>>,
+}
+
+impl PublishedGateway {
+    pub(crate) fn new(gateway: Arc<CompiledGateway>) -> Self {
+        Self {
+            current: ArcSwap::new(Arc::clone(&gateway)),
+            changes: watch::Sender::new(gateway),
+        }
+    }
+
+    /// The current Gateway. Clone the `Arc` inside to keep it across an `await`.
+    pub(crate) fn load(&self) -> Guard<Arc<CompiledGateway>> {
+        self.current.load()
+    }
+
+    /// Follows the Gateway, for the tasks that open its ports and load its certificates.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<CompiledGateway>> {
+        self.changes.subscribe()
+    }
+
+    pub(super) fn publish(&self, gateway: Arc<CompiledGateway>) {
+        self.current.store(Arc::clone(&gateway));
+        self.changes.send_replace(gateway);
+    }
+}

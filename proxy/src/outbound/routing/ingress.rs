@@ -1,0 +1,153 @@
+//! Forwards the requests of an ingress, whose rules belong to a Gateway instead of a service. No tenant is charged,
+//! because the clients are not its workloads.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, Request, Version, response, uri::Authority};
+use mesh::route::RouteTarget;
+
+use super::{
+    context::RequestContext,
+    route_action::{self, MatchedRule},
+    router::Router,
+    sanitize,
+    state::OutboundWorker,
+};
+use crate::{
+    http::{
+        body::{BodyError, BodyFrame, ReadBody, ResponseWriter, WriteBody},
+        call::ProxyRequest,
+    },
+    outbound::{
+        local_reply::OutboundRequestError,
+        policy::{
+            mirror::{self, BufferedMirrorBody},
+            route_policy::RoutePolicy,
+        },
+    },
+    telemetry::{ReporterSide, WaitingGuard},
+};
+
+/// Applies a Gateway's rule to a request and streams the response. Pass the result to `forward::finish_request`.
+pub(crate) async fn forward_by_rule(
+    local: &Arc<OutboundWorker>,
+    rule: MatchedRule<'_>,
+    authority: Authority,
+    call: &mut ProxyRequest,
+    body: impl ReadBody,
+    respond: &mut impl ResponseWriter,
+    context: &mut RequestContext,
+) -> Result<(), OutboundRequestError> {
+    let telemetry = &local.shared.telemetry;
+    sanitize::rewrite_for_forwarding(&mut call.head, authority)?;
+    context.trace = telemetry.start_trace(&call.head.headers, ReporterSide::Client);
+    let backend = route_action::apply_rule(local, None, rule, call, respond, context).await?;
+    // Without a backend, the rule has sent the response.
+    let Some((backend, (slot, route))) = backend.as_ref().and_then(|it| Some((it, it.other_route.as_ref()?))) else {
+        return Ok(());
+    };
+    let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, &route.no_endpoint_edge);
+    let waiting = context.arrival.map(track).unwrap_or_default();
+    let body = mirror::mirror_body(local, Some(backend.entry), call, body);
+    let router = Router {
+        local,
+        budget: &slot.budget,
+        route,
+        policy: backend.route_policy(),
+        waiting: &waiting,
+    };
+    let result = router.deliver(call, body, respond, context).await;
+    if matches!(result, Err(OutboundRequestError::Refused(_))) {
+        context.reply_changes = Some(backend.reply_changes());
+    }
+    result
+}
+
+/// Sends a request of the ingress itself, which has an absolute URI, to a service.
+pub(crate) async fn call_service(
+    local: &OutboundWorker,
+    target: &RouteTarget,
+    request: Request<Bytes>,
+    response: &mut CollectedResponse,
+) -> Result<(), OutboundRequestError> {
+    let (mut head, data) = request.into_parts();
+    head.version = Version::HTTP_2;
+    let (mut call, mut context) = (ProxyRequest::new(head, None), RequestContext::default());
+    let slot = local.find_request_route(target, call.is_grpc).await?;
+    slot.record_request();
+    let body = BufferedMirrorBody(
+        (!data.is_empty())
+            .then_some(BodyFrame::Data(data))
+            .into_iter()
+            .collect(),
+    );
+    let router = Router {
+        local,
+        budget: &slot.budget,
+        route: &slot.load(),
+        policy: RoutePolicy::default(),
+        waiting: &WaitingGuard::default(),
+    };
+    router.deliver(&mut call, body, response, &mut context).await
+}
+
+/// Keeps a response in memory, and fails if its body is too large.
+pub(crate) struct CollectedResponse {
+    pub(crate) head: Option<response::Parts>,
+    pub(crate) body: Vec<u8>,
+    pub(crate) trailers: HeaderMap,
+    bytes_max: usize,
+}
+
+impl CollectedResponse {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            head: None,
+            body: Vec::new(),
+            trailers: HeaderMap::new(),
+            bytes_max,
+        }
+    }
+}
+
+impl WriteBody for CollectedResponse {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn write_frame(&mut self, frame: BodyFrame, _last: bool) -> Result<(), BodyError> {
+        match frame {
+            BodyFrame::Data(data) if self.body.len() + data.len() > self.bytes_max => return Err(BodyError::Length),
+            BodyFrame::Data(data) => self.body.extend_from_slice(&data),
+            BodyFrame::Trailers(trailers) => self.trailers = trailers.headers,
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self) -> Result<(), BodyError> {
+        Ok(())
+    }
+
+    fn poll_flush(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl ResponseWriter for CollectedResponse {
+    fn send_informational(&mut self, _: response::Parts) -> Result<(), BodyError> {
+        Ok(())
+    }
+
+    fn send_head(&mut self, head: response::Parts, _end_of_stream: bool) -> Result<(), BodyError> {
+        self.head = Some(head);
+        Ok(())
+    }
+
+    fn poll_disconnected(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Pending
+    }
+}
