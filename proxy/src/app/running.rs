@@ -24,7 +24,7 @@ use crate::{
 const VIEW_WAIT: Duration = Duration::from_secs(5);
 
 /// How long to wait for tasks to exit after the drain.
-pub(super) const JOIN_DEADLINE: Duration = Duration::from_secs(5);
+pub(crate) const JOIN_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Why the proxy exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,21 +58,21 @@ pub struct Running {
 }
 
 /// Shutdown state of one traffic direction: stop accepting, then drain.
-pub(super) struct ListenerShutdown {
-    pub(super) accept: Shutdown,
-    pub(super) drain: DrainTracker,
+pub(crate) struct ListenerShutdown {
+    pub(crate) accept: Shutdown,
+    pub(crate) drain: DrainTracker,
 }
 
 impl ListenerShutdown {
     /// The listener also stops accepting when `tasks` stop.
-    pub(super) fn new(tasks: &TaskSupervisor) -> Self {
+    pub(crate) fn new(tasks: &TaskSupervisor) -> Self {
         Self {
             accept: tasks.shutdown().child(),
             drain: DrainTracker::default(),
         }
     }
 
-    async fn close(&self, deadline: Duration) {
+    pub(crate) async fn close(&self, deadline: Duration) {
         self.accept.trigger();
         let left = self.drain.finish(deadline).await;
         if left > 0 {

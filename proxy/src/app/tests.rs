@@ -6,6 +6,7 @@ use mesh::{
     identity::{ClientAuth, JoinToken, LocalIdentity, Svid, TokenKind, TokenSecret, TrustBundle, TrustDomain},
     model::{RegionId, Timestamp},
     net::grpc::{self, GrpcServerOptions},
+    renew::ObtainIdentityError,
     runtime::clock,
 };
 use proto::registry::v1::{

@@ -1,0 +1,170 @@
+//! The parts that every workload starts first, whether it has an application or is an ingress: identity, registry
+//! subscription, worker threads and telemetry.
+
+use std::sync::Arc;
+
+use mesh::{
+    identity::LocalIdentity,
+    model::{Labels, PodAddresses},
+    net::nodes::RegistryNodes,
+    ops::MetricsRegistry,
+    renew::ObtainIdentityError,
+    route::{ClientAttributes, RouteSource},
+    runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor, WorkerPool},
+    subscribe::{
+        EndpointLoader, LeaseAttachment, LeaseHolder, Subscription, SubscriptionConfig, TrafficSource, UsageReporter,
+        ViewReader, attach::AttachConfig,
+    },
+};
+
+use super::running::{JOIN_DEADLINE, ListenerShutdown};
+use crate::{
+    config::Config,
+    error::Error,
+    http::memory::MemoryBudget,
+    outbound::{OutboundDeps, egress::pods::load_pod_addresses},
+    telemetry::{ProxyTelemetry, WorkloadLabels},
+};
+
+/// A workload's connection to the mesh, before any listener is open.
+pub(crate) struct WorkloadRuntime {
+    pub(crate) tasks: TaskSupervisor,
+    pub(crate) metrics: MetricsRegistry,
+    pub(crate) ready: Readiness,
+    pub(crate) nodes: RegistryNodes,
+    pub(crate) identity: LocalIdentity,
+    pub(crate) subscription: Subscription,
+    pub(crate) views: ViewReader,
+    pub(crate) demand: EndpointLoader,
+    pub(crate) workers: WorkerPool,
+    pub(crate) telemetry: Arc<ProxyTelemetry>,
+    pub(crate) pods: PodAddresses,
+    pub(crate) spending: Arc<UsageReporter>,
+}
+
+impl WorkloadRuntime {
+    /// Obtains the identity, unless `shutdown` comes first, and starts the rest.
+    pub(crate) async fn start(
+        config: &Config,
+        shutdown: &Shutdown,
+        tasks: &TaskSupervisor,
+        metrics: &MetricsRegistry,
+        ready: &Readiness,
+    ) -> Result<Self, Error> {
+        spawn_until_shutdown(tasks, "metrics", ExitPolicy::StopProcess, metrics.clone().run_upkeep());
+        let waiting = ready.hold("identity");
+        let nodes = RegistryNodes::persisted_in(config.data_dir.join("nodes"), config.registry.clone());
+        let mut obtain = config.identity.obtain_options(nodes.clone()).await?;
+        let workload = &config.workload;
+        obtain.expected = Some((workload.namespace.clone(), workload.service_account.clone()));
+        obtain.workload = Some(workload.id.clone());
+        let identity = tokio::select! {
+            identity = mesh::renew::obtain_identity(obtain, tasks, metrics) => identity?,
+            // Waiting for the registry must not block shutdown.
+            () = shutdown.triggered() => return Err(ObtainIdentityError::Stopped.into()),
+        };
+        drop(waiting);
+
+        let subscribe = SubscriptionConfig::new(
+            nodes.clone(),
+            format!("proxy/{}", workload.id),
+            config.outbound.interest(),
+            Some(config.data_dir.join("view")),
+        );
+        let subscription = Subscription::spawn(subscribe, identity.clone(), tasks, metrics, ready);
+        let own = WorkloadLabels::new(&identity.id(), &config.region, |key| {
+            workload.labels.get(key).map(String::as_str)
+        });
+        Ok(Self {
+            views: subscription.views(),
+            demand: subscription.endpoint_loader(config.outbound.demand, config.outbound.pinned(), metrics),
+            workers: WorkerPool::start(config.threads, tasks).map_err(Error::Threads)?,
+            telemetry: ProxyTelemetry::new(own, &workload.id, config.telemetry.clone(), metrics, tasks),
+            pods: load_pod_addresses(config.cluster.clone(), &config.data_dir),
+            spending: Arc::default(),
+            tasks: tasks.clone(),
+            metrics: metrics.clone(),
+            ready: ready.clone(),
+            nodes,
+            identity,
+            subscription,
+        })
+    }
+
+    /// What the outbound proxy needs in order to call as this workload, which has `labels`.
+    pub(crate) fn outbound_deps(
+        &self,
+        config: &Config,
+        labels: Labels,
+        memory: MemoryBudget,
+        side: &ListenerShutdown,
+    ) -> OutboundDeps {
+        let namespace = &config.workload.namespace;
+        OutboundDeps {
+            pod_dialer: None,
+            pods: self.pods.clone(),
+            demand: self.demand.clone(),
+            identity: self.identity.clone(),
+            source: RouteSource {
+                locality: config.locality(),
+                cluster: config.cluster.clone(),
+                client: ClientAttributes {
+                    namespace: Some(namespace.clone()),
+                    labels,
+                },
+            },
+            namespace: namespace.clone(),
+            spending: Arc::clone(&self.spending),
+            metrics: self.metrics.clone(),
+            telemetry: Arc::clone(&self.telemetry),
+            tasks: self.tasks.clone(),
+            workers: self.workers.clone(),
+            memory,
+            accept: side.accept.clone(),
+            drain: side.drain.clone(),
+        }
+    }
+
+    /// What the workload's lease reports: its usage, its taps and `traffic`.
+    pub(crate) fn attach_config(&self, traffic: TrafficSource) -> AttachConfig {
+        AttachConfig {
+            spending: Some(Arc::clone(&self.spending)),
+            measured: Some(traffic.with_drills(self.views.clone())),
+            tapped: Arc::clone(&self.telemetry.tapped),
+            ..AttachConfig::new(self.nodes.clone())
+        }
+    }
+
+    /// Registers the workload and keeps its lease.
+    pub(crate) fn register(&self, attach: AttachConfig, holder: LeaseHolder) -> LeaseAttachment {
+        // After a restart with a cached catalog view, readiness does not wait for registration: other proxies still
+        // know this workload's endpoints.
+        let registered = match self.views.load().region() {
+            Some(_) => Readiness::default(),
+            None => self.ready.clone(),
+        };
+        let identity = self.identity.clone();
+        LeaseAttachment::spawn(attach, holder, identity, &self.tasks, &self.metrics, &registered)
+    }
+}
+
+/// Stops `tasks` if the start failed, so that nothing is left running.
+pub(crate) async fn stop_if_failed<T>(started: Result<T, Error>, tasks: &TaskSupervisor) -> Result<T, Error> {
+    if started.is_err() {
+        tasks.shutdown().trigger();
+        // The startup error is more useful than any task error.
+        let _ = tasks.join(JOIN_DEADLINE).await;
+    }
+    started
+}
+
+/// Spawns a task that runs `work` until it completes or `tasks` shuts down.
+pub(crate) fn spawn_until_shutdown<F>(tasks: &TaskSupervisor, name: &'static str, on_exit: ExitPolicy, work: F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let stop = tasks.shutdown().clone();
+    tasks.spawn(name, on_exit, async move {
+        stop.run_until_triggered(work).await.unwrap_or(())
+    });
+}
