@@ -13,7 +13,7 @@ use crate::{
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p cli --lib reference";
 
 const CONFIGURATION_INTRO: &str = "\
-`isthmus init registry`, `isthmus init gateway` and `isthmus init proxy` print a commented TOML file with the keys below.
+`isthmus init DAEMON` prints a commented TOML file with the keys below.
 Pass it with `--config FILE`, and override a single key with `--set KEY=VALUE`. Unknown keys are rejected.
 
 A value marked *(example)* is set in that file and must fit your installation. Any other value is the default, unless
@@ -28,7 +28,7 @@ fn commands_page_is_current() {
 #[test]
 fn configuration_page_is_current() {
     let mut page = render_page_header("Configuration", "the templates in `deploy/config`") + CONFIGURATION_INTRO;
-    for daemon in ["registry", "gateway", "proxy"] {
+    for daemon in ["registry", "gateway", "proxy", "ingress"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../deploy/config/{daemon}.toml"));
         page += &format!("\n## isthmus {daemon}\n");
         page += &render_template(&fs::read_to_string(path).unwrap());

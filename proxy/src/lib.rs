@@ -8,6 +8,7 @@ mod child;
 mod client;
 mod compat;
 pub mod config;
+pub mod edge;
 mod error;
 pub mod fuzz;
 mod http;

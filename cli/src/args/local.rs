@@ -58,7 +58,7 @@ pub(crate) struct RunArgs {
     pub(crate) command: Vec<String>,
 }
 
-fn parse_label(text: &str) -> Result<(String, String), String> {
+pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
     let label = text.split_once('=').filter(|(key, _)| !key.is_empty());
     let (key, value) = label.ok_or("write KEY=VALUE, for example version=v2")?;
     Ok((key.to_owned(), value.to_owned()))

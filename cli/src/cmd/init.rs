@@ -15,6 +15,7 @@ use crate::{
 const REGISTRY: &str = include_str!("../../../deploy/config/registry.toml");
 const GATEWAY: &str = include_str!("../../../deploy/config/gateway.toml");
 const PROXY: &str = include_str!("../../../deploy/config/proxy.toml");
+const INGRESS: &str = include_str!("../../../deploy/config/ingress.toml");
 
 /// The default ports that daemons advertise.
 pub(crate) const API: u16 = 15012;
@@ -105,6 +106,7 @@ fn build_advertise_values(daemon: DaemonKind, host: &str, nodes: &[String]) -> V
         ],
         DaemonKind::Gateway => vec![("advertise", here(TUNNELS)), ("registry", registry)],
         DaemonKind::Proxy => vec![("workload.address", host.into()), ("registry", registry)],
+        DaemonKind::Ingress => vec![("registry", registry)],
     }
 }
 
@@ -114,6 +116,7 @@ fn validate_config(daemon: DaemonKind, text: &str) -> CliResult {
         DaemonKind::Registry => parse_config(shown, text, registry::Config::parse).map(drop),
         DaemonKind::Gateway => parse_config(shown, text, eastwest_gateway::Config::parse).map(drop),
         DaemonKind::Proxy => parse_config(shown, text, proxy::Config::parse).map(drop),
+        DaemonKind::Ingress => parse_config(shown, text, proxy::edge::IngressConfig::parse).map(drop),
     }
 }
 
@@ -123,6 +126,7 @@ fn render_example(args: &InitArgs) -> CliResult<String> {
         DaemonKind::Registry => REGISTRY,
         DaemonKind::Gateway => GATEWAY,
         DaemonKind::Proxy => PROXY,
+        DaemonKind::Ingress => INGRESS,
     };
     let (region, cluster, zone) = (&args.region, &args.cluster, &args.zone);
     for (key, value) in [("region", region), ("cluster", cluster), ("zone", zone)] {
@@ -222,6 +226,7 @@ mod tests {
                 "\nregistry = [\"10.0.0.9:15012\"]\n",
             ),
             (DaemonKind::Proxy, &[], "\naddress = \"10.0.0.5\"\n"),
+            (DaemonKind::Ingress, &[], "\nregistry = [\"10.0.0.5:15012\"]\n"),
         ] {
             let mut args = build_init_args(daemon);
             args.advertise = Some("10.0.0.5".into());

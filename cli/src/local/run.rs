@@ -15,21 +15,18 @@ use std::{
 use admin_client::join_token;
 use futures_util::future::try_join_all;
 use mesh::model::{Namespace, ServiceAccount, ServiceName};
-use rustix::process::{Pid, test_kill_process};
 use toml::Value;
 
 use self::ports::{ServedPort, plan_served_ports};
+use super::workload::{connect_local_region, create_work_dir, parse_account};
 use crate::{
     args::{GlobalOptions, HealthArg, RunArgs, UpstreamArg},
-    connect::{connect_registry, load_credentials},
     daemon,
     failure::{CliError, CliExitCode, CliResult, OrFail},
-    regions::{LocalRegion, LocalRegions, create_private_dir},
+    regions::LocalRegions,
     render::print_stderr,
 };
 
-/// Maximum length of a workload ID.
-const ID_BYTES_MAX: usize = 63;
 /// The account of a client-only workload without `--account`.
 const DEFAULT_ACCOUNT: &str = "default/default";
 /// Loopback hosts, which bypass the proxy through `no_proxy`.
@@ -44,14 +41,7 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
     daemon::init_logging(&(&args.log).into())?;
     let stop = daemon::stop_on_signals()?;
 
-    let mut operator = global.clone();
-    operator.credentials = region.credentials();
-    let client = connect_registry(&operator, load_credentials(&operator.credentials)?).await;
-    let hint = format!("start the region: isthmus up --region {}", region.name);
-    let client = client.map_err(|failure| match failure.exit {
-        CliExitCode::Unreachable => failure.with_hint(hint),
-        _ => failure,
-    })?;
+    let client = connect_local_region(global, &region).await?;
     let token = join_token(&client, namespace.as_str(), account.as_str()).await?;
     drop(client);
 
@@ -157,37 +147,13 @@ fn resolve_account(args: &RunArgs) -> CliResult<(Namespace, ServiceAccount)> {
         (None, Some(service)) => format!("{}/{}", service.namespace(), service.name()),
         (None, None) => DEFAULT_ACCOUNT.to_owned(),
     };
-    let Some((namespace, account)) = text.split_once('/') else {
-        let text = format!("--account {text:?} is not NAMESPACE/ACCOUNT; write for example shop/pay");
-        return Err(CliError::usage(text));
-    };
-    let invalid = |error| CliError::usage(format!("--account: {error}"));
-    let namespace = Namespace::parse(namespace).map_err(invalid)?;
-    let account = ServiceAccount::parse(account).map_err(invalid)?;
+    let (namespace, account) = parse_account(&text)?;
     match &args.service {
         Some(service) if *service.namespace() != namespace => Err(CliError::usage(format!(
             "--account {text} is not in the namespace of {service}; an account serves its own namespace only"
         ))),
         _ => Ok((namespace, account)),
     }
-}
-
-/// Creates a temporary directory for this process, and removes those left by killed processes.
-fn create_work_dir(region: &LocalRegion, name: &str) -> CliResult<tempfile::TempDir> {
-    let all = region.workloads_dir();
-    create_private_dir(&all)?;
-    for entry in fs::read_dir(&all)?.flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let pid = name.rsplit('-').next().and_then(|pid| Pid::from_raw(pid.parse().ok()?));
-        if pid.is_some_and(|pid| test_kill_process(pid) == Err(rustix::io::Errno::SRCH)) {
-            // Another process that is starting may remove the directory first.
-            let _ = fs::remove_dir_all(entry.path());
-        }
-    }
-    let name = format!("{}-{name}-{}", region.name, std::process::id());
-    // Truncate at the front, because the PID at the end makes the name unique.
-    let name = name[name.len().saturating_sub(ID_BYTES_MAX)..].trim_start_matches('-');
-    Ok(tempfile::Builder::new().prefix(name).rand_bytes(0).tempdir_in(all)?)
 }
 
 /// Values for the proxy's configuration file.
@@ -296,7 +262,10 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{Cli, CliCommand, DaemonKind};
+    use crate::{
+        args::{Cli, CliCommand, DaemonKind},
+        regions::LocalRegion,
+    };
 
     fn parse_run_args(given: &[&str]) -> RunArgs {
         let line = ["isthmus", "run"].iter().chain(given).chain(&["--", "true"]);

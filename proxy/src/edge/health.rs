@@ -1,0 +1,99 @@
+//! `GET /healthz`: tells DNS or anycast in front whether to send clients to this ingress. Unlike `/ready` it fails while
+//! the region is evacuated. It does not look at backends: without local ones, the ingress uses those of other regions.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::{Router, http::StatusCode, routing::get};
+use mesh::{
+    model::{Timestamp, View},
+    runtime::{Readiness, ReadinessGuard, clock},
+    subscribe::ViewReader,
+};
+
+/// The health of an ingress. Clones share state.
+#[derive(Clone, Default)]
+pub(super) struct EdgeHealth {
+    pub(super) ready: Readiness,
+    /// Unset until the ingress has an identity.
+    views: Arc<OnceLock<ViewReader>>,
+    draining: Arc<OnceLock<ReadinessGuard>>,
+}
+
+impl EdgeHealth {
+    pub(super) fn follow(&self, views: &ViewReader) {
+        self.views.get_or_init(|| views.clone());
+    }
+
+    /// Fails readiness and health from now on. Traffic keeps flowing.
+    pub(super) fn start_draining(&self) {
+        self.draining.get_or_init(|| self.ready.hold("draining"));
+    }
+
+    pub(super) fn routes(&self) -> Router {
+        let health = self.clone();
+        let handle_health = async move || {
+            let view = health.views.get().map(ViewReader::load).unwrap_or_default();
+            match find_health_failure(&health.ready.pending(), &view, clock::wall()) {
+                None => (StatusCode::OK, "ok\n".to_owned()),
+                Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
+            }
+        };
+        Router::new().route("/healthz", get(handle_health))
+    }
+}
+
+/// Why clients should go elsewhere, in words that name nothing internal. A drill that moves all of the region's traffic
+/// counts as an evacuation, so that it also rehearses what is in front.
+fn find_health_failure(pending: &[&str], view: &View, now: Timestamp) -> Option<&'static str> {
+    let mut overrides = view.overrides(now);
+    if pending.contains(&"draining") {
+        Some("draining")
+    } else if !pending.is_empty() {
+        Some("starting")
+    } else if overrides.any(|order| Some(&order.region) == view.region() && order.percent >= 100) {
+        Some("evacuated")
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh::model::{CatalogResource, CatalogUpdate, Cursor, TrafficOverride};
+
+    use super::*;
+
+    fn build_view_of_eu(evacuated: &str, percent: u8) -> View {
+        let order = TrafficOverride {
+            id: "evacuation-1".parse().unwrap(),
+            region: evacuated.parse().unwrap(),
+            percent,
+            expires_at: Timestamp(100),
+            origin: "eu".parse().unwrap(),
+            reason: String::new(),
+        };
+        View::default().with_update(CatalogUpdate {
+            region: "eu".parse().unwrap(),
+            held: Cursor::default(),
+            full: true,
+            upserts: vec![CatalogResource::Override(order)],
+            removed: Vec::new(),
+            committed_at: None,
+        })
+    }
+
+    #[test]
+    fn health_fails_while_starting_draining_or_fully_evacuated() {
+        for (pending, evacuated, percent, now, expected) in [
+            (&[][..], "eu", 100, 99, Some("evacuated")),
+            (&[], "eu", 100, 100, None),
+            (&[], "eu", 50, 99, None),
+            (&[], "us", 100, 99, None),
+            (&["routes"], "us", 100, 99, Some("starting")),
+            (&["draining", "routes"], "us", 100, 99, Some("draining")),
+        ] {
+            let failure = find_health_failure(pending, &build_view_of_eu(evacuated, percent), Timestamp(now));
+            assert_eq!(failure, expected, "{pending:?} {evacuated} {percent} {now}");
+        }
+    }
+}
