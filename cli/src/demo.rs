@@ -28,9 +28,9 @@ use report::DemoReport;
 
 pub use lab::{self, load, tally};
 
-/// The URL that all demo clients request.
+/// The URL that clients inside the mesh request.
 const URL: &str = "http://pay.shop/";
-/// Requests per second from the main client.
+/// Requests per second from the main client, which enters through the ingress.
 const RATE: u32 = 200;
 /// Longer than any failover may take. A request without a response by then counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -103,6 +103,9 @@ async fn hold_until_shutdown(lab: &LocalFederation, global: &GlobalOptions, disp
             region.credentials().display(),
             region.name
         ));
+        if let Some(ingress) = &lab.ingress {
+            display.print_line(&format!("pay.shop through the ingress: http://{}/", ingress.http));
+        }
         let global = GlobalOptions {
             credentials: region.credentials(),
             region: None,
@@ -129,7 +132,7 @@ async fn run_demo(
 ) -> CliResult<DemoReport> {
     let regions: Vec<_> = lab.regions.iter().map(|region| region.name.clone()).collect();
     display.print_line(&format!(
-        "{} processes on loopback: {} regions ({}), each with {} registry nodes, a gateway and {} workloads of pay.shop",
+        "{} processes and an ingress on loopback: {} regions ({}), each with {} registry nodes, a gateway and {} workloads of pay.shop",
         lab.processes().count(),
         regions.len(),
         regions.join(", "),
@@ -142,6 +145,8 @@ async fn run_demo(
     for (tenant, rate) in [(MAIN_TENANT, MAIN_TENANT_QUOTA), (LIMITED_TENANT, LIMITED_TENANT_QUOTA)] {
         lab.set_tenant(tenant, rate.into()).await?;
     }
+    display.print_line("  an ingress in the first region: a Gateway and an HTTPRoute to pay.shop");
+    let ingress = lab.start_ingress(None).await?.http;
     display.print_line("  idle for a moment, to measure memory");
     tokio::time::sleep(IDLE_WAIT).await;
     lab.check_no_crashes()?;
@@ -149,12 +154,15 @@ async fn run_demo(
     acts::measure_memory(lab, &mut report);
     let tasks = TaskSupervisor::new(stop.clone());
     let load = LoadGenerator {
-        proxy: lab.caller(MAIN_TENANT)?.outbound,
-        url: URL.into(),
+        proxy: ingress,
+        url: format!("http://{ingress}/").into(),
         rate: RATE,
         patience: REQUEST_TIMEOUT,
     };
-    let text = format!("  {RATE} requests/s: GET {URL} with http_proxy=http://{}", load.proxy);
+    let text = format!(
+        "  {RATE} requests/s through the ingress; to watch, open {} in a browser",
+        load.url
+    );
     display.print_line(&text);
     let tally = load.start(&tasks, stop);
     let finished = Shutdown::default();

@@ -16,6 +16,8 @@ pub(super) const REGISTRY_PORTS: usize = 5;
 pub(super) const GATEWAY_PORTS: usize = 4;
 /// Number of ports that a proxy and its application need.
 pub(super) const PROXY_PORTS: usize = 7;
+/// Number of ports that an ingress with two listeners needs.
+pub(super) const INGRESS_PORTS: usize = 5;
 
 /// Values for a registry node's configuration file.
 pub(super) struct RegistryNodeConfigValues<'a> {
@@ -139,6 +141,36 @@ impl ProxyConfigValues<'_> {
             );
         }
         text
+    }
+}
+
+/// Values for the configuration file of an ingress.
+pub(super) struct IngressConfigValues<'a> {
+    pub(super) region: &'a str,
+    pub(super) name: &'a str,
+    pub(super) namespace: &'a str,
+    pub(super) gateway: &'a str,
+    pub(super) data_dir: PathBuf,
+    pub(super) token: PathBuf,
+    pub(super) registry: &'a [SocketAddr],
+    /// The other regions, in failover order.
+    pub(super) failover: Vec<&'a String>,
+    pub(super) admin: AdminListenAddrs,
+}
+
+impl IngressConfigValues<'_> {
+    pub(super) fn to_toml(&self) -> String {
+        let (region, id, namespace, gateway) = (self.region, self.name, self.namespace, self.gateway);
+        let (registry, data_dir, token) = (format_address_list(self.registry), &self.data_dir, &self.token);
+        // All of the lab's clients have one address.
+        let head = format!(
+            "region = {region:?}\ncluster = {region:?}\nregistry = {registry}\ndata_dir = {data_dir:?}\n\n\
+             [workload]\nid = {id:?}\nnamespace = {namespace:?}\n\n[identity]\ntoken_file = {token:?}\n\n\
+             [ingress]\ngateway = {gateway:?}\nbind = \"127.0.0.1\"\nconnections_per_source = 50000\n\n\
+             [outbound]\nfailover = {:?}\n",
+            self.failover
+        );
+        head + &self.admin.to_toml()
     }
 }
 

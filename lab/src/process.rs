@@ -34,6 +34,7 @@ pub enum DaemonKind {
     Gateway,
     /// A sidecar proxy, with or without its application.
     Proxy,
+    Ingress,
 }
 
 impl DaemonKind {
@@ -44,6 +45,7 @@ impl DaemonKind {
             Self::Registry => "registry",
             Self::Gateway => "gateway",
             Self::Proxy => "proxy",
+            Self::Ingress => "ingress",
         }
     }
 }

@@ -28,6 +28,7 @@ mod stories {
     mod history;
     mod hostile;
     mod identity;
+    mod ingress;
     mod leader;
     mod lease;
     mod linear;

@@ -38,7 +38,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const LOST_WITH_A_REGION_MAX: u64 = 2;
 const SHIFT_MAX: Duration = Duration::from_secs(3);
 const CONVERGENCE_P99_MAX_MS: f64 = 500.0;
-const MEMORY_MAX_MB: [(&str, f64); 2] = [("proxy", 25.0), ("gateway", 25.0)];
+const MEMORY_MAX_MB: [(&str, f64); 3] = [("proxy", 25.0), ("gateway", 25.0), ("ingress", 25.0)];
 
 /// Runs the scenarios and holds the state that they share.
 pub(super) struct ScenarioRunner<'a> {
@@ -74,7 +74,7 @@ impl ScenarioRunner<'_> {
         let text = format!("{between} requests failed between scenarios, during recovery");
         self.check_guarantee(between == 0, text);
         let refused = total.refused;
-        let text = format!("{refused} requests got 429 although their tenant is far below its quota");
+        let text = format!("{refused} requests got 429 although no limit applies to them");
         self.check_guarantee(refused == 0, text);
         Ok(self.report)
     }

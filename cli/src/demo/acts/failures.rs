@@ -1,5 +1,5 @@
-//! Scenarios that kill and restart workloads, then a whole region. The client and its proxy keep running, with the last
-//! catalog view that the proxy received.
+//! Scenarios that kill and restart workloads, then a whole region. The client and the ingress keep running, with the last
+//! catalog view that the ingress received.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use mesh::runtime::clock;
 
 use super::ScenarioRunner;
 use crate::{
-    demo::{LIMITED_TENANT, LIMITED_TENANT_QUOTA, REQUEST_TIMEOUT, URL},
+    demo::{LIMITED_TENANT, LIMITED_TENANT_QUOTA, MAIN_TENANT, REQUEST_TIMEOUT, URL},
     failure::CliResult,
 };
 
@@ -24,12 +24,18 @@ pub(super) async fn exceed_quota(runner: &mut ScenarioRunner<'_>) -> CliResult {
         rate: offered_rate,
         patience: REQUEST_TIMEOUT,
     };
+    // The main client enters through the ingress and is no tenant, so the other tenant sends the same load as this one.
+    let neighbor = LoadGenerator {
+        proxy: runner.lab.caller(MAIN_TENANT)?.outbound,
+        ..overload.clone()
+    };
     let stop = runner.stop.child();
+    let neighbor = neighbor.start(&runner.tasks, &stop);
     let limited = overload.start(&runner.tasks, &stop);
     runner.sleep_scaled(8).await?;
     stop.trigger();
     let took = begun.elapsed();
-    let limited = limited.total(clock::now());
+    let (limited, neighbor) = (limited.total(clock::now()), neighbor.total(clock::now()));
     let until = runner.wait_for_pending_requests().await;
     let figures = runner.record_result("quota", begun..until, None);
     let served: u64 = limited.served.values().sum();
@@ -46,7 +52,7 @@ pub(super) async fn exceed_quota(runner: &mut ScenarioRunner<'_>) -> CliResult {
     let text = format!("quota: no request of {LIMITED_TENANT} was rate limited");
     runner.check_guarantee(refused > 0, text);
     runner.check_guarantee(failed == 0, format!("quota: {failed} of {LIMITED_TENANT} failed"));
-    let lost = figures.failed + figures.refused;
-    runner.check_guarantee(lost == 0, format!("quota: the other tenant lost {lost} requests"));
+    let lost = figures.failed + figures.refused + neighbor.failed + neighbor.refused;
+    runner.check_guarantee(lost == 0, format!("quota: other clients lost {lost} requests"));
     Ok(())
 }
