@@ -1,0 +1,68 @@
+"""Certificates for listeners and their clients."""
+
+import datetime
+from dataclasses import dataclass
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+PEM = serialization.Encoding.PEM
+
+
+@dataclass(frozen=True)
+class KeyPair:
+    """A directory in the layout of a Secret. `bundle` has the certificate and the key in one file, for HAProxy."""
+
+    certificate: Path
+    key: Path
+    bundle: Path
+    der: bytes
+
+
+def build_name(common_name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
+
+
+class Authority:
+    """A root, whose certificate is in `file`."""
+
+    def __init__(self, file: Path) -> None:
+        self.file = file
+        self._name = build_name(f"Test root {file.stem}")
+        self._key = ec.generate_private_key(ec.SECP256R1())
+        builder = self._begin(self._name).public_key(self._key.public_key())
+        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+        file.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(PEM))
+
+    def issue(self, directory: Path, *hosts: str, use_rsa: bool = False) -> KeyPair:
+        """Writes a pair for servers and clients. It overwrites the files one after the other, as `cp` would."""
+        key = rsa.generate_private_key(65537, 2048) if use_rsa else ec.generate_private_key(ec.SECP256R1())
+        usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
+        certificate = (
+            self._begin(build_name(hosts[0]))
+            .public_key(key.public_key())
+            .add_extension(x509.SubjectAlternativeName([x509.DNSName(host) for host in hosts]), critical=False)
+            .add_extension(usages, critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+        der = certificate.public_bytes(serialization.Encoding.DER)
+        pair = KeyPair(directory / "tls.crt", directory / "tls.key", directory / "bundle.pem", der)
+        key_text = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        directory.mkdir(parents=True, exist_ok=True)
+        pair.certificate.write_bytes(certificate.public_bytes(PEM))
+        pair.key.write_bytes(key_text)
+        pair.bundle.write_bytes(certificate.public_bytes(PEM) + key_text)
+        return pair
+
+    def _begin(self, subject: x509.Name) -> x509.CertificateBuilder:
+        now = datetime.datetime.now(datetime.UTC)
+        return x509.CertificateBuilder(
+            issuer_name=self._name,
+            subject_name=subject,
+            serial_number=x509.random_serial_number(),
+            not_valid_before=now - datetime.timedelta(days=1),
+            not_valid_after=now + datetime.timedelta(days=89),
+        )

@@ -1,0 +1,1 @@
+"""Checks that pass or fail. They share one region and one ingress."""

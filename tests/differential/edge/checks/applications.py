@@ -1,0 +1,73 @@
+"""Servers that run in threads of the suite."""
+
+import hashlib
+import json
+import ssl
+import threading
+
+from websockets.sync.server import ServerConnection, serve
+
+from differential.edge.certificates import KeyPair
+from differential.edge.lab import BLOG
+from differential.mesh import allocate_port
+from differential.servers import HttpHandler, HttpServer
+
+# For a browser: a page that loads a script from another host, and the script.
+FILES = {
+    "/page.html": ("text/html", f'<p id="result">waiting</p><script src="https://{BLOG}/script.js"></script>'),
+    "/script.js": ("text/javascript", 'document.getElementById("result").textContent = "loaded from ROUTE"'),
+}
+
+
+class DescribingHandler(HttpHandler):
+    """Responds with the request as JSON, including the headers that proxies add."""
+
+    def describe(self) -> None:
+        assert isinstance(self.server, DescribingServer)
+        try:
+            digest = hashlib.sha256(self.read_body()).hexdigest()
+        except ValueError:
+            self.close_connection = True
+            return
+        # `self.path` has lost repeated leading slashes.
+        target = self.requestline.split()[1]
+        self.server.targets.append(target)
+        headers = {name.lower(): ", ".join(self.headers.get_all(name, [])) for name in self.headers}
+        kind, text = "application/json", json.dumps({"target": target, "headers": headers, "sha256": digest})
+        if target in FILES:
+            kind, text = FILES[target][0], FILES[target][1].replace("ROUTE", headers["x-route"])
+        self.send_response(200)
+        self.send_header("Content-Type", kind)
+        self.send_header("Content-Length", str(len(text)))
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(text.encode())
+
+    do_GET = do_HEAD = do_POST = describe
+
+
+class DescribingServer(HttpServer):
+    """`targets` lists the requests that arrived whole."""
+
+    def __init__(self, address: str = "127.0.0.1", tls: KeyPair | None = None) -> None:
+        self.port = allocate_port()
+        self.targets: list[str] = []
+        super().__init__((address, self.port), DescribingHandler)
+        if tls:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(tls.bundle)
+            self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Prints nothing: h2spec and testssl.sh abandon many requests, and clients report what fails."""
+
+
+def start_websocket_echo() -> int:
+    def echo(connection: ServerConnection) -> None:
+        for message in connection:
+            connection.send(message)
+
+    port = allocate_port()
+    threading.Thread(target=serve(echo, "127.0.0.1", port).serve_forever, daemon=True).start()
+    return port

@@ -1,0 +1,166 @@
+"""What the ingress does with a request."""
+
+import hashlib
+import random
+import re
+
+from websockets.sync.client import connect
+
+from differential.edge.checks.site import (
+    BLOCKED_ADDRESS,
+    BODY_BYTES_MAX,
+    CLIENT_ADDRESS,
+    TRUSTED_ADDRESS,
+    VERSIONS,
+    Site,
+    expect,
+)
+from differential.edge.lab import BLOG, SHOP, UNKNOWN, WIKI
+from differential.edge.objects import NAMESPACE, Json, build_object
+
+ISTIO_PORT = 6443
+
+
+def check_versions(site: Site) -> None:
+    content = random.Random(1).randbytes(BODY_BYTES_MAX)
+    file = site.lab.directory / "body"
+    file.write_bytes(content)
+    for option, version in VERSIONS.items():
+        response = site.curl(f"https://{SHOP}/cart?item=1", option)
+        expect(
+            response.command, (response.facts["http_version"], response.received()["target"]), (version, "/cart?item=1")
+        )
+        response.expect_received_headers({"host": SHOP, "x-route": "shop"})
+        site.curl(f"https://{SHOP}/", option, "--head").expect_status(200)
+        for framing in ("x-framing: length", "transfer-encoding: chunked"):
+            response = site.curl(f"https://{SHOP}/", option, "--data-binary", f"@{file}", "-H", framing)
+            expect(response.command, response.received()["sha256"], hashlib.sha256(content).hexdigest())
+    # With --http2, curl offers an upgrade to h2c.
+    for option in ("--http1.0", "--http1.1", "--http2", "--http2-prior-knowledge"):
+        site.curl(f"http://{BLOG}/", option).expect_received_headers({"x-route": "plain"})
+
+
+def check_body_limit(site: Site) -> None:
+    file = site.lab.directory / "large-body"
+    file.write_bytes(bytes(BODY_BYTES_MAX + 1))
+    for option in VERSIONS:
+        for framing in ("x-framing: length", "transfer-encoding: chunked"):
+            site.curl(f"https://{SHOP}/large", option, "--data-binary", f"@{file}", "-H", framing).expect_status(413)
+    expect("whole requests at the application", site.application.targets.count("/large"), 0)
+
+
+def check_misdirected(site: Site) -> None:
+    for option in VERSIONS:
+        site.curl(f"https://{SHOP}/", option, "-H", f"host: {BLOG}").expect_status(421)
+        site.curl(f"https://{SHOP}/", option, "-H", f"host: {UNKNOWN}").expect_status(404)
+        site.curl(f"https://{BLOG}/", option).expect_received_headers({"x-route": "blog"})
+        response = site.curl(f"https://{SHOP}/", option, "-H", f"host: {SHOP.upper()}:443")
+        response.expect_received_headers({"x-route": "shop"})
+
+
+def check_redirect(site: Site) -> None:
+    response = site.curl(f"http://{SHOP}/cart?item=1").expect_status(301)
+    expect(response.command, response.headers["location"], [f"https://{SHOP}/cart?item=1"])
+    site.curl(f"http://{SHOP}/cart", "--location").expect_received_headers({"x-forwarded-proto": "https"})
+
+
+def check_paths(site: Site) -> None:
+    forwarded = {
+        "/public/a/../b": "/public/b",
+        "/private/../public/./b?next=/../c": "/public/b?next=/../c",
+        "/%70ublic/b": "/public/b",
+        "/public/a%2Fb": "/public/a%2Fb",
+        "/public/a//b;v=1": "/public/a//b;v=1",
+    }
+    refused = {
+        "/private": 404,
+        "/publicity": 404,
+        "/public/../private": 404,
+        "/public/%2e%2E/private": 404,
+        "/public/..%2Fprivate": 400,
+        "/public/..;/private": 400,
+    }
+    for option in VERSIONS:
+        for path, target in forwarded.items():
+            response = site.curl(f"https://{WIKI}{path}", option, "--path-as-is")
+            expect(response.command, response.received()["target"], target)
+        for path, status in refused.items():
+            site.curl(f"https://{WIKI}{path}", option, "--path-as-is").expect_status(status)
+    for path in ("/admin", "/a/../admin", "/%61dmin", "//admin", "/a/..%2Fadmin", "/a/..;/admin"):
+        site.curl(f"http://{BLOG}{path}", "--path-as-is").expect_status(403)
+
+
+def check_forwarding_headers(site: Site) -> None:
+    sent = {
+        "x-forwarded-for": f"203.0.113.1, 203.0.113.2, {TRUSTED_ADDRESS}",
+        "x-forwarded-proto": "http",
+        "x-forwarded-host": "front.example",
+        "x-real-ip": "203.0.113.3",
+        "forwarded": "for=203.0.113.4",
+        "x_forwarded_for": "203.0.113.5",
+        "client-cert": ":AAAA:",
+        "x-request-id": "chosen-by-client",
+    }
+    options = [word for name, value in sent.items() for word in ("-H", f"{name}: {value}")]
+    replaced = {"x-forwarded-for": CLIENT_ADDRESS, "x-forwarded-proto": "https", "x-forwarded-host": SHOP}
+    for option in VERSIONS:
+        response = site.curl(f"https://{SHOP}/", option, "--interface", CLIENT_ADDRESS, *options)
+        response.expect_received_headers(dict.fromkeys(sent.keys() - {"x-request-id"}) | replaced)
+        expect("the client's request ID is kept", "chosen-by-client" in response.body, False)
+        response = site.curl(f"https://{SHOP}/", option, "--interface", TRUSTED_ADDRESS, *options)
+        response.expect_received_headers(
+            {**sent, "x-forwarded-for": "203.0.113.2", "x_forwarded_for": None, "client-cert": None}
+        )
+    for source, claimed, status in [
+        (BLOCKED_ADDRESS, CLIENT_ADDRESS, 403),
+        (CLIENT_ADDRESS, BLOCKED_ADDRESS, 200),
+        (TRUSTED_ADDRESS, BLOCKED_ADDRESS, 403),
+    ]:
+        site.curl(f"https://{SHOP}/", "--interface", source, "-H", f"x-forwarded-for: {claimed}").expect_status(status)
+
+
+def check_error_responses(site: Site) -> None:
+    for response in [
+        site.curl(f"https://{SHOP}/missing").expect_status(500),
+        site.curl(f"http://{BLOG}/admin").expect_status(403),
+        # A service is not reachable by its name in the mesh, nor by using the ingress as a proxy.
+        site.curl(f"http://{BLOG}/", "-H", f"host: pay.{NAMESPACE}").expect_status(404),
+        site.curl(f"http://pay.{NAMESPACE}/", "--proxy", f"http://{BLOG}:80").expect_status(404),
+    ]:
+        body = re.sub(r"[A-Z][A-Za-z ]+\nrequest ID [0-9a-f-]{36}\n?", "REASON AND ID", response.body)
+        expect(f"{response.command}: body", body, f"{response.status} REASON AND ID")
+        expect(f"{response.command}: headers", [name for name in response.headers if "isthmus" in name], [])
+    response = site.curl(f"http://pay.{NAMESPACE}/", "--proxy", f"http://{BLOG}:80", "--proxytunnel")
+    expect(response.command, response.facts["http_connect"], 400)
+
+
+def check_websocket(site: Site) -> None:
+    with connect(f"wss://{SHOP}/chat", ssl=site.lab.build_client_context(), open_timeout=30) as connection:
+        # Together they exceed the limit for a request body, which must not apply.
+        messages: list[str | bytes] = ["hello", *[random.Random(1).randbytes(BODY_BYTES_MAX // 2)] * 3]
+        for message in messages:
+            connection.send(message)
+            expect("the echo equals the message", connection.recv(30) == message, True)
+    expect("close code", connection.close_code, 1000)
+
+
+def check_istio_gateway(site: Site) -> None:
+    def build_server(number: int, protocol: str, **tls: object) -> Json:
+        return {"port": {"number": number, "name": protocol.lower(), "protocol": protocol}, "hosts": [SHOP], "tls": tls}
+
+    servers = [
+        build_server(ISTIO_PORT, "HTTPS", mode="SIMPLE", credentialName="site"),
+        build_server(ISTIO_PORT + 1, "HTTP", httpsRedirect=True),
+    ]
+    gateway = {"selector": {"istio": "ingressgateway"}, "servers": servers}
+    destination = {"host": f"pay.{NAMESPACE}.svc.cluster.local", "port": {"number": 80}}
+    rule = {"match": [{"uri": {"prefix": "/v1/"}}], "rewrite": {"uri": "/"}, "route": [{"destination": destination}]}
+    routes = {"hosts": [SHOP], "gateways": ["old"], "http": [rule]}
+    objects: dict[str, Json] = {"Gateway": gateway, "VirtualService": routes}
+    site.lab.mesh.apply("eu", [build_object("networking.istio.io/v1", kind, "old", objects[kind]) for kind in objects])
+    secrets = site.lab.directory / "secrets"
+    settings = f'workload.labels = {{istio = "ingressgateway"}}\ningress.certificates = "{secrets}"'
+    site.lab.mesh.start_ingress("eu", "istio", NAMESPACE, settings)
+    expect("rewritten path", site.curl(f"https://{SHOP}:{ISTIO_PORT}/v1/cart").received()["target"], "/cart")
+    site.curl(f"https://{SHOP}:{ISTIO_PORT}/v2/cart").expect_status(404)
+    site.curl(f"http://{SHOP}:{ISTIO_PORT + 1}/v1/cart").expect_status(301)

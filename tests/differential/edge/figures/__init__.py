@@ -1,0 +1,1 @@
+"""Measurements. Each starts its own regions."""

@@ -1,0 +1,122 @@
+"""A mesh with an ingress, and the other programs around it."""
+
+import contextlib
+import socket
+import ssl
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+from differential.edge.certificates import Authority, KeyPair
+from differential.edge.objects import GATEWAY, NAMESPACE
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Daemon, Mesh, SetupError, allocate_port, wait_until
+
+SHOP, WIKI, VAULT, UNKNOWN = "shop.example", "wiki.example", "vault.example", "unknown.example"
+# Chromium shares a connection only between hosts of one site.
+BLOG = f"blog.{SHOP}"
+# Hosts outside the mesh. Their addresses are on the namespace's own loopback interface.
+PARTNER, STRANGER, INTRANET = "partner.example", "stranger.example", "intranet.example"
+PARTNER_ADDRESS, INTRANET_ADDRESS = "198.51.100.7", "10.99.0.7"
+
+HAPROXY_DEFAULTS = """\
+global
+    nbthread 1
+    maxconn 4000
+defaults
+    mode http
+    timeout connect 10s
+    timeout client 1h
+    timeout server 1h
+"""
+
+
+def define_hosts(directory: Path) -> None:
+    """Replaces the resolver's files in the run's mount namespace: not every program has an option like `--resolve`."""
+    hosts = (
+        f"127.0.0.1 localhost {socket.gethostname()} {SHOP} {BLOG} {WIKI} {VAULT} {UNKNOWN}\n"
+        f"{PARTNER_ADDRESS} {PARTNER} {STRANGER}\n{INTRANET_ADDRESS} {INTRANET}\n"
+    )
+    # Other names fail at once.
+    for name, text in {"hosts": hosts, "resolv.conf": "nameserver 127.0.0.1\n"}.items():
+        (directory / name).write_text(text)
+        run_program("mount", "--bind", directory / name, f"/etc/{name}")
+    for address in (PARTNER_ADDRESS, INTRANET_ADDRESS):
+        run_program("ip", "address", "add", f"{address}/32", "dev", "lo")
+
+
+def try_program(*command: object, timeout: float = SETUP_TIMEOUT_SECONDS) -> subprocess.CompletedProcess[str]:
+    arguments = [str(argument) for argument in command]
+    return subprocess.run(arguments, input="", capture_output=True, text=True, errors="replace", timeout=timeout)
+
+
+def run_program(*command: object) -> str:
+    """Returns the standard output of a program that must succeed."""
+    done = try_program(*command)
+    if done.returncode:
+        raise SetupError(f"{' '.join(done.args)} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+class Lab:
+    """The programs that it starts end with the mesh."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self.mesh = mesh
+        self.directory = mesh.directory
+        self.authority = Authority(self.directory / "servers.pem")
+
+    def write_secret(self, name: str, *hosts: str, use_rsa: bool = False) -> KeyPair:
+        return self.authority.issue(self.directory / "secrets" / NAMESPACE / name, *hosts, use_rsa=use_rsa)
+
+    def build_client_context(self, *protocols: str) -> ssl.SSLContext:
+        context = ssl.create_default_context(cafile=self.authority.file)
+        context.set_alpn_protocols(protocols or ["http/1.1"])
+        return context
+
+    def start_ingress(self, settings: str = "", *, top_level: str = "") -> Daemon:
+        """Serves the Gateway in `eu`. `settings` are lines of the `[ingress]` table."""
+        table = f'[ingress]\ngateway = "{GATEWAY}"\ncertificates = "{self.directory / "secrets"}"\n{settings}'
+        return self.mesh.start_ingress("eu", GATEWAY, NAMESPACE, f"{top_level}\n{table}")
+
+    def start_program(self, name: str, port: int, config: str, *command: object) -> Daemon:
+        """Writes `config` to the file `name`, adds its path to `command`, and waits until `port` is open."""
+        file = self.directory / name
+        file.write_text(config)
+        log = file.with_suffix(".log")
+        with log.open("wb") as output:
+            arguments = [str(argument) for argument in (*command, file)]
+            process = subprocess.Popen(arguments, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        daemon = Daemon(file.stem, process, file, log, port, port)
+        self.mesh.daemons.append(daemon)
+
+        def is_listening() -> bool:
+            daemon.check_alive()
+            socket.create_connection(("127.0.0.1", port)).close()
+            return True
+
+        wait_until(f"{daemon.name} listens", is_listening)
+        return daemon
+
+    def start_haproxy(self, name: str, port: int, sections: str) -> Daemon:
+        return self.start_program(f"{name}.cfg", port, f"{HAPROXY_DEFAULTS}{sections}\n", "haproxy", "-db", "-f")
+
+    def start_fast_application(self, body: str) -> tuple[Daemon, int]:
+        """Starts a server that reads a request and responds with `body`. Returns its port too."""
+        port = allocate_port()
+        sections = f"""frontend application
+            bind 127.0.0.1:{port}
+            option http-buffer-request
+            http-request return status 200 content-type text/plain string {body}"""
+        return self.start_haproxy(f"application-{port}", port, sections), port
+
+    def kill(self, daemon: Daemon) -> None:
+        daemon.process.kill()
+        daemon.process.wait()
+        self.mesh.daemons.remove(daemon)
+
+
+@contextlib.contextmanager
+def open_lab(isthmus: Path, directory: Path) -> Iterator[Lab]:
+    with Mesh(isthmus, directory) as mesh:
+        yield Lab(mesh)
+        mesh.check_alive()

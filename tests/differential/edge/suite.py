@@ -1,0 +1,115 @@
+"""Checks and measures `isthmus ingress` and `isthmus egress-gateway`.
+
+`--only` takes names and the groups `quick`, `programs` and `figures`, separated by commas. The default is `quick`.
+"""
+
+import argparse
+import subprocess
+import textwrap
+import time
+from collections.abc import Callable, Iterator
+
+from websockets.exceptions import WebSocketException
+
+from differential.edge.checks import egress, programs, requests, tls
+from differential.edge.checks.site import CheckError, Site
+from differential.edge.figures import connections, cpu, failover, routes
+from differential.edge.figures.common import Row
+from differential.edge.lab import Lab, define_hosts, open_lab
+from differential.mesh import SetupError, require_tools
+
+Check = Callable[[Site], None]
+
+QUICK_CHECKS: dict[str, Check] = {
+    "versions": requests.check_versions,
+    "body-limit": requests.check_body_limit,
+    "misdirected": requests.check_misdirected,
+    "redirect": requests.check_redirect,
+    "paths": requests.check_paths,
+    "forwarding-headers": requests.check_forwarding_headers,
+    "error-responses": requests.check_error_responses,
+    "websocket": requests.check_websocket,
+    "istio-gateway": requests.check_istio_gateway,
+    "server-names": tls.check_server_names,
+    "resumption": tls.check_resumption,
+    "reload": tls.check_reload,
+    "client-certificates": tls.check_client_certificates,
+    "passthrough": tls.check_passthrough,
+    "egress-gateway": egress.check_egress_gateway,
+}
+# By the name of the program that each needs.
+PROGRAM_CHECKS: dict[str, Check] = {
+    "haproxy": programs.check_proxy_protocol,
+    "opa": programs.check_opa,
+    "chromium": programs.check_chromium,
+    "h2spec": programs.check_h2spec,
+    "testssl": programs.check_testssl,
+}
+FIGURES: dict[str, tuple[Callable[[Lab, float], Iterator[Row]], list[str]]] = {
+    "failover": (failover.measure_failover, ["haproxy"]),
+    "changes": (routes.measure_changes, ["haproxy"]),
+    "new-route": (routes.measure_new_route, ["haproxy"]),
+    "memory": (routes.measure_memory, ["haproxy"]),
+    "cpu": (cpu.measure_cpu, ["haproxy", "h2load", "envoy"]),
+    "connections": (connections.measure_connections, ["haproxy", "h2load"]),
+}
+CHECKS = QUICK_CHECKS | PROGRAM_CHECKS
+GROUPS = {"quick": list(QUICK_CHECKS), "programs": list(PROGRAM_CHECKS), "figures": list(FIGURES)}
+# These fail one check or figure, and the others still run.
+FAILURES = (CheckError, SetupError, OSError, subprocess.TimeoutExpired, WebSocketException)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--scale", type=float, default=1.0, help="factor for the figures' sizes and rates (default: 1)")
+    parser.epilog = "--only takes these, separated by commas: " + "; ".join(
+        f"{group} ({', '.join(names)})" for group, names in GROUPS.items()
+    )
+
+
+def select_names(only: str) -> list[str]:
+    names = list(dict.fromkeys(name for word in only.split(",") for name in GROUPS.get(word, [word])))
+    if unknown := [name for name in names if name not in CHECKS and name not in FIGURES]:
+        raise SetupError(f"--only {unknown[0]}: unknown name; use one of {', '.join([*GROUPS, *CHECKS, *FIGURES])}")
+    return names
+
+
+def run_checks(args: argparse.Namespace, names: list[str]) -> Iterator[bool]:
+    with open_lab(args.isthmus, args.directory / "checks") as lab:
+        site = Site(lab)
+        for name in names:
+            started, failure = time.monotonic(), ""
+            try:
+                CHECKS[name](site)
+            except FAILURES as error:
+                failure = "\n" + textwrap.indent(f"{type(error).__name__}: {error}", "    ")
+            print(f"{'FAILED' if failure else 'ok'} {name} ({time.monotonic() - started:.1f} s){failure}", flush=True)
+            yield not failure
+
+
+def run_figure(args: argparse.Namespace, name: str) -> bool:
+    print(f"\n| {name} | result | bar | |\n|---|---|---|---|", flush=True)
+    is_met = True
+    try:
+        with open_lab(args.isthmus, args.directory / name) as lab:
+            for row in FIGURES[name][0](lab, args.scale):
+                verdict = ("met" if row.is_met else "**missed**") if row.bar else ""
+                print(f"| {row.figure} | {row.result} | {row.bar} | {verdict} |", flush=True)
+                is_met &= row.is_met
+    except FAILURES as error:
+        print(f"FAILED {name}: {type(error).__name__}: {error}", flush=True)
+        return False
+    return is_met
+
+
+def run(args: argparse.Namespace) -> int:
+    names = select_names(args.only or "quick")
+    checks, figures = ([name for name in names if name in table] for table in (CHECKS, FIGURES))
+    tools = {tool for name in figures for tool in FIGURES[name][1]} | (PROGRAM_CHECKS.keys() & checks)
+    require_tools("mount", "curl", "openssl", *sorted(tools))
+    define_hosts(args.directory)
+    results = list(run_checks(args, checks)) if checks else []
+    results += [run_figure(args, name) for name in figures]
+    if not args.only:
+        print(f"not run without --only: {', '.join([*PROGRAM_CHECKS, *FIGURES])}")
+    print(f"\nedge: {results.count(True)} passed, {results.count(False)} failed")
+    return 0 if all(results) else 1
