@@ -6,7 +6,7 @@ use toml::{Table, Value};
 
 use crate::{IsthmusBinary, PublicInterfaceItems};
 
-const DAEMONS: [&str; 5] = ["registry", "gateway", "proxy", "controller", "shared-proxy"];
+const DAEMONS: [&str; 6] = ["registry", "gateway", "proxy", "controller", "shared-proxy", "ingress"];
 /// An unknown key that is added to every table, so that no daemon actually starts.
 const UNKNOWN: &str = "unknown_key";
 

@@ -15,7 +15,6 @@ use mesh::{
     },
 };
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::objects::{MANAGED_BY, RegistryObjectKey, RegistryObjects};
 use crate::discovery::{DiscoveryChanges, DiscoveryIndex, ObjectName, ServiceInfo, ServicePortInfo, WatchedKind};
@@ -36,7 +35,7 @@ pub(super) struct ServiceSelectors {
     /// `None` until the index is complete, since missing objects would look deleted.
     objects: Option<RegistryObjects>,
     /// The Services that have lost all their pods, and when they lose those pods' accounts.
-    retained_until: BTreeMap<ObjectName, Instant>,
+    retained_until: BTreeMap<ObjectName, Duration>,
 }
 
 impl ServiceSelectors {
@@ -45,17 +44,18 @@ impl ServiceSelectors {
     }
 
     /// When [`Self::update`] is due even without a change.
-    pub(super) fn next_expiry(&self) -> Option<Instant> {
+    pub(super) fn next_expiry(&self) -> Option<Duration> {
         self.retained_until.values().min().copied()
     }
 
-    /// Regenerates the objects of the changed Services. Returns whether any object differs.
+    /// Regenerates the objects of the changed Services. `now` counts from any fixed start. Returns whether any object
+    /// differs.
     pub(super) fn update(
         &mut self,
         index: &DiscoveryIndex,
         changes: &DiscoveryChanges,
         cluster: &ClusterId,
-        now: Instant,
+        now: Duration,
     ) -> bool {
         let slices = index.status(WatchedKind::EndpointSlices);
         let is_listed = |kind| index.status(kind).is_synced();
@@ -186,7 +186,7 @@ mod tests {
     use crate::discovery::testing::{WatchedPod, endpoint_json, pod_json, service_json, slice_json};
 
     fn update(selectors: &mut ServiceSelectors, index: &DiscoveryIndex, changes: &DiscoveryChanges) -> bool {
-        selectors.update(index, changes, &"eu".parse().unwrap(), clock::now())
+        selectors.update(index, changes, &"eu".parse().unwrap(), Duration::ZERO)
     }
 
     /// Generates all objects, and checks that the registry would accept them.
@@ -339,7 +339,7 @@ mod tests {
             let (mut index, mut selectors) = (DiscoveryIndex::synced(), ServiceSelectors::default());
             let spec = json!({"selector": selector, "ports": [{"name": "http", "port": 80}]});
             index.put_service(service_json("db", spec));
-            let (start, cluster) = (clock::now(), "eu".parse().unwrap());
+            let cluster = "eu".parse().unwrap();
             // Makes the only pod the primary with this account, or a replica. Describes the ServiceSelector.
             let mut step = |elapsed, account: Option<&str>| {
                 let labels = json!({"role": account.map_or("replica", |_| "primary")});
@@ -353,7 +353,7 @@ mod tests {
                     _ => (Vec::new(), false),
                 };
                 let accounts: Vec<_> = accounts.iter().map(ToString::to_string).collect();
-                let expiry = selectors.next_expiry().map(|at| (at - start).as_secs());
+                let expiry = selectors.next_expiry().map(|at| at.as_secs());
                 format!("[{}] {has_backends} {expiry:?}", accounts.join(","))
             };
             let seconds = Duration::from_secs;

@@ -44,14 +44,15 @@ pub(super) async fn publish_service_selectors(
     wanted: &watch::Sender<DesiredObjects>,
 ) {
     let (mut subscription, mut selectors) = (discovery.subscribe(), ServiceSelectors::default());
+    let start = clock::now();
     loop {
         let changes = match selectors.next_expiry() {
-            Some(due) => tokio::time::timeout_at(due, subscription.next_changes())
+            Some(due) => tokio::time::timeout_at(start + due, subscription.next_changes())
                 .await
                 .unwrap_or_default(),
             None => subscription.next_changes().await,
         };
-        if discovery.read(|index| selectors.update(index, &changes, id, clock::now())) {
+        if discovery.read(|index| selectors.update(index, &changes, id, clock::now() - start)) {
             publish_desired_objects(wanted, selectors.objects().cloned());
             tokio::time::sleep(SELECTOR_INTERVAL).await;
         }

@@ -282,6 +282,9 @@ async fn handle_request(
     if inner.is_unavailable.load(Ordering::SeqCst) {
         return build_status_response(StatusCode::INTERNAL_SERVER_ERROR, "Away");
     }
+    if uri.path() == "/version" {
+        return axum::Json(k8s_openapi::apimachinery::pkg::version::Info::default()).into_response();
+    }
     if let Some(kinds) = inner.store().discovery_document(uri.path()) {
         return axum::Json(kinds).into_response();
     }

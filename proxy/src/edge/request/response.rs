@@ -72,7 +72,9 @@ impl<'a, R: ResponseWriter> PublicResponder<'a, R> {
     fn hide_error_details(&mut self, head: &mut response::Parts, end_of_stream: bool) {
         head.headers.insert(REQUEST_ID, self.request_id.clone());
         if let Some(ProviderBody(content_type)) = head.extensions.remove() {
-            head.headers.extend(content_type.map(|it| (CONTENT_TYPE, it)));
+            if let Some(content_type) = content_type {
+                head.headers.insert(CONTENT_TYPE, content_type);
+            }
             return;
         }
         self.hide_grpc_message(&mut head.headers);
