@@ -346,7 +346,7 @@ mod tests {
                 let mut changes = index.put_pod(pod_json("db-0", account.unwrap_or("db"), "10.1.0.1", labels));
                 let listed = Vec::from_iter(account.map(|_| endpoint_json("db-0", "10.1.0.1", true)));
                 changes.merge(&index.put_slice(slice_json("db-a", "db", &listed)));
-                selectors.update(&index, &changes, &cluster, start + elapsed);
+                selectors.update(&index, &changes, &cluster, elapsed);
                 let object = selectors.objects().unwrap().values().next();
                 let (accounts, has_backends) = match object.and_then(|object| mesh::rules::parse_object(object).0) {
                     Some((_, mesh::rules::Spec::Selector(spec))) => (spec.accounts.clone(), spec.has_backends()),
