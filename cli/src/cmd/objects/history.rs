@@ -39,6 +39,7 @@ pub(crate) async fn fetch_generations(client: &RegistryAdminClient, args: &Objec
     // Objects imported from other regions have no history.
     let own = list.position.map(|position| position.region).unwrap_or_default();
     let rows: Vec<_> = list.objects.into_iter().filter(|row| row.region == own).collect();
+    let rows = select_one_object(rows, &name.kind);
     match rows.first() {
         None => {
             let text = format!("{full_name} never existed, or was deleted more than 30 days ago");
@@ -50,6 +51,14 @@ pub(crate) async fn fetch_generations(client: &RegistryAdminClient, args: &Objec
         }
         Some(_) => Ok(rows),
     }
+}
+
+/// `gateway` lists two kinds, which may share a name. As for `delete`, it means Istio's unless the Gateway API's exists.
+fn select_one_object(rows: Vec<ObjectRow>, kind: &str) -> Vec<ObjectRow> {
+    let is_asked = |row: &ObjectRow| row.name.as_ref().is_some_and(|name| name.kind == kind);
+    let (asked, other): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_asked);
+    let exists = asked.last().is_some_and(|row| !row.body.is_empty());
+    if exists || other.is_empty() { asked } else { other }
 }
 
 pub(crate) fn render_history(rows: &[ObjectRow]) -> String {
@@ -164,5 +173,22 @@ mod tests {
         assert_eq!(number(&rows, Some(6)), Err(CliExitCode::Refused));
         assert_eq!(number(&rows, Some(1)), Err(CliExitCode::NotFound));
         assert_eq!(number(&rows[..1], None), Err(CliExitCode::Refused));
+    }
+
+    #[test]
+    fn generations_of_both_kinds_of_gateway_are_not_mixed() {
+        let row = |kind: &str, generation, body| ObjectRow {
+            name: Some(proto::admin::v1::ObjectName {
+                kind: kind.to_owned(),
+                ..Default::default()
+            }),
+            ..build_history_row(generation, body)
+        };
+        let (created, deleted) = (row("Gateway", 1, "a"), row("Gateway", 2, ""));
+        let istio = row("IstioGateway", 1, "b");
+        let select = |rows: &[&ObjectRow]| select_one_object(rows.iter().copied().cloned().collect(), "Gateway");
+        assert_eq!(select(&[&created, &deleted]).len(), 2);
+        assert_eq!(select(&[&created, &istio]), std::slice::from_ref(&created));
+        assert_eq!(select(&[&created, &deleted, &istio]), std::slice::from_ref(&istio));
     }
 }

@@ -44,7 +44,7 @@ pub struct EdgeListener {
     pub protocol: ListenerProtocol,
     /// A name, `*.example.com` or `*`.
     pub hostname: Arc<str>,
-    /// Not empty if the listener terminates TLS.
+    /// A listener that terminates TLS without any refuses every handshake.
     pub certificates: Vec<CertificateRef>,
     /// The Gateway API sets this for a whole port, and Istio for each server.
     pub client_validation: Option<Arc<ClientValidation>>,
@@ -52,6 +52,17 @@ pub struct EdgeListener {
     pub(super) redirects_to_https: bool,
     /// The index of its table of routes.
     pub(super) table: usize,
+}
+
+impl EdgeListener {
+    /// Whether this serves a connection whose SNI selected `chosen`, or a plaintext one. A connection that was accepted
+    /// under other rules for client certificates must be made again.
+    pub(super) fn accepts_requests_of(&self, chosen: Option<&Self>) -> bool {
+        chosen.map_or(self.protocol == ListenerProtocol::Http, |chosen| {
+            (&chosen.name, chosen.protocol, &chosen.client_validation)
+                == (&self.name, self.protocol, &self.client_validation)
+        })
+    }
 }
 
 /// A port with at least one valid listener.
@@ -85,6 +96,17 @@ impl EdgePort {
     #[must_use]
     pub fn listener_for(&self, server_name: Option<&str>) -> Option<&Arc<EdgeListener>> {
         self.find_listener(&normalize_host(server_name.unwrap_or_default()))
+    }
+
+    /// The tables of the listeners that have a host in common with another one. Some occur more than once.
+    pub(super) fn list_overlapping_tables(&self) -> Vec<usize> {
+        let mut tables = Vec::new();
+        for narrow in self.listeners() {
+            let matching = matching_keys(&narrow.hostname).filter_map(|key| self.by_host.get(key));
+            let wider = matching.filter(|wide| wide.table != narrow.table);
+            tables.extend(wider.flat_map(|wide| [narrow.table, wide.table]));
+        }
+        tables
     }
 
     pub(super) fn find_listener(&self, host: &str) -> Option<&Arc<EdgeListener>> {

@@ -8,6 +8,7 @@ use super::{
     backend_tls::BackendPolicies,
     condition::{ACCEPTED, PROGRAMMED, Problem, RESOLVED_REFS, StatusCondition},
     frontend::{Frontend, GatewaySelector, ListenerReport, ParentKey},
+    listener::{EdgePort, PortProtocol},
     references::resolve_backend,
     rule::list_route_destinations,
 };
@@ -91,8 +92,10 @@ impl GatewayStatus {
         }
         let mut status = Self::default();
         let attached = status.add_routes(view, &selector, &frontend, facts);
+        let tls_ports = frontend.ports.values().filter(|it| it.protocol == PortProtocol::Tls);
+        let overlapping: BTreeSet<_> = tls_ports.flat_map(EdgePort::list_overlapping_tables).collect();
         for (key, reports) in &frontend.reports {
-            status.add_listeners(key, reports, &attached, facts);
+            status.add_listeners(key, reports, &attached, &overlapping, facts);
         }
         for name in &frontend.refused_sets {
             let problem = Problem::new("NotAllowed", "the Gateway's allowedListeners exclude this namespace");
@@ -151,10 +154,13 @@ impl GatewayStatus {
         (kind, name): &ParentKey,
         reports: &[ListenerReport],
         attached: &BTreeMap<usize, usize>,
+        overlapping: &BTreeSet<usize>,
         facts: &dyn ClusterFacts,
     ) {
         self.secrets.extend(reports.iter().flat_map(|it| &it.secrets).cloned());
-        let listeners = reports.iter().map(|report| describe_listener(report, attached, facts));
+        let listeners = reports
+            .iter()
+            .map(|report| describe_listener(report, attached, overlapping, facts));
         let listeners: Vec<_> = listeners.collect();
         let count = |kind| {
             let conditions = listeners.iter().flat_map(|listener| &listener.conditions);
@@ -243,6 +249,7 @@ fn find_unresolved_backend(view: &View, id: &ObjectId, routes: &RouteSet, facts:
 fn describe_listener(
     report: &ListenerReport,
     attached: &BTreeMap<usize, usize>,
+    overlapping: &BTreeSet<usize>,
     facts: &dyn ClusterFacts,
 ) -> ListenerStatus {
     let secrets = report.secrets.iter();
@@ -264,6 +271,12 @@ fn describe_listener(
             .iter()
             .map(|it| StatusCondition::raised("Conflicted", it)),
     );
+    if overlapping.contains(&report.table) {
+        let message = "another listener of this port matches some of the same hosts; a request on a connection to the \
+                       wrong one gets status 421";
+        let problem = Problem::new("OverlappingHostnames", message);
+        conditions.push(StatusCondition::raised("OverlappingTLSConfig", &problem));
+    }
     ListenerStatus {
         name: report.name.clone(),
         supported_kinds: report.kinds.clone(),

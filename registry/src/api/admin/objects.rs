@@ -29,7 +29,7 @@ use proto::admin::v1 as pb;
 use serde_json::Value;
 
 use self::effects::ChangePreview;
-use super::{AdminHandler, CatalogReadResult, lookup, status::policies};
+use super::{AdminHandler, CatalogReadResult, ingresses, lookup, status::policies};
 use crate::{
     catalog::{CatalogCommand, CatalogState, CommandBatch, CommandRejection, CommandReply, OBJECTS_MAX, ObjectChange},
     context::ApiResult,
@@ -63,6 +63,7 @@ impl AdminHandler {
         let preview = ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps);
         cross_validate_objects(
             &preview,
+            &state,
             &mut steps,
             legacy_gaps::legacy_proxy_warning(parts).as_deref(),
         );
@@ -74,10 +75,13 @@ impl AdminHandler {
             }
         }
         let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
-        let commands = steps
+        // First, because the request may also have a Gateway of the Gateway API with that ID.
+        let replaced = list_replaced_gateways(&state, &steps).into_iter();
+        let mut commands: Vec<_> = replaced.map(|id| self.object_command(id, None, Vec::new())).collect();
+        let planned = steps
             .iter_mut()
             .flat_map(|step| [step.command.take(), step.expiry_command.take()]);
-        let mut commands: Vec<_> = commands.flatten().collect();
+        commands.extend(planned.flatten());
         delegates::export_together(&preview, &state, self.operator.to_string(), &mut commands);
         let position = if is_refused || commands.is_empty() {
             Some(position)
@@ -295,6 +299,17 @@ fn find_earlier_istio_gateway(state: &CatalogState, id: &ObjectId) -> Option<Obj
     (extract_object_name(&stored).kind == ISTIO_GATEWAY_KIND).then_some(earlier)
 }
 
+/// The Istio Gateways of an earlier release that the steps store under their new ID, and do not remove themselves.
+fn list_replaced_gateways(state: &CatalogState, steps: &[ApplyStep]) -> Vec<ObjectId> {
+    let is_removed = |id: &ObjectId| {
+        let mut commands = steps.iter().filter_map(|step| step.command.as_ref());
+        commands.any(|it| matches!(it, CatalogCommand::ChangeObject(it) if it.id == *id && it.body.is_none()))
+    };
+    let stored = steps.iter().filter_map(|step| step.object.as_ref());
+    let earlier = stored.filter_map(|object| find_earlier_istio_gateway(state, &object.id));
+    earlier.filter(|id| !is_removed(id)).collect()
+}
+
 /// Fails as committing the command would, without changing anything.
 fn dry_run_command(state: &CatalogState, command: CatalogCommand, now: Timestamp) -> Result<(), CommandRejection> {
     state.size_limit_checker(now).check(&command)?;
@@ -306,10 +321,16 @@ fn dry_run_command(state: &CatalogState, command: CatalogCommand, now: Timestamp
 }
 
 /// Validates each object against all others as they will be after the change, and adds the findings to its step.
-fn cross_validate_objects(preview: &ChangePreview, steps: &mut [ApplyStep], policy_warning: Option<&str>) {
+fn cross_validate_objects(
+    preview: &ChangePreview,
+    state: &CatalogState,
+    steps: &mut [ApplyStep],
+    policy_warning: Option<&str>,
+) {
     let mut reviewer = ObjectReviewer::new(&preview.after);
     let mut gateways = GatewayReviewer::new(&preview.after);
     let workloads = LazyCell::new(|| WorkloadIndex::new(&preview.after));
+    let ingresses = LazyCell::new(|| ingresses::list_ingresses(state));
     let exported = LazyCell::new(|| policies::list_exported_services(&preview.after));
     for step in steps {
         let parsed = step.object.as_ref().and_then(|object| preview.after.object(&object.id));
@@ -327,6 +348,7 @@ fn cross_validate_objects(preview: &ChangePreview, steps: &mut [ApplyStep], poli
         }
         let has_selector = parsed.rule.inbound_selector().is_some_and(|labels| !labels.is_empty());
         let unmatched = has_selector.then(|| workloads.check_selector(parsed)).flatten();
+        let unmatched = unmatched.filter(|_| !ingresses::selects_ingress(parsed, &ingresses));
         let findings = reviewer.review(parsed).into_iter().chain(gateways.review(parsed));
         for finding in findings.chain(unmatched) {
             match finding.verdict {
@@ -420,7 +442,7 @@ fn finding_to_proto(finding: FieldFinding) -> pb::ObjectFinding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::testing::{TestCatalog, build_tenant};
+    use crate::catalog::testing::{TestCatalog, build_tenant, parse_id};
 
     #[test]
     fn a_dry_run_finds_conflicts_between_its_own_objects() {
@@ -435,5 +457,39 @@ mod tests {
             )
             .is_err()
         );
+    }
+
+    #[test]
+    fn istio_gateway_replaces_its_copy_from_an_earlier_release() {
+        let id = |kind| ObjectId::new(kind, parse_id("shop"), "public", parse_id("eu")).unwrap();
+        let change = |group: Option<&str>| {
+            let body = |group| serde_json::json!({"apiVersion": format!("{group}/v1"), "kind": "Gateway"});
+            CatalogCommand::ChangeObject(Box::new(ObjectChange {
+                id: id("Gateway"),
+                body: group.map(|group| body(group).to_string().into()),
+                about: Vec::new(),
+                by: "ada".into(),
+                expected: None,
+            }))
+        };
+        let put = || ApplyStep {
+            object: Some(ConfigObject {
+                id: id(ISTIO_GATEWAY_KIND),
+                body: "{}".into(),
+                created_at: Timestamp(1),
+                generation: 1,
+            }),
+            ..ApplyStep::default()
+        };
+        let removal = ApplyStep {
+            command: Some(change(None)),
+            ..ApplyStep::default()
+        };
+        let mut world = TestCatalog::new("eu");
+        world.apply_command(change(Some("networking.istio.io")));
+        assert_eq!(list_replaced_gateways(&world.state, &[put()]), [id("Gateway")]);
+        assert_eq!(list_replaced_gateways(&world.state, &[put(), removal]), []);
+        world.apply_command(change(Some("gateway.networking.k8s.io")));
+        assert_eq!(list_replaced_gateways(&world.state, &[put()]), []);
     }
 }

@@ -155,3 +155,33 @@ fn policy_has_the_gateway_as_ancestor_once_a_route_uses_its_service() {
         ("z", vec![String::new(), "Conflicted".to_owned()])
     );
 }
+
+#[test]
+fn tls_listeners_with_hosts_in_common_are_reported() {
+    let listeners = [
+        https_listener("exact", "a.example.com"),
+        https_listener("apart", "a.example.org"),
+        https_listener("wild", "*.example.com"),
+        http_listener("named", Some("a.example.com")),
+        http_listener("any", None),
+    ];
+    let status = evaluate(&Region::with_gateway(json!({"listeners": listeners})));
+    let overlaps = |conditions: &[StatusCondition]| conditions.iter().any(|it| it.kind == "OverlappingTLSConfig");
+    let reported = status.listeners.iter().filter(|it| overlaps(&it.conditions));
+    assert_eq!(reported.map(|it| &*it.name).collect::<Vec<_>>(), ["exact", "wild"]);
+}
+
+#[test]
+fn valid_gateways_that_no_ingress_serves_are_accepted_with_a_warning() {
+    let listener = json!({"name": "web", "port": 443, "protocol": "HTTPS", "tls": {"frontendValidation": {}}});
+    let other_class = json!({"gatewayClassName": "other", "backendTLS": {}, "listeners": [listener]});
+    let socket = json!({"port": {"number": 0, "protocol": "HTTP"}, "bind": "unix:///run/in", "hosts": ["*"]});
+    for (version, spec) in [
+        ("gateway.networking.k8s.io/v1", other_class),
+        ("networking.istio.io/v1", json!({"servers": [socket]})),
+    ] {
+        let object = json!({"apiVersion": version, "kind": "Gateway", "metadata": {"name": "a"}, "spec": spec});
+        let (parsed, findings) = crate::rules::parse_object(&object);
+        assert!(parsed.is_some() && findings.len() == 1, "{findings:?}");
+    }
+}

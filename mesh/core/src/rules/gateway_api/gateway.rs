@@ -20,10 +20,20 @@ const LISTENERS_MAX: usize = 64;
 
 pub(in crate::rules) fn read_gateway(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> GatewaySpec {
     let (own, class) = (&metadata.namespace, spec.get("gatewayClassName").required());
-    if class.text().is_some_and(|class| class != GATEWAY_CLASS) {
+    if let Some(other) = class.text().filter(|class| *class != GATEWAY_CLASS) {
         class.warn(format!(
             "is not {GATEWAY_CLASS}, so no isthmus ingress serves this Gateway"
         ));
+        // Its own controller decides which fields are valid.
+        spec.mark_all_read();
+        return GatewaySpec {
+            class: other.into(),
+            listeners: Vec::new(),
+            allowed_listeners: NamespaceFilter::None,
+            default_validation: None,
+            validation_by_port: Vec::new(),
+            backend_certificate: None,
+        };
     }
     // The Kubernetes controller reads these to deploy the ingress.
     spec.skip_keys(&["addresses", "infrastructure"]);

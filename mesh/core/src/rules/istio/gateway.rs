@@ -1,4 +1,4 @@
-//! Istio's Gateway. A server with a setting that cannot be enforced is left out with a warning, so its port stays closed.
+//! Istio's Gateway. A server with a setting that cannot be enforced gets a warning and is not served.
 //! Deterministic, no I/O.
 
 use std::sync::Arc;
@@ -54,7 +54,6 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
     server.skip_keys(&["name", "defaultEndpoint"]);
     let (port, tls, bind) = (server.get("port").required(), server.get("tls"), server.get("bind"));
     port.skip_keys(&["name", "targetPort"]);
-    let number = port.get("number").required().port();
     let hosts = server
         .get("hosts")
         .required()
@@ -69,8 +68,11 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
             "is not supported: the ingress binds all ports to one address",
         );
     }
+    // After `bind`, because a server on a Unix socket has the port 0.
+    let number = port.get("number").required().port();
     let protocol = read_protocol(server, &port.get("protocol").required(), &tls)?;
     let mut read = IstioServer {
+        is_closed: false,
         port: number.unwrap_or_default(),
         protocol,
         hosts,
@@ -83,7 +85,7 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
         requires_tls13: false,
     };
     if protocol.terminates_tls() {
-        read_termination(server, &tls, &mut read)?;
+        read.is_closed = read_termination(server, &tls, &mut read).is_none();
     } else {
         // As in Istio, the other settings apply only where TLS is terminated.
         tls.mark_all_read();
