@@ -50,11 +50,25 @@ pub(crate) fn watch_named_object(
     {
         return stream::iter([None]).boxed();
     }
-    let api = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, resource);
+    let api = Api::namespaced_with(client.clone(), namespace, resource);
+    watch_by_name(api, name, format!("{} {namespace}/{name}", resource.kind))
+}
+
+/// Like [`watch_named_object`], for a kind without namespaces and a name that the caller trusts.
+pub(crate) fn watch_cluster_object(
+    client: &Client,
+    resource: &ApiResource,
+    name: &str,
+) -> BoxStream<'static, Option<DynamicObject>> {
+    let api = Api::all_with(client.clone(), resource);
+    watch_by_name(api, name, format!("{} {name}", resource.kind))
+}
+
+fn watch_by_name(api: Api<DynamicObject>, name: &str, what: String) -> BoxStream<'static, Option<DynamicObject>> {
     let settings = watcher::Config::default().timeout(WATCH_SECONDS);
     let watch = NamedObjectWatch {
         events: watcher(api, settings.fields(&format!("metadata.name={name}"))).boxed(),
-        what: format!("{} {namespace}/{name}", resource.kind),
+        what,
         name: name.to_owned(),
         missing_at: Some(clock::now() + PERMISSION_WAIT),
     };

@@ -104,6 +104,8 @@ pub(super) struct GatewayReconciler<'a> {
     provisioned: ProvisionedObjects,
     secrets: ReferencedObjects<()>,
     ca_bundles: ReferencedObjects<String>,
+    /// The Gateway API's CRDs that the controller uses, with their bundle versions.
+    definitions: ReferencedObjects<String>,
     services: BackendExistence,
     stored: StoredView,
     retry_at: Option<Instant>,
@@ -120,8 +122,13 @@ impl<'a> GatewayReconciler<'a> {
                 .find(|it| it.kind == kind && it.resource.group == GATEWAY_API)
         };
         let (namespaces, namespace_events) = reflect_kind(context.client, &ApiResource::erase::<Namespace>(&()), "");
+        let used = sources.iter().filter(|it| it.resource.group == GATEWAY_API);
+        let names = used.map(|it| ObjectName::new("", &format!("{}.{GATEWAY_API}", it.resource.plural)));
+        let mut definitions = ReferencedObjects::bundle_versions();
+        definitions.follow(context.client, &names.collect(), context.metrics);
         Some(Self {
             context,
+            definitions,
             class_resource: find("Gateway").and(find("GatewayClass")).map(|it| it.resource.clone()),
             namespaces,
             namespace_events,
@@ -142,6 +149,7 @@ impl<'a> GatewayReconciler<'a> {
             () = self.provisioned.changed() => {}
             () = self.secrets.changed() => {}
             () = self.ca_bundles.changed() => {}
+            () = self.definitions.changed() => {}
             () = self.services.changed() => {}
             () = tokio::time::sleep_until(retry_at.unwrap_or_else(clock::now)), if retry_at.is_some() => {
                 self.retry_at = None;
@@ -185,7 +193,7 @@ impl<'a> GatewayReconciler<'a> {
     ) -> Vec<PendingKubeWrite> {
         let (own, now) = (OwnParents::find(objects), now_rfc3339());
         self.stored.update(self.context.region, &report.stored);
-        let (mut statuses, secrets) = self.evaluate_gateways(&own);
+        let (mut statuses, secrets) = self.evaluate_gateways(&own, objects);
         let mut backends = self.stored.list_istio_backends();
         backends.extend(statuses.values().flat_map(|status| &status.backends).cloned());
         self.services.follow(&backends);
@@ -198,7 +206,7 @@ impl<'a> GatewayReconciler<'a> {
         let Some(class_resource) = &self.class_resource else {
             return Vec::new();
         };
-        let mut writes = plan_class_writes(class_resource, objects, &now);
+        let mut writes = plan_class_writes(class_resource, objects, &self.definitions, &now);
         if self.provisioned.is_synced() {
             let (mut wanted, mut gateways) = (Vec::new(), BTreeMap::new());
             for gateway in filter_kind(objects, "Gateway") {
@@ -222,14 +230,22 @@ impl<'a> GatewayReconciler<'a> {
     }
 
     /// The status of each Gateway that the registry has, and the Secrets that they may read.
-    fn evaluate_gateways(&self, own: &OwnParents) -> (BTreeMap<ObjectName, GatewayStatus>, BTreeSet<ObjectName>) {
+    fn evaluate_gateways(
+        &self,
+        own: &OwnParents,
+        objects: &[ClusterObject<'_>],
+    ) -> (BTreeMap<ObjectName, GatewayStatus>, BTreeSet<ObjectName>) {
         let facts = self.services.facts(&self.secrets);
+        let permitted = selection::list_permitted_secrets(objects);
         let evaluate = |name: &ObjectName| {
             let gateway = NamespacedName::new(name.namespace.parse().ok()?, &name.name);
-            Some((
-                name.clone(),
-                GatewayStatus::evaluate(self.stored.view(), &gateway, &facts)?,
-            ))
+            let mut status = GatewayStatus::evaluate(self.stored.view(), &gateway, &facts)?;
+            // While its newest version is rejected, a Gateway keeps the last one's Secrets of its own namespace.
+            status.secrets.retain(|secret| {
+                let pair = (name.clone(), ObjectName::new(secret.namespace.as_str(), &secret.name));
+                secret.namespace == gateway.namespace || permitted.contains(&pair)
+            });
+            Some((name.clone(), status))
         };
         let statuses: BTreeMap<_, _> = own.gateways.iter().filter_map(evaluate).collect();
         let secrets = statuses.values().flat_map(list_secrets).collect();
@@ -253,6 +269,9 @@ impl<'a> GatewayReconciler<'a> {
             addresses: held("Service").map_or(Vec::new(), |it| address::list_service_addresses(&it.data)),
             is_available: available.is_some_and(|count| count > 0),
         };
+        if deployment.is_in_system_namespace() {
+            return deployment;
+        }
         wanted.extend(resources.build_secret_roles(&list_secrets(status).collect()));
         let settings = self.context.settings;
         if let (false, Ok(address)) = (deployment.has_parameters, &deployment.requested)
@@ -281,10 +300,18 @@ fn list_exposed_ports(spec: &Value, status: &GatewayStatus) -> BTreeSet<u16> {
     ports.chain(status.ports.iter().copied()).collect()
 }
 
-fn plan_class_writes(resource: &ApiResource, objects: &[ClusterObject<'_>], now: &str) -> Vec<PendingKubeWrite> {
+fn plan_class_writes(
+    resource: &ApiResource,
+    objects: &[ClusterObject<'_>],
+    definitions: &ReferencedObjects<String>,
+    now: &str,
+) -> Vec<PendingKubeWrite> {
     let classes = || filter_kind(objects, "GatewayClass");
+    let versions: Option<BTreeSet<_>> = definitions
+        .is_synced()
+        .then(|| definitions.values().map(|it| it.map(String::as_str)).collect());
     let write_status = |class: &DynamicObject| {
-        let patch = status::patch_if_different(class, class::build_class_status(class, now))?;
+        let patch = class::plan_class_status(class, versions.as_ref()?, now)?;
         Some(KubeWriteOp::patch_status_of(class, patch).for_object(resource, class))
     };
     let own = classes().filter(|class| class::is_own_class(class));

@@ -3,7 +3,11 @@
 
 mod substitute;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
 use kube::core::ObjectMeta;
 use mesh::{
@@ -100,6 +104,8 @@ pub(super) struct RegistrySyncState {
     /// resubmitted once per list, because findings also depend on other objects.
     findings: Option<BTreeMap<RegistryObjectKey, Vec<FieldFinding>>>,
     substitutes: FallbackRuleAttempts,
+    /// The desired objects in the last request.
+    sent: Vec<RegistryObjectKey>,
 }
 
 impl RegistrySyncState {
@@ -161,7 +167,9 @@ impl RegistrySyncState {
         self.refused.retain(|name, object| wanted.get(name) == Some(object));
         let is_due = |(name, object): &(&RegistryObjectKey, &Arc<Value>)| match self.objects.get(*name) {
             Some(held) => {
-                (*held != self.outgoing_object(name, object) || self.findings.is_some()) && self.is_managed(name, held)
+                // The cluster decides a namespace's labels, also after a manifest was given to `isthmus apply`.
+                let is_ours = self.is_managed(name, held) || name.kind == "Namespace";
+                (*held != self.outgoing_object(name, object) || self.findings.is_some()) && is_ours
             }
             None => true,
         };
@@ -171,13 +179,14 @@ impl RegistrySyncState {
         };
         let due = wanted.iter().filter(is_due).filter(is_open).take(BATCH_MAX);
         let mut bytes = 0;
-        let fits = |text: &String| {
+        let fits = |(_, text): &(RegistryObjectKey, String)| {
             let is_first = bytes == 0;
             bytes += text.len();
             is_first || bytes <= BATCH_BYTES_MAX
         };
-        let due = due.map(|(name, object)| self.outgoing_object(name, object).to_string());
-        let objects: Vec<_> = due.take_while(fits).collect();
+        let due = due.map(|(name, object)| (name.clone(), self.outgoing_object(name, object).to_string()));
+        let (sent, objects): (Vec<_>, Vec<_>) = due.take_while(fits).unzip();
+        self.sent = sent;
         // Iterate in reverse, so a ServiceExport is removed before the ClusterExport that marks it as ours.
         let gone = self
             .objects
@@ -210,7 +219,7 @@ impl RegistrySyncState {
         let outcomes = reply.outcomes.iter();
         let outcomes = outcomes.filter_map(|outcome| Some((key_from_proto(outcome.name.as_ref()?)?, outcome)));
         let (refused, done): (Vec<_>, Vec<_>) = outcomes.partition(|(_, outcome)| outcome.change == "refused");
-        let mut newly_rejected = Vec::new();
+        let mut newly_rejected = self.reject_unanswered(wanted, reply);
         let is_done = refused.is_empty();
         for (name, outcome) in refused {
             let findings = findings_from_outcome(outcome);
@@ -238,6 +247,32 @@ impl RegistrySyncState {
                 }
                 let object = self.outgoing_object(&name, object);
                 self.objects.insert(name, object);
+            }
+        }
+        newly_rejected
+    }
+
+    /// A registry node of an earlier release replies to some kinds under another name. Such an object counts as
+    /// rejected, or it would be sent again without a pause.
+    fn reject_unanswered(
+        &mut self,
+        wanted: &RegistryObjects,
+        reply: &pb::ApplyReply,
+    ) -> Vec<(RegistryObjectKey, String)> {
+        const TEXT: &str = "the registry does not know this kind; finish its upgrade";
+        let names = reply.outcomes.iter().filter_map(|outcome| outcome.name.as_ref());
+        let answered: BTreeSet<_> = names.filter_map(key_from_proto).collect();
+        let mut newly_rejected = Vec::new();
+        for name in std::mem::take(&mut self.sent) {
+            let Some(object) = wanted.get(&name).filter(|_| !answered.contains(&name)) else {
+                continue;
+            };
+            if let Some(said) = &mut self.findings {
+                let (path, verdict, text) = ("kind".to_owned(), FindingSeverity::Refused, TEXT.to_owned());
+                said.insert(name.clone(), vec![FieldFinding { path, verdict, text }]);
+            }
+            if self.refused.insert(name.clone(), Arc::clone(object)).is_none() {
+                newly_rejected.push((name, TEXT.to_owned()));
             }
         }
         newly_rejected
@@ -554,5 +589,47 @@ mod tests {
             let expected = [refused, taken.clone(), taken, ObjectSyncOutcome::NameConflict];
             assert_eq!(outcomes.into_values().collect::<Vec<_>>(), expected);
         }
+    }
+
+    fn build_namespace(labels: &Value) -> RegistryObjects {
+        let key = build_object_key("shop").with_kind("Namespace");
+        let metadata = json!({"name": "shop", "labels": labels});
+        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
+        [(key, Arc::new(object))].into()
+    }
+
+    #[test]
+    fn object_that_an_earlier_registry_skips_under_another_name_waits_for_the_next_list() {
+        let wanted = build_namespace(&json!({MANAGED_BY.0: MANAGED_BY.1}));
+        let skipped = pb::ObjectOutcome {
+            name: Some(pb::ObjectName {
+                kind: "Namespace".into(),
+                namespace: "default".into(),
+                name: "shop".into(),
+            }),
+            change: "skipped".into(),
+            ..pb::ObjectOutcome::default()
+        };
+        let reply = pb::ApplyReply {
+            outcomes: vec![skipped],
+            ..pb::ApplyReply::default()
+        };
+        let mut held = RegistrySyncState::with_findings();
+        for newly_rejected in [1, 0] {
+            held.reset_from_list(&RegionId::parse("eu").unwrap(), Vec::new());
+            assert!(held.next_request(&wanted).is_some());
+            assert_eq!(held.handle_reply(&wanted, &reply).len(), newly_rejected);
+            assert_eq!(held.next_request(&wanted), None);
+        }
+    }
+
+    #[test]
+    fn clusters_labels_replace_those_of_a_manually_applied_namespace() {
+        let manual = build_namespace(&json!({"public": "true"}));
+        let mut held = RegistrySyncState::with_findings();
+        held.reset_from_list(&RegionId::parse("eu").unwrap(), to_object_rows(&manual, "eu"));
+        assert_eq!(held.next_request(&RegistryObjects::new()), None, "it is not deleted");
+        let request = held.next_request(&build_namespace(&json!({MANAGED_BY.0: MANAGED_BY.1})));
+        assert!(!request.unwrap().objects[0].contains("public"));
     }
 }

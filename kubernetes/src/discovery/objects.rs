@@ -14,7 +14,7 @@ use mesh::{
     model::{DirectTls, Labels, Protocol, ServiceAccount},
     rules::TargetPort,
 };
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 
 use crate::pod::PROXY;
 
@@ -71,11 +71,19 @@ pub(crate) struct WatchedPodSpec {
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
+#[serde(default)]
 struct WatchedContainer {
     name: String,
-    startup_probe: Option<IgnoredAny>,
-    liveness_probe: Option<IgnoredAny>,
+    args: Vec<String>,
+}
+
+impl WatchedContainer {
+    /// Only releases without EndpointSlice reports injected this argument. Any other sidecar counts as current, because
+    /// a legacy one may be called in plain text.
+    fn is_legacy_sidecar(&self) -> bool {
+        const LEGACY_ARGUMENT: &str = r#"--set=inbound.listen="0.0.0.0:15006""#;
+        self.args.iter().any(|argument| argument == LEGACY_ARGUMENT)
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -135,8 +143,7 @@ impl PodInfo {
             labels: metadata.labels.unwrap_or_default().into_iter().collect(),
             addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
             has_sidecar: sidecar.is_some(),
-            // The release that introduced the reports also added the liveness probe.
-            has_legacy_sidecar: sidecar.is_some_and(|it| it.startup_probe.is_some() && it.liveness_probe.is_none()),
+            has_legacy_sidecar: sidecar.is_some_and(WatchedContainer::is_legacy_sidecar),
             is_host_network: spec.host_network,
             is_terminating: metadata.deletion_timestamp.is_some(),
         })

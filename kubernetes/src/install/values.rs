@@ -44,7 +44,7 @@ impl ChartValues {
         let place = self.0.pointer_mut(&format!("/{}", key.replace('.', "/")));
         let value = parse_value(given, rule).and_then(|value| match key {
             // The controller would refuse to start, and the schema can compare no quantities.
-            "sidecar.resources" => given.parse::<SidecarResources>().map(|_| value),
+            "sidecar.resources" | "ingress.resources" => given.parse::<SidecarResources>().map(|_| value),
             _ => Ok(value),
         });
         *place.ok_or_else(unknown)? = value.map_err(|expected| InstallError::Invalid {
@@ -298,6 +298,8 @@ mod tests {
     fn sidecar_resources_are_checked_as_the_controller_does() {
         let set = |resources: &str| ChartValues::default().set(&format!("sidecar.resources={resources}"));
         set(r#"{"requests": {"cpu": 1}, "limits": {"memory": "256Mi"}}"#).unwrap();
+        let of_ingress = ChartValues::default().set(r#"ingress.resources={"limits": {"memory": "256MB"}}"#);
+        assert!(of_ingress.unwrap_err().to_string().contains("limits.memory"));
         for (resources, expected) in [
             (r#"{"request": {"cpu": "1"}}"#, "request is unknown"),
             (r#"{"limits": {"memory": "256MB"}}"#, "limits.memory"),

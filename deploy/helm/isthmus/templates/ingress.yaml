@@ -7,6 +7,20 @@ rules:
   # RBAC cannot restrict `create` by resource name.
   - {apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], verbs: [create]}
   - {apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], resourceNames: [isthmus], verbs: [patch]}
+  # For the GatewayClass's condition SupportedVersion.
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [list, watch]
+    resourceNames:
+      - backendtlspolicies.gateway.networking.k8s.io
+      - gatewayclasses.gateway.networking.k8s.io
+      - gateways.gateway.networking.k8s.io
+      - grpcroutes.gateway.networking.k8s.io
+      - httproutes.gateway.networking.k8s.io
+      - listenersets.gateway.networking.k8s.io
+      - referencegrants.gateway.networking.k8s.io
+      - tcproutes.gateway.networking.k8s.io
+      - tlsroutes.gateway.networking.k8s.io
   - {apiGroups: [apps], resources: [deployments], verbs: [get, list, watch, create, patch, delete]}
   - {apiGroups: [""], resources: [services, serviceaccounts], verbs: [get, list, watch, create, patch, delete]}
   # Each ingress gets a Role for the Secrets that its Gateway refers to, and for no others.

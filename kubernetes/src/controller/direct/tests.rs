@@ -261,12 +261,12 @@ fn new_leader_removes_the_endpoints_of_a_deleted_service_but_only_once_it_knows_
 fn pod_whose_old_sidecar_cannot_register_is_called_directly() {
     let mut cluster = Cluster::new();
     let mut old = pod_json("old", "pay", "10.1.0.3", json!({"app": "pay"}));
-    old["spec"]["initContainers"][0]["startupProbe"] = json!({"periodSeconds": 1});
+    old["spec"]["initContainers"][0]["args"] = json!(["proxy", r#"--set=inbound.listen="0.0.0.0:15006""#]);
     cluster.index.put_pod(old);
     let mut new = pod_json("meshed", "pay", "10.1.0.1", json!({"app": "pay"}));
-    for probe in ["startupProbe", "livenessProbe"] {
-        new["spec"]["initContainers"][0][probe] = json!({"periodSeconds": 1});
-    }
+    // Another webhook has removed its liveness probe.
+    new["spec"]["initContainers"][0]["startupProbe"] = json!({"periodSeconds": 1});
+    new["spec"]["initContainers"][0]["args"] = json!(["proxy", r#"--set=inbound.listen="[::]:15006""#]);
     cluster.index.put_pod(new);
     let listed = [meshed(), endpoint_json("old", "10.1.0.3", true)];
     assert!(cluster.set_endpoints(&listed).is_empty(), "the selector matches it");

@@ -1,4 +1,5 @@
-//! Follows the Secrets and ConfigMaps that Gateway API objects refer to, each by its name. Keeps no private key.
+//! Follows the Secrets and ConfigMaps that Gateway API objects refer to, and their CRDs, each by its name. Keeps no
+//! private key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +8,10 @@ use futures_util::{
     StreamExt,
     stream::{self, AbortHandle, BoxStream, SelectAll},
 };
-use k8s_openapi::api::core::v1::ConfigMap;
-use kube::{Client, core::ApiResource};
+use k8s_openapi::{
+    api::core::v1::ConfigMap, apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
+};
+use kube::{Client, ResourceExt, core::ApiResource};
 use mesh::ops::MetricsRegistry;
 use rustls::{crypto::aws_lc_rs, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
@@ -17,11 +20,13 @@ use tracing::warn;
 use crate::{
     discovery::ObjectName,
     secrets::{ClusterSecrets, SecretData},
-    watch::watch_named_object,
+    watch::{watch_cluster_object, watch_named_object},
 };
 
 /// Maximum watches of each kind. Each takes a connection to the API server.
 const WATCHES_MAX: usize = 4096;
+/// The annotation with the release of the Gateway API that a CRD belongs to.
+const BUNDLE_VERSION: &str = "gateway.networking.k8s.io/bundle-version";
 
 /// Starts the watch of one object. It yields `None` while the object is missing or invalid.
 type StartWatch<T> = fn(&Client, &ObjectName) -> BoxStream<'static, Option<T>>;
@@ -54,6 +59,17 @@ impl ReferencedObjects<String> {
             let versions = watch_named_object(client, &resource, &name.namespace, &name.name);
             versions
                 .map(|map| extract_certificates(map?.data["data"]["ca.crt"].as_str()?))
+                .boxed()
+        })
+    }
+
+    /// CRDs, each with its bundle version.
+    pub(super) fn bundle_versions() -> Self {
+        Self::new("CustomResourceDefinition", |client, name| {
+            let resource = ApiResource::erase::<CustomResourceDefinition>(&());
+            let versions = watch_cluster_object(client, &resource, &name.name);
+            versions
+                .map(|definition| definition?.annotations().get(BUNDLE_VERSION).cloned())
                 .boxed()
         })
     }
@@ -113,6 +129,11 @@ impl<T: Send + 'static> ReferencedObjects<T> {
 
     pub(super) fn is_valid(&self, name: &ObjectName) -> bool {
         self.values.get(name).is_some_and(Option::is_some)
+    }
+
+    /// The value of each object whose watch has responded.
+    pub(super) fn values(&self) -> impl Iterator<Item = Option<&T>> {
+        self.values.values().map(Option::as_ref)
     }
 
     /// The objects that exist and are valid.

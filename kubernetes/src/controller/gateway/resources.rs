@@ -28,7 +28,7 @@ pub(super) const HASH_ANNOTATION: &str = "isthmus.dev/applied-hash";
 const NAME_BYTES_MAX: usize = 63;
 const METRICS_PORT: u16 = 15090;
 /// The pod's own ports, which a listener must not expose.
-const RESERVED_PORTS: [u16; 2] = [READY_PORT, METRICS_PORT];
+pub(super) const RESERVED_PORTS: [u16; 2] = [READY_PORT, METRICS_PORT];
 const DATA_DIR: &str = "/var/lib/isthmus";
 const RBAC: &str = "rbac.authorization.k8s.io";
 

@@ -110,17 +110,46 @@ pub(super) fn list_ca_config_maps(needed: &[ClusterObject<'_>]) -> BTreeSet<Obje
             .flat_map(|tls| read(gateway, tls));
         names.extend(referenced.filter(|name| {
             *name.namespace == from
-                || filter_kind(needed, "ReferenceGrant").any(|it| grants_config_map(it, &from, name))
+                || filter_kind(needed, "ReferenceGrant").any(|it| grants(it, ("Gateway", &from), ("ConfigMap", name)))
         }));
     }
     names
 }
 
-fn grants_config_map(grant: &DynamicObject, gateway_namespace: &str, target: &ObjectName) -> bool {
-    let is_from =
-        |it: &Value| it["group"] == GATEWAY_API && it["kind"] == "Gateway" && it["namespace"] == gateway_namespace;
+/// Pairs of a Gateway and a Secret that the cluster's own objects let it use. The registry cannot decide this alone: it
+/// also has the objects of `isthmus apply`, whose authors may have no access to the cluster's Secrets.
+pub(super) fn list_permitted_secrets(objects: &[ClusterObject<'_>]) -> BTreeSet<(ObjectName, ObjectName)> {
+    let all_grants: Vec<_> = filter_kind(objects, "ReferenceGrant").collect();
+    let mut permitted = BTreeSet::new();
+    for kind in ["Gateway", "ListenerSet"] {
+        for object in filter_kind(objects, kind) {
+            let (spec, from) = (&object.data["spec"], object.namespace().unwrap_or_default());
+            let gateway = match kind {
+                "Gateway" => ObjectName::from_metadata(&object.metadata),
+                _ => resolve_reference(object, &spec["parentRef"]),
+            };
+            let listeners = get_json_array(spec, "listeners").iter();
+            let references = listeners.flat_map(|listener| get_json_array(&listener["tls"], "certificateRefs"));
+            for reference in references.chain(spec.pointer("/tls/backend/clientCertificateRef")) {
+                let secret = resolve_reference(object, reference);
+                if *secret.namespace == from
+                    || all_grants
+                        .iter()
+                        .any(|it| grants(it, (kind, &from), ("Secret", &secret)))
+                {
+                    permitted.insert((gateway.clone(), secret));
+                }
+            }
+        }
+    }
+    permitted
+}
+
+/// Whether a ReferenceGrant lets one kind in one namespace refer to a core object.
+fn grants(grant: &DynamicObject, (kind, namespace): (&str, &str), (target_kind, target): (&str, &ObjectName)) -> bool {
+    let is_from = |it: &Value| it["group"] == GATEWAY_API && it["kind"] == kind && it["namespace"] == namespace;
     let is_to = |it: &Value| {
-        is_core_group(it) && it["kind"] == "ConfigMap" && it["name"].as_str().is_none_or(|name| name == &*target.name)
+        is_core_group(it) && it["kind"] == target_kind && it["name"].as_str().is_none_or(|name| name == &*target.name)
     };
     grant.metadata.namespace.as_deref() == Some(&*target.namespace)
         && get_json_array(&grant.data["spec"], "from").iter().any(is_from)

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 use kube::core::DynamicObject;
 use mesh::{
     edge::{self, GatewayStatus, ListenerSetStatus, ListenerStatus},
+    identity::system,
     model::ObjectId,
 };
 use serde_json::{Value, json};
@@ -21,6 +22,7 @@ use super::{
         },
     },
     address::{GatewayAddressError, is_same_address},
+    resources::RESERVED_PORTS,
     selection::{ClusterObject, OwnParents},
 };
 use crate::{discovery::ObjectName, pod::get_json_array, rule_object::GATEWAY_API};
@@ -36,6 +38,13 @@ pub(super) struct GatewayDeployment {
     pub(super) addresses: Vec<Value>,
     /// Whether a pod is ready, which it is once it has its routes and certificates.
     pub(super) is_available: bool,
+}
+
+impl GatewayDeployment {
+    /// No workload can register there, and the Secrets there are the control plane's.
+    pub(super) fn is_in_system_namespace(&self) -> bool {
+        &*self.name.namespace == system::NAMESPACE
+    }
 }
 
 pub(super) struct EvaluatedGateway {
@@ -147,12 +156,10 @@ impl<'a> StatusRenderer<'a> {
             addresses.retain(|address| is_same_address(&address["value"], requested));
         }
         let mut conditions = convert_conditions(&status.conditions);
-        for fault in find_deployment_faults(deployment, !addresses.is_empty()) {
-            let is_replaced = |it: &&mut StatusCondition| it.condition_type == fault.condition_type && it.is_true;
-            if let Some(condition) = conditions.iter_mut().find(is_replaced) {
-                *condition = fault;
-            }
-        }
+        add_faults(
+            &mut conditions,
+            find_deployment_faults(deployment, !addresses.is_empty()),
+        );
         // DNS records are made from the address, so it appears with the first ready pod, and then stays.
         if !deployment.is_available && get_json_array(&object.data["status"], "addresses").is_empty() {
             addresses.clear();
@@ -170,12 +177,14 @@ impl<'a> StatusRenderer<'a> {
         let held = get_json_array(&object.data["status"], "listeners");
         let render = |listener: &ListenerStatus| {
             let old = held.iter().find(|old| old["name"] == *listener.name);
+            let mut conditions = convert_conditions(&listener.conditions);
+            add_faults(&mut conditions, find_port_faults(object, &listener.name));
             let kinds = listener.supported_kinds.iter();
             json!({
                 "name": listener.name,
                 "supportedKinds": kinds.map(|kind| json!({"group": GATEWAY_API, "kind": kind})).collect::<Vec<_>>(),
                 "attachedRoutes": listener.attached_routes,
-                "conditions": self.render_conditions(object, old, &convert_conditions(&listener.conditions)),
+                "conditions": self.render_conditions(object, old, &conditions),
             })
         };
         listeners.iter().map(render).collect()
@@ -253,18 +262,43 @@ impl<'a> StatusRenderer<'a> {
     }
 }
 
-/// The false conditions that a Gateway's parameters, addresses and pods cause.
+/// Replaces the true conditions of the same types.
+fn add_faults(conditions: &mut [StatusCondition], faults: Vec<StatusCondition>) {
+    for fault in faults {
+        let is_replaced = |it: &&mut StatusCondition| it.condition_type == fault.condition_type && it.is_true;
+        if let Some(condition) = conditions.iter_mut().find(is_replaced) {
+            *condition = fault;
+        }
+    }
+}
+
+fn reject(reason: &str, message: String) -> Vec<StatusCondition> {
+    vec![
+        StatusCondition::new("Accepted", false, reason, message),
+        StatusCondition::new("Programmed", false, "Invalid", "see the condition Accepted"),
+    ]
+}
+
+/// The false conditions of a listener whose port the Service leaves out.
+fn find_port_faults(object: &DynamicObject, listener: &str) -> Vec<StatusCondition> {
+    let mut listeners = get_json_array(&object.data["spec"], "listeners").iter();
+    let written = listeners.find(|it| it["name"] == listener);
+    let reserved = written.and_then(|it| RESERVED_PORTS.into_iter().find(|port| it["port"] == *port));
+    reserved.map_or(Vec::new(), |port| {
+        let message = format!("the ingress's pod uses port {port} itself; choose another");
+        reject("PortUnavailable", message)
+    })
+}
+
+/// The false conditions that a Gateway's namespace, parameters, addresses and pods cause.
 fn find_deployment_faults(deployment: &GatewayDeployment, has_address: bool) -> Vec<StatusCondition> {
     let unprogrammed = |reason, message: String| StatusCondition::new("Programmed", false, reason, message);
-    let reject = |reason, message: String| {
-        let rejection = StatusCondition::new("Accepted", false, reason, message);
-        vec![
-            rejection,
-            unprogrammed("Invalid", "see the condition Accepted".to_owned()),
-        ]
-    };
     let name = &deployment.name;
     let fault = match &deployment.requested {
+        _ if deployment.is_in_system_namespace() => {
+            let message = format!("an ingress cannot run in {}; use another namespace", system::NAMESPACE);
+            return reject("Invalid", message);
+        }
         _ if deployment.has_parameters => {
             let message = "spec.infrastructure.parametersRef: not supported; set the chart's ingress values";
             return reject("InvalidParameters", message.to_owned());

@@ -23,6 +23,8 @@ struct TestCluster {
     server: MockApiServer,
     wanted: watch::Sender<DesiredObjects>,
     backends: watch::Sender<BTreeSet<ServiceName>>,
+    /// The registry's objects from `isthmus apply`.
+    manual: RegistryObjects,
 }
 
 impl TestCluster {
@@ -35,11 +37,16 @@ impl TestCluster {
             ("ReferenceGrant", "referencegrants"),
         ] {
             server.install_crd(VERSION, kind, plural);
+            let annotations = json!({"gateway.networking.k8s.io/bundle-version": "v1.6.3"});
+            let definition =
+                json!({"metadata": {"name": format!("{plural}.{GATEWAY_API}"), "annotations": annotations}});
+            server.put("apis/apiextensions.k8s.io/v1", "customresourcedefinitions", definition);
         }
         Self {
             server,
             wanted: watch::Sender::new(None),
             backends: watch::Sender::default(),
+            manual: RegistryObjects::new(),
         }
     }
 
@@ -97,7 +104,11 @@ impl TestCluster {
         let registry = async {
             while newest.changed().await.is_ok() {
                 let wanted = newest.borrow_and_update().clone();
-                judged.send_replace(wanted.as_ref().map(fake_sync_report));
+                let mut report = wanted.as_ref().map(fake_sync_report);
+                if let Some(report) = &mut report {
+                    report.stored.extend(self.manual.clone());
+                }
+                judged.send_replace(report);
             }
         };
         tokio::select! {
@@ -137,7 +148,8 @@ async fn gateway_is_deployed_and_reports_its_routes() {
     };
     let steps = async {
         let has_features = |class: &Value| class["status"]["supportedFeatures"].is_array();
-        server.wait_for(GROUP, "gatewayclasses", CLASS, has_features).await;
+        let class = server.wait_for(GROUP, "gatewayclasses", CLASS, has_features).await;
+        assert_eq!(find_reason(&class["status"], "SupportedVersion"), "SupportedVersion");
         let status = cluster.wait_for_reason("Programmed", "AddressNotAssigned").await;
         assert_eq!(status["listeners"][0]["attachedRoutes"], 1);
         assert_eq!(
@@ -208,6 +220,49 @@ async fn access_to_a_secret_in_another_namespace_follows_the_grant() {
         server.wait_for(RBAC, "roles", role, Value::is_null).await;
     };
     Box::pin(cluster.run(IngressServiceType::LoadBalancer, steps)).await;
+}
+
+#[tokio::test]
+async fn grant_that_only_the_registry_has_gives_no_access_to_a_secret() {
+    let mut cluster = TestCluster::start().await;
+    let from = json!({"group": GATEWAY_API, "kind": "Gateway", "namespace": "shop"});
+    let grant = json!({
+        "apiVersion": VERSION, "kind": "ReferenceGrant", "metadata": {"name": "all", "namespace": "certs"},
+        "spec": {"from": [from], "to": [{"group": "", "kind": "Secret"}]},
+    });
+    let (kind, namespace, name) = ("ReferenceGrant", "certs".to_owned(), "all".to_owned());
+    cluster.manual = [(RegistryObjectKey { kind, namespace, name }, Arc::new(grant))].into();
+    let tls = json!({"certificateRefs": [{"name": "site", "namespace": "certs"}]});
+    let listener = json!({"name": "https", "port": 443, "protocol": "HTTPS", "tls": tls});
+    let spec = json!({"gatewayClassName": CLASS, "listeners": [listener]});
+    cluster.put("Gateway", "shop", "public", &spec);
+    let steps = async {
+        // Roles are written before the status.
+        let status = cluster.wait_for_reason("ResolvedRefs", "ListenersNotResolved").await;
+        let reason = find_reason(&status["listeners"][0], "ResolvedRefs");
+        assert_eq!(reason, "InvalidCertificateRef", "the registry's grant is in effect");
+        let role = cluster.server.wait_for(RBAC, "roles", "public-isthmus.shop", |_| true);
+        assert_eq!(role.await, Value::Null);
+    };
+    Box::pin(cluster.run(IngressServiceType::ClusterIp, steps)).await;
+}
+
+#[tokio::test]
+async fn system_namespace_and_reserved_port_are_reported_and_nothing_is_deployed() {
+    let cluster = TestCluster::start().await;
+    let mut spec = build_gateway_spec(CLASS);
+    let reserved = json!({"name": "metrics", "port": 15090, "protocol": "HTTP"});
+    spec["listeners"].as_array_mut().unwrap().push(reserved);
+    cluster.put("Gateway", "isthmus-system", "public", &spec);
+    let steps = async {
+        let status = cluster.wait_for_reason("Accepted", "Invalid").await;
+        let reasons = [0, 1].map(|at| find_reason(&status["listeners"][at], "Accepted"));
+        assert_eq!(reasons, ["Accepted", "PortUnavailable"]);
+        let server = &cluster.server;
+        let deployment = server.wait_for("apis/apps/v1", "deployments", "public-isthmus", |_| true);
+        assert_eq!(deployment.await, Value::Null);
+    };
+    Box::pin(cluster.run(IngressServiceType::ClusterIp, steps)).await;
 }
 
 #[tokio::test]
