@@ -34,6 +34,7 @@ env:
   SOFTWARE_IMAGE: isthmus-software:lab
   # Its default node image has Kubernetes 1.34.
   KIND_VERSION: v0.30.0
+  GATEWAY_API: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.6.3/standard-install.yaml
 
 jobs:
   images:
@@ -88,7 +89,7 @@ jobs:
       - name: Create the clusters
         run: |
           echo "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, networking: {ipFamily: $FAMILY}}" >kind.yaml
-          isthmus kind up --clusters "$CLUSTERS" --kind-config kind.yaml
+          isthmus kind up --clusters "$CLUSTERS" --kind-config kind.yaml --gateway-api "$GATEWAY_API"
       - name: Run the stories
         run: |
           read -ra stories <<<"$STORIES"

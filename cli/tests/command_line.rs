@@ -386,6 +386,16 @@ fn kind_test_passes_only_with_requests_and_no_failures() {
 }
 
 #[test]
+fn kind_story_ingress_is_skipped_without_the_gateway_api() {
+    let output = run_kind_with_stubs("true", &["test", "ingress"]);
+    let expected = "skipped ingress: eu lacks the Gateway API's CRDs; run isthmus kind up --gateway-api FILE";
+    assert!(
+        exit_code(&output) == 0 && stdout_text(&output).contains(expected),
+        "{output:?}"
+    );
+}
+
+#[test]
 fn kind_story_with_an_error_cleans_up_and_the_next_one_runs() {
     let kubectl = r#"case "$*" in
         *"statefulset/ledger"*) echo "no such StatefulSet" >&2; exit 1 ;;

@@ -4,6 +4,7 @@
 mod cluster;
 mod command;
 mod image;
+mod ingress;
 mod install;
 mod load;
 mod load_report;

@@ -35,6 +35,9 @@ pub(crate) enum KindCommand {
         /// Install this chart with Helm, instead of the built-in one with kubectl
         #[arg(long, value_name = "DIR")]
         chart: Option<PathBuf>,
+        /// Install the Gateway API's CRDs from this file or URL. With them, the first region gets an ingress
+        #[arg(long, value_name = "FILE")]
+        gateway_api: Option<String>,
     },
     /// Run the test scenarios and print their results. Exits with 1 if one fails
     Test {

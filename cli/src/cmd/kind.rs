@@ -28,7 +28,15 @@ pub(super) fn run(args: KindArgs) -> CliResult {
         print: |line| drop(print_stdout(line)),
     })?;
     match args.command {
-        KindCommand::Up { clusters, set, chart } => lab.up(&REGIONS[..usize::from(clusters)], chart.as_deref(), set),
+        KindCommand::Up {
+            clusters,
+            set,
+            chart,
+            gateway_api,
+        } => {
+            let regions = &REGIONS[..usize::from(clusters)];
+            lab.up(regions, chart.as_deref(), set, gateway_api.as_deref())
+        }
         KindCommand::Test { stories, chart } => lab.test(&stories, chart.as_deref()),
         KindCommand::Break { how, region, from } => {
             let fault = match how.as_str() {

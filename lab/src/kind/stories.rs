@@ -3,6 +3,7 @@
 mod control_plane;
 mod drills;
 mod failover;
+mod ingress;
 mod nginx;
 mod peering;
 mod pods;
@@ -49,6 +50,7 @@ const STORIES: &[Story] = &[
     story("redis", 1, redis::fail_over),
     story("postgres", 1, postgres::replicate),
     story("nginx", 1, nginx::serve_as_ingress),
+    story("ingress", 1, ingress::fail_over),
     story("saturated", 1, pods::update_on_saturated_node),
     story("drill", 2, drills::evacuate_region),
     story("guard", 2, drills::violate_guard),

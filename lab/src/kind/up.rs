@@ -10,6 +10,7 @@ use super::{
     cluster::{KindCluster, join_regions},
     command::map_in_parallel,
     image::{ensure_isthmus_image, load_image},
+    ingress::enable_ingress,
     install::find_chart,
     manifest::include_manifest,
     settings::InstallSettings,
@@ -20,14 +21,21 @@ const STOCK_EXPORT: &str = include_manifest!("stock-export.yaml");
 
 impl KindLab {
     /// Sets up the regions, reusing clusters that exist. Installs `chart` with Helm if one is given. `values` are chart
-    /// values as `KEY=VALUE`, which later stories keep.
-    pub fn up(&self, regions: &[&str], chart: Option<&Path>, values: Vec<String>) -> CliResult {
+    /// values as `KEY=VALUE`, which later stories keep. The first region gets an ingress if it has the Gateway API's CRDs,
+    /// or if `gateway_api` names a file or URL with them.
+    pub fn up(
+        &self,
+        regions: &[&str],
+        chart: Option<&Path>,
+        values: Vec<String>,
+        gateway_api: Option<&str>,
+    ) -> CliResult {
         let (options, started) = (&self.options, clock::now());
         let clusters = self.name_clusters(regions.to_vec());
         let (Some(first), Some(last)) = (clusters.first(), clusters.last()) else {
             return Err(CliError::usage("a lab needs at least one region"));
         };
-        let settings = InstallSettings {
+        let mut settings = InstallSettings {
             chart: chart.map(find_chart).transpose()?,
             values,
             ..InstallSettings::default()
@@ -45,11 +53,25 @@ impl KindLab {
             }
             load_image(cluster, &options.image)?;
         }
+        if let Some(source) = gateway_api {
+            first.install_gateway_api(source)?;
+        }
+        let has_gateway_api = first.has_gateway_api()?;
+        let has_ingress = has_gateway_api && enable_ingress(&mut settings);
         options.report("installing isthmus and the shop");
         install_everywhere(&clusters, last, &settings)?;
         options.report("connecting the regions");
         connect_regions(&clusters, last)?;
+        if has_ingress {
+            options.report(&format!("starting the ingress of {first}"));
+            first.start_ingress()?;
+        } else if !has_gateway_api {
+            options.report("no ingress: the Gateway API's CRDs are missing; add them with --gateway-api FILE");
+        }
         options.report(&format!("done in {} s", started.elapsed().as_secs()));
+        if has_ingress {
+            (options.print)(&first.describe_ingress());
+        }
 
         let (context, image) = (first.context(), &options.image);
         (options.print)(&format!(

@@ -34,6 +34,7 @@ pub(super) fn remove_isthmus(story: &StoryRun<'_>) -> CliResult {
     shop.wait_for_rollouts()?;
     let objects = here.kubectl("delete peers.isthmus.dev,tenants.isthmus.dev --all --timeout 60s");
     objects.run()?;
+    here.remove_ingress()?;
     here.uninstall(&settings)?;
     for other in &story.clusters[1..] {
         other.isthmus("peer remove").arg(&here.region).run()?;
