@@ -31,6 +31,8 @@ struct TaskPoolIdleList<J> {
     slots: Vec<Arc<IdleTaskMailbox<J>>>,
     /// The lowest idle count since the last [`TaskPool::shrink`], which is the number of unneeded tasks.
     spare: usize,
+    /// Set at shutdown, which waits for all tasks: none may stay idle.
+    is_closed: bool,
 }
 
 impl<J: TaskPoolJob> TaskPool<J> {
@@ -38,12 +40,20 @@ impl<J: TaskPoolJob> TaskPool<J> {
         let idle = TaskPoolIdleList {
             slots: Vec::new(),
             spare: 0,
+            is_closed: false,
         };
-        Arc::new(Self {
+        let pool = Arc::new(Self {
             name,
             tasks,
             idle: Mutex::new(idle),
-        })
+        });
+        let (closing, stop) = (Arc::clone(&pool), pool.tasks.shutdown().clone());
+        pool.tasks.spawn(name, ExitPolicy::Ignore, async move {
+            stop.triggered().await;
+            closing.idle.lock().is_closed = true;
+            closing.shrink();
+        });
+        pool
     }
 
     /// Runs a job on an idle task, or on a new one if none is idle.
@@ -84,14 +94,18 @@ impl<J: TaskPoolJob> TaskPool<J> {
             });
             let Some(job) = next.await else { return };
             job.run().await;
-            self.idle.lock().slots.push(Arc::clone(&slot));
+            let mut idle = self.idle.lock();
+            if idle.is_closed {
+                return;
+            }
+            idle.slots.push(Arc::clone(&slot));
         }
     }
 
-    /// Stops the tasks that have been idle since the previous call. Call periodically.
+    /// Stops the tasks that have been idle since the previous call, or all idle ones after shutdown. Call periodically.
     pub(crate) fn shrink(&self) {
         let mut idle = self.idle.lock();
-        let spare = idle.spare;
+        let spare = if idle.is_closed { idle.slots.len() } else { idle.spare };
         let surplus: Vec<_> = idle.slots.drain(..spare).collect();
         idle.spare = idle.slots.len();
         drop(idle);
@@ -136,8 +150,23 @@ mod tests {
         assert!(ids.iter().all(|id| *id == ids[0]), "{ids:?}");
         pool.shrink();
         pool.shrink();
-        tasks.shutdown().trigger();
-        tasks.join(Duration::from_secs(1)).await.unwrap();
         assert_eq!(pool.idle.lock().slots.len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_and_busy_tasks_end_at_shutdown() {
+        let tasks = TaskSupervisor::new(Shutdown::default());
+        let pool = TaskPool::new("test", tasks.clone());
+        // The channel takes one message, so the second job stays busy.
+        let (sender, mut receiver) = mpsc::channel(1);
+        pool.submit(TaskIdReportJob(sender.clone()));
+        pool.submit(TaskIdReportJob(sender));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        tasks.shutdown().trigger();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        assert_eq!(Arc::strong_count(&pool), 2, "only the busy task is left");
+        receiver.recv().await.unwrap();
+        tasks.join(Duration::from_secs(1)).await.unwrap();
+        assert_eq!(Arc::strong_count(&pool), 1);
     }
 }
