@@ -341,6 +341,7 @@ impl LeaseTask {
         let mut has_pod_state = false;
         // Keep one definition in flight at a time, so that responses can be matched to it.
         let mut is_acknowledged = true;
+        let mut uncommitted_states = 0_usize;
         loop {
             let mut next = tokio::select! {
                 reply = replies.message() => {
@@ -370,6 +371,9 @@ impl LeaseTask {
                             self.publish_pod_state(state);
                             has_pod_state = true;
                         }
+                        Some(ReplyKind::CommittedRevision(_)) => {
+                            uncommitted_states = uncommitted_states.saturating_sub(1);
+                        }
                         _ => {}
                     }
                     continue;
@@ -383,11 +387,12 @@ impl LeaseTask {
                 seen = tapped.next_captured_batch(), if is_tapped => Kind::Sightings(seen),
                 Ok(()) = self.changes.changed(), if is_acknowledged => {
                     if self.changes.borrow().detach {
-                        return self.send_detach(&messages, replies).await;
+                        return self.send_detach(&messages, replies, uncommitted_states).await;
                     }
                     let before = self.last_sent.1.clone();
                     let kind = build_update_message(&before, &self.next_definition());
                     is_acknowledged = matches!(kind, Kind::State(_));
+                    uncommitted_states += usize::from(is_acknowledged);
                     kind
                 }
             };
@@ -434,11 +439,13 @@ impl LeaseTask {
         Duration::from_millis(attached.lease_ttl_ms / 3).clamp(HEARTBEAT_MIN, HEARTBEAT_MAX)
     }
 
-    /// Sends the final statistics and a detach message, then waits for the node to commit it or close the stream.
+    /// Sends the final statistics and a detach message, then waits for the node to commit it or close the stream. The
+    /// commits of `uncommitted_states` earlier state changes arrive first, and look the same.
     async fn send_detach(
         &mut self,
         messages: &mpsc::Sender<pb::AgentMessage>,
         mut replies: tonic::Streaming<pb::AgentReply>,
+        uncommitted_states: usize,
     ) -> Result<(), AttachError> {
         // For a short-lived job, the final statistics are the only ones.
         let parts = self.traffic.flush().into_iter();
@@ -449,10 +456,11 @@ impl LeaseTask {
                     return;
                 }
             }
-            while let Ok(Some(reply)) = replies.message().await {
-                if matches!(reply.kind, Some(ReplyKind::CommittedRevision(_))) {
-                    return;
-                }
+            let mut commits = 0;
+            while commits <= uncommitted_states
+                && let Ok(Some(reply)) = replies.message().await
+            {
+                commits += usize::from(matches!(reply.kind, Some(ReplyKind::CommittedRevision(_))));
             }
         };
         // If the node misses the detach, the lease expires.

@@ -191,13 +191,17 @@ async fn detach_waits_for_commit() {
     next_non_heartbeat(&mut agent).await;
     agent.send(build_attached_reply(60_000)).await;
     wait_for_condition("attached", || attachment.is_attached()).await;
+    attachment.set_state(EndpointState::Draining);
+    assert!(matches!(next_non_heartbeat(&mut agent).await, Kind::State(_)));
     let node_side = async {
         assert_eq!(next_non_heartbeat(&mut agent).await, Kind::Detach(pb::Detach {}));
-        assert!(attachment.is_attached(), "attached until the node commits");
-        let committed = pb::AgentReply {
-            kind: Some(ReplyKind::CommittedRevision(9)),
+        let committed = |revision| pb::AgentReply {
+            kind: Some(ReplyKind::CommittedRevision(revision)),
         };
-        agent.send(committed).await;
+        agent.send(committed(8)).await;
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(attachment.is_attached(), "the first commit is that of the state change");
+        agent.send(committed(9)).await;
     };
     await_with_timeout("detach", async { tokio::join!(attachment.detach(), node_side) }).await;
     // The client does not reattach, and the process keeps running.
