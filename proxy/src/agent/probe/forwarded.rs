@@ -14,6 +14,7 @@ use mesh::runtime::TaskSupervisor;
 
 use super::{HealthCheckKind, ProbeError, run_single_check, send_probe_get};
 use crate::{
+    client::{is_https, resolve_reference},
     config::health_check::ForwardedProbes,
     http::headers::{get_header_str, is_connection_header, set_client_cert},
 };
@@ -61,20 +62,28 @@ async fn get_following_redirects(
     is_tls: bool,
     headers: HeaderMap,
 ) -> Result<StatusCode, ProbeError> {
-    let host = get_header_str(&headers, header::HOST).map_or_else(|| application.to_string(), str::to_owned);
-    let own = format!("{}://{host}", if is_tls { "https" } else { "http" });
     let mut path = path.to_owned();
     for _ in 0..REDIRECTS_MAX {
         let head = send_probe_get(application, &path, is_tls, headers.clone()).await?;
-        let location = get_header_str(&head.headers, header::LOCATION);
-        let next = location.map(|location| location.strip_prefix(&own).unwrap_or(location));
-        let is_own = |next: &&str| next.starts_with('/') && !next.starts_with("//") && next.parse::<Uri>().is_ok();
-        match next.filter(is_own) {
-            Some(next) if head.status.is_redirection() => next.clone_into(&mut path),
-            _ => return Ok(head.status),
+        let location = get_header_str(&head.headers, header::LOCATION).filter(|_| head.status.is_redirection());
+        match location.and_then(|location| find_redirect_path(application, is_tls, &path, location)) {
+            Some(next) => path = next,
+            None => return Ok(head.status),
         }
     }
     Ok(StatusCode::LOOP_DETECTED)
+}
+
+/// The path that a redirect leads to, unless it leaves the probed address. As for the kubelet, the name in a probe's
+/// `Host` header is another host. Other ports are not followed, because callers can influence redirects with headers.
+fn find_redirect_path(application: SocketAddr, is_tls: bool, path: &str, location: &str) -> Option<String> {
+    let (scheme, default_port) = if is_tls { ("https", 443) } else { ("http", 80) };
+    let base: Uri = format!("{scheme}://{application}{path}").parse().ok()?;
+    let target = resolve_reference(&base, location)?;
+    let is_own = is_https(&target) == is_tls
+        && target.host() == base.host()
+        && target.port_u16().unwrap_or(default_port) == application.port();
+    target.path_and_query().filter(|_| is_own).map(ToString::to_string)
 }
 
 /// Filters the probe's request headers down to those that may be forwarded.
@@ -120,6 +129,22 @@ mod tests {
                 .with_single_cert(vec![issued.cert.der().clone()], key.into())
                 .unwrap();
         TlsAcceptor::from(Arc::new(config))
+    }
+
+    #[test]
+    fn redirects_are_followed_only_at_the_probed_address() {
+        for (application, location, expected) in [
+            ("10.0.0.5:80", "login?a=1#top", Some("/app/login?a=1")),
+            ("10.0.0.5:80", "../login", Some("/login")),
+            ("10.0.0.5:80", "http://10.0.0.5/login", Some("/login")),
+            ("[fd00::5]:8080", "http://[fd00::5]:8080/login", Some("/login")),
+            ("10.0.0.5:80", "http://pay.example/login", None),
+            ("10.0.0.5:80", "http://10.0.0.5:9090/admin", None),
+            ("10.0.0.5:80", "https://10.0.0.5/login", None),
+        ] {
+            let found = find_redirect_path(application.parse().unwrap(), false, "/app/live", location);
+            assert_eq!(found.as_deref(), expected, "{location}");
+        }
     }
 
     #[tokio::test]

@@ -3,7 +3,7 @@
 use http::Uri;
 
 use super::FetchError;
-use crate::client::is_https;
+use crate::client::{is_https, resolve_reference};
 
 /// Returns the target of a redirect from `base`. It must be an HTTP URL, and HTTPS if `base` is.
 pub(super) fn resolve_redirect(base: &Uri, location: &str) -> Result<Uri, FetchError> {
@@ -12,47 +12,6 @@ pub(super) fn resolve_redirect(base: &Uri, location: &str) -> Result<Uri, FetchE
         return Err(FetchError::InsecureRedirect(target.to_string()));
     }
     Ok(target)
-}
-
-/// Resolves a URL that may be relative (RFC 3986, 5.2).
-fn resolve_reference(base: &Uri, reference: &str) -> Option<Uri> {
-    let reference = reference.split('#').next()?;
-    let (scheme, authority, path) = (base.scheme_str()?, base.authority()?, base.path());
-    let absolute = if reference.split(['/', '?']).next()?.contains(':') {
-        reference.to_owned()
-    } else if reference.starts_with("//") {
-        format!("{scheme}:{reference}")
-    } else if reference.starts_with('/') {
-        format!("{scheme}://{authority}{reference}")
-    } else if reference.starts_with('?') {
-        format!("{scheme}://{authority}{path}{reference}")
-    } else if reference.is_empty() {
-        base.to_string()
-    } else {
-        format!("{scheme}://{authority}{}/{reference}", path.rsplit_once('/')?.0)
-    };
-    let uri: Uri = absolute.parse().ok()?;
-    let scheme = uri.scheme_str().filter(|scheme| matches!(*scheme, "http" | "https"))?;
-    // Credentials in a URL can disguise its host (RFC 9110, 4.2.4).
-    let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'))?;
-    let path = remove_dot_segments(uri.path());
-    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-    format!("{scheme}://{authority}{path}{query}").parse().ok()
-}
-
-fn remove_dot_segments(path: &str) -> String {
-    let mut kept = Vec::new();
-    for segment in path.split('/').skip(1) {
-        match segment {
-            "." => {}
-            ".." => kept.truncate(kept.len().saturating_sub(1)),
-            name => kept.push(name),
-        }
-    }
-    if path.ends_with("/.") || path.ends_with("/..") {
-        kept.push("");
-    }
-    format!("/{}", kept.join("/"))
 }
 
 #[cfg(test)]
