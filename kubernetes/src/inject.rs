@@ -10,11 +10,14 @@ mod sidecar;
 
 use std::{fmt, net::IpAddr};
 
-use mesh::identity::system;
+use mesh::{identity::system, model::ServiceAccount};
 use serde_json::Value;
 use thiserror::Error;
 
-use self::annotations::{CaptureOptions, INJECTED, InjectOptions};
+use self::{
+    annotations::{CaptureOptions, INJECTED, InjectOptions},
+    pod::ProbeRewrite,
+};
 pub use self::{
     manifest::{InjectedManifests, ManifestError, WorkloadInjectionResult},
     patch::{InjectionPatch, JsonPatchAdd},
@@ -79,11 +82,11 @@ impl InjectionConfig {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum InjectionOutcome {
-    /// The patch that adds the sidecar.
+    /// The patch that adds the sidecar, or adapts it to containers that were added after it.
     Injected(InjectionPatch),
     /// The pod is left unchanged.
     Skipped(SkipReason),
-    /// A label or annotation is invalid, and guessing could do harm.
+    /// A label, an annotation or the service account is invalid, and guessing could do harm.
     Refused(InjectAnnotationError),
 }
 
@@ -132,7 +135,7 @@ impl fmt::Display for SkipReason {
     }
 }
 
-/// An invalid injection label or annotation.
+/// An invalid injection label or annotation, or an unusable service account.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{key}: {value:?} is not valid; {remedy}")]
 pub struct InjectAnnotationError {
@@ -179,12 +182,30 @@ pub fn inject_sidecar(pod: &Value, namespace: &str, mesh: &InjectionConfig) -> I
         }
     }
     if let Some(reason) = find_skip_reason(pod, namespace) {
-        return InjectionOutcome::Skipped(reason);
+        let update = (reason == SkipReason::Injected).then(|| build_update_patch(pod, mesh));
+        return update
+            .flatten()
+            .map_or(InjectionOutcome::Skipped(reason), InjectionOutcome::Injected);
     }
-    match InjectOptions::from_annotations(pod, &mesh.resources) {
+    match check_service_account(pod).and_then(|()| InjectOptions::from_annotations(pod, &mesh.resources)) {
         Ok(options) => InjectionOutcome::Injected(build_patch(pod, &options, mesh)),
         Err(error) => InjectionOutcome::Refused(error),
     }
+}
+
+/// Kubernetes allows dots and longer names than a mesh identity does, and the sidecar of such a pod could never start.
+/// Other text, such as a placeholder in a template, is left to Kubernetes.
+fn check_service_account(pod: &Value) -> Result<(), InjectAnnotationError> {
+    let name = pod["spec"]["serviceAccountName"].as_str().unwrap_or_default();
+    let is_name_byte = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.');
+    if name.is_empty() || !name.bytes().all(is_name_byte) || ServiceAccount::parse(name).is_ok() {
+        return Ok(());
+    }
+    Err(InjectAnnotationError {
+        key: "spec.serviceAccountName",
+        value: name.to_owned(),
+        remedy: "a pod with a sidecar needs a name without dots, of at most 63 characters",
+    })
 }
 
 pub(crate) fn find_skip_reason(pod: &Value, namespace: &str) -> Option<SkipReason> {
@@ -239,11 +260,7 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
         patch.insert(pod, &annotations, default, main.clone());
     }
     let rewrites = pod::plan_probe_rewrites(pod, |port| options.capture.skip_inbound.is_captured(port));
-    for rewrite in &rewrites {
-        if let [path @ .., key] = &rewrite.path.split('/').collect::<Vec<_>>()[..] {
-            patch.insert(pod, path, key, rewrite.replacement.clone());
-        }
-    }
+    replace_probes(&mut patch, pod, &rewrites);
     // Insert before the user's init containers, so they are in the mesh too. They start once the proxy is ready.
     let init = ["spec", "initContainers"];
     let capture = (!mesh.cni).then(|| sidecar::build_capture_container(options, mesh));
@@ -252,9 +269,47 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
         patch.insert(pod, &init, &at.to_string(), container);
     }
     for volume in sidecar::build_sidecar_volumes() {
-        patch.insert(pod, &["spec", "volumes"], "-", volume);
+        // A copy of a pod without its init containers still has the volumes.
+        if !iter_spec_list(pod, "volumes").any(|existing| existing["name"] == volume["name"]) {
+            patch.insert(pod, &["spec", "volumes"], "-", volume);
+        }
     }
     patch
+}
+
+fn replace_probes(patch: &mut InjectionPatch, pod: &Value, rewrites: &[ProbeRewrite]) {
+    for rewrite in rewrites {
+        if let Some(replacement) = &rewrite.replacement
+            && let [path @ .., key] = &rewrite.path.split('/').collect::<Vec<_>>()[..]
+        {
+            patch.insert(pod, path, key, replacement.clone());
+        }
+    }
+}
+
+/// Adapts an injected pod to containers that a later webhook has added. Returns `None` if nothing has to change, or if
+/// the sidecar has another image, which may not know the arguments.
+fn build_update_patch(pod: &Value, mesh: &InjectionConfig) -> Option<InjectionPatch> {
+    let init = get_json_array(&pod["spec"], "initContainers");
+    let is_own = |container: &Value| container["name"] == PROXY && container["image"] == mesh.image;
+    let at = init.iter().position(is_own)?;
+    let capture = CaptureOptions::from_annotations(pod).ok()?;
+    let rewrites = pod::plan_probe_rewrites(pod, |port| capture.skip_inbound.is_captured(port));
+    let mut patch = InjectionPatch::default();
+    if rewrites.iter().any(|rewrite| rewrite.replacement.is_some()) {
+        replace_probes(&mut patch, pod, &rewrites);
+        let arguments = sidecar::replace_checks_argument(&init[at], &rewrites);
+        patch.insert(pod, &["spec", "initContainers", &at.to_string()], "args", arguments);
+    }
+    // The CNI plugin captures from the start, so a container that runs before the proxy would have no network.
+    if at > 0 && !init.iter().any(|container| container["name"] == CAPTURE) {
+        let mut updated = pod.clone();
+        patch.apply(&mut updated);
+        let mut init = get_json_array(&updated["spec"], "initContainers").to_vec();
+        init[..=at].rotate_right(1);
+        patch.insert(pod, &["spec"], "initContainers", init.into());
+    }
+    (patch != InjectionPatch::default()).then_some(patch)
 }
 
 #[cfg(test)]

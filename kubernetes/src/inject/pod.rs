@@ -7,7 +7,7 @@ use mesh::model::NODE_LABEL;
 use serde_json::{Value, json};
 use toml::Table;
 
-use super::READY_PORT;
+use super::{PROXY, READY_PORT};
 use crate::pod::{get_json_array, iter_spec_list};
 
 /// Regular containers and native sidecars, which Kubernetes uses for ports and readiness.
@@ -65,43 +65,61 @@ const PROBE_POINTERS: [&str; 5] = [
     "/lifecycle/preStop",
 ];
 
+/// The start of the paths at which the proxy runs checks.
+const CHECK_PATH_PREFIX: &str = "/application/";
+
 /// A probe or hook rewritten to go through the proxy, because the kubelet has no mesh certificate.
 pub(super) struct ProbeRewrite {
     /// The original check in the proxy's syntax: `http:8080/healthz`.
     pub(super) check: String,
     /// Path of the probe within the pod, with `/` between the segments.
     pub(super) path: String,
-    /// The replacement probe or hook, which targets the proxy.
-    pub(super) replacement: Value,
+    /// The replacement probe or hook, which targets the proxy. `None` if the pod already has it.
+    pub(super) replacement: Option<Value>,
 }
 
 /// Rewrites all network probes and hooks on captured ports. Exec probes and probes of other hosts are skipped.
 pub(super) fn plan_probe_rewrites(pod: &Value, is_captured: impl Fn(i64) -> bool) -> Vec<ProbeRewrite> {
     let mut rewrites = Vec::new();
     for list in ["initContainers", "containers"] {
-        for (at, container) in iter_spec_list(pod, list).enumerate() {
+        let containers = iter_spec_list(pod, list).enumerate();
+        for (at, container) in containers.filter(|(_, container)| container["name"] != PROXY) {
             for place in PROBE_POINTERS {
-                if let Some(before) = container.pointer(place)
-                    && let Some((kind, check)) = parse_probe(container, before, &is_captured)
-                {
+                let Some(before) = container.pointer(place) else {
+                    continue;
+                };
+                let path = format!("spec/{list}/{at}{place}");
+                if let Some(check) = find_rewritten_check(before) {
+                    rewrites.push(ProbeRewrite {
+                        check: check.to_owned(),
+                        path,
+                        replacement: None,
+                    });
+                } else if let Some((kind, check)) = parse_probe(container, before, &is_captured) {
                     let mut replacement = before.clone();
                     if let Some(fields) = replacement.as_object_mut() {
                         fields.remove(kind);
                     }
-                    replacement["httpGet"] = json!({"path": format!("/application/{check}"), "port": READY_PORT});
+                    replacement["httpGet"] = json!({"path": format!("{CHECK_PATH_PREFIX}{check}"), "port": READY_PORT});
                     if let Some(headers) = before[kind].get("httpHeaders") {
                         replacement["httpGet"]["httpHeaders"] = headers.clone();
                     }
                     rewrites.push(ProbeRewrite {
                         check,
-                        path: format!("spec/{list}/{at}{place}"),
-                        replacement,
+                        path,
+                        replacement: Some(replacement),
                     });
                 }
             }
         }
     }
     rewrites
+}
+
+/// The check of a probe that an earlier injection has rewritten, as in a copy of a pod.
+fn find_rewritten_check(probe: &Value) -> Option<&str> {
+    let http = Some(&probe["httpGet"]).filter(|http| http["port"] == READY_PORT)?;
+    http["path"].as_str()?.strip_prefix(CHECK_PATH_PREFIX)
 }
 
 /// Returns a probe's handler field and its check in the proxy's syntax.

@@ -9,11 +9,16 @@ use super::{
     annotations::{CaptureOptions, InjectOptions, SkippedInboundPorts},
     pod::{self, ProbeRewrite},
 };
-use crate::cluster::{AUDIENCE, TOKEN_FILE};
+use crate::{
+    cluster::{AUDIENCE, TOKEN_FILE},
+    pod::get_json_array,
+};
 
 const BINARY_PATH: &str = "/usr/bin/isthmus";
 const DATA: (&str, &str) = ("isthmus-data", "/var/lib/isthmus");
 const TOKEN: (&str, &str) = ("isthmus-token", "/var/run/secrets/isthmus");
+/// The start of the argument that lists the checks which the proxy may run.
+const CHECKS_ARGUMENT: &str = "--set=workload.asked=";
 /// How long the proxy's startup probe may keep failing. Generous, because a slow proxy is waiting for the registry and
 /// a restart would not help.
 const START_SECONDS_MAX: u32 = 600;
@@ -156,15 +161,26 @@ fn build_proxy_args(
     if mesh.cni {
         settings.push(("capture_required", true.into()));
     }
-    let probes: BTreeSet<_> = probes.iter().map(|probes| probes.check.as_str()).collect();
-    if !probes.is_empty() {
-        settings.push(("workload.asked", probes.into_iter().collect::<Vec<_>>().into()));
-    }
     let mut arguments = vec!["proxy".to_owned()];
     arguments.extend(options.log.iter().map(|filter| format!("--log={filter}")));
     arguments.extend(settings.iter().map(|(key, value)| format!("--set={key}={value}")));
+    arguments.extend(build_checks_argument(probes));
     arguments.push(format!("--set=identity.anchors={}", mesh.roots_pem.trim()));
     arguments
+}
+
+/// Kubernetes expands `$(NAME)` in an argument but not in a probe's path, so `$` is escaped.
+fn build_checks_argument(probes: &[ProbeRewrite]) -> Option<String> {
+    let checks: BTreeSet<_> = probes.iter().map(|probe| probe.check.replace('$', "$$")).collect();
+    let list = toml::Value::from(Vec::from_iter(checks));
+    (!probes.is_empty()).then(|| format!("{CHECKS_ARGUMENT}{list}"))
+}
+
+/// The arguments of an injected proxy, with the checks of `probes` instead of its own.
+pub(super) fn replace_checks_argument(proxy: &Value, probes: &[ProbeRewrite]) -> Value {
+    let arguments = get_json_array(proxy, "args").iter().filter_map(Value::as_str);
+    let kept = arguments.filter(|argument| !argument.starts_with(CHECKS_ARGUMENT));
+    kept.map(str::to_owned).chain(build_checks_argument(probes)).collect()
 }
 
 /// A memory-backed volume does not block autoscaler eviction and keeps private keys off disk.

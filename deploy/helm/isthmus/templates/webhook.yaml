@@ -1,6 +1,6 @@
 # Injects a sidecar into pods labeled isthmus.dev/inject=enabled, and into pods of namespaces with that label unless the pod is
 # labeled "disabled". Other pods never reach the webhook, so they start even while the controller is down. The controller sets
-# caBundle.
+# caBundle. A second call adapts the sidecar to containers that other webhooks have added.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
@@ -21,6 +21,7 @@ webhooks:
       service: {name: isthmus-controller, namespace: isthmus-system, port: 443, path: /inject}
     admissionReviewVersions: [v1]
     failurePolicy: Fail
+    reinvocationPolicy: IfNeeded
     sideEffects: None
   - name: pod.inject.isthmus.dev
     namespaceSelector:
@@ -36,6 +37,7 @@ webhooks:
       service: {name: isthmus-controller, namespace: isthmus-system, port: 443, path: /inject}
     admissionReviewVersions: [v1]
     failurePolicy: Fail
+    reinvocationPolicy: IfNeeded
     sideEffects: None
 {{- if .Values.controller.validateRules }}
 ---

@@ -1,4 +1,4 @@
-//! Injection in clusters with Pod Security levels, quotas, Windows nodes or IPv6.
+//! Injection in clusters with Pod Security levels, quotas, Windows nodes, IPv6 or other webhooks.
 
 use super::*;
 
@@ -91,5 +91,74 @@ fn sidecar_listens_on_both_address_families() {
     let pod = inject_pod(json!({"metadata": metadata, "spec": {}}), &test_injection_config());
     for key in ["inbound.listen", "admin.ready", "admin.metrics"] {
         assert!(proxy_config_value(&pod, key).unwrap().starts_with("\"[::]:"), "{key}");
+    }
+}
+
+fn build_probed_pod() -> Value {
+    let probe = json!({"httpGet": {"path": "/ready", "port": 8080}});
+    json!({"spec": {"containers": [{"name": "a", "readinessProbe": probe}]}})
+}
+
+#[test]
+fn containers_from_a_later_webhook_get_their_probes_rewritten_and_a_network() {
+    for (cni, order) in [(true, &[PROXY, "agent"][..]), (false, &["agent", CAPTURE, PROXY][..])] {
+        let mesh = InjectionConfig {
+            cni,
+            ..test_injection_config()
+        };
+        let mut pod = inject_pod(build_probed_pod(), &mesh);
+        let agent = json!({"name": "agent", "restartPolicy": "Always", "livenessProbe": {"tcpSocket": {"port": 8200}}});
+        pod["spec"]["initContainers"].as_array_mut().unwrap().insert(0, agent);
+        let unchanged = InjectionOutcome::Skipped(SkipReason::Injected);
+        let other_release = InjectionConfig {
+            image: "isthmus:9.0.0".into(),
+            ..mesh.clone()
+        };
+        assert_eq!(inject_sidecar(&pod, "shop", &other_release), unchanged);
+        let pod = inject_pod(pod, &mesh);
+        assert_eq!(list_container_names(&pod, "initContainers"), order);
+        assert_eq!(
+            pod["spec"]["initContainers"][usize::from(cni)]["livenessProbe"],
+            json!({"httpGet": {"path": "/application/tcp:8200", "port": 15021}})
+        );
+        let checks = proxy_config_value(&pod, "workload.asked");
+        assert_eq!(checks.unwrap(), r#"["http:8080/ready", "tcp:8200"]"#);
+        assert_eq!(inject_sidecar(&pod, "shop", &mesh), unchanged);
+    }
+}
+
+#[test]
+fn a_copy_without_init_containers_keeps_its_volumes_and_probes() {
+    let original = inject_pod(build_probed_pod(), &test_injection_config());
+    let spec = json!({"containers": original["spec"]["containers"], "volumes": original["spec"]["volumes"]});
+    let copy = inject_pod(json!({"spec": spec}), &test_injection_config());
+    for list in ["containers", "volumes"] {
+        assert_eq!(copy["spec"][list], original["spec"][list]);
+    }
+    let checks = proxy_config_value(&copy, "workload.asked");
+    assert_eq!(checks.unwrap(), r#"["http:8080/ready"]"#);
+}
+
+#[test]
+fn a_variable_in_a_probes_path_is_not_expanded() {
+    let mut pod = build_probed_pod();
+    pod["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"] = "/$(POD_NAME)".into();
+    let checks = proxy_config_value(&inject_pod(pod, &test_injection_config()), "workload.asked");
+    assert_eq!(checks.unwrap(), r#"["http:8080/$$(POD_NAME)"]"#);
+}
+
+#[test]
+fn a_service_account_that_can_have_no_identity_is_refused() {
+    let long = "a".repeat(64);
+    for (name, is_refused) in [
+        ("pay.v2", true),
+        (long.as_str(), true),
+        ("pay", false),
+        ("${NAME}", false),
+    ] {
+        let mut pod = build_probed_pod();
+        pod["spec"]["serviceAccountName"] = name.into();
+        let outcome = inject_sidecar(&pod, "shop", &test_injection_config());
+        assert_eq!(matches!(outcome, InjectionOutcome::Refused(_)), is_refused, "{name}");
     }
 }
