@@ -218,7 +218,7 @@ pub(crate) struct ResolveArgs {
 pub(crate) struct WhyArgs {
     /// Where the request comes from: a workload's id, or REGION[/ZONE]
     pub(crate) source: String,
-    /// The destination: <name>.<namespace>[:port], or any name that DNS resolves
+    /// The destination: <name>.<namespace>[:port], any name that DNS resolves, or the URL of a request to an ingress
     pub(crate) destination: String,
     /// The request's method [default: GET]
     #[arg(long, default_value = "", hide_default_value = true)]

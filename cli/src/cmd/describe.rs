@@ -2,11 +2,12 @@
 //! `isthmus lint` finds among the stored objects.
 
 use mesh::{
+    edge::GatewayReviewer,
     input::one_line,
     route::review_object,
     rules::{self, FieldFinding},
 };
-use proto::admin::v1::{ListObjectsRequest, ObjectList, ObjectRow};
+use proto::admin::v1::{ListObjectsRequest, ObjectList, ObjectName, ObjectRow};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -30,11 +31,20 @@ struct ObjectDescription {
 }
 
 pub(super) async fn run(context: &CommandContext, args: ObjectArgs) -> CliResult {
-    let name = objects::object_name_from_args(&args)?;
-    let title = objects::format_object_name(Some(&name));
+    let mut name = objects::object_name_from_args(&args)?;
     let client = context.connect_client().await?;
     // Fetch all objects, because warnings depend on others, such as the DestinationRule that defines a subset.
     let all = objects::fetch_objects(&client, ListObjectsRequest::default()).await?;
+    // As in `get`, `gateway` means Istio's kind if the Gateway API's has no object of this name.
+    let exists = |name: &ObjectName| all.objects.iter().any(|row| row.name.as_ref() == Some(name));
+    let of_istio = ObjectName {
+        kind: rules::gateway::ISTIO_GATEWAY_KIND.to_owned(),
+        ..name.clone()
+    };
+    if name.kind == "Gateway" && !exists(&name) && exists(&of_istio) {
+        name = of_istio;
+    }
+    let title = objects::format_object_name(Some(&name));
     let local_region = all.position.clone().unwrap_or_default().region;
     let matches = all.objects.iter().filter(|row| row.name.as_ref() == Some(&name));
     // A local object takes precedence over an imported one.
@@ -73,6 +83,7 @@ fn find_warnings(all: &ObjectList, local_region: &str, row: &ObjectRow, object: 
     let view = objects::build_catalog_view(local_region, rules)?;
     if let Some(parsed) = objects::config_object_from_row(row).and_then(|own| view.object(&own.id)) {
         findings.extend(review_object(&view, parsed));
+        findings.extend(GatewayReviewer::new(&view).review(parsed));
     }
     let line = |FieldFinding { path, text, .. }| match path.as_str() {
         "" => one_line(&text),

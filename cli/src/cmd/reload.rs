@@ -26,6 +26,10 @@ pub(super) async fn run(admin: SocketAddr, path: &str) -> CliResult {
     match status {
         StatusCode::OK | StatusCode::ACCEPTED => print_stdout(body),
         StatusCode::CONFLICT => Err(CliError::refused(body)),
+        StatusCode::NOT_FOUND if path == "/reload" => {
+            let failure = CliError::failed(format!("the process at {admin} does not reload its configuration"));
+            Err(failure.with_hint("restart an ingress to apply its file; routes and certificates need no restart"))
+        }
         _ => Err(CliError::failed(format!("{admin} answered {status}: {body}"))),
     }
 }

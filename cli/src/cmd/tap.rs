@@ -284,6 +284,11 @@ fn format_routing(seen: &Sighting) -> String {
     parts.join("; ")
 }
 
+/// A request that an ingress answers itself has no service.
+fn format_destination(seen: &Sighting) -> &str {
+    crate::render::non_empty_or(&seen.service, "(no backend)")
+}
+
 fn format_request_line(seen: &Sighting) -> String {
     format!(
         "{}  {:<4} {:>7}  {} → {}  {} {}  {}",
@@ -291,7 +296,7 @@ fn format_request_line(seen: &Sighting) -> String {
         format_response_status(seen),
         format_latency(seen.took_us),
         seen.caller,
-        seen.service,
+        format_destination(seen),
         seen.method,
         seen.path,
         format_routing(seen)
@@ -310,7 +315,13 @@ pub(crate) fn build_request_table<'a>(seen: impl Iterator<Item = &'a Sighting>) 
         table.add_row(&[
             &format_time_of_day(seen.at_ms),
             &format!("{proxy} ({side})"),
-            &format!("{} → {} {} {}", seen.caller, seen.service, seen.method, seen.path),
+            &format!(
+                "{} → {} {} {}",
+                seen.caller,
+                format_destination(seen),
+                seen.method,
+                seen.path
+            ),
             &format_response_status(seen),
             &format_latency(seen.took_us),
             &format_routing(seen),

@@ -3,8 +3,9 @@
 //! the proxy's `edge` module. Deterministic, no I/O.
 //!
 //! Layers, lowest first: `condition`, `hostname` < `references` < `backend_tls`, `listener` < `frontend` < `attach` <
-//! `rule` < `compiled`, `review`, `status`.
+//! `rule` < `compiled`, `review`, `status` < `ambiguity`.
 
+mod ambiguity;
 mod attach;
 mod backend_tls;
 mod compiled;
@@ -22,7 +23,7 @@ mod tests;
 pub use backend_tls::{BackendTls, BackendTlsDecision};
 pub use compiled::{CompiledGateway, EdgeDecision};
 pub use condition::StatusCondition;
-pub use frontend::{GatewaySelector, list_gateways};
+pub use frontend::{GATEWAY_NAME_LABEL, GatewaySelector, list_gateways};
 pub use listener::{ClientValidation, EdgeListener, EdgePort, PortProtocol};
 pub use review::GatewayReviewer;
 pub use rule::EdgeRule;

@@ -43,7 +43,7 @@ pub use egress::{
     EgressRoutes, EgressRoutesCache, ExternalRoute,
 };
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
-pub use explain::{ExplanationRow, RouteExplanation, explain_routing};
+pub use explain::{ExplanationRow, RouteExplanation, RuleExplanation, explain_routing, explain_rule};
 pub use failover::FailoverPolicies;
 pub use matcher::{MeshHostName, NameError, RouteTarget, TargetError};
 pub use plan::{

@@ -34,7 +34,7 @@ use crate::{
         running::{JOIN_DEADLINE, ListenerShutdown},
         startup::{WorkloadRuntime, spawn_until_shutdown, stop_if_failed},
     },
-    config::{Config, DrainConfig},
+    config::DrainConfig,
     error::Error,
     http::memory::MemoryBudget,
     outbound::OutboundProxy,
@@ -96,10 +96,10 @@ async fn start_components(
     let mut listeners = ProxyAdminListeners::bind(&config.proxy.admin)?;
     listeners.serve_startup_routes(ready, &metrics, &health.routes(), tasks);
     let runtime = WorkloadRuntime::start(&config.proxy, &shutdown, tasks, &metrics, ready).await?;
-    health.follow(&runtime.views);
 
     let clients = ListenerShutdown::new(tasks);
     let state = Arc::new(build_edge_state(&config, &runtime, &clients));
+    health.follow(&runtime.views, state.gateway.subscribe());
     let updater = GatewayUpdater::new(runtime.demand.clone(), &config.proxy.outbound.demand);
     let protected = Arc::clone(&state);
     let updater = updater.before_publishing(move |gateway| {
@@ -113,7 +113,7 @@ async fn start_components(
         start_listeners(&served, secrets, opening_ports);
         updater.follow(&served.gateway).await;
     });
-    let attachment = register_ingress(&config.proxy, &runtime);
+    let attachment = register_ingress(&config, &runtime);
     let pages = listeners.pages;
     listeners.serve(build_admin_routes(&config, &state, &health), tasks);
     Ok(RunningIngress {
@@ -158,13 +158,16 @@ fn build_edge_state(config: &IngressConfig, runtime: &WorkloadRuntime, clients: 
 }
 
 /// Registers a workload without services. Its lease carries traffic reports, taps and rate limits.
-fn register_ingress(config: &Config, runtime: &WorkloadRuntime) -> LeaseAttachment {
-    let mut registered = config.clone();
+fn register_ingress(config: &IngressConfig, runtime: &WorkloadRuntime) -> LeaseAttachment {
+    let mut registered = config.proxy.clone();
+    for (key, value) in config.selector().registration_labels() {
+        registered.workload.labels.insert(key.to_owned(), value.to_owned());
+    }
     // Sidecars would take a registered pod for one with a sidecar, and call its inbound port.
     registered.workload.pod = None;
     let telemetry = Arc::clone(&runtime.telemetry);
     let attach = runtime.attach_config(TrafficSource::new(move || telemetry.take_traffic_report()));
-    let attachment = runtime.register(attach, build_registration(&registered, config.inbound.listen));
+    let attachment = runtime.register(attach, build_registration(&registered, registered.inbound.listen));
     attachment.set_state(EndpointState::Ready);
     attachment
 }

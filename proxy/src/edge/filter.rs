@@ -9,9 +9,9 @@ use http::{
     header::{CONTENT_LENGTH, EXPECT},
 };
 use mesh::{
-    edge::{EdgeRule, ExternalAuthFilter, ExternalAuthProtocol},
+    edge::{EdgeRule, ExternalAuthFilter, ExternalAuthProtocol, GATEWAY_NAME_LABEL},
     identity::{LocalIdentity, SpiffeId},
-    model::{Labels, Namespace, View},
+    model::{Labels, Namespace, Protocol, View},
     ops::MetricsRegistry,
     route::RouteTarget,
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
@@ -40,13 +40,11 @@ use crate::{
         local_reply::OutboundRequestError,
         routing::{
             ingress::{CollectedResponse, call_service},
-            state::OutboundWorker,
+            state::{OpaquePortProtocol, OutboundWorker},
         },
     },
 };
 
-/// The label that the Gateway API gives to the pods of a Gateway. An ingress on a machine has it too.
-const GATEWAY_NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 /// The memory for all bodies that are read ahead for external authorization.
 const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// The timeout of an `ExternalAuth` filter, which has no field for it. Leaves time to fail over to another region.
@@ -280,7 +278,13 @@ async fn ask_service(
 ) -> Result<ExtAuthzDecision, String> {
     let target = target.ok_or("its backend does not exist, or no ReferenceGrant permits it")?;
     let check = request.build_check(options, &format!("{}:{}", target.service, target.port));
-    let check = check.map_err(|error| error.to_string())?;
+    let mut check = check.map_err(|error| error.to_string())?;
+    check
+        .extensions_mut()
+        .insert(OpaquePortProtocol(match options.protocol {
+            ExtAuthzProtocol::Grpc => Protocol::Grpc,
+            ExtAuthzProtocol::Http => Protocol::Http,
+        }));
     let mut response = CollectedResponse::new(CHECK_RESPONSE_BYTES_MAX);
     let sent = tokio::time::timeout(EXTERNAL_AUTH_TIMEOUT, call_service(local, target, check, &mut response)).await;
     match (sent, &response.head) {

@@ -7,16 +7,15 @@ use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll};
 
 use http::{
     HeaderValue, Method, StatusCode,
-    header::{CONTENT_TYPE, LOCATION, UPGRADE},
+    header::{CONTENT_TYPE, HOST, LOCATION, UPGRADE},
     request::Parts,
     uri::{Authority, PathAndQuery},
 };
 use mesh::{
-    edge::{CompiledGateway, EdgeDecision},
-    rules::{
-        RequestAttributes,
-        access::{IngressClient, NormalizedPath},
-    },
+    edge::{CompiledGateway, EdgeDecision, EdgeRule},
+    model::Protocol,
+    rules::access::IngressClient,
+    runtime::Shutdown,
 };
 
 use self::response::{ProviderBody, PublicResponder};
@@ -40,7 +39,7 @@ use crate::{
             context::{IngressOrigin, RequestContext},
             forward, ingress, request_target,
             route_action::{self, MatchedRule},
-            state::OutboundWorker,
+            state::{OpaquePortProtocol, OutboundWorker},
         },
     },
     telemetry::{ObservedResponder, RequestArrival},
@@ -59,6 +58,8 @@ pub(super) struct EdgeHandler {
     local: Arc<OutboundWorker>,
     connection: EdgeConnection,
     forwarding: ForwardingHeaders,
+    /// Ends the connection after its requests in flight.
+    retire: Shutdown,
 }
 
 impl RequestHandler for EdgeHandler {
@@ -112,12 +113,13 @@ impl RequestHandler for EdgeHandler {
 
 impl EdgeHandler {
     /// Creates the handler of a connection that is served on the worker thread with the index `worker`.
-    pub(super) fn new(state: Arc<EdgeState>, worker: usize, connection: EdgeConnection) -> Self {
+    pub(super) fn new(state: Arc<EdgeState>, worker: usize, connection: EdgeConnection, retire: Shutdown) -> Self {
         Self {
             local: Arc::clone(state.outbound.worker(worker)),
             forwarding: ForwardingHeaders::new(&connection, &state.config),
             state,
             connection,
+            retire,
         }
     }
 
@@ -145,11 +147,24 @@ impl EdgeHandler {
         if filter.has_policies() {
             revocation = Box::pin(filter.admit_request(origin(), call, body, respond)).await?;
         }
-        let decision = match_request(&gateway, &self.connection, &call.head, &authority);
+        let decision = match_request(&gateway, &self.connection, client, &call.head, &authority);
         let (rule, matched) = match decision.map_err(bad_request)? {
             EdgeDecision::Rule(rule, matched) => (Arc::clone(rule), matched),
             EdgeDecision::RedirectToHttps => return Box::pin(redirect_to_https(&authority, call, respond)).await,
-            EdgeDecision::Misdirected => return Err(no_rule(StatusCode::MISDIRECTED_REQUEST, GRPC_UNAVAILABLE)),
+            EdgeDecision::Misdirected => {
+                // Few clients leave a connection because of a 421, and this one would never get anything else.
+                let EdgeConnection {
+                    port,
+                    server_name,
+                    listener,
+                    ..
+                } = &self.connection;
+                if gateway.is_connection_stale(*port, server_name.as_deref(), listener.as_deref()) {
+                    respond.close_after_response();
+                    self.retire.trigger();
+                }
+                return Err(no_rule(StatusCode::MISDIRECTED_REQUEST, GRPC_UNAVAILABLE));
+            }
             EdgeDecision::NotFound => return Err(no_rule(StatusCode::NOT_FOUND, GRPC_UNIMPLEMENTED)),
         };
         // A preflight request has no credentials, and the rule answers it without a backend.
@@ -159,6 +174,9 @@ impl EdgeHandler {
         }
         if call.upgrade.is_some() {
             call.head.headers.remove(UPGRADE);
+        }
+        if let Some(protocol) = choose_opaque_port_protocol(&rule) {
+            call.head.extensions.insert(protocol);
         }
         respond.inner_mut().edits = call.head.extensions.remove();
         // A stream can last for days, and must not keep the whole table of its first day.
@@ -191,6 +209,13 @@ fn validate_request(call: &mut ProxyRequest) -> Result<Authority, &'static str> 
         return Err("an ingress does not accept CONNECT");
     }
     let authority = request_target::parse_request_authority(&call.head, false, None)?;
+    // Policies, providers and routes must all see the same host.
+    if !headers::is_valid_host(authority.as_str().as_bytes()) {
+        return Err("malformed host; write name or name:port");
+    }
+    if call.head.uri.authority().is_some() {
+        call.head.headers.remove(HOST);
+    }
     if !call.head.uri.path().starts_with('/') {
         return Err("the path does not begin with /");
     }
@@ -208,32 +233,27 @@ fn validate_request(call: &mut ProxyRequest) -> Result<Authority, &'static str> 
     Ok(authority)
 }
 
-/// Routes a request with a normalized path. Fails if an application could read the path as one of another rule.
+/// Routes a request with a normalized path. An error is the reason for a 400 response.
 fn match_request<'a>(
     gateway: &'a CompiledGateway,
     connection: &EdgeConnection,
+    client: IngressClient,
     head: &Parts,
     authority: &Authority,
 ) -> Result<EdgeDecision<'a>, &'static str> {
     let (port, listener) = (connection.port, connection.listener.as_deref());
     let request = request_target::request_attributes(head, authority.as_str());
-    let decision = gateway.route_request(port, listener, &request);
-    if let EdgeDecision::Rule(rule, _) = decision
-        && let Some(path) = find_other_reading(&NormalizedPath::new(request.path))
-    {
-        let other = gateway.route_request(port, listener, &RequestAttributes { path, ..request });
-        if !matches!(other, EdgeDecision::Rule(other, _) if Arc::ptr_eq(&other.entry.rule, &rule.entry.rule)) {
-            return Err("the path matches another rule once it is decoded");
-        }
-    }
-    Ok(decision)
+    gateway.route_unambiguous_request(port, listener, client.is_https, &request)
 }
 
-/// The decoded path, if it has other segments. Escapes within a segment, such as `%20`, lead nowhere else.
-fn find_other_reading<'a>(path: &'a NormalizedPath<'_>) -> Option<&'a str> {
-    let separators = ["//", ";", "%2f", "%2F", "%5c", "%5C", "%3b", "%3B"];
-    path.decoded()
-        .filter(|_| separators.iter().any(|it| path.text.contains(it)))
+/// The route's kind decides. If the request did, any client could make a backend fail until it is ejected.
+fn choose_opaque_port_protocol(rule: &EdgeRule) -> Option<OpaquePortProtocol> {
+    let mut targets = rule.entry.targets.iter().chain(&rule.entry.mirrors).flatten();
+    let has_opaque_port = targets.any(|target| !target.protocol.is_http());
+    has_opaque_port.then(|| match rule.route().kind() {
+        "GRPCRoute" => OpaquePortProtocol(Protocol::Grpc),
+        _ => OpaquePortProtocol(Protocol::Http),
+    })
 }
 
 fn bad_request(reason: &str) -> EdgeError {
@@ -286,8 +306,11 @@ async fn send_denial(
 #[cfg(test)]
 mod tests {
     use http::Request;
+    use mesh::edge::GatewaySelector;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::testing::ProxyTestMesh;
 
     fn validate(method: Method, target: &str) -> Result<String, &'static str> {
         let request = Request::builder()
@@ -321,14 +344,97 @@ mod tests {
     }
 
     #[test]
-    fn only_hidden_separators_give_a_path_another_reading() {
-        for (path, other) in [
-            ("/public/a%20b", None),
-            ("/public/..%2Fadmin", Some("/admin")),
-            ("//admin", Some("/admin")),
-            ("/public/..;/admin", Some("/admin")),
+    fn policies_and_routes_cannot_see_different_hosts() {
+        assert!(validate(Method::GET, "http://admin.example:x/").is_err());
+        assert!(validate(Method::GET, "http://admin.example:8080/").is_ok());
+        let request = Request::get("http://admin.example/").header(HOST, "shop.example");
+        let mut call = ProxyRequest::new(request.body(()).unwrap().into_parts().0, None);
+        assert_eq!(validate_request(&mut call).unwrap().as_str(), "admin.example");
+        assert!(!call.head.headers.contains_key(HOST));
+    }
+
+    /// Compiles a Gateway with one route.
+    fn compile(kind: &str, rules: &Value) -> CompiledGateway {
+        let (mut mesh, api) = (ProxyTestMesh::new(), "gateway.networking.k8s.io/v1");
+        let listener = json!({"name": "http", "port": 80, "protocol": "HTTP"});
+        let gateway = json!({"gatewayClassName": "isthmus", "listeners": [listener]});
+        mesh.put_object(api, "Gateway", "public", &gateway);
+        let route = json!({"parentRefs": [{"name": "public"}], "rules": rules});
+        mesh.put_object(api, kind, "all", &route);
+        mesh.publish_catalog_view();
+        let selector = GatewaySelector::Gateway("shop".parse().unwrap(), "public".into());
+        CompiledGateway::new(selector).with_view(&mesh.views.load())
+    }
+
+    /// Returns the rule for a path, or `None` if the request is refused.
+    fn find_rule<'a>(gateway: &'a CompiledGateway, path: &str) -> Option<&'a EdgeRule> {
+        let connection = EdgeConnection {
+            port: 80,
+            local: "192.0.2.1:80".parse().unwrap(),
+            client: "192.0.2.7:40000".parse().unwrap(),
+            is_tls: false,
+            server_name: None,
+            listener: None,
+            client_certificate: None,
+        };
+        let client = IngressClient {
+            address: connection.client.ip(),
+            is_https: false,
+        };
+        let head = Request::get(path).body(()).unwrap().into_parts().0;
+        match match_request(
+            gateway,
+            &connection,
+            client,
+            &head,
+            &Authority::from_static("shop.example"),
+        )
+        .ok()?
+        {
+            EdgeDecision::Rule(rule, _) => Some(&**rule),
+            other => panic!("{path}: {other:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn escapes_lead_neither_around_a_rule_nor_out_of_a_rewritten_prefix() {
+        let backends = json!([{"name": "pay", "port": 80}]);
+        let rule = |prefix: &str| json!({"matches": [{"path": {"value": prefix}}], "backendRefs": backends});
+        let (mut rest, change) = (
+            rule("/"),
+            json!({"type": "ReplacePrefixMatch", "replacePrefixMatch": "/site/"}),
+        );
+        rest["filters"] = json!([{"type": "URLRewrite", "urlRewrite": {"path": change}}]);
+        let gateway = compile(
+            "HTTPRoute",
+            &json!([rule("/users:delete"), rule("/a%20b"), rule("/git"), rest]),
+        );
+        for (path, expected) in [
+            ("/users:delete", Some("rule 1")),
+            ("/users%3Adelete", None),
+            ("//users:delete", None),
+            ("/git/..;/users:delete", None),
+            ("/a%20b", Some("rule 2")),
+            ("/git/a%2Fb/..%2Fc", Some("rule 3")),
+            ("/x%2Fy..z%20", Some("rule 4")),
+            ("/..%2Fprivate", None),
+            ("/..;/private", None),
         ] {
-            assert_eq!(find_other_reading(&NormalizedPath::new(path)), other, "{path}");
+            let name = find_rule(&gateway, path).map(|rule| rule.entry.rule.name.as_str());
+            assert_eq!(name, expected, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn kind_of_route_decides_the_protocol_of_an_opaque_port() {
+        for (kind, name, port, expected) in [
+            ("HTTPRoute", "db", 5432, Some(Protocol::Http)),
+            ("GRPCRoute", "db", 5432, Some(Protocol::Grpc)),
+            ("GRPCRoute", "pay", 80, None),
+        ] {
+            let gateway = compile(kind, &json!([{"backendRefs": [{"name": name, "port": port}]}]));
+            let chosen = choose_opaque_port_protocol(find_rule(&gateway, "/a.B/C").unwrap());
+            assert_eq!(chosen.map(|it| it.0), expected, "{kind} {name}");
         }
     }
 }

@@ -13,6 +13,7 @@ mod drills;
 mod events;
 mod exports;
 mod health;
+mod ingresses;
 mod nodes;
 mod objectives;
 pub(crate) mod objects;

@@ -44,7 +44,8 @@ pub(super) fn render_access_report(report: &AccessReport) -> String {
     text += &format!("\n\n{}", exceptions.render_or("no exceptions"));
     for object in &report.without_effect {
         text += &format!(
-            "\n{object} selects no running workload in this region; compare its selector with `isthmus endpoints`"
+            "\n{object} selects no running workload that serves a service in this region; unless it is for an ingress, \
+             compare its selector with `isthmus endpoints`"
         );
     }
     text

@@ -23,7 +23,7 @@ pub(super) async fn fetch_destination_health(
 ) -> Vec<ServiceHealth> {
     let endpoints = reply.candidates.iter().filter_map(|it| it.endpoint.as_ref());
     let mut services: BTreeSet<_> = endpoints.map(|it| format!("{}.{}", it.service, it.namespace)).collect();
-    if services.is_empty() {
+    if services.is_empty() && !destination.contains("://") {
         let host = destination.split(':').next().unwrap_or_default();
         let name = join_items(host.split('.').chain(["default"]).take(2), ".");
         services.extend(ServiceName::parse(&name).is_ok().then_some(name));

@@ -71,6 +71,15 @@ impl Authorizer {
         }
     }
 
+    /// Compiles the policies of an ingress, at which no PeerAuthentication applies. Returns `None` if there are none.
+    #[must_use]
+    pub fn compile_for_ingress(view: &View, workload: &PolicyWorkload, gateway: Option<&str>) -> Option<Self> {
+        Some(Self {
+            modes: EffectiveMtlsModes::default(),
+            access: AccessPolicies::compile_for_ingress(view, workload, gateway)?,
+        })
+    }
+
     /// The authorizer as it would be if `peer` were the same mesh.
     pub(super) fn with_same_mesh(&self, peer: &TrustDomain) -> Self {
         let mut changed = self.clone();

@@ -21,6 +21,11 @@ use crate::{
     view::View,
 };
 
+/// The label that the Gateway API gives to the pods of a Gateway. An ingress on a machine has it too.
+pub const GATEWAY_NAME_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
+/// Marks a registered workload as an ingress. Its value is `gateway-api` or `istio`.
+const INGRESS_LABEL: &str = "isthmus.dev/ingress";
+
 /// The Gateways that one ingress serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GatewaySelector {
@@ -36,6 +41,28 @@ impl GatewaySelector {
     pub fn namespace(&self) -> &Namespace {
         match self {
             Self::Gateway(namespace, _) | Self::Istio { namespace, .. } => namespace,
+        }
+    }
+
+    /// The labels that an ingress adds to its registration, so that the registry knows what it serves.
+    #[must_use]
+    pub fn registration_labels(&self) -> Vec<(&'static str, &str)> {
+        match self {
+            Self::Gateway(_, name) => vec![(INGRESS_LABEL, "gateway-api"), (GATEWAY_NAME_LABEL, &**name)],
+            Self::Istio { .. } => vec![(INGRESS_LABEL, "istio")],
+        }
+    }
+
+    /// What a registered workload serves, or `None` if it is not an ingress.
+    #[must_use]
+    pub fn from_registration(namespace: &Namespace, labels: &Labels) -> Option<Self> {
+        match labels.get(INGRESS_LABEL)? {
+            "gateway-api" => Some(Self::Gateway(namespace.clone(), labels.get(GATEWAY_NAME_LABEL)?.into())),
+            "istio" => Some(Self::Istio {
+                namespace: namespace.clone(),
+                labels: labels.iter().filter(|(key, _)| *key != INGRESS_LABEL).collect(),
+            }),
+            _ => None,
         }
     }
 

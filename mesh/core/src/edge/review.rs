@@ -14,6 +14,7 @@ use crate::{
     model::ObjectId,
     rules::{
         FieldFinding, ParsedObject, RouteMergeMode, RouteSet, Spec,
+        access::PolicyTarget,
         gateway::{GatewayParent, GatewayParentKind, ISTIO_GATEWAY_KIND, NamespacedName},
     },
     view::View,
@@ -51,7 +52,7 @@ impl<'a> GatewayReviewer<'a> {
                 let problem = policy.and_then(|it| it.rejected.as_ref().or(it.unresolved.as_ref()));
                 Vec::from_iter(problem.map(|it| FieldFinding::warning("spec", it.message.clone())))
             }
-            _ => Vec::new(),
+            rule => Vec::from_iter(rule.policy_targets().iter().filter_map(|it| check_target(view, id, it))),
         }
     }
 
@@ -130,9 +131,7 @@ impl<'a> GatewayReviewer<'a> {
             GatewayParentKind::IstioGateway => ISTIO_GATEWAY_KIND,
         };
         let Some(parsed) = view.local_object(kind, &target.namespace, &target.name) else {
-            // A view without services was built from files, which may not be all that there are.
-            let is_live = view.services().any(|(_, entry)| entry.service.is_some());
-            return is_live.then(|| format!("{kind} {target} is not found; the rules apply once it is"));
+            return is_live(view).then(|| format!("{kind} {target} is not found; the rules apply once it is"));
         };
         let gateway = match &parsed.rule {
             Spec::Gateway(_) => target,
@@ -146,4 +145,19 @@ impl<'a> GatewayReviewer<'a> {
             .err()
             .map(|problem| format!("has no effect: {}", problem.message))
     }
+}
+
+/// A view without services was built from files, which may not be all that there are.
+fn is_live(view: &View) -> bool {
+    view.services().any(|(_, entry)| entry.service.is_some())
+}
+
+/// Warns about a policy for a Gateway that does not exist, since a mistyped name leaves the real one unprotected.
+fn check_target(view: &View, policy: &ObjectId, target: &PolicyTarget) -> Option<FieldFinding> {
+    let (PolicyTarget::Gateway(name), namespace) = (target, policy.namespace()) else {
+        return None;
+    };
+    let is_missing = view.local_object("Gateway", namespace, name).is_none() && is_live(view);
+    let text = || format!("Gateway {namespace}/{name} is not found; the policy applies once it is");
+    is_missing.then(|| FieldFinding::warning("spec.targetRefs", text()))
 }

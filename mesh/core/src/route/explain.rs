@@ -6,10 +6,10 @@ use serde::Serialize;
 
 use super::{
     ClientAttributes, EndpointPath, FailoverPlan, HealthObservations, PlanAvailability, RankReason, RouteDecision,
-    RouteEntry, RouteQuery, RouteTable, RouteTarget, TierKey, build_plan, find_subset,
+    RouteEntry, RouteQuery, RouteSource, RouteTable, RouteTarget, TierKey, build_plan, find_subset,
 };
 use crate::{
-    model::{ClusterId, Endpoint, EndpointId, EndpointState, RegionId, ServiceName, Zone},
+    model::{ClusterId, Endpoint, EndpointId, EndpointState, RegionId, ServiceName, Timestamp, Zone},
     rules::{RequestAttributes, RouteBackend},
     view::{ServiceEntry, View},
 };
@@ -53,6 +53,14 @@ pub struct RouteExplanation {
     pub rows: Vec<ExplanationRow>,
 }
 
+/// The part of a [`RouteExplanation`] that follows from the matching rule.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RuleExplanation {
+    pub level: PlanAvailability,
+    pub verdict: String,
+    pub rows: Vec<ExplanationRow>,
+}
+
 /// Explains how a request to `target` would be routed. `evidence` returns the client's health observations for a
 /// target. `last` is the route table that a proxy currently uses for `target`, if any.
 #[must_use]
@@ -63,14 +71,6 @@ pub fn explain_routing<E: HealthObservations>(
     last: Option<&RouteTable>,
     evidence: impl Fn(&RouteTarget) -> E,
 ) -> RouteExplanation {
-    let mut explanation = RouteExplanation {
-        service: target.service.clone(),
-        port: query.port,
-        level: PlanAvailability::Healthy,
-        rule: None,
-        verdict: String::new(),
-        rows: Vec::new(),
-    };
     let newest = RouteTable::compile(query.view, query.entry, target, &query.source.client);
     let kept = last.filter(|last| newest.should_keep_previous(last, query.view, &query.source.client));
     let table = kept.unwrap_or(&newest);
@@ -80,6 +80,7 @@ pub fn explain_routing<E: HealthObservations>(
         // Assume TLS, since SNI rules do not apply to other connections.
         false => table.decide_connection(Some(request.host_without_port())),
     };
+    let (mut rule, mut explanation) = (None, RuleExplanation::new());
     match decision {
         RouteDecision::Free => {
             explanation.verdict = explanation.add_destination(query, target, "", 1.0, &evidence(target))
@@ -94,29 +95,8 @@ pub fn explain_routing<E: HealthObservations>(
             );
         }
         RouteDecision::Rule(entry, _) => {
-            explanation.rule = Some(entry.name.to_string());
-            let mut verdicts = vec![entry.describe_action()];
-            for (share, backend, target) in compute_backend_shares(entry) {
-                let Some(target) = target else {
-                    explanation.level = PlanAvailability::Nobody;
-                    continue;
-                };
-                let Some(part) = service_with_subset_endpoints(query.view, target, &query.source.client) else {
-                    continue;
-                };
-                let query = RouteQuery {
-                    entry: &part,
-                    port: target.port,
-                    subset: target.subset.as_deref(),
-                    routed_from: target.routed_from.as_ref(),
-                    region: target.region.as_ref(),
-                    ..*query
-                };
-                let to = backend.to.to_string();
-                let verdict = explanation.add_destination(&query, target, &to, share, &evidence(target));
-                verdicts.push(format!("{to}: {verdict}"));
-            }
-            explanation.verdict = verdicts.join("\n");
+            rule = Some(entry.name.to_string());
+            explanation = explain_rule(query.view, query.source, query.prefer, query.now, entry, evidence);
         }
     }
     if let Some((entry, to)) = newest.undefined_subset() {
@@ -130,6 +110,52 @@ pub fn explain_routing<E: HealthObservations>(
     for note in table.skipped_delegations() {
         explanation.verdict += &format!("\n{note}");
     }
+    RouteExplanation {
+        service: target.service.clone(),
+        port: query.port,
+        level: explanation.level,
+        rule,
+        verdict: explanation.verdict,
+        rows: explanation.rows,
+    }
+}
+
+/// Explains where a rule of a service or of a Gateway sends the requests that it matches. The other arguments are those
+/// of a [`RouteQuery`].
+#[must_use]
+pub fn explain_rule<E: HealthObservations>(
+    view: &View,
+    source: &RouteSource,
+    prefer: &[RegionId],
+    now: Timestamp,
+    entry: &RouteEntry,
+    evidence: impl Fn(&RouteTarget) -> E,
+) -> RuleExplanation {
+    let (mut explanation, mut verdicts) = (RuleExplanation::new(), vec![entry.describe_action()]);
+    for (share, backend, target) in compute_backend_shares(entry) {
+        let Some(target) = target else {
+            explanation.level = PlanAvailability::Nobody;
+            continue;
+        };
+        let Some(part) = service_with_subset_endpoints(view, target, &source.client) else {
+            continue;
+        };
+        let query = RouteQuery {
+            view,
+            entry: &part,
+            port: target.port,
+            subset: target.subset.as_deref(),
+            routed_from: target.routed_from.as_ref(),
+            region: target.region.as_ref(),
+            source,
+            prefer,
+            now,
+        };
+        let to = backend.to.to_string();
+        let verdict = explanation.add_destination(&query, target, &to, share, &evidence(target));
+        verdicts.push(format!("{to}: {verdict}"));
+    }
+    explanation.verdict = verdicts.join("\n");
     explanation
 }
 
@@ -153,7 +179,15 @@ fn service_with_subset_endpoints(view: &View, target: &RouteTarget, client: &Cli
     }
 }
 
-impl RouteExplanation {
+impl RuleExplanation {
+    fn new() -> Self {
+        Self {
+            level: PlanAvailability::Healthy,
+            verdict: String::new(),
+            rows: Vec::new(),
+        }
+    }
+
     /// Adds a row per endpoint for one route destination, which gets `share` of the requests. Returns a summary line.
     fn add_destination(
         &mut self,

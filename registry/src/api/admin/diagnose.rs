@@ -79,7 +79,7 @@ impl AdminHandler {
             overruled: list_overridden_services(parts),
             stalled: list_ineffective_objects(parts),
             unreadable: policies::list_unreadable_objects(parts),
-            unmatched_selectors: policies::list_unmatched_selectors(parts),
+            unmatched_selectors: policies::list_unmatched_selectors(parts, state),
             failover_denials: policies::list_failover_denials(&view, &exported),
             deny_bypasses: policies::list_deny_bypasses(&view, &exported),
             unknown_regions: policies::list_field_findings(&view, find_unknown_regions),

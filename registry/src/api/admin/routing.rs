@@ -1,10 +1,12 @@
 //! Implements `isthmus resolve` and `isthmus why` with the same code that serves live traffic.
 
+mod url;
+
 use std::sync::Arc;
 
 use mesh::{
     dns,
-    model::{ClusterId, Locality, Namespace, RegionId, View, WorkloadId},
+    model::{ClusterId, Endpoint, Locality, Namespace, RegionId, View, WorkloadId},
     route::{self, NoObservations, RouteQuery, RouteSource, SampleRequest, TargetError, TierKey, matcher},
     runtime::clock,
 };
@@ -54,6 +56,11 @@ impl AdminHandler {
     pub(crate) async fn why(&self, request: pb::WhyRequest) -> ApiResult<pb::WhyReply> {
         let reading = self.read_catalog(request.read).await?;
         let source = self.resolve_source(&reading.state, &request.source)?;
+        if request.destination.contains("://") {
+            let reply = self.explain_url(&reading.state, &request, source).await?;
+            let position = Some(reading.position);
+            return Ok(pb::WhyReply { position, ..reply });
+        }
         let view = self.parts.views.load();
         let not_found = || RegistryApiError::NotFound {
             what: "service",
@@ -79,19 +86,6 @@ impl AdminHandler {
         let query = build_route_query(&view, &entry, &target, &source);
         let evidence = |target: &route::RouteTarget| ejected.for_route(&view, &source, target);
         let explanation = route::explain_routing(&query, &target, &question.routing_attributes(), None, evidence);
-        let order = order_peer_regions(&explanation.rows);
-        let endpoint = |row: &route::ExplanationRow| view.service(&row.service)?.1.endpoints.get(&row.endpoint);
-        let candidate = |row: &route::ExplanationRow| pb::Candidate {
-            endpoint: endpoint(row).map(|endpoint| endpoint.as_ref().into()),
-            to: row.to.clone(),
-            tier: row.tier.as_ref().map(|tier| locality_tier_number(tier, &order)),
-            percent: row.percent,
-            reason: ejected.reason(&row.endpoint).unwrap_or_else(|| row.reason.clone()),
-            via_gateway: match &row.via {
-                Some(route::EndpointPath::Gateway(cluster)) => format_gateway_ids(&view, cluster),
-                Some(route::EndpointPath::Direct) | None => String::new(),
-            },
-        };
         let hidden = hidden.iter().map(|(endpoint, reason)| pb::Candidate {
             endpoint: Some(endpoint.as_ref().into()),
             reason: reason.clone(),
@@ -105,13 +99,14 @@ impl AdminHandler {
             );
         }
         let caller = self.resolve_caller(&reading.state, &request, &source)?;
-        let reached = explanation.rows.iter().filter(|row| row.tier.is_some());
-        let reached = reached.filter_map(endpoint);
+        let reached = list_reached_endpoints(&view, &explanation.rows);
+        let mut candidates = build_candidates(&view, &explanation.rows, &ejected);
+        candidates.extend(hidden);
         let asked = (&request, &question);
         Ok(pb::WhyReply {
-            admissions: authorize_per_endpoint(&view, &target, &caller, origin, asked, reached.map(AsRef::as_ref)),
+            admissions: authorize_per_endpoint(&view, &target, &caller, origin, asked, reached),
             caller: caller.display_name(),
-            candidates: explanation.rows.iter().map(candidate).chain(hidden).collect(),
+            candidates,
             verdict,
             rule: explanation.rule.clone().unwrap_or_default(),
             position: Some(reading.position),
@@ -168,6 +163,31 @@ impl AdminHandler {
         let zone = parse_optional("source", zone)?.unwrap_or_else(|| self.parts.config.node.zone.clone());
         Ok(source_from_locality(state, Locality { region, zone }))
     }
+}
+
+fn find_endpoint<'a>(view: &'a View, row: &route::ExplanationRow) -> Option<&'a Endpoint> {
+    Some(view.service(&row.service)?.1.endpoints.get(&row.endpoint)?.as_ref())
+}
+
+fn list_reached_endpoints<'a>(view: &'a View, rows: &'a [route::ExplanationRow]) -> impl Iterator<Item = &'a Endpoint> {
+    let reached = rows.iter().filter(|row| row.tier.is_some());
+    reached.filter_map(move |row| find_endpoint(view, row))
+}
+
+fn build_candidates(view: &View, rows: &[route::ExplanationRow], ejected: &EjectionCounts) -> Vec<pb::Candidate> {
+    let order = order_peer_regions(rows);
+    let candidate = |row: &route::ExplanationRow| pb::Candidate {
+        endpoint: find_endpoint(view, row).map(Into::into),
+        to: row.to.clone(),
+        tier: row.tier.as_ref().map(|tier| locality_tier_number(tier, &order)),
+        percent: row.percent,
+        reason: ejected.reason(&row.endpoint).unwrap_or_else(|| row.reason.clone()),
+        via_gateway: match &row.via {
+            Some(route::EndpointPath::Gateway(cluster)) => format_gateway_ids(view, cluster),
+            Some(route::EndpointPath::Direct) | None => String::new(),
+        },
+    };
+    rows.iter().map(candidate).collect()
 }
 
 /// Resolves a destination. Unqualified names use the `default` namespace, since an operator has none.

@@ -11,7 +11,7 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use super::{AdminHandler, saturate_to_u64};
+use super::{AdminHandler, ingresses::list_gateway_warnings, saturate_to_u64};
 use crate::{
     api::fields::to_strings,
     catalog::{CatalogState, DivergenceSubject},
@@ -53,8 +53,9 @@ impl AdminHandler {
             stalled: list_ineffective_objects(parts),
         };
         let excess_entries = describe_excess_entries(&parts.views.load(), &parts.config.node.cluster);
+        let ingress = list_gateway_warnings(&parts.views.load(), state);
         Ok(pb::Status {
-            warnings: [build_status_warnings(&facts), unreadable, excess_entries].concat(),
+            warnings: [build_status_warnings(&facts), unreadable, excess_entries, ingress].concat(),
             nodes: nodes.into_iter().map(|status| node_to_proto(status, state)).collect(),
             peers,
             subscribers: parts.list_subscribers(),

@@ -26,7 +26,7 @@ pub struct RateLimitFilter {
     /// The Gateways that it applies to. If there are any, it selects no workload.
     pub targets: Vec<PolicyTarget>,
     /// Whether a patch has a context other than `SIDECAR_INBOUND`.
-    pub(crate) applies_to_ingress: bool,
+    pub applies_to_ingress: bool,
     /// Per-replica limits.
     local: Vec<LocalRateLimit>,
     /// Domains of global limits.

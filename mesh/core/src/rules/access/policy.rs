@@ -154,9 +154,13 @@ pub(in crate::rules) fn read_authorization_policy(
     }
     let policy = AuthorizationPolicySpec {
         selector,
-        targets,
         is_dry,
-        rules: rules.items().iter().map(|rule| read_rule(rule, &read, own)).collect(),
+        rules: rules
+            .items()
+            .iter()
+            .map(|rule| read_rule(rule, &read, own, &targets))
+            .collect(),
+        targets,
         action: read,
     };
     if policy.action == PolicyAction::Allow && policy.rules.is_empty() {
@@ -166,7 +170,12 @@ pub(in crate::rules) fn read_authorization_policy(
 }
 
 /// Parses one AuthorizationPolicy rule: its `from`, `to` and `when`.
-pub(super) fn read_rule(rule: &SpecField<'_>, action: &PolicyAction, own: &Namespace) -> PolicyRule {
+pub(super) fn read_rule(
+    rule: &SpecField<'_>,
+    action: &PolicyAction,
+    own: &Namespace,
+    targets: &[PolicyTarget],
+) -> PolicyRule {
     let list = |key, inner, read: &dyn Fn(&SpecField<'_>) -> Vec<PolicyCondition>| {
         let list = rule.get(key);
         let items = list.items();
@@ -184,7 +193,7 @@ pub(super) fn read_rule(rule: &SpecField<'_>, action: &PolicyAction, own: &Names
         };
         items.iter().map(read).collect()
     };
-    let from = list("from", "source", &|source| read_source(source, own));
+    let from = list("from", "source", &|source| read_source(source, own, targets));
     let to: Vec<Vec<PolicyCondition>> = list("to", "operation", &|operation| read_operation(operation, own));
     let prefix = |terms: &Vec<PolicyCondition>| terms.iter().find_map(PolicyCondition::path_prefix);
     let stem = PathPrefixFilter::common(to.iter().map(|terms| prefix(terms).unwrap_or_default()));
@@ -228,7 +237,7 @@ fn read_conditions(
     terms
 }
 
-fn read_source(source: &SpecField<'_>, own: &Namespace) -> Vec<PolicyCondition> {
+fn read_source(source: &SpecField<'_>, own: &Namespace, targets: &[PolicyTarget]) -> Vec<PolicyCondition> {
     let accounts = [source.get("serviceAccounts"), source.get("notServiceAccounts")];
     for list in accounts.iter().filter(|list| has_values(list)) {
         let others = ["principals", "notPrincipals", "namespaces", "notNamespaces"];
@@ -239,7 +248,11 @@ fn read_source(source: &SpecField<'_>, own: &Namespace) -> Vec<PolicyCondition> 
             list.reject(format!("has more than {ACCOUNTS_MAX} entries"));
         }
     }
-    let present = |keys: [&str; 2]| keys.map(|key| source.get(key).present()).into_iter().flatten();
+    // Only an ingress enforces a policy with targets, and it knows the client's address.
+    let present = |keys: [&str; 2]| {
+        let lists = keys.map(|key| source.get(key).present()).into_iter().flatten();
+        lists.filter(|_| targets.is_empty())
+    };
     for list in present(["ipBlocks", "notIpBlocks"]) {
         list.warn_keep_checking("is the address of the connection: clients in other clusters have a gateway's address");
     }

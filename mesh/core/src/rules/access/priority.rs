@@ -43,7 +43,7 @@ pub(in crate::rules) fn read_request_priority(spec: &SpecField<'_>, metadata: &O
             name.reject("is already the name of another class");
         }
         // Classes match as strictly as ALLOW rules, since they grant a privilege.
-        let rule = read_rule(&class, &PolicyAction::Allow, &metadata.namespace);
+        let rule = read_rule(&class, &PolicyAction::Allow, &metadata.namespace, &[]);
         read.push((text.into(), rule));
     }
     if classes.is_some() && read.is_empty() {

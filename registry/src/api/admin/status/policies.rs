@@ -15,7 +15,14 @@ use mesh::{
 };
 use proto::{admin::v1::TrafficRequest, registry::v1 as pb};
 
-use crate::{cluster_rpc::NodeClients, context::NodeContext, monitor::legacy_gaps, raft::NodeStatus};
+use crate::{
+    api::admin::ingresses::{list_ingresses, selects_ingress},
+    catalog::CatalogState,
+    cluster_rpc::NodeClients,
+    context::NodeContext,
+    monitor::legacy_gaps,
+    raft::NodeStatus,
+};
 
 /// Maximum number of objects listed.
 const LISTED_MAX: usize = 100;
@@ -85,11 +92,12 @@ pub(super) async fn collect_policy_warnings(parts: &NodeContext, nodes: &[NodeSt
 }
 
 /// Policies whose selector matches no workload, each with its labels.
-pub(crate) fn list_unmatched_selectors(parts: &NodeContext) -> Vec<String> {
+pub(crate) fn list_unmatched_selectors(parts: &NodeContext, state: &CatalogState) -> Vec<String> {
     let view = parts.views.load();
-    let index = WorkloadIndex::new(&view);
+    let (index, ingresses) = (WorkloadIndex::new(&view), list_ingresses(state));
     let unmatched = view.objects().filter_map(|parsed| {
-        let finding = index.check_selector(parsed)?;
+        let finding = index.check_selector(parsed);
+        let finding = finding.filter(|_| !selects_ingress(parsed, &ingresses))?;
         Some(format!("{}: {} {}", parsed.object.id, finding.path, finding.text))
     });
     unmatched.take(LISTED_MAX).collect()
