@@ -88,6 +88,7 @@ pub fn describe_scope(scope: &EndpointScope) -> String {
 }
 
 /// Whether a FailoverPolicy keeps the service on the endpoints that a drill evacuates, for all clients that cannot move.
+/// An egress gateway needs no policy for that.
 #[must_use]
 pub fn is_pinned(service: &ServicePrediction) -> bool {
     let is_policy = |it: &PredictedProblem| it.cause == "residency" && !it.text.starts_with(EXISTING_PREFIX);

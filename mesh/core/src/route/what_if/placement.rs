@@ -11,8 +11,8 @@ use super::{
 use crate::{
     model::{CatalogUpdate, EndpointId, EndpointState, GatewayId, RegionId, ResourceKey, ServiceName, Timestamp},
     route::{
-        CandidateRank, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate, RouteQuery,
-        RouteSource, build_plan, eject::FailureKind, failover::FailoverPolicies, policy::policy_for_port,
+        CandidateRank, EGRESS_GATEWAY_PORT, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate,
+        RouteQuery, RouteSource, build_plan, eject::FailureKind, failover::FailoverPolicies, policy::policy_for_port,
     },
     rules::{LbAlgorithm, Spec},
     view::{ServiceEntry, View},
@@ -207,6 +207,10 @@ impl<'a> ScenarioPlanner<'a> {
                 Some(Some(policy)) => (
                     "residency",
                     format!("{policy} excludes the other regions for the clients in {client}"),
+                ),
+                Some(None) if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => (
+                    "residency",
+                    format!("an egress gateway serves only the clients in {client}"),
                 ),
                 Some(None) if self.scenario.evacuated_percent.is_some() => (
                     "no-endpoint",

@@ -338,6 +338,12 @@ fn service_that_a_policy_keeps_blocks_an_outage_but_no_drill() {
 }
 
 #[test]
+fn egress_gateway_blocks_no_drill() {
+    let world = roomy("eu-a").with(|it| it.mesh.endpoints[0].ports = [crate::route::EGRESS_GATEWAY_PORT].into());
+    assert_eq!(list_pinned(Some(&world.predict("eu 100"))), ["pay.shop"]);
+}
+
+#[test]
 fn steady_load_of_local_and_remote_clients_is_fully_reported() {
     for inbound in [80.0, 100.0, 120.0] {
         let world = two().with(|it| it.clients.push(("us", "eu", 40.0)));
