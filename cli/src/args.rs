@@ -346,6 +346,8 @@ pub(crate) enum DaemonKind {
     Proxy,
     /// An ingress, run by `isthmus ingress`
     Ingress,
+    /// An egress gateway, run by `isthmus egress-gateway`
+    EgressGateway,
 }
 
 #[derive(Debug, Args)]

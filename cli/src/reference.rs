@@ -28,7 +28,7 @@ fn commands_page_is_current() {
 #[test]
 fn configuration_page_is_current() {
     let mut page = render_page_header("Configuration", "the templates in `deploy/config`") + CONFIGURATION_INTRO;
-    for daemon in ["registry", "gateway", "proxy", "ingress"] {
+    for daemon in ["registry", "gateway", "proxy", "ingress", "egress-gateway"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../deploy/config/{daemon}.toml"));
         page += &format!("\n## isthmus {daemon}\n");
         page += &render_template(&fs::read_to_string(path).unwrap());

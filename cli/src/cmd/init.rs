@@ -16,6 +16,7 @@ const REGISTRY: &str = include_str!("../../../deploy/config/registry.toml");
 const GATEWAY: &str = include_str!("../../../deploy/config/gateway.toml");
 const PROXY: &str = include_str!("../../../deploy/config/proxy.toml");
 const INGRESS: &str = include_str!("../../../deploy/config/ingress.toml");
+const EGRESS_GATEWAY: &str = include_str!("../../../deploy/config/egress-gateway.toml");
 
 /// The default ports that daemons advertise.
 pub(crate) const API: u16 = 15012;
@@ -105,7 +106,9 @@ fn build_advertise_values(daemon: DaemonKind, host: &str, nodes: &[String]) -> V
             ("advertise.federation", here(FEDERATION)),
         ],
         DaemonKind::Gateway => vec![("advertise", here(TUNNELS)), ("registry", registry)],
-        DaemonKind::Proxy => vec![("workload.address", host.into()), ("registry", registry)],
+        DaemonKind::Proxy | DaemonKind::EgressGateway => {
+            vec![("workload.address", host.into()), ("registry", registry)]
+        }
         DaemonKind::Ingress => vec![("registry", registry)],
     }
 }
@@ -117,6 +120,7 @@ fn validate_config(daemon: DaemonKind, text: &str) -> CliResult {
         DaemonKind::Gateway => parse_config(shown, text, eastwest_gateway::Config::parse).map(drop),
         DaemonKind::Proxy => parse_config(shown, text, proxy::Config::parse).map(drop),
         DaemonKind::Ingress => parse_config(shown, text, proxy::edge::IngressConfig::parse).map(drop),
+        DaemonKind::EgressGateway => parse_config(shown, text, proxy::Config::parse_egress_gateway).map(drop),
     }
 }
 
@@ -127,6 +131,7 @@ fn render_example(args: &InitArgs) -> CliResult<String> {
         DaemonKind::Gateway => GATEWAY,
         DaemonKind::Proxy => PROXY,
         DaemonKind::Ingress => INGRESS,
+        DaemonKind::EgressGateway => EGRESS_GATEWAY,
     };
     let (region, cluster, zone) = (&args.region, &args.cluster, &args.zone);
     for (key, value) in [("region", region), ("cluster", cluster), ("zone", zone)] {
@@ -226,6 +231,7 @@ mod tests {
                 "\nregistry = [\"10.0.0.9:15012\"]\n",
             ),
             (DaemonKind::Proxy, &[], "\naddress = \"10.0.0.5\"\n"),
+            (DaemonKind::EgressGateway, &[], "\naddress = \"10.0.0.5\"\n"),
             (DaemonKind::Ingress, &[], "\nregistry = [\"10.0.0.5:15012\"]\n"),
         ] {
             let mut args = build_init_args(daemon);
