@@ -123,6 +123,8 @@ impl TlsTerminator {
             }
         };
         let mut config = builder.with_cert_resolver(Arc::new(CertificateSelector(Vec::new())));
+        // Scanners such as testssl.sh report a server that follows its clients' order.
+        config.ignore_client_order = true;
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         if let Some(ticketer) = self.ticketer.as_ref().filter(|_| verifier.is_none()) {

@@ -3,6 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use rustls::{
+    CipherSuite,
     crypto::{CryptoProvider, aws_lc_rs},
     sign::CertifiedKey,
 };
@@ -11,8 +12,19 @@ use thiserror::Error;
 
 use super::SecretData;
 
-pub(in crate::edge) static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> =
-    LazyLock::new(|| Arc::new(aws_lc_rs::default_provider()));
+pub(in crate::edge) static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = aws_lc_rs::default_provider();
+    // AES-128 with SHA-256 costs the least, and is also the first choice of browsers.
+    let preferred = [
+        CipherSuite::TLS13_AES_128_GCM_SHA256,
+        CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+    ];
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| !preferred.contains(&suite.suite()));
+    Arc::new(provider)
+});
 
 /// Why a version of a Secret is not used. The text never quotes its contents.
 #[derive(Debug, Error)]

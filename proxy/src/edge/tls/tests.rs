@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt;
 use mesh::edge::{CaCertificates, ClientCertificateMode, NamespacedName};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rustls::{ClientConfig, HandshakeKind, RootCertStore};
+use rustls::{CipherSuite, ClientConfig, HandshakeKind, RootCertStore, crypto::CryptoProvider, version};
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -85,6 +85,7 @@ struct CompletedHandshake {
     server: CertificateDer<'static>,
     client: Option<CertificateDer<'static>>,
     is_resumed: bool,
+    suite: CipherSuite,
 }
 
 impl TestListener {
@@ -137,6 +138,7 @@ impl TestListener {
             server: session.peer_certificates().unwrap()[0].clone(),
             client: verified,
             is_resumed: session.handshake_kind() == Some(HandshakeKind::Resumed),
+            suite: session.negotiated_cipher_suite().unwrap().suite(),
         })
     }
 }
@@ -214,4 +216,23 @@ async fn a_ticket_resumes_a_session_but_never_skips_client_verification() {
     assert!(listener.connect(&client, "one.example").await.unwrap().is_resumed);
     listener.verify_clients(ClientCertificateMode::Required, &[]);
     assert!(listener.connect(&client, "one.example").await.is_none());
+}
+
+#[tokio::test]
+async fn cipher_suite_follows_the_order_of_the_server() {
+    let (ca, mut listener) = (TestAuthority::new("servers"), TestListener::new());
+    listener.put("one", Some(&ca.issue("one.example"))).await;
+    let mut provider = CryptoProvider::clone(&CRYPTO_PROVIDER);
+    provider.cipher_suites.reverse();
+    for (version, expected) in [
+        (&version::TLS13, CipherSuite::TLS13_AES_128_GCM_SHA256),
+        (&version::TLS12, CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256),
+    ] {
+        let mut roots = RootCertStore::empty();
+        roots.add(ca.0.der().clone()).unwrap();
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider.clone()));
+        let builder = builder.with_protocol_versions(&[version]).unwrap();
+        let client: TlsConnector = Arc::new(builder.with_root_certificates(roots).with_no_client_auth()).into();
+        assert_eq!(listener.connect(&client, "one.example").await.unwrap().suite, expected);
+    }
 }
