@@ -4,12 +4,18 @@ use std::{
     future::poll_fn,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::http::body::{BodyError, BodyFrame, ReadBody, Trailers};
+
+/// The most that is discarded of an unread body. It exceeds the flow control window, so by then the client has had the
+/// response for a round trip.
+const DISCARD_BYTES_MAX: usize = 2 << 20;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a body was not read ahead.
 #[derive(Debug, PartialEq, Eq)]
@@ -121,6 +127,21 @@ impl<B: ReadBody> ReadBody for LimitedBody<B> {
     }
 }
 
+/// Gives an HTTP/2 client time to end its request after an early response. Dropping the body resets the stream with
+/// `NO_ERROR`. RFC 9113 allows that, but curl 7.88 then reports an error in place of the response.
+pub(super) async fn discard_unread_body(body: &mut impl ReadBody) {
+    let reading = async {
+        let mut discarded = 0;
+        while discarded <= DISCARD_BYTES_MAX
+            && let Ok(Some(frame)) = poll_fn(|cx| body.poll_frame(cx)).await
+        {
+            discarded += frame.data_len();
+        }
+    };
+    // After the timeout, the stream is reset.
+    let _ = tokio::time::timeout(DISCARD_TIMEOUT, reading).await;
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,6 +161,35 @@ mod tests {
 
     fn build_body(bytes_max: u64) -> LimitedBody<Parts> {
         LimitedBody::new(Parts(vec!["ab", "cd"]), bytes_max)
+    }
+
+    /// Sends this many KiB, and then nothing more.
+    struct Unfinished(usize);
+
+    impl ReadBody for Unfinished {
+        fn poll_frame(&mut self, _: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+            if self.0 == 0 {
+                return Poll::Pending;
+            }
+            self.0 -= 1;
+            Poll::Ready(Ok(Some(BodyFrame::Data(Bytes::from_static(&[0; 1024])))))
+        }
+
+        fn is_end_stream(&self) -> bool {
+            false
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_body_is_discarded_until_its_end_or_a_limit() {
+        let mut short = Parts(vec!["ab", "cd"]);
+        discard_unread_body(&mut short).await;
+        assert!(short.is_end_stream());
+        for (sent, left) in [(3, 0), (DISCARD_BYTES_MAX / 1024 + 10, 9)] {
+            let mut body = Unfinished(sent);
+            discard_unread_body(&mut body).await;
+            assert_eq!(body.0, left);
+        }
     }
 
     #[tokio::test]

@@ -12,7 +12,9 @@ use tracing::debug;
 
 use super::{context::ListenerContext, stream::ClientStream};
 use crate::{
-    edge::{connection::EdgeConnection, request::EdgeHandler, state::EdgeState, tls::ALPN_HTTP2},
+    edge::{
+        body::discard_unread_body, connection::EdgeConnection, request::EdgeHandler, state::EdgeState, tls::ALPN_HTTP2,
+    },
     http::{
         body::{ReadBody, ResponseWriter, WriteBody},
         call::{ProxyRequest, RequestHandler, ResponseOutcome},
@@ -60,10 +62,12 @@ pub(super) struct Http2RequestJob {
 
 impl TaskPoolJob for Http2RequestJob {
     async fn run(mut self) {
-        let (head, body) = self.request.into_parts();
+        let (head, mut body) = self.request.into_parts();
         let call = ProxyRequest::from_http2(head);
-        if self.client.handle(call, body, &mut self.reply).await == ResponseOutcome::Aborted {
+        if self.client.handle(call, &mut body, &mut self.reply).await == ResponseOutcome::Aborted {
             self.reply.abort();
+        } else if !body.is_end_stream() {
+            Box::pin(discard_unread_body(&mut body)).await;
         }
     }
 }
@@ -74,6 +78,8 @@ pub(super) struct HttpClient {
     handler: EdgeHandler,
     timeouts: ClientTimeouts,
     activity: ConnectionActivity,
+    /// Ends the connection after its requests in flight.
+    retire: Shutdown,
 }
 
 impl RequestHandler for HttpClient {
@@ -101,7 +107,14 @@ impl RequestHandler for HttpClient {
 }
 
 impl HttpClient {
-    pub(super) fn new(context: Arc<ListenerContext>, worker: usize, connection: EdgeConnection) -> Arc<Self> {
+    /// `close` is the signal that closes the connection's port.
+    pub(super) fn new(
+        context: Arc<ListenerContext>,
+        worker: usize,
+        connection: EdgeConnection,
+        close: &Shutdown,
+    ) -> Arc<Self> {
+        let retire = close.child();
         let (state, config) = (&context.state, &context.state.config);
         let timeouts = ClientTimeouts {
             head: config.head_timeout,
@@ -111,20 +124,16 @@ impl HttpClient {
             stream_idle: state.outbound.worker(worker).shared.settings.load().tunnel_idle,
         };
         Arc::new(Self {
-            handler: EdgeHandler::new(Arc::clone(state), worker, connection),
+            handler: EdgeHandler::new(Arc::clone(state), worker, connection, retire.clone()),
+            retire,
             timeouts,
             activity: ConnectionActivity::default(),
             context,
         })
     }
 
-    /// Serves requests until the connection ends. Once `retire` is triggered, it ends after those in flight.
-    pub(super) async fn serve(
-        self: &Arc<Self>,
-        stream: &mut ClientStream,
-        pool: &Arc<TaskPool<Http2RequestJob>>,
-        retire: &Shutdown,
-    ) {
+    /// Serves requests until the connection ends.
+    pub(super) async fn serve(self: &Arc<Self>, stream: &mut ClientStream, pool: &Arc<TaskPool<Http2RequestJob>>) {
         let is_tls = matches!(stream, ClientStream::Tls { .. });
         // With TLS, only ALPN selects HTTP/2 (RFC 9113, 3.3).
         let negotiated = is_tls.then(|| stream.alpn() == Some(ALPN_HTTP2));
@@ -141,17 +150,17 @@ impl HttpClient {
             let is_http2 = match negotiated {
                 Some(is_http2) => Ok(Some(is_http2)),
                 None => {
-                    let detect = retire.run_until_triggered(detect_http2_preface(&mut reader));
+                    let detect = self.retire.run_until_triggered(detect_http2_preface(&mut reader));
                     deadline.run(pin!(detect)).await
                 }
             };
             match is_http2 {
                 Ok(Some(true)) => {
                     deadline.input_begins_request = false;
-                    Box::pin(self.serve_http2(reader.join_with_writer(write), deadline, pool, retire)).await;
+                    Box::pin(self.serve_http2(reader.join_with_writer(write), deadline, pool)).await;
                     ResponseOutcome::Complete
                 }
-                Ok(Some(false)) => self.serve_http1(&mut reader, write, deadline, retire).await,
+                Ok(Some(false)) => self.serve_http1(&mut reader, write, deadline).await,
                 Ok(None) => ResponseOutcome::Complete,
                 Err(missed) => {
                     self.context.metrics.record_timeout(missed);
@@ -172,14 +181,13 @@ impl HttpClient {
         reader: &mut Http1Reader<impl AsyncRead + Unpin + Send>,
         write: impl AsyncWrite + Unpin + Send,
         deadline: ConnectionDeadline<'_>,
-        retire: &Shutdown,
     ) -> ResponseOutcome {
         let mut writer = Http1Writer::new(write);
         let ended = deadline
             .run(pin!(serve_http1_connection(
                 reader,
                 &mut writer,
-                retire.triggered(),
+                self.retire.triggered(),
                 self
             )))
             .await;
@@ -207,9 +215,8 @@ impl HttpClient {
         io: impl AsyncRead + AsyncWrite + Unpin,
         deadline: ConnectionDeadline<'_>,
         pool: &Arc<TaskPool<Http2RequestJob>>,
-        retire: &Shutdown,
     ) {
-        let (state, go_away) = (&self.context.state, retire.child());
+        let (state, go_away) = (&self.context.state, &self.retire);
         let windows = FlowControlWindows {
             connection: CONNECTION_WINDOW_BYTES,
             ..FlowControlWindows::default()
