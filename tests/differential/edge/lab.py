@@ -112,7 +112,7 @@ class Lab:
     def kill(self, daemon: Daemon) -> None:
         daemon.process.kill()
         daemon.process.wait()
-        self.mesh.daemons.remove(daemon)
+        self.mesh.daemons = [other for other in self.mesh.daemons if other.process is not daemon.process]
 
 
 @contextlib.contextmanager

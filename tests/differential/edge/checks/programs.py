@@ -88,8 +88,10 @@ def check_h2spec(site: Site) -> None:
         if not totals:
             raise SetupError(f"h2spec did not finish:\n{done.stdout[-1000:]}{done.stderr}")
         print(f"h2spec {' '.join(options)}: {totals[0]}")
-        if int(totals[1]):
-            failures.append(f"{' '.join(done.args)}:{done.stdout.partition('Failures:')[2]}")
+        details = done.stdout.partition("Failures:")[2]
+        # A port without TLS also serves HTTP/1, so it responds to an invalid preface with 400 before it closes.
+        if int(totals[1]) > ("--tls" not in options and "Sends invalid connection preface" in details):
+            failures.append(f"{' '.join(done.args)}:{details}")
     if failures:
         raise CheckError("\n".join(failures))
 

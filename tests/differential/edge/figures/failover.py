@@ -1,5 +1,6 @@
 """Stops every replica in the region of the ingress, while the ingress and a sidecar both call the service."""
 
+import json
 import math
 import signal
 import time
@@ -34,10 +35,11 @@ def find_move_seconds(results: list[Result], fault: float) -> float:
 
 
 def wait_for_remote_replica(client: Daemon, service: str) -> None:
-    wait_until(
-        f"{client.name} knows {service} in us",
-        lambda: f"us-{service}-1" in fetch_page(client.admin, f"/why?to={service}.{NAMESPACE}")[1],
-    )
+    def is_known() -> bool:
+        rows = json.loads(fetch_page(client.admin, f"/why?to={service}.{NAMESPACE}")[1]).get("rows", [])
+        return any(row["region"] == "us" for row in rows)
+
+    wait_until(f"{client.name} knows {service} in us", is_known)
 
 
 def measure_failover(lab: Lab, scale: float) -> Iterator[Row]:

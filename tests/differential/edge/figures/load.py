@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import http.client
+import itertools
 import ssl
 import threading
 import time
@@ -12,8 +13,8 @@ from typing import Self
 from differential.edge.lab import SHOP, Lab
 
 REQUEST_TIMEOUT_SECONDS = 10
-# Then a connection is replaced, so that handshakes are part of the load.
-REQUESTS_PER_CONNECTION = 100
+# One request in so many has a connection of its own, so that handshakes are part of the load.
+REQUESTS_PER_HANDSHAKE = 50
 
 
 class Probe:
@@ -43,7 +44,7 @@ class Result:
 class Connection:
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
-    requests: int = 0
+    is_shared: bool
 
 
 class SteadyLoad:
@@ -81,29 +82,31 @@ class SteadyLoad:
     async def _run(self) -> None:
         due = time.monotonic()
         async with asyncio.TaskGroup() as requests:
-            while not self._stop.is_set():
-                requests.create_task(self._record())
+            for number in itertools.takewhile(lambda _: not self._stop.is_set(), itertools.count()):
+                requests.create_task(self._record(is_shared=number % REQUESTS_PER_HANDSHAKE > 0))
                 due += 1 / self._rate
                 await asyncio.sleep(due - time.monotonic())
         for connection in self._idle:
             connection.writer.transport.abort()
 
-    async def _record(self) -> None:
+    async def _record(self, is_shared: bool) -> None:
         sent = time.monotonic()
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
-                status, body = await self._exchange(self._idle.pop() if self._idle else await self._connect())
+                status, body = await self._exchange(await self._take_connection(is_shared))
             is_ok, outcome = status == 200, body if status == 200 else f"status {status}"
         except (OSError, EOFError, ValueError) as error:
             is_ok, outcome = False, type(error).__name__
         self.results.append(Result(sent, time.monotonic() - sent, is_ok, outcome))
 
-    async def _connect(self) -> Connection:
+    async def _take_connection(self, is_shared: bool) -> Connection:
+        if is_shared and self._idle:
+            return self._idle.pop()
         name = SHOP if self._tls else None
         reader, writer = await asyncio.open_connection("127.0.0.1", self._port, ssl=self._tls, server_hostname=name)
         if self._tls:
             self.certificates.add(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
-        return Connection(reader, writer)
+        return Connection(reader, writer, is_shared)
 
     async def _exchange(self, connection: Connection) -> tuple[int, str]:
         is_reusable = False
@@ -112,8 +115,7 @@ class SteadyLoad:
             head = (await connection.reader.readuntil(b"\r\n\r\n")).lower()
             length = int(head.partition(b"\r\ncontent-length:")[2].partition(b"\r\n")[0])
             body = await connection.reader.readexactly(length)
-            connection.requests += 1
-            is_reusable = connection.requests < REQUESTS_PER_CONNECTION and b"\r\nconnection: close" not in head
+            is_reusable = connection.is_shared and b"\r\nconnection: close" not in head
             return int(head[9:12]), body.decode()
         finally:
             if is_reusable:

@@ -11,10 +11,11 @@ from differential.edge.figures.load import Probe, SteadyLoad
 from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import NAMESPACE, Json, build_route, build_rule, set_response_header
 from differential.mesh import Service, SetupError, wait_until
+from differential.soak.usage import sample_usage
 
 CERTIFICATE_CHANGES, ROUTE_CHANGES_PER_CERTIFICATE, REQUESTS_PER_SECOND = 10, 10, 1000
 PRESENT_ROUTES, NEW_ROUTES, MEMORY_ROUTES = 3000, 30, 5000
-SERVICES_PER_WORKLOAD = 250
+SERVICES_PER_WORKLOAD, ROUTES_PER_APPLY = 250, 1000
 
 
 def measure_changes(lab: Lab, scale: float) -> Iterator[Row]:
@@ -65,6 +66,12 @@ def build_numbered_route(number: int) -> Json:
     return build_route(f"r{number}", [LISTENER], build_rule(f"/r{number}", f"s{number}"))
 
 
+def apply_numbered_routes(lab: Lab, count: int) -> None:
+    for first in range(0, count, ROUTES_PER_APPLY):
+        numbers = range(first, min(first + ROUTES_PER_APPLY, count))
+        lab.mesh.apply("eu", [build_numbered_route(number) for number in numbers])
+
+
 def poll_until_ok(probe: Probe, path: str) -> tuple[float, set[int]]:
     """Returns the time of the first 200, and the statuses other than 404 before it and other than 200 after it."""
     unexpected, deadline = set(), time.monotonic() + 30
@@ -81,7 +88,8 @@ def measure_new_route(lab: Lab, scale: float) -> Iterator[Row]:
     """Each new route has a backend whose endpoints the ingress has not loaded."""
     present = round(PRESENT_ROUTES * scale)
     start_services(lab, present + NEW_ROUTES)
-    apply_gateway(lab, *map(build_numbered_route, range(present)))
+    apply_gateway(lab)
+    apply_numbered_routes(lab, present)
     lab.start_ingress()
     probe = Probe(lab)
     poll_until_ok(probe, f"/r{present - 1}")
@@ -121,7 +129,7 @@ def measure_memory(lab: Lab, scale: float) -> Iterator[Row]:
         return read_own_megabytes(ingress)
 
     yield Row("own memory without routes", f"{read_settled_megabytes():.1f} MB")
-    lab.mesh.apply("eu", [build_numbered_route(number) for number in range(count)])
+    apply_numbered_routes(lab, count)
     probe = Probe(lab)
     for number in (0, count - 1):
         poll_until_ok(probe, f"/r{number}")
@@ -129,4 +137,5 @@ def measure_memory(lab: Lab, scale: float) -> Iterator[Row]:
     yield Row(f"own memory with {count:,} routes and services", f"{loaded:.1f} MB", "at most 40 MB", loaded <= 40)
     failed = sum(probe.fetch(f"/r{number}").status != 200 for number in range(count))
     yield Row("one request to each route: failed", f"{failed:,} of {count:,}", "0", not failed)
-    yield Row("own memory after those requests", f"{read_settled_megabytes():.1f} MB")
+    used, descriptors = read_settled_megabytes(), sample_usage(ingress)["descriptors"]
+    yield Row("own memory after those requests", f"{used:.1f} MB, with {descriptors:,} open files and connections")
