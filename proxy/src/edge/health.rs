@@ -5,10 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use axum::{Router, http::StatusCode, routing::get};
 use mesh::{
+    edge::CompiledGateway,
     model::{Timestamp, View},
     runtime::{Readiness, ReadinessGuard, clock},
     subscribe::ViewReader,
 };
+use tokio::sync::watch;
 
 /// The health of an ingress. Clones share state.
 #[derive(Clone, Default)]
@@ -16,11 +18,13 @@ pub(super) struct EdgeHealth {
     pub(super) ready: Readiness,
     /// Unset until the ingress has an identity.
     views: Arc<OnceLock<ViewReader>>,
+    gateways: Arc<OnceLock<watch::Receiver<Arc<CompiledGateway>>>>,
     draining: Arc<OnceLock<ReadinessGuard>>,
 }
 
 impl EdgeHealth {
-    pub(super) fn follow(&self, views: &ViewReader) {
+    pub(super) fn follow(&self, views: &ViewReader, gateways: watch::Receiver<Arc<CompiledGateway>>) {
+        self.gateways.get_or_init(|| gateways);
         self.views.get_or_init(|| views.clone());
     }
 
@@ -33,7 +37,8 @@ impl EdgeHealth {
         let health = self.clone();
         let handle_health = async move || {
             let view = health.views.get().map(ViewReader::load).unwrap_or_default();
-            match find_health_failure(&health.ready.pending(), &view, clock::wall()) {
+            let port_count = health.gateways.get().map_or(0, |it| it.borrow().ports().count());
+            match find_health_failure(&health.ready.pending(), port_count, &view, clock::wall()) {
                 None => (StatusCode::OK, "ok\n".to_owned()),
                 Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
             }
@@ -44,12 +49,14 @@ impl EdgeHealth {
 
 /// Why clients should go elsewhere, in words that name nothing internal. A drill that moves all of the region's traffic
 /// counts as an evacuation, so that it also rehearses what is in front.
-fn find_health_failure(pending: &[&str], view: &View, now: Timestamp) -> Option<&'static str> {
+fn find_health_failure(pending: &[&str], port_count: usize, view: &View, now: Timestamp) -> Option<&'static str> {
     let mut overrides = view.overrides(now);
     if pending.contains(&"draining") {
         Some("draining")
     } else if !pending.is_empty() {
         Some("starting")
+    } else if port_count == 0 {
+        Some("no listeners")
     } else if overrides.any(|order| Some(&order.region) == view.region() && order.percent >= 100) {
         Some("evacuated")
     } else {
@@ -83,6 +90,12 @@ mod tests {
     }
 
     #[test]
+    fn health_fails_without_a_port() {
+        let failure = find_health_failure(&[], 0, &View::default(), Timestamp(0));
+        assert_eq!(failure, Some("no listeners"));
+    }
+
+    #[test]
     fn health_fails_while_starting_draining_or_fully_evacuated() {
         for (pending, evacuated, percent, now, expected) in [
             (&[][..], "eu", 100, 99, Some("evacuated")),
@@ -92,7 +105,7 @@ mod tests {
             (&["routes"], "us", 100, 99, Some("starting")),
             (&["draining", "routes"], "us", 100, 99, Some("draining")),
         ] {
-            let failure = find_health_failure(pending, &build_view_of_eu(evacuated, percent), Timestamp(now));
+            let failure = find_health_failure(pending, 1, &build_view_of_eu(evacuated, percent), Timestamp(now));
             assert_eq!(failure, expected, "{pending:?} {evacuated} {percent} {now}");
         }
     }

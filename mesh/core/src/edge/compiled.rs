@@ -10,7 +10,7 @@ use super::{
     backend_tls::{BackendPolicies, BackendTlsDecision},
     frontend::{Frontend, GatewaySelector},
     hostname::{matching_keys, normalize_host},
-    listener::{EdgeListener, EdgePort, PortProtocol},
+    listener::{EdgeListener, EdgePort},
     rule::{CompiledRoute, EdgeRule, compile_route},
 };
 use crate::{
@@ -238,12 +238,13 @@ impl CompiledGateway {
     }
 
     /// Routes a request whose path is normalized. `chosen` is the listener that the SNI selected, possibly in an earlier
-    /// table, or `None` for plaintext.
+    /// table, or `None` for plaintext. `is_https` is the client's scheme, which a load balancer in front may have reported.
     #[must_use]
     pub fn route_request(
         &self,
         port: u16,
         chosen: Option<&EdgeListener>,
+        is_https: bool,
         request: &RequestAttributes<'_>,
     ) -> EdgeDecision<'_> {
         let host = normalize_host(request.host_without_port());
@@ -251,19 +252,26 @@ impl CompiledGateway {
         let Some(listener) = listener else {
             return EdgeDecision::NotFound;
         };
-        // A connection that was accepted under other rules for client certificates must be made again.
-        let fits = chosen.map_or(PortProtocol::from(listener.protocol) == PortProtocol::Http, |chosen| {
-            (&chosen.name, chosen.protocol, &chosen.client_validation)
-                == (&listener.name, listener.protocol, &listener.client_validation)
-        });
-        if !fits {
+        if !listener.accepts_requests_of(chosen) {
             return EdgeDecision::Misdirected;
         }
-        if listener.redirects_to_https {
+        if listener.redirects_to_https && !is_https {
             return EdgeDecision::RedirectToHttps;
         }
         let found = self.find_rule(listener, &host, request);
         found.map_or(EdgeDecision::NotFound, |(rule, test)| EdgeDecision::Rule(rule, test))
+    }
+
+    /// Whether the listener of an HTTP connection has changed so that the client must connect again.
+    #[must_use]
+    pub fn is_connection_stale(&self, port: u16, server_name: Option<&str>, chosen: Option<&EdgeListener>) -> bool {
+        let Some(port) = self.port(port) else { return true };
+        match chosen {
+            Some(_) => !port
+                .listener_for(server_name)
+                .is_some_and(|it| it.accepts_requests_of(chosen)),
+            None => !port.listeners().all(|it| it.accepts_requests_of(None)),
+        }
     }
 
     /// Routes a connection to a TLS or TCP listener. `None` means that it must be closed.

@@ -116,7 +116,7 @@ impl Region {
         };
         let decide = |compiled: &CompiledGateway| {
             let chosen = server_name.and_then(|name| compiled.port(port)?.listener_for(Some(name)));
-            match compiled.route_request(port, chosen.map(Arc::as_ref), &request) {
+            match compiled.route_request(port, chosen.map(Arc::as_ref), chosen.is_some(), &request) {
                 EdgeDecision::Rule(rule, _) => describe_backend(rule),
                 EdgeDecision::RedirectToHttps => "301".to_owned(),
                 EdgeDecision::Misdirected => "421".to_owned(),

@@ -75,10 +75,8 @@ impl PortAcceptor {
             Err(None) => return,
         };
         if is_http {
-            let client = HttpClient::new(Arc::clone(context), worker, connection);
-            client
-                .serve(&mut stream, self.pools.of_worker(worker), &self.close)
-                .await;
+            let client = HttpClient::new(Arc::clone(context), worker, connection, &self.close);
+            client.serve(&mut stream, self.pools.of_worker(worker)).await;
         } else if let Err(NoRouteError) = Box::pin(serve_tcp_connection(state, worker, &connection, &mut stream)).await
         {
             self.record_refusal(peer, ConnectionRefusal::NoRoute);

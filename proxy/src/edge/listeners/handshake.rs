@@ -172,7 +172,8 @@ async fn read_proxy_header(
     }
 }
 
-/// Reads until `buffered` has a whole ClientHello, and returns its SNI.
+/// Reads until `buffered` has a whole ClientHello, and returns its SNI without trailing dots, so that policies see the
+/// name that routes match.
 async fn read_server_name(
     io: &mut (impl AsyncRead + Unpin),
     buffered: &mut Vec<u8>,
@@ -180,7 +181,7 @@ async fn read_server_name(
     let (mut hello, mut fed) = (HelloReader::new(HELLO_BYTES_MAX), 0);
     loop {
         match hello.feed(&buffered[fed..]) {
-            Ok(HelloProgress::Done(hello)) => return Ok(Some(hello.server_name.into())),
+            Ok(HelloProgress::Done(hello)) => return Ok(Some(hello.server_name.trim_end_matches('.').into())),
             Ok(HelloProgress::NeedMore) => fed = buffered.len(),
             Err(ClientHelloError::NoServerName) => return Ok(None),
             Err(error) => {
@@ -231,6 +232,16 @@ mod tests {
             };
             tokio::join!(client.write_all(&sent), receive).0.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn trailing_dots_are_no_part_of_the_server_name() {
+        // rustls sends no trailing dot.
+        let mut hello = build_client_hello("shop.examplezz");
+        let at = hello.windows(9).position(|it| it == b"examplezz").unwrap();
+        hello[at..at + 9].copy_from_slice(b"example..");
+        let name = read_server_name(&mut tokio::io::empty(), &mut hello).await.unwrap();
+        assert_eq!(name.as_deref(), Some("shop.example"));
     }
 
     #[tokio::test]

@@ -100,7 +100,7 @@ impl EgressState {
     ) -> Result<TlsStream<TcpStream>, String> {
         let name = tls.server_name.as_deref().unwrap_or_default().to_owned();
         let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-        let key = (tls.clone(), alpn);
+        let key = build_config_key(tls, alpn);
         let cached = self.configs.lock().get(&key).cloned();
         let config = match cached {
             Some(config) => config,
@@ -219,6 +219,13 @@ async fn connect_endpoint(
     Ok(DirectConnection { io, flow, guard })
 }
 
+/// Leaves out the server name. Under a wildcard rule clients choose it, so the cache would have no bound.
+fn build_config_key(tls: &ClientTlsSettings, alpn: EgressAlpn) -> (ClientTlsSettings, EgressAlpn) {
+    let mut shared = tls.clone();
+    shared.server_name = None;
+    (shared, alpn)
+}
+
 fn build_tls_config(tls: &ClientTlsSettings, alpn: EgressAlpn) -> Result<ClientConfig, String> {
     let builder = roots::client_config_builder(tls.roots.as_deref())?;
     let mut config = match &tls.client {
@@ -248,5 +255,24 @@ pub(crate) fn format_authority(host: &str, port: u16) -> String {
     match host.contains(':') {
         true => format!("[{host}]:{port}"),
         false => format!("{host}:{port}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_with_the_same_certificate_files_share_a_tls_configuration() {
+        let key = |name: &str, roots: &str| {
+            let tls = ClientTlsSettings {
+                server_name: Some(name.into()),
+                roots: Some(roots.into()),
+                client: None,
+            };
+            build_config_key(&tls, EgressAlpn::Http1)
+        };
+        assert_eq!(key("a.example.com", "ca.pem"), key("b.example.com", "ca.pem"));
+        assert_ne!(key("a.example.com", "ca.pem"), key("a.example.com", "other.pem"));
     }
 }

@@ -225,7 +225,7 @@ impl MirrorSender for OutboundWorker {
 
 /// Forwards the copy of a mirrored request and discards the response.
 async fn send_mirror(local: &OutboundWorker, target: RouteTarget, mut call: ProxyRequest, body: BufferedMirrorBody) {
-    let Ok(slot) = local.find_request_route(&target, call.is_grpc).await else {
+    let Ok(slot) = local.find_request_route(&target, &call.head).await else {
         return;
     };
     slot.record_request();

@@ -77,7 +77,7 @@ pub(crate) async fn call_service(
     let (mut head, data) = request.into_parts();
     head.version = Version::HTTP_2;
     let (mut call, mut context) = (ProxyRequest::new(head, None), RequestContext::default());
-    let slot = local.find_request_route(target, call.is_grpc).await?;
+    let slot = local.find_request_route(target, &call.head).await?;
     slot.record_request();
     let body = BufferedMirrorBody(
         (!data.is_empty())

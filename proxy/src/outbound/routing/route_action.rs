@@ -145,7 +145,7 @@ pub(crate) async fn apply_rule<'a>(
     let (backend, target) = resolved.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
     let mut other_route = None;
     if Some(target) != original {
-        let slot = local.find_request_route(target, call.is_grpc).await;
+        let slot = local.find_request_route(target, &call.head).await;
         let slot = slot.inspect_err(|_| context.reply_changes = on_failure(origin.as_ref()))?;
         slot.record_request();
         let route = slot.load();

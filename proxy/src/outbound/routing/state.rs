@@ -109,6 +109,10 @@ impl OutboundState {
     }
 }
 
+/// A request extension with which an ingress says what to speak to a port that is not declared as HTTP.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OpaquePortProtocol(pub(crate) Protocol);
+
 /// Per-thread state of the outbound proxy.
 pub(crate) struct OutboundWorker {
     pub(crate) shared: Arc<OutboundState>,
@@ -159,12 +163,14 @@ impl OutboundWorker {
     pub(crate) async fn find_request_route(
         &self,
         target: &RouteTarget,
-        is_grpc: bool,
+        request: &http::request::Parts,
     ) -> Result<Arc<SharedRouteHandle>, OutboundError> {
-        match target.protocol.is_http() {
-            true => self.find_backend_route(target).await,
-            false => Box::pin(self.find_route_as_http(target, is_grpc)).await,
+        if !target.protocol.is_http()
+            && let Some(&OpaquePortProtocol(protocol)) = request.extensions.get::<OpaquePortProtocol>()
+        {
+            return Box::pin(self.find_route_as_http(target, protocol)).await;
         }
+        self.find_backend_route(target).await
     }
 
     /// Returns the route on which an ingress sends requests to a port that is not declared as HTTP, as is usual in
@@ -172,10 +178,10 @@ impl OutboundWorker {
     async fn find_route_as_http(
         &self,
         target: &RouteTarget,
-        is_grpc: bool,
+        protocol: Protocol,
     ) -> Result<Arc<SharedRouteHandle>, OutboundError> {
         let mut target = target.clone();
-        target.protocol = if is_grpc { Protocol::Grpc } else { Protocol::Http };
+        target.protocol = protocol;
         let slot = self.find_backend_route(&target).await?;
         let route = slot.load();
         if route

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh::{
-    model::{CatalogResource, DirectTarget, DirectTls, EndpointTransport},
+    model::{CatalogResource, DirectTarget, DirectTls, EndpointTransport, Protocol},
     rules::SESSION_AFFINITY_ANNOTATION,
 };
 use serde_json::{Value, json};
@@ -186,7 +186,7 @@ async fn ordinary_tls_to_an_endpoint_verifies_its_name() {
         }
     };
     let application = world.start_custom_application(serve).await;
-    world.add_service("other.shop", 80, mesh::model::Protocol::Http);
+    world.add_service("other.shop", 80, Protocol::Http);
     for (endpoint, name) in [
         (("ep-1", "pay.shop"), "pay.example.com"),
         (("ep-2", "other.shop"), "other.example.com"),
@@ -242,4 +242,26 @@ async fn session_affinity_keeps_a_client_on_one_pod_while_others_are_added() {
         }
     }
     world.tasks.shutdown().trigger();
+}
+
+#[tokio::test]
+async fn only_an_ingress_overrides_the_protocol_of_an_opaque_port() {
+    let mut world = ProxyTestMesh::new();
+    let client = start_client(&mut world);
+    let target = mesh::route::RouteTarget {
+        service: "db.shop".parse().unwrap(),
+        port: 5432,
+        protocol: Protocol::Tcp,
+        region: None,
+        subset: None,
+        routed_from: None,
+    };
+    let request = ::http::Request::post("/").header("content-type", "application/grpc");
+    let mut head = request.body(()).unwrap().into_parts().0;
+    for expected in [Protocol::Tcp, Protocol::Http] {
+        let slot = client.worker(0).find_request_route(&target, &head).await.unwrap();
+        assert_eq!(slot.load().target.protocol, expected);
+        let chosen = crate::outbound::routing::state::OpaquePortProtocol(Protocol::Http);
+        head.extensions.insert(chosen);
+    }
 }

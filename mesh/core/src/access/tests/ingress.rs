@@ -104,3 +104,24 @@ fn limit_by_address_counts_an_ipv6_network_as_one_client() {
     assert_ne!(counters("2001:db8::1"), counters("2001:db8:0:1::1"));
     assert_ne!(counters("192.0.2.7"), counters("192.0.2.8"));
 }
+
+#[test]
+fn limit_by_host_counts_every_spelling_of_a_host() {
+    let rate = json!({"unit": "second", "requests_per_unit": 1});
+    let view = build_view(&[json!({
+        "apiVersion": "isthmus.dev/v1", "kind": "RequestLimit", "metadata": {"name": "site", "namespace": "shop"},
+        "spec": {"descriptors": [{"key": "host", "value": "shop.example", "rate_limit": rate}]},
+    })]);
+    let access = AccessPolicies::compile_for_ingress(&view, &build_workload(), None).unwrap();
+    let counters = |host: &'static str| {
+        let mut names = Vec::new();
+        with_request("192.0.2.7", |call| {
+            let request = call.request.map(|request| HttpAttributes { host, ..request });
+            let call = AccessRequest { request, ..*call };
+            access.for_each_limit(&call, |_, name, _| names.push(name.to_owned()));
+        });
+        names
+    };
+    assert_eq!(counters("shop.example").len(), 1);
+    assert_eq!(counters("Shop.example.:1"), counters("shop.example"));
+}

@@ -23,6 +23,7 @@ impl Frontend {
         gateways.sort_by_key(|parsed| parsed.creation_order());
         // Without TLS, all servers of a port share their routes.
         let mut plaintext_tables = BTreeMap::new();
+        let mut closed = Vec::new();
         for parsed in gateways {
             let (id, spec) = match &parsed.rule {
                 Spec::IstioGateway(spec) if labels.has_all(&spec.selector) => (&parsed.object.id, spec),
@@ -30,6 +31,11 @@ impl Frontend {
             };
             let mut points = Vec::new();
             for (at, server) in spec.servers.iter().enumerate() {
+                let name: Arc<str> = format!("{id}, server {}", at + 1).into();
+                if server.is_closed {
+                    closed.push((name, server));
+                    continue;
+                }
                 let protocol = PortProtocol::from(server.protocol);
                 if self.ports.get(&server.port).is_some_and(|it| it.protocol != protocol) {
                     continue;
@@ -38,12 +44,36 @@ impl Frontend {
                     PortProtocol::Tls => self.add_table(),
                     _ => *plaintext_tables.entry(server.port).or_insert_with(|| self.add_table()),
                 };
-                let name = format!("{id}, server {}", at + 1).into();
                 points.extend(self.add_server(server, &name, namespace, table));
             }
             self.gateways.push(NamespacedName::of(id));
             self.parents
                 .insert((GatewayParentKind::IstioGateway, NamespacedName::of(id)), points);
+        }
+        for (name, server) in closed {
+            self.close_hosts(server, &name);
+        }
+    }
+
+    /// Gives the hosts listeners without certificates and routes. Otherwise a wildcard server of the port would serve them
+    /// without asking for client certificates.
+    fn close_hosts(&mut self, server: &IstioServer, name: &Arc<str>) {
+        if self.ports.get(&server.port).map(|port| port.protocol) != Some(PortProtocol::Tls) {
+            return;
+        }
+        let table = self.add_table();
+        for (_, hostname) in &server.hosts {
+            self.serve(EdgeListener {
+                name: Arc::clone(name),
+                port: server.port,
+                protocol: server.protocol,
+                hostname: Arc::clone(hostname),
+                certificates: Vec::new(),
+                client_validation: None,
+                requires_tls13: false,
+                redirects_to_https: false,
+                table,
+            });
         }
     }
 

@@ -118,3 +118,41 @@ fn delegate_of_a_gateway_route_applies_and_stays_in_its_region() {
         assert_eq!(find_required_exports(&region.view, parsed), [], "{}", parsed.object.id);
     }
 }
+
+#[test]
+fn wildcard_server_does_not_take_the_hosts_of_an_unsupported_one() {
+    let mutual = json!({"mode": "MUTUAL", "credentialName": "admin", "caCrl": "/etc/crl.pem"});
+    let simple = json!({"mode": "SIMPLE", "credentialName": "cert"});
+    let mut region = start_ingress(&json!([
+        server(443, "HTTPS", "admin.a.com", &mutual),
+        server(443, "HTTPS", "*.a.com", &simple),
+    ]));
+    let everything = [rule(&json!({"port": 443}), "pay")];
+    region.apply("VirtualService", "shop/admin", bind("admin.a.com", &everything));
+    region.apply("VirtualService", "shop/www", bind("www.a.com", &everything));
+    assert_eq!(region.get(443, Some("www.a.com"), "www.a.com/"), "pay.shop");
+    assert_eq!(region.get(443, Some("www.a.com"), "admin.a.com/"), "421");
+    assert_eq!(region.get(443, Some("admin.a.com"), "admin.a.com/"), "404");
+    let closed = region.compiled.port(443).unwrap().listener_for(Some("admin.a.com"));
+    assert!(closed.unwrap().certificates.is_empty());
+}
+
+#[test]
+fn client_that_used_https_to_a_load_balancer_is_not_redirected() {
+    let mut region = start_ingress(&json!([server(80, "HTTP", "*", &json!({"httpsRedirect": true}))]));
+    region.apply(
+        "VirtualService",
+        "shop/a",
+        bind("*", &[rule(&json!({"port": 80}), "pay")]),
+    );
+    let request = RequestAttributes {
+        method: "GET",
+        path: "/",
+        query: None,
+        host: "a.com",
+        headers: &HeaderMap::new(),
+    };
+    let route = |is_https| region.compiled.route_request(80, None, is_https, &request);
+    assert!(matches!(route(false), EdgeDecision::RedirectToHttps));
+    assert!(matches!(route(true), EdgeDecision::Rule(..)));
+}

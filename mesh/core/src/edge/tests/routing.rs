@@ -54,6 +54,23 @@ fn host_of_another_listener_is_misdirected_and_never_uses_this_ones_routes() {
 }
 
 #[test]
+fn connection_is_stale_only_after_its_own_listener_changes() {
+    let authority = json!({"group": "", "kind": "ConfigMap", "name": "ca"});
+    let tls = json!({"frontend": {"default": {"validation": {"caCertificateRefs": [authority]}}}});
+    let listeners = [https_listener("one", "one.a.com"), http_listener("http", Some("a.com"))];
+    let mut region = Region::with_gateway(json!({"listeners": listeners, "tls": tls}));
+    region.apply("ConfigMap", "shop/ca", json!({"ca.crt": CA_PEM}));
+    let name = Some("one.a.com");
+    let chosen = Arc::clone(region.compiled.port(443).unwrap().listener_for(name).unwrap());
+    region.apply("HTTPRoute", "shop/pay", route_to("pay.shop"));
+    assert!(!region.compiled.is_connection_stale(443, name, Some(&chosen)));
+    region.apply("ConfigMap", "shop/ca", json!({"ca.crt": CA_PEM.repeat(2)}));
+    assert!(region.compiled.is_connection_stale(443, name, Some(&chosen)));
+    assert!(region.compiled.is_connection_stale(443, None, None));
+    assert!(!region.compiled.is_connection_stale(80, None, None));
+}
+
+#[test]
 fn backend_of_another_namespace_works_only_while_it_is_granted() {
     let mut region = start_plaintext();
     region.apply("HTTPRoute", "shop/db", route_to("db.data"));
@@ -84,7 +101,7 @@ fn change_recompiles_only_the_routes_that_it_affects() {
         headers: &HeaderMap::new(),
     };
     let [EdgeDecision::Rule(old, _), EdgeDecision::Rule(new, _)] =
-        [&before, &region.compiled].map(|it| it.route_request(80, None, &request))
+        [&before, &region.compiled].map(|it| it.route_request(80, None, false, &request))
     else {
         panic!("no rule matches")
     };

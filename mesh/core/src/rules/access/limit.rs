@@ -3,10 +3,12 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, header::HOST};
 
 use super::{
-    AccessRequest, HttpAttributes, JwtClaims, PolicyTarget, target::read_selector_or_targets, term::find_remote_ip,
+    AccessRequest, HttpAttributes, JwtClaims, PolicyTarget,
+    target::read_selector_or_targets,
+    term::{find_remote_ip, strip_authority},
 };
 use crate::{
     model::{Labels, TenantQuota},
@@ -280,6 +282,11 @@ impl DescriptorKey {
                     can_fit && pattern.matches(value.as_deref()) != *inverted
                 };
                 (tests.iter().all(fits) == *expected).then(String::new)
+            }
+            // An ingress routes by the bare name. Its clients could otherwise avoid the limit by adding a port, or with
+            // HTTP/2, which has no `Host` header.
+            Self::Host | Self::Header(HOST) if call.ingress.is_some() => {
+                Some(strip_authority(request.host).to_ascii_lowercase())
             }
             Self::Host => Some(request.host.to_ascii_lowercase()),
             Self::Caller => Some(call.caller?.as_str().trim_start_matches("spiffe://").to_owned()),

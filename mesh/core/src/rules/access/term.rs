@@ -296,7 +296,7 @@ pub fn header_names_collide(name: &HeaderName, other: &HeaderName) -> bool {
 }
 
 /// Strips the user info, port and trailing dot from a host.
-fn strip_authority(host: &str) -> &str {
+pub(super) fn strip_authority(host: &str) -> &str {
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     let bare = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) && !name.ends_with(':') => name,

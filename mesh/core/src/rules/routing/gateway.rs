@@ -228,12 +228,14 @@ pub enum SubjectAltName {
 pub struct IstioGatewaySpec {
     /// The labels of the ingresses that serve it.
     pub selector: Labels,
-    /// The servers that are supported.
+    /// The servers whose address and protocol are supported.
     pub servers: Vec<IstioServer>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IstioServer {
+    /// Its TLS settings cannot be enforced. It is not served, and no wider server may serve its hosts in its place.
+    pub is_closed: bool,
     pub port: u16,
     pub protocol: ListenerProtocol,
     /// Each host, and the namespaces whose VirtualServices may bind to it.
