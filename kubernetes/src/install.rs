@@ -196,7 +196,10 @@ mod tests {
     fn egress_gateway_is_optional_and_gets_its_ranges() {
         let name = "Deployment isthmus-egress-gateway";
         assert!(!render_test_install(ChartValues::default(), &[]).contains_key(name));
-        let set = ["egressGateway.enabled=true", r#"egressGateway.allowedRanges=["10.1.0.0/16"]"#];
+        let set = [
+            "egressGateway.enabled=true",
+            r#"egressGateway.allowedRanges=["10.1.0.0/16"]"#,
+        ];
         let objects = render_test_install(ChartValues::default(), &set);
         let args = &objects[name]["spec"]["template"]["spec"]["containers"][0]["args"];
         let expected = json!(r#"--set=egress_gateway.allowed_ranges=["10.1.0.0/16"]"#);
@@ -455,7 +458,11 @@ mod tests {
             (ChartValues::highly_available(), &[], &["--values", &ha]),
             (ChartValues::default(), &NODE_PORTS, &[]),
             (ChartValues::default(), &HARDENED, &[]),
-            (ChartValues::default(), &["cni.enabled=true", "ingress.enabled=true"], &[]),
+            (
+                ChartValues::default(),
+                &["cni.enabled=true", "ingress.enabled=true"],
+                &[],
+            ),
         ] {
             let mut helm = Command::new("helm");
             helm.args([
