@@ -99,6 +99,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
                 workers.iter().for_each(|worker| worker.crew.shrink());
                 let used = find_active_routes(&shared, &mut counts);
                 maintain_pools(&shared, &mut standby, &used);
+                shared.routes.add_unused_time(CLEANUP_INTERVAL);
                 let routed = used.iter().map(|route| route.target.service.clone());
                 shared.demand.refresh_usage(routed.chain(egress.members.take_used_services()));
             }

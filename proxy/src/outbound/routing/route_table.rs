@@ -1,7 +1,7 @@
 //! Builds and caches a route for each target in use. Routes are rebuilt when the view or endpoint health changes, never
 //! per request, and are keyed by resolved target, not by authority text.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use mesh::{
@@ -252,6 +252,14 @@ impl RouteManager {
             Some(TrackedGateway { gateway, stats, usage })
         };
         view.gateways().filter_map(with_state).collect()
+    }
+
+    /// Adds `interval` to each endpoint's time without requests.
+    pub(crate) fn add_unused_time(&self, interval: Duration) {
+        let cache = self.cache.lock();
+        for stats in cache.endpoints.values() {
+            stats.add_unused_time(interval);
+        }
     }
 
     /// All connection pools, across threads.

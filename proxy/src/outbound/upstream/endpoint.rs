@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesh::{
     model::{RegionId, ServiceName},
     ops::MetricsRegistry,
-    route::{TierKey, pick},
+    route::TierKey,
 };
 use metrics::Counter;
 
@@ -62,8 +62,7 @@ pub(crate) struct RouteEndpoint {
 
 impl RouteEndpoint {
     pub(super) fn cost(&self) -> f64 {
-        let stats = &self.upstream.stats;
-        pick::endpoint_cost(stats.latency_us(), stats.in_flight(), self.weight)
+        self.upstream.stats.cost(self.weight)
     }
 
     pub(crate) fn is_in_region_of(&self, other: &Self) -> bool {

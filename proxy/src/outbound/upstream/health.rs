@@ -21,6 +21,9 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
+/// After this long without a request, an endpoint's latency is measured again.
+const LATENCY_STALE_SECONDS: u64 = 30;
+
 /// Applies the ejection limits and signals health changes.
 pub(crate) struct HealthTracker {
     pub(crate) limits: EjectionConfig,
@@ -86,6 +89,8 @@ pub(crate) struct EndpointStats {
     /// Time of the last response, in microseconds since the proxy started.
     latency_at: AtomicU64,
     in_flight: AtomicU32,
+    /// About how long the endpoint has had no request, in seconds.
+    unused_seconds: AtomicU64,
     /// Whether the endpoint is ejected. Like `clean` (no errors recorded), a copy of the state in `health` for
     /// lock-free reads on the request path.
     ejected: AtomicBool,
@@ -110,6 +115,7 @@ impl EndpointStats {
             latency_us: AtomicU64::new(pick::LATENCY_UNKNOWN_US.to_bits()),
             latency_at: AtomicU64::new(0),
             in_flight: AtomicU32::new(0),
+            unused_seconds: AtomicU64::new(0),
             ejected: AtomicBool::new(health.is_ejected()),
             clean: AtomicBool::new(health.has_no_errors()),
             probing: AtomicBool::new(false),
@@ -147,7 +153,24 @@ impl EndpointStats {
     /// Counts a request as in flight until the guard is dropped.
     pub(crate) fn begin_request(self: &Arc<Self>) -> InFlightGuard {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
+        self.unused_seconds.store(0, Ordering::Relaxed);
         InFlightGuard(Arc::clone(self))
+    }
+
+    /// Adds `interval` to the time without requests, unless one is in flight.
+    pub(crate) fn add_unused_time(&self, interval: Duration) {
+        if self.in_flight() == 0 {
+            self.unused_seconds.fetch_add(interval.as_secs(), Ordering::Relaxed);
+        }
+    }
+
+    /// The load balancing cost of one more request. Only a response lowers the latency, and the endpoint with the highest
+    /// cost loses every comparison, so one that has been unused for long wins the next.
+    pub(crate) fn cost(&self, weight: f64) -> f64 {
+        if self.unused_seconds.load(Ordering::Relaxed) >= LATENCY_STALE_SECONDS {
+            return 0.0;
+        }
+        pick::endpoint_cost(self.latency_us(), self.in_flight(), weight)
     }
 
     pub(crate) fn in_flight(&self) -> u32 {
@@ -275,5 +298,26 @@ impl EjectionCounters {
             FailureKind::Errors | FailureKind::Unavailable | FailureKind::ErrorRate => errors,
             FailureKind::Stalled => stalled,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_with_one_slow_response_gets_requests_again() {
+        let (fast, slow) = (EndpointStats::default(), Arc::new(EndpointStats::default()));
+        let wins = || slow.cost(1.0) < fast.cost(1.0);
+        slow.record_response(Duration::ZERO, Duration::from_secs(1));
+        slow.add_unused_time(Duration::from_secs(25));
+        assert!(!wins());
+        slow.add_unused_time(Duration::from_secs(5));
+        assert!(wins());
+
+        // It gets one request, and no other while that one hangs.
+        let _request = slow.begin_request();
+        slow.add_unused_time(Duration::from_secs(60));
+        assert!(!wins());
     }
 }
