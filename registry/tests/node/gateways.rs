@@ -29,9 +29,8 @@ async fn apply(operator: &mut AdminClient<Channel>, kind: &str, name: &str, spec
 
 async fn attach(region: &TestRegistryRegion, account: &str, workload: pb::Workload) -> TestAgent {
     let token = region.create_join_token("shop", account, 1).await;
-    let channel = region
-        .channel_with_svid(region.redeem_join_token(&token).await.unwrap())
-        .await;
+    let svid = region.svid_for_workload(&token, &workload.id).await.unwrap();
+    let channel = region.channel_with_svid(svid).await;
     let mut agent = TestAgent::attach(channel, agent_message::Kind::Attach(workload))
         .await
         .unwrap();
