@@ -83,7 +83,7 @@ impl PendingKubeWrite {
         Self::for_body(resource, object, KubeWriteOp::Apply)
     }
 
-    /// Like [`Self::apply`], for a name that somebody else may have taken.
+    /// Like [`Self::apply`], but leaves an existing object alone unless this controller manages it.
     pub(super) fn apply_unless_foreign(resource: &ApiResource, object: Value) -> Self {
         Self::for_body(resource, object, KubeWriteOp::ApplyUnlessForeign)
     }

@@ -122,7 +122,7 @@ impl IngressConfig {
         if !has_services_max {
             proxy.outbound.demand.services_max = BACKEND_SERVICES_MAX;
         }
-        // The registry needs an address, but gives it to nobody: an ingress has no endpoints.
+        // Registration requires an address. It is never published, because an ingress has no endpoints.
         proxy.workload.address.get_or_insert(Ipv4Addr::LOCALHOST.into());
         Ok(Self { proxy, edge })
     }

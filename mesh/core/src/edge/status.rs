@@ -32,8 +32,8 @@ pub trait ClusterFacts {
 /// The status of a Gateway of the Gateway API.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayStatus {
-    /// `Accepted`, `Programmed` and `ResolvedRefs`, as far as the listeners decide them. Whoever deploys the Gateway adds
-    /// what depends on its addresses, parameters and pods.
+    /// `Accepted`, `Programmed` and `ResolvedRefs`, derived from the listeners. The Kubernetes controller adds
+    /// the conditions that depend on its addresses, parameters and pods.
     pub conditions: Vec<StatusCondition>,
     pub listeners: Vec<ListenerStatus>,
     /// All ListenerSets that name the Gateway, accepted or not.
