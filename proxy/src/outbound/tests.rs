@@ -17,6 +17,7 @@ mod pool;
 mod reports;
 mod route_rules;
 mod stale_endpoints;
+mod stalls;
 mod standby;
 mod tcp_failover;
 mod telemetry;

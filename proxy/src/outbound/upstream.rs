@@ -13,4 +13,5 @@ pub(crate) mod pool;
 pub(crate) mod replay;
 pub(crate) mod request;
 pub(crate) mod sampler;
+pub(crate) mod stall;
 pub(crate) mod timeout;

@@ -283,6 +283,20 @@ impl RetryState<'_> {
         }
     }
 
+    /// Whether the next attempt may be given up if its application hangs. A write may not, even an idempotent one: the
+    /// application could still apply it after the client's next write.
+    pub(crate) fn may_leave_stalled(&self, call: &ProxyRequest) -> bool {
+        self.is_repeatable && call.head.method.is_safe() && self.attempts_left() > 1
+    }
+
+    /// Whether a retry after the attempt to `current` would get an endpoint that is neither ejected nor stalled.
+    pub(crate) fn has_alternative(&mut self, balancer: &LoadBalancer, current: &Arc<RouteEndpoint>) -> bool {
+        let tried: Vec<_> = self.tried.iter().chain([current]).cloned().collect();
+        let avoid = self.avoidance(balancer, &tried[0], RetryEndpointExclusion::TriedTiers);
+        let other = balancer.pick(self.key, &tried, avoid);
+        other.is_some_and(|other| !other.upstream.is_ejected() && !other.is_stalled())
+    }
+
     pub(crate) fn was_shed(&self) -> bool {
         self.was_shed
     }

@@ -6,6 +6,7 @@ use http::{HeaderValue, header::SET_COOKIE, response};
 use mesh::{
     route::{eject::MonotonicTime, outcome::AttemptOutcome},
     rules::LbAlgorithm,
+    runtime::clock,
 };
 use metrics::Counter;
 
@@ -80,6 +81,22 @@ impl Router<'_> {
         request::forward_to_client(&self.local.upstream, call, response, &mut active.body, respond).await
     }
 
+    /// Waits until the application behind `member` turns out to hang, and the request can go elsewhere.
+    async fn wait_for_stall(
+        &self,
+        member: &Arc<RouteEndpoint>,
+        began: MonotonicTime,
+        tries: &mut RetryState<'_>,
+    ) -> Option<AttemptError> {
+        let stall = &member.sampler.as_ref()?.stall;
+        stall.timed_out(self.local.shared.health.started + began).await;
+        while !tries.has_alternative(&self.route.balancer, member) {
+            stall.timed_out(clock::now()).await;
+        }
+        let reason = format!("endpoint {}: application does not respond", member.upstream.endpoint.id);
+        Some(AttemptError::Unresponsive(reason))
+    }
+
     fn hash_key(&self, call: &ProxyRequest, caller: Option<IpAddr>) -> AffinityKey {
         match self
             .route
@@ -152,7 +169,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
             self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
             self.router.waiting.set_edge(&member.edge, call);
-            let result = self.attempt(&mut member, call, respond).await;
+            let result = self.attempt(&mut member, call, began, respond).await;
             let Some(retries) = self.on_result(member, result, began)? else {
                 break;
             };
@@ -177,6 +194,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         &mut self,
         member: &mut Arc<RouteEndpoint>,
         call: &ProxyRequest,
+        began: MonotonicTime,
         respond: &mut impl ResponseWriter,
     ) -> Result<UpstreamResponse, AttemptError> {
         let mut per_try = self.router.policy.retry().and_then(|retry| retry.per_try);
@@ -188,7 +206,12 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Box::pin(self.attempt_hedged(member, delay, per_try, call, respond)).await;
         }
         let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try));
-        request::send_attempt(client, member, call, &mut self.body, timeouts, respond).await
+        let may_leave = self.body.is_end_stream() && self.tries.may_leave_stalled(call);
+        tokio::select! {
+            biased; // A response wins over a stall.
+            result = request::send_attempt(client, member, call, &mut self.body, timeouts, respond) => result,
+            Some(error) = self.router.wait_for_stall(member, began, &mut self.tries), if may_leave => Err(error),
+        }
     }
 
     /// Only the first attempt is hedged.

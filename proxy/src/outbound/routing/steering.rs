@@ -11,7 +11,7 @@ use mesh::{
     model::{EndpointId, View},
     ops::MetricsRegistry,
     route::{
-        DegradedCause, EvidenceKinds, FailoverPlan, RankReason, RouteCandidate, TierKey, TierSteering,
+        DegradedCause, EvidenceKinds, FailoverPlan, HealthState, RankReason, RouteCandidate, TierKey, TierSteering,
         eject::{FailureKind, MonotonicTime},
         outcome::{DiversionReport, OutcomeConfig, OutcomeController, OutcomeEvent, TierEvidence},
     },
@@ -114,6 +114,7 @@ impl RouteSteering {
         self.controller = OutcomeController::default();
         for sampler in self.samplers.values() {
             sampler.window.lock().clear();
+            sampler.stall.set_timeout(None);
         }
         (self.ignores_shared_until, self.is_changed) = (now + WITHDRAWAL_TIME, true);
     }
@@ -180,7 +181,32 @@ impl RouteSteering {
             self.apply_event(&event, route, health, metrics);
         }
         self.is_changed |= decisions(&self.controller) != before;
+        self.signal_stalls(route, health, now);
         true
+    }
+
+    /// Tells waiting requests which endpoints are diverted or ejected because they do not respond.
+    fn signal_stalls(&self, route: &OutboundRoute, health: &HealthTracker, now: MonotonicTime) {
+        let upstreams = route.balancer.all_endpoints().map(|member| &member.upstream);
+        let ejected: Vec<_> = upstreams
+            .filter(|upstream| {
+                let state = upstream.stats.health_state(now, &health.pace);
+                matches!(state, HealthState::Out { fault, .. } if fault == FailureKind::Stalled)
+            })
+            .map(|upstream| &upstream.endpoint.id)
+            .collect();
+        let timeout = self.controller.stall_timeout(&self.tiers);
+        for tier in &self.tiers {
+            let is_diverted = self.controller.steering(&tier.key).diverted == Some(DegradedCause::Stalled);
+            for (id, sampler) in tier
+                .endpoints
+                .iter()
+                .filter_map(|(id, _)| self.samplers.get_key_value(id))
+            {
+                let is_stalled = is_diverted || ejected.contains(&id);
+                sampler.stall.set_timeout(is_stalled.then_some(timeout));
+            }
+        }
     }
 
     fn update_rate(&mut self, requests: u64, now: MonotonicTime) {

@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// Adds an endpoint of `pay.shop` that the client in `eu` can reach.
-async fn add_endpoint(world: &mut ProxyTestMesh, region: &str, application: TestApplication) {
+pub(super) async fn add_endpoint(world: &mut ProxyTestMesh, region: &str, application: TestApplication) {
     let workload = world.start_workload(&format!("ep-{region}"), "pay.shop", region, application);
     add_gateway_if_remote(world, region, workload.endpoint).await;
 }
@@ -100,7 +100,7 @@ async fn call_pay(client: &OutboundProxy) -> TestResponse {
 }
 
 /// Sums the series of a counter whose labels contain `label`.
-fn sum_counter(world: &ProxyTestMesh, name: &str, label: &str) -> u64 {
+pub(super) fn sum_counter(world: &ProxyTestMesh, name: &str, label: &str) -> u64 {
     let page = world.metrics.render();
     let series = page
         .lines()

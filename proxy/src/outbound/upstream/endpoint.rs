@@ -65,6 +65,11 @@ impl RouteEndpoint {
         self.upstream.stats.cost(self.weight)
     }
 
+    /// Whether it is ejected or diverted because it does not respond. Stays current after the route is rebuilt.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.sampler.as_ref().is_some_and(|it| it.stall.timeout().is_some())
+    }
+
     pub(crate) fn is_in_region_of(&self, other: &Self) -> bool {
         self.upstream.endpoint.locality.region == other.upstream.endpoint.locality.region
     }

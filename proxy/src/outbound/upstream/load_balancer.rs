@@ -237,6 +237,7 @@ impl LoadBalancer {
     }
 
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.
+    /// For a retry, a stalled endpoint counts as ejected.
     fn search_all_tiers(
         &self,
         key: Option<u64>,
@@ -250,7 +251,8 @@ impl LoadBalancer {
         let tiers = tiers.iter().map(|(_, tier)| *tier);
         for with_ejected in [false, true] {
             let usable = |member: &RouteEndpoint| {
-                (with_ejected || !member.upstream.is_ejected()) && !was_tried(member) && avoid.allows(member, tried)
+                let is_out = member.upstream.is_ejected() || !tried.is_empty() && member.is_stalled();
+                (with_ejected || !is_out) && !was_tried(member) && avoid.allows(member, tried)
             };
             if let RetryEndpointExclusion::UnresponsiveSince(since) = avoid {
                 let alive = |member: &RouteEndpoint| usable(member) && member.upstream.stats.has_responded_since(since);

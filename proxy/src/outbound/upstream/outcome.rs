@@ -53,7 +53,7 @@ pub(crate) enum AttemptError {
     Reset(String),
     /// The connection was lost.
     ConnectionLost(String),
-    /// The connection became unresponsive, and the request is safe to retry elsewhere.
+    /// The connection or the application became unresponsive, and the request is safe to retry elsewhere.
     Unresponsive(String),
     /// The request deadline passed.
     TimedOut(Duration),

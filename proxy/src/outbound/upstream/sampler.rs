@@ -16,7 +16,7 @@ use mesh::route::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::health::HealthTracker;
+use super::{health::HealthTracker, stall::StallSignal};
 
 /// 50 samples per second, so that a full window still spans several seconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
@@ -30,6 +30,7 @@ pub(crate) struct OutcomeSampler {
     due_us: AtomicU64,
     /// A leaf lock.
     pub(crate) window: Mutex<OutcomeWindow>,
+    pub(crate) stall: StallSignal,
 }
 
 impl OutcomeSampler {

@@ -168,6 +168,14 @@ impl OutcomeController {
         self.tiers.get(tier).map(|state| state.steering).unwrap_or_default()
     }
 
+    /// How long a request waits for a stalled endpoint before it is sent elsewhere. It is well past being late in any
+    /// of `tiers`, so that a probe still shows whether the endpoint has recovered.
+    #[must_use]
+    pub fn stall_timeout(&self, tiers: &[TierEvidence]) -> Duration {
+        let farthest = tiers.iter().map(|tier| tier.round_trip).max();
+        self.deadline(farthest.unwrap_or_default()) * 2
+    }
+
     /// Whether the last trial found as many errors in the other tiers. Ejections and retries in other regions would
     /// then only move and multiply them.
     #[must_use]
