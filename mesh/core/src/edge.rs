@@ -3,7 +3,7 @@
 //! the proxy's `edge` module. Deterministic, no I/O.
 //!
 //! Layers, lowest first: `condition`, `hostname` < `references` < `backend_tls`, `listener` < `frontend` < `attach` <
-//! `rule` < `compiled`, `review`, `status` < `ambiguity`.
+//! `rule` < `rule_index` < `compiled`, `review`, `status` < `ambiguity`.
 
 mod ambiguity;
 mod attach;
@@ -16,6 +16,7 @@ mod listener;
 mod references;
 mod review;
 mod rule;
+mod rule_index;
 mod status;
 #[cfg(test)]
 mod tests;

@@ -12,11 +12,12 @@ use super::{
     hostname::{matching_keys, normalize_host},
     listener::{EdgeListener, EdgePort},
     rule::{CompiledRoute, EdgeRule, compile_route},
+    rule_index::RuleIndex,
 };
 use crate::{
     model::{ObjectId, ServiceName},
     rules::{
-        ParsedObject, PathPrefixFilter, RequestAttributes, RouteMatch, Spec,
+        ParsedObject, RequestAttributes, RouteMatch, Spec,
         gateway::{CaCertificates, CertificateRef, NamespacedName},
     },
     view::View,
@@ -35,8 +36,8 @@ pub enum EdgeDecision<'a> {
     NotFound,
 }
 
-/// The rules of one listener by host, each list in the order of precedence.
-type HostTable = OrdMap<Arc<str>, Arc<Vec<Arc<EdgeRule>>>>;
+/// The rules of one listener by host.
+type HostTable = OrdMap<Arc<str>, Arc<RuleIndex>>;
 
 /// The listeners and routes of one ingress at one revision of the catalog.
 #[derive(Clone, Debug)]
@@ -123,8 +124,7 @@ impl CompiledGateway {
             let hosts = &mut self.tables[placement.table];
             let rules = Arc::make_mut(hosts.entry(Arc::clone(&placement.host)).or_default());
             for rule in placement.rules.iter() {
-                let at = rules.partition_point(|other| other.precedence() <= rule.precedence());
-                rules.insert(at, Arc::clone(rule));
+                rules.insert(Arc::clone(rule));
             }
         }
         for service in &route.services {
@@ -140,7 +140,7 @@ impl CompiledGateway {
             let Some(rules) = hosts.get_mut(&placement.host) else {
                 continue;
             };
-            Arc::make_mut(rules).retain(|rule| rule.route() != id);
+            Arc::make_mut(rules).remove_route(id);
             if rules.is_empty() {
                 hosts.remove(&placement.host);
             }
@@ -296,12 +296,11 @@ impl CompiledGateway {
         host: &str,
         request: &RequestAttributes<'_>,
     ) -> Option<(&Arc<EdgeRule>, Option<&RouteMatch>)> {
-        let (hosts, path) = (self.tables.get(listener.table)?, PathPrefixFilter::new(request.path));
+        let hosts = self.tables.get(listener.table)?;
         // For requests, Istio uses only the most specific host. The Gateway API goes on to less specific ones.
         let is_exclusive = matches!(self.selector, GatewaySelector::Istio { .. }) && listener.protocol.is_http();
         let lists = matching_keys(host).filter_map(|key| hosts.get(key));
-        let lists = lists.take(if is_exclusive { 1 } else { usize::MAX });
-        let mut rules = lists.flat_map(|rules| rules.iter());
-        rules.find_map(|rule| Some((rule, rule.entry.select(path, request)?)))
+        let mut lists = lists.take(if is_exclusive { 1 } else { usize::MAX });
+        lists.find_map(|rules| rules.find(request))
     }
 }

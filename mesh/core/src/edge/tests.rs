@@ -1,5 +1,6 @@
 //! The fixture of the tests of routing tables and status conditions.
 
+mod index;
 mod istio;
 mod routing;
 mod status;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::route::find_required_exports;
 
-fn start_ingress(servers: &Value) -> Region {
+pub(super) fn start_ingress(servers: &Value) -> Region {
     let mut region = Region::new(GatewaySelector::Istio {
         namespace: "edge".parse().unwrap(),
         labels: [("istio", "ingressgateway")].into_iter().collect(),
@@ -13,7 +13,7 @@ fn start_ingress(servers: &Value) -> Region {
     region
 }
 
-fn server(port: u16, protocol: &str, host: &str, tls: &Value) -> Value {
+pub(super) fn server(port: u16, protocol: &str, host: &str, tls: &Value) -> Value {
     json!({"port": {"number": port, "protocol": protocol}, "hosts": [host], "tls": tls})
 }
 

@@ -102,6 +102,11 @@ impl RouteMatch {
         self.path.as_ref().filter(|_| !self.any_case)?.literal_prefix()
     }
 
+    pub(crate) fn whole_path_segments(&self) -> &str {
+        let path = self.path.as_ref().filter(|_| !self.any_case);
+        path.map_or("", StringMatcher::whole_segments)
+    }
+
     pub(crate) fn path_prefix(&self) -> PathPrefixFilter {
         self.literal_path_prefix()
             .map(PathPrefixFilter::new)

@@ -213,6 +213,17 @@ impl StringMatcher {
         is_literal.then_some(&*self.text)
     }
 
+    /// Returns the whole segments that every matching path starts with. The prefix `/a/b` also matches `/a/bc`, so it
+    /// has only `/a`.
+    pub(crate) fn whole_segments(&self) -> &str {
+        match self.kind {
+            MatcherKind::Exact => &self.text,
+            MatcherKind::Segments => self.text.strip_suffix('/').unwrap_or(&self.text),
+            MatcherKind::Prefix => self.text.rsplit_once('/').map_or("", |(segments, _)| segments),
+            MatcherKind::Regex(_) | MatcherKind::Name | MatcherKind::Present => "",
+        }
+    }
+
     /// Returns a precedence key: exact matches rank highest, then longer prefixes, then regular expressions, then
     /// catch-alls.
     #[must_use]
