@@ -79,15 +79,17 @@ pub struct ProxyTelemetry {
 }
 
 impl ProxyTelemetry {
-    /// Creates the telemetry for the workload that has the labels `own` and the ID `id`.
+    /// Creates the telemetry for the workload that has the labels `own` and the ID `id`, and calls at most
+    /// `services_max` services.
     pub(crate) fn new(
         own: WorkloadLabels,
         id: &WorkloadId,
         settings: TelemetryConfig,
+        services_max: usize,
         metrics: &MetricsRegistry,
         tasks: &TaskSupervisor,
     ) -> Arc<Self> {
-        let edges = Arc::new(TrafficMetricsTable::new(metrics));
+        let edges = Arc::new(TrafficMetricsTable::new(services_max, metrics));
         let plan = Arc::new(ArcSwap::from_pointee(TelemetryPolicy {
             traces: settings.traces.clone(),
             is_zipkin: settings.is_zipkin,

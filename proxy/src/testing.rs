@@ -316,7 +316,7 @@ impl ProxyTestMesh {
         let id = self.regions[region].id(account);
         let party = WorkloadLabels::new(&id, &RegionId::parse(region).unwrap(), |_| None);
         let workload = WorkloadId::parse(account).unwrap();
-        ProxyTelemetry::new(party, &workload, self.telemetry.clone(), &self.metrics, &self.tasks)
+        ProxyTelemetry::new(party, &workload, self.telemetry.clone(), 0, &self.metrics, &self.tasks)
     }
 
     /// Adds a gateway at `address` for the region's cluster.

@@ -30,8 +30,10 @@ use super::{
 };
 use crate::http::relay::TcpTrafficCounters;
 
-/// Maximum client-destination pairs with their own metrics. Each adds about 50 lines to `/metrics`.
-const EDGES_MAX: usize = 500;
+/// At least this many client-destination pairs get their own metrics. Each adds about 50 lines to `/metrics`.
+const EDGES_MIN: usize = 500;
+/// Maximum pairs with counts in one traffic report. The registry accepts twice as many, including those that only wait.
+const REPORT_EDGES_MAX: usize = 500;
 /// Maximum distinct request outcomes per client-destination pair, since applications choose their own status codes.
 const OUTCOMES_MAX: usize = 100;
 
@@ -208,7 +210,8 @@ impl EdgeMetrics {
 pub(super) struct TrafficMetricsTable {
     /// Locked when a route is built or a connection opens, not per request.
     known: Mutex<HashMap<String, Arc<EdgeMetrics>>>,
-    /// The overflow series, shared by all client-destination pairs beyond `EDGES_MAX`.
+    edges_max: usize,
+    /// The overflow series, shared by all client-destination pairs beyond `edges_max`.
     overflow: Arc<EdgeMetrics>,
     overflowed: Counter,
     /// The number of edges created so far.
@@ -216,12 +219,14 @@ pub(super) struct TrafficMetricsTable {
 }
 
 impl TrafficMetricsTable {
-    pub(super) fn new(metrics: &MetricsRegistry) -> Self {
+    /// The table grows with `services_max`, the number of services that the proxy may call.
+    pub(super) fn new(services_max: usize, metrics: &MetricsRegistry) -> Self {
         let unknown = WorkloadLabels::unknown();
         let labels = format_traffic_labels(MetricReporter::Source, &unknown, &unknown, UNKNOWN, Protocol::Http);
         let help = "label sets merged because the cardinality limit was reached";
         Self {
             known: Mutex::default(),
+            edges_max: EDGES_MIN.max(services_max / 2),
             overflow: Arc::new(EdgeMetrics::new(0, labels, None)),
             created: AtomicU32::new(0),
             overflowed: metrics.counter("isthmus_telemetry_overflow_total", help, &[]),
@@ -235,10 +240,10 @@ impl TrafficMetricsTable {
         if let Some(edge) = known.get(&labels) {
             return Arc::clone(edge);
         }
-        if known.len() >= EDGES_MAX {
+        if known.len() >= self.edges_max {
             known.retain(|_, edge| Arc::strong_count(edge) > 1);
         }
-        if known.len() >= EDGES_MAX {
+        if known.len() >= self.edges_max {
             self.overflowed.increment(1);
             return Arc::clone(&self.overflow);
         }
@@ -259,14 +264,17 @@ impl TrafficMetricsTable {
         self.known.lock().values().cloned().collect()
     }
 
-    /// Takes the counts since the last call, by destination and client, and learns from them what is usual.
+    /// Takes the counts since the last call, by destination and client, and learns from them what is usual. Edges
+    /// that do not fit in the report keep their counts for a later one.
     pub(super) fn take_counts(&self) -> BTreeMap<TrafficReportKey, RequestStats> {
-        let edges = self.all();
+        let mut edges = self.all();
+        fastrand::shuffle(&mut edges);
         let mut taken: BTreeMap<TrafficReportKey, RequestStats> = BTreeMap::new();
         let mut services = BTreeMap::new();
         for (edge, (report_key, counts)) in edges
             .iter()
             .filter_map(|edge| Some((edge, edge.report.as_ref()?.take()?)))
+            .take(REPORT_EDGES_MAX)
         {
             taken.entry(report_key.clone()).or_default().merge(&counts);
             let service = services.entry(edge.usual_key());
@@ -335,13 +343,13 @@ mod tests {
 
     #[test]
     fn client_destination_pairs_over_the_limit_share_an_overflow_series() {
-        let edges = TrafficMetricsTable::new(&MetricsRegistry::default());
+        let edges = TrafficMetricsTable::new(0, &MetricsRegistry::default());
         let outcome = RequestOutcome {
             code: 200,
             grpc: None,
             flags: "-",
         };
-        let held: Vec<_> = (0..EDGES_MAX + 10)
+        let held: Vec<_> = (0..edges.edges_max + 10)
             .map(|at| {
                 let edge = edges.get(format!("at=\"{at}\""), None);
                 edge.record_request(outcome, 700, (0, 100));
@@ -381,9 +389,21 @@ mod tests {
     }
 
     #[test]
+    fn proxy_with_many_backends_reports_each_of_them() {
+        let edges = TrafficMetricsTable::new(10_000, &MetricsRegistry::default());
+        for number in 0..700 {
+            let callee = TrafficCallee::new(format!("s{number}.shop").parse().unwrap(), "", "eu");
+            edges
+                .get(number.to_string(), Some((callee, None)))
+                .record_for_registry(None, 1);
+        }
+        assert_eq!([(); 3].map(|()| edges.take_counts().len()), [500, 200, 0]);
+    }
+
+    #[test]
     fn only_a_cancellation_after_an_unusual_wait_is_counted() {
         for (usual_ms, waited_ms, expected) in [(5, 20, 0), (5, 200, 1), (300, 200, 0), (300, 1_000, 1)] {
-            let edges = TrafficMetricsTable::new(&MetricsRegistry::default());
+            let edges = TrafficMetricsTable::new(0, &MetricsRegistry::default());
             let [eu, us] = ["eu", "us"].map(|region| {
                 let callee = TrafficCallee::new("pay.shop".parse().unwrap(), "", region);
                 edges.get(region.to_owned(), Some((callee, None)))
