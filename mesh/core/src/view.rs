@@ -96,6 +96,8 @@ pub struct View {
     overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,
     regions: OrdMap<RegionId, Arc<RegionStatus>>,
     objects: OrdMap<ObjectId, Arc<ParsedObject>>,
+    /// Replaced with each change that [`Self::has_same_mesh_objects`] reports.
+    mesh_objects_version: Arc<()>,
     /// Not in `objects`, so that their frequent renewals do not make proxies recompile their policies.
     drill_effects: OrdMap<ObjectId, Arc<ParsedObject>>,
     /// The FailoverPolicies of this region.
@@ -407,6 +409,7 @@ impl View {
                     policies.insert(id.clone(), Arc::clone(&parsed));
                 }
                 self.index_indirect_routes(&parsed);
+                self.record_object_change(&parsed);
                 match parsed.rule {
                     Spec::DrillEffect(_) => self.drill_effects.insert(id, parsed),
                     _ => self.objects.insert(id, parsed),
@@ -447,6 +450,7 @@ impl View {
         let Some(parsed) = holder.and_then(|map| map.remove(id)) else {
             return;
         };
+        self.record_object_change(&parsed);
         for name in parsed.rule.services() {
             self.entry_mut(name).rulings.remove(id);
             touched.insert(name.clone());

@@ -12,6 +12,9 @@ use crate::{
     runtime::{Shutdown, clock},
 };
 
+/// Encoding a large view takes tens of milliseconds. Applying the change, in every proxy of the machine, comes first.
+const WRITE_DELAY: Duration = Duration::from_millis(100);
+
 /// A catalog view waiting to be written to disk.
 #[derive(Clone)]
 pub(super) struct UnsavedCatalogView {
@@ -29,11 +32,15 @@ pub(super) async fn persist_views(
     mut saves: watch::Receiver<Option<UnsavedCatalogView>>,
     stop: Shutdown,
 ) {
+    let mut delay = Duration::ZERO;
     loop {
         let stopping = tokio::select! {
             () = stop.triggered() => true,
             changed = saves.changed() => changed.is_err(),
         };
+        if !stopping && !delay.is_zero() {
+            stop.run_until_triggered(tokio::time::sleep(delay)).await;
+        }
         // The sender is dropped on shutdown, but its last value must still be written.
         if !stopping || saves.has_changed().unwrap_or(true) {
             let save = saves.borrow_and_update().clone();
@@ -44,7 +51,8 @@ pub(super) async fn persist_views(
         if stopping {
             return stop.triggered().await;
         }
-        stop.run_until_triggered(tokio::time::sleep(interval)).await;
+        delay = WRITE_DELAY.min(interval);
+        stop.run_until_triggered(tokio::time::sleep(interval - delay)).await;
     }
 }
 

@@ -127,7 +127,7 @@ pub(crate) fn apply_latest_view(egress: &EgressState) {
     let shared = &egress.shared;
     let (view, now) = (shared.views.load(), shared.health.started.elapsed());
     let namespace = &shared.routes.builder.namespace;
-    if !view.has_same_objects(&shared.applied_view.swap(Arc::clone(&view))) {
+    if !view.has_same_mesh_objects(&shared.applied_view.swap(Arc::clone(&view))) {
         apply_objects(egress, &view);
     }
     let metrics = &shared.metrics.metrics;

@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use super::{ServiceEntry, View};
 use crate::{
     model::{Namespace, ObjectId, ServiceName},
-    rules::ParsedObject,
+    rules::{ParsedObject, RouteSet, Spec},
 };
 
 /// Sorts before every other namespace, object name and region.
@@ -54,6 +54,24 @@ impl View {
         let changes = list_changes(&before.objects, &self.objects).into_iter();
         let changes = changes.filter(|(_, old, new)| old != new);
         changes.flat_map(|(_, old, new)| old.into_iter().chain(new)).collect()
+    }
+
+    /// Like [`Self::has_same_objects`], but ignores the routes that only ingresses use. There can be thousands, and a
+    /// change to one must not make every proxy compile its policies again.
+    #[must_use]
+    pub fn has_same_mesh_objects(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.mesh_objects_version, &other.mesh_objects_version) || self.has_same_objects(other)
+    }
+
+    /// Call it for the old and for the new version of an object.
+    pub(super) fn record_object_change(&mut self, parsed: &ParsedObject) {
+        let is_for_ingress = |routes: &RouteSet| routes.is_only_for_gateways() && !routes.is_indirect();
+        let is_ignored =
+            matches!(parsed.rule, Spec::DrillEffect(_)) || parsed.rule.routes().is_some_and(is_for_ingress);
+        // Proxies report unreadable objects when they compile their policies.
+        if !is_ignored || parsed.unreadable().is_some() {
+            self.mesh_objects_version = Arc::default();
+        }
     }
 
     /// Returns the services whose definition or objects differ from `before`. Endpoints do not count.

@@ -39,7 +39,7 @@ impl EgressRoutesCache {
         let (client, last) = (self.client.load(), self.compiled.load());
         let routes = match last.as_deref().filter(|last| Arc::ptr_eq(&last.client, &client)) {
             Some(last) if Arc::ptr_eq(&last.view, view) => return Arc::clone(&last.routes),
-            Some(last) if last.view.has_same_objects(view) => Arc::clone(&last.routes),
+            Some(last) if last.view.has_same_mesh_objects(view) => Arc::clone(&last.routes),
             _ => Arc::new(EgressRoutes::compile(view, &client)),
         };
         let compiled = CompiledRoutes {

@@ -32,7 +32,7 @@ impl NamespaceRoutesCache {
     pub(super) fn load(&self, view: &Arc<View>, namespace: &Namespace) -> Arc<EgressGatewayRoutes> {
         {
             let (known, routes) = &*self.compiled.lock();
-            if let Some(routes) = routes.get(namespace).filter(|_| known.has_same_objects(view)) {
+            if let Some(routes) = routes.get(namespace).filter(|_| known.has_same_mesh_objects(view)) {
                 return Arc::clone(routes);
             }
         }
@@ -40,7 +40,7 @@ impl NamespaceRoutesCache {
         let (known, routes) = &mut *self.compiled.lock();
         let is_full = routes.len() >= NAMESPACES_MAX;
         self.overflows.increment(is_full.into());
-        if is_full || !known.has_same_objects(view) {
+        if is_full || !known.has_same_mesh_objects(view) {
             routes.clear();
             *known = Arc::clone(view);
         }
