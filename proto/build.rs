@@ -41,6 +41,15 @@ fn configure_json(config: &mut tonic_prost_build::Config) {
     config.type_attribute(".isthmus.admin.v1", derive);
     config.field_attribute(".isthmus.admin.v1.SnapshotChunk.data", "#[serde(skip)]");
     config.field_attribute(".isthmus.admin.v1.AddOperatorRequest.csr", "#[serde(skip)]");
+    // Always empty in the admin API.
+    for field in [
+        "Service.more_ports",
+        "Service.more_peer_ports",
+        "Endpoint.more_ports",
+        "Endpoint.more_direct_ports",
+    ] {
+        config.field_attribute(format!(".isthmus.registry.v1.{field}"), "#[serde(skip)]");
+    }
     // A random 64-bit number, which JSON parsers would round.
     let hex = "#[serde(serialize_with = \"crate::hex\")]";
     config.field_attribute(".isthmus.admin.v1.Position.incarnation", hex);

@@ -9,7 +9,7 @@ mod tests;
 use std::{collections::BTreeMap, net::IpAddr};
 
 use mesh::{
-    limits::{DIRECT_ENDPOINTS, REGION_DIRECT_ENDPOINTS, SERVICE_PORTS},
+    limits::{DIRECT_ENDPOINTS, REGION_DIRECT_ENDPOINTS},
     model::{DirectTarget, Endpoint, EndpointId, Port, Revision, Timestamp, WireError, check_direct_address},
 };
 use proto::{admin::v1::DeclaredEndpoint, registry::v1 as pb};
@@ -44,7 +44,10 @@ pub(crate) fn plan_direct_change(
 ) -> Result<Option<CatalogCommand>, WireError> {
     let too_many = |field, error| WireError::new(field, error);
     let (ports, endpoints) = (&declared.ports, &declared.endpoints);
-    SERVICE_PORTS.check(ports.len()).map_err(|it| too_many("ports", it))?;
+    state
+        .service_port_limit()
+        .check(ports.len())
+        .map_err(|it| too_many("ports", it))?;
     let checked = DIRECT_ENDPOINTS.check(endpoints.len());
     checked.map_err(|it| too_many("endpoints", it))?;
     if (0..ports.len()).any(|at| find_overlapping_port(&ports[..at], &ports[at]).is_some()) {

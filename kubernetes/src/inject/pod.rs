@@ -37,10 +37,8 @@ fn collect_pod_labels(pod: &Value) -> Table {
     let labels = labels.into_iter().flatten();
     let labels = labels.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.into())));
     let mut labels: Table = labels.collect();
-    // For `internalTrafficPolicy: Local`. The proxy adds one more label, and the registry accepts 64.
-    if labels.len() < 63 {
-        labels.insert(NODE_LABEL.to_owned(), "$(NODE_NAME)".into());
-    }
+    // For `internalTrafficPolicy: Local`.
+    labels.insert(NODE_LABEL.to_owned(), "$(NODE_NAME)".into());
     labels
 }
 

@@ -3,7 +3,7 @@
 
 use thiserror::Error;
 
-use crate::model::BODY_BYTES_MAX;
+use crate::model::{BODY_BYTES_MAX, LEGACY_PORTS_MAX, PORTS_MAX};
 
 #[doc(hidden)]
 pub use crate::compat::limits::*;
@@ -39,7 +39,7 @@ pub const EXPORT_REGIONS: NamedLimit = NamedLimit::new("export-regions", 256, "r
 pub const IMPORT_SERVICES: NamedLimit =
     NamedLimit::new("import-services", 100_000, "services", "accept all services instead");
 /// Maximum ports per service. Proxies and peers cannot decode more.
-pub const SERVICE_PORTS: NamedLimit = NamedLimit::new("service-ports", 64, "ports", "use several services");
+pub const SERVICE_PORTS: NamedLimit = NamedLimit::new("service-ports", PORTS_MAX, "ports", "use several services");
 /// Maximum endpoints without a proxy that one cluster or the WorkloadEntries declare for a service. One call carries them all.
 pub const DIRECT_ENDPOINTS: NamedLimit =
     NamedLimit::new("direct-endpoints", 2_000, "endpoints", "use several services");
@@ -64,6 +64,13 @@ pub const UPGRADE_OBJECT_SIZE: NamedLimit = NamedLimit::new("upgrade-object-size
 pub const UPGRADE_RECORD_SIZE: NamedLimit = NamedLimit::new("upgrade-record-size", 128 << 10, "bytes", FINISH_UPGRADE);
 /// Largest command that version 0.2.0 accepts.
 pub const UPGRADE_COMMAND_SIZE: NamedLimit = NamedLimit::new("upgrade-command-size", 1 << 20, "bytes", FINISH_UPGRADE);
+/// Maximum ports per service below feature level 9.
+pub const UPGRADE_SERVICE_PORTS: NamedLimit = NamedLimit::new(
+    "upgrade-service-ports",
+    LEGACY_PORTS_MAX,
+    "ports",
+    "finish the upgrade of the region's registry nodes first",
+);
 
 /// An upper limit on a size or a count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@
 mod change;
 mod endpoint;
 mod export;
+mod label_limit;
 mod labels;
 mod object;
 mod pods;
@@ -21,11 +22,13 @@ pub use crate::names::{
 pub use change::{CatalogResource, CatalogUpdate, ResourceKey};
 pub use endpoint::{Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, READINESS_LABEL};
 pub use export::{Export, ExportAudience, ImportPolicy};
+pub use label_limit::{LABELS_MAX, fit_labels};
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, ConfigObject, ObjectId};
 pub use pods::{IpFamilies, NODE_LABEL, PodAddresses, is_virtual_pod};
 pub use policy::{RegionStatus, TrafficOverride};
 pub use revision::{Cursor, Incarnation, Revision, Timestamp};
+pub(crate) use service::{LEGACY_PORTS_MAX, PORTS_MAX};
 pub use service::{Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, compute_virtual_ips, is_virtual_address};
 pub use tenant::{Tenant, TenantQuota};
 pub use transport::{DirectSource, DirectTarget, DirectTls, EndpointTransport, check_direct_address};

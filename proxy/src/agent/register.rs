@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use mesh::{
-    model::{EndpointId, EndpointState, FRONTED_ADDRESS_LABEL, READINESS_LABEL},
+    model::{EndpointId, EndpointState, FRONTED_ADDRESS_LABEL, READINESS_LABEL, fit_labels},
     runtime::{ExitPolicy, Shutdown, TaskSupervisor},
     subscribe::{EndpointIds, LeaseHolder},
 };
@@ -14,10 +14,6 @@ use crate::{
     config::{Config, LocalService, live_pod::PodReadiness},
     inbound::{InboundService, ServedPort},
 };
-
-/// The registry's limits on a workload's labels. Kubernetes allows more labels and longer keys.
-const LABELS_MAX: usize = 64;
-const LABEL_KEY_BYTES_MAX: usize = 256;
 
 /// Builds the workload's registration. `inbound` is the bound inbound listener; it supplies the port, and the address
 /// if none is configured.
@@ -35,11 +31,6 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
         });
     }
     let address = workload.address.unwrap_or(inbound.ip());
-    let mut labels = build_registered_labels(config);
-    // Lets clients recognize the pod behind the shared proxy, since they also know it by its own address.
-    if let Some(pod) = config.application.filter(|_| labels.len() < LABELS_MAX) {
-        labels.insert(FRONTED_ADDRESS_LABEL.to_owned(), pod.to_string());
-    }
     LeaseHolder::Workload(pb::Workload {
         id: workload.id.to_string(),
         namespace: workload.namespace.to_string(),
@@ -50,7 +41,7 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
         inbound_port: inbound.port().into(),
         services: by_name.into_values().collect(),
         state: pb::EndpointState::Unhealthy.into(),
-        labels,
+        labels: build_registered_labels(config),
         weight: workload.weight,
         capacity_rps: workload.capacity_rps,
         hostname: match workload.hostname.as_str() {
@@ -64,27 +55,27 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
     })
 }
 
-/// The labels to register. A pod may gain labels at any time, so those beyond the registry's limits are left out; they
-/// would make it reject the whole workload.
+/// The labels to register. Those of a pod are cut to the registry's limits, or it would reject the whole workload.
 fn build_registered_labels(config: &Config) -> BTreeMap<String, String> {
-    let Some(live) = &config.live_pod.labels else {
-        return config.workload.labels.clone();
-    };
-    let mut labels = BTreeMap::new();
-    if config.live_pod.readiness.is_some() {
+    let (live, configured) = (&config.live_pod, &config.workload.labels);
+    let mut labels = live.labels.as_ref().unwrap_or(configured).clone();
+    if config.workload.pod.is_none() && config.application.is_none() {
+        return labels;
+    }
+    if live.labels.is_some() && live.readiness.is_some() {
         labels.insert(READINESS_LABEL.0.to_owned(), READINESS_LABEL.1.to_owned());
     }
-    // Labels that the pod started with come first.
-    let (old, new): (Vec<_>, Vec<_>) = live
+    // Lets clients recognize the pod behind the shared proxy, since they also know it by its own address.
+    if let Some(pod) = config.application {
+        labels.insert(FRONTED_ADDRESS_LABEL.to_owned(), pod.to_string());
+    }
+    let mut labels: Vec<_> = labels
         .iter()
-        .partition(|(key, _)| config.workload.labels.contains_key(*key));
-    let fitting = old
-        .into_iter()
-        .chain(new)
-        .filter(|(key, _)| key.len() <= LABEL_KEY_BYTES_MAX);
-    let room = LABELS_MAX - labels.len();
-    labels.extend(fitting.take(room).map(|(key, value)| (key.clone(), value.clone())));
-    labels
+        .map(|(key, value)| (key.as_str(), value.as_str()))
+        .collect();
+    // A new label does not displace one that the pod started with.
+    labels.sort_by_key(|(key, _)| !configured.contains_key(*key));
+    fit_labels(labels.into_iter(), |key| live.selected_label_keys.contains(key))
 }
 
 /// Returns whether two configurations produce the same registration.

@@ -1,6 +1,6 @@
 //! The part of the configuration that follows the proxy's Kubernetes pod at run time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::LocalService;
 
@@ -9,6 +9,8 @@ use super::LocalService;
 pub struct LivePod {
     /// Replaces `workload.labels`.
     pub labels: Option<BTreeMap<String, String>>,
+    /// The keys by which rules select the pod, if it may have more labels than it can register.
+    pub selected_label_keys: BTreeSet<String>,
     /// The hostname in the pod's EndpointSlices, used if `workload.hostname` is not set.
     pub hostname: String,
     /// `None` if the proxy's own health checks decide.

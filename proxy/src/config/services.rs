@@ -41,7 +41,8 @@ impl LocalService {
 
     /// Whether one registration cannot have both.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
-        self.name == other.name && (self.port == other.port || self.port_name == other.port_name)
+        let has_same_name = !self.port_name.is_empty() && self.port_name == other.port_name;
+        self.name == other.name && (self.port == other.port || has_same_name)
     }
 }
 

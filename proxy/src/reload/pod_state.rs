@@ -37,8 +37,7 @@ impl ReportedPod {
                 .entry(DEPLOYMENT_LABEL.to_owned())
                 .or_insert_with(|| name.clone());
         }
-        // The registry accepts 64 labels.
-        if let Some(node) = configured.get(NODE_LABEL).filter(|_| labels.len() < 64) {
+        if let Some(node) = configured.get(NODE_LABEL) {
             labels.insert(NODE_LABEL.to_owned(), node.clone());
         }
         labels

@@ -9,6 +9,7 @@
 //! - 6: records over 128 KiB, log entries over 1 MiB, objects over 64 KiB.
 //! - 7: drills that the registry runs, and their reports; changes to the exports that an unchanged VirtualService requires.
 //! - 8: endpoints without a proxy.
+//! - 9: services with over 64 ports, regions with over 10,000 objects.
 
 use mesh::model::Timestamp;
 
@@ -16,7 +17,7 @@ use super::{CatalogCommand, CatalogState};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 8;
+pub const LEVEL: u32 = 9;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
@@ -24,6 +25,9 @@ pub const OBJECTS_LEVEL: u32 = 5;
 /// The feature level at which a VirtualService and its delegates are exported together in whatever order they are
 /// applied.
 pub(super) const DELEGATES_LEVEL: u32 = 7;
+
+/// The feature level that raised the limits on a service's ports and a region's objects.
+pub(super) const HIGHER_COUNTS_LEVEL: u32 = 9;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.

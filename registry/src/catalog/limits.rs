@@ -11,7 +11,10 @@ use mesh::{
     model::{Export, ExportAudience, ImportPolicy, RegionId, Revision, Timestamp},
 };
 
-use super::{CatalogCommand, CatalogState, CommandBatch, CommandRejection, WorkloadService};
+use super::{
+    CatalogCommand, CatalogState, CommandBatch, CommandRejection, OBJECTS_MAX, WorkloadService,
+    level::HIGHER_COUNTS_LEVEL, object::UPGRADE_OBJECTS_MAX,
+};
 use crate::codec::encoded_len;
 
 /// From this feature level on, every node can store large records, objects and log entries.
@@ -39,6 +42,24 @@ impl CatalogState {
         match self.has_large_records() {
             true => limits::RECORD_SIZE,
             false => limits::UPGRADE_RECORD_SIZE,
+        }
+    }
+
+    /// The current limit on the ports of a service.
+    #[must_use]
+    pub fn service_port_limit(&self) -> NamedLimit {
+        match self.level() >= HIGHER_COUNTS_LEVEL {
+            true => limits::SERVICE_PORTS,
+            false => limits::UPGRADE_SERVICE_PORTS,
+        }
+    }
+
+    /// The current limit on the objects of a region.
+    #[must_use]
+    pub fn objects_max(&self) -> usize {
+        match self.level() >= HIGHER_COUNTS_LEVEL {
+            true => OBJECTS_MAX,
+            false => UPGRADE_OBJECTS_MAX,
         }
     }
 
@@ -166,7 +187,7 @@ fn check_field_limits(
         CatalogCommand::AttachWorkload(lease) => {
             lease.services.iter().try_for_each(|WorkloadService { name, .. }| {
                 let count = |state: &CatalogState| state.own_definition(name).map_or(0, |known| known.ports.len());
-                growth(format_args!("service {name}"), limits::SERVICE_PORTS, &count)
+                growth(format_args!("service {name}"), before.service_port_limit(), &count)
             })
         }
         CatalogCommand::PutPeer(record) => {

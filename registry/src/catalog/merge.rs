@@ -32,7 +32,7 @@ pub struct ServiceOrigin<'a> {
 /// virtual IPs.
 #[must_use]
 pub fn merge_definitions(name: &ServiceName, origins: Vec<ServiceOrigin<'_>>) -> Option<Service> {
-    merge_definitions_in(None, name, origins)
+    merge_definitions_in(None, name, origins, SERVICE_PORTS.max)
 }
 
 /// Like [`merge_definitions`], but the definition of the region `own` wins.
@@ -40,6 +40,7 @@ pub(super) fn merge_definitions_in(
     own: Option<&RegionId>,
     name: &ServiceName,
     mut origins: Vec<ServiceOrigin<'_>>,
+    ports_max: usize,
 ) -> Option<Service> {
     origins.sort_by(|a, b| (a.created_at, a.region).cmp(&(b.created_at, b.region)));
     let created_at = origins.first()?.created_at;
@@ -69,9 +70,9 @@ pub(super) fn merge_definitions_in(
             }
         }
     }
-    if ports.len() > SERVICE_PORTS.max {
+    if ports.len() > ports_max {
         // Proxies cannot decode a service with more ports than this, and would stop receiving updates.
-        ports.truncate(SERVICE_PORTS.max);
+        ports.truncate(ports_max);
         conflict.add(format_args!("more than {} ports; the newest are ignored", ports.len()));
     }
     for origin in &origins {
@@ -164,7 +165,7 @@ mod tests {
             created_at: Timestamp(*at),
         });
         let (own, name) = (own.parse().expect("valid"), "pay.shop".parse().expect("valid"));
-        merge_definitions_in(Some(&own), &name, origins.collect()).expect("has origins")
+        merge_definitions_in(Some(&own), &name, origins.collect(), SERVICE_PORTS.max).expect("has origins")
     }
 
     #[test]

@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::codec::encoded_len;
 
 /// Maximum objects per region, since every proxy holds them all. The same limit applies separately to removed objects.
-pub const OBJECTS_MAX: usize = 10_000;
+pub const OBJECTS_MAX: usize = 50_000;
+/// The same limit below feature level 9.
+pub(super) const UPGRADE_OBJECTS_MAX: usize = 10_000;
 /// Generations kept per object; the oldest is dropped first.
 const GENERATIONS_MAX: usize = 10;
 

@@ -8,9 +8,7 @@ use mesh::{
 };
 use serde_json::Value;
 
-use super::{
-    AccountGrant, CatalogState, OBJECTS_MAX, ObjectHistory, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord,
-};
+use super::{AccountGrant, CatalogState, ObjectHistory, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord};
 
 /// The feature level that introduced accounts. Below it, workloads may serve any service that they declare.
 const ACCOUNTS_LEVEL: u32 = 4;
@@ -144,7 +142,7 @@ impl CatalogState {
     /// How many more objects a region may create.
     #[must_use]
     pub fn remaining_object_slots(&self, region: &RegionId) -> usize {
-        OBJECTS_MAX.saturating_sub(self.object_count(region, true))
+        self.objects_max().saturating_sub(self.object_count(region, true))
     }
 
     /// All objects that have not been removed.

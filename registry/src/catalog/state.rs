@@ -134,7 +134,8 @@ impl CatalogState {
             headless: definition.headless,
             created_at: self.effective_created_at(name, region, definition),
         });
-        let mut service = merge::merge_definitions_in(self.region(), name, origins.collect())?;
+        let mut service =
+            merge::merge_definitions_in(self.region(), name, origins.collect(), self.service_port_limit().max)?;
         if !service.headless
             && let Some(probe) = self.probes.get(name)
         {

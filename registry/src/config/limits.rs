@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mesh::{net::pending_handshakes, ops::ConfigSection};
+use mesh::{limits::SERVICE_PORTS, net::pending_handshakes, ops::ConfigSection};
 
 use crate::registration::WorkloadLimits;
 
@@ -54,7 +54,7 @@ pub struct LimitConfig {
     pub workload_services: usize,
     /// `limits.workload_labels`: labels per workload. Default and maximum 64.
     pub workload_labels: usize,
-    /// `limits.service_ports`: ports per service. Default and maximum 64, so that an SRV response fits in one message.
+    /// `limits.service_ports`: ports per service. Default and maximum 256.
     pub service_ports: usize,
     /// `limits.unnamed_workloads`: lets a certificate without a workload name attach as any workload of its account, as
     /// before version 0.2. Default false, which allows only workloads that the region already knew. Enable it during an
@@ -98,7 +98,7 @@ impl LimitConfig {
             message_bytes: size("message_bytes", 1 << 20, 64 << 20),
             workload_services: size("workload_services", 32, 1_000),
             workload_labels: size("workload_labels", 64, 64),
-            service_ports: size("service_ports", 64, 64),
+            service_ports: size("service_ports", SERVICE_PORTS.max, SERVICE_PORTS.max),
             unnamed_workloads: section.get_or("unnamed_workloads", false),
             http_requests: size("http_requests", 64, 10_000),
         };

@@ -127,6 +127,20 @@ pub fn drop_oversized(command: &mut CatalogCommand, state: &CatalogState) -> Vec
             });
             set.bundles
                 .retain(|bundle| fits(&"trust bundle", limits::TRUST_BUNDLE_SIZE, stored_record_size(bundle)));
+            // An older node would pass longer lists on to proxies that cannot decode them.
+            let limit = state.service_port_limit();
+            for service in &mut set.services {
+                if !fits(
+                    &format_args!("some ports of {}", service.name),
+                    limit,
+                    service.ports.len(),
+                ) {
+                    service.ports.truncate(limit.max);
+                }
+            }
+            for endpoint in &mut set.endpoints {
+                endpoint.ports.truncate(limit.max);
+            }
         }
         _ => {}
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use mesh::{
     identity::{SpiffeId, TrustDomain, system},
+    limits::UPGRADE_SERVICE_PORTS,
     model::{
         EndpointId, EndpointState, Gateway, Namespace, NodeId, Port, RegionId, ServiceName, WireError, WorkloadId,
     },
@@ -17,6 +18,8 @@ use crate::catalog::{GatewayLease, WorkloadLease, WorkloadService};
 const TEXT_BYTES_MAX: usize = 256;
 /// Maximum length of a host name, which is one RFC 1123 label.
 const HOSTNAME_BYTES_MAX: usize = 63;
+/// Ports that a workload may have for each service that it may have. Bounds the size of a registration.
+const AVERAGE_PORTS_MAX: usize = 64;
 const WEIGHT_DEFAULT: u32 = 100;
 const WEIGHT_MAX: u32 = 1000;
 
@@ -197,6 +200,9 @@ fn check_workload_limits(message: &pb::Workload, max: WorkloadLimits) -> Result<
     let (services, labels) = (message.services.len(), message.labels.len());
     check_configured_max("workload.services", services, max.services, "limits.workload_services")?;
     check_configured_max("workload.labels", labels, max.labels, "limits.workload_labels")?;
+    let ports = message.services.iter().map(|service| service.ports.len()).sum();
+    let ports_max = (max.services * AVERAGE_PORTS_MAX).max(max.ports);
+    check_configured_max("workload.services.ports", ports, ports_max, "limits.workload_services")?;
     for (key, value) in &message.labels {
         check_max_length("workload.labels", key.len().max(value.len()), TEXT_BYTES_MAX)?;
     }
@@ -220,13 +226,17 @@ fn parse_ports(raw: Vec<pb::Port>, most: usize) -> Result<Vec<Port>, WireError> 
     if raw.is_empty() {
         return Err(WireError::new(FIELD, "is empty; a service has at least one port"));
     }
-    let ports: Vec<Port> = raw.into_iter().map(Port::try_from).collect::<Result<_, _>>()?;
+    let mut ports: Vec<Port> = raw.into_iter().map(Port::try_from).collect::<Result<_, _>>()?;
+    if ports.len() > UPGRADE_SERVICE_PORTS.max {
+        // Older proxies see only the first ports of a service, which are sorted, and must see the same of its endpoints.
+        ports.sort_by_key(|port| port.number);
+    }
     let (mut numbers, mut names) = (BTreeSet::new(), BTreeSet::new());
     for Port { number, name, .. } in &ports {
         if !numbers.insert(number) {
             return Err(WireError::new(FIELD, format!("{number} is listed twice")));
         }
-        if !names.insert(name.as_str()) {
+        if !name.is_empty() && !names.insert(name.as_str()) {
             let reason = format!("name {name:?} is used twice; with several ports each needs its own");
             return Err(WireError::new(FIELD, reason));
         }
@@ -354,7 +364,11 @@ mod tests {
     #[test]
     fn error_names_the_invalid_field() {
         type CorruptWorkloadFn = fn(&mut pb::Workload);
-        let cases: [(&str, CorruptWorkloadFn); 10] = [
+        let cases: [(&str, CorruptWorkloadFn); 11] = [
+            ("workload.services.ports: 2200 is more than the 2048", |w| {
+                w.services[0].ports = vec![w.services[0].ports[0].clone(); 200];
+                w.services = vec![w.services[0].clone(); 11];
+            }),
             (
                 "workload.services: 33 is more than the 32 that limits.workload_services",
                 |w| {

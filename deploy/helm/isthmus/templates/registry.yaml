@@ -134,6 +134,8 @@ spec:
             - --set=listen.federation=0.0.0.0:15016
             - --set=listen.probes=0.0.0.0:15021
             - --set=listen.dns=0.0.0.0:8053
+            # Kubernetes does not limit the Services that select a pod.
+            - --set=limits.workload_services=256
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}

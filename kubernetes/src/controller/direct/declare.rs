@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use mesh::{
-    limits::DIRECT_ENDPOINTS,
+    limits::{DIRECT_ENDPOINTS, SERVICE_PORTS},
     model::{
         ClusterId, DirectSource, DirectTarget, DirectTls, EndpointState, FRONTED_ADDRESS_LABEL, Labels, NODE_LABEL,
-        Port, ServiceName, Zone, check_direct_address,
+        Port, ServiceName, Zone, check_direct_address, fit_labels,
     },
 };
 use proto::{
@@ -18,9 +18,6 @@ use crate::discovery::{DiscoveryIndex, PodInfo, ServiceEndpoint, ServiceInfo};
 
 /// The pod label from which a sidecar takes its zone.
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-/// Limits of an endpoint's labels.
-const LABELS_MAX: usize = 64;
-const LABEL_BYTES_MAX: usize = 256;
 
 /// What the registry is told about one Service. The default takes the Service out of the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +47,7 @@ impl DirectService {
         let is_v4 = service.cluster_ips.first().map_or(has_v4, IpAddr::is_ipv4);
         found.retain(|it| it.endpoint.address.is_ipv4() == is_v4);
         let read = |found: &ServiceEndpoint<'_>| read_endpoint(service, found, service.direct_tls.clone().ok()?);
-        let ports = service.ports.iter();
+        let ports = service.ports.iter().take(SERVICE_PORTS.max);
         let ports = ports.map(|port| Port::for_selected(&port.name, port.number, port.protocol));
         Self {
             ports: ports.collect(),
@@ -60,20 +57,14 @@ impl DirectService {
     }
 
     pub(super) fn to_request(&self, service: &ServiceName, cluster: &ClusterId) -> SetDirectEndpointsRequest {
-        let declare = |endpoint: &DirectEndpoint| {
-            let labels = endpoint.labels.iter().filter(|(key, _)| key.len() <= LABEL_BYTES_MAX);
-            let labels = labels
-                .take(LABELS_MAX)
-                .map(|(key, value)| (key.to_owned(), value.to_owned()));
-            DeclaredEndpoint {
-                address: endpoint.address.to_string(),
-                target: Some((&endpoint.target).into()),
-                state: pb::EndpointState::from(endpoint.state).into(),
-                zone: endpoint.zone.as_ref().map(ToString::to_string).unwrap_or_default(),
-                weight: 0,
-                labels: labels.collect(),
-                hostname: endpoint.hostname.as_deref().unwrap_or_default().to_owned(),
-            }
+        let declare = |endpoint: &DirectEndpoint| DeclaredEndpoint {
+            address: endpoint.address.to_string(),
+            target: Some((&endpoint.target).into()),
+            state: pb::EndpointState::from(endpoint.state).into(),
+            zone: endpoint.zone.as_ref().map(ToString::to_string).unwrap_or_default(),
+            weight: 0,
+            labels: fit_labels(endpoint.labels.iter(), |_| false),
+            hostname: endpoint.hostname.as_deref().unwrap_or_default().to_owned(),
         };
         SetDirectEndpointsRequest {
             service: service.to_string(),
@@ -116,7 +107,7 @@ fn read_endpoint(service: &ServiceInfo, found: &ServiceEndpoint<'_>, tls: Option
         (false, true) => EndpointState::Serving,
         (false, false) => return None,
     };
-    let ports = service.ports.iter();
+    let ports = service.ports.iter().take(SERVICE_PORTS.max);
     let ports = ports.filter_map(|port| Some((port.number, found.slice.target_port(port)?)));
     let target = DirectTarget {
         ports: ports.collect(),

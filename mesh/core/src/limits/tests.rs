@@ -47,6 +47,11 @@ const CONSTANTS: [(&str, &str, &str); 28] = [
         "PROMISES_MAX",
     ),
     ("telemetry-tags", "mesh/core/src/rules/istio/telemetry.rs", "TAGS_MAX"),
+    (
+        "upgrade-objects-per-region",
+        "registry/src/catalog/object.rs",
+        "UPGRADE_OBJECTS_MAX",
+    ),
     ("objects-per-region", "registry/src/catalog/object.rs", "OBJECTS_MAX"),
     (
         "object-generations",
@@ -137,6 +142,7 @@ fn reference_page_agrees_with_the_constants() {
         UPGRADE_OBJECT_SIZE,
         UPGRADE_RECORD_SIZE,
         UPGRADE_COMMAND_SIZE,
+        UPGRADE_SERVICE_PORTS,
     ] {
         assert_eq!(find_documented_limit(&page, limit.name), limit.max, "{}", limit.name);
     }
@@ -165,7 +171,7 @@ fn value_at_the_limit_passes_and_the_error_names_the_limit() {
 
 #[test]
 fn value_over_the_limit_may_shrink_but_not_grow() {
-    assert_eq!(SERVICE_PORTS.check_growth(80, 70), Ok(()));
-    assert_eq!(SERVICE_PORTS.check_growth(80, 80), Ok(()));
-    assert!(SERVICE_PORTS.check_growth(80, 81).is_err());
+    assert_eq!(SERVICE_PORTS.check_growth(280, 270), Ok(()));
+    assert_eq!(SERVICE_PORTS.check_growth(280, 280), Ok(()));
+    assert!(SERVICE_PORTS.check_growth(280, 281).is_err());
 }

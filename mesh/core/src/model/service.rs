@@ -10,6 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{ExportAudience, RegionId, ServiceName, Timestamp};
 
+/// Maximum ports per service or endpoint. Merging definitions takes quadratic time in their number.
+pub(crate) const PORTS_MAX: usize = 256;
+/// The most ports that releases before feature level 9 decode.
+pub(crate) const LEGACY_PORTS_MAX: usize = 64;
+
 /// A port's application protocol, which determines how proxies forward its traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

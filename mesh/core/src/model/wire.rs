@@ -3,6 +3,7 @@
 mod error;
 mod object;
 mod policy;
+mod port_lists;
 mod transport;
 mod update;
 
@@ -14,14 +15,11 @@ pub use self::error::WireError;
 use self::error::{check_max_len, map_field_error, parse_repeated_field};
 use super::{
     CatalogResource, Cursor, Endpoint, EndpointState, EndpointTransport, ExportAudience, Gateway, Incarnation,
-    Locality, Port, ResourceKey, Revision, Service, ServiceName, Timestamp,
+    LABELS_MAX, Locality, PORTS_MAX, Port, ResourceKey, Revision, Service, ServiceName, Timestamp,
 };
 use crate::spiffe::{SpiffeId, TrustBundle, TrustDomain};
 
-/// Maximum ports per service or endpoint, so that an SRV response fits in one message.
-const PORTS_MAX: usize = 64;
-/// Maximum labels per endpoint, and maximum key or value length in bytes.
-const LABELS_MAX: usize = 64;
+/// Maximum length of a label's key or value, and of other short texts.
 const TEXT_BYTES_MAX: usize = 256;
 
 impl From<Cursor> for pb::Held {
@@ -109,6 +107,8 @@ impl From<Service> for pb::Service {
             conflict: service.conflict,
             headless: service.headless,
             peer_ports: service.peer_ports.iter().copied().map(u32::from).collect(),
+            more_ports: Vec::new(),
+            more_peer_ports: Vec::new(),
             exported_to_all: service.exported_to == ExportAudience::Everybody,
             exported_to: match &service.exported_to {
                 ExportAudience::Regions(regions) => regions.iter().map(ToString::to_string).collect(),
@@ -121,6 +121,7 @@ impl From<Service> for pb::Service {
 impl TryFrom<pb::Service> for Service {
     type Error = WireError;
     fn try_from(service: pb::Service) -> Result<Self, WireError> {
+        let service = port_lists::join_service(service);
         check_max_len("service.ports", service.ports.len(), PORTS_MAX)?;
         check_max_len("service.origins", service.origins.len(), TEXT_BYTES_MAX)?;
         check_max_len("service.exported_to", service.exported_to.len(), TEXT_BYTES_MAX)?;
@@ -171,6 +172,7 @@ impl From<&Endpoint> for pb::Endpoint {
             unverified: endpoint.unverified,
             hostname: endpoint.hostname.clone(),
             direct: endpoint.direct_target().map(Into::into),
+            ..Self::default()
         }
     }
 }
@@ -178,6 +180,7 @@ impl From<&Endpoint> for pb::Endpoint {
 impl TryFrom<pb::Endpoint> for Endpoint {
     type Error = WireError;
     fn try_from(endpoint: pb::Endpoint) -> Result<Self, WireError> {
+        let endpoint = port_lists::join_endpoint(endpoint);
         check_max_len("endpoint.labels", endpoint.labels.len(), LABELS_MAX)?;
         check_max_len("endpoint.ports", endpoint.ports.len(), PORTS_MAX)?;
         check_max_len("endpoint.hostname", endpoint.hostname.len(), 63)?;
@@ -274,8 +277,8 @@ impl From<CatalogResource> for pb::Resource {
     fn from(resource: CatalogResource) -> Self {
         use pb::resource::Kind;
         let kind = match resource {
-            CatalogResource::Service(service) => Kind::Service(service.into()),
-            CatalogResource::Endpoint(endpoint) => Kind::Endpoint(endpoint.as_ref().into()),
+            CatalogResource::Service(service) => Kind::Service(port_lists::split_service(service.into())),
+            CatalogResource::Endpoint(endpoint) => Kind::Endpoint(port_lists::split_endpoint(endpoint.as_ref().into())),
             CatalogResource::Gateway(gateway) => Kind::Gateway(gateway.into()),
             CatalogResource::Bundle(bundle) => Kind::TrustBundle(bundle.into()),
             CatalogResource::Override(order) => Kind::Override(order.into()),
@@ -402,5 +405,43 @@ mod tests {
         for bad in ["", "service", "service/pay", "endpoint/pay.shop", "thing/x"] {
             assert!(ResourceKey::parse(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn ports_beyond_what_earlier_releases_decode_travel_in_other_fields() {
+        use pb::resource::Kind;
+        let build_port = |number| pb::Port {
+            name: format!("p{number}"),
+            number,
+            protocol: "tcp".into(),
+        };
+        let service = pb::Service {
+            name: "pay".into(),
+            namespace: "shop".into(),
+            ports: (1..=100).map(build_port).collect(),
+            peer_ports: (2..=100).collect(),
+            ..pb::Service::default()
+        };
+        let mut endpoint = build_test_endpoint();
+        endpoint.ports = (1..=100).collect();
+        endpoint.direct.get_or_insert_default().ports = (1..=100).map(|port| (port, 8080)).collect();
+        for kind in [Kind::Service(service), Kind::Endpoint(endpoint.clone())] {
+            let resource = CatalogResource::try_from(kind).unwrap();
+            let sent = pb::Resource::from(resource.clone()).kind.unwrap();
+            let lengths = match &sent {
+                Kind::Service(it) => [it.ports.len(), it.peer_ports.len()],
+                Kind::Endpoint(it) => [it.ports.len(), it.direct.as_ref().unwrap().ports.len()],
+                other => panic!("{other:?}"),
+            };
+            assert_eq!(lengths, [64, 64]);
+            assert_eq!(CatalogResource::try_from(sent).unwrap(), resource);
+        }
+        endpoint.more_ports = (101..=257).collect();
+        assert!(
+            Endpoint::try_from(endpoint)
+                .unwrap_err()
+                .to_string()
+                .starts_with("endpoint.ports")
+        );
     }
 }

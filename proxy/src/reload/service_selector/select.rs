@@ -1,10 +1,14 @@
 //! Decides which ServiceSelectors' services a workload serves. For a pod that the registry reports, EndpointSlices
 //! decide; otherwise labels and health checks do. Deterministic, no I/O.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+};
 
 use mesh::{
-    model::{Labels, ServiceName, View},
+    limits::SERVICE_PORTS,
+    model::{LABELS_MAX, Labels, Port, ServiceName, View},
     rules::{SelectedPort, ServiceSelectorSpec, Spec, TargetPort},
 };
 use proto::registry::v1 as pb;
@@ -17,6 +21,9 @@ use crate::{
     },
     reload::pod_state::ReportedPod,
 };
+
+/// The most labels that the proxy adds when it registers.
+const ADDED_LABELS_MAX: usize = 2;
 
 /// A named target port that no container declares: service, service port and port name.
 pub(super) type MissingTargetPort = (ServiceName, u16, Box<str>);
@@ -52,12 +59,16 @@ impl Candidate<'_> {
 
 pub(super) fn select_services(view: &View, config: &Config, pod: &ReportedPod) -> Selection {
     let labels = pod.workload_labels(config);
-    let candidates = find_candidates(view, config, pod, &labels.clone().into_iter().collect());
+    let matched: Labels = labels.clone().into_iter().collect();
+    let candidates = find_candidates(view, config, pod, &matched);
     // All endpoints of a workload have one state, so the pod registers only for the Services in which it is most ready.
     // They differ if only some have `publishNotReadyAddresses`.
     let best = candidates.iter().filter_map(Candidate::readiness).max();
     let readiness = pod.memberships.as_ref().map(|_| best.unwrap_or(PodReadiness::Ready));
     let mut selection = Selection::default();
+    if labels.len() + ADDED_LABELS_MAX > LABELS_MAX {
+        selection.pod.selected_label_keys = find_selected_keys(view, &matched);
+    }
     selection.pod.labels = pod.labels.is_some().then_some(labels);
     selection.pod.readiness = readiness;
     for candidate in &candidates {
@@ -74,6 +85,20 @@ pub(super) fn select_services(view: &View, config: &Config, pod: &ReportedPod) -
     }
     selection.add_other_addresses(config, &pod.addresses);
     selection
+}
+
+/// The keys of the subsets and selectors that match `labels`.
+fn find_selected_keys(view: &View, labels: &Labels) -> BTreeSet<String> {
+    let mut selectors: Vec<&Labels> = Vec::new();
+    for parsed in view.objects() {
+        match &parsed.rule {
+            Spec::Destinations(rule) => selectors.extend(rule.subsets.iter().map(|subset| &subset.labels)),
+            Spec::Selector(selector) => selectors.push(&selector.labels),
+            rule => selectors.extend(rule.inbound_selector()),
+        }
+    }
+    let matching = selectors.into_iter().filter(|selector| labels.has_all(selector));
+    matching.flat_map(Labels::iter).map(|(key, _)| key.to_owned()).collect()
 }
 
 fn find_candidates<'a>(view: &'a View, config: &Config, pod: &'a ReportedPod, labels: &Labels) -> Vec<Candidate<'a>> {
@@ -112,7 +137,7 @@ fn find_candidates<'a>(view: &'a View, config: &Config, pod: &'a ReportedPod, la
 impl Selection {
     fn add_ports(&mut self, candidate: &Candidate<'_>, is_registered: bool, config: &Config) {
         let selector = candidate.selector;
-        for port in &selector.ports {
+        for (index, port) in selector.ports.iter().enumerate() {
             let is_same_port = |other: &LocalService| other.name == selector.service && other.port == port.number;
             if config.services.iter().chain(&self.services).any(is_same_port) {
                 continue;
@@ -130,17 +155,15 @@ impl Selection {
             let service = LocalService {
                 name: selector.service.clone(),
                 port: port.number,
-                port_name: match port.name.as_ref() {
-                    "" => port.protocol.as_str().to_owned(),
-                    name => name.to_owned(),
-                },
+                port_name: Port::for_selected(&port.name, port.number, port.protocol).name,
                 protocol: port.protocol,
                 app: SocketAddr::new(address, target),
                 allow: None,
                 headless: selector.headless,
                 health: build_health_check(self.pod.readiness, config),
             };
-            match is_registered {
+            // One port too many would make the registry reject all of the workload's services.
+            match is_registered && index < SERVICE_PORTS.max {
                 true => self.services.push(service),
                 false => self.pod.unregistered.push(service),
             }

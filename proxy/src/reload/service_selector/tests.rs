@@ -17,8 +17,11 @@ const POD: &str = "region = 'eu'\ncluster = 'eu-1'\nregistry = ['127.0.0.1:1']\n
 
 /// A view with a ServiceSelector for each name, selector and service account.
 fn build_view(selectors: &[(&str, Value, &str)]) -> View {
+    build_view_with_ports(selectors, &json!([{"name": "http", "port": 80, "targetPort": "web"}]))
+}
+
+fn build_view_with_ports(selectors: &[(&str, Value, &str)], ports: &Value) -> View {
     let build_object = |(name, selector, account): &(&str, Value, &str)| {
-        let ports = json!([{"name": "http", "port": 80, "targetPort": "web"}]);
         let body = json!({
             "apiVersion": "isthmus.dev/v1", "kind": "ServiceSelector", "metadata": {"name": name, "namespace": "shop"},
             "spec": {"selector": selector, "accounts": [account], "ports": ports},
@@ -181,4 +184,42 @@ fn pod_leaves_a_service_in_two_steps_after_joining_the_next() {
         select_at(SERVED_FOR, "primary", true),
         expect("primary|replica", Some(SERVED_FOR * 2))
     );
+}
+
+/// What a pod registers before the registry has reported on it.
+fn register_pod(view: &View, mut config: Config) -> pb::Workload {
+    let selection = select_services(view, &config, &ReportedPod::default());
+    (config.selected, config.live_pod) = (selection.services, selection.pod);
+    let holder = crate::agent::register::build_registration(&config, "10.0.0.5:15006".parse().unwrap());
+    let mesh::subscribe::LeaseHolder::Workload(workload) = holder else {
+        panic!("not a workload")
+    };
+    workload
+}
+
+#[test]
+fn pod_with_too_many_labels_registers_those_that_routing_needs() {
+    let mut config = Config::parse(POD).unwrap();
+    let needed = ["version", "zebra", mesh::model::NODE_LABEL];
+    let keys = (0..100)
+        .map(|at| format!("a{at}"))
+        .chain(["0".repeat(300)])
+        .chain(needed.map(str::to_owned));
+    config.workload.labels.extend(keys.map(|key| (key, "x".to_owned())));
+    let labels = register_pod(&build_view(&[("db", json!({"zebra": "x"}), "db")]), config).labels;
+    assert_eq!(labels.len(), 64);
+    assert!(needed.iter().all(|key| labels.contains_key(*key)), "{labels:?}");
+    assert!(labels.keys().all(|key| key.len() <= 256));
+}
+
+#[test]
+fn service_with_many_ports_and_long_port_names_is_registered() {
+    let ports = (1..=300).map(|port| json!({"name": format!("tcp-passive-transfer-{port}"), "port": port}));
+    let view = build_view_with_ports(&[("db", json!({"app": "db"}), "db")], &ports.collect());
+    let ports = register_pod(&view, Config::parse(POD).unwrap())
+        .services
+        .remove(0)
+        .ports;
+    assert_eq!(ports.len(), 256);
+    assert!(ports.into_iter().all(|port| mesh::model::Port::try_from(port).is_ok()));
 }

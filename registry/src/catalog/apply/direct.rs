@@ -1,9 +1,6 @@
 //! The command that changes endpoints without a proxy. Deterministic, no I/O.
 
-use mesh::{
-    limits::SERVICE_PORTS,
-    model::{Port, RegionId, ServiceName},
-};
+use mesh::model::{Port, RegionId, ServiceName};
 
 use super::{BatchTransaction, CommandResult, conflict_error};
 use crate::catalog::{
@@ -50,7 +47,7 @@ impl BatchTransaction<'_> {
         let is_shared = self.state.has_endpoints_beside(&change.set);
         let kept = before.as_ref().filter(|_| is_shared || change.ports.is_empty());
         let mut ports = kept.map(|kept| kept.ports.clone()).unwrap_or_default();
-        add_missing_ports(&mut ports, &change.ports);
+        add_missing_ports(&mut ports, &change.ports, self.state.service_port_limit().max);
         sort_ports(&mut ports);
         let definition = ServiceDefinition {
             ports,
@@ -68,14 +65,18 @@ impl BatchTransaction<'_> {
             endpoints.any(|it| it.is_direct() && it.ports.contains(&port.number))
         };
         if let Some(before) = self.state.own_definition(name) {
-            add_missing_ports(ports, before.ports.iter().filter(is_served));
+            add_missing_ports(
+                ports,
+                before.ports.iter().filter(is_served),
+                self.state.service_port_limit().max,
+            );
         }
     }
 }
 
-fn add_missing_ports<'a>(ports: &mut Vec<Port>, more: impl IntoIterator<Item = &'a Port>) {
+fn add_missing_ports<'a>(ports: &mut Vec<Port>, more: impl IntoIterator<Item = &'a Port>, max: usize) {
     for port in more {
-        if ports.len() < SERVICE_PORTS.max && find_overlapping_port(ports, port).is_none() {
+        if ports.len() < max && find_overlapping_port(ports, port).is_none() {
             ports.push(port.clone());
         }
     }

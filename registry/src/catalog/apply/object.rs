@@ -8,9 +8,7 @@ use mesh::{
 };
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error, not_owner_error};
-use crate::catalog::{
-    CommandReply, OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory, SELECTOR, level::DELEGATES_LEVEL,
-};
+use crate::catalog::{CommandReply, ObjectChange, ObjectGeneration, ObjectHistory, SELECTOR, level::DELEGATES_LEVEL};
 
 /// How long a removed configuration object can still be restored.
 const REMOVED_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -46,7 +44,7 @@ impl BatchTransaction<'_> {
                 return Ok(CommandReply::Done);
             }
             (None, Some(_)) if self.is_at_object_limit(&own, true) => {
-                let text = format!("there are {OBJECTS_MAX} objects already; delete some");
+                let text = format!("there are {} objects already; delete some", self.state.objects_max());
                 return Err(conflict_error(text));
             }
             (Some(_), None) if self.is_at_object_limit(&own, false) => {
@@ -123,11 +121,12 @@ impl BatchTransaction<'_> {
 
     /// Whether this region has reached its limit of present (or removed) objects. Counts at most once per batch.
     fn is_at_object_limit(&mut self, own: &RegionId, is_present: bool) -> bool {
-        if self.state.objects.len() < OBJECTS_MAX {
+        let max = self.state.objects_max();
+        if self.state.objects.len() < max {
             return false;
         }
         let count = || [false, true].map(|is_present| self.state.object_count(own, is_present));
-        self.own_objects.get_or_insert_with(count)[usize::from(is_present)] >= OBJECTS_MAX
+        self.own_objects.get_or_insert_with(count)[usize::from(is_present)] >= max
     }
 
     /// Purges removed objects after the retention period.

@@ -7,7 +7,8 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::catalog::{
-    AuthorityRecord, CommandRejection, CommandReply, LARGE_RECORDS_LEVEL, OBJECTS_LEVEL, level_2, record_key::RecordKey,
+    AuthorityRecord, CommandRejection, CommandReply, LARGE_RECORDS_LEVEL, OBJECTS_LEVEL, level::HIGHER_COUNTS_LEVEL,
+    level_2, record_key::RecordKey,
 };
 
 impl BatchTransaction<'_> {
@@ -78,7 +79,7 @@ impl BatchTransaction<'_> {
         if level > self.state.level() {
             let had_accounts = self.state.enforces_accounts();
             let is_new = |from: u32| (self.state.level() + 1..=level).contains(&from);
-            let imports_more = is_new(OBJECTS_LEVEL) || is_new(LARGE_RECORDS_LEVEL);
+            let imports_more = is_new(OBJECTS_LEVEL) || is_new(LARGE_RECORDS_LEVEL) || is_new(HIGHER_COUNTS_LEVEL);
             if self.state.level() == level_2::LEVEL {
                 self.drop_legacy_records(level);
             }

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     catalog::{
-        CommandReply, ImportSet,
+        CommandReply, ImportSet, ObjectChange,
         testing::{
             TestCatalog, build_config_object, build_endpoint, build_import_set, build_peer_record, build_port,
             build_service, build_tenant, build_workload_lease, change_object_command, export_command, import_command,
@@ -332,5 +332,59 @@ fn largest_object_can_be_rolled_back_and_older_levels_keep_their_history_size() 
             .object_history(&build_config_object("pay", "eu").id)
             .unwrap();
         assert_eq!(hold.generations.len(), generations);
+    }
+}
+
+#[test]
+fn service_has_over_64_ports_only_once_every_node_can_send_them() {
+    for (level, ports) in [(HIGHER_COUNTS_LEVEL - 1, 64), (HIGHER_COUNTS_LEVEL, 100)] {
+        let mut world = catalog_at_feature_level(level);
+        let (mut service, mut endpoint) = (build_service("pay.shop", "us"), build_endpoint("e", "pay.shop", "us"));
+        service.ports = (1..=100).map(|at| build_port("", at, Protocol::Http)).collect();
+        endpoint.ports = (1..=100).collect();
+        let name = service.name.clone();
+        let set = ImportSet {
+            services: vec![service],
+            endpoints: vec![endpoint],
+            ..build_import_set(1, false)
+        };
+        let mut import = import_command("us", set);
+        drop_oversized(&mut import, &world.state);
+        apply_if_within_limits(&mut world, import).unwrap();
+        assert_eq!(world.state.service(&name).unwrap().ports.len(), ports);
+        assert_eq!(world.state.endpoints(&name).next().unwrap().ports.len(), ports);
+        let attached = apply_if_within_limits(&mut world, attach_ports_command(1, 100));
+        assert_eq!(
+            attached.is_err_and(|error| error.contains("finish the upgrade")),
+            ports == 64
+        );
+    }
+}
+
+#[test]
+fn region_has_over_10_000_objects_only_once_every_node_accepts_them() {
+    let mut world = catalog_at_feature_level(HIGHER_COUNTS_LEVEL - 1);
+    let put = |at: usize| {
+        let ConfigObject { id, body, .. } = build_config_object(&format!("o{at}"), "eu");
+        let change = ObjectChange {
+            id,
+            body: Some(body),
+            about: Vec::new(),
+            by: String::new(),
+            expected: None,
+        };
+        CatalogCommand::ChangeObject(Box::new(change))
+    };
+    for (count, last) in [
+        (10_000, CatalogCommand::RaiseLevel(HIGHER_COUNTS_LEVEL)),
+        (10_001, CatalogCommand::Noop),
+    ] {
+        let commands = (0..=UPGRADE_OBJECTS_MAX).map(put).chain([last]).collect();
+        drop(
+            world
+                .state
+                .apply(Revision(0), &CommandBatch::new(Timestamp(1), commands)),
+        );
+        assert_eq!(world.state.objects().count(), count);
     }
 }
