@@ -20,6 +20,10 @@ pub trait PodDirectory: Send + Sync + 'static {
     fn is_cluster_ip(&self, _address: IpAddr) -> Result<bool, PodDirectoryError> {
         Ok(false)
     }
+    /// Whether an address is that of a node.
+    fn is_node_address(&self, _address: IpAddr) -> Result<bool, PodDirectoryError> {
+        Ok(false)
+    }
     /// Whether the copy is complete and the API server is reachable.
     fn is_current(&self) -> bool {
         true

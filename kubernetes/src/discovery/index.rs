@@ -154,6 +154,12 @@ impl DiscoveryIndex {
         pods.max_by_key(|pod| (!pod.is_terminating, pod.resource_version))
     }
 
+    /// Whether an address is that of a node on which a pod runs. Scans all pods.
+    #[must_use]
+    pub fn is_node_address(&self, address: IpAddr) -> bool {
+        self.pods.values().any(|pod| pod.node_addresses.contains(&address))
+    }
+
     #[must_use]
     pub fn service(&self, name: &ObjectName) -> Option<&ServiceInfo> {
         self.services.get(name)

@@ -94,12 +94,28 @@ pub(crate) struct WatchedPodStatus {
     pod_ip: String,
     #[serde(rename = "podIPs")]
     pod_ips: Vec<PodAddress>,
+    #[serde(rename = "hostIP")]
+    host_ip: String,
+    #[serde(rename = "hostIPs")]
+    host_ips: Vec<PodAddress>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct PodAddress {
     ip: String,
+}
+
+/// The primary address, followed by the others of `all`.
+fn parse_addresses(primary: &str, all: &[PodAddress]) -> Box<[IpAddr]> {
+    let others = all
+        .iter()
+        .map(|address| address.ip.as_str())
+        .filter(|other| *other != primary);
+    std::iter::once(primary)
+        .chain(others)
+        .filter_map(|address| address.parse().ok())
+        .collect()
 }
 
 /// A pod that has not finished.
@@ -112,6 +128,8 @@ pub struct PodInfo {
     pub labels: Labels,
     /// One address per IP family, the primary one first. Empty until the kubelet reports them.
     pub addresses: Box<[IpAddr]>,
+    /// The addresses of the pod's node, one per IP family.
+    pub node_addresses: Box<[IpAddr]>,
     pub has_sidecar: bool,
     /// Whether the sidecar predates EndpointSlice reports, and so registers only for Services that select its pod.
     pub has_legacy_sidecar: bool,
@@ -133,15 +151,14 @@ impl PodInfo {
             account => account,
         };
         let sidecar = spec.init_containers.iter().find(|container| container.name == PROXY);
-        let others = status.pod_ips.iter().map(|address| &address.ip);
-        let addresses = std::iter::once(&status.pod_ip).chain(others.filter(|other| **other != status.pod_ip));
         Some(Self {
             name: ObjectName::from_metadata(&metadata),
             resource_version: parse_resource_version(&metadata),
             uid: metadata.uid.unwrap_or_default().into(),
             account: ServiceAccount::parse(account).ok()?,
             labels: metadata.labels.unwrap_or_default().into_iter().collect(),
-            addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
+            addresses: parse_addresses(&status.pod_ip, &status.pod_ips),
+            node_addresses: parse_addresses(&status.host_ip, &status.host_ips),
             has_sidecar: sidecar.is_some(),
             has_legacy_sidecar: sidecar.is_some_and(WatchedContainer::is_legacy_sidecar),
             is_host_network: spec.host_network,

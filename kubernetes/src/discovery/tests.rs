@@ -172,3 +172,16 @@ async fn probe_notices_an_api_server_outage_and_its_end() {
     }
     assert!(!discovery.is_cut_off());
 }
+
+#[test]
+fn addresses_of_a_node_are_known_from_its_pods() {
+    let (mut index, mut pod) = (
+        DiscoveryIndex::synced(),
+        pod_json("pay-1", "pay", "10.0.0.1", json!({})),
+    );
+    pod["status"]["hostIP"] = "192.0.2.1".into();
+    pod["status"]["hostIPs"] = json!([{"ip": "192.0.2.1"}, {"ip": "2001:db8::1"}]);
+    index.put_pod(pod);
+    let found = ["192.0.2.1", "2001:db8::1", "10.0.0.1"].map(|address| index.is_node_address(address.parse().unwrap()));
+    assert_eq!(found, [true, true, false]);
+}

@@ -221,9 +221,11 @@ fn fronted_address_identity(parts: &NodeContext, fronted: &FrontedAddress<'_>) -
     let directory = parts.pod_directory.as_ref();
     let directory = directory.ok_or_else(|| refused("the registry does not know the cluster's addresses"))?;
     let pod = directory.pod_by_address(address);
-    let is_taken = pod.and_then(|pod| Ok(pod.is_some() || directory.is_cluster_ip(address)?));
+    let is_taken = pod.and_then(|pod| {
+        Ok(pod.is_some() || directory.is_cluster_ip(address)? || directory.is_node_address(address)?)
+    });
     if is_taken.map_err(|error| PodAuthError::Away(error.to_string()))? {
-        return Err(refused("a pod or Service of the cluster has that address"));
+        return Err(refused("a node, pod or Service of the cluster has that address"));
     }
     let account = service.name().parse();
     Ok(PodIdentity {

@@ -1,6 +1,8 @@
 //! Serves the lease streams of workloads and gateways. A stream may register only its caller, heartbeats stay local to
 //! this node, and a stream whose lease was taken over gets an error. Leases are expired in `expire`, never here.
 
+mod detach;
+
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
@@ -194,7 +196,7 @@ struct AgentSession {
 }
 
 impl AgentSession {
-    async fn run(mut self, inbound: Streaming<pb::AgentMessage>, _permit: OwnedSemaphorePermit) {
+    async fn run(mut self, inbound: Streaming<pb::AgentMessage>, permit: OwnedSemaphorePermit) {
         match self.receive_loop(inbound).await {
             Ok(()) => debug!(lease = ?self.lease, "agent's stream ended"),
             Err(error) => {
@@ -209,6 +211,8 @@ impl AgentSession {
             }
         }
         // The lease outlives the stream, until its TTL passes without a heartbeat on any node.
+        drop(permit);
+        self.detach_if_pod_is_deleted().await;
     }
 
     async fn receive_loop(&mut self, mut inbound: Streaming<pb::AgentMessage>) -> ApiResult<()> {
@@ -292,12 +296,13 @@ impl AgentSession {
                 self.attach(holder_id, CatalogCommand::AttachGateway(Box::new(lease)))
                     .await
             }
-            Some(Kind::Heartbeat(heartbeat)) => {
+            Some(Kind::Heartbeat(mut heartbeat)) => {
                 if let Some(state) = self.check_lease()? {
                     self.reverify_lease(state).await;
                 }
                 let (traffic, state) = (&self.agents.parts.traffic, self.agents.parts.replica.state());
                 if let Some(hold) = self.workload_id().and_then(|id| state.workload(id)) {
+                    traffic.take_ingress_replies(&hold.lease, self.caller.as_ref(), &mut heartbeat.traffic);
                     self.agents.parts.record_drill_traffic(&hold.lease, &state, &heartbeat);
                 }
                 traffic.record_outbound(self.workload_id(), self.caller.as_ref(), &state, &heartbeat.traffic);
@@ -478,15 +483,6 @@ impl AgentSession {
         };
         let committed = self.agents.parts.propose(command).await?;
         self.committed_at = committed.revision;
-        Ok(agent_reply::Kind::CommittedRevision(committed.revision.0))
-    }
-
-    async fn detach(&self) -> ApiResult<agent_reply::Kind> {
-        let term = self.require_lease()?;
-        let LeaseEpoch { lessee, epoch } = term.clone();
-        let command = CatalogCommand::Detach { lessee, epoch };
-        let committed = self.agents.parts.propose(command).await?;
-        self.agents.leases.forget(term);
         Ok(agent_reply::Kind::CommittedRevision(committed.revision.0))
     }
 }

@@ -100,6 +100,20 @@ fn build_unavailable_state(unavailable: String) -> pb::PodState {
 }
 
 impl PodWatch {
+    /// Waits until a pod that was reported has finished, is deleted or has another address.
+    pub(super) async fn wait_until_deleted(&mut self) {
+        while self.sent_version.is_some() {
+            let found = self.directory.pod_by_name(&self.claim.namespace, &self.claim.name);
+            if found.is_ok_and(|found| found.is_none_or(|found| !self.claim.matches(&found))) {
+                return;
+            }
+            if self.changes.changed().await.is_err() {
+                break;
+            }
+        }
+        pending().await
+    }
+
     fn current_state(&mut self) -> pb::PodState {
         let found = match self.directory.pod_by_name(&self.claim.namespace, &self.claim.name) {
             Ok(found) => found.filter(|found| self.claim.matches(found)),
@@ -304,5 +318,30 @@ mod tests {
         let directory = FakeDirectory::new(Err(PodDirectoryError::Forbidden("endpointslices")));
         let state = poll_state(&mut start_reporter(&directory, "shop", "db", "db-0")).unwrap();
         assert!(state.unavailable.contains("endpointslices"), "{state:?}");
+    }
+
+    #[test]
+    fn pod_counts_as_deleted_only_if_it_was_seen_and_the_directory_knows() {
+        let moved = build_snapshot(|pod| pod.addresses = vec!["10.0.0.9".parse().unwrap()]);
+        for (before, after, is_deleted) in [
+            (build_snapshot(|_| ()), Ok(None), true),
+            (build_snapshot(|_| ()), moved, true),
+            (
+                build_snapshot(|_| ()),
+                build_snapshot(|pod| pod.is_terminating = true),
+                false,
+            ),
+            (build_snapshot(|_| ()), Err(PodDirectoryError::Forbidden("pods")), false),
+            (Ok(None), Ok(None), false),
+        ] {
+            let directory = FakeDirectory::new(before);
+            let mut reporter = start_reporter(&directory, "shop", "db", "db-0");
+            poll_state(&mut reporter).unwrap();
+            let Some(PodReporter::Watching(mut pod)) = reporter else {
+                panic!("not watching")
+            };
+            directory.set(after);
+            assert_eq!(pod.wait_until_deleted().now_or_never().is_some(), is_deleted);
+        }
     }
 }

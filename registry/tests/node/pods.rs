@@ -25,6 +25,7 @@ use registry::{
     authority::pods::{PodAuthError, PodAuthenticator, PodIdentity},
     pod_directory::{ClusterPod, PodDirectory, PodDirectoryError, PodSnapshot},
 };
+use serde_json::{Value, json};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
@@ -249,24 +250,29 @@ async fn registry_pod_joins_and_rejoins_after_volume_loss() {
     region.shutdown().await;
 }
 
-/// One node's copy of a cluster without pods.
+/// One node's copy of a cluster with at most one pod.
 #[derive(Default)]
-struct EmptyPodDirectory {
+struct FakePodDirectory {
     is_cut_off: AtomicBool,
+    pod: parking_lot::Mutex<Option<PodSnapshot>>,
     changes: watch::Sender<()>,
 }
 
-impl PodDirectory for EmptyPodDirectory {
+impl PodDirectory for FakePodDirectory {
     fn pod_by_address(&self, _: IpAddr) -> Result<Option<ClusterPod>, PodDirectoryError> {
         Ok(None)
     }
 
     fn pod_by_name(&self, _: &Namespace, _: &str) -> Result<Option<PodSnapshot>, PodDirectoryError> {
-        Ok(None)
+        Ok(self.pod.lock().clone())
     }
 
     fn watch_pod(&self, _: &Namespace, _: &str) -> watch::Receiver<()> {
         self.changes.subscribe()
+    }
+
+    fn is_node_address(&self, address: IpAddr) -> Result<bool, PodDirectoryError> {
+        Ok(address == IpAddr::from([192, 0, 2, 1]))
     }
 
     fn is_current(&self) -> bool {
@@ -276,8 +282,8 @@ impl PodDirectory for EmptyPodDirectory {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_the_api_server_sends_pods_away_only_while_another_node_has_it() {
-    let [own, other] = [(); 2].map(|()| Arc::new(EmptyPodDirectory::default()));
-    let environment = |directory: &Arc<EmptyPodDirectory>, config: &Config| NodeEnvironment {
+    let [own, other] = [(); 2].map(|()| Arc::new(FakePodDirectory::default()));
+    let environment = |directory: &Arc<FakePodDirectory>, config: &Config| NodeEnvironment {
         pod_directory: Some(directory.clone()),
         ..NodeEnvironment::real(config)
     };
@@ -330,5 +336,87 @@ async fn node_without_the_api_server_sends_pods_away_only_while_another_node_has
     eventually("no node is better", async || attach(true).await.ok()).await;
     stop.trigger();
     second.wait_until_stopped().await.unwrap();
+    region.shutdown().await;
+}
+
+async fn start_in_cluster(directory: &Arc<FakePodDirectory>) -> TestRegistryRegion {
+    let environment = |config: &Config| NodeEnvironment {
+        pod_directory: Some(directory.clone()),
+        ..env_with_fake_pods(config)
+    };
+    TestRegistryRegion::start_with_environment("eu", "[node]\ncluster = 'eu-a'\n[lease]\nttl = '300s'\n", environment)
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lease_of_a_killed_sidecar_ends_when_its_pod_is_deleted() {
+    let directory = Arc::new(FakePodDirectory::default());
+    let version = pb::ObservedVersion::default();
+    *directory.pod.lock() = Some(PodSnapshot {
+        pod: ClusterPod {
+            namespace: "shop".parse().unwrap(),
+            name: "pay-1".to_owned(),
+            service_account: "pay".parse().unwrap(),
+            labels: mesh::model::Labels::default(),
+            addresses: vec![[127, 0, 0, 1].into()],
+            has_sidecar: true,
+            is_terminating: false,
+        },
+        version,
+        memberships: pb::PodMemberships {
+            version: Some(version),
+            services: Vec::new(),
+        },
+        open_ports: None,
+    });
+    let region = start_in_cluster(&directory).await;
+    let id = WorkloadId::for_pod(&"eu-a".parse().unwrap(), &"shop".parse().unwrap(), "pay-1");
+    let svid = issue_pod_svid(&region, build_pod_token("shop/pay/pay-1"), id.as_str()).await;
+    let mut workload = build_workload(id.as_str());
+    workload.pod = Some(pb::OwnPod {
+        name: "pay-1".to_owned(),
+        address: "127.0.0.1".to_owned(),
+    });
+    let channel = region.channel_with_svid(svid.unwrap()).await;
+    let mut agent = TestAgent::attach(channel, pb::agent_message::Kind::Attach(workload))
+        .await
+        .unwrap();
+    while !matches!(agent.next().await.unwrap(), pb::agent_reply::Kind::Pod(_)) {}
+    drop(agent);
+    let has_lease = || region.running.replica().state().workload(&id).is_some();
+    assert!(has_lease());
+    *directory.pod.lock() = None;
+    directory.changes.send_replace(());
+    eventually("the lease ends", async || (!has_lease()).then_some(())).await;
+    region.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_proxy_gets_no_certificate_for_the_address_of_a_node() {
+    let region = start_in_cluster(&Arc::default()).await;
+    let build_object = |group: &str, kind: &str, spec: Value| {
+        let metadata = json!({"name": "db", "namespace": "shop"});
+        json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": metadata, "spec": spec}).to_string()
+    };
+    let selector = json!({"selector": {"app": "db"}, "accounts": [], "ports": [{"port": 80}]});
+    let entry = json!({"address": "192.0.2.1", "labels": {"app": "db"}});
+    let objects = vec![
+        build_object("isthmus.dev", "ServiceSelector", selector),
+        build_object("networking.istio.io", "WorkloadEntry", entry),
+        build_object("isthmus.dev", "ServiceExport", json!({})),
+    ];
+    let request = admin::ApplyRequest {
+        objects,
+        ..admin::ApplyRequest::default()
+    };
+    region.connect_as_operator().await.apply(request).await.unwrap();
+    eventually("the address is the reason", async || {
+        let token = build_pod_token("isthmus-system/shared-proxy/s-1");
+        let status = issue_svid_for_pod(&region, token, "", "shop/db@192.0.2.1@1")
+            .await
+            .unwrap_err();
+        status.message().contains("a node, pod or Service").then_some(())
+    })
+    .await;
     region.shutdown().await;
 }

@@ -52,6 +52,13 @@ impl PodDirectory for WatchedPodDirectory {
         })
     }
 
+    fn is_node_address(&self, address: IpAddr) -> Result<bool, PodDirectoryError> {
+        self.0.read(|index| {
+            require_listed(index, WatchedKind::Pods)?;
+            Ok(index.is_node_address(address))
+        })
+    }
+
     fn is_current(&self) -> bool {
         let kinds = [WatchedKind::Pods, WatchedKind::EndpointSlices];
         let is_listed = |index: &DiscoveryIndex| kinds.iter().all(|kind| require_listed(index, *kind).is_ok());
