@@ -10,8 +10,8 @@ use mesh::{
     identity::system,
     model::{ClusterId, Namespace, ServiceName},
     rules::{
-        API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_BACKENDS_ANNOTATION, NO_SELECTOR,
-        SESSION_AFFINITY_ANNOTATION, TargetPort,
+        AFFINITY_SECONDS_ANNOTATION, API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION,
+        NO_BACKENDS_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION, TargetPort,
     },
 };
 use serde_json::{Value, json};
@@ -150,7 +150,8 @@ fn build_selector_object(
         object["spec"]["clusterIPs"] = json!(service.cluster_ips);
         object["spec"]["cluster"] = cluster.as_str().into();
     }
-    if service.client_ip_affinity_seconds.is_some() {
+    if let Some(seconds) = service.client_ip_affinity_seconds {
+        object["metadata"]["annotations"][AFFINITY_SECONDS_ANNOTATION] = seconds.to_string().into();
         object["metadata"]["annotations"][SESSION_AFFINITY_ANNOTATION] = "ClientIP".into();
     }
     if service.direct_tls != Ok(None) {
@@ -295,6 +296,7 @@ mod tests {
             panic!("no selector")
         };
         assert!(spec.has_session_affinity && spec.is_node_local);
+        assert_eq!(spec.affinity_timeout, Some(Duration::from_secs(10_800)));
     }
 
     #[test]

@@ -51,7 +51,9 @@ pub use plan::{
     RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial, group_ready_endpoints,
 };
 pub use plan::{reachable_gateways, scope_contains};
-pub use policy::{find_effective_policy, find_subset, has_session_affinity, requires_istio_mutual};
+pub use policy::{
+    find_affinity_timeout, find_effective_policy, find_subset, has_session_affinity, requires_istio_mutual,
+};
 pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
 pub use review::{

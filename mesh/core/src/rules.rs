@@ -31,8 +31,8 @@ pub use isthmus::objective::{SloSpec, SloTarget};
 pub use isthmus::records::{API_VERSION, RecordSpec};
 pub use isthmus::rollout::{self, RolloutSpec};
 pub use isthmus::selector::{
-    ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_BACKENDS_ANNOTATION, NO_SELECTOR,
-    SESSION_AFFINITY_ANNOTATION,
+    AFFINITY_SECONDS_ANNOTATION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_BACKENDS_ANNOTATION,
+    NO_SELECTOR, SESSION_AFFINITY_ANNOTATION,
 };
 pub use isthmus::selector::{SelectedPort, ServiceSelectorSpec, TargetPort};
 pub use istio::destination_rule::{DestinationRuleSpec, EndpointSubset};
@@ -45,8 +45,9 @@ pub use matching::ip_net::IpRange;
 pub use matching::matches::{GatewayScope, MatchScope, RequestAttributes, RouteMatch};
 pub(crate) use matching::path_prefix::PathPrefixFilter;
 pub use matching::pattern::StringMatcher;
-pub use metadata::ObjectMetadata;
+pub use metadata::{MANAGED_BY, ObjectMetadata};
 pub use notes::{FieldFinding, FindingCollector, FindingSeverity, join_field_path};
+pub use parse::ingress_role::IngressRole;
 pub use parse::kinds::{KINDS, ObjectKind};
 pub use parse::owner::ObjectOwner;
 pub use parse::{canonicalize_object, parse_object, parse_stored_object};

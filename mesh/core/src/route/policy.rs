@@ -2,6 +2,8 @@
 //! namespace are tried in order, and the first with any rule wins. Subsets defined in the service's namespace always
 //! stay visible. Deterministic, no I/O.
 
+use std::time::Duration;
+
 use super::{ClientAttributes, RouteTarget, precedence::find_effective_objects};
 use crate::{
     model::{Namespace, RegionId, ServiceName},
@@ -58,6 +60,12 @@ pub(super) fn policy_for_port(
 #[must_use]
 pub fn has_session_affinity(entry: &ServiceEntry, own: Option<&RegionId>) -> bool {
     local_selectors(entry, own).any(|selector| selector.has_session_affinity)
+}
+
+/// How long that affinity lasts without traffic, if it is limited.
+#[must_use]
+pub fn find_affinity_timeout(entry: &ServiceEntry, own: Option<&RegionId>) -> Option<Duration> {
+    local_selectors(entry, own).find_map(|selector| selector.affinity_timeout)
 }
 
 /// Iterates over the service's ServiceSelectors in the region `own` that affect its clients.

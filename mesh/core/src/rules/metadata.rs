@@ -2,6 +2,9 @@
 
 use crate::model::{Labels, Namespace, ServiceName};
 
+/// The label of the objects that the controller has copied from Kubernetes.
+pub const MANAGED_BY: (&str, &str) = ("isthmus.dev/managed-by", "controller");
+
 /// The kind and metadata of a configuration object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectMetadata {

@@ -1,6 +1,7 @@
 //! Parses the metadata of an object and passes its spec to the parser of its kind. Deterministic, no I/O.
 
 mod foreign;
+pub(super) mod ingress_role;
 pub(super) mod kinds;
 mod lost_values;
 #[cfg(test)]

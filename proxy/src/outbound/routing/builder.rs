@@ -167,7 +167,8 @@ impl RouteBuilder {
             let previous = last
                 .as_ref()
                 .filter(|_| route::has_session_affinity(entry, view.region()));
-            balancer.assign_own_session(self.seed, previous.map(|previous| &previous.balancer));
+            let timeout = route::find_affinity_timeout(entry, view.region());
+            balancer.assign_own_session(self.seed, timeout, previous.map(|previous| &previous.balancer));
         }
         cache
             .steering

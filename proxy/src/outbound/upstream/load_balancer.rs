@@ -1,9 +1,14 @@
 //! Load balancing: picks a locality tier, then an endpoint in it. The default is power of two choices by cost; a DestinationRule can
 //! select round robin, random or consistent hashing instead.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+mod session_timer;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
 };
 
 use mesh::{
@@ -12,6 +17,7 @@ use mesh::{
     rules::LbAlgorithm,
 };
 
+use self::session_timer::SessionTimer;
 use super::endpoint::RouteEndpoint;
 
 /// Random draws before falling back to a linear scan, which is only needed when most endpoints are ejected or already
@@ -101,6 +107,7 @@ pub(crate) struct LoadBalancer {
     pub(crate) own_key: Option<u64>,
     /// Set if that workload stays on an earlier endpoint, whatever its key now maps to.
     pinned: Option<Arc<RouteEndpoint>>,
+    session_timer: Option<Box<SessionTimer>>,
 }
 
 impl LoadBalancer {
@@ -122,20 +129,28 @@ impl LoadBalancer {
             },
             own_key: None,
             pinned: None,
+            session_timer: None,
         }
     }
 
     /// Sets the hash key of this proxy's own workload. It stays on the endpoint that `previous` gave it, as long as
-    /// that is in the tier of its session.
-    pub(crate) fn assign_own_session(&mut self, key: u64, previous: Option<&Self>) {
+    /// that is in the tier of its session and it never pauses for `timeout`.
+    pub(crate) fn assign_own_session(&mut self, key: u64, timeout: Option<Duration>, previous: Option<&Self>) {
         let find_owner = |previous: &Self| {
             let hashed = || previous.session_tier(key)?.choose(Some(key), |_| true);
-            let owner = &previous.pinned.as_ref().or_else(hashed)?.upstream.endpoint.id;
+            let owner = &previous.pinned_endpoint().or_else(hashed)?.upstream.endpoint.id;
             let mut members = self.session_tier(key)?.members.iter();
             members.find(|member| member.upstream.endpoint.id == *owner).cloned()
         };
         self.pinned = previous.and_then(find_owner);
         self.own_key = Some(key);
+        let timer = previous.and_then(|previous| previous.session_timer.as_deref());
+        self.session_timer = timeout.map(|timeout| Box::new(SessionTimer::new(timeout, timer)));
+    }
+
+    fn pinned_endpoint(&self) -> Option<&Arc<RouteEndpoint>> {
+        let has_timed_out = self.session_timer.as_deref().is_some_and(SessionTimer::has_timed_out);
+        self.pinned.as_ref().filter(|_| !has_timed_out)
     }
 
     fn session_tier(&self, key: u64) -> Option<&RouteTier> {
@@ -199,8 +214,13 @@ impl LoadBalancer {
         if let Some(tier) = self.tiers.iter().find(is_drawn) {
             return tier.choose(Some(key), |member| !member.upstream.is_ejected());
         }
-        if self.pinned.is_some() && self.own_key == Some(key) {
-            return self.pinned.as_ref();
+        if self.own_key == Some(key) {
+            if let Some(timer) = &self.session_timer {
+                timer.record_use();
+            }
+            if let Some(pinned) = self.pinned_endpoint() {
+                return Some(pinned);
+            }
         }
         let tier = self.session_tier(key)?;
         let owner = tier.choose(Some(key), |_| true)?;

@@ -1,7 +1,7 @@
 //! ServiceSelector, an Isthmus kind that selects a service's workloads by label. In Kubernetes the controller writes
 //! one per Service; elsewhere users can. Deterministic, no I/O.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use crate::{
     model::{ClusterId, Labels, Protocol, ServiceAccount, ServiceName, is_virtual_address},
@@ -10,6 +10,8 @@ use crate::{
 
 /// Holds a Service's `sessionAffinity`. An annotation, because older proxies cannot read new fields.
 pub const SESSION_AFFINITY_ANNOTATION: &str = "kubernetes.isthmus.dev/session-affinity";
+/// Holds the `timeoutSeconds` of that affinity.
+pub const AFFINITY_SECONDS_ANNOTATION: &str = "kubernetes.isthmus.dev/session-affinity-seconds";
 /// Holds a Service's `internalTrafficPolicy`.
 pub const INTERNAL_TRAFFIC_POLICY_ANNOTATION: &str = "kubernetes.isthmus.dev/internal-traffic-policy";
 /// `"true"` if the Service's endpoints without a sidecar must be called with TLS.
@@ -38,6 +40,8 @@ pub struct ServiceSelectorSpec {
     pub ports: Vec<SelectedPort>,
     /// `sessionAffinity: ClientIP`: each client keeps using one endpoint.
     pub has_session_affinity: bool,
+    /// How long the affinity lasts without traffic; `None` for no limit.
+    pub affinity_timeout: Option<Duration>,
     /// `internalTrafficPolicy: Local`: a pod uses only the endpoints on its node.
     pub is_node_local: bool,
     /// Whether clients must use ordinary TLS for endpoints without a sidecar.
@@ -110,6 +114,7 @@ pub(in crate::rules) fn read_service_selector(
     if ports.is_empty() {
         ports.reject("is empty; a service has at least one port");
     }
+    let affinity_seconds = own.annotations.get(AFFINITY_SECONDS_ANNOTATION);
     Some(ServiceSelectorSpec {
         service: own.service()?,
         labels,
@@ -119,6 +124,9 @@ pub(in crate::rules) fn read_service_selector(
         cluster: cluster.parse(),
         ports: ports.read_items(read_port),
         has_session_affinity: own.annotations.get(SESSION_AFFINITY_ANNOTATION) == Some("ClientIP"),
+        affinity_timeout: affinity_seconds
+            .and_then(|text| text.parse().ok())
+            .map(Duration::from_secs),
         is_node_local: own.annotations.get(INTERNAL_TRAFFIC_POLICY_ANNOTATION) == Some("Local"),
         has_endpoint_tls: own.annotations.get(ENDPOINT_TLS_ANNOTATION) == Some("true"),
         is_vacant: own.annotations.get(NO_BACKENDS_ANNOTATION) == Some("true"),
