@@ -11,6 +11,7 @@ mod kinds;
 mod lease;
 mod mcs;
 mod objects;
+mod pacer;
 mod peers;
 mod pending_write;
 mod registry;

@@ -109,6 +109,7 @@ pub(super) async fn delete_objects(context: &CommandContext, args: DeleteArgs) -
                 objects: Vec::new(),
                 removed: vec![object_name_from_args(&ObjectArgs { kind, name, namespace })?],
                 dry_run: args.dry_run,
+                exact_kinds: true,
             };
             (request, Vec::new())
         }

@@ -54,7 +54,7 @@ use super::{
     kinds::{InstalledKind, KindsByGroup},
     objects::{MANAGED_BY, RegistryObjectKey, RegistryObjects, RegistrySyncReport},
     pending_write::{KubeWriteOp, PendingKubeWrite, now_rfc3339},
-    rules::object::convert_object,
+    rules::conversions::ConversionCache,
 };
 use crate::{
     config::IngressSettings,
@@ -77,8 +77,6 @@ pub(super) const INGRESS_KINDS: &KindsByGroup = &[
         ],
     ),
 ];
-/// The core kinds of which the registry gets a part.
-pub(super) const EXCERPT_KINDS: [&str; 2] = ["ConfigMap", "Namespace"];
 /// When writes that have had no effect are planned again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -158,7 +156,11 @@ impl<'a> GatewayReconciler<'a> {
     }
 
     /// What the ingresses need in the registry. `None` until it is all known, since missing objects would look deleted.
-    pub(super) fn select_objects(&mut self, objects: &[ClusterObject<'_>]) -> Option<RegistryObjects> {
+    pub(super) fn select_objects(
+        &mut self,
+        objects: &[ClusterObject<'_>],
+        conversions: &mut ConversionCache,
+    ) -> Option<RegistryObjects> {
         let own = OwnParents::find(objects);
         let needed: Vec<_> = objects.iter().filter(|object| own.needs(object)).cloned().collect();
         let config_maps = selection::list_ca_config_maps(&needed);
@@ -167,9 +169,7 @@ impl<'a> GatewayReconciler<'a> {
         if !self.ca_bundles.is_synced() || !is_store_synced(&self.namespaces) {
             return None;
         }
-        let converted = needed
-            .iter()
-            .filter_map(|(source, object)| convert_object(source, object));
+        let converted = needed.iter().filter_map(|object| conversions.convert(object));
         let mut wanted: RegistryObjects = converted.collect();
         for (name, pem) in self.ca_bundles.valid() {
             let fields = json!({"data": {"ca.crt": pem}});

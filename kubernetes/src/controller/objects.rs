@@ -1,6 +1,7 @@
 //! Diffs the registry's objects against the desired ones and computes the next apply request. Objects applied manually
 //! are left alone. Deterministic, no I/O.
 
+mod changes;
 mod substitute;
 
 use std::{
@@ -17,10 +18,13 @@ use mesh::{
 use proto::admin::v1 as pb;
 use serde_json::Value;
 
+pub(super) use self::changes::list_changed_keys;
 use self::substitute::FallbackRuleAttempts;
 
 /// Label that marks the objects this controller manages.
-pub(super) const MANAGED_BY: (&str, &str) = ("isthmus.dev/managed-by", "controller");
+pub(super) const MANAGED_BY: (&str, &str) = mesh::rules::MANAGED_BY;
+/// The kinds of which the registry gets only what Gateways need: `ca.crt` and labels.
+pub(super) const EXCERPT_KINDS: [&str; 2] = ["ConfigMap", "Namespace"];
 /// Kind that describes a cluster's export of a service.
 pub(super) const CLUSTER_EXPORT: &str = "ClusterExport";
 /// Kind that sets which peers can see a service.
@@ -28,7 +32,7 @@ pub(super) const SERVICE_EXPORT: &str = "ServiceExport";
 /// Label on a ClusterExport whose service was already exported manually. The manual export outlives the ClusterExport.
 const EXPORTED_MANUALLY: &str = "isthmus.dev/exported-by-hand";
 /// Maximum objects per request, so that one commit does not stall the other nodes.
-const BATCH_MAX: usize = 200;
+pub(super) const BATCH_MAX: usize = 200;
 /// Maximum total size per request: half the registry's message limit.
 const BATCH_BYTES_MAX: usize = 512 * 1024;
 const ROLLOUT: &str = "Rollout";
@@ -165,10 +169,26 @@ impl RegistrySyncState {
             }
         }
         self.refused.retain(|name, object| wanted.get(name) == Some(object));
+        let gone = self
+            .objects
+            .keys()
+            .filter(|name| !wanted.contains_key(*name))
+            .cloned()
+            .collect();
+        self.build_request(wanted, &gone)
+            .or_else(|| self.next_substitute_rule_request())
+    }
+
+    /// A batch that writes those of `wanted` that are due, and removes those of `gone` that are ours.
+    pub(super) fn build_request(
+        &mut self,
+        wanted: &RegistryObjects,
+        gone: &BTreeSet<RegistryObjectKey>,
+    ) -> Option<pb::ApplyRequest> {
         let is_due = |(name, object): &(&RegistryObjectKey, &Arc<Value>)| match self.objects.get(*name) {
             Some(held) => {
-                // The cluster decides a namespace's labels, also after a manifest was given to `isthmus apply`.
-                let is_ours = self.is_managed(name, held) || name.kind == "Namespace";
+                // The cluster decides labels and CAs, also after a manifest was given to `isthmus apply`.
+                let is_ours = self.is_managed(name, held) || EXCERPT_KINDS.contains(&name.kind);
                 (*held != self.outgoing_object(name, object) || self.findings.is_some()) && is_ours
             }
             None => true,
@@ -177,7 +197,7 @@ impl RegistrySyncState {
             Some(said) => !said.contains_key(*name),
             None => !self.refused.contains_key(*name),
         };
-        let due = wanted.iter().filter(is_due).filter(is_open).take(BATCH_MAX);
+        let due = wanted.iter().filter(is_open).filter(is_due).take(BATCH_MAX);
         let mut bytes = 0;
         let fits = |(_, text): &(RegistryObjectKey, String)| {
             let is_first = bytes == 0;
@@ -188,21 +208,18 @@ impl RegistrySyncState {
         let (sent, objects): (Vec<_>, Vec<_>) = due.take_while(fits).unzip();
         self.sent = sent;
         // Iterate in reverse, so a ServiceExport is removed before the ClusterExport that marks it as ours.
-        let gone = self
-            .objects
-            .iter()
-            .rev()
-            .filter(|(name, _)| !wanted.contains_key(*name));
+        let gone = gone.iter().rev().filter_map(|name| self.objects.get_key_value(name));
         let gone = gone.filter(|(name, held)| self.is_managed(name, held));
         let gone = gone.map(|(name, _)| key_to_proto(name));
         let removed: Vec<_> = gone.take(BATCH_MAX - objects.len()).collect();
         if objects.is_empty() && removed.is_empty() {
-            return self.next_substitute_rule_request();
+            return None;
         }
         Some(pb::ApplyRequest {
             objects,
             removed,
             dry_run: false,
+            exact_kinds: true,
         })
     }
 
@@ -631,5 +648,54 @@ mod tests {
         assert_eq!(held.next_request(&RegistryObjects::new()), None, "it is not deleted");
         let request = held.next_request(&build_namespace(&json!({MANAGED_BY.0: MANAGED_BY.1})));
         assert!(!request.unwrap().objects[0].contains("public"));
+    }
+
+    #[test]
+    fn clusters_ca_replaces_a_manually_applied_one() {
+        let build = |pem: &str, labels: Value| -> RegistryObjects {
+            let object = json!({"kind": "ConfigMap", "metadata": {"labels": labels}, "data": {"ca.crt": pem}});
+            [(build_object_key("ca").with_kind("ConfigMap"), Arc::new(object))].into()
+        };
+        let (mut held, manual) = (RegistrySyncState::with_findings(), build("manual", json!({})));
+        held.reset_from_list(&RegionId::parse("eu").unwrap(), to_object_rows(&manual, "eu"));
+        let request = held.next_request(&build("of the cluster", json!({MANAGED_BY.0: MANAGED_BY.1})));
+        assert!(request.unwrap().objects[0].contains("of the cluster"));
+    }
+
+    #[test]
+    fn change_resubmits_only_changed_and_rejected_objects() {
+        let old = build_test_objects(&[
+            ("bad", "x"),
+            ("gone", "x"),
+            ("pay", "old"),
+            ("same", "x"),
+            ("zero", "x"),
+        ]);
+        let new = Arc::new(build_test_objects(&[
+            ("bad", "x"),
+            ("pay", "new"),
+            ("same", "x"),
+            ("web", "x"),
+        ]));
+        let (mut held, mut registry) = (RegistrySyncState::with_findings(), RegistryObjects::new());
+        sync_until_done(&mut held, &mut registry, &old);
+        // Applied by a person since the last list.
+        for name in ["web", "zero"] {
+            registry.insert(build_object_key(name), build_test_object(name, "admin", "ada"));
+        }
+        let keys = list_changed_keys(&old, &new);
+        assert_eq!(
+            keys,
+            BTreeSet::from(["gone", "pay", "web", "zero"].map(build_object_key))
+        );
+        held.reset_keys(&RegionId::parse("eu").unwrap(), &keys, to_object_rows(&registry, "eu"));
+        let request = held.next_request(&new).unwrap();
+        assert_eq!(held.sent, ["bad", "pay"].map(build_object_key));
+        assert_eq!(request.removed, [key_to_proto(&build_object_key("gone"))]);
+        sync_until_done(&mut held, &mut registry, &new);
+        assert_eq!(
+            held.sync_report(&new).outcomes[&build_object_key("web")],
+            ObjectSyncOutcome::NameConflict
+        );
     }
 }

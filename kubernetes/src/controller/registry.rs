@@ -1,6 +1,6 @@
 //! Syncs desired objects to the registry through its admin API, retrying through outages and leader changes.
 
-use std::{convert::Infallible, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use mesh::{
     identity::{ExpectedPeer, LocalIdentity, SystemRole},
@@ -11,15 +11,18 @@ use mesh::{
     },
     runtime::{ExponentialBackoff, clock},
 };
-use proto::admin::v1::{ListObjectsRequest, admin_client::AdminClient};
+use proto::admin::v1::{ApplyRequest, ListObjectsRequest, ObjectRow, admin_client::AdminClient};
 use thiserror::Error;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use super::{
-    follow::DesiredObjects,
-    objects::{RegistrySyncReport, RegistrySyncState},
+    follow::{DEBOUNCE, DesiredObjects},
+    objects::{
+        BATCH_MAX, RegistryObjectKey, RegistryObjects, RegistrySyncReport, RegistrySyncState, list_changed_keys,
+    },
+    pacer::JobPacer,
 };
 
 /// Minimum and maximum retry backoff.
@@ -28,6 +31,10 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 /// Resync interval while Rollouts exist, to keep their status current.
 const ROLLOUT_INTERVAL: Duration = Duration::from_secs(10);
+/// While rules keep changing, resubmitting all of them takes 5% of the time.
+const RESYNC_REST_FACTOR: u32 = 19;
+/// If more objects change at once, their kinds are listed instead.
+const SINGLE_READS_MAX: usize = 32;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The registry's addresses and the identity used to call it.
@@ -98,58 +105,156 @@ impl RegistryAdminClient {
         report: Option<&SyncReportSender>,
         backoff: &mut ExponentialBackoff,
     ) -> RegistryCallResult<Infallible> {
-        let mut admin = self.connect().await?;
+        let admin = self.connect().await?;
+        let mut session = SyncSession {
+            admin,
+            region: &self.region,
+            kinds,
+            state,
+            desired: None,
+        };
+        let mut resync = JobPacer::new(RESYNC_REST_FACTOR, LIST_INTERVAL);
         loop {
-            let mut objects = Vec::new();
-            for kind in kinds {
-                let request = ListObjectsRequest {
-                    kind: (*kind).to_owned(),
-                    ..ListObjectsRequest::default()
-                };
-                objects.extend(admin.list_objects(request).await?.into_inner().objects);
-            }
-            state.reset_from_list(&self.region, objects);
             let listed = clock::now();
+            session.desired = None;
+            let filters: Vec<_> = kinds.iter().map(|kind| (*kind, "", "")).collect();
+            let rows = session.list_objects(filters).await?;
+            session.state.reset_from_list(&self.region, rows);
+            let mut has_changed = session.sync(wanted, report).await?;
+            resync.record_run(listed, clock::now());
             loop {
-                let newest = wanted.borrow_and_update().clone();
-                if let Some(newest) = newest {
-                    for (name, why) in &state.reject_oversized(&newest) {
-                        warn!(object = %name, "not written into the registry: {why}");
-                    }
-                    while let Some(request) = state.next_request(&newest) {
-                        let reply = admin.apply(request).await?.into_inner();
-                        let refused = state.handle_reply(&newest, &reply);
-                        for (name, why) in &refused {
-                            warn!(object = %name, "registry refused the object: {why}");
-                        }
-                        let changes = ["created", "changed", "removed", "refused"];
-                        let [created, changed, removed, refused] =
-                            changes.map(|change| reply.outcomes.iter().filter(|one| one.change == change).count());
-                        if refused == 0 && created + changed + removed > 0 {
-                            info!(created, changed, removed, ?kinds, "objects written into the registry");
-                        }
-                    }
-                    if let Some(report) = report {
-                        report.send_replace(Some(state.sync_report(&newest)));
-                    }
-                }
                 backoff.reset();
-                let interval = if state.has_rollout() {
+                if has_changed {
+                    // One object's findings can depend on others.
+                    resync.schedule(clock::now() + DEBOUNCE);
+                }
+                let interval = if session.state.has_rollout() {
                     ROLLOUT_INTERVAL
                 } else {
                     LIST_INTERVAL
                 };
                 tokio::select! {
                     // Waiting for a change fails only if the sender is gone, at shutdown.
-                    Ok(()) = wanted.changed() => {
-                        // Relist and revalidate: one object's findings can depend on others.
-                        if report.is_some() {
-                            break;
-                        }
-                    }
+                    Ok(()) = wanted.changed() => {}
+                    () = resync.wait_until_due() => break,
                     () = tokio::time::sleep_until(listed + interval) => break,
                 }
+                if session.desired.is_none() {
+                    // The list may be old by the time the desired objects are known.
+                    break;
+                }
+                has_changed = session.sync(wanted, report).await?;
             }
         }
+    }
+}
+
+/// The sync of some kinds over one connection.
+struct SyncSession<'a> {
+    admin: AdminConnection,
+    region: &'a RegionId,
+    kinds: &'a [&'a str],
+    state: &'a mut RegistrySyncState,
+    /// The desired objects that `state` was last compared with.
+    desired: DesiredObjects,
+}
+
+impl SyncSession<'_> {
+    /// Lists by kind, namespace and name. An empty one matches all.
+    async fn list_objects(&mut self, filters: Vec<(&str, &str, &str)>) -> RegistryCallResult<Vec<ObjectRow>> {
+        let mut rows = Vec::new();
+        for (kind, namespace, name) in filters {
+            let request = ListObjectsRequest {
+                kind: kind.to_owned(),
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                ..ListObjectsRequest::default()
+            };
+            rows.extend(self.admin.list_objects(request).await?.into_inner().objects);
+        }
+        Ok(rows)
+    }
+
+    /// Sends requests until the registry has the desired objects. A change goes ahead of the remaining batches. Returns
+    /// whether the findings of other objects may be outdated.
+    async fn sync(
+        &mut self,
+        wanted: &mut watch::Receiver<DesiredObjects>,
+        report: Option<&SyncReportSender>,
+    ) -> RegistryCallResult<bool> {
+        let mut has_changed = false;
+        loop {
+            let newest = wanted.borrow_and_update().clone();
+            let Some(newest) = newest else { return Ok(has_changed) };
+            let before = self.desired.replace(Arc::clone(&newest));
+            if before.as_ref().is_none_or(|before| !Arc::ptr_eq(before, &newest)) {
+                if let Some(before) = before.filter(|_| report.is_some()) {
+                    self.send_changes(list_changed_keys(&before, &newest), &newest).await?;
+                    has_changed = true;
+                }
+                self.reject_oversized(&newest);
+            }
+            // Several requests may follow from one change, and further changes must not keep them from finishing.
+            let mut is_full_batch = false;
+            while !is_full_batch {
+                let Some(request) = self.state.next_request(&newest) else {
+                    if let Some(report) = report {
+                        report.send_replace(Some(self.state.sync_report(&newest)));
+                    }
+                    return Ok(has_changed);
+                };
+                let is_full = request.objects.len() == BATCH_MAX;
+                is_full_batch = self.send(request, &newest).await? && is_full;
+            }
+        }
+    }
+
+    /// Sends the first batch of the changed objects. They are read first, because one that was applied manually is kept.
+    async fn send_changes(
+        &mut self,
+        mut keys: BTreeSet<RegistryObjectKey>,
+        newest: &RegistryObjects,
+    ) -> RegistryCallResult<()> {
+        let mut filters = Vec::new();
+        for key in &keys {
+            filters.push(match keys.len() <= SINGLE_READS_MAX {
+                true => (key.kind, key.namespace.as_str(), key.name.as_str()),
+                false => (key.kind, "", ""),
+            });
+        }
+        filters.dedup();
+        let rows = self.list_objects(filters).await?;
+        self.state.reset_keys(self.region, &keys, rows);
+        let changed: RegistryObjects = keys
+            .iter()
+            .filter_map(|key| Some((key.clone(), Arc::clone(newest.get(key)?))))
+            .collect();
+        keys.retain(|key| !changed.contains_key(key));
+        self.reject_oversized(&changed);
+        if let Some(request) = self.state.build_request(&changed, &keys) {
+            self.send(request, newest).await?;
+        }
+        Ok(())
+    }
+
+    fn reject_oversized(&mut self, objects: &RegistryObjects) {
+        for (name, why) in &self.state.reject_oversized(objects) {
+            warn!(object = %name, "not written into the registry: {why}");
+        }
+    }
+
+    /// Returns whether the registry accepted the request.
+    async fn send(&mut self, request: ApplyRequest, newest: &RegistryObjects) -> RegistryCallResult<bool> {
+        let reply = self.admin.apply(request).await?.into_inner();
+        for (name, why) in &self.state.handle_reply(newest, &reply) {
+            warn!(object = %name, "registry refused the object: {why}");
+        }
+        let changes = ["created", "changed", "removed", "refused"];
+        let [created, changed, removed, refused] =
+            changes.map(|change| reply.outcomes.iter().filter(|one| one.change == change).count());
+        if refused == 0 && created + changed + removed > 0 {
+            info!(created, changed, removed, kinds = ?self.kinds, "objects written into the registry");
+        }
+        Ok(refused == 0)
     }
 }

@@ -1,10 +1,11 @@
 //! Syncs rule objects from the cluster to the registry and writes the result to each object's status. Objects applied
 //! with `isthmus apply` are left alone. If a kind is uninstalled or cannot be listed, its rules stay in the registry.
 
+pub(super) mod conversions;
 pub(super) mod object;
 pub(super) mod status;
 
-use std::{pin::pin, slice, sync::LazyLock};
+use std::{slice, sync::LazyLock, time::Duration};
 
 use futures_util::{StreamExt, future::OptionFuture, stream::SelectAll};
 use kube::{Client, core::DynamicObject, runtime::reflector::Store};
@@ -12,14 +13,22 @@ use mesh::{rules::ObjectKind, runtime::clock};
 use tokio::sync::watch;
 use tracing::info;
 
+use self::conversions::ConversionCache;
 use super::{
     follow::{DEBOUNCE, DesiredObjects, is_store_synced, publish_desired_objects, reflect_kind},
-    gateway::{ClusterObject, EXCERPT_KINDS, GatewayContext, GatewayReconciler, INGRESS_KINDS},
+    gateway::{ClusterObject, GatewayContext, GatewayReconciler, INGRESS_KINDS},
     kinds::{self, InstalledKind},
-    objects::{RegistryObjects, RegistrySyncReport},
+    objects::{EXCERPT_KINDS, RegistryObjects, RegistrySyncReport},
+    pacer::JobPacer,
     pending_write::{self, KubeWriteOp, PendingKubeWrite},
     registry::RegistryAdminClient,
 };
+
+/// While rules keep changing, selecting them for the registry takes at most a quarter of the time.
+const SELECTION_REST_FACTOR: u32 = 3;
+/// Planning the statuses reads every object, and holds up a change that arrives meanwhile. It gets a tenth of the time.
+const STATUS_REST_FACTOR: u32 = 9;
+const STATUS_REST_MAX: Duration = Duration::from_secs(2);
 
 /// Synced kinds by API group. With the ingress, its kinds are added.
 static KINDS: LazyLock<Vec<(&str, &[&str])>> = LazyLock::new(|| {
@@ -70,45 +79,61 @@ pub(super) async fn plan_rule_changes(
         stores.push((source, held));
         events.push(changes);
     }
-    let mut settled = pin!(tokio::time::sleep(DEBOUNCE));
-    let mut is_due = true;
+    let mut conversions = ConversionCache::default();
+    let mut selection = JobPacer::new(SELECTION_REST_FACTOR, DEBOUNCE);
+    let mut planning = JobPacer::new(STATUS_REST_FACTOR, STATUS_REST_MAX);
+    // Until the lists are complete, missing objects would look deleted.
+    let is_synced = || stores.iter().all(|(_, store)| is_store_synced(store));
+    selection.schedule(clock::now() + DEBOUNCE);
     loop {
-        let is_new = tokio::select! {
-            Some(is_new) = events.next() => Some(is_new),
-            Some(()) = OptionFuture::from(gateways.as_mut().map(GatewayReconciler::changed)) => Some(true),
-            Ok(()) = report.changed() => None,
-            () = &mut settled, if is_due => {
-                is_due = false;
-                None
+        tokio::select! {
+            Some(is_new) = events.next() => if is_new {
+                selection.schedule(clock::now());
+            },
+            Some(()) = OptionFuture::from(gateways.as_mut().map(GatewayReconciler::changed)) => {
+                selection.schedule(clock::now());
             }
-        };
-        if let Some(is_new) = is_new {
-            if is_new && !is_due {
-                settled.as_mut().reset(clock::now() + DEBOUNCE);
-                is_due = true;
+            Ok(()) = report.changed() => planning.schedule(clock::now()),
+            () = selection.wait_until_due() => {
+                let started = clock::now();
+                if is_synced() && let Some(all) = select_objects(&stores, gateways.as_mut(), &mut conversions) {
+                    publish_desired_objects(wanted, Some(all));
+                }
+                conversions.prune(wanted.borrow().clone().unwrap_or_default());
+                selection.record_run(started, clock::now());
+                // The registry's report brings this forward.
+                planning.schedule(started + DEBOUNCE);
             }
-            continue;
-        }
-        let objects = list_stored_objects(&stores);
-        // Wait for complete lists, since missing objects would look deleted.
-        let is_synced = stores.iter().all(|(_, store)| is_store_synced(store));
-        let for_ingress = match &mut gateways {
-            _ if !is_synced => None,
-            Some(gateways) => gateways.select_objects(&objects),
-            None => Some(RegistryObjects::new()),
-        };
-        if let Some(mut all) = for_ingress {
-            let rules = objects.iter();
-            all.extend(rules.filter_map(|(source, held)| object::to_registry_object(source, held)));
-            publish_desired_objects(wanted, Some(all));
-        }
-        if let Some(report) = report.borrow_and_update().as_ref() {
-            let gateways = gateways.as_mut().filter(|_| is_synced);
-            let mut writes = gateways.map_or(Vec::new(), |gateways| gateways.plan_writes(&objects, report));
-            writes.extend(plan_status_writes(&objects, report));
-            statuses.send_replace(writes);
+            () = planning.wait_until_due() => {
+                let started = clock::now();
+                if let Some(report) = report.borrow_and_update().as_ref() {
+                    let (objects, gateways) = (list_stored_objects(&stores), gateways.as_mut().filter(|_| is_synced()));
+                    let mut writes = gateways.map_or(Vec::new(), |gateways| gateways.plan_writes(&objects, report));
+                    writes.extend(plan_status_writes(&objects, report));
+                    statuses.send_replace(writes);
+                }
+                planning.record_run(started, clock::now());
+            }
         }
     }
+}
+
+/// The registry's desired objects; `None` while the gateway reconciler does not know its part.
+fn select_objects(
+    stores: &ReflectorStoresByKind<'_>,
+    gateways: Option<&mut GatewayReconciler<'_>>,
+    conversions: &mut ConversionCache,
+) -> Option<RegistryObjects> {
+    let objects = list_stored_objects(stores);
+    let mut all = match gateways {
+        Some(gateways) => gateways.select_objects(&objects, conversions)?,
+        None => RegistryObjects::new(),
+    };
+    let rules = objects
+        .iter()
+        .filter(|(source, held)| object::is_mesh_rule(source, held));
+    all.extend(rules.filter_map(|rule| conversions.convert(rule)));
+    Some(all)
 }
 
 /// The reflected objects of each installed kind.

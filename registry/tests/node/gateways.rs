@@ -122,3 +122,91 @@ async fn why_status_and_apply_know_gateways_and_their_ingresses() {
     }
     region.shutdown().await;
 }
+
+fn build_gateway(group: &str, spec: &Value) -> String {
+    let metadata = json!({"name": "public", "namespace": "shop"});
+    json!({"apiVersion": format!("{group}/v1"), "kind": "Gateway", "metadata": metadata, "spec": spec}).to_string()
+}
+
+fn build_own_gateway() -> String {
+    let listeners = json!([{"name": "http", "port": 80, "protocol": "HTTP"}]);
+    build_gateway(
+        "gateway.networking.k8s.io",
+        &json!({"gatewayClassName": "isthmus", "listeners": listeners}),
+    )
+}
+
+fn build_put(objects: &[&str]) -> admin::ApplyRequest {
+    admin::ApplyRequest {
+        objects: objects.iter().map(|text| (*text).to_owned()).collect(),
+        ..admin::ApplyRequest::default()
+    }
+}
+
+fn build_removal(kind: &str, name: &str, exact_kinds: bool) -> admin::ApplyRequest {
+    let name = admin::ObjectName {
+        kind: kind.into(),
+        namespace: "shop".into(),
+        name: name.into(),
+    };
+    admin::ApplyRequest {
+        removed: vec![name],
+        exact_kinds,
+        ..admin::ApplyRequest::default()
+    }
+}
+
+/// Sends the requests to a new region, and checks the changes that each reports.
+async fn check_changes(steps: Vec<(admin::ApplyRequest, &str)>) {
+    let region = TestRegistryRegion::start("").await;
+    let mut operator = region.connect_as_operator().await;
+    for (request, expected) in steps {
+        let outcomes = operator.apply(request.clone()).await.unwrap().into_inner().outcomes;
+        let changes: Vec<_> = outcomes.iter().map(|outcome| outcome.change.as_str()).collect();
+        assert_eq!(changes.join(" "), expected, "{request:?}");
+        let has_error = outcomes
+            .iter()
+            .flat_map(|outcome| &outcome.findings)
+            .any(|finding| finding.refused);
+        assert_eq!(has_error, expected.contains("refused"), "{outcomes:?}");
+    }
+    region.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_objects_for_an_ingress_are_rejected_only_where_one_is_used() {
+    let (invalid, own) = (
+        build_gateway("networking.istio.io", &json!({"servers": [{}]})),
+        build_own_gateway(),
+    );
+    let namespace = r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop", "labels": {"a": "b"}}}"#;
+    let synced = invalid.replace(
+        r#""metadata":{"#,
+        r#""metadata":{"labels":{"isthmus.dev/managed-by":"controller"},"#,
+    );
+    check_changes(vec![
+        (build_put(&[&invalid, namespace, namespace]), "skipped created skipped"),
+        (build_put(&[namespace]), "unchanged"),
+        (build_removal("Namespace", "${NS}", true), "absent"),
+        (build_put(&[&synced]), "refused"),
+        (build_put(&[&invalid, &own]), "refused created"),
+        (build_put(&[&own]), "created"),
+        (build_put(&[&invalid]), "refused"),
+    ])
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_that_knows_one_kind_of_gateway_deletes_istios() {
+    let istio = build_gateway("networking.istio.io", &json!({"selector": {"istio": "ingressgateway"}}));
+    check_changes(vec![
+        (build_put(&[&istio]), "created"),
+        (build_removal("Gateway", "public", true), "absent"),
+        (build_removal("Gateway", "public", false), "removed"),
+        (build_put(&[&istio, &build_own_gateway()]), "created created"),
+        (build_removal("Gateway", "public", false), "removed"),
+        (build_removal("Gateway", "public", false), "absent"),
+        (build_put(&[&istio]), "unchanged"),
+    ])
+    .await;
+}

@@ -10,7 +10,7 @@ use std::{
 use mesh::{
     input::{self, FILE_SIZE, one_line},
     limits,
-    rules::{ObjectKind, ObjectOwner},
+    rules::{IngressRole, ObjectKind, ObjectOwner},
     yaml::{YamlDocument, YamlError, YamlReader},
 };
 use proto::admin::v1::ObjectName;
@@ -34,6 +34,7 @@ pub(crate) struct ObjectFromFile {
     /// Kind, namespace and name, available even if the object is invalid.
     pub(super) name: ObjectName,
     pub(super) owner: ObjectOwner,
+    pub(super) ingress_role: IngressRole,
     /// Compact JSON. Empty if the object is skipped, or only its name is needed.
     pub(crate) body: String,
 }
@@ -77,6 +78,7 @@ fn read_object_files(
     mut body: impl FnMut(&Value) -> Result<String, limits::LimitError>,
 ) -> CliResult<Vec<ObjectFromFile>> {
     let (mut reader, mut sources, mut errors) = (YamlReader::default(), Vec::new(), Vec::new());
+    let mut ingress_errors = Vec::new();
     'files: for path in walk::find_object_files(paths)? {
         let file: Arc<str> = one_line(&path.to_string_lossy()).into();
         let is_named = paths.contains(&path);
@@ -96,13 +98,17 @@ fn read_object_files(
                 document,
                 name: ObjectName::default(),
                 owner,
+                ingress_role: IngressRole::of(&value),
                 body: String::new(),
             };
+            let found = check_document(&source, &mut value, namespace);
+            if found.is_empty() || source.ingress_role != IngressRole::IngressOnly || value["kind"] == "Gateway" {
+                errors.extend(found);
+            } else {
+                source.owner = ObjectOwner::Other(format!("{} ({})", IngressRole::SKIPPED, found.join("; ")));
+                ingress_errors.extend(found);
+            }
             if !source.is_skipped() {
-                if let Err(error) = source.document.check_unique_keys() {
-                    errors.push(format_yaml_error(&file, &error));
-                }
-                errors.extend(namespace.and_then(|namespace| set_namespace(&source, &mut value, namespace)));
                 match body(&value) {
                     Ok(body) => source.body = body,
                     Err(limit) => {
@@ -115,6 +121,9 @@ fn read_object_files(
             sources.push(source);
         }
     }
+    if has_own_gateway(&sources) {
+        errors.extend(ingress_errors);
+    }
     if !errors.is_empty() {
         return Err(CliError::usage(errors.join("\n")));
     }
@@ -123,6 +132,23 @@ fn read_object_files(
         return Err(CliError::usage(format!("no objects in {paths}")));
     }
     Ok(sources)
+}
+
+/// Sets the default namespace of an object that is not skipped, and returns the errors that the registry cannot see.
+fn check_document(source: &ObjectFromFile, value: &mut Value, namespace: Option<&str>) -> Vec<String> {
+    if source.is_skipped() {
+        return Vec::new();
+    }
+    let duplicate = source.document.check_unique_keys().err();
+    let duplicate = duplicate.map(|error| format_yaml_error(&source.file, &error));
+    let mismatch = namespace.and_then(|namespace| set_namespace(source, value, namespace));
+    duplicate.into_iter().chain(mismatch).collect()
+}
+
+pub(super) fn has_own_gateway(sources: &[ObjectFromFile]) -> bool {
+    sources
+        .iter()
+        .any(|source| source.ingress_role == IngressRole::OwnGateway)
 }
 
 /// Prefixes an error with its location: `rules.yaml:3: not YAML: …`.

@@ -8,7 +8,7 @@ use mesh::{
     limits,
     model::{ConfigObject, ExportAudience, Namespace, ObjectId, RegionId, TenantId, Timestamp},
     route::ObjectReviewer,
-    rules::{self, FieldFinding, FindingSeverity, ObjectMetadata, RecordSpec, Spec},
+    rules::{self, FieldFinding, FindingSeverity, IngressRole, ObjectMetadata, RecordSpec, Spec},
 };
 use serde_json::Value;
 
@@ -38,6 +38,7 @@ pub(crate) fn lint_files(context: &CommandContext, args: LintArgs) -> CliResult 
 fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectApplyResult>> {
     let region = RegionId::parse("lint").or_fail()?;
     let (mut lines, mut objects, mut earlier) = (Vec::new(), BTreeMap::new(), DuplicateObjectDetector::default());
+    let uses_ingress = files::has_own_gateway(sources);
     for (at, source) in sources.iter().enumerate() {
         if let Some(outcome) = send::build_skipped_outcome(source) {
             lines.push(ObjectApplyResult::new(&outcome, Some(source)));
@@ -46,13 +47,23 @@ fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectApplyResult>>
         let (read, mut findings) = validate_object(&source.parse_body());
         let rule = read.as_ref().map(|(_, rule)| rule);
         findings.extend(earlier.add_and_check(source, rule));
-        let is_skipped = matches!(rule, Some(Spec::Elsewhere));
+        let mut is_skipped = matches!(rule, Some(Spec::Elsewhere));
+        let is_invalid = findings
+            .iter()
+            .any(|finding| finding.verdict == FindingSeverity::Refused);
+        if is_invalid && !uses_ingress && source.ingress_role == IngressRole::IngressOnly {
+            findings.push(build_error_finding("kind", IngressRole::SKIPPED));
+            for finding in &mut findings {
+                finding.verdict = FindingSeverity::Warned;
+            }
+            is_skipped = true;
+        }
         lines.push(ObjectApplyResult {
             object: format_object_name(Some(&source.name)),
             change: if is_skipped { "skipped" } else { "good" }.to_owned(),
             findings: LocatedFinding::locate_all(findings, source),
         });
-        if let Some((metadata, _)) = read.filter(|(_, rule)| !matches!(rule, Spec::Record(_) | Spec::Elsewhere)) {
+        if let Some((metadata, _)) = read.filter(|(_, rule)| !is_skipped && !matches!(rule, Spec::Record(_))) {
             // Ignore an invalid name here: it was already reported when the object was read.
             let id = ObjectId::new(&metadata.kind, metadata.namespace, &metadata.name, region.clone());
             objects.extend(id.ok().map(|id| (id, at)));
@@ -275,5 +286,38 @@ mod tests {
             text.contains("a\\nforged refused") && !text.contains("\nforged"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn errors_in_objects_for_an_ingress_count_only_beside_a_gateway_of_our_class() {
+        let object =
+            |version: &str, kind: &str, rest: &str| format!("---\napiVersion: {version}\nkind: {kind}\n{rest}\n");
+        let api = "gateway.networking.k8s.io/v1";
+        let spec = "spec: {gatewayClassName: isthmus, listeners: [{name: a, port: 80, protocol: HTTP}]}";
+        let own = object(api, "Gateway", &format!("metadata: {{name: own}}\n{spec}"));
+        for text in [
+            object("v1", "Namespace", "metadata: {name: '${NS}', labels: {a: b}}"),
+            object("v1", "Namespace", "metadata: {name: shop, labels: {a: b}}").repeat(2),
+            object("v1", "ConfigMap", "metadata: {name: ca}\ndata: {ca.crt: PRIVATE KEY}"),
+            object(
+                "networking.istio.io/v1",
+                "Gateway",
+                "metadata: {name: a}\nspec: {servers: [{}]}",
+            ),
+            object(api, "BackendTLSPolicy", "metadata: {name: a}\nspec: {tls: {}}"),
+        ] {
+            let report = lint_text(&text);
+            assert_eq!(report.error_count(), 0, "{text}");
+            assert_eq!(report.objects.last().unwrap().change, "skipped", "{text}");
+            assert!(lint_text(&(text + &own)).error_count() > 0);
+        }
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read_for_shop = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            files::read_source_objects(&[file.path().to_owned()], Some("shop"))
+        };
+        let grant = object(api, "ReferenceGrant", "metadata: {name: a, namespace: bank}");
+        assert!(read_for_shop(&grant).unwrap()[0].is_skipped());
+        assert!(read_for_shop(&(grant + &own)).is_err());
     }
 }

@@ -14,8 +14,8 @@ pub(super) fn build_apply_request(sources: &[ObjectFromFile], dry_run: bool) -> 
     let sent = sources.iter().filter(|source| !source.is_skipped());
     ApplyRequest {
         objects: sent.map(|source| source.body.clone()).collect(),
-        removed: Vec::new(),
         dry_run,
+        ..ApplyRequest::default()
     }
 }
 
@@ -55,6 +55,7 @@ pub(super) fn build_delete_request(sources: &[ObjectFromFile], dry_run: bool) ->
         objects: Vec::new(),
         removed,
         dry_run,
+        exact_kinds: true,
     })
 }
 

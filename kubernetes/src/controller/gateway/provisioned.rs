@@ -106,7 +106,12 @@ impl ProvisionedObjects {
 fn plan_update(resource: &ApiResource, wanted: &Value, held: Option<&DynamicObject>) -> Option<PendingKubeWrite> {
     let hash = hash_text(&wanted.to_string());
     if let Some(held) = held {
-        if held.metadata.deletion_timestamp.is_some() || held.annotations().get(HASH_ANNOTATION) == Some(&hash) {
+        // Edits to permissions are reverted. Other fields cannot be compared, since Kubernetes adds to them.
+        let is_current = held.annotations().get(HASH_ANNOTATION) == Some(&hash)
+            && ["rules", "subjects"]
+                .into_iter()
+                .all(|key| held.data[key] == wanted[key]);
+        if held.metadata.deletion_timestamp.is_some() || is_current {
             return None;
         }
         // A cluster IP is immutable, so the Service is created again.
@@ -118,4 +123,30 @@ fn plan_update(resource: &ApiResource, wanted: &Value, held: Option<&DynamicObje
     let mut object = wanted.clone();
     object["metadata"]["annotations"][HASH_ANNOTATION] = hash.into();
     Some(PendingKubeWrite::apply_unless_foreign(resource, object))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn edited_permissions_are_applied_again() {
+        for (resource, key) in [
+            (ApiResource::erase::<Role>(&()), "rules"),
+            (ApiResource::erase::<RoleBinding>(&()), "subjects"),
+        ] {
+            let wanted = json!({"metadata": {"name": "public", "namespace": "shop"}, key: ["ours"]});
+            let mut held: DynamicObject = serde_json::from_value(wanted.clone()).unwrap();
+            held.annotations_mut()
+                .insert(HASH_ANNOTATION.to_owned(), hash_text(&wanted.to_string()));
+            assert_eq!(plan_update(&resource, &wanted, Some(&held)), None);
+            held.data[key] = json!(["ours", "theirs"]);
+            assert_eq!(
+                plan_update(&resource, &wanted, Some(&held)),
+                plan_update(&resource, &wanted, None)
+            );
+        }
+    }
 }

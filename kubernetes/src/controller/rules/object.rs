@@ -12,16 +12,17 @@ use super::super::{
 };
 use crate::rule_object::{GATEWAY_API, LAST_APPLIED, list_service_parents};
 
-/// Returns `None` for an object of the Gateway API without a Service parent. It belongs to the gateway reconciler or to
-/// another controller.
+/// False for an object of the Gateway API without a Service parent. It belongs to the gateway reconciler or to another
+/// controller.
+pub(super) fn is_mesh_rule(source: &InstalledKind, object: &DynamicObject) -> bool {
+    source.resource.group != GATEWAY_API || list_service_parents(&object.data).next().is_some()
+}
+
 pub(super) fn to_registry_object(
     source: &InstalledKind,
     object: &DynamicObject,
 ) -> Option<(RegistryObjectKey, Arc<Value>)> {
-    if source.resource.group == GATEWAY_API && list_service_parents(&object.data).next().is_none() {
-        return None;
-    }
-    convert_object(source, object)
+    is_mesh_rule(source, object).then(|| convert_object(source, object))?
 }
 
 /// The name of a kind in the registry, where both kinds of Gateway may have objects of the same name.

@@ -405,3 +405,18 @@ fn crd_schemas_match_the_parsed_fields() {
     let own = KINDS.iter().filter(|(group, _)| *group == "isthmus.dev");
     assert_eq!(own.count(), 8, "each watched kind has a CRD");
 }
+
+#[test]
+fn unchanged_rule_keeps_its_body_and_old_versions_are_released() {
+    let kind = build_installed_kind("networking.istio.io", "VirtualService");
+    let build_version = |host| (&kind, Arc::new(parse_test_object(build_virtual_service("pay", host))));
+    let (mut cache, first) = (ConversionCache::default(), build_version("host"));
+    let (key, body) = cache.convert(&first).unwrap();
+    assert!(Arc::ptr_eq(&cache.convert(&first).unwrap().1, &body));
+    let released = Arc::downgrade(&first.1);
+    drop(first);
+    cache.prune(Arc::new([(key, Arc::clone(&body))].into()));
+    assert!(released.upgrade().is_none());
+    assert!(Arc::ptr_eq(&cache.convert(&build_version("host")).unwrap().1, &body));
+    assert_ne!(cache.convert(&build_version("hots")).unwrap().1, body);
+}

@@ -4,6 +4,7 @@ mod calls;
 mod delegates;
 mod effects;
 pub(crate) mod expiry;
+mod gateways;
 mod list;
 mod records;
 
@@ -21,17 +22,19 @@ use mesh::{
     rules::{
         self, FieldFinding, FindingSeverity, ObjectKind, Spec,
         access::{DenyBypass, FailoverDenial, WorkloadIndex},
-        gateway::ISTIO_GATEWAY_KIND,
     },
     traffic::TrafficEdge,
 };
 use proto::admin::v1 as pb;
 use serde_json::Value;
 
-use self::effects::ChangePreview;
+use self::{
+    effects::ChangePreview,
+    gateways::{find_earlier_istio_gateway, list_replaced_gateways},
+};
 use super::{AdminHandler, CatalogReadResult, ingresses, lookup, status::policies};
 use crate::{
-    catalog::{CatalogCommand, CatalogState, CommandBatch, CommandRejection, CommandReply, OBJECTS_MAX, ObjectChange},
+    catalog::{CatalogCommand, CatalogState, CommandBatch, CommandRejection, CommandReply, ObjectChange},
     context::ApiResult,
     drill::find_unknown_target,
     error::check_parsed_field,
@@ -136,15 +139,24 @@ impl AdminHandler {
             }
             steps.push(step);
         }
+        let region = &self.parts.config.region;
+        gateways::skip_unused_objects(state, region, &request.objects, &mut steps);
         let is_few = request.removed.len() <= SUGGESTIONS_MAX;
         for name in &request.removed {
-            let mut step = self.plan_removal(state, name.clone(), if is_few { usize::MAX } else { 0 })?;
+            if let Some(step) = gateways::skip_invalid_name(region, name) {
+                steps.push(step);
+                continue;
+            }
+            let target = gateways::resolve_removed_name(state, region, request, name);
+            let mut step = self.plan_removal(state, target, if is_few { usize::MAX } else { 0 })?;
             self.plan_expiry(state, &mut step, None);
+            step.outcome.name = Some(name.clone());
             steps.push(step);
         }
-        let capacity = state.remaining_object_slots(&self.parts.config.region);
+        let capacity = state.remaining_object_slots(region);
         for step in steps.iter_mut().filter(|step| step.is_new_object()).skip(capacity) {
-            let text = format!("there are {OBJECTS_MAX} objects already, the limit `objects-per-region`; delete some");
+            let max = state.objects_max();
+            let text = format!("there are {max} objects already, the limit `objects-per-region`; delete some");
             step.reject("", &text);
         }
         Ok(steps)
@@ -288,28 +300,6 @@ impl AdminHandler {
     }
 }
 
-/// If `id` names an Istio Gateway that is not stored, returns the ID under which an earlier release stored it.
-fn find_earlier_istio_gateway(state: &CatalogState, id: &ObjectId) -> Option<ObjectId> {
-    let body = |id: &ObjectId| state.object_history(id)?.newest().body.clone();
-    if id.kind() != ISTIO_GATEWAY_KIND || body(id).is_some() {
-        return None;
-    }
-    let earlier = ObjectId::new("Gateway", id.namespace().clone(), id.name(), id.region().clone()).ok()?;
-    let stored: Value = serde_json::from_str(&body(&earlier)?).ok()?;
-    (extract_object_name(&stored).kind == ISTIO_GATEWAY_KIND).then_some(earlier)
-}
-
-/// The Istio Gateways of an earlier release that the steps store under their new ID, and do not remove themselves.
-fn list_replaced_gateways(state: &CatalogState, steps: &[ApplyStep]) -> Vec<ObjectId> {
-    let is_removed = |id: &ObjectId| {
-        let mut commands = steps.iter().filter_map(|step| step.command.as_ref());
-        commands.any(|it| matches!(it, CatalogCommand::ChangeObject(it) if it.id == *id && it.body.is_none()))
-    };
-    let stored = steps.iter().filter_map(|step| step.object.as_ref());
-    let earlier = stored.filter_map(|object| find_earlier_istio_gateway(state, &object.id));
-    earlier.filter(|id| !is_removed(id)).collect()
-}
-
 /// Fails as committing the command would, without changing anything.
 fn dry_run_command(state: &CatalogState, command: CatalogCommand, now: Timestamp) -> Result<(), CommandRejection> {
     state.size_limit_checker(now).check(&command)?;
@@ -441,6 +431,8 @@ fn finding_to_proto(finding: FieldFinding) -> pb::ObjectFinding {
 
 #[cfg(test)]
 mod tests {
+    use mesh::rules::gateway::ISTIO_GATEWAY_KIND;
+
     use super::*;
     use crate::catalog::testing::{TestCatalog, build_tenant, parse_id};
 

@@ -38,10 +38,15 @@ impl ChangePreview {
         };
         let is_news =
             |object: &mesh::model::ConfigObject| view.object(&object.id).is_none_or(|parsed| parsed.object != *object);
-        let news = state.objects().filter(is_news).map(CatalogResource::Object).collect();
-        let gone = view.objects().map(|parsed| &parsed.object.id);
-        let gone = gone.filter(|id| state.object_history(id).is_none_or(|hold| hold.newest().body.is_none()));
-        let before = view.with_update(update(news, gone.cloned().map(ResourceKey::Object).collect()));
+        // Both are sorted, so finding them equal is much cheaper than looking up each object.
+        let before = if view.objects().map(|parsed| parsed.object.clone()).eq(state.objects()) {
+            view.with_update(update(Vec::new(), Vec::new()))
+        } else {
+            let news = state.objects().filter(is_news).map(CatalogResource::Object).collect();
+            let gone = view.objects().map(|parsed| &parsed.object.id);
+            let gone = gone.filter(|id| state.object_history(id).is_none_or(|hold| hold.newest().body.is_none()));
+            view.with_update(update(news, gone.cloned().map(ResourceKey::Object).collect()))
+        };
         let commands = steps.iter().filter_map(|step| step.command.as_ref());
         let removed: Vec<_> = commands.filter_map(removed_object_id).collect();
         let objects = steps.iter().filter_map(|step| step.object.clone());

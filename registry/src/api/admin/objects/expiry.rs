@@ -107,6 +107,7 @@ impl AdminHandler {
             objects: expiry.restore.iter().cloned().collect(),
             removed: expiry.restore.is_none().then_some(target).into_iter().collect(),
             dry_run: false,
+            exact_kinds: true,
         };
         let outcomes = self.apply(request).await?.outcomes;
         let findings = outcomes.into_iter().flat_map(|outcome| outcome.findings);
