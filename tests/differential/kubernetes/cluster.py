@@ -16,12 +16,12 @@ TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kub
 ISTIO_KINDS = {"PeerAuthentication": "security.istio.io", "VirtualService": "networking.istio.io"}
 
 
-def build_definition(kind: str, group: str) -> Object:
+def build_definition(kind: str, group: str, scope: str = "Namespaced") -> Object:
     """Returns a CustomResourceDefinition without a schema, so that only Isthmus can reject an object."""
-    plural = f"{kind.lower()}s"
+    plural = kind.lower() + ("es" if kind.endswith("s") else "s")
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
-    spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": [version]}
+    spec = {"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": [version]}
     return build_object("CustomResourceDefinition", f"{plural}.{group}", "apiextensions.k8s.io/v1", spec=spec)
 
 

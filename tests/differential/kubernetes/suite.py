@@ -8,7 +8,16 @@ from concurrent.futures import ThreadPoolExecutor
 from differential.differences import Differences
 from differential.kubernetes.cluster import Cluster
 from differential.kubernetes.namespace import Namespace
-from differential.kubernetes.scenarios import admission, headless, membership, routing, scale, sentinel
+from differential.kubernetes.scenarios import (
+    admission,
+    headless,
+    membership,
+    new_routes,
+    operations,
+    routing,
+    scale,
+    sentinel,
+)
 from differential.mesh import SetupError
 
 # The longest come first.
@@ -30,37 +39,45 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "readiness-gate": membership.close_readiness_gate,
     "policy-selector": membership.select_policies,
     "affinity": routing.keep_affinity,
+    "large-objects": routing.exceed_limits,
     "udp": routing.send_datagrams,
+    "viewer": operations.act_as_viewer,
     "invalid-rule": admission.apply_rules,
 }
 # These change the installation, so they run alone, in this order.
 EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
     "registry-down": routing.stop_registry,
+    "check": operations.check_installation,
     "restricted": admission.run_restricted,
     "cni-agent-down": admission.stop_cni_agent,
 }
 SCENARIOS = CONCURRENT | EXCLUSIVE
-# A measurement, which runs only by itself.
-SCALE = "scale"
+# Each of these runs only by itself.
+MEASUREMENTS: dict[str, Callable[[Namespace, argparse.Namespace], None]] = {
+    "scale": lambda space, args: scale.measure(space, args.pods, args.seconds, args.seed),
+    "new-routes": lambda space, args: new_routes.measure(space, args.routes, args.seed),
+}
+CHOICES = f"some of {', '.join(SCENARIOS)}; or one of {', '.join(MEASUREMENTS)}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = f"--only takes scenarios, separated by commas: {', '.join(SCENARIOS)}; or {SCALE} alone"
+    parser.epilog = f"--only takes scenarios, separated by commas: {CHOICES}"
     parser.add_argument("--jobs", type=int, default=5, help="scenarios that run at once (default: %(default)s)")
     parser.add_argument(
         "--timeout", type=float, default=45, help="seconds until a difference counts (default: %(default)s)"
     )
     parser.add_argument("--pods", type=int, default=10_000, help="pods in `scale` (default: %(default)s)")
+    parser.add_argument("--routes", type=int, default=3_000, help="routes in `new-routes` (default: %(default)s)")
     parser.add_argument("--seconds", type=float, default=120, help="how long `scale` measures (default: %(default)s)")
 
 
 def run(args: argparse.Namespace) -> int:
     names = args.only.split(",") if args.only else list(SCENARIOS)
     scenarios, exclusive = SCENARIOS, list(EXCLUSIVE)
-    if names == [SCALE]:
-        scenarios, exclusive = {SCALE: lambda space: scale.measure(space, args.pods, args.seconds, args.seed)}, names
+    if args.only in MEASUREMENTS:
+        scenarios, exclusive = {args.only: lambda space: MEASUREMENTS[args.only](space, args)}, names
     if unknown := [name for name in names if name not in scenarios]:
-        raise SetupError(f"unknown scenario {unknown[0]}; use some of {', '.join(SCENARIOS)}, or {SCALE} alone")
+        raise SetupError(f"unknown scenario {unknown[0]}; use {CHOICES}")
     differences, started = Differences(args), time.monotonic()
     cluster = Cluster(args.isthmus, args.directory)
     cluster.install()

@@ -42,6 +42,21 @@ def send_datagrams(space: Namespace) -> None:
     space.compare("UDP to a Service that also has TCP ports", Call("web", 9000, "udp"), {"a", "b"})
 
 
+def exceed_limits(space: Namespace) -> None:
+    """Kubernetes allows more of everything than a workload elsewhere usually has."""
+    ports = [{"name": f"http-with-a-long-name-{port}", "port": port, "targetPort": 8080} for port in range(1, 101)]
+    space.add_service(ports=ports)
+    for number in range(40):
+        space.add_service(f"alias-{number}", selector={"app": "web"})
+    space.add_pod("a", {"app": "web"} | {f"a{number}": "x" for number in range(100)})
+    space.add_clients()
+    space.compare("a pod with 100 labels in 41 Services", Call("alias-39"), {"a"})
+    space.create(STRICT)
+    space.expect_plain(Call("web", 100), {FAILED})
+    for port in (1, 100):
+        space.expect(f"port {port} of 100 under STRICT", Call("web", port), {"a"})
+
+
 def keep_affinity(space: Namespace) -> None:
     space.add_service(sessionAffinity="ClientIP")
     space.add_service("all", selector={"app": "web"})
