@@ -169,6 +169,16 @@ def _is_ambiguous_path(comparison: Comparison, mismatch: Mismatch) -> bool:
     return rejects and is_from_rule and any("uri" in match for match in comparison.decision.matches)
 
 
+def _is_path_escapes(comparison: Comparison, mismatch: Mismatch) -> bool:
+    path = comparison.request.target.partition("?")[0]
+    respelled = re.sub(r"%[0-9a-f]{2}", lambda escape: escape[0].upper(), path)
+    if respelled == path:
+        return False
+    if _policies_mention(comparison, re.escape(respelled)):
+        return _is_stricter(comparison, mismatch) or comparison.scenario.topic == "external authorization"
+    return json.dumps({"exact": respelled}) in json.dumps(comparison.scenario.specs("VirtualService"))
+
+
 def _is_ambiguous_header(comparison: Comparison, mismatch: Mismatch) -> bool:
     request = comparison.request
     is_ambiguous = (
@@ -259,6 +269,7 @@ KINDS: dict[str, Callable[[Comparison, Mismatch], bool]] = {
     "authority-without-port": _is_authority_without_port,
     "redirect-to-default-port": _is_redirect_to_default_port,
     "ambiguous-path": _is_ambiguous_path,
+    "path-escapes": _is_path_escapes,
     "ambiguous-header": _is_ambiguous_header,
     "method-case": _is_method_case,
     "host-port": _is_host_port,

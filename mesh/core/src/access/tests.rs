@@ -2,6 +2,7 @@
 
 mod claims;
 mod corpus;
+mod escapes;
 mod ingress;
 mod istio;
 mod model;

@@ -1,7 +1,7 @@
 //! RequestLimit, an Isthmus kind for inbound rate limits that uses Envoy's descriptor format. Unlike in Envoy, where
 //! separate actions build descriptors (see `envoy`), the key itself names the request attribute. Deterministic, no I/O.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 use http::{HeaderMap, HeaderName, header::HOST};
 
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     model::{Labels, TenantQuota},
-    rules::{SpecField, StringMatcher},
+    rules::{SpecField, StringMatcher, matching::escape::fold_escapes},
     spiffe::SpiffeId,
 };
 
@@ -266,6 +266,14 @@ impl DescriptorKey {
         matches!(self, Self::Generic | Self::Port(_) | Self::HeaderMatch(..))
     }
 
+    /// Converts a descriptor's value to the form that [`Self::extract_value`] returns.
+    fn normalize_value<'a>(&self, written: &'a str) -> Cow<'a, str> {
+        match self {
+            Self::Path => fold_escapes(written),
+            _ => written.into(),
+        }
+    }
+
     fn extract_value(&self, call: &AccessRequest<'_>, request: &HttpAttributes<'_>) -> Option<String> {
         let header = |name| Some(String::from_utf8_lossy(request.headers.get(name)?.as_bytes()).into_owned());
         match self {
@@ -279,7 +287,10 @@ impl DescriptorKey {
                     let value = key.extract_value(call, request);
                     // A missing header can only satisfy a presence test.
                     let can_fit = value.is_some() || *pattern == StringMatcher::present();
-                    can_fit && pattern.matches(value.as_deref()) != *inverted
+                    let path = value.as_deref().filter(|_| *key == Self::Path);
+                    let is_match = pattern.matches(value.as_deref())
+                        || path.is_some_and(|path| pattern.matches_other_spelling(path, u8::eq));
+                    can_fit && is_match != *inverted
                 };
                 (tests.iter().all(fits) == *expected).then(String::new)
             }
@@ -324,10 +335,11 @@ pub(crate) fn for_each_matching_counter(
             continue;
         };
         let same = || descriptors.iter().filter(|other| other.key == descriptor.key);
-        let named = |other: &&LimitDescriptor| other.value.as_deref() == Some(value.as_str());
+        let is_value = |written: &str| descriptor.key.normalize_value(written) == value;
+        let named = |other: &&LimitDescriptor| other.value.as_deref().is_some_and(is_value);
         let begins = |other: &&LimitDescriptor| {
             let start = other.value.as_deref().and_then(|text| text.strip_suffix('*'));
-            start.is_some_and(|start| value.starts_with(start))
+            start.is_some_and(|start| value.starts_with(&*descriptor.key.normalize_value(start)))
         };
         let fitting: Vec<&LimitDescriptor> = if descriptor.key.is_constant() {
             same().collect()

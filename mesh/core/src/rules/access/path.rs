@@ -131,9 +131,8 @@ impl PathTemplate {
         })
     }
 
-    /// Returns the template to match against fully decoded paths.
-    pub(super) fn decoded(&self) -> Self {
-        Self(self.0.iter().map(|segment| decode_fully(segment).into()).collect())
+    pub(super) fn map_segments(&self, change: impl Fn(&str) -> String) -> Self {
+        Self(self.0.iter().map(|segment| change(segment).into()).collect())
     }
 
     pub(super) fn matches(&self, path: &str) -> bool {

@@ -7,12 +7,12 @@ use http::{HeaderMap, HeaderName};
 
 use super::{
     AccessRequest, HttpAttributes, JwtClaims, MeshDomains,
-    path::PathTemplate,
+    path::{PathTemplate, decode_fully},
     text::{PolicyStringMatch, glob_matches},
 };
 use crate::{
     model::Namespace,
-    rules::{IpRange, PathPrefixFilter, SpecField},
+    rules::{IpRange, PathPrefixFilter, SpecField, matching::escape::fold_escapes},
     spiffe::{SpiffeId, TrustDomain},
 };
 
@@ -107,6 +107,11 @@ enum ValueMatcher {
     Net(IpRange),
     Port(u16),
     Template(PathTemplate),
+    /// A path with escapes. `folded` matches all of its spellings, after [`fold_escapes`].
+    EscapedPath {
+        written: Box<Self>,
+        folded: Box<Self>,
+    },
 }
 
 /// A condition on one attribute, with values to match and values to exclude.
@@ -239,7 +244,9 @@ fn matches_http_attribute(
     let text = |text: &str| matcher.matches(text);
     let path_matches = |path: &str, decoded: Option<&str>| match strictness {
         MatchStrictness::Strict => text(path) && decoded.is_none_or(|decoded| matcher.matches_decoded(decoded)),
-        MatchStrictness::Loose => text(path) || decoded.is_some_and(text),
+        MatchStrictness::Loose => {
+            matcher.matches_any_spelling(path) || decoded.is_some_and(|path| matcher.matches_any_spelling(path))
+        }
     };
     let token = request.token;
     match attribute {
@@ -408,7 +415,26 @@ impl ValueMatcher {
             },
             _ => Ok(Self::Text(PolicyStringMatch::new(text))),
         };
-        read.map_err(|problem| item.reject(format!("{text} {problem}"))).ok()
+        let read = read.map_err(|problem| item.reject(format!("{text} {problem}"))).ok()?;
+        Some(match attribute {
+            PolicyAttribute::Path | PolicyAttribute::PathAndQuery if text.contains('%') => read.into_escaped_path(),
+            _ => read,
+        })
+    }
+
+    fn into_escaped_path(self) -> Self {
+        let fold = |text: &str| fold_escapes(text).into_owned();
+        let folded = Box::new(match &self {
+            Self::Text(matcher) => Self::Text(matcher.map_text(fold)),
+            Self::Template(template) => Self::Template(template.map_segments(fold)),
+            _ => return self,
+        });
+        let written = Box::new(self);
+        Self::EscapedPath { written, folded }
+    }
+
+    fn matches_any_spelling(&self, path: &str) -> bool {
+        self.matches(path) || matches!(self, Self::EscapedPath { folded, .. } if folded.matches(&fold_escapes(path)))
     }
 
     fn matches(&self, text: &str) -> bool {
@@ -416,6 +442,7 @@ impl ValueMatcher {
             Self::Text(matcher) => matcher.matches(text),
             Self::Glob(pattern) => glob_matches(pattern, text),
             Self::Template(template) => template.matches(text),
+            Self::EscapedPath { written, .. } => written.matches(text),
             Self::LocalDomain(_) | Self::Account(..) | Self::Net(_) | Self::Port(_) => false,
         }
     }
@@ -424,7 +451,8 @@ impl ValueMatcher {
     fn matches_decoded(&self, path: &str) -> bool {
         match self {
             Self::Text(matcher) => matcher.matches_decoded(path),
-            Self::Template(template) => template.decoded().matches(path),
+            Self::Template(template) => template.map_segments(decode_fully).matches(path),
+            Self::EscapedPath { written, .. } => written.matches_decoded(path),
             _ => false,
         }
     }

@@ -25,6 +25,15 @@ impl PolicyStringMatch {
         }
     }
 
+    pub(super) fn map_text(&self, change: impl Fn(&str) -> String) -> Self {
+        match self {
+            Self::Exact(whole) => Self::Exact(change(whole).into()),
+            Self::Prefix(start) => Self::Prefix(change(start).into()),
+            Self::Suffix(end) => Self::Suffix(change(end).into()),
+            Self::Present => Self::Present,
+        }
+    }
+
     pub(super) fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(whole) => *text == **whole,

@@ -77,8 +77,11 @@ impl RouteMatch {
     #[must_use]
     pub fn matches(&self, request: &RequestAttributes<'_>) -> bool {
         let path_matches = |path: &StringMatcher| match self.any_case {
-            true => path.matches_ignore_case(request.path),
-            false => path.matches(Some(request.path)),
+            true => {
+                path.matches_ignore_case(request.path)
+                    || path.matches_other_spelling(request.path, u8::eq_ignore_ascii_case)
+            }
+            false => path.matches(Some(request.path)) || path.matches_other_spelling(request.path, u8::eq),
         };
         let allows = |test: &Option<StringMatcher>, text| test.as_ref().is_none_or(|test| test.matches(Some(text)));
         let header = |name| join_header_values(request, name);
@@ -97,14 +100,20 @@ impl RouteMatch {
             && query.all(|(name, test)| test.matches(parameter(name).as_deref()))
     }
 
+    /// Returns the path matcher, unless it accepts more than one spelling of its text.
+    fn literal_path(&self) -> Option<&StringMatcher> {
+        self.path
+            .as_ref()
+            .filter(|path| !self.any_case && !path.has_other_spellings())
+    }
+
     /// Returns the literal prefix of all matching paths.
     pub(in crate::rules) fn literal_path_prefix(&self) -> Option<&str> {
-        self.path.as_ref().filter(|_| !self.any_case)?.literal_prefix()
+        self.literal_path()?.literal_prefix()
     }
 
     pub(crate) fn whole_path_segments(&self) -> &str {
-        let path = self.path.as_ref().filter(|_| !self.any_case);
-        path.map_or("", StringMatcher::whole_segments)
+        self.literal_path().map_or("", StringMatcher::whole_segments)
     }
 
     pub(crate) fn path_prefix(&self) -> PathPrefixFilter {
@@ -208,5 +217,43 @@ mod tests {
         assert!(with(
             &|test| (test.path, test.any_case) = (Some(StringMatcher::exact("/PAY")), true)
         ));
+    }
+
+    #[test]
+    fn path_matches_however_it_is_escaped() {
+        let headers = HeaderMap::new();
+        let matches = |matcher: &StringMatcher, path: &str| {
+            let test = RouteMatch {
+                path: Some(matcher.clone()),
+                ..RouteMatch::default()
+            };
+            let request = RequestAttributes {
+                method: "GET",
+                path,
+                query: None,
+                host: "",
+                headers: &headers,
+            };
+            test.path_prefix().may_match(PathPrefixFilter::new(path)) && test.matches(&request)
+        };
+        for written in ["/caf%C3%A9", "/caf%c3%a9", "/caf\u{e9}"] {
+            for matcher in [
+                StringMatcher::exact(written),
+                StringMatcher::prefix(written),
+                StringMatcher::segments(written),
+                StringMatcher::regex(written).unwrap(),
+            ] {
+                for path in ["/caf%C3%A9", "/caf%c3%a9", "/caf%c3%A9", "/caf\u{e9}"] {
+                    assert!(matches(&matcher, path), "{matcher} with {path}");
+                }
+                for path in ["/Caf%C3%A9", "/caf%C3%A8", "/caf%25C3%25A9", "/caf%C3"] {
+                    assert!(!matches(&matcher, path), "{matcher} with {path}");
+                }
+            }
+        }
+        let slash = StringMatcher::exact("/a%2Fb");
+        assert!(matches(&slash, "/a%2fb") && !matches(&slash, "/a/b"));
+        assert!(matches(&StringMatcher::exact("/%7Eada"), "/~ada"));
+        assert!(!matches(&StringMatcher::segments("/%C3%A9"), "/%c3%a9s"));
     }
 }

@@ -8,7 +8,10 @@ use std::{
 
 use regex::Regex;
 
-use super::host::RuleHost;
+use super::{
+    escape::{EscapeStyle, strip_path_prefix},
+    host::RuleHost,
+};
 use crate::{names::host, rules::SpecField};
 
 /// Longest regular expression, as in Istio.
@@ -21,6 +24,8 @@ const REGEX_BYTES_MAX: usize = 128 << 10;
 pub struct StringMatcher {
     text: Box<str>,
     kind: MatcherKind,
+    /// Set if a path can match in a spelling other than that of `text`.
+    escapes: Option<EscapeStyle>,
 }
 
 #[derive(Clone, Debug)]
@@ -141,8 +146,8 @@ impl StringMatcher {
     }
 
     fn new(text: &str, kind: MatcherKind) -> Self {
-        let text = text.into();
-        Self { text, kind }
+        let (escapes, text) = (EscapeStyle::detect(text), text.into());
+        Self { text, kind, escapes }
     }
 
     /// Reads `{exact|prefix|regex: text}`.
@@ -198,6 +203,42 @@ impl StringMatcher {
                 .is_some_and(|start| start.eq_ignore_ascii_case(&self.text)),
             _ => self.matches(Some(text)),
         }
+    }
+
+    pub(super) fn has_other_spellings(&self) -> bool {
+        self.escapes.is_some()
+    }
+
+    /// Whether `path` matches with other escapes, as `/caf%c3%a9` does for `/caf%C3%A9`. `is_same` compares two bytes.
+    pub(in crate::rules) fn matches_other_spelling(&self, path: &str, is_same: fn(&u8, &u8) -> bool) -> bool {
+        let Some(style) = self.escapes else { return false };
+        let rest = || strip_path_prefix(path, &self.text, is_same);
+        match &self.kind {
+            MatcherKind::Exact => rest() == Some(""),
+            MatcherKind::Prefix => rest().is_some(),
+            MatcherKind::Segments => rest().is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+            MatcherKind::Regex(regex) => regex.get().is_match(&style.apply(path)),
+            MatcherKind::Name | MatcherKind::Present => false,
+        }
+    }
+
+    /// Returns what follows the prefix in a path that has matched, or `None` if this is not a prefix matcher.
+    pub(in crate::rules) fn path_after_prefix<'a>(&self, path: &'a str) -> Option<&'a str> {
+        let prefix = self.rewritable_prefix()?;
+        let rest = self
+            .escapes
+            .and_then(|_| strip_path_prefix(path, prefix, u8::eq_ignore_ascii_case));
+        rest.or_else(|| path.get(prefix.len()..))
+    }
+
+    /// Like [`Self::replace`], but also rewrites a path that matches only with other escapes.
+    pub(in crate::rules) fn replace_in_path(&self, path: &str, with: &str) -> String {
+        let respelled = self
+            .escapes
+            .filter(|_| !self.matches(Some(path)))
+            .map(|style| style.apply(path));
+        let respelled = respelled.as_deref().filter(|path| self.matches(Some(path)));
+        self.replace(respelled.unwrap_or(path), with)
     }
 
     /// Returns the prefix that a prefix rewrite replaces, or `None` if this is not a prefix matcher.

@@ -431,7 +431,7 @@ impl PathChange {
     /// Rewrites `path`. `matched` is the matcher that selected the request.
     #[must_use]
     pub fn apply(&self, path: &str, matched: Option<&StringMatcher>) -> String {
-        let rest = || path.get(matched?.rewritable_prefix()?.len()..);
+        let rest = || matched?.path_after_prefix(path);
         match self {
             Self::Text(text) if matched.is_none() => format!("{text}{}", path.strip_prefix('/').unwrap_or(path)),
             Self::Text(text) => format!("{text}{}", rest().unwrap_or_default()),
@@ -445,7 +445,7 @@ impl PathChange {
                 }
             }
             Self::Whole(text) => text.as_ref().to_owned(),
-            Self::Regex(pattern, text) => pattern.replace(path, text),
+            Self::Regex(pattern, text) => pattern.replace_in_path(path, text),
         }
     }
 }
@@ -490,5 +490,20 @@ mod tests {
             r"\2/instance/\1".into(),
         );
         assert_eq!(by_regex.apply("/service/foo/v1/api", None), "/v1/api/instance/foo");
+    }
+
+    #[test]
+    fn rewrite_applies_to_every_spelling_of_a_path() {
+        let spellings = ["/caf%C3%A9", "/caf%c3%a9", "/caf\u{e9}"];
+        for written in spellings {
+            let (prefix, regex) = (
+                StringMatcher::prefix(written),
+                StringMatcher::unanchored_regex(written).unwrap(),
+            );
+            for change in [PathChange::Text("/bar".into()), PathChange::Regex(regex, "/bar".into())] {
+                let rewritten = spellings.map(|sent| change.apply(&format!("{sent}/menu"), Some(&prefix)));
+                assert_eq!(rewritten, ["/bar/menu"; 3], "{written}");
+            }
+        }
     }
 }
