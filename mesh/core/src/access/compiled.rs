@@ -10,8 +10,8 @@ use crate::{
         ParsedObject, PathPrefixFilter, Spec,
         access::{
             AccessRequest, AuthorizationPolicySpec, DescriptorLimit, ExtAuthzProvider, JwtRule, MeshDomains,
-            PolicyAction, PriorityClass, RateLimitDomain, RequestLimitSpec, RequestPrioritySpec, UnspecifiedMode,
-            envoy, is_root_namespace, limit,
+            PolicyAction, PriorityClass, RateLimitDomain, RateLimitFilter, RequestLimitSpec, RequestPrioritySpec,
+            UnspecifiedMode, envoy, is_root_namespace, limit,
         },
     },
     spiffe::TrustDomain,
@@ -128,7 +128,8 @@ pub fn find_workload_objects<'a>(
     workload: &PolicyWorkload,
 ) -> impl Iterator<Item = &'a Arc<ParsedObject>> {
     let objects = objects_in_scope(view, &workload.namespace).into_iter();
-    objects.filter(|parsed| selects_workload(parsed, workload))
+    let is_only_for_ingress = |rule: &Spec| matches!(rule, Spec::Filter(filter) if filter.at_sidecar.is_empty());
+    objects.filter(move |parsed| selects_workload(parsed, workload) && !is_only_for_ingress(&parsed.rule))
 }
 
 fn selects_workload(parsed: &ParsedObject, workload: &PolicyWorkload) -> bool {
@@ -174,26 +175,28 @@ impl AccessPolicies {
     /// Compiles the policies in `view` that apply to `workload`. Returns `None` if there are none.
     #[must_use]
     pub fn compile(view: &View, workload: &PolicyWorkload) -> Option<Self> {
-        Self::compile_selected(view, workload, |parsed| selects_workload(parsed, workload))
+        let applies = |parsed: &ParsedObject| selects_workload(parsed, workload);
+        Self::compile_selected(view, workload, applies, |filter| &filter.at_sidecar)
     }
 
     /// Compiles the policies of an ingress: those that select it as a workload, and those that target its Gateway of the
     /// Gateway API, which is in the workload's namespace.
     #[must_use]
     pub fn compile_for_ingress(view: &View, workload: &PolicyWorkload, gateway: Option<&str>) -> Option<Self> {
-        Self::compile_selected(view, workload, |parsed| {
+        let applies = |parsed: &ParsedObject| {
             let is_in_namespace = *parsed.object.id.namespace() == workload.namespace;
             let mut targets = parsed.rule.policy_targets().iter();
             let is_targeted = gateway.is_some_and(|name| targets.any(|target| target.includes(name, is_in_namespace)));
-            let is_for_sidecars = matches!(&parsed.rule, Spec::Filter(filter) if !filter.applies_to_ingress);
-            !is_for_sidecars && (is_targeted || selects_workload(parsed, workload))
-        })
+            is_targeted || selects_workload(parsed, workload)
+        };
+        Self::compile_selected(view, workload, applies, |filter| &filter.at_ingress)
     }
 
     fn compile_selected(
         view: &View,
         workload: &PolicyWorkload,
         applies: impl Fn(&ParsedObject) -> bool,
+        patches: fn(&RateLimitFilter) -> &envoy::RateLimitPatches,
     ) -> Option<Self> {
         let own = objects_in_scope(view, &workload.namespace);
         // A provider in the workload's namespace overrides one in a root namespace.
@@ -223,7 +226,7 @@ impl AccessPolicies {
                 }
                 Spec::Tokens(tokens) => access.issuers.extend_from_slice(&tokens.issuers),
                 Spec::Limits(limits) => access.limits.push((name, Arc::clone(limits))),
-                Spec::Filter(filter) => filters.push((&parsed.object.id, &**filter)),
+                Spec::Filter(filter) => filters.push((&parsed.object.id, patches(filter))),
                 Spec::Priorities(priorities) => {
                     access.priorities.get_or_insert_with(|| (name, Arc::clone(priorities)));
                 }

@@ -27,6 +27,15 @@ pub struct RateLimitFilter {
     pub targets: Vec<PolicyTarget>,
     /// Whether a patch has a context other than `SIDECAR_INBOUND`.
     pub applies_to_ingress: bool,
+    /// The domains of all patches.
+    domains: Vec<Box<str>>,
+    pub(crate) at_sidecar: RateLimitPatches,
+    pub(crate) at_ingress: RateLimitPatches,
+}
+
+/// What the patches of an EnvoyFilter configure at one kind of proxy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RateLimitPatches {
     /// Per-replica limits.
     local: Vec<LocalRateLimit>,
     /// Domains of global limits.
@@ -35,6 +44,21 @@ pub struct RateLimitFilter {
     rate_limits: Vec<RateLimitActions>,
     /// Headers added to rate-limited responses.
     headers: HeaderMap,
+}
+
+impl RateLimitPatches {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.local.is_empty() && self.domains.is_empty() && self.rate_limits.is_empty()
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.local.extend(other.local);
+        self.domains.extend(other.domains);
+        self.rate_limits.extend(other.rate_limits);
+        for (name, value) in &other.headers {
+            self.headers.append(name, value.clone());
+        }
+    }
 }
 
 impl RateLimitFilter {
@@ -49,7 +73,20 @@ impl RateLimitFilter {
     /// Whether the filter configures no rate limiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.local.is_empty() && self.domains.is_empty() && self.rate_limits.is_empty()
+        self.at_sidecar.is_empty() && self.at_ingress.is_empty()
+    }
+
+    /// Adds a patch for the proxies that its `match.context` names.
+    fn add_patch(&mut self, context: Option<&str>, patch: RateLimitPatches) {
+        self.domains.extend_from_slice(&patch.domains);
+        // A sidecar that is selected as a gateway runs beside another ingress, such as nginx.
+        if context != Some("GATEWAY") || !self.selector.is_empty() {
+            self.at_sidecar.merge(patch.clone());
+        }
+        if !matches!(context, Some("SIDECAR_INBOUND" | "SIDECAR_OUTBOUND")) {
+            self.applies_to_ingress = true;
+            self.at_ingress.merge(patch);
+        }
     }
 
     /// Returns the referenced global rate limit domains.
@@ -81,11 +118,11 @@ pub struct RateLimitDomain {
 
 /// Converts a workload's filters to request limits, one per filter, with its name.
 pub(crate) fn compile_limits<'a>(
-    filters: &[(&ObjectId, &RateLimitFilter)],
+    filters: &[(&ObjectId, &RateLimitPatches)],
     domain: impl Fn(&Namespace, &str) -> Option<&'a RateLimitDomain>,
 ) -> Vec<(Arc<str>, Arc<RequestLimitSpec>)> {
     let routes: Vec<&RateLimitActions> = filters.iter().flat_map(|(_, filter)| &filter.rate_limits).collect();
-    let of = |(id, filter): &(&ObjectId, &RateLimitFilter)| {
+    let of = |(id, filter): &(&ObjectId, &RateLimitPatches)| {
         let mut descriptors = Vec::new();
         for local in &filter.local {
             let own: Vec<&RateLimitActions> = local.rate_limits.iter().collect();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue};
 
 use super::{
-    LocalRateLimit, RateLimitFilter,
+    LocalRateLimit, RateLimitFilter, RateLimitPatches,
     action::{self, warn_unsupported_fields},
     descriptor::DescriptorNode,
 };
@@ -25,6 +25,7 @@ pub(in crate::rules) fn parse_patch(patch: &SpecField<'_>, filter: &mut RateLimi
     if change.get("operation").text() == Some("REMOVE") {
         return false;
     }
+    let mut parsed = RateLimitPatches::default();
     match level {
         Some("HTTP_FILTER") => {
             let (kind, config) = unwrap_typed_config(value.get("typed_config"));
@@ -35,7 +36,7 @@ pub(in crate::rules) fn parse_patch(patch: &SpecField<'_>, filter: &mut RateLimi
             };
             value.get("name").mark_all_read();
             if let Some(scope) = read_patch_scope(patch) {
-                read(&config, scope, filter);
+                read(&config, scope, &mut parsed);
             }
         }
         Some("VIRTUAL_HOST" | "HTTP_ROUTE") => {
@@ -52,16 +53,16 @@ pub(in crate::rules) fn parse_patch(patch: &SpecField<'_>, filter: &mut RateLimi
                 return true;
             };
             for list in &limits {
-                filter.rate_limits.extend(action::parse_rate_limits(list, &scope));
+                parsed.rate_limits.extend(action::parse_rate_limits(list, &scope));
             }
             if local.is_some() {
-                read_local_limit(&unwrap_typed_config(local).1, scope, filter);
+                read_local_limit(&unwrap_typed_config(local).1, scope, &mut parsed);
             }
         }
         _ => return false,
     }
     let context = patch.get("match").get("context").text();
-    filter.applies_to_ingress |= !matches!(context, Some("SIDECAR_INBOUND" | "SIDECAR_OUTBOUND"));
+    filter.add_patch(context, parsed);
     true
 }
 
@@ -108,9 +109,9 @@ fn read_patch_scope(patch: &SpecField<'_>) -> Option<DescriptorKey> {
     Some(port.map_or(DescriptorKey::Generic, DescriptorKey::Port))
 }
 
-fn read_global_limit(config: &SpecField<'_>, _: DescriptorKey, filter: &mut RateLimitFilter) {
+fn read_global_limit(config: &SpecField<'_>, _: DescriptorKey, parsed: &mut RateLimitPatches) {
     let domain = config.get("domain").required();
-    filter.domains.extend(domain.text().map(Box::from));
+    parsed.domains.extend(domain.text().map(Box::from));
     // Isthmus calls no external rate limit service, so ignore the fields that configure one.
     let of_service = [
         "rate_limit_service",
@@ -123,7 +124,7 @@ fn read_global_limit(config: &SpecField<'_>, _: DescriptorKey, filter: &mut Rate
     warn_unsupported_fields(config, &[&["@type", "domain"], &of_service[..]].concat());
 }
 
-fn read_local_limit(config: &SpecField<'_>, scope: DescriptorKey, filter: &mut RateLimitFilter) {
+fn read_local_limit(config: &SpecField<'_>, scope: DescriptorKey, parsed: &mut RateLimitPatches) {
     const KNOWN: [&str; 10] = [
         "@type",
         "stat_prefix",
@@ -163,8 +164,8 @@ fn read_local_limit(config: &SpecField<'_>, scope: DescriptorKey, filter: &mut R
     let headers = config.get("response_headers_to_add").read_items(read_response_header);
     let parts = ["filter_enabled", "filter_enforced"].map(|key| config.get(key));
     if !is_base && parts.iter().filter(|part| !is_hundred_percent(part)).count() == 0 {
-        filter.headers.extend(headers);
-        filter.local.push(local);
+        parsed.headers.extend(headers);
+        parsed.local.push(local);
     }
 }
 

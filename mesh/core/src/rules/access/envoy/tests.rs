@@ -324,3 +324,39 @@ fn unsupported_fields_are_reported() {
     );
     parse_valid(&other);
 }
+
+#[test]
+fn each_patch_applies_only_in_its_context() {
+    let patch = |context: &str, tokens| {
+        let mut patch = build_insert_patch(build_local_config(json!({"token_bucket": build_token_bucket(tokens)})));
+        patch["match"]["context"] = context.into();
+        patch
+    };
+    for (patches, at_sidecar, limits_ingress) in [
+        (json!([patch("GATEWAY", 1)]), 5, true),
+        (json!([patch("SIDECAR_INBOUND", 3)]), 3, false),
+        (json!([patch("GATEWAY", 1), patch("SIDECAR_INBOUND", 3)]), 3, true),
+        (json!([patch("ANY", 2)]), 2, true),
+    ] {
+        let mut objects = [build_envoy_filter("all", patches)];
+        objects[0]["spec"].as_object_mut().unwrap().remove("workloadSelector");
+        assert_eq!(count_admitted(&objects, [("GET", "/", "")]), [at_sidecar]);
+        let ingress = AccessPolicies::compile_for_ingress(&build_view(&objects), &build_workload(), None);
+        assert_eq!(ingress.is_some(), limits_ingress, "{objects:?}");
+    }
+    let selecting = build_envoy_filter("nginx", json!([patch("GATEWAY", 1)]));
+    assert_eq!(count_admitted(&[selecting], [("GET", "/", "")]), [1]);
+}
+
+#[test]
+fn limit_for_an_escaped_path_counts_all_its_spellings() {
+    let by_value = json!({"request_headers": {"header_name": ":path", "descriptor_key": "path"}});
+    let test = json!({"name": ":path", "string_match": {"prefix": "/caf%C3%A9"}});
+    let by_match = json!({"header_value_match": {"descriptor_value": "cafe", "headers": [test]}});
+    for (action, key, value) in [(by_value, "path", "/caf%C3%A9"), (by_match, "header_match", "cafe")] {
+        let limit = format!("- {{key: {key}, value: '{value}', rate_limit: {{unit: minute, requests_per_unit: 2}}}}");
+        let objects = [build_global_filter(json!([action])), build_config_map(&limit)];
+        let requests = ["/caf%C3%A9", "/caf%c3%a9", "/caf\u{e9}", "/cafe"].map(|path| ("GET", path, ""));
+        assert_eq!(count_admitted(&objects, requests), [2, 0, 0, 5], "{key}");
+    }
+}
