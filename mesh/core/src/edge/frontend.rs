@@ -10,7 +10,7 @@ use super::{
     listener::{EdgeListener, EdgePort},
 };
 use crate::{
-    model::{Labels, Namespace},
+    model::{Labels, Namespace, ServiceName},
     route::ClientAttributes,
     rules::{
         Spec,
@@ -64,6 +64,27 @@ impl GatewaySelector {
             }),
             _ => None,
         }
+    }
+
+    /// The name under which traffic statistics list the responses that the ingress gives without a backend. They count
+    /// against no real service, or any stranger could use up its error budget.
+    #[must_use]
+    pub fn local_reply_service(&self) -> ServiceName {
+        let build = |name: &str| ServiceName::new(&format!("{name}-{GATEWAY_CLASS}"), self.namespace().clone());
+        let named = match self {
+            Self::Gateway(_, name) => build(name).ok(),
+            Self::Istio { .. } => None,
+        };
+        named.unwrap_or_else(|| build("ingress").expect("a valid service name"))
+    }
+
+    /// Whether `service` has the form of a [`Self::local_reply_service`].
+    #[must_use]
+    pub fn is_local_reply_service(service: &ServiceName) -> bool {
+        service
+            .name()
+            .rsplit_once('-')
+            .is_some_and(|(_, last)| last == GATEWAY_CLASS)
     }
 
     pub(super) fn client(&self) -> ClientAttributes {

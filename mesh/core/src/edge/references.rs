@@ -7,13 +7,10 @@ use crate::{
     model::{Namespace, ObjectId, ServiceName},
     rules::{
         RouteDestination, Spec,
-        gateway::{NamespaceFilter, NamespacedName, ObjectReference},
+        gateway::{NAMESPACE_NAME_LABEL, NamespaceFilter, NamespacedName, ObjectReference},
     },
     view::View,
 };
-
-/// The label that Kubernetes gives every namespace.
-const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 pub(super) fn allows_namespace(view: &View, filter: &NamespaceFilter, namespace: &Namespace) -> bool {
     match filter {
@@ -23,7 +20,7 @@ pub(super) fn allows_namespace(view: &View, filter: &NamespaceFilter, namespace:
         NamespaceFilter::Selector(requirements) => {
             let object = view.local_object("Namespace", namespace, namespace.as_str());
             let label = |key: &str| match object.map(|parsed| &parsed.rule) {
-                _ if key == NAME_LABEL => Some(namespace.as_str()),
+                _ if key == NAMESPACE_NAME_LABEL => Some(namespace.as_str()),
                 Some(Spec::NamespaceLabels(labels)) => labels.get(key),
                 _ => None,
             };

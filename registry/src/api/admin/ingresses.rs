@@ -1,7 +1,7 @@
 //! The region's running ingresses, and the warnings about its Gateways. Outside Kubernetes, these warnings stand in for
 //! status conditions.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use mesh::{
     edge::{ClusterFacts, GatewayReviewer, GatewaySelector, GatewayStatus, NamespacedName, list_gateways},
@@ -126,11 +126,41 @@ fn list_missing_backends(view: &View) -> Vec<String> {
     warnings
 }
 
+/// The Istio Gateways with a server that an ingress does not serve because it names the ingress's files.
+fn list_foreign_files(view: &View, ingresses: &[RegisteredIngress<'_>]) -> Vec<String> {
+    let mut warnings = BTreeSet::new();
+    for parsed in list_local_objects(view) {
+        let (id, Spec::IstioGateway(spec)) = (&parsed.object.id, &parsed.rule) else {
+            continue;
+        };
+        for ingress in ingresses {
+            if let GatewaySelector::Istio { namespace, labels } = &ingress.selector
+                && labels.has_all(&spec.selector)
+                && spec
+                    .servers
+                    .iter()
+                    .any(|it| it.names_foreign_files(id.namespace(), namespace))
+            {
+                warnings.insert(format!(
+                    "{id}: tls.serverCertificate names a file of an ingress in another namespace, so that server is \
+                     not served; use credentialName, or move the Gateway to {namespace}"
+                ));
+            }
+        }
+    }
+    warnings.into_iter().collect()
+}
+
 /// The status warnings about Gateways and what refers to them.
 pub(super) fn list_gateway_warnings(view: &View, state: &CatalogState) -> Vec<String> {
-    let unserved = list_unserved_gateways(view, &list_ingresses(state));
+    let ingresses = list_ingresses(state);
+    let unserved = list_unserved_gateways(view, &ingresses);
     let unserved = unserved.iter().map(|(name, it)| describe_unserved_gateway(name, it));
-    let others = [list_gateway_findings(view), list_missing_backends(view)];
+    let others = [
+        list_gateway_findings(view),
+        list_missing_backends(view),
+        list_foreign_files(view, &ingresses),
+    ];
     abbreviate_warnings(unserved.chain(others.concat()).collect())
 }
 

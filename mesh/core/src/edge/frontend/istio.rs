@@ -9,6 +9,7 @@ use crate::{
     model::{Labels, Namespace},
     rules::{
         Spec,
+        access::is_root_namespace,
         gateway::{
             ANY_HOST, CaCertificates, CertificateRef, GatewayParentKind, ISTIO_GATEWAY_KIND, IstioServer,
             NamespacedName,
@@ -16,6 +17,15 @@ use crate::{
     },
     view::View,
 };
+
+impl IstioServer {
+    /// Whether this server of a Gateway in `owner` names files that it may not use at an ingress in `ingress`. They belong
+    /// to the operator, and include the key of the ingress's mesh identity.
+    #[must_use]
+    pub fn names_foreign_files(&self, owner: &Namespace, ingress: &Namespace) -> bool {
+        (self.files.is_some() || self.ca_file.is_some()) && owner != ingress && !is_root_namespace(owner)
+    }
+}
 
 impl Frontend {
     pub(super) fn add_istio_gateways(&mut self, view: &View, namespace: &Namespace, labels: &Labels) {
@@ -32,7 +42,7 @@ impl Frontend {
             let mut points = Vec::new();
             for (at, server) in spec.servers.iter().enumerate() {
                 let name: Arc<str> = format!("{id}, server {}", at + 1).into();
-                if server.is_closed {
+                if server.is_closed || server.names_foreign_files(id.namespace(), namespace) {
                     closed.push((name, server));
                     continue;
                 }

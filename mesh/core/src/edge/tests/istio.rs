@@ -156,3 +156,18 @@ fn client_that_used_https_to_a_load_balancer_is_not_redirected() {
     assert!(matches!(route(false), EdgeDecision::RedirectToHttps));
     assert!(matches!(route(true), EdgeDecision::Rule(..)));
 }
+
+#[test]
+fn only_the_ingress_namespace_and_root_namespaces_may_name_files() {
+    let files =
+        json!({"mode": "MUTUAL", "serverCertificate": "/a.crt", "privateKey": "/a.key", "caCertificates": "/ca"});
+    let simple = json!({"mode": "SIMPLE", "credentialName": "cert"});
+    for (name, expected) in [("edge/own", 1), ("istio-system/root", 1), ("data/other", 0)] {
+        let mut region = start_ingress(&json!([server(443, "HTTPS", "*", &simple)]));
+        let servers = [server(443, "HTTPS", "a.com", &files)];
+        region.apply("IstioGateway", name, json!({"servers": servers}));
+        let listener = region.compiled.port(443).unwrap().listener_for(Some("a.com"));
+        assert_eq!(listener.unwrap().certificates.len(), expected, "{name}");
+        assert_eq!(region.compiled.client_authorities().len(), expected, "{name}");
+    }
+}

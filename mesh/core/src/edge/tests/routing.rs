@@ -201,3 +201,45 @@ fn external_auth_needs_a_gateway_and_resolves_its_backend() {
     for_sidecars["spec"] = route;
     assert_finding(&for_sidecars, "refused", "spec.rules[0].filters", "only Gateways");
 }
+
+#[test]
+fn negated_selector_of_a_cluster_waits_for_the_clusters_labels() {
+    let (key, value) = crate::rules::MANAGED_BY;
+    let mut listener = http_listener("http", None);
+    let selector = json!({"matchExpressions": [{"key": "private", "operator": "DoesNotExist"}]});
+    listener["allowedRoutes"] = json!({"namespaces": {"from": "Selector", "selector": selector}});
+    let mut gateway = build_manifest("Gateway", "shop/public");
+    gateway["spec"] = json!({"gatewayClassName": "isthmus", "listeners": [listener]});
+    let mut region = Region::with_gateway(gateway["spec"].clone());
+    region.apply("HTTPRoute", "data/db", route_to("db.data"));
+    assert_eq!(region.get(80, None, "a.com/"), "db.data", "outside Kubernetes");
+
+    gateway["metadata"]["labels"] = json!({key: value});
+    region.store(build_id("Gateway", "shop/public", "eu"), &gateway);
+    assert_eq!(region.get(80, None, "a.com/"), "404");
+    for (labels, expected) in [
+        (json!({}), "404"),
+        (json!({key: value, "private": "yes"}), "404"),
+        (json!({key: value}), "db.data"),
+    ] {
+        region.apply("Namespace", "data/data", labels);
+        assert_eq!(region.get(80, None, "a.com/"), expected);
+    }
+}
+
+#[test]
+fn route_changes_the_objects_of_sidecars_only_if_it_has_or_had_a_service_as_parent() {
+    let mut region = start_plaintext();
+    let mut for_sidecars = route_to("pay.shop");
+    for_sidecars["parentRefs"] = json!([{"name": "public"}, {"group": "", "kind": "Service", "name": "pay"}]);
+    for (route, is_same) in [
+        (route_to("pay.shop"), true),
+        (route_to("web.shop"), true),
+        (for_sidecars, false),
+        (route_to("pay.shop"), false),
+    ] {
+        let before = region.view.clone();
+        region.apply("HTTPRoute", "shop/a", route);
+        assert_eq!(region.view.has_same_mesh_objects(&before), is_same);
+    }
+}

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use http::HeaderName;
 
-use crate::rules::SpecField;
+pub use crate::rules::gateway::ExternalAuthProtocol as ExtAuthzProtocol;
+use crate::rules::{RouteDestination, SpecField, gateway::ExternalAuthFilter, routing::fields::read_path};
 
 /// Default timeout. Short, because every request waits for the provider.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -25,16 +26,6 @@ pub struct ExtAuthzProvider {
     pub options: ExtAuthzOptions,
 }
 
-/// The protocol of an external authorization service.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ExtAuthzProtocol {
-    /// `envoy.service.auth.v3.Authorization`.
-    #[default]
-    Grpc,
-    /// The service gets a copy of the request, and allows it with status 200.
-    Http,
-}
-
 /// What an external authorization service receives. An ExternalAuthorization has the same fields for this as the Gateway
 /// API's `ExternalAuth` filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,8 +41,33 @@ pub struct ExtAuthzOptions {
     pub body_bytes_max: u32,
 }
 
+impl ExternalAuthFilter {
+    pub(in crate::rules) fn new(backend: RouteDestination, options: ExtAuthzOptions) -> Self {
+        Self {
+            backend,
+            protocol: options.protocol,
+            path_prefix: options.path_prefix,
+            allowed_headers: options.request_headers,
+            allowed_response_headers: options.response_headers,
+            body_bytes_max: options.body_bytes_max as usize,
+        }
+    }
+
+    /// What the filter's service receives.
+    #[must_use]
+    pub fn options(&self) -> ExtAuthzOptions {
+        ExtAuthzOptions {
+            protocol: self.protocol,
+            path_prefix: self.path_prefix.clone(),
+            request_headers: self.allowed_headers.clone(),
+            response_headers: self.allowed_response_headers.clone(),
+            body_bytes_max: self.body_bytes_max.try_into().unwrap_or(u32::MAX),
+        }
+    }
+}
+
 /// Parses `protocol`, `grpc`, `http` and `forwardBody`.
-pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>) -> ExtAuthzOptions {
+pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>, body_bytes_max: u32) -> ExtAuthzOptions {
     let (grpc, http) = (spec.get("grpc"), spec.get("http"));
     let (protocol, own) = match spec.get("protocol").one_of(&["GRPC", "HTTP"]) {
         Some("HTTP") => {
@@ -64,19 +80,20 @@ pub(in crate::rules) fn read_ext_authz_options(spec: &SpecField<'_>) -> ExtAuthz
         }
     };
     let path = http.get("path");
-    let prefix = path.text().unwrap_or_default();
-    let is_plain = |char: char| char.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:@".contains(char);
-    if !prefix.is_empty() && (!prefix.starts_with('/') || !prefix.chars().all(is_plain)) {
-        path.reject("is not a path; write for example /check");
-    }
+    let prefix = match path.text() {
+        Some(text) if !text.is_empty() && (!text.starts_with('/') || text.contains('#')) => {
+            path.reject_as_none("is not a path; write for example /check")
+        }
+        _ => read_path(&path, ""),
+    };
     let names = |list: SpecField<'_>| list.read_items(|name| name.parse::<HeaderName>());
     let size = spec.get("forwardBody").get("maxSize");
     ExtAuthzOptions {
         protocol,
-        path_prefix: prefix.trim_end_matches('/').into(),
+        path_prefix: prefix.unwrap_or_default().trim_end_matches('/').into(),
         request_headers: names(own.get("allowedHeaders")),
         response_headers: names(http.get("allowedResponseHeaders")),
-        body_bytes_max: size.integer_in(0..=FORWARDED_BODY_BYTES_MAX).unwrap_or(0),
+        body_bytes_max: size.integer_in(0..=body_bytes_max).unwrap_or(0),
     }
 }
 
@@ -98,7 +115,7 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
     if fails_open.flag() {
         fails_open.warn_keep_checking("allows every request while the service is unavailable");
     }
-    let options = read_ext_authz_options(spec);
+    let options = read_ext_authz_options(spec, FORWARDED_BODY_BYTES_MAX);
     if options.body_bytes_max > 0 {
         let text = "works only at an ingress; a sidecar denies the requests that this provider must decide";
         spec.get("forwardBody").warn_keep_checking(text);

@@ -3,12 +3,13 @@
 use serde_json::Value;
 
 use super::read_selector;
-use crate::{model::Labels, rules::SpecField};
+use crate::{
+    model::Labels,
+    rules::{SpecField, gateway::GATEWAY_CLASS},
+};
 
 /// The API group of the kinds that a policy can target.
 pub(in crate::rules) const TARGET_GROUP: &str = "gateway.networking.k8s.io";
-/// The GatewayClass of all Gateways that Isthmus serves.
-const OWN_CLASS: &str = "isthmus";
 
 /// One entry of `targetRefs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,7 +25,7 @@ impl PolicyTarget {
     pub(crate) fn includes(&self, name: &str, is_in_policy_namespace: bool) -> bool {
         match self {
             Self::Gateway(target) => is_in_policy_namespace && **target == *name,
-            Self::GatewayClass(class) => &**class == OWN_CLASS,
+            Self::GatewayClass(class) => &**class == GATEWAY_CLASS,
         }
     }
 

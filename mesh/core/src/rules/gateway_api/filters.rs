@@ -8,7 +8,8 @@ use crate::{
     rules::{
         BasisPoints, CorsPolicy, HeaderChanges, HeaderPolicy, HttpRedirect, PathChange, RequestMirror, SpecField,
         StringMatcher, UrlRewrite,
-        gateway::{ExternalAuthFilter, ExternalAuthProtocol},
+        access::provider::read_ext_authz_options,
+        gateway::ExternalAuthFilter,
         routing::fields::{self, is_reserved_header},
     },
 };
@@ -171,34 +172,10 @@ fn read_mirror(field: &SpecField<'_>, own: &Namespace) -> Option<RequestMirror> 
 }
 
 fn read_external_auth(field: &SpecField<'_>, own: &Namespace) -> Option<ExternalAuthFilter> {
-    let (protocol, settings) = match field.get("protocol").required().one_of(&["GRPC", "HTTP"]) {
-        Some("HTTP") => (ExternalAuthProtocol::Http, field.get("http")),
-        _ => (ExternalAuthProtocol::Grpc, field.get("grpc")),
-    };
-    let names = |key| {
-        settings
-            .get(key)
-            .items_up_to(64)
-            .iter()
-            .filter_map(read_header_name)
-            .collect::<Vec<_>>()
-    };
-    let (path_prefix, allowed_response_headers) = match protocol {
-        ExternalAuthProtocol::Http => (
-            fields::read_path(&settings.get("path"), ""),
-            names("allowedResponseHeaders"),
-        ),
-        ExternalAuthProtocol::Grpc => (None, Vec::new()),
-    };
-    let body_bytes_max = field.get("forwardBody").get("maxSize").integer_in(0..=u16::MAX);
-    Some(ExternalAuthFilter {
-        protocol,
-        allowed_headers: names("allowedHeaders"),
-        path_prefix: path_prefix.unwrap_or_default(),
-        allowed_response_headers,
-        body_bytes_max: body_bytes_max.unwrap_or_default().into(),
-        backend: read_destination(&field.get("backendRef").required(), own)?,
-    })
+    field.get("protocol").reject_if_absent("is missing; write GRPC or HTTP");
+    let options = read_ext_authz_options(field, u16::MAX.into());
+    let backend = read_destination(&field.get("backendRef").required(), own)?;
+    Some(ExternalAuthFilter::new(backend, options))
 }
 
 fn read_redirect(field: &SpecField<'_>) -> HttpRedirect {

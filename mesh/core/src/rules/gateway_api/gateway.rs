@@ -8,10 +8,10 @@ use super::{
 use crate::{
     model::Namespace,
     rules::{
-        ObjectMetadata, SpecField,
+        MANAGED_BY, ObjectMetadata, SpecField,
         gateway::{
             ANY_HOST, ClientCertificateMode, FrontendValidation, GATEWAY_CLASS, GatewaySpec, LabelRequirement,
-            ListenerProtocol, ListenerSetSpec, ListenerSpec, NamespaceFilter, ObjectReference,
+            ListenerProtocol, ListenerSetSpec, ListenerSpec, NAMESPACE_NAME_LABEL, NamespaceFilter, ObjectReference,
         },
     },
 };
@@ -47,8 +47,8 @@ pub(in crate::rules) fn read_gateway(spec: &SpecField<'_>, metadata: &ObjectMeta
     };
     GatewaySpec {
         class: class.text().unwrap_or_default().into(),
-        listeners: read_listeners(spec, own),
-        allowed_listeners: read_namespaces(&allowed, own, &["None", "Same", "All", "Selector"]),
+        listeners: read_listeners(spec, metadata),
+        allowed_listeners: read_namespaces(&allowed, metadata, &["None", "Same", "All", "Selector"]),
         default_validation: read_validation(&frontend.get("default"), own),
         validation_by_port: frontend.get("perPort").read_items(read_port),
         backend_certificate: certificate.present().and_then(|it| read_secret(&it, own)),
@@ -56,7 +56,7 @@ pub(in crate::rules) fn read_gateway(spec: &SpecField<'_>, metadata: &ObjectMeta
 }
 
 pub(in crate::rules) fn read_listener_set(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<ListenerSetSpec> {
-    let listeners = read_listeners(spec, &metadata.namespace);
+    let listeners = read_listeners(spec, metadata);
     let parent = spec.get("parentRef").required();
     let (group, kind) = (
         parent.get("group").one_of(&[GROUP]),
@@ -86,14 +86,14 @@ fn read_validation(tls: &SpecField<'_>, own: &Namespace) -> Option<FrontendValid
     Some(FrontendValidation { authorities, mode })
 }
 
-fn read_listeners(spec: &SpecField<'_>, own: &Namespace) -> Vec<ListenerSpec> {
+fn read_listeners(spec: &SpecField<'_>, owner: &ObjectMetadata) -> Vec<ListenerSpec> {
     let list = spec.get("listeners").required();
     if list.is_empty() {
         list.reject("is empty; add a listener with a name, port and protocol");
     }
     let mut listeners: Vec<ListenerSpec> = Vec::new();
     for field in list.items_up_to(LISTENERS_MAX) {
-        let Some(listener) = read_listener(&field, own) else {
+        let Some(listener) = read_listener(&field, owner) else {
             continue;
         };
         if listeners.iter().any(|other| other.name == listener.name) {
@@ -110,11 +110,11 @@ fn read_listeners(spec: &SpecField<'_>, own: &Namespace) -> Vec<ListenerSpec> {
     listeners
 }
 
-fn read_listener(field: &SpecField<'_>, own: &Namespace) -> Option<ListenerSpec> {
+fn read_listener(field: &SpecField<'_>, owner: &ObjectMetadata) -> Option<ListenerSpec> {
     let (tls, routes, hostname) = (field.get("tls"), field.get("allowedRoutes"), field.get("hostname"));
     let protocol = read_protocol(&field.get("protocol").required(), &tls);
     let references = tls.get("certificateRefs");
-    let certificates = references.read_items(|item| read_secret(item, own));
+    let certificates = references.read_items(|item| read_secret(item, &owner.namespace));
     if certificates.is_empty() && protocol.is_some_and(ListenerProtocol::terminates_tls) {
         references.warn_keep_checking("names no Secret, so the listener is not served");
     }
@@ -124,7 +124,7 @@ fn read_listener(field: &SpecField<'_>, own: &Namespace) -> Option<ListenerSpec>
         hostname.reject_if_present("does not apply to TCP, which has no host names; remove it");
     }
     let kinds = routes.get("kinds").read_items(|item| read_route_kind(item, protocol));
-    let namespaces = read_namespaces(&routes.get("namespaces"), own, &["Same", "All", "Selector"]);
+    let namespaces = read_namespaces(&routes.get("namespaces"), owner, &["Same", "All", "Selector"]);
     let hostname = read_host_pattern(&hostname).unwrap_or_else(|| ANY_HOST.into());
     let (name, port) = (field.get("name").required(), field.get("port").required());
     Some(ListenerSpec {
@@ -174,11 +174,20 @@ fn read_route_kind(field: &SpecField<'_>, protocol: Option<ListenerProtocol>) ->
 }
 
 /// Parses `{from, selector}`. The first of `modes` is the default.
-fn read_namespaces(field: &SpecField<'_>, own: &Namespace, modes: &[&'static str]) -> NamespaceFilter {
+fn read_namespaces(field: &SpecField<'_>, owner: &ObjectMetadata, modes: &[&'static str]) -> NamespaceFilter {
     let selector = field.get("selector");
-    let requirements = read_label_selector(&selector);
+    let mut requirements = read_label_selector(&selector);
+    let needs_labels = requirements.iter().any(|it| *it.key != *NAMESPACE_NAME_LABEL);
+    if needs_labels && owner.labels.get(MANAGED_BY.0) == Some(MANAGED_BY.1) {
+        // The cluster's labels may arrive after a route, and until then every negated requirement would hold.
+        requirements.push(LabelRequirement {
+            key: MANAGED_BY.0.into(),
+            values: None,
+            is_negated: false,
+        });
+    }
     match field.get("from").one_of(modes) {
-        Some("Same") => NamespaceFilter::Only(own.clone()),
+        Some("Same") => NamespaceFilter::Only(owner.namespace.clone()),
         Some("All") => NamespaceFilter::All,
         Some("Selector") if selector.is_some() => NamespaceFilter::Selector(requirements),
         Some("Selector") => {

@@ -12,6 +12,8 @@ use crate::model::{Labels, Namespace, ObjectId, ServiceName};
 pub const GATEWAY_CLASS: &str = "isthmus";
 /// The kind under which Istio's Gateway is stored, since a Gateway of the Gateway API may have the same name.
 pub const ISTIO_GATEWAY_KIND: &str = "IstioGateway";
+/// The label that Kubernetes gives every namespace.
+pub(crate) const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 /// The host name that matches every host.
 pub const ANY_HOST: &str = "*";
 
@@ -291,9 +293,12 @@ pub struct ExternalAuthFilter {
     pub body_bytes_max: usize,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The protocol of an external authorization service.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ExternalAuthProtocol {
-    /// Envoy's `ext_authz` gRPC service.
+    /// `envoy.service.auth.v3.Authorization`.
+    #[default]
     Grpc,
+    /// The service gets a copy of the request, and allows it with status 200.
     Http,
 }
