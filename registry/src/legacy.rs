@@ -1,5 +1,6 @@
 //! Proxies and peers of earlier releases: how they are recognized and what they are sent.
 
+pub(crate) mod egress;
 pub(crate) mod objects;
 pub(crate) mod proxy_counts;
 pub(crate) mod updates;

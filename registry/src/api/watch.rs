@@ -116,6 +116,8 @@ impl WatchService {
         // Older proxies always get a snapshot: another node may have filtered or rewritten their view differently,
         // which a delta would not correct.
         let held = start.held.map(Into::into).filter(|_| release == ClientVersion::Current);
+        let is_sidecar = role.is_none() && start.subscriber.starts_with("proxy/");
+        let account = caller.as_ref().and_then(|caller| caller.id.as_ref()?.workload());
         let send_permits = self.snapshot_limiter.for_caller(caller.and_then(|caller| caller.id));
         let mut subscriber = match shown {
             Some(shown) => WatchSubscriber::resumed(&self.hub, scope, held, shown),
@@ -123,6 +125,10 @@ impl WatchService {
         };
         if !wants_direct {
             subscriber.withhold_direct_endpoints();
+            // Egress gateways are newer than endpoints without a proxy.
+            if let Some((namespace, _)) = account.filter(|_| is_sidecar) {
+                subscriber.restrict_legacy_egress(namespace);
+            }
         }
         Ok(WatchResponseBody {
             subscriber,

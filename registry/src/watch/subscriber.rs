@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh::{
-    model::{CatalogUpdate, Cursor},
+    model::{CatalogUpdate, Cursor, Namespace},
     runtime::clock,
 };
 use tokio::{
@@ -25,7 +25,10 @@ use super::{
     shared_update::WatchUpdateCache,
     wakers::WakerRegistration,
 };
-use crate::catalog::CatalogState;
+use crate::{
+    catalog::CatalogState,
+    legacy::egress::{LegacyEgressFilter, withhold_direct_egress},
+};
 
 /// Minimum interval between updates, so bursts are coalesced. Imperceptible to callers, but saves most of the work with
 /// a thousand subscribers.
@@ -44,6 +47,7 @@ pub struct WatchSubscriber {
     scope: WatchScope,
     visibility: ScopeVisibility,
     withholds_direct: bool,
+    legacy_egress: Option<LegacyEgressFilter>,
     /// The catalog position up to which the subscriber has been sent everything that it may see.
     cursor: Option<Cursor>,
     /// Cursor and catalog state of the last update sent.
@@ -81,6 +85,7 @@ impl WatchSubscriber {
             update_cache: Arc::clone(&hub.update_cache),
             visibility: scope.visibility(),
             withholds_direct: false,
+            legacy_egress: None,
             scope,
             cursor,
             last_sent: None,
@@ -107,6 +112,12 @@ impl WatchSubscriber {
             self.visibility = ScopeVisibility::InsideWithoutDirect;
         }
         self.withholds_direct = true;
+    }
+
+    /// Marks the subscriber as a proxy of `namespace` that cannot use an egress gateway. It starts with a snapshot, since
+    /// the view that it holds may have been filtered differently.
+    pub(crate) fn restrict_legacy_egress(&mut self, namespace: Namespace) {
+        self.legacy_egress = Some(LegacyEgressFilter::new(namespace));
     }
 
     /// Changes the scope. The next update carries the difference, and is sent even if empty.
@@ -165,7 +176,7 @@ impl WatchSubscriber {
             return SubscriberStep::Wait(Some(self.behind_until));
         }
         // The region is not initialized yet.
-        let Some(shared) = self.build_update(version) else {
+        let Some(shared) = self.build_filtered_update(version) else {
             return SubscriberStep::Wait(None);
         };
         let update = shared.update();
@@ -186,6 +197,24 @@ impl WatchSubscriber {
         self.last_sent_at = now;
         self.previous_scope = None;
         SubscriberStep::Send(shared)
+    }
+
+    fn build_filtered_update(&mut self, version: &Arc<CatalogVersion>) -> Option<SharedUpdate> {
+        self.cursor
+            .take_if(|_| self.legacy_egress.is_some() && self.last_sent.is_none());
+        let mut shared = self.build_update(version)?;
+        let Some(filter) = &mut self.legacy_egress else {
+            return Some(shared);
+        };
+        let (needs_snapshot, is_active) = (filter.observe(shared.update(), &version.state), filter.is_active);
+        if needs_snapshot {
+            self.cursor = None;
+            shared = self.build_update(version)?;
+        }
+        Some(match is_active {
+            true => SharedUpdate::unshared(withhold_direct_egress(shared.into_update())),
+            false => shared,
+        })
     }
 
     fn build_update(&self, version: &Arc<CatalogVersion>) -> Option<SharedUpdate> {

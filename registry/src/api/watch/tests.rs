@@ -315,3 +315,38 @@ async fn updates_are_adapted_to_each_release() {
         "{second:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn older_proxy_gets_nothing_that_leads_around_its_egress_gateway() {
+    let mut fixture = WatchFixture::new();
+    let mut stream = fixture.subscribe_as(&["pay.shop"], "0.3.0", Some("w1")).await;
+    assert!(stream.next().await.full);
+    let (plain, gateway) = (Some("{}"), Some(r#"{"spec": {"gateway": "out.egress"}}"#));
+    let mut held = std::collections::BTreeSet::new();
+    for (kind, namespace, name, body, expected) in [
+        ("ServiceEntry", "shop", "a", plain, "a"),
+        ("EgressPolicy", "blog", "blog", gateway, "a blog"),
+        ("EgressPolicy", "isthmus-system", "root", gateway, "blog root"),
+        ("ServiceEntry", "blog", "b", plain, "blog root"),
+        ("EgressPolicy", "shop", "open", plain, "a b blog open root"),
+        ("EgressPolicy", "shop", "own", gateway, "blog own root"),
+        ("EgressPolicy", "shop", "own", None, "a b blog open root"),
+    ] {
+        let mut command = change_object_command(name, body);
+        if let CatalogCommand::ChangeObject(change) = &mut command {
+            let region = change.id.region().clone();
+            change.id = mesh::model::ObjectId::new(kind, namespace.parse().unwrap(), name, region).unwrap();
+        }
+        let applied = fixture.world.apply(vec![command]);
+        fixture.publish(applied.changes, false);
+        let update = stream.next().await;
+        if update.full {
+            held.clear();
+        }
+        held.extend(update.upserts.into_iter().filter_map(|it| match it.kind? {
+            pb::resource::Kind::Object(object) => Some(object.name),
+            _ => None,
+        }));
+        assert_eq!(Vec::from_iter(held.clone()).join(" "), expected, "after {name}");
+    }
+}
