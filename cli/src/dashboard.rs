@@ -9,6 +9,7 @@ mod failed_requests;
 mod frame;
 mod graph;
 mod health;
+mod ingress;
 mod live;
 mod map;
 mod now;

@@ -15,6 +15,7 @@
 mod app;
 mod backend_tls;
 mod body;
+mod body_memory;
 mod certificates;
 mod config;
 mod connection;

@@ -3,6 +3,7 @@
 
 mod addresses;
 pub mod agent;
+mod alt_names;
 mod app;
 mod child;
 mod client;

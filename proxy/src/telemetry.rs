@@ -22,7 +22,12 @@ mod usual;
 mod waiting;
 mod zipkin;
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, Version, request};
@@ -68,7 +73,9 @@ pub struct ProxyTelemetry {
     plan: Arc<ArcSwap<TelemetryPolicy>>,
     log: Arc<TelemetryBuffer>,
     /// The metrics for requests whose destination is unknown.
-    pub(crate) unknown_edge: Arc<EdgeMetrics>,
+    unknown_edge: Arc<EdgeMetrics>,
+    /// Replaces `unknown_edge` at an ingress, with the name under which it is reported.
+    local_replies: OnceLock<(String, Arc<EdgeMetrics>)>,
     /// The metrics for requests and for TCP connections to hosts outside the mesh.
     outside: Arc<EdgeMetrics>,
     outside_tcp: Arc<EdgeMetrics>,
@@ -114,6 +121,7 @@ impl ProxyTelemetry {
             taps,
             tapped,
             unknown_edge: to("unknown", Protocol::Http),
+            local_replies: OnceLock::new(),
             outside: to("PassthroughCluster", Protocol::Http),
             outside_tcp: to("PassthroughCluster", Protocol::Tcp),
             tracer: Arc::new(RequestTracer {
@@ -149,6 +157,21 @@ impl ProxyTelemetry {
         let name = service.to_string();
         let labels = party::format_traffic_labels(reporter, &self.own, &destination, &name, protocol);
         self.edges.get(labels, Some((callee, None)))
+    }
+
+    /// Reports the requests without a destination to the registry as requests to `service`. Call it before the first one.
+    pub(crate) fn report_unrouted_as(&self, service: ServiceName) {
+        let (name, callee) = (service.to_string(), TrafficCallee::new(service, "", ""));
+        self.local_replies
+            .get_or_init(|| (name, self.edges.replace(&self.unknown_edge, (callee, None))));
+    }
+
+    /// The service name, which is empty at a sidecar, and the metrics of requests without a destination.
+    pub(crate) fn unrouted(&self) -> (&str, &EdgeMetrics) {
+        match self.local_replies.get() {
+            Some((name, edge)) => (name, edge),
+            None => ("", &self.unknown_edge),
+        }
     }
 
     /// Counts a request on the thread `worker` as waiting for `edge`, until the guard says otherwise.

@@ -284,7 +284,7 @@ fn format_routing(seen: &Sighting) -> String {
     parts.join("; ")
 }
 
-/// A request that an ingress answers itself has no service.
+/// A request whose destination is unknown has no service.
 fn format_destination(seen: &Sighting) -> &str {
     crate::render::non_empty_or(&seen.service, "(no backend)")
 }

@@ -133,7 +133,9 @@ async fn fetch_top_report(context: &CommandContext, args: &TopArgs) -> CliResult
     let client = context.connect_client().await?;
     let report = build_top_report(fetch_traffic(&client, request).await?, by);
     let health = health::fetch_health_or_warn(&client, &args.service).await;
-    let is_unknown = !args.service.is_empty() && health.as_ref().is_some_and(|it| it.services.is_empty());
+    // The responses of an ingress itself have a row, but no service.
+    let is_unknown =
+        !args.service.is_empty() && report.rows.is_empty() && health.as_ref().is_some_and(|it| it.services.is_empty());
     Ok(TopReport {
         health,
         unknown_service: is_unknown.then(|| args.service.clone()),

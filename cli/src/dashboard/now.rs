@@ -58,7 +58,8 @@ async fn render_overview(context: PageContext, range: TimeRangeQuery) -> CliResu
         fetch_traffic(client, flows),
         TrafficHistory::fetch(client, &range, ""),
     );
-    let (traffic, history) = (traffic?, history?);
+    let (mut traffic, history) = (traffic?, history?);
+    let ingress_replies = super::ingress::render_ingress_replies(&mut traffic);
     let services = health.as_ref().map_or(&[][..], |health| &health.services);
     let findings = doctor.as_deref().map(select_findings);
     let (state, verdict) = summarize_region(health.as_ref().ok(), &status.peers, findings.as_deref());
@@ -119,6 +120,7 @@ async fn render_overview(context: PageContext, range: TimeRangeQuery) -> CliResu
         }
         (history.render_charts(".", &context.colors))
         (page::render_section("Services, worst first", &list))
+        (ingress_replies.unwrap_or_default())
         (history.render_events())
     })
 }

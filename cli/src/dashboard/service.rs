@@ -57,7 +57,10 @@ pub(super) async fn serve_service_page(
 async fn render_service(context: PageContext, name: String, range: TimeRangeQuery) -> CliResult<Markup> {
     let (client, name) = (&context.client, name.as_str());
     // Fetch the endpoints first: for an unknown service, this call's error suggests a similar name.
-    let endpoints = services::fetch_endpoints(client, name).await?.endpoints;
+    let endpoints = match services::fetch_endpoints(client, name).await {
+        Ok(list) => list.endpoints,
+        Err(failure) => return super::ingress::render_ingress_page(client, name).await.ok_or(failure),
+    };
     let (health, flows, history, plan, minute, objectives, failures, rules) = tokio::join!(
         fetch_health(client, name),
         fetch_traffic(client, build_traffic_request(FLOW_WINDOW, name)),

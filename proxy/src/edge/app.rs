@@ -97,6 +97,9 @@ async fn start_components(
     listeners.serve_startup_routes(ready, &metrics, &health.routes(), tasks);
     let runtime = WorkloadRuntime::start(&config.proxy, &shutdown, tasks, &metrics, ready).await?;
 
+    runtime
+        .telemetry
+        .report_unrouted_as(config.selector().local_reply_service());
     let clients = ListenerShutdown::new(tasks);
     let state = Arc::new(build_edge_state(&config, &runtime, &clients));
     health.follow(&runtime.views, state.gateway.subscribe());

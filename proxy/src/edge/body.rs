@@ -2,14 +2,13 @@
 
 use std::{
     future::poll_fn,
-    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::body_memory::BodyReservation;
 use crate::http::body::{BodyError, BodyFrame, ReadBody, Trailers};
 
 /// The most that is discarded of an unread body. It exceeds the flow control window, so by then the client has had the
@@ -22,7 +21,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum BufferError {
     /// It is larger than this many bytes.
     TooLarge(u64),
-    /// Other requests' bodies have used up the memory.
+    /// The client has used up its share of the memory.
     MemoryExhausted,
     ClientDisconnected,
 }
@@ -30,19 +29,18 @@ pub(super) enum BufferError {
 /// Fails once the client has sent more than its limit.
 pub(super) struct LimitedBody<B> {
     body: B,
-    bytes_max: u64,
+    pub(super) bytes_max: u64,
     /// The bytes that the client has sent so far.
     pub(super) received: u64,
     buffered: Option<Box<BufferedBody>>,
 }
 
 /// A whole body that has been read ahead.
-#[derive(Default)]
 struct BufferedBody {
     data: Bytes,
     trailers: Option<Trailers>,
-    /// One permit for each byte, held until the request ends.
-    memory: Option<OwnedSemaphorePermit>,
+    /// Held until the request ends.
+    memory: BodyReservation,
 }
 
 impl<B: ReadBody> LimitedBody<B> {
@@ -59,13 +57,18 @@ impl<B: ReadBody> LimitedBody<B> {
         self.received > self.bytes_max
     }
 
-    /// Reads the whole body and returns it, leaving it to be read again. Takes a permit of `memory` for each byte.
-    pub(super) async fn buffer(&mut self, bytes_max: u64, memory: &Arc<Semaphore>) -> Result<Bytes, BufferError> {
+    /// Reads the whole body and returns it, leaving it to be read again.
+    pub(super) async fn buffer(&mut self, bytes_max: u64, memory: BodyReservation) -> Result<Bytes, BufferError> {
         if let Some(buffered) = &self.buffered {
             return Ok(buffered.data.clone());
         }
         let bytes_max = bytes_max.min(self.bytes_max);
-        let (mut buffered, mut data) = (Box::<BufferedBody>::default(), BytesMut::new());
+        let mut buffered = Box::new(BufferedBody {
+            data: Bytes::new(),
+            trailers: None,
+            memory,
+        });
+        let mut data = BytesMut::new();
         while !self.body.is_end_stream() {
             let frame = poll_fn(|cx| self.poll_frame(cx)).await;
             if self.received > bytes_max {
@@ -75,11 +78,8 @@ impl<B: ReadBody> LimitedBody<B> {
                 None => break,
                 Some(BodyFrame::Trailers(trailers)) => buffered.trailers = Some(trailers),
                 Some(BodyFrame::Data(part)) => {
-                    let permit = Arc::clone(memory).try_acquire_many_owned(part.len().try_into().unwrap_or(u32::MAX));
-                    let permit = permit.map_err(|_| BufferError::MemoryExhausted)?;
-                    match &mut buffered.memory {
-                        Some(held) => held.merge(permit),
-                        None => buffered.memory = Some(permit),
+                    if !buffered.memory.try_grow(part.len()) {
+                        return Err(BufferError::MemoryExhausted);
                     }
                     data.extend_from_slice(&part);
                 }
@@ -145,6 +145,7 @@ pub(super) async fn discard_unread_body(body: &mut impl ReadBody) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::edge::body_memory::BodyMemory;
 
     struct Parts(Vec<&'static str>);
 
@@ -202,17 +203,18 @@ mod tests {
 
     #[tokio::test]
     async fn buffered_body_is_read_again_and_holds_its_memory() {
-        let (mut body, memory) = (build_body(4), Arc::new(Semaphore::new(5)));
-        assert_eq!(body.buffer(4, &memory).await.unwrap(), "abcd");
+        let (mut body, memory) = (build_body(4), BodyMemory::new(20));
+        let reserve = || memory.reserve_for([192, 0, 2, 1].into());
+        assert_eq!(body.buffer(4, reserve()).await.unwrap(), "abcd");
         assert_eq!(
-            build_body(4).buffer(4, &memory).await,
+            build_body(4).buffer(4, reserve()).await,
             Err(BufferError::MemoryExhausted)
         );
         let frame = poll_fn(|cx| body.poll_frame(cx)).await.unwrap();
         assert!(matches!(frame, Some(BodyFrame::Data(data)) if data == "abcd"));
         assert!(body.is_end_stream());
         drop(body);
-        assert_eq!(build_body(4).buffer(3, &memory).await, Err(BufferError::TooLarge(3)));
-        assert_eq!(memory.available_permits(), 5);
+        assert_eq!(build_body(4).buffer(3, reserve()).await, Err(BufferError::TooLarge(3)));
+        assert!(reserve().try_grow(4));
     }
 }

@@ -102,6 +102,16 @@ impl CertificateSnapshot {
         all
     }
 
+    /// Whether this is Istio's `<name>-cacert`, which need not exist if the Secret `<name>` has the CA.
+    fn is_spare_ca_secret(&self, origin: &CredentialOrigin) -> bool {
+        let CredentialOrigin::Secret(secret) = origin else {
+            return false;
+        };
+        let main = secret.name.strip_suffix("-cacert");
+        let main = main.map(|name| CaCertificates::Secret(NamespacedName::new(secret.namespace.clone(), name)));
+        !self.authorities(main.as_slice()).certificates.is_empty()
+    }
+
     /// Renders the gauges on each scrape, so that a certificate's series disappear with it.
     fn render_metrics(&self, text: &mut String) {
         let (mut valid, mut expiry, mut seen) = (String::new(), String::new(), BTreeSet::new());
@@ -109,6 +119,9 @@ impl CertificateSnapshot {
         for (origin, loaded) in self.loaded.iter().filter(|(origin, _)| seen.insert(origin.to_string())) {
             let name = origin.to_string().replace(['"', '\\', '\n'], "_");
             let has_content = loaded.key_pair.is_some() || !loaded.authorities.certificates.is_empty();
+            if !has_content && loaded.error.is_none() && self.is_spare_ca_secret(origin) {
+                continue;
+            }
             let is_valid = u8::from(has_content && loaded.error.is_none());
             // Writing to a `String` cannot fail.
             let _ = writeln!(valid, "{VALID_METRIC}{{certificate=\"{name}\"}} {is_valid}");
@@ -159,5 +172,26 @@ impl CertificateStore {
     fn publish(&self, snapshot: CertificateSnapshot) {
         self.current.store(Arc::new(snapshot));
         self.changes.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_ca_secret_is_invalid_only_if_it_is_needed() {
+        let secret = |name| CredentialOrigin::Secret(NamespacedName::new("shop".parse().unwrap(), name));
+        for has_ca in [false, true] {
+            let (mut main, mut snapshot, mut text) =
+                (Credentials::default(), CertificateSnapshot::default(), String::new());
+            main.authorities
+                .certificates
+                .extend(has_ca.then(|| CertificateDer::from(vec![0])));
+            snapshot.loaded.insert(secret("site"), Arc::new(main));
+            snapshot.loaded.insert(secret("site-cacert"), Arc::default());
+            snapshot.render_metrics(&mut text);
+            assert_eq!(text.contains("site-cacert\"} 0"), !has_ca, "{text}");
+        }
     }
 }

@@ -9,7 +9,7 @@ use http::{
     header::{CONTENT_LENGTH, EXPECT},
 };
 use mesh::{
-    edge::{EdgeRule, ExternalAuthFilter, ExternalAuthProtocol, GATEWAY_NAME_LABEL},
+    edge::{EdgeRule, GATEWAY_NAME_LABEL},
     identity::{LocalIdentity, SpiffeId},
     model::{Labels, Namespace, Protocol, View},
     ops::MetricsRegistry,
@@ -18,11 +18,12 @@ use mesh::{
     runtime::TaskSupervisor,
     subscribe::UsageReporter,
 };
+use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::{
     body::{BufferError, LimitedBody},
+    body_memory::BodyMemory,
     connection::EdgeConnection,
 };
 use crate::{
@@ -73,7 +74,8 @@ pub(crate) struct EdgeFilter {
     gateway: Option<String>,
     /// The view of the policies in force. Only the task that publishes the Gateway takes the lock.
     applied: Mutex<View>,
-    body_memory: Arc<Semaphore>,
+    body_memory: BodyMemory,
+    bodies_refused: Counter,
 }
 
 impl EdgeFilter {
@@ -105,14 +107,19 @@ impl EdgeFilter {
             own_id: identity.id(),
             gateway: gateway.map(str::to_owned),
             applied: Mutex::default(),
-            body_memory: Arc::new(Semaphore::new(BUFFERED_BYTES_MAX)),
+            body_memory: BodyMemory::new(BUFFERED_BYTES_MAX),
+            bodies_refused: metrics.counter(
+                "isthmus_ingress_body_buffer_refused_total",
+                "requests refused because their client had used its share of the memory for forwardBody",
+                &[],
+            ),
         }
     }
 
     /// Enforces the policies of `view`. Call it before publishing the view's routes, so that none is ever unprotected.
     pub(super) fn apply_view(&self, view: &View) {
         let previous = std::mem::replace(&mut *self.applied.lock(), view.clone());
-        if previous.region() != view.region() || !view.has_same_objects(&previous) {
+        if previous.region() != view.region() || !view.has_same_mesh_objects(&previous) {
             self.authorizer.apply_ingress_view(view, self.gateway.as_deref());
         }
     }
@@ -144,7 +151,7 @@ impl EdgeFilter {
         respond: &mut impl ResponseWriter,
     ) -> Result<Option<Revocation<'_>>, EdgeError> {
         let whole_body = match self.authorizer.forwarded_body_bytes_max(&origin, &call.head) {
-            Some(bytes_max) => Some(self.read_body(bytes_max, call, body, respond).await?),
+            Some(bytes_max) => Some(self.read_body(&origin, bytes_max, call, body, respond).await?),
             None => None,
         };
         let authorized = self
@@ -174,10 +181,10 @@ impl EdgeFilter {
         let Some((filter, target)) = rule.external_auth() else {
             return Ok(());
         };
-        let (options, name) = (read_options(filter), &*rule.entry.name);
+        let (options, name) = (filter.options(), &*rule.entry.name);
         let whole_body = match options.body_bytes_max {
             0 => None,
-            bytes_max => Some(self.read_body(bytes_max, call, body, respond).await?),
+            bytes_max => Some(self.read_body(origin, bytes_max, call, body, respond).await?),
         };
         let request = CheckedRequest {
             origin,
@@ -207,6 +214,7 @@ impl EdgeFilter {
     /// Reads a whole body, for a provider to see. A larger one is refused, or a client could hide data behind the limit.
     async fn read_body(
         &self,
+        origin: &ConnectionAttributes,
         bytes_max: u32,
         call: &mut ProxyRequest,
         body: &mut LimitedBody<impl ReadBody>,
@@ -223,10 +231,13 @@ impl EdgeFilter {
             let flushed = std::future::poll_fn(|cx| respond.poll_flush(cx)).await;
             flushed.map_err(|_| disconnected())?;
         }
-        let buffered = body.buffer(bytes_max.into(), &self.body_memory).await;
+        let client = origin.ingress.map_or(origin.to.ip(), |client| client.address);
+        let memory = self.body_memory.reserve_for(client);
+        let buffered = body.buffer(bytes_max.into(), memory).await;
         buffered.map_err(|error| match error {
             BufferError::TooLarge(bytes_max) => DenialResponse::body_too_large(bytes_max).into(),
             BufferError::MemoryExhausted => {
+                self.bodies_refused.increment(1);
                 let text = "isthmus: too many request bodies are waiting for authorization\n".to_owned();
                 DenialResponse::new(StatusCode::SERVICE_UNAVAILABLE, 14, "overflow", text).into()
             }
@@ -253,19 +264,6 @@ pub(super) fn check_declared_length(call: &ProxyRequest, bytes_max: u64) -> Resu
     match length.is_some_and(|length| length > bytes_max) {
         true => Err(DenialResponse::body_too_large(bytes_max)),
         false => Ok(()),
-    }
-}
-
-fn read_options(filter: &ExternalAuthFilter) -> ExtAuthzOptions {
-    ExtAuthzOptions {
-        protocol: match filter.protocol {
-            ExternalAuthProtocol::Grpc => ExtAuthzProtocol::Grpc,
-            ExternalAuthProtocol::Http => ExtAuthzProtocol::Http,
-        },
-        path_prefix: filter.path_prefix.trim_end_matches('/').into(),
-        request_headers: filter.allowed_headers.clone(),
-        response_headers: filter.allowed_response_headers.clone(),
-        body_bytes_max: filter.body_bytes_max.try_into().unwrap_or(u32::MAX),
     }
 }
 

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use mesh::rules::access::IngressClient;
 
 use super::{config::EdgeConfig, connection::EdgeConnection};
-use crate::http::headers::{self, REQUEST_ID, has_confusable_prefix};
+use crate::http::headers::{self, CDN_LOOP, REQUEST_ID, has_confusable_prefix};
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
@@ -17,6 +17,10 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const CLIENT_CERTIFICATE: HeaderName = HeaderName::from_static("client-cert");
 /// A longer request ID is replaced, since error responses and logs repeat it.
 const REQUEST_ID_BYTES_MAX: usize = 128;
+/// The entry of every ingress in `cdn-loop`.
+const LOOP_ENTRY: &str = "isthmus";
+/// Leaves room for a chain of ingresses. Retries and mirrors multiply a looping request at each pass.
+const PASSES_MAX: usize = 5;
 
 /// The headers that only the mesh may set. One that ends with a hyphen is a prefix.
 const MESH_HEADERS: [&str; 4] = [
@@ -103,6 +107,14 @@ impl ForwardingHeaders {
             headers.insert(FORWARDED_HOST, host);
         }
     }
+}
+
+/// Records that a request passes an ingress. Returns `false` if it is looping. The mesh's hop count cannot tell: it is not
+/// sent to backends without a proxy, and a stranger who could set it would make calls fail deep inside the mesh.
+pub(super) fn record_ingress_pass(headers: &mut HeaderMap) -> bool {
+    let had_entries = headers.append(CDN_LOOP, HeaderValue::from_static(LOOP_ENTRY));
+    let is_own = |entry: &&[u8]| *entry == LOOP_ENTRY.as_bytes();
+    !had_entries || list_entries(headers, &CDN_LOOP).filter(is_own).count() <= PASSES_MAX
 }
 
 fn format_address(address: IpAddr) -> HeaderValue {
@@ -216,5 +228,12 @@ mod tests {
         }
         assert_eq!(other["x-forwarded-host"], "shop.example");
         assert_eq!(other["b3-like"], "kept");
+    }
+
+    #[test]
+    fn only_passes_through_an_ingress_count_as_a_loop() {
+        let mut headers = rewrite("192.0.2.7", &[("cdn-loop", "cdn.example; v=1, isthmus, other")]);
+        let passes = (0..100).take_while(|_| record_ingress_pass(&mut headers));
+        assert_eq!(passes.count(), PASSES_MAX - 1);
     }
 }

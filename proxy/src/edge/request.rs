@@ -23,7 +23,7 @@ use super::{
     body::LimitedBody,
     connection::EdgeConnection,
     filter::{EdgeError, check_declared_length, describe_origin},
-    forwarded::ForwardingHeaders,
+    forwarded::{ForwardingHeaders, record_ingress_pass},
     state::EdgeState,
 };
 use crate::{
@@ -88,13 +88,10 @@ impl RequestHandler for EdgeHandler {
             peer: Some((client.address, self.connection.client.port()).into()),
             ..RequestContext::default()
         };
-        let mut result = match check_declared_length(&call, bytes_max) {
-            Ok(()) => {
-                self.filter_and_forward(client, &mut call, body, respond, &mut context)
-                    .await
-            }
-            Err(denial) => Err(denial.into()),
-        };
+        let mut rule = None;
+        let mut result = self
+            .filter_and_forward((client, &mut rule), &mut call, body, respond, &mut context)
+            .await;
         if body.is_too_large() && !respond.inner_mut().has_started() {
             result = Err(DenialResponse::body_too_large(bytes_max).into());
         }
@@ -102,7 +99,9 @@ impl RequestHandler for EdgeHandler {
         let result = match result {
             Ok(()) => Ok(()),
             Err(EdgeError::Forwarding(error)) => Err(error),
-            Err(EdgeError::Denied(denial)) => Box::pin(send_denial(*denial, &call, body, respond)).await,
+            Err(EdgeError::Denied(denial)) => {
+                Box::pin(send_denial(*denial, rule.as_deref(), &call, body, respond)).await
+            }
         };
         let outcome = forward::finish_request(shared, result, &call, body, respond, &mut context).await;
         let (request, response) = ((&call, false, body.received), (respond.summary, is_failed));
@@ -123,17 +122,20 @@ impl EdgeHandler {
         }
     }
 
-    /// Filters before matching, so that rules see only the claim headers that the ingress wrote, and a denied client does
-    /// not learn which routes exist.
+    /// Filters before matching, so that rules see only the claim headers that the ingress wrote, and a denied client gets
+    /// the same status with or without a route. Sets `selected` to the matching rule, also if the request is denied.
     async fn filter_and_forward(
         &self,
-        client: IngressClient,
+        (client, selected): (IngressClient, &mut Option<Arc<EdgeRule>>),
         call: &mut ProxyRequest,
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut EdgeResponder<'_, '_, impl ResponseWriter>,
         context: &mut RequestContext,
     ) -> Result<(), EdgeError> {
         let authority = validate_request(call).map_err(bad_request)?;
+        if !record_ingress_pass(&mut call.head.headers) {
+            return Err(EdgeError::Forwarding(OutboundError::Loop.into()));
+        }
         self.forwarding.set_host(&mut call.head.headers, authority.as_str());
         let listener_port = (client.is_https == self.connection.is_tls).then_some(self.connection.port);
         context.ingress = Some(IngressOrigin {
@@ -143,39 +145,31 @@ impl EdgeHandler {
         // Loaded before the policies, which are published first: they are never older than the routes.
         let (gateway, filter) = (Arc::clone(&self.state.gateway.load()), &self.state.filter);
         let origin = || describe_origin(&self.connection, client);
-        let mut revocation = None;
-        if filter.has_policies() {
-            revocation = Box::pin(filter.admit_request(origin(), call, body, respond)).await?;
-        }
+        let admitted = match check_declared_length(call, body.bytes_max) {
+            Ok(()) if filter.has_policies() => Box::pin(filter.admit_request(origin(), call, body, respond)).await,
+            Ok(()) => Ok(None),
+            Err(denial) => Err(denial.into()),
+        };
         let decision = match_request(&gateway, &self.connection, client, &call.head, &authority);
+        if let (Err(_), Ok(EdgeDecision::Rule(rule, _))) = (&admitted, decision) {
+            *selected = Some(Arc::clone(rule));
+        }
+        let mut revocation = admitted?;
         let (rule, matched) = match decision.map_err(bad_request)? {
-            EdgeDecision::Rule(rule, matched) => (Arc::clone(rule), matched),
+            EdgeDecision::Rule(rule, matched) => (&**selected.insert(Arc::clone(rule)), matched),
             EdgeDecision::RedirectToHttps => return Box::pin(redirect_to_https(&authority, call, respond)).await,
-            EdgeDecision::Misdirected => {
-                // Few clients leave a connection because of a 421, and this one would never get anything else.
-                let EdgeConnection {
-                    port,
-                    server_name,
-                    listener,
-                    ..
-                } = &self.connection;
-                if gateway.is_connection_stale(*port, server_name.as_deref(), listener.as_deref()) {
-                    respond.close_after_response();
-                    self.retire.trigger();
-                }
-                return Err(no_rule(StatusCode::MISDIRECTED_REQUEST, GRPC_UNAVAILABLE));
-            }
+            EdgeDecision::Misdirected => return Err(self.refuse_misdirected(&gateway, respond)),
             EdgeDecision::NotFound => return Err(no_rule(StatusCode::NOT_FOUND, GRPC_UNIMPLEMENTED)),
         };
         // A preflight request has no credentials, and the rule answers it without a backend.
         if rule.external_auth().is_some() && !route_action::is_cors_preflight(&rule.entry.rule, call) {
             context.rule = Some(Arc::clone(&rule.entry.name));
-            Box::pin(filter.apply_external_auth(&self.local, (&*rule, &origin()), call, body, respond)).await?;
+            Box::pin(filter.apply_external_auth(&self.local, (rule, &origin()), call, body, respond)).await?;
         }
         if call.upgrade.is_some() {
             call.head.headers.remove(UPGRADE);
         }
-        if let Some(protocol) = choose_opaque_port_protocol(&rule) {
+        if let Some(protocol) = choose_opaque_port_protocol(rule) {
             call.head.extensions.insert(protocol);
         }
         respond.inner_mut().edits = call.head.extensions.remove();
@@ -200,6 +194,21 @@ impl EdgeHandler {
             },
         );
         result.await.map_err(EdgeError::Forwarding)
+    }
+
+    /// Also retires a connection that would never get anything but 421, since few clients leave it by themselves.
+    fn refuse_misdirected(&self, gateway: &CompiledGateway, respond: &mut impl ResponseWriter) -> EdgeError {
+        let EdgeConnection {
+            port,
+            server_name,
+            listener,
+            ..
+        } = &self.connection;
+        if gateway.is_connection_stale(*port, server_name.as_deref(), listener.as_deref()) {
+            respond.close_after_response();
+            self.retire.trigger();
+        }
+        no_rule(StatusCode::MISDIRECTED_REQUEST, GRPC_UNAVAILABLE)
     }
 }
 
@@ -286,6 +295,7 @@ async fn redirect_to_https(
 
 async fn send_denial(
     denial: DenialResponse,
+    rule: Option<&EdgeRule>,
     call: &ProxyRequest,
     body: &mut impl ReadBody,
     respond: &mut impl ResponseWriter,
@@ -295,6 +305,9 @@ async fn send_denial(
     }
     let has_provider_text = denial.has_provider_text;
     let (mut head, text) = denial.into_response(call.is_grpc);
+    if let Some(rule) = rule {
+        route_action::add_cors_to_denial(&rule.entry.rule, call, &mut head);
+    }
     if has_provider_text {
         head.extensions
             .insert(ProviderBody(head.headers.get(CONTENT_TYPE).cloned()));
@@ -407,13 +420,21 @@ mod tests {
         rest["filters"] = json!([{"type": "URLRewrite", "urlRewrite": {"path": change}}]);
         let gateway = compile(
             "HTTPRoute",
-            &json!([rule("/users:delete"), rule("/a%20b"), rule("/git"), rest]),
+            &json!([
+                rule("/users:delete"),
+                rule("/a%20b"),
+                rule("/git"),
+                rest,
+                rule("/caf%C3%A9")
+            ]),
         );
         for (path, expected) in [
             ("/users:delete", Some("rule 1")),
             ("/users%3Adelete", None),
             ("//users:delete", None),
             ("/git/..;/users:delete", None),
+            ("/caf%c3%a9/menu", Some("rule 5")),
+            ("//caf%c3%a9", None),
             ("/a%20b", Some("rule 2")),
             ("/git/a%2Fb/..%2Fc", Some("rule 3")),
             ("/x%2Fy..z%20", Some("rule 4")),

@@ -1,13 +1,22 @@
 //! Relays a TCP connection, a TLS connection that is passed through, or the plaintext of a terminated one, to the backend
 //! of its route. The tunnel is that of a sidecar, with its load balancing and failover.
 
-use mesh::edge::ListenerProtocol;
+use std::{sync::Arc, time::Duration};
+
+use mesh::{
+    edge::{CompiledGateway, EdgeRule, ListenerProtocol},
+    route::RouteTarget,
+};
+use tracing::debug;
 
 use super::{connection::EdgeConnection, state::EdgeState};
 use crate::{
     http::relay::{RelayStream, begin_relay},
     outbound::{connect_and_relay, log_refusal, routing::route_action::pick_backend_route},
 };
+
+/// The least time between two checks of an open connection's route. Every change of the catalog publishes a Gateway.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// No route takes the connection.
 pub(super) struct NoRouteError;
@@ -21,34 +30,56 @@ pub(super) async fn serve_tcp_connection(
 ) -> Result<(), NoRouteError> {
     // The relay undoes this when the connection ends cleanly.
     begin_relay(client.socket());
-    let rule = {
-        // Loaded before the policies, which are published first: they are never older than the routes.
-        let gateway = state.gateway.load();
-        let server_name = connection.server_name.as_deref();
-        // The listener may have changed during the handshake, and then its route expects other bytes or clients.
-        let current = gateway
-            .port(connection.port)
-            .and_then(|port| port.listener_for(server_name));
-        let is_current = match (&connection.listener, current) {
-            (Some(chosen), Some(current)) => {
-                (chosen.protocol, &chosen.client_validation) == (current.protocol, &current.client_validation)
-            }
-            (_, current) => current.is_some_and(|current| current.protocol == ListenerProtocol::Tcp),
-        };
-        let rule = gateway.route_connection(connection.port, server_name);
-        rule.filter(|_| is_current).cloned().ok_or(NoRouteError)?
-    };
+    // Loaded before the policies, which are published first: they are never older than the routes.
+    let rule = find_rule(&state.gateway.load(), connection)
+        .cloned()
+        .ok_or(NoRouteError)?;
+    let (_, unrouted) = state.telemetry.unrouted();
     let Some(revoked) = state.filter.admit_connection(connection).await else {
+        unrouted.record_connect_result(Err("access-denied"), Duration::ZERO);
         return Ok(());
     };
     let local = state.outbound.worker(worker);
     let relayed = async {
-        let route = pick_backend_route(local, &rule.entry).await?;
-        connect_and_relay(&local.shared, client, &route).await
+        let route = pick_backend_route(local, &rule.entry).await;
+        let route = route.inspect_err(|_| unrouted.record_connect_result(Err("no-backend"), Duration::ZERO))?;
+        tokio::select! {
+            ended = connect_and_relay(&local.shared, client, &route) => ended,
+            () = wait_until_unrouted(state, connection, &route.target) => Ok(()),
+        }
     };
     tokio::select! {
         ended = Box::pin(relayed) => ended.unwrap_or_else(|refusal| log_refusal(local, &refusal)),
         () = revoked => {}
     }
     Ok(())
+}
+
+fn find_rule<'a>(gateway: &'a CompiledGateway, connection: &EdgeConnection) -> Option<&'a Arc<EdgeRule>> {
+    let server_name = connection.server_name.as_deref();
+    // The listener may have changed since the handshake, and then its route expects other bytes or clients.
+    let current = gateway.port(connection.port)?.listener_for(server_name)?;
+    let is_current = match &connection.listener {
+        Some(chosen) => (chosen.protocol, &chosen.client_validation) == (current.protocol, &current.client_validation),
+        None => current.protocol == ListenerProtocol::Tcp,
+    };
+    gateway
+        .route_connection(connection.port, server_name)
+        .filter(|_| is_current)
+}
+
+/// Completes when the connection's rule no longer has a permitted backend with this service port, whatever its weight.
+async fn wait_until_unrouted(state: &EdgeState, connection: &EdgeConnection, backend: &RouteTarget) {
+    let is_same = |other: &RouteTarget| other.service == backend.service && other.port == backend.port;
+    let has_backend = |rule: &Arc<EdgeRule>| rule.entry.targets.iter().flatten().any(is_same);
+    loop {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        let mut gateways = state.gateway.subscribe();
+        if !find_rule(&state.gateway.load(), connection).is_some_and(has_backend) {
+            debug!(client = %connection.client, service = %backend.service, "closing a connection that lost its route");
+            return;
+        }
+        // Cannot fail: `state` has the sender.
+        let _ = gateways.changed().await;
+    }
 }

@@ -15,6 +15,8 @@ pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The number of Isthmus proxies that the request has passed through.
 pub(crate) const HOPS: HeaderName = HeaderName::from_static("x-isthmus-hops");
+/// Has an entry for each ingress that a request has passed (RFC 8586).
+pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 /// The client's proxy will send this request elsewhere if the server's proxy returns it unprocessed.
 pub(crate) const SPILLOVER: HeaderName = HeaderName::from_static("x-isthmus-spillover");
 /// Why a proxy generated the response itself. Stripped from application responses.

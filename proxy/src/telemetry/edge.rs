@@ -260,6 +260,12 @@ impl TrafficMetricsTable {
         edge
     }
 
+    /// Replaces an unused edge by one with the same labels that is reported to the registry.
+    pub(super) fn replace(&self, edge: &EdgeMetrics, report_key: TrafficReportKey) -> Arc<EdgeMetrics> {
+        self.known.lock().remove(&*edge.labels);
+        self.get(String::from(&*edge.labels), Some(report_key))
+    }
+
     pub(super) fn all(&self) -> Vec<Arc<EdgeMetrics>> {
         self.known.lock().values().cloned().collect()
     }

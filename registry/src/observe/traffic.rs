@@ -14,6 +14,7 @@ mod unreadable;
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh::{
+    edge::GatewaySelector,
     identity::SpiffeId,
     model::{RegionId, ServiceName, WorkloadId},
     runtime::clock,
@@ -131,6 +132,29 @@ impl TrafficStore {
         }
         // Lock only after validation, so other proxies do not wait for it.
         self.record_edges(proxy.cloned().map(GaugeReporter::Proxy), edges);
+    }
+
+    /// Moves the responses that an ingress gave without a backend from its `reports` into the history. Anybody can cause
+    /// them, so they must reach neither the health assessment nor a drill's guards.
+    pub(crate) fn take_ingress_replies(
+        &self,
+        own: &WorkloadLease,
+        caller: Option<&SpiffeId>,
+        reports: &mut Vec<pb::Traffic>,
+    ) {
+        let Some(ingress) = GatewaySelector::from_registration(&own.namespace, &own.labels) else {
+            return;
+        };
+        let service = ingress.local_reply_service().to_string();
+        if let Some(at) = reports
+            .iter()
+            .position(|it| it.service == service && it.region.is_empty())
+            && let Ok((callee, counts)) = decode_report(&reports.remove(at))
+            && let Some((namespace, account)) = caller.and_then(SpiffeId::workload)
+        {
+            let caller = TrafficCaller::Account(namespace, account);
+            self.record_edges(None, vec![(TrafficEdge { callee, caller }, counts)]);
+        }
     }
 
     /// Records validated client-side counts. Without a reporter, they enter only the history.

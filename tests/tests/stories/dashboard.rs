@@ -84,7 +84,7 @@ impl DashboardProcess {
         fetch_response(self.at, ClientHttpVersion::One, request).await.unwrap()
     }
 
-    async fn fetch_page(&self, path: &str) -> String {
+    pub(super) async fn fetch_page(&self, path: &str) -> String {
         let path = format!("{}{path}", self.base);
         self.send_request("GET", &path, &[("host", &self.at.to_string())], "")
             .await

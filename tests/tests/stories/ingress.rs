@@ -2,6 +2,10 @@
 //! the backends of its region hang or die. `isthmus ingress` needs no flags in a local region. Uses real
 //! processes.
 
+mod connections;
+pub(super) mod fixture;
+mod requests;
+
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::Path,

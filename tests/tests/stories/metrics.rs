@@ -9,6 +9,8 @@ use std::{
 
 use tests::{TestFederation, TestSidecar, TestSidecarSpec, eventually, http};
 
+use super::ingress::fixture::TestIngress;
+
 const PAGE: &str = "docs/reference/metrics.md";
 const HEAD: &str = "\
 # Metrics
@@ -16,6 +18,7 @@ const HEAD: &str = "\
 The metrics that each daemon exposes on `/metrics`, in the Prometheus text format. This page is generated from running
 daemons and checked by `cargo test --workspace --test stories -- metrics`. Durations are in seconds. If a histogram
 compares the clocks of two machines, its description notes that.
+An ingress and an egress gateway also expose the proxy's metrics for the parts that they share with it.
 
 Within a region, these histograms follow a change from its proposal until a proxy applies it:
 
@@ -80,6 +83,14 @@ fn collect_metrics(page: &str, by: &'static str, exposed: &mut BTreeMap<String, 
     }
 }
 
+async fn collect_ingress_metrics(ingress: &TestIngress<'_>) -> BTreeMap<String, ExposedMetric> {
+    let (_, page) = http::fetch_admin_page(ingress.pages, "/metrics").await.unwrap();
+    let mut exposed = BTreeMap::new();
+    collect_metrics(&page, "ingress", &mut exposed);
+    exposed.retain(|name, _| name.starts_with("isthmus_ingress_"));
+    exposed
+}
+
 fn format_reference_row(name: &str, exposed: &ExposedMetric) -> String {
     let labels: Vec<_> = if name.starts_with(ISTIO_PREFIX) {
         vec!["[Istio's](telemetry.md)".to_owned()]
@@ -141,6 +152,7 @@ async fn metrics_reference_matches_exposed_metrics() {
         assert_eq!(status, 200, "{by}");
         collect_metrics(&page, by, &mut exposed);
     }
+    exposed.extend(collect_ingress_metrics(&TestIngress::start(west).await).await);
     assert!(exposed.len() > 40, "{:?}", exposed.keys());
     let odd: Vec<_> = exposed
         .iter()

@@ -22,7 +22,7 @@ const LAYERS: [(&str, &str); 9] = [
     ),
     (
         "proxy/src",
-        "addresses child error roots http client telemetry inbound outbound fuzz config agent reload pages app run \
+        "addresses alt_names child error roots http client telemetry inbound outbound fuzz config agent reload pages app run \
          shared edge",
     ),
     (

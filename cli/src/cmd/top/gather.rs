@@ -7,7 +7,10 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
-use mesh::traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge};
+use mesh::{
+    edge::GatewaySelector,
+    traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge},
+};
 use proto::admin::v1::{SilentPeer, TrafficReply, TrafficRequest};
 
 use crate::{
@@ -54,6 +57,15 @@ impl TrafficStats {
 }
 
 impl RegionTraffic {
+    /// Removes and returns what ingresses have answered without a backend, if there is any.
+    pub(crate) fn take_ingress_replies(&mut self) -> Option<Self> {
+        let mut replies = Self::default();
+        (replies.edges, self.edges) = std::mem::take(&mut self.edges).into_iter().partition(|(edge, _)| {
+            edge.callee.region.is_empty() && GatewaySelector::is_local_reply_service(&edge.callee.service)
+        });
+        (!replies.edges.is_empty()).then_some(replies)
+    }
+
     /// Sums the traffic to each service over all callers.
     pub(crate) fn by_service(&self) -> BTreeMap<String, TrafficStats> {
         self.sum_by(|callee| callee.service.to_string())

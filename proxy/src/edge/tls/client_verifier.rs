@@ -12,9 +12,11 @@ use rustls::{
     },
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
-use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-use crate::edge::certificates::{Authorities, CRYPTO_PROVIDER};
+use crate::{
+    alt_names::SubjectAltNames,
+    edge::certificates::{Authorities, CRYPTO_PROVIDER},
+};
 
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
@@ -61,16 +63,8 @@ impl ClientVerifier {
 
 /// Whether the certificate has one of these DNS names or URIs. A wildcard matches only itself.
 fn has_alt_name(leaf: &CertificateDer<'_>, allowed: &[Box<str>]) -> bool {
-    let Ok((_, certificate)) = parse_x509_certificate(leaf) else {
-        return false;
-    };
-    let extension = certificate.subject_alternative_name().ok().flatten();
-    let names = extension.map_or(&[][..], |it| it.value.general_names.as_slice());
-    names.iter().any(|name| match name {
-        GeneralName::DNSName(name) => allowed.iter().any(|listed| listed.eq_ignore_ascii_case(name)),
-        GeneralName::URI(uri) => allowed.iter().any(|listed| **listed == **uri),
-        _ => false,
-    })
+    let names = SubjectAltNames::parse(leaf);
+    allowed.iter().any(|it| names.has_dns_name(it) || names.has_uri(it))
 }
 
 impl ClientCertVerifier for ClientVerifier {

@@ -31,7 +31,7 @@ use crate::{
     client,
     http::{
         grpc,
-        headers::{REASON, REQUEST_ID},
+        headers::{CDN_LOOP, REASON, REQUEST_ID},
     },
 };
 
@@ -111,8 +111,9 @@ impl CheckedRequest<'_> {
         let (length, has_body) = (body.len(), !body.is_empty());
         let mut check = Request::builder().method(&head.method).uri(uri).body(body).ok()?;
         // Only an ingress has verified the forwarding headers.
-        let is_forwarding =
-            |name: &HeaderName| self.origin.ingress.is_some() && name.as_str().starts_with("x-forwarded-");
+        let is_forwarding = |name: &HeaderName| {
+            self.origin.ingress.is_some() && (name.as_str().starts_with("x-forwarded-") || *name == CDN_LOOP)
+        };
         let is_fixed = |name: &HeaderName| {
             *name == AUTHORIZATION || *name == REQUEST_ID || *name == CONTENT_TYPE && has_body || is_forwarding(name)
         };

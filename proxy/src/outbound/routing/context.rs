@@ -77,7 +77,7 @@ impl RequestContext {
             (Some(member), _) => &member.edge,
             (None, Some(route)) => &route.no_endpoint_edge,
             (None, None) if self.is_outside => telemetry.external_host_metrics(is_tunnel),
-            (None, None) => &telemetry.unknown_edge,
+            (None, None) => telemetry.unrouted().1,
         }
     }
 
@@ -102,7 +102,7 @@ impl RequestContext {
         trace: Option<Box<RequestTrace>>,
     ) {
         telemetry.record_request(over, trace, || RequestDetails {
-            service: self.route.as_ref().map_or("", |route| &route.label),
+            service: self.route.as_ref().map_or(telemetry.unrouted().0, |route| &route.label),
             upstream: self.tried.last().map(|member| &*member.upstream.endpoint),
             caller: telemetry.principal().into(),
             rule: self.rule.as_deref(),

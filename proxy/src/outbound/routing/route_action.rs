@@ -219,6 +219,15 @@ fn find_allowed_origin<'a>(cors: &CorsPolicy, call: &'a ProxyRequest) -> Option<
     is_allowed.then_some(origin)
 }
 
+/// Adds the rule's CORS headers to a denial, so that a browser shows its status to the script.
+pub(crate) fn add_cors_to_denial(rule: &RouteRule, call: &ProxyRequest, head: &mut http::response::Parts) {
+    if let Some(cors) = &rule.cors
+        && let Some(origin) = find_allowed_origin(cors, call)
+    {
+        route_policy::add_cors_headers(cors, origin, &mut head.headers);
+    }
+}
+
 /// Whether `call` is a preflight request that the rule's CORS policy is responsible for.
 pub(crate) fn is_cors_preflight(rule: &RouteRule, call: &ProxyRequest) -> bool {
     rule.cors.is_some() && is_preflight(call) && call.head.headers.contains_key(ORIGIN)

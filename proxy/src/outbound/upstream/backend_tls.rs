@@ -19,9 +19,8 @@ use rustls::{
     server::ParsedCertificate,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
-use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
-use crate::roots;
+use crate::{alt_names::SubjectAltNames, roots};
 
 /// The TLS client for one service port. Two are equal if they were built from the same settings.
 pub(crate) struct BackendTlsClient {
@@ -152,17 +151,13 @@ impl BackendVerifier {
     }
 
     fn has_listed_name(&self, der: &CertificateDer<'_>, parsed: &ParsedCertificate<'_>) -> bool {
-        let Ok((_, certificate)) = parse_x509_certificate(der) else {
-            return false;
-        };
-        let extension = certificate.subject_alternative_name().ok().flatten();
-        let names = extension.map_or(&[][..], |it| it.value.general_names.as_slice());
+        let names = SubjectAltNames::parse(der);
         self.subject_alt_names.iter().any(|listed| match listed {
-            SubjectAltName::Uri(uri) => names.contains(&GeneralName::URI(uri)),
+            SubjectAltName::Uri(uri) => names.has_uri(uri),
             // A wildcard is no server name, and matches only itself.
             SubjectAltName::Dns(name) => match ServerName::try_from(&**name) {
                 Ok(name) => verify_server_name(parsed, &name).is_ok(),
-                Err(_) => names.contains(&GeneralName::DNSName(name)),
+                Err(_) => names.has_dns_name(name),
             },
         })
     }

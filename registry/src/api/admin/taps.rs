@@ -6,7 +6,7 @@ use proto::{
     registry::v1::Tap,
 };
 
-use super::{AdminHandler, lookup};
+use super::{AdminHandler, ingresses::list_ingresses, lookup};
 use crate::{
     api::fields::to_strings, cluster_rpc::NodeClients, context::ApiResult, error::check_parsed_field,
     monitor::peer_traffic,
@@ -19,7 +19,12 @@ impl AdminHandler {
         // Skip the existence check for peers, so that they cannot probe for services.
         if !tap.service.is_empty() && request.peer.is_empty() {
             let service = check_parsed_field("service", tap.service.parse())?;
-            lookup::require_service(&reading.state, &service)?;
+            if let Err(unknown) = lookup::require_service(&reading.state, &service) {
+                let mut ingresses = list_ingresses(&reading.state).into_iter();
+                ingresses
+                    .find(|it| it.selector.local_reply_service() == service)
+                    .ok_or(unknown)?;
+            }
         }
         let found = self.parts.traffic.taps.poll_tap(tap, &request.peer)?;
         let mut reply = pb::TapReply {
