@@ -170,6 +170,22 @@ groups:
         annotations:
           summary: 'the certificate of {{ $labels.instance }} expires in {{ $value }} s and was not renewed'
           runbook_url: docs/runbooks/certificate-near-expiry.md
+      - alert: IsthmusIngressCertificateNearExpiry
+        expr: 'min by (mesh_region, certificate) (isthmus_ingress_certificate_expiry_timestamp_seconds - time()) < 7 * 86400'
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'the ingress certificate {{ $labels.certificate }} expires within 7 days'
+          runbook_url: docs/runbooks/ingress-certificate-near-expiry.md
+      - alert: IsthmusIngressCertificateInvalid
+        expr: 'min by (mesh_region, instance, certificate) (isthmus_ingress_certificate_valid) == 0'
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'the ingress {{ $labels.instance }} cannot load the certificate {{ $labels.certificate }}'
+          runbook_url: docs/runbooks/ingress-certificate-invalid.md
       - alert: IsthmusAuthorityNearExpiry
         expr: 'min by (mesh_region) (isthmus_registry_authority_not_after_timestamp_seconds - time()) < 30 * 86400'
         for: 10m

@@ -134,3 +134,30 @@ tests:
     alert_rule_test:
       - eval_time: 55m
         alertname: IsthmusBudgetBurns
+
+  # The new version of shop/site is invalid, so the old one stays and has a day left. shop/wiki is fine.
+  - interval: 1m
+    input_series:
+      - series: 'isthmus_ingress_certificate_valid{mesh_region="eu", instance="in-1", certificate="shop/site"}'
+        values: '0x20'
+      - series: 'isthmus_ingress_certificate_valid{mesh_region="eu", instance="in-1", certificate="shop/wiki"}'
+        values: '1x20'
+      - series: 'isthmus_ingress_certificate_expiry_timestamp_seconds{mesh_region="eu", instance="in-1", certificate="shop/site"}'
+        values: '86400x20'
+      - series: 'isthmus_ingress_certificate_expiry_timestamp_seconds{mesh_region="eu", instance="in-1", certificate="shop/wiki"}'
+        values: '2592000x20'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: IsthmusIngressCertificateNearExpiry
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, certificate: shop/site}
+            exp_annotations:
+              summary: 'the ingress certificate shop/site expires within 7 days'
+              runbook_url: docs/runbooks/ingress-certificate-near-expiry.md
+      - eval_time: 15m
+        alertname: IsthmusIngressCertificateInvalid
+        exp_alerts:
+          - exp_labels: {severity: warning, mesh_region: eu, instance: in-1, certificate: shop/site}
+            exp_annotations:
+              summary: 'the ingress in-1 cannot load the certificate shop/site'
+              runbook_url: docs/runbooks/ingress-certificate-invalid.md
