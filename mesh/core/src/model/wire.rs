@@ -419,7 +419,7 @@ mod tests {
             name: "pay".into(),
             namespace: "shop".into(),
             ports: (1..=100).map(build_port).collect(),
-            peer_ports: (2..=100).collect(),
+            peer_ports: (1..100).collect(),
             ..pb::Service::default()
         };
         let mut endpoint = build_test_endpoint();
@@ -429,7 +429,10 @@ mod tests {
             let resource = CatalogResource::try_from(kind).unwrap();
             let sent = pb::Resource::from(resource.clone()).kind.unwrap();
             let lengths = match &sent {
-                Kind::Service(it) => [it.ports.len(), it.peer_ports.len()],
+                Kind::Service(it) => {
+                    assert_eq!(it.ports.last().unwrap().number, 100, "the region's own port");
+                    [it.ports.len(), it.peer_ports.len()]
+                }
                 Kind::Endpoint(it) => [it.ports.len(), it.direct.as_ref().unwrap().ports.len()],
                 other => panic!("{other:?}"),
             };

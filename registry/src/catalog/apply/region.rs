@@ -80,6 +80,12 @@ impl BatchTransaction<'_> {
             let had_accounts = self.state.enforces_accounts();
             let is_new = |from: u32| (self.state.level() + 1..=level).contains(&from);
             let imports_more = is_new(OBJECTS_LEVEL) || is_new(LARGE_RECORDS_LEVEL) || is_new(HIGHER_COUNTS_LEVEL);
+            if is_new(HIGHER_COUNTS_LEVEL) {
+                // More ports of their regions now fit in the merged definitions.
+                let merged = self.state.definitions.iter().filter(|(_, origins)| origins.len() > 1);
+                self.touched
+                    .extend(merged.map(|(name, _)| mesh::model::ResourceKey::Service(name.clone())));
+            }
             if self.state.level() == level_2::LEVEL {
                 self.drop_legacy_records(level);
             }

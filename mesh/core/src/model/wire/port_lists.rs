@@ -10,13 +10,23 @@ fn take_excess<T>(list: &mut Vec<T>) -> Vec<T> {
 }
 
 pub(super) fn split_service(mut service: pb::Service) -> pb::Service {
-    service.more_ports = take_excess(&mut service.ports);
+    if service.ports.len() > LEGACY_PORTS_MAX {
+        // A peer's ports must not displace the region's own.
+        service
+            .ports
+            .sort_by_key(|port| service.peer_ports.contains(&port.number));
+        service.more_ports = take_excess(&mut service.ports);
+        service.ports.sort_by_key(|port| port.number);
+    }
     service.more_peer_ports = take_excess(&mut service.peer_ports);
     service
 }
 
 pub(super) fn join_service(mut service: pb::Service) -> pb::Service {
-    service.ports.append(&mut service.more_ports);
+    if !service.more_ports.is_empty() {
+        service.ports.append(&mut service.more_ports);
+        service.ports.sort_by_key(|port| port.number);
+    }
     service.peer_ports.append(&mut service.more_peer_ports);
     service
 }
