@@ -7,12 +7,13 @@ use http::{HeaderMap, HeaderName, header::HOST};
 
 use super::{
     AccessRequest, HttpAttributes, JwtClaims, PolicyTarget,
+    path::NormalizedPath,
     target::read_selector_or_targets,
     term::{find_remote_ip, strip_authority},
 };
 use crate::{
     model::{Labels, TenantQuota},
-    rules::{SpecField, StringMatcher, matching::escape::fold_escapes},
+    rules::{SpecField, StringMatcher},
     spiffe::SpiffeId,
 };
 
@@ -269,7 +270,10 @@ impl DescriptorKey {
     /// Converts a descriptor's value to the form that [`Self::extract_value`] returns.
     fn normalize_value<'a>(&self, written: &'a str) -> Cow<'a, str> {
         match self {
-            Self::Path => fold_escapes(written),
+            Self::Path if written.contains('%') => {
+                let path = NormalizedPath::new(written);
+                path.decoded().unwrap_or(&path.text).to_owned().into()
+            }
             _ => written.into(),
         }
     }

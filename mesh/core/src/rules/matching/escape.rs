@@ -94,7 +94,12 @@ impl EscapeStyle {
         }
         if self == Self::RawUtf8 {
             let decoded = percent_decode(path, |byte| !byte.is_ascii());
-            return String::from_utf8_lossy(&decoded).into_owned().into();
+            let mut out = String::with_capacity(path.len());
+            for chunk in decoded.utf8_chunks() {
+                out.push_str(chunk.valid());
+                out.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+            }
+            return out.into();
         }
         let mut out = String::with_capacity(path.len());
         for (byte, spelling) in split_octets(path) {

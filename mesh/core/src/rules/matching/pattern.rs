@@ -9,7 +9,7 @@ use std::{
 use regex::Regex;
 
 use super::{
-    escape::{EscapeStyle, strip_path_prefix},
+    escape::{EscapeStyle, fold_escapes, strip_path_prefix},
     host::RuleHost,
 };
 use crate::{names::host, rules::SpecField};
@@ -237,8 +237,11 @@ impl StringMatcher {
             .escapes
             .filter(|_| !self.matches(Some(path)))
             .map(|style| style.apply(path));
-        let respelled = respelled.as_deref().filter(|path| self.matches(Some(path)));
-        self.replace(respelled.unwrap_or(path), with)
+        match respelled.filter(|path| self.matches(Some(path))) {
+            // The rest of the path must not reach the application decoded.
+            Some(path) => EscapeStyle::UpperHex.apply(&self.replace(&path, with)).into_owned(),
+            None => self.replace(path, with),
+        }
     }
 
     /// Returns the prefix that a prefix rewrite replaces, or `None` if this is not a prefix matcher.
@@ -269,11 +272,13 @@ impl StringMatcher {
     /// catch-alls.
     #[must_use]
     pub fn specificity(&self) -> (u8, usize) {
+        // Escapes do not make a path more specific.
+        let length = || fold_escapes(&self.text).len();
         match self.kind {
-            MatcherKind::Exact => (3, self.text.len()),
+            MatcherKind::Exact => (3, length()),
             MatcherKind::Name => (if self.text.starts_with('*') { 2 } else { 3 }, self.text.len()),
             MatcherKind::Prefix | MatcherKind::Segments if *self.text == *"/" => (0, 0),
-            MatcherKind::Prefix | MatcherKind::Segments => (2, self.text.len()),
+            MatcherKind::Prefix | MatcherKind::Segments => (2, length()),
             MatcherKind::Regex(_) => (1, self.text.len()),
             MatcherKind::Present => (0, 0),
         }
@@ -411,5 +416,19 @@ mod tests {
         }
         let error = StringMatcher::regex(".{1,200}").expect_err("large");
         assert!(error.contains("write * or +"), "{error}");
+    }
+
+    #[test]
+    fn escapes_do_not_make_a_prefix_more_specific() {
+        assert!(StringMatcher::prefix("/a%3Ab%3Ac").specificity() < StringMatcher::prefix("/a:b:c/v1").specificity());
+    }
+
+    #[test]
+    fn rewrite_of_another_spelling_keeps_the_rest_escaped() {
+        let pattern = StringMatcher::unanchored_regex("^/caf\u{e9}").unwrap();
+        assert_eq!(
+            pattern.replace_in_path("/caf%C3%A9/%C3%BC%FF", "/bar"),
+            "/bar/%C3%BC%FF"
+        );
     }
 }
