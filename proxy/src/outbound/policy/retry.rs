@@ -106,6 +106,8 @@ pub(crate) struct RetryState<'a, E = Arc<RouteEndpoint>, R = UpstreamResponse> {
     may_resend: bool,
     /// The first endpoint that shed the request. The request waits there if no other endpoint takes it.
     last_resort: Option<E>,
+    /// The endpoint for which a stalled attempt was given up.
+    alternative: Option<E>,
     /// Whether the current attempt lets the server's proxy shed the request.
     offers_spillover: bool,
     /// An endpoint may have processed the request.
@@ -143,6 +145,7 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
             resent: 0,
             may_resend: false,
             last_resort: None,
+            alternative: None,
             offers_spillover: false,
             maybe_processed: false,
             reason,
@@ -289,12 +292,18 @@ impl RetryState<'_> {
         self.is_repeatable && call.head.method.is_safe() && self.attempts_left() > 1
     }
 
-    /// Whether a retry after the attempt to `current` would get an endpoint that is neither ejected nor stalled.
-    pub(crate) fn has_alternative(&mut self, balancer: &LoadBalancer, current: &Arc<RouteEndpoint>) -> bool {
+    /// Chooses the endpoint for a retry after the stalled attempt to `current`. Returns `false` if no other is in use.
+    pub(crate) fn choose_alternative(
+        &mut self,
+        balancer: &LoadBalancer,
+        current: &Arc<RouteEndpoint>,
+        began: MonotonicTime,
+    ) -> bool {
         let tried: Vec<_> = self.tried.iter().chain([current]).cloned().collect();
-        let avoid = self.avoidance(balancer, &tried[0], RetryEndpointExclusion::TriedTiers);
+        let avoid = self.avoidance(balancer, &tried[0], RetryEndpointExclusion::UnresponsiveSince(began));
         let other = balancer.pick(self.key, &tried, avoid);
-        other.is_some_and(|other| !other.upstream.is_ejected() && !other.is_stalled())
+        self.alternative = other.filter(|other| balancer.is_in_use(other)).cloned();
+        self.alternative.is_some()
     }
 
     pub(crate) fn was_shed(&self) -> bool {
@@ -331,6 +340,9 @@ impl RetryState<'_> {
         let Some(first) = self.tried.first().cloned() else {
             return balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing).cloned();
         };
+        if self.alternative.is_some() {
+            return self.alternative.take();
+        }
         // A retired connection says nothing about its endpoint, and is no reason to leave the region.
         if self.may_resend
             && let Some(last) = self.tried.last().filter(|last| !last.upstream.is_ejected())

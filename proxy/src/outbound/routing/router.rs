@@ -90,7 +90,7 @@ impl Router<'_> {
     ) -> Option<AttemptError> {
         let stall = &member.sampler.as_ref()?.stall;
         stall.timed_out(self.local.shared.health.started + began).await;
-        while !tries.has_alternative(&self.route.balancer, member) {
+        while !tries.choose_alternative(&self.route.balancer, member, began) {
             stall.timed_out(clock::now()).await;
         }
         let reason = format!("endpoint {}: application does not respond", member.upstream.endpoint.id);

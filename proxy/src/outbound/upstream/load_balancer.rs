@@ -173,6 +173,16 @@ impl LoadBalancer {
         self.tiers.iter().flat_map(|tier| &tier.members).chain(&self.reserve)
     }
 
+    /// Whether an endpoint can get ordinary requests, and is not only a last resort.
+    pub(crate) fn is_in_use(&self, member: &RouteEndpoint) -> bool {
+        let tiers = self.tiers.iter().filter(|tier| tier.diverted.is_none());
+        !member.upstream.is_ejected()
+            && !member.is_stalled()
+            && tiers
+                .flat_map(|tier| &tier.members)
+                .any(|it| it.is_same_endpoint(member))
+    }
+
     /// Picks an endpoint that is not in `tried`. `key` is the consistent hashing key, if any.
     pub(crate) fn pick(
         &self,
