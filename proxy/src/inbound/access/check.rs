@@ -179,7 +179,8 @@ impl CheckedRequest<'_> {
             .filter(|name| allowed.is_empty() || allowed.contains(name))
         {
             let all: Vec<_> = head.headers.get_all(name).iter().map(text).collect();
-            headers.insert(name.to_string(), all.join(","));
+            let separator = if *name == http::header::COOKIE { "; " } else { "," };
+            headers.insert(name.to_string(), all.join(separator));
         }
         let forwarded = self.forwarded_body(options);
         let (body, raw_body) = match String::from_utf8(forwarded.map(|body| body.to_vec()).unwrap_or_default()) {
@@ -365,5 +366,13 @@ mod tests {
             Ok(ExtAuthzDecision::Deny(StatusCode::FORBIDDEN, ..))
         ));
         assert!(decide(503).is_err());
+    }
+
+    #[test]
+    fn grpc_check_joins_split_cookies_by_semicolons() {
+        let (mut head, options) = (build_head(), build_options(ExtAuthzProtocol::Grpc, 0));
+        head.headers.append("cookie", HeaderValue::from_static("t=2"));
+        let attributes = with_request(None, |it| it.build_http_attributes(&head, &options));
+        assert_eq!(attributes.headers["cookie"], "s=1; t=2");
     }
 }

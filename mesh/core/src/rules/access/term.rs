@@ -288,7 +288,8 @@ fn matches_http_attribute(
 fn matches_header(name: &HeaderName, matcher: &ValueMatcher, headers: &HeaderMap, strictness: MatchStrictness) -> bool {
     let values = headers.get_all(name);
     let all = || values.iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let joined = all().reduce(|one, other| Cow::Owned(format!("{one},{other}")));
+    let separator = if *name == http::header::COOKIE { "; " } else { "," };
+    let joined = all().reduce(|one, other| Cow::Owned(format!("{one}{separator}{other}")));
     joined.is_some_and(|joined| matcher.matches(&joined) || matcher.matches_empty(strictness))
         || strictness == MatchStrictness::Loose && all().any(|one| matcher.matches(&one))
 }

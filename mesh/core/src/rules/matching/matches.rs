@@ -142,7 +142,7 @@ impl RouteMatch {
     }
 }
 
-/// Returns a header's values joined by commas. Bytes that are not UTF-8 become U+FFFD.
+/// Returns a header's values joined by commas, or cookies by `; `. Bytes that are not UTF-8 become U+FFFD.
 fn join_header_values<'a>(request: &RequestAttributes<'a>, name: &HeaderName) -> Option<Cow<'a, str>> {
     // Use the request's host, which also covers HTTP/2's `:authority` and omits the port.
     if *name == HOST {
@@ -150,7 +150,8 @@ fn join_header_values<'a>(request: &RequestAttributes<'a>, name: &HeaderName) ->
     }
     let values = request.headers.get_all(name).into_iter();
     let texts = values.map(|value| String::from_utf8_lossy(value.as_bytes()));
-    texts.reduce(|joined, next| Cow::Owned(joined.into_owned() + "," + &next))
+    let separator = if *name == http::header::COOKIE { "; " } else { "," };
+    texts.reduce(|joined, next| Cow::Owned(joined.into_owned() + separator + &next))
 }
 
 /// Returns the first query parameter with this name, decoded.
@@ -255,5 +256,20 @@ mod tests {
         assert!(matches(&slash, "/a%2fb") && !matches(&slash, "/a/b"));
         assert!(matches(&StringMatcher::exact("/%7Eada"), "/~ada"));
         assert!(!matches(&StringMatcher::segments("/%C3%A9"), "/%c3%a9s"));
+    }
+
+    #[test]
+    fn split_cookies_are_joined_by_semicolons() {
+        let (name, mut headers) = (http::header::COOKIE, HeaderMap::new());
+        headers.append(&name, HeaderValue::from_static("a=1"));
+        headers.append(&name, HeaderValue::from_static("b=2"));
+        let request = RequestAttributes {
+            method: "GET",
+            path: "/",
+            query: None,
+            host: "pay.shop",
+            headers: &headers,
+        };
+        assert_eq!(join_header_values(&request, &name).as_deref(), Some("a=1; b=2"));
     }
 }
