@@ -102,7 +102,8 @@ async fn start_components(
         .report_unrouted_as(config.selector().local_reply_service());
     let clients = ListenerShutdown::new(tasks);
     let state = Arc::new(build_edge_state(&config, &runtime, &clients));
-    health.follow(&runtime.views, state.gateway.subscribe());
+    health.follow(&runtime.views, state.gateway.subscribe(), &state.certificates);
+    let open_ports = Arc::clone(&health.open_ports);
     let updater = GatewayUpdater::new(runtime.demand.clone(), &config.proxy.outbound.demand);
     let protected = Arc::clone(&state);
     let updater = updater.before_publishing(move |gateway| {
@@ -113,7 +114,7 @@ async fn start_components(
     spawn_until_shutdown(tasks, "edge-routes", ExitPolicy::StopProcess, async move {
         updater.publish_first(&served.gateway).await;
         drop(loading_routes);
-        start_listeners(&served, secrets, opening_ports);
+        start_listeners(&served, secrets, open_ports, opening_ports);
         updater.follow(&served.gateway).await;
     });
     let attachment = register_ingress(&config, &runtime);

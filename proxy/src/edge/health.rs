@@ -3,27 +3,41 @@
 
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwap;
 use axum::{Router, http::StatusCode, routing::get};
 use mesh::{
-    edge::CompiledGateway,
+    edge::{CompiledGateway, EdgePort, ListenerProtocol},
     model::{Timestamp, View},
     runtime::{Readiness, ReadinessGuard, clock},
     subscribe::ViewReader,
 };
 use tokio::sync::watch;
 
+use super::certificates::CertificateStore;
+
+/// The ports of the Gateway that have a socket.
+pub(super) type OpenPorts = Arc<ArcSwap<Vec<u16>>>;
+
 /// The health of an ingress. Clones share state.
 #[derive(Clone, Default)]
 pub(super) struct EdgeHealth {
     pub(super) ready: Readiness,
+    pub(super) open_ports: OpenPorts,
     /// Unset until the ingress has an identity.
     views: Arc<OnceLock<ViewReader>>,
     gateways: Arc<OnceLock<watch::Receiver<Arc<CompiledGateway>>>>,
+    certificates: Arc<OnceLock<CertificateStore>>,
     draining: Arc<OnceLock<ReadinessGuard>>,
 }
 
 impl EdgeHealth {
-    pub(super) fn follow(&self, views: &ViewReader, gateways: watch::Receiver<Arc<CompiledGateway>>) {
+    pub(super) fn follow(
+        &self,
+        views: &ViewReader,
+        gateways: watch::Receiver<Arc<CompiledGateway>>,
+        certificates: &CertificateStore,
+    ) {
+        self.certificates.get_or_init(|| certificates.clone());
         self.gateways.get_or_init(|| gateways);
         self.views.get_or_init(|| views.clone());
     }
@@ -33,11 +47,33 @@ impl EdgeHealth {
         self.draining.get_or_init(|| self.ready.hold("draining"));
     }
 
+    /// Counts the open ports with a listener that has a key pair or needs none.
+    fn count_serving_ports(&self) -> usize {
+        let (Some(gateways), Some(certificates)) = (self.gateways.get(), self.certificates.get()) else {
+            return 0;
+        };
+        let gateway = Arc::clone(&gateways.borrow());
+        let is_serving = |port: &&EdgePort| {
+            port.listeners().any(|listener| {
+                let has_key_pair = listener
+                    .certificates
+                    .iter()
+                    .any(|it| certificates.key_pair(it).is_some());
+                can_serve(listener.protocol, has_key_pair)
+            })
+        };
+        let open = self.open_ports.load_full();
+        open.iter()
+            .filter_map(|number| gateway.port(*number))
+            .filter(is_serving)
+            .count()
+    }
+
     pub(super) fn routes(&self) -> Router {
         let health = self.clone();
         let handle_health = async move || {
             let view = health.views.get().map(ViewReader::load).unwrap_or_default();
-            let port_count = health.gateways.get().map_or(0, |it| it.borrow().ports().count());
+            let port_count = health.count_serving_ports();
             match find_health_failure(&health.ready.pending(), port_count, &view, clock::wall()) {
                 None => (StatusCode::OK, "ok\n".to_owned()),
                 Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
@@ -45,6 +81,10 @@ impl EdgeHealth {
         };
         Router::new().route("/healthz", get(handle_health))
     }
+}
+
+fn can_serve(protocol: ListenerProtocol, has_key_pair: bool) -> bool {
+    has_key_pair || !matches!(protocol, ListenerProtocol::Https | ListenerProtocol::TlsTerminate)
 }
 
 /// Why clients should go elsewhere, in words that name nothing internal. A drill that moves all of the region's traffic
@@ -108,5 +148,13 @@ mod tests {
             let failure = find_health_failure(pending, 1, &build_view_of_eu(evacuated, percent), Timestamp(now));
             assert_eq!(failure, expected, "{pending:?} {evacuated} {percent} {now}");
         }
+    }
+
+    #[test]
+    fn only_listeners_that_terminate_tls_need_a_key_pair() {
+        for protocol in [ListenerProtocol::Https, ListenerProtocol::TlsTerminate] {
+            assert!(can_serve(protocol, true) && !can_serve(protocol, false));
+        }
+        assert!(can_serve(ListenerProtocol::Http, false) && can_serve(ListenerProtocol::TlsPassthrough, false));
     }
 }

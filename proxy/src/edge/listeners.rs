@@ -10,12 +10,14 @@ mod stream;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    error::Error as _,
+    io,
     sync::Arc,
     time::Duration,
 };
 
 use mesh::{
-    net::listen::{BoundedAcceptor, listen_tcp},
+    net::listen::{BoundedAcceptor, ListenError, listen_tcp},
     runtime::{ExitPolicy, ReadinessGuard, Shutdown},
 };
 use tracing::{info, warn};
@@ -23,6 +25,7 @@ use tracing::{info, warn};
 use self::{accept::PortAcceptor, context::ListenerContext, http::HttpRequestPools};
 use super::{
     certificates::{CertificateLoader, SecretSource},
+    health::OpenPorts,
     state::EdgeState,
 };
 
@@ -34,7 +37,12 @@ const SHRINK_INTERVAL: Duration = Duration::from_secs(10);
 /// Starts the tasks that load the Gateway's certificates into `state.certificates` and serve its ports, until
 /// `state.accept` is triggered. Call it once the first Gateway is published. `ready` is dropped when its certificates are
 /// loaded and its ports are open; one bad port does not hold back the others.
-pub(super) fn start_listeners(state: &Arc<EdgeState>, secrets: Arc<dyn SecretSource>, ready: ReadinessGuard) {
+pub(super) fn start_listeners(
+    state: &Arc<EdgeState>,
+    secrets: Arc<dyn SecretSource>,
+    open_ports: OpenPorts,
+    ready: ReadinessGuard,
+) {
     let ready = Arc::new(ready);
     let certificates = state.certificates.clone();
     state
@@ -56,7 +64,7 @@ pub(super) fn start_listeners(state: &Arc<EdgeState>, secrets: Arc<dyn SecretSou
         });
     let stop = state.tasks.shutdown().clone();
     state.tasks.spawn("edge-ports", ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(ports.run(ready)).await;
+        stop.run_until_triggered(ports.run(open_ports, ready)).await;
     });
 }
 
@@ -70,13 +78,14 @@ struct PortManager {
 }
 
 impl PortManager {
-    async fn run(mut self, ready: Arc<ReadinessGuard>) {
+    async fn run(mut self, open_ports: OpenPorts, ready: Arc<ReadinessGuard>) {
         let mut gateways = self.context.state.gateway.subscribe();
         let mut shrink = tokio::time::interval(SHRINK_INTERVAL);
         let mut ready = Some(ready);
         loop {
             let wanted = gateways.borrow_and_update().ports().map(|port| port.number).collect();
             self.open_only(&wanted);
+            open_ports.store(Arc::new(self.open.keys().copied().collect()));
             ready.take_if(|_| self.failed.is_empty() || !self.open.is_empty());
             tokio::select! {
                 Ok(()) = gateways.changed() => {}
@@ -110,7 +119,7 @@ impl PortManager {
             Ok(listener) => listener,
             Err(error) => {
                 if self.failed.insert(port) {
-                    warn!(port, %error, "cannot open a port; below 1024 it needs CAP_NET_BIND_SERVICE or ingress.port_offset");
+                    warn!(port, %address, error = %describe_bind_failure(&error), "cannot open a port");
                 }
                 return;
             }
@@ -129,5 +138,28 @@ impl PortManager {
             .spawn("edge-accept", ExitPolicy::Ignore, acceptor.run(socket));
         self.failed.remove(&port);
         self.open.insert(port, close);
+    }
+}
+
+/// Returns the operating system's error, with the fix for a missing privilege.
+fn describe_bind_failure(error: &ListenError) -> String {
+    match error.source().and_then(|cause| cause.downcast_ref::<io::Error>()) {
+        Some(cause) if cause.kind() == io::ErrorKind::PermissionDenied => {
+            format!("{cause}; a port below 1024 needs CAP_NET_BIND_SERVICE or ingress.port_offset")
+        }
+        Some(cause) => cause.to_string(),
+        None => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn busy_port_is_not_reported_as_a_missing_privilege() {
+        let holder = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let text = describe_bind_failure(&listen_tcp(holder.local_addr().unwrap()).unwrap_err());
+        assert!(text.contains("in use") && !text.contains("CAP_NET"), "{text}");
     }
 }
