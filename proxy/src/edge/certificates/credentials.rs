@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, LazyLock};
 
+use mesh::{identity::leaf_expiry, model::Timestamp};
 use rustls::{
-    CipherSuite,
+    CipherSuite, InconsistentKeys,
     crypto::{CryptoProvider, aws_lc_rs},
     sign::CertifiedKey,
 };
@@ -52,6 +53,11 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
+    pub(super) fn is_expired(&self, now: Timestamp) -> bool {
+        let leaf = self.key_pair.as_ref().and_then(|pair| pair.cert.first());
+        leaf.and_then(leaf_expiry).is_some_and(|at| at.0 < now.0)
+    }
+
     /// Returns what is in use after a new version of the Secret.
     pub(super) fn with_version(&self, data: &SecretData) -> Self {
         let (key_pair, authorities) = (parse_key_pair(data), parse_authorities(data));
@@ -88,8 +94,23 @@ fn parse_key_pair(data: &SecretData) -> Result<Option<Arc<CertifiedKey>>, Creden
     }
     let chain = parse_sections(chain.unwrap_or_default(), "tls.crt")?;
     let key = PrivateKeyDer::from_pem_slice(key.unwrap_or_default()).map_err(|_| CredentialError::Pem("tls.key"))?;
-    let pair = CertifiedKey::from_der(chain, key, &CRYPTO_PROVIDER).map_err(CredentialError::KeyPair)?;
+    let key = CRYPTO_PROVIDER.key_provider.load_private_key(key);
+    let pair = CertifiedKey::new(chain, key.map_err(CredentialError::KeyPair)?);
+    check_keys_match(&pair)?;
     Ok(Some(Arc::new(pair)))
+}
+
+/// Unlike [`CertifiedKey::keys_match`], this accepts X.509 v1 certificates.
+fn check_keys_match(pair: &CertifiedKey) -> Result<(), CredentialError> {
+    let der = pair.end_entity_cert().map_err(CredentialError::KeyPair)?;
+    let (Ok(([], leaf)), Some(key)) = (x509_parser::parse_x509_certificate(der), pair.key.public_key()) else {
+        return pair.keys_match().map_err(CredentialError::KeyPair);
+    };
+    let key: &[u8] = key.as_ref();
+    if key != leaf.public_key().raw {
+        return Err(CredentialError::KeyPair(InconsistentKeys::KeyMismatch.into()));
+    }
+    Ok(())
 }
 
 fn parse_authorities(data: &SecretData) -> Result<Authorities, CredentialError> {
@@ -154,5 +175,21 @@ mod tests {
                 .certificates
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn expiry_is_detected() {
+        let loaded = Credentials::default().with_version(&generate(["cert", "key"]));
+        assert!(loaded.is_expired(Timestamp(i64::MAX)) && !loaded.is_expired(Timestamp(0)));
+    }
+
+    #[test]
+    fn version_1_certificate_matches_its_key() {
+        let pair = parse_key_pair(&generate(["cert", "key"])).unwrap().unwrap();
+        let mut der = pair.cert[0].to_vec();
+        let version = der.windows(5).position(|field| field == [0xa0, 3, 2, 1, 2]).unwrap();
+        der[version + 4] = 0;
+        let pair = CertifiedKey::new(vec![der.into()], Arc::clone(&pair.key));
+        assert!(pair.keys_match().is_err() && check_keys_match(&pair).is_ok());
     }
 }

@@ -12,7 +12,7 @@ use futures_util::{
 };
 use mesh::{
     edge::{CaCertificates, CertificateRef, CompiledGateway},
-    runtime::ReadinessGuard,
+    runtime::{ReadinessGuard, clock},
 };
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -128,6 +128,7 @@ impl CertificateLoader {
         match &loaded.error {
             Some(error) => warn!(certificate, %error, "invalid certificate; the last valid one, if any, stays in use"),
             None if data.is_empty() => warn!(certificate, "certificate not found; TLS handshakes that need it fail"),
+            None if loaded.is_expired(clock::wall()) => warn!(certificate, "expired certificate loaded; renew it"),
             None => info!(certificate, "certificate loaded"),
         }
     }
