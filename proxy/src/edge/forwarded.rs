@@ -78,7 +78,7 @@ impl ForwardingHeaders {
         if self.is_trusted {
             client.address = find_client_address(headers, client.address, config);
             client.is_https = match list_entries(headers, &FORWARDED_PROTO).next_back() {
-                Some(scheme) => scheme.eq_ignore_ascii_case(b"https"),
+                Some(scheme) => scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"),
                 None => client.is_https,
             };
             let is_plain = |id: &&HeaderValue| id.len() <= REQUEST_ID_BYTES_MAX && id.to_str().is_ok();
@@ -235,5 +235,15 @@ mod tests {
         let mut headers = rewrite("192.0.2.7", &[("cdn-loop", "cdn.example; v=1, isthmus, other")]);
         let passes = (0..100).take_while(|_| record_ingress_pass(&mut headers));
         assert_eq!(passes.count(), PASSES_MAX - 1);
+    }
+
+    #[test]
+    fn websocket_schemes_count_as_their_http_schemes() {
+        for (sent, scheme) in [("wss", "https"), ("ws", "http")] {
+            assert_eq!(
+                rewrite("10.0.0.1", &[("x-forwarded-proto", sent)])[FORWARDED_PROTO],
+                scheme
+            );
+        }
     }
 }

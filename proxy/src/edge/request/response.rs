@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http::{
-    HeaderMap, HeaderValue,
+    HeaderMap, HeaderValue, StatusCode,
     header::{CONTENT_LENGTH, CONTENT_TYPE},
     response,
 };
@@ -114,6 +114,10 @@ impl<R: ResponseWriter> ResponseWriter for PublicResponder<'_, R> {
         if let Some(edits) = &self.edits {
             edits.apply(&mut head.headers);
         }
+        // HTTP/2 clients reject a length that no body follows.
+        if head.status == StatusCode::NO_CONTENT {
+            head.headers.remove(CONTENT_LENGTH);
+        }
         self.respond.send_head(head, end_of_stream)
     }
 
@@ -175,8 +179,6 @@ impl<R: ResponseWriter> WriteBody for PublicResponder<'_, R> {
 
 #[cfg(test)]
 mod tests {
-    use http::StatusCode;
-
     use super::*;
     use crate::{http::exchange, inbound::access::DenialResponse, outbound::routing::ingress::CollectedResponse};
 
@@ -213,5 +215,12 @@ mod tests {
             (headers[CONTENT_TYPE].to_str().unwrap(), &*text),
             ("text/html", "<p>Log in")
         );
+    }
+
+    #[tokio::test]
+    async fn no_content_response_has_no_length() {
+        let mut head = exchange::new_response_head(StatusCode::NO_CONTENT);
+        head.headers.insert(CONTENT_LENGTH, HeaderValue::from_static("5"));
+        assert!(!send((head, String::new())).await.0.contains_key(CONTENT_LENGTH));
     }
 }
