@@ -1,7 +1,8 @@
 //! Pending writes to Kubernetes objects, and the task that performs them.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use k8s_openapi::jiff::Timestamp;
 use kube::{
     Api, Client, ResourceExt,
@@ -16,6 +17,8 @@ use tracing::warn;
 use super::objects::MANAGED_BY;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Writes in flight at once. A Gateway takes a dozen calls, and a busy API server is slow to answer each.
+const CONCURRENT_WRITES_MAX: usize = 8;
 /// Field manager for server-side apply.
 const FIELD_MANAGER: &str = "isthmus";
 
@@ -68,11 +71,25 @@ impl KubeWriteOp {
 pub(super) async fn run_kube_writer(client: &Client, mut changes: watch::Receiver<Vec<PendingKubeWrite>>) {
     while changes.changed().await.is_ok() {
         let due = changes.borrow_and_update().clone();
-        for due in due {
-            if !due.try_write(client).await {
-                // Stop after a timeout: the remaining writes would time out too.
-                break;
+        write_batch(&due, |write| write.try_write(client)).await;
+    }
+}
+
+/// Consecutive writes with the same kind and operation run concurrently. Others keep their order, since an object may
+/// need an earlier one. Stops after a timeout, because the remaining writes would time out too.
+async fn write_batch<'a, F>(batch: &'a [PendingKubeWrite], try_write: impl Fn(&'a PendingKubeWrite) -> F)
+where
+    F: Future<Output = bool>,
+{
+    let groups: Vec<_> = batch.chunk_by(PendingKubeWrite::has_same_kind_and_operation).collect();
+    for group in groups {
+        let mut waiting = group.iter();
+        let mut running: FuturesUnordered<_> = waiting.by_ref().take(CONCURRENT_WRITES_MAX).map(&try_write).collect();
+        while let Some(has_responded) = running.next().await {
+            if !has_responded {
+                return;
             }
+            running.extend(waiting.next().map(&try_write));
         }
     }
 }
@@ -101,6 +118,10 @@ impl PendingKubeWrite {
     pub(super) fn delete(resource: &ApiResource, object: &DynamicObject) -> Self {
         let (uid, resource_version) = (object.uid(), object.resource_version());
         KubeWriteOp::Delete(Preconditions { uid, resource_version }).for_object(resource, object)
+    }
+
+    fn has_same_kind_and_operation(&self, other: &Self) -> bool {
+        self.resource == other.resource && mem::discriminant(&self.change) == mem::discriminant(&other.change)
     }
 
     /// Performs the write. Returns false if the API server timed out.
@@ -159,4 +180,36 @@ pub(super) fn now_rfc3339() -> String {
 pub(super) fn format_rfc3339(ms: i64) -> String {
     let time = Timestamp::from_millisecond(ms).unwrap_or_default();
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
+
+    use super::*;
+
+    /// The second at which each write starts, if each takes one. Needs a paused clock.
+    async fn list_start_times(batch: &[PendingKubeWrite], has_responded: bool) -> Vec<u64> {
+        let (started, times) = (clock::now(), RefCell::new(Vec::new()));
+        let try_write = |_| async {
+            times.borrow_mut().push(started.elapsed().as_secs());
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            has_responded
+        };
+        write_batch(batch, try_write).await;
+        times.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn similar_writes_overlap_until_one_times_out() {
+        let (role, binding) = (ApiResource::erase::<Role>(&()), ApiResource::erase::<RoleBinding>(&()));
+        let mut batch = vec![PendingKubeWrite::apply(&role, Value::Null); CONCURRENT_WRITES_MAX + 1];
+        batch.push(PendingKubeWrite::apply(&binding, Value::Null));
+        batch.push(PendingKubeWrite::delete(&binding, &DynamicObject::new("old", &binding)));
+        let first = vec![0; CONCURRENT_WRITES_MAX];
+        assert_eq!(list_start_times(&batch, false).await, first);
+        assert_eq!(list_start_times(&batch, true).await, [first, vec![1, 2, 3]].concat());
+    }
 }
