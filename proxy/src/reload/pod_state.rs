@@ -3,7 +3,11 @@
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
-use mesh::{model::NODE_LABEL, ops::write_atomically, runtime::clock};
+use mesh::{
+    model::{FRONTED_ADDRESS_LABEL, NODE_LABEL},
+    ops::write_atomically,
+    runtime::clock,
+};
 use prost::Message;
 use proto::registry::v1 as pb;
 use tokio::{sync::watch, time::Instant};
@@ -39,6 +43,10 @@ impl ReportedPod {
         }
         if let Some(node) = configured.get(NODE_LABEL) {
             labels.insert(NODE_LABEL.to_owned(), node.clone());
+        }
+        // Tells routing that the client is behind the shared proxy.
+        if let Some(pod) = config.application {
+            labels.insert(FRONTED_ADDRESS_LABEL.to_owned(), pod.to_string());
         }
         labels
     }

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::spiffe::SpiffeId;
 
-/// The label in which the shared proxy names the address of the pod that an endpoint forwards to.
+/// The label in which the shared proxy names the address of the pod behind an endpoint or client.
 pub const FRONTED_ADDRESS_LABEL: &str = "isthmus.dev/fronted-address";
 /// The label of an endpoint whose state follows Kubernetes' EndpointSlices instead of its proxy's health checks.
 pub const READINESS_LABEL: (&str, &str) = ("isthmus.dev/readiness", "kubernetes");

@@ -149,6 +149,8 @@ pub enum RankReason {
     OtherNode,
     /// The same pod is called through this other endpoint.
     SamePod(EndpointId),
+    /// The client called a ServiceImport's address, and this region does not export the service.
+    NotExported,
 }
 
 /// An endpoint that may receive traffic, with its rank and share.

@@ -223,3 +223,13 @@ fn service_with_many_ports_and_long_port_names_is_registered() {
     assert_eq!(ports.len(), 256);
     assert!(ports.into_iter().all(|port| mesh::model::Port::try_from(port).is_ok()));
 }
+
+#[test]
+fn only_a_pod_behind_the_shared_proxy_has_a_fronted_address() {
+    let mut config = Config::parse(POD).unwrap();
+    for address in [None, Some("10.0.0.9")] {
+        config.application = address.map(|it| it.parse().unwrap());
+        let mut labels = ReportedPod::default().workload_labels(&config);
+        assert_eq!(labels.remove(mesh::model::FRONTED_ADDRESS_LABEL).as_deref(), address);
+    }
+}

@@ -1,10 +1,10 @@
-//! Excludes the endpoints that a client may not use: those without a proxy where mutual TLS is required, and those on
-//! other nodes under `internalTrafficPolicy: Local`. Deterministic, no I/O.
+//! Excludes the endpoints that a client may not use: those without a proxy where mutual TLS is required, those on other
+//! nodes under `internalTrafficPolicy: Local`, and unexported ones behind a ServiceImport. Deterministic, no I/O.
 
 use super::{RankReason, RouteQuery};
 use crate::{
     access::{EffectiveMtlsModes, PolicyWorkload},
-    model::{Endpoint, NODE_LABEL},
+    model::{Endpoint, ExportAudience, FRONTED_ADDRESS_LABEL, NODE_LABEL},
     route::policy::{local_selectors, requires_istio_mutual},
     rules::access::MtlsMode,
 };
@@ -12,6 +12,7 @@ use crate::{
 /// Returns the reason if the query's client may not use the endpoint.
 pub(super) fn check_eligible(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Result<(), RankReason> {
     check_node(query, endpoint)?;
+    check_exported(query, endpoint)?;
     let Some(target) = endpoint.direct_target() else {
         return Ok(());
     };
@@ -58,6 +59,22 @@ fn check_node(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Result<(), RankRea
     }
 }
 
+/// A client of the shared proxy has called a ServiceImport's address, which stands only for exported endpoints. A service
+/// that no peer defines can only be the destination of a route, and needs no export.
+fn check_exported(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Result<(), RankReason> {
+    let own = &query.source.locality.region;
+    if query.source.client.labels.get(FRONTED_ADDRESS_LABEL).is_none() || endpoint.locality.region != *own {
+        return Ok(());
+    }
+    let is_exported_only_by_peers = query.entry.service.as_ref().is_some_and(|service| {
+        service.exported_to == ExportAudience::Nobody && service.origins.iter().any(|origin| origin != own)
+    });
+    match is_exported_only_by_peers {
+        true => Err(RankReason::NotExported),
+        false => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -65,7 +82,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use crate::{
-        model::{CatalogResource, ConfigObject, DirectTarget, EndpointTransport, NODE_LABEL, ObjectId, Timestamp},
+        model::{
+            CatalogResource, ConfigObject, DirectTarget, EndpointTransport, ExportAudience, FRONTED_ADDRESS_LABEL,
+            NODE_LABEL, ObjectId, Timestamp,
+        },
         route::failover::fixture::TestMesh,
         rules::INTERNAL_TRAFFIC_POLICY_ANNOTATION,
     };
@@ -133,6 +153,26 @@ mod tests {
                 assert!(excluded[0].starts_with("eu-a-bare: has no proxy, and "), "{excluded:?}");
                 assert!(excluded[0].ends_with(cause), "{excluded:?}");
             }
+        }
+    }
+
+    #[test]
+    fn client_of_the_shared_proxy_skips_local_endpoints_that_are_not_exported() {
+        let local = "eu-a 50, eu-a-bare 50";
+        for (origins, exported_to, expected) in [
+            ("eu us", ExportAudience::Nobody, "us-a 100"),
+            ("eu us", ExportAudience::Everybody, local),
+            ("eu", ExportAudience::Nobody, local),
+        ] {
+            let mut mesh = build_mixed_mesh("eu-a eu-a-bare us-a");
+            let CatalogResource::Service(service) = &mut mesh.resources[0] else {
+                panic!("the first resource is pay.shop")
+            };
+            service.origins = origins.split(' ').map(|region| region.parse().unwrap()).collect();
+            service.exported_to = exported_to;
+            assert_eq!(mesh.shares(), local, "a client with a sidecar");
+            mesh.client_labels = [(FRONTED_ADDRESS_LABEL, "10.1.0.2")].into_iter().collect();
+            assert_eq!(mesh.shares(), expected, "{origins}");
         }
     }
 

@@ -30,6 +30,7 @@ impl fmt::Display for RankReason {
             Self::MutualTlsRequired(rule) => write!(f, "has no proxy, and {rule}"),
             Self::DirectInOtherCluster(id) => write!(f, "has no proxy, so only clients in cluster {id} can reach it"),
             Self::OtherNode => f.write_str("not on the client's node, and internalTrafficPolicy is Local"),
+            Self::NotExported => f.write_str("not exported, and the client called the ServiceImport"),
             Self::SamePod(other) => write!(f, "the same pod is called as {other}"),
         }
     }
