@@ -82,6 +82,9 @@ pub(super) fn merge_definitions_in(
             }
         }
     }
+    if Some(first.region) == own {
+        add_unnamed_ports(&mut ports, &origins, ports_max);
+    }
     sort_ports(&mut ports);
     let is_peer_port = |port: &&Port| Some(first.region) == own && !first.ports.contains(port);
     Some(Service {
@@ -95,6 +98,17 @@ pub(super) fn merge_definitions_in(
         exported_to: mesh::model::ExportAudience::Nobody,
         headless: first.headless,
     })
+}
+
+/// Keeps the numbers of the ports that lost their names. A ServiceImport has the ports of the oldest export, which must
+/// be reachable even though the local definition wins here.
+fn add_unnamed_ports(ports: &mut Vec<Port>, origins: &[ServiceOrigin<'_>], ports_max: usize) {
+    for port in origins.iter().flat_map(|origin| origin.ports) {
+        if ports.len() < ports_max && ports.iter().all(|other| other.number != port.number) {
+            let name = String::new();
+            ports.push(Port { name, ..*port });
+        }
+    }
 }
 
 pub(super) fn sort_ports(ports: &mut [Port]) {
@@ -199,6 +213,15 @@ mod tests {
             let received = Service::try_from(proto::registry::v1::Service::from(service.clone()));
             assert_eq!(received.expect("valid"), service);
         }
+    }
+
+    #[test]
+    fn peer_port_with_the_name_of_a_local_one_keeps_its_number() {
+        let eu = [build_port("web", 8080, Protocol::Http)];
+        let us = [build_port("web", 80, Protocol::Tcp)];
+        let service = merge_in_region("eu", &[("eu", 2, false, &eu), ("us", 1, false, &us)]);
+        assert_eq!(service.ports, [build_port("", 80, Protocol::Tcp), eu[0].clone()]);
+        assert_eq!(service.peer_ports, [80]);
     }
 
     #[test]
