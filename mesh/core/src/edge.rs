@@ -26,7 +26,7 @@ pub use compiled::{CompiledGateway, EdgeDecision};
 pub use condition::StatusCondition;
 pub use frontend::{GATEWAY_NAME_LABEL, GatewaySelector, list_gateways};
 pub use listener::{ClientValidation, EdgeListener, EdgePort, PortProtocol};
-pub use review::GatewayReviewer;
+pub use review::{GatewayReviewer, INGRESS_WARNING_PREFIX};
 pub use rule::EdgeRule;
 pub use status::{ClusterFacts, GatewayStatus, ListenerSetStatus, ListenerStatus, PolicyStatus, RouteParentStatus};
 

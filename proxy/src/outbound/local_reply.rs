@@ -16,6 +16,16 @@ use crate::http::{
 /// The gRPC status code UNAVAILABLE, which clients may retry.
 const UNAVAILABLE: u16 = 14;
 
+/// The cause with which an egress gateway refuses an internal address. Clients compare it, so it must not change.
+pub(crate) const DENIED_BY_RANGES: &str = "egress_gateway.allowed_ranges";
+
+fn describe_egress_denial(target: &str, by: &str) -> String {
+    if by == DENIED_BY_RANGES {
+        return format!("the egress gateway refuses {target} because its address is internal; add the address to {by}");
+    }
+    format!("{target} is outside the mesh, and {by} does not allow it")
+}
+
 /// Why the proxy responded with an error in place of the application. A `target` is `service:port`, or `host:port` outside the mesh.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum OutboundError {
@@ -46,7 +56,7 @@ pub(crate) enum OutboundError {
     Loop,
     #[error("tenant {tenant} is over its quota; try again in {} s", retry_after_seconds(*.after))]
     OverQuota { after: Duration, tenant: String },
-    #[error("{target} is outside the mesh, and {by} does not allow it")]
+    #[error("{}", describe_egress_denial(.target, .by))]
     EgressDenied { target: String, by: String },
     #[error("no response from {target}, a host outside the mesh\nreason: {reason}")]
     ExternalFailed { target: String, reason: String },
@@ -140,6 +150,7 @@ impl OutboundError {
             Self::NoBackend { .. } => "get VirtualService".to_owned(),
             Self::EndpointsUnknown(_) => "status".to_owned(),
             Self::OverQuota { .. } => "tenants".to_owned(),
+            Self::EgressDenied { by, .. } if by == DENIED_BY_RANGES => return format!("isthmus: {self}\n"),
             Self::EgressDenied { by, .. } if by.starts_with("Sidecar ") => "get ServiceEntry -A".to_owned(),
             Self::EgressDenied { .. } => "get EgressPolicy".to_owned(),
             Self::Overflow { target, .. }
@@ -264,6 +275,19 @@ mod tests {
         for part in ["pay.shop:80", "nobody is there", "isthmus why eu/a pay.shop:80"] {
             assert!(text.contains(part), "{text}");
         }
+    }
+
+    #[test]
+    fn refused_internal_address_names_the_setting_and_no_policy() {
+        let refusal = OutboundError::EgressDenied {
+            target: "a.test:80".into(),
+            by: DENIED_BY_RANGES.into(),
+        };
+        let text = refusal.message(&test_locality());
+        assert!(
+            text.ends_with("add the address to egress_gateway.allowed_ranges\n"),
+            "{text}"
+        );
     }
 
     #[test]

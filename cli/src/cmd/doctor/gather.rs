@@ -11,7 +11,7 @@ use mesh::{
     runtime::clock,
 };
 use proto::admin::v1::{
-    DiagnoseRequest, DrillRunList, Event, ListDrillRunsRequest, Node, NodeFacts, ServiceHealthList,
+    DiagnoseRequest, DrillRunList, Event, ListDrillRunsRequest, Node, NodeFacts, ServiceHealthList, StatusRequest,
 };
 
 use crate::{
@@ -43,6 +43,8 @@ pub(super) struct DoctorInputs {
     pub(super) events: Vec<Event>,
     /// `None` without a quorum, or if the registry keeps no drill reports.
     pub(super) drills: Option<DrillRunList>,
+    /// The warnings of `isthmus status`. Empty without a quorum.
+    pub(super) status_warnings: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -115,6 +117,7 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         health: None,
         events: Vec::new(),
         drills: None,
+        status_warnings: Vec::new(),
     };
     if let Some(identity) = identity {
         Box::pin(add_region_reports(&mut inputs, &identity, global.timeout)).await;
@@ -137,6 +140,8 @@ async fn add_region_reports(inputs: &mut DoctorInputs, identity: &LocalIdentity,
             }
             if has_quorum && health.is_some() {
                 inputs.drills = rpc!(client.list_drill_runs(ListDrillRunsRequest::default())).await.ok();
+                let status = rpc!(client.get_status(StatusRequest::default())).await;
+                inputs.status_warnings = status.map(|it| it.warnings).unwrap_or_default();
             }
             CliResult::Ok(health)
         };

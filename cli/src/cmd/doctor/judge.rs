@@ -14,7 +14,7 @@ mod services;
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use mesh::model::Timestamp;
+use mesh::{edge::INGRESS_WARNING_PREFIX, model::Timestamp};
 use proto::admin::v1::{NodeFacts, Reach};
 
 use self::clocks::ClockOffsets;
@@ -66,7 +66,21 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
             run("drills", services::check_drills, "no region to evacuate");
         }
     }
+    all.extend(check_ingress(&inputs.status_warnings).list);
     all
+}
+
+/// Yields nothing without a warning, since the region may have no ingress.
+fn check_ingress(warnings: &[String]) -> DoctorCheckFindings {
+    let mut findings = DoctorCheckFindings::new("ingress");
+    for seen in warnings.iter().filter_map(|it| it.strip_prefix(INGRESS_WARNING_PREFIX)) {
+        findings.add_warning(
+            "ingress-misconfigured",
+            seen,
+            "correct the object, or start what is missing",
+        );
+    }
+    findings
 }
 
 type DoctorCheck = fn(&DiagnosisContext<'_>, &mut DoctorCheckFindings);

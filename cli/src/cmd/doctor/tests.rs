@@ -99,6 +99,7 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
         },
         probes,
         health: None,
+        status_warnings: Vec::new(),
         events: Vec::new(),
         drills: None,
     }
@@ -472,4 +473,14 @@ fn unreachable_registry_reports_the_cause() {
         };
         assert_eq!(diagnose_probes(vec![asked]), [name]);
     }
+}
+
+#[test]
+fn status_warnings_about_gateways_are_findings() {
+    let mut inputs = build_doctor_inputs(vec![build_responding_node(build_healthy_node_facts(1, 1), 0)]);
+    inputs.status_warnings = vec!["ingress: no ingress serves Gateway a/b".into(), "other".into()];
+    let findings = run_doctor_checks(&inputs);
+    let found: Vec<_> = findings.iter().filter(|it| it.check == "ingress").collect();
+    assert_eq!(found.len(), 1);
+    assert_eq!(found[0].seen, "no ingress serves Gateway a/b");
 }

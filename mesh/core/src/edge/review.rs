@@ -13,12 +13,15 @@ use super::{
 use crate::{
     model::ObjectId,
     rules::{
-        FieldFinding, ParsedObject, RouteMergeMode, RouteSet, Spec,
+        FieldFinding, ParsedObject, RouteDestination, RouteMergeMode, RouteSet, Spec,
         access::PolicyTarget,
-        gateway::{GatewayParent, GatewayParentKind, ISTIO_GATEWAY_KIND, NamespacedName},
+        gateway::{GATEWAY_CLASS, GatewayParent, GatewayParentKind, ISTIO_GATEWAY_KIND, NamespacedName},
     },
     view::View,
 };
+
+/// Starts each status warning about Gateways and what refers to them. `isthmus doctor` selects them by it.
+pub const INGRESS_WARNING_PREFIX: &str = "ingress: ";
 
 /// Reviews Gateways and what refers to them against the other objects of one view. Resolves each Gateway once.
 #[derive(Debug)]
@@ -54,6 +57,28 @@ impl<'a> GatewayReviewer<'a> {
             }
             rule => Vec::from_iter(rule.policy_targets().iter().filter_map(|it| check_target(view, id, it))),
         }
+    }
+
+    /// Returns the listeners that are not served because of their own fields. [`Self::review`] leaves them to the
+    /// parser, whose warnings a status lacks.
+    #[must_use]
+    pub fn list_invalid_listeners(parsed: &ParsedObject) -> Vec<FieldFinding> {
+        let listeners = match &parsed.rule {
+            Spec::Gateway(spec) if *spec.class == *GATEWAY_CLASS => spec.listeners.iter(),
+            Spec::ListenerSet(set) => set.listeners.iter(),
+            _ => return Vec::new(),
+        };
+        let mut findings = Vec::new();
+        for (at, listener) in listeners.enumerate() {
+            let fix = match listener.protocol {
+                None => "use the protocol HTTP, HTTPS, TLS or TCP",
+                Some(it) if it.terminates_tls() && listener.certificates.is_empty() => "add tls.certificateRefs",
+                Some(_) => continue,
+            };
+            let text = format!("listener {} is not served; {fix}", listener.name);
+            findings.push(FieldFinding::warning(&format!("spec.listeners[{at}]"), text));
+        }
+        findings
     }
 
     fn resolve(&mut self, gateway: &NamespacedName) -> &(GatewaySelector, Frontend) {
@@ -119,6 +144,8 @@ impl<'a> GatewayReviewer<'a> {
             let mut services = list_route_destinations(routes).filter(|to| to.host.service().is_some());
             let problem = services.find_map(|to| resolve_backend(self.view, id, to).err());
             findings.extend(problem.map(|it| FieldFinding::warning("spec.rules", it.message)));
+            let missing = list_route_destinations(routes).find_map(|to| describe_missing_port(self.view, to));
+            findings.extend(missing.map(|text| FieldFinding::warning("spec.rules", text)));
         }
         findings
     }
@@ -145,6 +172,18 @@ impl<'a> GatewayReviewer<'a> {
             .err()
             .map(|problem| format!("has no effect: {}", problem.message))
     }
+}
+
+fn describe_missing_port(view: &View, to: &RouteDestination) -> Option<String> {
+    let (service, _) = view.service(to.host.service()?)?;
+    let port = to.port.filter(|port| service.port(*port).is_none())?;
+    let known: Vec<_> = service.ports.iter().map(|it| it.number.to_string()).collect();
+    let known = if known.is_empty() {
+        "none".to_owned()
+    } else {
+        known.join(", ")
+    };
+    Some(format!("{} has no port {port}; it has {known}", service.name))
 }
 
 /// A view without services was built from files, which may not be all that there are.

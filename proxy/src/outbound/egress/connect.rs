@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     outbound::{
-        local_reply::OutboundError,
+        local_reply::{DENIED_BY_RANGES, OutboundError},
         routing::state::{OutboundState, OutboundWorker},
     },
     roots,
@@ -186,7 +186,7 @@ async fn dial_filtered(
         if allowed.is_empty() {
             return Err(OutboundError::EgressDenied {
                 target: target.to_owned(),
-                by: "egress_gateway.allowed_ranges, which must list its internal address,".to_owned(),
+                by: DENIED_BY_RANGES.to_owned(),
             });
         }
         let connected = connect_any_address(allowed).await;

@@ -4,7 +4,10 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use mesh::{
-    edge::{ClusterFacts, GatewayReviewer, GatewaySelector, GatewayStatus, NamespacedName, list_gateways},
+    edge::{
+        ClusterFacts, GatewayReviewer, GatewaySelector, GatewayStatus, INGRESS_WARNING_PREFIX, NamespacedName,
+        list_gateways,
+    },
     model::{ServiceName, View},
     rules::{ParsedObject, Spec, access::is_root_namespace},
 };
@@ -107,7 +110,8 @@ pub(super) fn list_gateway_findings(view: &View) -> Vec<String> {
     let mut reviewer = GatewayReviewer::new(view);
     let mut warnings = Vec::new();
     for parsed in list_local_objects(view) {
-        let findings = reviewer.review(parsed).into_iter();
+        let invalid = GatewayReviewer::list_invalid_listeners(parsed);
+        let findings = invalid.into_iter().chain(reviewer.review(parsed));
         warnings.extend(findings.map(|it| format!("{}: {}: {}", parsed.object.id, it.path, it.text)));
     }
     warnings
@@ -161,7 +165,11 @@ pub(super) fn list_gateway_warnings(view: &View, state: &CatalogState) -> Vec<St
         list_missing_backends(view),
         list_foreign_files(view, &ingresses),
     ];
-    abbreviate_warnings(unserved.chain(others.concat()).collect())
+    let warnings = abbreviate_warnings(unserved.chain(others.concat()).collect());
+    warnings
+        .iter()
+        .map(|it| format!("{INGRESS_WARNING_PREFIX}{it}"))
+        .collect()
 }
 
 /// Replaces the warnings beyond the limit by their number.

@@ -185,3 +185,25 @@ fn valid_gateways_that_no_ingress_serves_are_accepted_with_a_warning() {
         assert!(parsed.is_some() && findings.len() == 1, "{findings:?}");
     }
 }
+
+#[test]
+fn backend_port_that_the_service_lacks_warns() {
+    let mut region = Region::with_gateway(json!({"listeners": [http_listener("http", None)]}));
+    let mut route = route_to("pay.shop");
+    route["rules"][0]["backendRefs"][0]["port"] = json!(7001);
+    region.apply("HTTPRoute", "shop/a", route);
+    let id = build_id("HTTPRoute", "shop/a", "eu");
+    let findings = GatewayReviewer::new(&region.view).review(region.view.object(&id).unwrap());
+    assert_eq!(findings[0].text, "pay.shop has no port 7001; it has 80");
+}
+
+#[test]
+fn listeners_with_invalid_fields_are_listed() {
+    let bare = json!({"name": "bare", "port": 443, "protocol": "HTTPS"});
+    let udp = json!({"name": "udp", "port": 53, "protocol": "UDP"});
+    let region = Region::with_gateway(json!({"listeners": [http_listener("http", None), bare, udp]}));
+    let id = build_id("Gateway", "shop/public", "eu");
+    let findings = GatewayReviewer::list_invalid_listeners(region.view.object(&id).unwrap());
+    let paths: Vec<_> = findings.iter().map(|it| it.path.as_str()).collect();
+    assert_eq!(paths, ["spec.listeners[1]", "spec.listeners[2]"]);
+}
