@@ -202,7 +202,7 @@ impl InboundAuthorizer {
             // A peer that a SameMesh names can join or leave without a change to any object.
             let has_other_peers = !view.has_same_routing_context(&seen)
                 && access::same_mesh_domains(&view) != access::same_mesh_domains(&seen);
-            if view.region() != seen.region() || !view.has_same_objects(&seen) || has_other_peers {
+            if view.region() != seen.region() || !view.has_same_mesh_objects(&seen) || has_other_peers {
                 self.apply_view(&view);
             }
             seen = view;

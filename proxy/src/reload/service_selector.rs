@@ -33,7 +33,7 @@ pub(crate) async fn sync_selected_services(
             settings.set_pod_metadata(&pod);
         }
         let (view, config, now) = (views.load(), settings.current(), clock::now());
-        let is_same = seen.as_ref().is_some_and(|seen| seen.has_same_objects(&view));
+        let is_same = seen.as_ref().is_some_and(|seen| seen.has_same_mesh_objects(&view));
         let mut selection = select_services(&view, &config, &pod);
         let due = departures.delay(&mut selection, now);
         if !is_same || config.selected != selection.services || config.live_pod != selection.pod {
