@@ -3,7 +3,7 @@ use std::{fs, path::Path};
 use super::*;
 
 /// Limits that are private constants in other files, as (name on the reference page, file, constant).
-const CONSTANTS: [(&str, &str, &str); 28] = [
+const CONSTANTS: [(&str, &str, &str); 29] = [
     ("name-length", "mesh/core/src/names/id.rs", "LABEL_BYTES_MAX"),
     (
         "regex-length",
