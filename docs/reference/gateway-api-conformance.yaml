@@ -1,24 +1,45 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-27T05:00:26Z"
+date: "2026-12-27T06:26:07Z"
 gatewayAPIChannel: experimental
 gatewayAPIVersion: v1.6.3
 implementation:
-  contact:
-  - https://isthmus.dev
   organization: isthmus
   project: isthmus
-  url: https://isthmus.dev
   version: 0.3.0
 kind: ConformanceReport
 mode: default
 profiles:
 - core:
-    failedTests:
-    - GatewayInvalidRouteKind
-    result: failure
+    result: success
     statistics:
-      Failed: 1
+      Failed: 0
       Passed: 18
+      Skipped: 0
+  extended:
+    result: success
+    statistics:
+      Failed: 0
+      Passed: 11
+      Skipped: 0
+    supportedFeatures:
+    - GatewayAddressEmpty
+    - GatewayBackendClientCertificate
+    - GatewayFrontendClientCertificateValidation
+    - GatewayFrontendClientCertificateValidationInsecureFallback
+    - GatewayHTTPListenerIsolation
+    - GatewayHTTPSListenerDetectMisdirectedRequests
+    - GatewayInfrastructure
+    - GatewayPort8080
+    - GatewayStaticAddresses
+    - ListenerSet
+    - TCPRoute
+  name: GATEWAY-TCP
+  summary: Core tests succeeded. Extended tests succeeded.
+- core:
+    result: success
+    statistics:
+      Failed: 0
+      Passed: 19
       Skipped: 0
   extended:
     result: success
@@ -40,14 +61,12 @@ profiles:
     - TLSRouteModeMixed
     - TLSRouteModeTerminate
   name: GATEWAY-TLS
-  summary: Core tests failed with 1 test failures. Extended tests succeeded.
+  summary: Core tests succeeded. Extended tests succeeded.
 - core:
-    failedTests:
-    - GatewayInvalidRouteKind
-    result: failure
+    result: success
     statistics:
-      Failed: 1
-      Passed: 35
+      Failed: 0
+      Passed: 36
       Skipped: 0
   extended:
     result: success
@@ -95,14 +114,12 @@ profiles:
     - HTTPRouteSchemeRedirect
     - ListenerSet
   name: GATEWAY-HTTP
-  summary: Core tests failed with 1 test failures. Extended tests succeeded.
+  summary: Core tests succeeded. Extended tests succeeded.
 - core:
-    failedTests:
-    - GatewayInvalidRouteKind
-    result: failure
+    result: success
     statistics:
-      Failed: 1
-      Passed: 13
+      Failed: 0
+      Passed: 14
       Skipped: 0
   extended:
     result: success
@@ -122,32 +139,4 @@ profiles:
     - GatewayStaticAddresses
     - ListenerSet
   name: GATEWAY-GRPC
-  summary: Core tests failed with 1 test failures. Extended tests succeeded.
-- core:
-    failedTests:
-    - GatewayInvalidRouteKind
-    result: failure
-    statistics:
-      Failed: 1
-      Passed: 17
-      Skipped: 0
-  extended:
-    result: success
-    statistics:
-      Failed: 0
-      Passed: 11
-      Skipped: 0
-    supportedFeatures:
-    - GatewayAddressEmpty
-    - GatewayBackendClientCertificate
-    - GatewayFrontendClientCertificateValidation
-    - GatewayFrontendClientCertificateValidationInsecureFallback
-    - GatewayHTTPListenerIsolation
-    - GatewayHTTPSListenerDetectMisdirectedRequests
-    - GatewayInfrastructure
-    - GatewayPort8080
-    - GatewayStaticAddresses
-    - ListenerSet
-    - TCPRoute
-  name: GATEWAY-TCP
-  summary: Core tests failed with 1 test failures. Extended tests succeeded.
+  summary: Core tests succeeded. Extended tests succeeded.
