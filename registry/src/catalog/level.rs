@@ -10,6 +10,7 @@
 //! - 7: drills that the registry runs, and their reports; changes to the exports that an unchanged VirtualService requires.
 //! - 8: endpoints without a proxy.
 //! - 9: services with over 64 ports, regions with over 10,000 objects.
+//! - 10: revocations, external certificate authorities, foreign trust domains, tenant operators, guardrails, service tags.
 
 use mesh::model::Timestamp;
 
@@ -17,7 +18,7 @@ use super::{CatalogCommand, CatalogState};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 9;
+pub const LEVEL: u32 = 10;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
