@@ -9,7 +9,7 @@ mod request_limits;
 pub use concurrency::ConcurrencyLimiter;
 pub use gcra::GcraLimiter;
 pub use limiter::{CappedRateLimiter, relaxed_cap};
-pub use request_limits::{REPORTED_MAX, ReportUrgency, RequestLimitCounters};
+pub use request_limits::{HitsOutcome, REPORTED_MAX, ReportUrgency, RequestLimitCounters};
 
 #[doc(hidden)]
 pub use crate::compat::quota::*;

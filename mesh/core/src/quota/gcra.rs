@@ -77,6 +77,25 @@ impl GcraLimiter {
         }
     }
 
+    /// Returns the requests that are available, and the time until the whole burst is. The first is negative after
+    /// [`Self::charge`] took more than there was. The limiter must have a rate.
+    pub(super) fn balance(&self, now: Duration) -> (f64, Duration) {
+        let interval = self.interval.load(Ordering::Relaxed).max(1);
+        let capacity = self.tolerance.load(Ordering::Relaxed).saturating_add(interval);
+        let used = self.paid_at.load(Ordering::Relaxed).saturating_sub(to_nanos(now));
+        (
+            (capacity as f64 - used as f64) / interval as f64,
+            Duration::from_nanos(used),
+        )
+    }
+
+    /// Charges `requests` whether or not they are available. Must not overlap with other calls.
+    pub(super) fn charge(&self, requests: f64, now: Duration) {
+        let cost = (requests * self.interval.load(Ordering::Relaxed) as f64) as u64;
+        let paid_at = self.paid_at.load(Ordering::Relaxed).max(to_nanos(now));
+        self.paid_at.store(paid_at.saturating_add(cost), Ordering::Relaxed);
+    }
+
     /// Refunds one admitted request.
     pub fn refund(&self) {
         let interval = self.interval.load(Ordering::Relaxed);

@@ -61,6 +61,23 @@ impl CappedRateLimiter {
         self.gcra.admit(now)
     }
 
+    /// Admits `hits` if at least one is available, and charges all of them. Requiring all would starve large requests
+    /// under a cap, which leaves almost no burst. Must not overlap with other calls.
+    pub(super) fn admit_hits(&self, hits: u64, now: Duration) -> Result<(), Duration> {
+        self.admit(now)?;
+        match hits {
+            0 => self.gcra.refund(),
+            1 => {}
+            _ => self.gcra.charge((hits - 1) as f64, now),
+        }
+        Ok(())
+    }
+
+    /// Returns the hits that are available, and the time until the whole burst is.
+    pub(super) fn balance(&self, now: Duration) -> (f64, Duration) {
+        self.gcra.balance(now)
+    }
+
     /// Changes the configured limit.
     pub fn set_quota(&self, quota: TenantQuota, now: Duration) {
         self.update_params(now, |params| params.quota = quota);
@@ -81,11 +98,16 @@ impl CappedRateLimiter {
         change(&mut params);
         let (limit, burst) = (params.quota.requests_per_second, params.quota.burst);
         let relaxed = |(cap, received_at)| relaxed_cap(cap, now.saturating_sub(received_at));
+        let (before, _) = self.balance(now);
         match params.cap.map(relaxed).filter(|cap| *cap <= limit) {
             Some(cap) if self.shares_burst => self.gcra.set_rate(cap, burst.min(cap), now),
             // Scale the burst so that all proxies' bursts add up to the configured one.
             Some(cap) => self.gcra.set_rate(cap, burst * cap / limit, now),
             None => self.gcra.set_rate(limit, burst, now),
+        }
+        // A new rate drops the hits that were charged beyond the burst, so charge them again.
+        if self.shares_burst && before < 0.0 {
+            self.gcra.charge(self.balance(now).0 - before, now);
         }
     }
 }

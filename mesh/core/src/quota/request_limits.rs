@@ -17,6 +17,9 @@ const COUNTS_MAX: usize = 10_000;
 /// Maximum counters including those per client, since an ingress has any number of clients. Beyond it, new clients share
 /// one counter per configuration object and rate.
 const COUNTS_WITH_CLIENTS_MAX: usize = 50_000;
+/// Maximum counters including those per rule and rate, since a descriptor can carry any rate. Beyond it, hits that need a
+/// new counter are rejected.
+const COUNTS_WITH_RULES_MAX: usize = 60_000;
 /// Maximum counters created by one client, so that it cannot fill the table.
 const COUNTS_PER_CALLER: u32 = 1_000;
 /// Minimum interval between scans for idle counters.
@@ -38,6 +41,18 @@ pub enum ReportUrgency {
     Soon,
     /// Report immediately, to avoid exceeding the limit.
     Now,
+}
+
+/// The result of counting hits against a limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HitsOutcome {
+    pub is_admitted: bool,
+    /// The hits that this proxy would still admit at once.
+    pub remaining: u32,
+    /// The time until the burst has refilled or, after a rejection, until the next hit is admitted.
+    pub reset: Duration,
+    /// Whether the hits got no counter of their own, because the table was full.
+    pub is_overflow: bool,
 }
 
 /// Rate limiters keyed by request descriptor. Times are relative to any fixed origin.
@@ -92,24 +107,25 @@ impl LimitCounter {
         }
     }
 
-    /// Counts a request. Returns the admission result and whether a report is due.
-    fn admit(&mut self, now: Duration) -> (Result<(), Duration>, Option<ReportUrgency>) {
+    /// Counts a request's hits. Returns the admission result and whether a report is due.
+    fn admit(&mut self, hits: u64, now: Duration) -> (Result<(), Duration>, Option<ReportUrgency>) {
         if self.used + self.refused == 0 {
             self.since = self.since.max(now.saturating_sub(IDLE_CREDIT_MAX));
         }
         self.used_at = now;
-        let admitted = self.limiter.admit(now).or_else(|_| {
+        let admitted = self.limiter.admit_hits(hits, now).or_else(|_| {
             // Relax a cap that the registry has not refreshed.
             self.limiter.relax_cap(now);
-            self.limiter.admit(now)
+            self.limiter.admit_hits(hits, now)
         });
         let Some(rate) = self.limit.shared_rate() else {
             return (admitted, None);
         };
         let limit = f64::from(rate.requests);
-        let is_at = |count: u64, part: f64| count as f64 % part.floor().max(1.0) == 0.0;
+        // Whether these hits took the count to or past a multiple of `part`.
+        let is_at = |count: u64, part: f64| count as f64 % part.floor().max(1.0) < hits as f64;
         let due = if admitted.is_ok() {
-            self.used += 1;
+            self.used += hits;
             // Limits with a period over one second report rarely, so each of their reports can be sent immediately.
             let part = match rate.seconds {
                 0 | 1 => URGENT_FRACTION,
@@ -118,9 +134,10 @@ impl LimitCounter {
             let urgent = (limit * part).max(URGENT_PER_SECOND_MIN / f64::from(rate.seconds));
             is_at(self.used, urgent).then_some(ReportUrgency::Now)
         } else {
-            self.refused += 1;
+            let is_first = self.refused == 0;
+            self.refused += hits.max(1);
             // Report on the first rejection, since it shows that the limit was reached.
-            (self.refused == 1).then_some(ReportUrgency::Soon)
+            is_first.then_some(ReportUrgency::Soon)
         };
         let is_worth = is_at(self.used + self.refused, limit * REPORT_FRACTION);
         (admitted, due.or(is_worth.then_some(ReportUrgency::Soon)))
@@ -194,16 +211,63 @@ impl RequestLimitCounters {
                 }
             }
         }
-        let table = &mut *table;
-        let count = table.counts.entry(counted).or_insert_with(|| {
-            *table.created_by_client.entry(creator).or_default() += 1;
-            LimitCounter::new(limit, creator, now)
-        });
-        let ((admitted, due), before) = (count.admit(now), table.due);
-        if let Some(due) = due {
-            table.queue_report(counted, due);
+        let (admitted, due) = table.get_or_create(counted, limit, creator, now).admit(1, now);
+        (admitted, table.queue_if_due(counted, due))
+    }
+
+    /// Counts `hits` of an unknown client against the counter `name`, or against one for all of `rule` if the table is
+    /// full. Also returns whether the next report has become more urgent.
+    pub fn count_hits(
+        &self,
+        (rule, name): (&str, &str),
+        rate: RequestRate,
+        hits: u64,
+        now: Duration,
+    ) -> (HitsOutcome, bool) {
+        if rate.requests == 0 {
+            let reset = Duration::from_secs(rate.seconds.into());
+            return (
+                HitsOutcome {
+                    reset,
+                    ..HitsOutcome::default()
+                },
+                false,
+            );
         }
-        (admitted, table.due > before)
+        let limit = DescriptorLimit::Shared(rate);
+        let own = compute_counter_key(name, limit);
+        let mut table = self.table.lock();
+        let is_new = !table.counts.contains_key(&own);
+        if is_new && table.counts.len() >= COUNTS_MAX {
+            table.evict_idle(now);
+        }
+        let is_overflow = is_new && table.counts.len() >= COUNTS_WITH_CLIENTS_MAX;
+        let counted = if is_overflow {
+            compute_counter_key(rule, limit)
+        } else {
+            own
+        };
+        if table.counts.len() >= COUNTS_WITH_RULES_MAX && !table.counts.contains_key(&counted) {
+            return (
+                HitsOutcome {
+                    is_overflow,
+                    ..HitsOutcome::default()
+                },
+                false,
+            );
+        }
+        // Hits beyond the whole limit are rejected but use it up, because they may report work that is already done.
+        let charged = hits.min(rate.requests.into());
+        let counter = table.get_or_create(counted, limit, 0, now);
+        let (admitted, due) = counter.admit(charged, now);
+        let (available, until_full) = counter.limiter.balance(now);
+        let outcome = HitsOutcome {
+            is_admitted: admitted.is_ok() && charged == hits,
+            remaining: available as u32,
+            reset: admitted.err().unwrap_or(until_full),
+            is_overflow,
+        };
+        (outcome, table.queue_if_due(counted, due))
     }
 
     /// The number of requests that shared a counter because the table was full.
@@ -241,6 +305,22 @@ impl RequestLimitCounters {
 }
 
 impl RateLimitCounterTable {
+    fn get_or_create(&mut self, name: u64, limit: DescriptorLimit, creator: u64, now: Duration) -> &mut LimitCounter {
+        self.counts.entry(name).or_insert_with(|| {
+            *self.created_by_client.entry(creator).or_default() += 1;
+            LimitCounter::new(limit, creator, now)
+        })
+    }
+
+    /// Returns whether the next report has become more urgent.
+    fn queue_if_due(&mut self, name: u64, due: Option<ReportUrgency>) -> bool {
+        let before = self.due;
+        if let Some(due) = due {
+            self.queue_report(name, due);
+        }
+        self.due > before
+    }
+
     fn is_full_for_client(&self, creator: u64) -> bool {
         let created = self.created_by_client.get(&creator);
         self.counts.len() >= COUNTS_MAX || created.is_some_and(|count| *count >= COUNTS_PER_CALLER)
@@ -369,6 +449,43 @@ mod tests {
             "{reported:?}"
         );
         assert_eq!(counts.report_urgency(), None);
+    }
+
+    #[test]
+    fn large_hits_are_reported_and_follow_a_changing_cap() {
+        let (counts, rate) = (
+            RequestLimitCounters::default(),
+            RequestRate {
+                requests: 600,
+                seconds: 60,
+            },
+        );
+        let add = |now| counts.count_hits(("rule", "a"), rate, 47, now).0.is_admitted;
+        assert!(add(Duration::ZERO));
+        let reports = counts.take_reports(Duration::ZERO);
+        assert_eq!(reports[0].used, 47);
+        let admitted = (0..100_u32).filter(|second| {
+            let now = Duration::from_secs((*second).into());
+            counts.set_cap(reports[0].name, Some(4.0 + f64::from(second % 3)), now);
+            add(now)
+        });
+        assert_eq!(admitted.count(), 11, "an average cap of 5 allows 500 hits");
+    }
+
+    #[test]
+    fn hits_share_the_counter_of_their_rule_when_the_table_is_full() {
+        let (counts, rate) = (
+            RequestLimitCounters::default(),
+            RequestRate {
+                requests: 1,
+                seconds: 60,
+            },
+        );
+        let add = |name: usize, now| counts.count_hits(("rule", &name.to_string()), rate, 1, now).0;
+        let admitted = (0..COUNTS_WITH_CLIENTS_MAX + 9).filter(|name| add(*name, Duration::ZERO).is_admitted);
+        assert_eq!(admitted.count(), COUNTS_WITH_CLIENTS_MAX + 1);
+        assert!(add(usize::MAX, Duration::ZERO).is_overflow);
+        assert!(!add(usize::MAX, Duration::from_secs(61)).is_overflow);
     }
 
     #[test]
