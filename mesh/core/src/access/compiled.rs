@@ -413,10 +413,28 @@ pub struct UndecidedAttributes {
 /// Finds a rate limit domain by name, preferring one in `namespace` and then the oldest ConfigMap.
 #[must_use]
 pub fn find_rate_limit_domain<'a>(view: &'a View, namespace: &Namespace, name: &str) -> Option<&'a RateLimitDomain> {
-    let found = view.local_objects().filter_map(|parsed| match &parsed.rule {
+    find_own_rate_limit_domain(view, namespace, name)
+        .or_else(|| find_oldest_domain(view.local_objects_of("ConfigMap"), name))
+}
+
+/// Finds a rate limit domain by name, in the oldest ConfigMap of `namespace` that has it.
+#[must_use]
+pub fn find_own_rate_limit_domain<'a>(
+    view: &'a View,
+    namespace: &Namespace,
+    name: &str,
+) -> Option<&'a RateLimitDomain> {
+    find_oldest_domain(view.local_objects_in("ConfigMap", namespace), name)
+}
+
+fn find_oldest_domain<'a>(
+    objects: impl Iterator<Item = &'a Arc<ParsedObject>>,
+    name: &str,
+) -> Option<&'a RateLimitDomain> {
+    let found = objects.filter_map(|parsed| match &parsed.rule {
         Spec::Domains(domains) => Some((parsed, domains.iter().find(|domain| *domain.name == *name)?)),
         _ => None,
     });
-    let best = found.min_by_key(|(parsed, _)| (parsed.object.id.namespace() != namespace, parsed.creation_order()));
+    let best = found.min_by_key(|(parsed, _)| parsed.creation_order());
     best.map(|(_, domain)| domain)
 }

@@ -20,7 +20,7 @@ use crate::{
     model::{Labels, Namespace, ObjectId, RegionId, ServiceName},
     rules::{
         FieldFinding, ParsedObject, RouteBackend, RouteMergeMode, RouteSet, RuleHost, ServiceEntrySpec, Spec,
-        TrafficKind,
+        TrafficKind, access::RateLimitDomain,
     },
     view::View,
 };
@@ -148,6 +148,7 @@ impl<'a> ObjectReviewer<'a> {
                 };
                 unknown.map(warning).collect()
             }
+            Spec::Domains(domains) => check_repeated_domains(view, parsed, domains),
             Spec::Egress(policy) => {
                 let missing = policy.gateway.as_ref().filter(|it| self.is_unregistered(it));
                 let text = missing.map(|it| format!("service {it} is not registered yet; egress fails until it is"));
@@ -303,6 +304,18 @@ fn check_service_entry_endpoints(view: &View, entry: &ServiceEntrySpec) -> Vec<F
         findings.extend(text.map(|text| FieldFinding::warning(&format!("spec.endpoints[{at}].address"), text)));
     }
     findings
+}
+
+fn check_repeated_domains(view: &View, parsed: &ParsedObject, domains: &[RateLimitDomain]) -> Vec<FieldFinding> {
+    let check = |domain: &RateLimitDomain| {
+        let name = &domain.name;
+        let used = find_rate_limit_domain(view, parsed.object.id.namespace(), name)?;
+        let text = format!(
+            "the domain {name} is already defined in this namespace, so this file has no effect; merge the two"
+        );
+        (used != domain).then(|| FieldFinding::warning("data", text))
+    };
+    domains.iter().filter_map(check).collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub(super) mod token;
 
 pub use super::matching::escape::percent_decode;
 pub use call::{AccessRequest, HttpAttributes, IngressClient, JwtClaims, UnspecifiedMode};
-pub use envoy::{RateLimitDomain, RateLimitFilter};
+pub use envoy::{DescriptorEntry, DescriptorMatch, DomainLimit, RateLimitDomain, RateLimitFilter};
 pub use limit::{DescriptorLimit, LimitDescriptor, RequestLimitSpec, RequestRate, TokenBucketSpec};
 pub use path::NormalizedPath;
 pub use peer::{MtlsMode, PeerAuthenticationSpec};

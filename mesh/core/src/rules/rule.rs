@@ -37,7 +37,7 @@ pub enum Spec {
     Limits(Arc<RequestLimitSpec>),
     /// The rate limits of an EnvoyFilter.
     Filter(Arc<RateLimitFilter>),
-    /// A ConfigMap with global rate limits for EnvoyFilters.
+    /// A ConfigMap with global rate limits for EnvoyFilters and the rate limit service.
     Domains(Arc<[RateLimitDomain]>),
     /// A RequestPriority.
     Priorities(Arc<RequestPrioritySpec>),

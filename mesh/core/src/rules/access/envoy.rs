@@ -5,6 +5,7 @@
 mod action;
 mod config_map;
 mod descriptor;
+mod lookup;
 mod patch;
 
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use super::{DescriptorLimit, LimitDescriptor, PolicyTarget, RequestLimitSpec, To
 use crate::model::{Labels, Namespace, ObjectId};
 
 pub(in crate::rules) use self::config_map::{has_descriptors, parse_domains};
+pub use self::lookup::{DescriptorEntry, DescriptorMatch, DomainLimit};
 pub(in crate::rules) use self::patch::parse_patch;
 
 /// The rate limit configuration in an EnvoyFilter.

@@ -67,7 +67,7 @@ impl PolicyStringMatch {
     }
 }
 
-/// Matches a pattern with `*` wildcards in any position, which only namespaces support.
+/// Matches a pattern with `*` wildcards in any position, which a policy supports only for namespaces.
 pub(super) fn glob_matches(pattern: &str, text: &str) -> bool {
     let Some((start, rest)) = pattern.split_once('*') else {
         return pattern == text;

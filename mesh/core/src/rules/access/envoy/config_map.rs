@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{RateLimitDomain, descriptor::DescriptorNode};
+use super::{DomainLimit, RateLimitDomain, descriptor::DescriptorNode};
 use crate::{
     rules::{
         SpecField,
@@ -63,25 +63,59 @@ fn read_domain_file(file: &SpecField<'_>) -> Option<RateLimitDomain> {
 }
 
 fn read_descriptor_node(item: &SpecField<'_>) -> Option<DescriptorNode> {
-    let (limit, shadow) = (item.get("rate_limit"), item.get("shadow_mode"));
-    // Accept and ignore `detailed_metric`, which only affects Envoy's metrics.
-    item.get("detailed_metric").mark_all_read();
-    let is_shadow = shadow.flag();
-    if is_shadow {
-        shadow.warn_keep_checking("disables this limit, and nothing is counted; use a RequestLimit with dryRun");
+    // These only add requests' values to the names of metrics.
+    for key in ["detailed_metric", "value_to_metric"] {
+        item.get(key).mark_all_read();
     }
-    let read = |limit: SpecField<'_>| {
-        limit.get("name").mark_all_read();
-        if limit.get("unlimited").flag() {
-            return None;
-        }
-        limit::read_rate(&limit).map(DescriptorLimit::Shared)
-    };
+    let quota_mode = item.get("quota_mode");
+    if quota_mode.flag() {
+        quota_mode.reject("is not supported: a request is rejected if any descriptor is over its limit; remove it");
+    }
     let value = item.get("value").text().filter(|value| !value.is_empty());
+    let share = item.get("share_threshold");
+    let shares_counter = share.flag();
+    if shares_counter && !value.is_some_and(|value| value.contains('*')) {
+        share.reject("needs a value with a '*'");
+    } else if shares_counter {
+        share.warn("applies only in the rate limit service; an EnvoyFilter counts each value separately");
+    }
+    let service_limit = read_domain_limit(item);
+    let enforced = service_limit.as_ref().filter(|limit| !limit.is_shadow);
+    let limit = enforced.and_then(|limit| limit.rate).map(DescriptorLimit::Shared);
     Some(DescriptorNode {
         value: value.map(Into::into),
-        limit: limit.present().and_then(read).filter(|_| !is_shadow),
+        limit,
+        service_limit,
+        shares_counter,
         children: item.get("descriptors").read_items(read_descriptor_node),
         key: item.get("key").required().text()?.into(),
+    })
+}
+
+fn read_domain_limit(item: &SpecField<'_>) -> Option<DomainLimit> {
+    let shadow = item.get("shadow_mode");
+    let is_shadow = shadow.flag();
+    if is_shadow {
+        shadow.warn_keep_checking(
+            "disables this limit, and only the rate limit service counts it; instead of an EnvoyFilter, use a \
+             RequestLimit with dryRun",
+        );
+    }
+    let field = item.get("rate_limit").present()?;
+    // Stored objects may have a name of any type.
+    let name = field.get("name").raw().and_then(Value::as_str);
+    let list = field.get("replaces");
+    let replaces = list.read_items(|other| other.get("name").required().text().map(Box::<str>::from));
+    if replaces.iter().any(|other| other.is_empty() || Some(&**other) == name) {
+        list.reject("has an empty name or this limit's own; name other limits");
+    } else if !replaces.is_empty() {
+        list.warn_keep_checking("applies only in the rate limit service; an EnvoyFilter enforces both limits");
+    }
+    let is_unlimited = field.get("unlimited").flag();
+    Some(DomainLimit {
+        rate: if is_unlimited { None } else { limit::read_rate(&field) },
+        is_shadow,
+        name: name.map(Into::into),
+        replaces,
     })
 }

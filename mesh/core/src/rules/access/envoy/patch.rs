@@ -222,8 +222,7 @@ fn insert_limit(nodes: &mut Vec<DescriptorNode>, entries: &[(&str, Option<&str>)
         nodes.push(DescriptorNode {
             key: (*key).into(),
             value: value.map(Into::into),
-            limit: None,
-            children: Vec::new(),
+            ..DescriptorNode::default()
         });
         nodes.len() - 1
     });
