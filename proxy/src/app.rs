@@ -90,6 +90,7 @@ async fn start_components(
 
     let runtime = WorkloadRuntime::start(&config, &shutdown, &tasks, &metrics, &ready).await?;
     let (workload, views, telemetry) = (&config.workload, runtime.views.clone(), Arc::clone(&runtime.telemetry));
+    runtime.serve_rate_limits(&config)?;
     let (inbound_side, outbound_side) = (ListenerShutdown::new(&tasks), ListenerShutdown::new(&tasks));
     let deps = inbound::InboundDeps {
         identity: runtime.identity.clone(),

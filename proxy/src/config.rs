@@ -66,6 +66,9 @@ pub struct Config {
     pub dns_listen: Option<SocketAddr>,
     /// The `[admin]` table: the listeners for readiness, metrics and the admin endpoints.
     pub admin: admin::AdminListenConfig,
+    /// `rate_limit_service.listen`: the loopback address of Envoy's rate limit service. Default `127.0.0.1:15081`; none
+    /// without that table.
+    pub rate_limit_listen: Option<SocketAddr>,
     /// The `[telemetry]` table: metrics, access logs and traces.
     pub telemetry: telemetry::TelemetryConfig,
     /// The `[drain]` table: graceful shutdown timing.
@@ -151,6 +154,7 @@ impl Config {
         }
         let (dns, dns_listen) = read_dns_config(file, outbound.capture);
         let admin = admin::AdminListenConfig::read(&file.section("admin"));
+        let rate_limit_listen = crate::rate_limit_service::read_listen_address(file);
         let telemetry_section = file.section("telemetry");
         let telemetry = telemetry::TelemetryConfig::read(&telemetry_section);
         telemetry_section.finish_section();
@@ -173,6 +177,7 @@ impl Config {
             dns,
             dns_listen,
             admin,
+            rate_limit_listen,
             telemetry,
             drain,
             egress_gateway: None,

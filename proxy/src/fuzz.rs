@@ -45,6 +45,13 @@ pub fn accepts_token(keys: &[u8], token: &str) -> bool {
     KeySet::parse(keys).is_some_and(|keys| keys.verify(token, 0.0).is_ok())
 }
 
+/// Decodes the body of a call to the rate limit service, and returns the length of its known fields.
+#[must_use]
+pub fn rate_limit_call_length(body: &[u8]) -> Option<usize> {
+    let request = crate::rate_limit_service::messages::decode_request(body).ok()?;
+    Some(prost::Message::encoded_len(&request))
+}
+
 /// An HTTP/1 message as parsed by the proxy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ParsedHttp1Message {

@@ -16,6 +16,7 @@ mod http;
 pub mod inbound;
 pub mod outbound;
 mod pages;
+mod rate_limit_service;
 mod reload;
 mod roots;
 mod run;

@@ -449,6 +449,7 @@ impl SharedProxyState {
         if let Some(own) = &mut config.identity.pod {
             own.stands_for = Some(pod.name.to_string());
         }
+        config.rate_limit_listen = None;
         config.threads.count = NonZeroUsize::MIN;
         config.dns_listen = None;
         // Use ephemeral loopback ports, since no client needs a fixed port for a pod proxy's own listeners.

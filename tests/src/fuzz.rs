@@ -51,6 +51,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     ("http1_request", fuzz_http1_request),
     ("http1_response", fuzz_http1_response),
     ("frames", fuzz_mux_frames),
+    ("rate_limit_call", fuzz_rate_limit_call),
     ("access", fuzz_path_normalization),
     ("jwt", fuzz_jwt),
     ("object", fuzz_object_parser),
@@ -377,6 +378,11 @@ pub fn fuzz_mux_frames(data: &[u8]) {
             assert_eq!(proxy::fuzz::mux_frames(data, cut, is_server), whole, "cut at {cut}");
         }
     }
+}
+
+/// A call to the rate limit service. Only a negative number can grow when it is encoded again.
+pub fn fuzz_rate_limit_call(data: &[u8]) {
+    assert!(proxy::fuzz::rate_limit_call_length(data).is_none_or(|length| length < 2 * data.len()));
 }
 
 #[cfg(test)]

@@ -17,9 +17,9 @@ use tokio::{
 use super::diversions::DiversionExchange;
 use crate::{
     model::EndpointId,
-    quota::{self, ReportUrgency, RequestLimitCounters},
+    quota::{self, HitsOutcome, ReportUrgency, RequestLimitCounters},
     route::outcome::DiversionReport,
-    rules::access::{DescriptorLimit, unreadable::REPORTED_MAX},
+    rules::access::{DescriptorLimit, DescriptorMatch, RequestRate, unreadable::REPORTED_MAX},
     runtime::clock,
 };
 
@@ -133,6 +133,21 @@ impl UsageReporter {
             self.due.notify_one();
         }
         admitted
+    }
+
+    /// Counts `hits` for a descriptor of the rate limit service, whose limit is `rate`.
+    #[must_use]
+    pub fn count_hits(&self, found: &DescriptorMatch, rate: RequestRate, hits: u64) -> HitsOutcome {
+        let counters = if found.limit.is_shadow {
+            &self.dry_run_limits
+        } else {
+            &self.limits
+        };
+        let (outcome, is_news) = counters.count_hits((&found.rule, &found.counter), rate, hits, self.begun.elapsed());
+        if is_news {
+            self.due.notify_one();
+        }
+        outcome
     }
 
     /// The number of requests that shared a rate limit counter because the table was full.

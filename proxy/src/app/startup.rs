@@ -23,6 +23,7 @@ use crate::{
     error::Error,
     http::memory::MemoryBudget,
     outbound::{OutboundDeps, egress::pods::load_pod_addresses},
+    rate_limit_service::{self, RateLimitService},
     telemetry::{ProxyTelemetry, WorkloadLabels},
 };
 
@@ -130,6 +131,20 @@ impl WorkloadRuntime {
             accept: side.accept.clone(),
             drain: side.drain.clone(),
         }
+    }
+
+    /// Starts Envoy's rate limit service, if it is configured.
+    pub(crate) fn serve_rate_limits(&self, config: &Config) -> Result<(), Error> {
+        let Some(listen) = config.rate_limit_listen else {
+            return Ok(());
+        };
+        let service = RateLimitService::new(
+            config.workload.namespace.clone(),
+            Arc::clone(&self.spending),
+            &self.metrics,
+        );
+        rate_limit_service::start_server(listen, service, self.views.clone(), &self.tasks, &self.metrics)
+            .map_err(Error::for_listener("rate_limit_service"))
     }
 
     /// What the workload's lease reports: its usage, its taps and `traffic`.

@@ -29,7 +29,10 @@ impl Config {
             internal: read_ranges(&section, "internal_ranges"),
             allowed: read_ranges(&section, "allowed_ranges"),
         };
-        for key in ["service", "upstream"].into_iter().filter(|key| file.has(key)) {
+        for key in ["rate_limit_service", "service", "upstream"]
+            .into_iter()
+            .filter(|key| file.has(key))
+        {
             file.add_error(key, "has no effect, because an egress gateway has no application");
         }
         let config = config.and_then(|mut config| {

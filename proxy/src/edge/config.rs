@@ -21,7 +21,14 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// The default of `outbound.demand.services_max`: an ingress loads the endpoints of every backend.
 const BACKEND_SERVICES_MAX: usize = 10_000;
 /// The keys of a proxy's file that concern only an application.
-const APPLICATION_KEYS: [&str; 5] = ["capture_required", "dns", "inbound", "service", "upstream"];
+const APPLICATION_KEYS: [&str; 6] = [
+    "capture_required",
+    "dns",
+    "inbound",
+    "rate_limit_service",
+    "service",
+    "upstream",
+];
 
 /// The whole configuration of `isthmus ingress`.
 #[derive(Clone, Debug)]

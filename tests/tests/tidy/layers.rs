@@ -22,8 +22,8 @@ const LAYERS: [(&str, &str); 9] = [
     ),
     (
         "proxy/src",
-        "addresses alt_names child error roots http client telemetry inbound outbound fuzz config agent reload pages app run \
-         shared edge",
+        "addresses alt_names child error roots http client telemetry inbound outbound rate_limit_service fuzz config \
+         agent reload pages app run shared edge",
     ),
     (
         "proxy/src/outbound",

@@ -1,0 +1,93 @@
+//! The fields of `envoy.service.ratelimit.v3` that the proxy reads and writes. Deterministic, no I/O.
+
+use prost::Message;
+use tonic::Status;
+
+pub(super) const CODE_OK: i32 = 1;
+pub(super) const CODE_OVER_LIMIT: i32 = 2;
+/// The wire number and the seconds of each supported unit.
+pub(super) const UNITS: [(i32, u32); 4] = [(1, 1), (2, 60), (3, 3600), (4, 86_400)];
+
+#[derive(Message)]
+pub(crate) struct RateLimitRequest {
+    #[prost(string, tag = "1")]
+    pub(super) domain: String,
+    #[prost(message, repeated, tag = "2")]
+    pub(super) descriptors: Vec<RequestDescriptor>,
+    /// 0 means 1.
+    #[prost(uint32, tag = "3")]
+    pub(super) hits_addend: u32,
+}
+
+#[derive(Message)]
+pub(super) struct RequestDescriptor {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) entries: Vec<RequestEntry>,
+    #[prost(message, optional, tag = "2")]
+    pub(super) limit: Option<UnitLimit>,
+    /// Overrides the request's. 0 checks the limit without counting.
+    #[prost(message, optional, tag = "3")]
+    pub(super) hits_addend: Option<u64>,
+    #[prost(bool, tag = "4")]
+    pub(super) is_negative_hits: bool,
+}
+
+#[derive(Message)]
+pub(super) struct RequestEntry {
+    #[prost(string, tag = "1")]
+    pub(super) key: String,
+    /// Read as bytes. Otherwise a header that is not UTF-8 would fail the call, and Envoy would admit the request.
+    #[prost(bytes = "vec", tag = "2")]
+    pub(super) value: Vec<u8>,
+}
+
+/// A descriptor's override, which has no name, or the limit in a status.
+#[derive(PartialEq, Eq, Message)]
+pub(super) struct UnitLimit {
+    #[prost(uint32, tag = "1")]
+    pub(super) requests_per_unit: u32,
+    #[prost(int32, tag = "2")]
+    pub(super) unit: i32,
+    #[prost(string, tag = "3")]
+    pub(super) name: String,
+}
+
+#[derive(Message)]
+pub(super) struct RateLimitResponse {
+    #[prost(int32, tag = "1")]
+    pub(super) overall_code: i32,
+    /// One for each descriptor, in the request's order.
+    #[prost(message, repeated, tag = "2")]
+    pub(super) statuses: Vec<DescriptorStatus>,
+}
+
+#[derive(Message)]
+pub(super) struct DescriptorStatus {
+    #[prost(int32, tag = "1")]
+    pub(super) code: i32,
+    #[prost(message, optional, tag = "2")]
+    pub(super) current_limit: Option<UnitLimit>,
+    #[prost(uint32, tag = "3")]
+    pub(super) limit_remaining: u32,
+    /// A duration in whole seconds, which is encoded like a wrapped integer.
+    #[prost(message, optional, tag = "4")]
+    pub(super) seconds_until_reset: Option<u64>,
+}
+
+/// Decodes the body of a unary gRPC call.
+pub(crate) fn decode_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
+    match body.split_first_chunk::<5>() {
+        Some((&[0, length @ ..], message)) if u32::from_be_bytes(length) as usize == message.len() => {
+            RateLimitRequest::decode(message).map_err(|error| Status::invalid_argument(error.to_string()))
+        }
+        Some((&[1, ..], _)) => Err(Status::unimplemented("compressed messages are not supported")),
+        _ => Err(Status::invalid_argument("the body is not one gRPC message")),
+    }
+}
+
+/// Encodes the body of a unary gRPC call.
+pub(super) fn encode_frame(message: &impl Message) -> Vec<u8> {
+    let message = message.encode_to_vec();
+    let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
+    [&[0_u8][..], &length[..], &message[..]].concat()
+}
