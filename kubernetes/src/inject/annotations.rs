@@ -56,6 +56,8 @@ impl CaptureOptions {
 pub(super) struct InjectOptions {
     /// `isthmus.dev/proxy-cpu`, `-memory`, `-cpu-limit`, `-memory-limit`. Default: the cluster's `sidecar.resources`.
     pub(super) resources: Value,
+    /// `isthmus.dev/rate-limit-service`: whether the proxy serves Envoy's rate limit service. Default false.
+    pub(super) serves_rate_limits: bool,
     pub(super) capture: CaptureOptions,
     /// `isthmus.dev/log`: the proxy's log filter.
     pub(super) log: Option<String>,
@@ -72,6 +74,7 @@ impl InjectOptions {
         }
         Ok(Self {
             resources: resources.to_json(),
+            serves_rate_limits: parse_switch(pod, "isthmus.dev/rate-limit-service")?,
             capture: CaptureOptions::from_annotations(pod)?,
             log: parse_log_filter(pod, "isthmus.dev/log")?,
         })
@@ -105,6 +108,13 @@ fn parse_amount<'a>(pod: &'a Value, key: &'static str) -> Result<Option<&'a str>
     parse_annotation(pod, key, "write for example \"100m\" or \"64Mi\"", |text| {
         parse_quantity(text).is_some_and(|amount| amount > 0.0).then_some(text)
     })
+}
+
+fn parse_switch(pod: &Value, key: &'static str) -> Result<bool, InjectAnnotationError> {
+    let value = parse_annotation(pod, key, "write \"true\" or \"false\"", |text| {
+        text.parse::<bool>().ok()
+    })?;
+    Ok(value.unwrap_or_default())
 }
 
 fn parse_ports(pod: &Value, key: &'static str) -> Result<Vec<u16>, InjectAnnotationError> {

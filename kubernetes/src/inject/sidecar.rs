@@ -158,6 +158,9 @@ fn build_proxy_args(
         let ports: Vec<_> = ports.iter().copied().map(i64::from).collect();
         settings.push(("inbound.skip_ports", ports.into()));
     }
+    if options.serves_rate_limits {
+        settings.push(("rate_limit_service.enabled", true.into()));
+    }
     if mesh.cni {
         settings.push(("capture_required", true.into()));
     }

@@ -364,6 +364,7 @@ fn invalid_label_or_annotation_is_reported_by_key() {
         ("isthmus.dev/proxy-memory", json!("64MB")),
         ("isthmus.dev/proxy-memory-limit", json!("-1")),
         ("isthmus.dev/proxy-cpu-limit", json!("0")),
+        ("isthmus.dev/rate-limit-service", json!("yes")),
         ("isthmus.dev/skip-ports", json!("smtp")),
         ("isthmus.dev/skip-ports", json!("25,")),
         ("isthmus.dev/skip-ports", json!("70000")),
