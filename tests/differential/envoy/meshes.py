@@ -5,12 +5,9 @@ import functools
 import http.client
 import itertools
 import json
-import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-from differential.envoy.istio.bootstrap import ADMIN_PORT, Bootstrap
 from differential.envoy.scenario import Json, Request, Scenario, make_object
 from differential.envoy.tokens import key_set
 from differential.envoy.topology import (
@@ -143,18 +140,6 @@ class IsthmusMesh:
             connection.request("GET", "/", headers={"host": host, marker: "not-a-token"})
             response = connection.getresponse()
             return response.status == 401 or response.read().decode() == marker
-
-
-@contextlib.contextmanager
-def start_envoy(executable: str, bootstrap: Bootstrap, config: Path) -> Iterator[Daemon]:
-    config.write_text(json.dumps(bootstrap.to_json()))
-    log = config.with_suffix(".log")
-    options = ["--concurrency", "1", "--disable-hot-restart", "--log-level", "error", "-c", str(config)]
-    with log.open("wb") as output, subprocess.Popen([executable, *options], stdout=output, stderr=output) as process:
-        try:
-            yield Daemon("envoy", process, config, log, ADMIN_PORT, ADMIN_PORT)
-        finally:
-            process.kill()
 
 
 def wait_for_envoy(envoy: Daemon) -> None:

@@ -18,9 +18,10 @@ from differential.envoy.coverage import Coverage
 from differential.envoy.documented import find_documented_kind
 from differential.envoy.experiments import observe, run_case
 from differential.envoy.generate.scenarios import SCENARIOS_PER_BATCH, generate_scenario
-from differential.envoy.istio.bootstrap import Bootstrap
+from differential.envoy.istio.bootstrap import ADMIN_PORT, Bootstrap
 from differential.envoy.istio.routes import list_mirrors
-from differential.envoy.meshes import IsthmusMesh, start_envoy, wait_for_envoy
+from differential.envoy.meshes import IsthmusMesh, wait_for_envoy
+from differential.envoy.process import start_envoy
 from differential.envoy.scenario import CASES_PER_SCENARIO, Outcome, Scenario
 from differential.mesh import Mesh, SetupError
 
@@ -85,7 +86,9 @@ class Runner:
         await self._application.start()
         for batch in _plan_batches(self._args.seed, self._cases):
             bootstrap = Bootstrap(batch)
-            with start_envoy(self._envoy, bootstrap, self._args.directory / "envoy.json") as envoy:
+            with start_envoy(
+                self._envoy, bootstrap.to_json(), self._args.directory / "envoy.json", ADMIN_PORT
+            ) as envoy:
                 # In threads, because proxies fetch keys from the application meanwhile.
                 rejected = await asyncio.to_thread(self._isthmus.load, batch)
                 await asyncio.to_thread(wait_for_envoy, envoy)

@@ -1,0 +1,1 @@
+"""The rate limit service, with stock Envoy as its client."""
