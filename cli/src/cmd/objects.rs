@@ -194,14 +194,15 @@ pub(super) fn format_object_name(name: Option<&ObjectName>) -> String {
 
 /// Builds a catalog view of `region` that holds only these configuration objects.
 pub(super) fn build_catalog_view(region: &str, objects: impl Iterator<Item = ConfigObject>) -> CliResult<View> {
-    Ok(View::default().with_update(CatalogUpdate {
+    let view = View::default().with_update(CatalogUpdate {
         region: region.parse().or_fail()?,
         held: Cursor::default(),
         full: true,
         upserts: objects.map(CatalogResource::Object).collect(),
         removed: Vec::new(),
         committed_at: None,
-    }))
+    });
+    Ok(view.at_time(clock::wall()))
 }
 
 /// Parses the spec of a configuration object from the registry's list response.

@@ -58,7 +58,7 @@ pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
 pub use review::{
     ObjectReviewer, explain_blocked_rollout, explain_ineffective, find_competing_router, find_excluded_services,
-    find_indirectly_routed_services, find_unknown_regions, review_object,
+    find_indirectly_routed_services, find_unknown_regions, list_overridden_objects, review_object,
 };
 pub use sample_request::{SampleRequest, SampleRequestError};
 pub use spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};

@@ -3,11 +3,12 @@
 //! Deterministic, no I/O.
 //!
 //! Layers, lowest first: `notes` < `field`, `metadata` < `matching` < `routing` < `access` < `istio`, `gateway_api` < `isthmus` < `rule` <
-//! `parse` < `unreadable` < `ruling`.
+//! `guardrail` < `parse` < `unreadable` < `ruling`.
 
 pub mod access;
 mod field;
 mod gateway_api;
+pub mod guardrail;
 pub(crate) mod isthmus;
 pub(crate) mod istio;
 mod matching;

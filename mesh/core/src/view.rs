@@ -3,6 +3,7 @@
 
 mod changes;
 mod drills;
+mod guardrails;
 mod indirect_routes;
 mod local_services;
 mod replaced;
@@ -107,6 +108,9 @@ pub struct View {
     indirect_routes: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
     /// The PeerAuthentications of this region, which decide whether endpoints without a proxy are used.
     peer_authentications: OrdMap<ObjectId, Arc<ParsedObject>>,
+    guardrails: OrdMap<ObjectId, Arc<ParsedObject>>,
+    /// The guardrail exceptions that expire at this time or later are in effect.
+    next_exception_expiry: Option<Timestamp>,
     replaced: PreSnapshotObjects,
 }
 
@@ -158,6 +162,7 @@ impl View {
             && self.failover_policies.ptr_eq(&other.failover_policies)
             && self.indirect_routes.ptr_eq(&other.indirect_routes)
             && self.peer_authentications.ptr_eq(&other.peer_authentications)
+            && self.next_exception_expiry == other.next_exception_expiry
     }
 
     /// Whether the service is exported to a peer region with this trust domain.
@@ -259,7 +264,7 @@ impl View {
     /// negatives are possible.
     #[must_use]
     pub fn has_same_objects(&self, other: &Self) -> bool {
-        self.objects.ptr_eq(&other.objects)
+        self.objects.ptr_eq(&other.objects) && self.next_exception_expiry == other.next_exception_expiry
     }
 
     /// Iterates over all resources, for the disk cache. An unparsable object is preceded by its last good version, so

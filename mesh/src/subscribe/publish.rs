@@ -5,7 +5,10 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use tokio::sync::watch;
 
-use crate::model::{Cursor, View};
+use crate::{
+    model::{Cursor, View},
+    runtime::clock,
+};
 
 /// Read handle for the latest published [`View`]. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -43,7 +46,7 @@ impl ViewPublisher {
     #[must_use]
     pub fn new(view: View) -> (Self, ViewReader) {
         let cursor = watch::Sender::new(view.cursor());
-        let current = Arc::new(ArcSwap::from_pointee(view));
+        let current = Arc::new(ArcSwap::from_pointee(view.at_time(clock::wall())));
         let views = ViewReader {
             current: Arc::clone(&current),
             cursor: cursor.subscribe(),
@@ -57,10 +60,19 @@ impl ViewPublisher {
         self.current.load_full()
     }
 
+    /// Publishes the current view again if a guardrail exception has expired. The writer calls this periodically: a
+    /// single long timer would miss steps of the wall clock.
+    pub fn expire_exceptions(&self) {
+        let view = self.current();
+        if view.next_exception_expiry().is_some_and(|at| at <= clock::wall()) {
+            self.publish(View::clone(&view));
+        }
+    }
+
     /// Replaces the current view and notifies readers.
     pub fn publish(&self, view: View) {
         let held = view.cursor();
-        self.current.store(Arc::new(view));
+        self.current.store(Arc::new(view.at_time(clock::wall())));
         self.cursor.send_replace(held);
     }
 }

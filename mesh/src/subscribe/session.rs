@@ -137,7 +137,7 @@ impl Subscription {
             metrics: SubscriptionMetrics::new(metrics),
             config,
             identity,
-            publisher,
+            publisher: Arc::new(publisher),
             wanted,
             asked: InterestTracker::new(complete_for),
             saves,
@@ -247,7 +247,7 @@ struct PartialUpdate {
 struct SubscriptionTask {
     config: SubscriptionConfig,
     identity: LocalIdentity,
-    publisher: ViewPublisher,
+    publisher: Arc<ViewPublisher>,
     wanted: watch::Receiver<WatchInterest>,
     asked: InterestTracker,
     saves: watch::Sender<Option<UnsavedCatalogView>>,
@@ -263,10 +263,12 @@ struct SubscriptionTask {
 impl SubscriptionTask {
     async fn run(mut self) {
         let (age, contact) = (self.metrics.age.clone(), Arc::clone(&self.contact));
+        let publisher = Arc::clone(&self.publisher);
         let tick = async move {
             let mut interval = tokio::time::interval(AGE_TICK);
             loop {
                 interval.tick().await;
+                publisher.expire_exceptions();
                 if let Some(current) = contact.age(clock::wall()) {
                     age.set(current.as_secs_f64());
                 }

@@ -1,6 +1,6 @@
 //! The watch hub: holds the newest catalog version for all subscribers. The state machine is its only writer.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mesh::{
     model::{CatalogResource, ResourceKey, Revision, View},
@@ -23,6 +23,8 @@ use crate::catalog::CatalogState;
 
 /// Number of catalog changes kept for resuming subscribers: minutes' worth in a busy region, a few megabytes.
 const HISTORY_CHANGES_MAX: usize = 8_192;
+/// How often the local view is checked for expired guardrail exceptions, as in the proxies.
+const EXCEPTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Publishes catalog versions to subscribers.
 #[derive(Debug)]
@@ -113,7 +115,7 @@ impl WatchHub {
         let (publisher, reader) = ViewPublisher::new(first.unwrap_or_default());
         let stop = tasks.shutdown().clone();
         let follow = async move {
-            while versions.changed().await.is_ok() {
+            while wait_for_version(&mut versions, &publisher).await {
                 let version = Arc::clone(&versions.borrow_and_update());
                 if let Some(view) = advance_view(&publisher.current(), &version) {
                     publisher.publish(view);
@@ -128,6 +130,17 @@ impl WatchHub {
         *views = Some(reader.clone());
         reader
     }
+}
+
+/// Expires guardrail exceptions until there is a new catalog version. Returns false once the hub is dropped.
+async fn wait_for_version(versions: &mut watch::Receiver<Arc<CatalogVersion>>, publisher: &ViewPublisher) -> bool {
+    while publisher.current().next_exception_expiry().is_some() {
+        match tokio::time::timeout(EXCEPTION_CHECK_INTERVAL, versions.changed()).await {
+            Ok(changed) => return changed.is_ok(),
+            Err(_) => publisher.expire_exceptions(),
+        }
+    }
+    versions.changed().await.is_ok()
 }
 
 /// Advances a view to a catalog version, sharing the catalog's endpoint maps. `None` until the region is initialized.

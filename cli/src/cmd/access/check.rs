@@ -103,7 +103,11 @@ fn run_test_document(file: &Path, document: &SpecField<'_>) -> CliResult<Vec<Pol
     let authorizer = Authorizer::compile(&view, &workload);
     let port = document.get("workload").get("port").integer().unwrap_or(8080);
     let address = SocketAddr::from(([127, 0, 0, 1], port));
-    let run = |test: &SpecField<'_>| run_policy_test(file, test, &authorizer, address);
+    let run = |test: &SpecField<'_>| {
+        let mut result = run_policy_test(file, test, &authorizer, address);
+        result.because = view.explain_with_guardrails(result.because, &workload.namespace);
+        result
+    };
     let tests = document.get("tests");
     if !tests.is_some() || tests.is_empty() {
         tests.reject(format!("has no entries; {TESTS_EXAMPLE}"));

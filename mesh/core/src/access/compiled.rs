@@ -127,9 +127,15 @@ pub fn find_workload_objects<'a>(
     view: &'a View,
     workload: &PolicyWorkload,
 ) -> impl Iterator<Item = &'a Arc<ParsedObject>> {
-    let objects = objects_in_scope(view, &workload.namespace).into_iter();
+    let objects = list_unwaived_objects(view, &workload.namespace).into_iter();
     let is_only_for_ingress = |rule: &Spec| matches!(rule, Spec::Filter(filter) if filter.at_sidecar.is_empty());
     objects.filter(move |parsed| selects_workload(parsed, workload) && !is_only_for_ingress(&parsed.rule))
+}
+
+fn list_unwaived_objects<'a>(view: &'a View, namespace: &Namespace) -> Vec<&'a Arc<ParsedObject>> {
+    let mut objects = objects_in_scope(view, namespace);
+    objects.retain(|parsed| !view.is_waived(parsed, namespace));
+    objects
 }
 
 fn selects_workload(parsed: &ParsedObject, workload: &PolicyWorkload) -> bool {
@@ -198,7 +204,7 @@ impl AccessPolicies {
         applies: impl Fn(&ParsedObject) -> bool,
         patches: fn(&RateLimitFilter) -> &envoy::RateLimitPatches,
     ) -> Option<Self> {
-        let own = objects_in_scope(view, &workload.namespace);
+        let own = list_unwaived_objects(view, &workload.namespace);
         // A provider in the workload's namespace overrides one in a root namespace.
         let provider = |name: &str| {
             let named = own.iter().filter(|parsed| parsed.object.id.name() == name);

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The effective mTLS modes of one workload's ports. Workload-level objects override namespace-level ones, which
-/// override mesh-wide ones. At each level, the oldest wins.
+/// override mesh-wide ones. At each level, the oldest wins. A guardrail overrides them all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EffectiveMtlsModes {
     ports: BTreeMap<u16, MtlsModeAndPolicy>,
@@ -32,7 +32,8 @@ impl EffectiveMtlsModes {
         });
         let objects: Vec<_> = objects.collect();
         // Fail closed: an unparsable object may have targeted this workload, so no other one overrides it.
-        if let Some((closed, _)) = objects.iter().find(|(parsed, _)| parsed.fails_closed()) {
+        let unreadable = objects.iter().map(|(parsed, _)| *parsed).find(|it| it.fails_closed());
+        if let Some(closed) = view.find_mtls_guardrail(&workload.namespace).or(unreadable) {
             return Self {
                 ports: BTreeMap::new(),
                 fallback: Some((MtlsMode::Strict, closed.object.id.to_string().into())),

@@ -5,6 +5,7 @@
 mod cache;
 mod entries;
 mod gateway;
+pub(super) mod guardrails;
 mod sidecar;
 
 use std::{
@@ -16,6 +17,7 @@ use std::{
 
 use self::{
     entries::{NamespacePrecedence, ServiceEntries},
+    guardrails::EgressGuardrails,
     sidecar::RegistryOnlyPolicy,
 };
 use super::{
@@ -43,6 +45,7 @@ pub struct EgressRoutes {
     client: ClientAttributes,
     /// EgressPolicies of the client's namespace, or else of the root namespace.
     policies: Vec<Arc<ParsedObject>>,
+    guardrails: EgressGuardrails,
     registry_only: Option<RegistryOnlyPolicy>,
     /// The private cluster IPs of Kubernetes Services, which need no gateway. Empty without a gateway.
     service_addresses: HashSet<IpAddr>,
@@ -112,6 +115,7 @@ impl EgressRoutes {
         let mut routes_for_client = Self {
             client: client.clone(),
             policies,
+            guardrails: EgressGuardrails::compile(view, client),
             registry_only: RegistryOnlyPolicy::compile(&objects, client),
             entries: ServiceEntries::compile(view, &objects, client),
             ..Self::default()
@@ -234,6 +238,12 @@ impl EgressRoutes {
             Some(entry) => entry.upstream_addresses(host, upstream_port),
             None => vec![(fallback.clone(), upstream_port)],
         };
+        // A ServiceEntry or VirtualService can lead an allowed name to another host or port.
+        if !entry.is_some_and(|entry| self.guardrails.trusts_entry(entry, host, upstream_port)) {
+            for (host, port) in &endpoints {
+                self.guardrails.check_allowed(host, *port, now)?;
+            }
+        }
         let is_service = |host: &str| host.parse().is_ok_and(|to| self.service_addresses.contains(&to));
         let gateway = self.gateway();
         let gateway = gateway.filter(|_| !endpoints.iter().all(|(host, _)| is_service(host)));
@@ -256,9 +266,12 @@ impl EgressRoutes {
         })
     }
 
-    /// The egress gateway of the oldest EgressPolicy that names one.
+    /// The egress gateway of a guardrail, or else of the oldest EgressPolicy that names one.
     #[must_use]
     pub fn gateway(&self) -> Option<&ServiceName> {
+        if let Some((_, required)) = self.guardrails.gateway() {
+            return Some(required);
+        }
         self.policies.iter().find_map(|parsed| match &parsed.rule {
             Spec::Egress(egress) => egress.gateway.as_ref(),
             _ => None,
@@ -360,6 +373,7 @@ impl EgressRoutes {
 
     /// Checks whether egress to a host is allowed. The error is the Sidecar or EgressPolicy that denies it.
     pub fn check_allowed(&self, host: &str, port: u16, now: Timestamp) -> Result<(), &ObjectId> {
+        self.guardrails.check_allowed(host, port, now)?;
         if let Some(policy) = &self.registry_only
             && !self.has_service_entry(host, port)
             && !policy.allows_address(host, port)
@@ -375,10 +389,7 @@ impl EgressRoutes {
         let Some((denier, _)) = policies().find(|(_, egress)| egress.denies) else {
             return Ok(());
         };
-        let allows = |egress: &EgressPolicySpec| {
-            egress.open_until.is_some_and(|until| now < until)
-                || egress.denies && egress.allowed.iter().any(|allowed| allowed.matches(host, port))
-        };
+        let allows = |egress: &EgressPolicySpec| egress.grants(host, port, now);
         let is_allowed = policies().any(|(_, egress)| allows(egress)) || self.has_service_entry(host, port);
         if is_allowed { Ok(()) } else { Err(denier) }
     }

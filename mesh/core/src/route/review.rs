@@ -2,6 +2,7 @@
 //! conflicting routes. Shared by `isthmus lint`, which sees only some files, and the registry, which sees all objects.
 //! Deterministic, no I/O.
 
+mod guardrails;
 mod regions;
 mod routes;
 
@@ -9,6 +10,7 @@ use std::collections::{HashMap, HashSet};
 
 use self::routes::{describe_competing_rollout, describe_rollout_bypass, find_rollout_bypass};
 pub use self::{
+    guardrails::list_overridden_objects,
     regions::{find_excluded_services, find_unknown_regions},
     routes::{explain_blocked_rollout, find_competing_router, find_indirectly_routed_services},
 };
@@ -56,7 +58,9 @@ pub fn explain_ineffective(view: &View, parsed: &ParsedObject) -> Option<String>
             .next()
             .map(|it| it.text),
         Spec::Rollout(rollout) => explain_blocked_rollout(view, &rollout.service, id),
-        _ => None,
+        _ => guardrails::GuardrailConflict::find_all(view, parsed)
+            .first()
+            .map(|it| format!("{} {}", it.path, it.describe())),
     };
     if blocked.is_some() {
         return blocked;
@@ -123,6 +127,7 @@ impl<'a> ObjectReviewer<'a> {
     pub fn review(&mut self, parsed: &ParsedObject) -> Vec<FieldFinding> {
         let mut findings = self.check_cross_references(parsed);
         findings.extend(check_has_http_port(self.view, parsed));
+        findings.extend(guardrails::review_guardrails(self.view, parsed));
         findings
     }
 

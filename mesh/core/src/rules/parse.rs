@@ -20,16 +20,19 @@ use super::{
         policy::{DRY_RUN, parse_dry_run},
     },
     gateway_api::references::{CA_KEY, has_ca_certificates},
+    guardrail,
     isthmus::{cluster_kinds, expiry, records},
     notes::UNKNOWN_FIELD,
 };
 use crate::model::{ConfigObject, Labels, Namespace, ObjectId};
 
 /// The known annotations under `isthmus.dev/`.
-const ANNOTATIONS: [&str; 6] = [
+const ANNOTATIONS: [&str; 8] = [
     "collector",
     "expires-at",
     "faults",
+    "guardrail",
+    "guardrail-exceptions",
     "hedge",
     "tls-ca-certificates",
     "tls-server-name",
@@ -131,6 +134,7 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
         }
         None => return None,
     };
+    guardrail::check_annotations(object, &metadata, &rule);
     metadata.kind = ObjectKind::stored_name(&metadata.group, &metadata.kind).to_owned();
     Some((metadata, rule))
 }

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::{
     Spec,
+    guardrail::{Guardrail, explain_ineligible},
     unreadable::{self, UnreadableFallback, UnreadableStatus},
 };
 use crate::model::{ConfigObject, ObjectId, Timestamp};
@@ -16,6 +17,7 @@ pub struct ParsedObject {
     /// The spec that is in effect.
     pub rule: Spec,
     unreadable: Option<Box<UnreadableStatus>>,
+    guardrail: Option<Box<Guardrail>>,
     created_at: Timestamp,
 }
 
@@ -43,13 +45,22 @@ impl ParsedObject {
             .unwrap_or(object.created_at);
         let previous =
             previous.map(|previous| (&previous.rule, previous.last_good_version().unwrap_or(&previous.object)));
+        let guardrail = body.as_ref().and_then(|it| Guardrail::from_metadata(&it["metadata"]));
         let (rule, unreadable) = unreadable::parse_or_fall_back(&object, body, previous);
+        let guardrail = guardrail.filter(|_| explain_ineligible(object.id.namespace(), &rule).is_none());
         Self {
+            guardrail: guardrail.map(Box::new),
             object,
             rule,
             unreadable: unreadable.map(Box::new),
             created_at,
         }
+    }
+
+    /// Returns the guardrail settings if no namespace may loosen this policy.
+    #[must_use]
+    pub fn guardrail(&self) -> Option<&Guardrail> {
+        self.guardrail.as_deref()
     }
 
     /// If the object could not be parsed, returns the error and the fallback that applies instead.

@@ -23,6 +23,7 @@ use crate::{
     rules::{
         FieldFinding, ObjectMetadata, Spec,
         access::policy::{DRY_RUN, parse_dry_run},
+        guardrail::{self, Guardrail},
         parse_object,
     },
 };
@@ -223,11 +224,22 @@ fn build_fail_closed_form(
         let errors = FieldErrors::from_findings(&findings);
         let (spec, of_round) = rewrite(&FieldWithErrors::root(&form, &errors))?;
         fallback = fallback.max(of_round);
-        let metadata = retain_metadata(kind, &body["metadata"]);
+        let mut metadata = retain_metadata(kind, &body["metadata"]);
+        if spec["action"] == "DENY" && guardrail::is_marked(&body["metadata"]) {
+            // A guardrail is never a dry run.
+            metadata["annotations"] = json!({});
+        }
         form = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": metadata, "spec": spec});
         findings = match parse_object(&form) {
             (Some(_), _) if form.to_string().len() > BODY_BYTES_MAX => vec![build_object_error("is too large")],
-            (Some((_, rule)), _) => return Some((form, rule, fallback)),
+            (Some((parsed, rule)), _) => {
+                if let Some(mark) = Guardrail::from_metadata(&body["metadata"])
+                    && guardrail::explain_ineligible(&parsed.namespace, &rule).is_none()
+                {
+                    mark.annotate(&mut form["metadata"]);
+                }
+                return Some((form, rule, fallback));
+            }
             (None, findings) => findings,
         };
     }
@@ -245,7 +257,7 @@ fn retain_metadata(kind: &str, written: &Value) -> Value {
         kept["creationTimestamp"] = written["creationTimestamp"].clone();
     }
     let labels = written["labels"].as_object().into_iter().flatten();
-    for (key, value) in labels.filter(|(_, value)| value.is_string()) {
+    for (key, value) in labels.filter(|(key, value)| value.is_string() && !guardrail::resembles_annotation(key)) {
         kept["labels"][key] = value.clone();
     }
     if kind == "AuthorizationPolicy" && has_dry_run_annotation(written) {

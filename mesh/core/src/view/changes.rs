@@ -60,7 +60,8 @@ impl View {
     /// change to one must not make every proxy compile its policies again.
     #[must_use]
     pub fn has_same_mesh_objects(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.mesh_objects_version, &other.mesh_objects_version) || self.has_same_objects(other)
+        let is_same_version = Arc::ptr_eq(&self.mesh_objects_version, &other.mesh_objects_version);
+        is_same_version && self.next_exception_expiry == other.next_exception_expiry || self.has_same_objects(other)
     }
 
     /// Call it for the old and for the new version of an object.

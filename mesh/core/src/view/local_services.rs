@@ -1,4 +1,4 @@
-//! The view's indexes of this region's ServiceSelectors and PeerAuthentications. Those of peers are ignored.
+//! The view's indexes of this region's guardrails, ServiceSelectors and PeerAuthentications. Those of peers are ignored.
 //! Deterministic, no I/O.
 
 use std::sync::Arc;
@@ -43,6 +43,9 @@ impl View {
         if Some(id.region()) != self.region() {
             return;
         }
+        if parsed.guardrail().is_some() {
+            self.guardrails.insert(id.clone(), Arc::clone(parsed));
+        }
         match &parsed.rule {
             Spec::Selector(selector) => {
                 for address in &selector.cluster_ips {
@@ -55,6 +58,7 @@ impl View {
     }
 
     pub(super) fn unindex_local_object(&mut self, parsed: &ParsedObject) {
+        self.guardrails.remove(&parsed.object.id);
         match &parsed.rule {
             Spec::Selector(selector) => {
                 for address in &selector.cluster_ips {

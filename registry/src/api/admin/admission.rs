@@ -82,6 +82,7 @@ pub(super) fn authorize_per_endpoint<'a>(
                     (decision.code(), decision.to_string())
                 }
             };
+            let text = view.explain_with_guardrails(text, &workload.namespace);
             add(verdict, text, endpoint);
         }
     }

@@ -63,7 +63,8 @@ impl AdminHandler {
     pub(crate) async fn apply(&self, request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
         let (CatalogReadResult { state, position }, parts) = (self.read_catalog(None).await?, &self.parts);
         let mut steps = self.plan_apply(&state, &request)?;
-        let preview = ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps);
+        let preview =
+            ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps).at_time(parts.now());
         cross_validate_objects(
             &preview,
             &state,

@@ -36,7 +36,24 @@ enum EgressHostMatch {
     Block(IpRange),
 }
 
+impl EgressPolicySpec {
+    /// Whether `allow` lists a host, or `openUntil` has not passed.
+    pub(crate) fn grants(&self, host: &str, port: u16, now: Timestamp) -> bool {
+        self.open_until.is_some_and(|until| now < until)
+            || self.denies && self.allowed.iter().any(|allowed| allowed.matches(host, port))
+    }
+}
+
 impl EgressAllowRule {
+    /// Destinations that another rule matches only if it covers this one. Port 0 stands for all ports.
+    pub(crate) fn boundary_destinations(&self) -> Vec<(String, u16)> {
+        let port = self.port.unwrap_or(0);
+        match &self.hosts {
+            EgressHostMatch::Named(name) => vec![(name.to_string(), port)],
+            EgressHostMatch::Block(block) => block.bounds().map(|address| (address.to_string(), port)).to_vec(),
+        }
+    }
+
     /// Whether the rule allows `host` (a name or an address) on `port`.
     #[must_use]
     pub fn matches(&self, host: &str, port: u16) -> bool {

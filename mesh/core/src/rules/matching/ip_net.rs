@@ -9,6 +9,11 @@ use ipnet::IpNet;
 pub struct IpRange(IpNet);
 
 impl IpRange {
+    /// The first and the last address.
+    pub(in crate::rules) fn bounds(&self) -> [IpAddr; 2] {
+        [self.0.network(), self.0.broadcast()]
+    }
+
     /// Whether the block contains `address`, treating an IPv4-mapped address as IPv4.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {

@@ -7,7 +7,10 @@ use super::{
     UnreadableFallback,
     node::{FieldWithErrors, PartlyParsedPolicy, collect_readable_labels, is_unknown_field},
 };
-use crate::rules::access::{PolicyTarget, ROOT_NAMESPACES};
+use crate::rules::{
+    access::{PolicyTarget, ROOT_NAMESPACES},
+    guardrail,
+};
 
 /// A JWK set without a usable key, so that every token is rejected.
 const NO_KEYS: &str = r#"{"keys": [{"kty": "unreadable"}]}"#;
@@ -37,6 +40,8 @@ pub(super) fn rewrite_peer_authentication(root: &FieldWithErrors<'_>) -> Option<
     }
     let mut form = json!({});
     let mut is_strict = has_strict_extra || may_be_strict(&mtls) || ports.has_error() && may_be_strict(&ports);
+    // Kubernetes prunes a misspelled field, which leaves a guardrail without a mode.
+    is_strict |= mtls.is_blank() && guardrail::is_marked(&root.value["metadata"]);
     for (port, mode) in ports.entries().into_iter().filter(|_| !ports.has_error()) {
         if !port.parse::<u16>().is_ok_and(|port| port > 0) {
             is_strict |= may_be_strict(&mode);

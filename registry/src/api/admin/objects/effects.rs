@@ -26,6 +26,13 @@ pub(super) struct ChangePreview {
 }
 
 impl ChangePreview {
+    /// Applies the guardrail exceptions that are in effect at `now`.
+    pub(super) fn at_time(mut self, now: mesh::model::Timestamp) -> Self {
+        self.before = self.before.at_time(now);
+        self.after = self.after.at_time(now);
+        self
+    }
+
     /// `view` may lag behind `state`, so objects and the services that they reference are refreshed from `state`.
     pub(super) fn new(region: &RegionId, view: &View, state: &CatalogState, steps: &[ApplyStep]) -> Self {
         let update = |upserts, removed| CatalogUpdate {
