@@ -80,6 +80,7 @@ impl WatchInterest {
             endpoints_of,
             sequence,
             direct_endpoints: self.direct_endpoints,
+            guardrails: true,
         }
     }
 
@@ -88,6 +89,7 @@ impl WatchInterest {
     pub(super) fn to_cache_format(&self) -> pb::Interest {
         pb::Interest {
             everything: self.everything,
+            guardrails: false,
             ..self.to_wire(0)
         }
     }

@@ -76,7 +76,36 @@ pub(crate) fn list_enforcement_gaps(parts: &NodeContext) -> Vec<pb::EnforcementG
         let version = parts.federation.status(peer).version;
         gaps.extend(finder.peer_gaps(peer, ClientVersion::detect(&version, false)));
     }
+    gaps.extend(list_guardrail_gaps(parts, &view));
     gaps
+}
+
+/// Older proxies read a guardrail as an ordinary policy: namespaces can override it, and a DENY has no exceptions.
+fn list_guardrail_gaps(parts: &NodeContext, view: &View) -> Vec<pb::EnforcementGap> {
+    let guardrails = view.guardrails().map(|it| &**it);
+    let (mut denies, others): (Vec<&ParsedObject>, Vec<_>) =
+        guardrails.partition(|it| matches!(it.rule, Spec::Policy(_)));
+    denies.retain(|it| it.guardrail().is_some_and(|guardrail| !guardrail.exceptions.is_empty()));
+    let [denies, others] = [denies, others].map(|list| summarize_names(list.iter().map(format_object_id)));
+    let gaps = [
+        (
+            others.map(|names| format!("lets namespaces override the guardrail {names}")),
+            true,
+        ),
+        (denies.map(|names| format!("ignores the exceptions of {names}")), false),
+    ];
+    let proxies = parts.hub.subscribers().list_ignoring_guardrails().into_iter();
+    proxies
+        .flat_map(|who| build_enforcement_gaps(&who, gaps.clone()))
+        .collect()
+}
+
+/// A warning for operators while proxies that do not know guardrails are connected to this node.
+pub(crate) fn guardrail_warning(parts: &NodeContext) -> Option<String> {
+    let names = summarize_names(parts.hub.subscribers().list_ignoring_guardrails())?;
+    Some(format!(
+        "is an ordinary policy for proxies of earlier releases: {names}; upgrade them"
+    ))
 }
 
 /// A warning for operators while proxies without any support for policies are connected to this node.

@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -50,6 +50,7 @@ pub struct SubscriberTable {
 struct SubscriberEntry {
     name: String,
     version: String,
+    ignores_guardrails: AtomicBool,
     /// Each subscriber's progress has its own lock, because a thousand may be served concurrently.
     progress: Mutex<AckProgress>,
 }
@@ -110,6 +111,7 @@ impl SubscriberTable {
             // The name and version are only displayed, so they can be truncated.
             name: name.chars().take(128).collect(),
             version: version.chars().take(32).collect(),
+            ignores_guardrails: AtomicBool::new(false),
             progress: Mutex::default(),
         });
         table.insert(id, Arc::clone(&row));
@@ -132,6 +134,15 @@ impl SubscriberTable {
             }
         });
         rows.collect()
+    }
+
+    /// The names of the proxies whose release does not know guardrails.
+    pub(crate) fn list_ignoring_guardrails(&self) -> Vec<String> {
+        let table = self.table.lock();
+        let rows = table
+            .values()
+            .filter(|row| row.ignores_guardrails.load(Ordering::Relaxed));
+        rows.map(|row| row.name.clone()).collect()
     }
 
     /// The lag of the slowest subscriber.
@@ -159,6 +170,10 @@ pub struct SubscriberRegistration {
 }
 
 impl SubscriberRegistration {
+    pub(crate) fn mark_ignoring_guardrails(&self) {
+        self.row.ignores_guardrails.store(true, Ordering::Relaxed);
+    }
+
     pub fn record_sent(&self, held: Cursor, sent_at: Timestamp, committed_at: Option<Timestamp>) {
         if let Some(committed_at) = committed_at {
             self.subscribers.sent.record(sent_at.since(committed_at).as_secs_f64());

@@ -71,13 +71,7 @@ impl AdminHandler {
             &mut steps,
             legacy_gaps::legacy_proxy_warning(parts).as_deref(),
         );
-        if let Some(warning) = legacy_gaps::failover_policy_warning(&self.parts) {
-            let is_failover_policy =
-                |step: &ApplyStep| step.object.as_ref().is_some_and(|it| it.id.kind() == "FailoverPolicy");
-            for step in steps.iter_mut().filter(|step| is_failover_policy(step)) {
-                step.warn("spec", &warning);
-            }
-        }
+        self.warn_about_older_proxies(&preview, &mut steps);
         let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
         // First, because the request may also have a Gateway of the Gateway API with that ID.
         let replaced = list_replaced_gateways(&state, &steps).into_iter();
@@ -113,6 +107,22 @@ impl AdminHandler {
             }
         }
         Ok(reply)
+    }
+
+    /// Warns about the FailoverPolicies and guardrails that connected proxies cannot enforce.
+    fn warn_about_older_proxies(&self, preview: &ChangePreview, steps: &mut [ApplyStep]) {
+        let failover = legacy_gaps::failover_policy_warning(&self.parts);
+        let guardrail = legacy_gaps::guardrail_warning(&self.parts);
+        for step in steps {
+            let warning = match step.object.as_ref().and_then(|it| preview.after.object(&it.id)) {
+                Some(parsed) if matches!(parsed.rule, Spec::Failover(_)) => &failover,
+                Some(parsed) if parsed.guardrail().is_some() => &guardrail,
+                _ => continue,
+            };
+            if let Some(warning) = warning {
+                step.warn("spec", warning);
+            }
+        }
     }
 
     /// One step for each object and each removal, in the order of the request.
