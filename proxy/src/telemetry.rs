@@ -36,7 +36,7 @@ use mesh::{
     identity::SpiffeId,
     model::{Endpoint, Labels, Namespace, Protocol, ServiceName, View, WorkloadId},
     ops::MetricsRegistry,
-    rules,
+    rules::{self, personal_data},
     runtime::{TaskSupervisor, clock},
     subscribe::TapChannel,
     traffic::{self, RequestStats, TrafficCallee, TrafficCaller},
@@ -59,7 +59,10 @@ use self::{
     overdue::WaitingMonitor, party::MetricReporter, plan::TelemetryPolicy, spool::TelemetryBuffer,
     tally::TrafficReportKey, taps::TapRecorder, trace::RequestTracer,
 };
-use crate::http::{call::ProxyRequest, headers::REQUEST_ID};
+use crate::http::{
+    call::ProxyRequest,
+    headers::{PERSONAL_DATA, REQUEST_ID, find_header},
+};
 
 #[doc(hidden)]
 pub use crate::compat::telemetry::*;
@@ -103,6 +106,7 @@ impl ProxyTelemetry {
             sampling: settings.sampling.unwrap_or(1.0),
             is_untraced: settings.is_untraced,
             logged: settings.access_log,
+            has_personal_data: own.has_personal_data,
             ..TelemetryPolicy::default()
         }));
         let (shown, planned) = (Arc::clone(&edges), Arc::clone(&plan));
@@ -269,7 +273,13 @@ impl ProxyTelemetry {
     /// Applies the Telemetry objects in `view` that select this workload.
     pub(crate) fn apply_view(&self, view: &View, namespace: &Namespace, labels: &Labels) {
         let objects = rules::telemetry::TelemetrySpec::for_workload(view, namespace, labels);
-        self.update_policy(|plan| plan.objects = objects.clone());
+        let is_tagged = personal_data::is_tagged(labels.get(personal_data::KEY));
+        self.update_policy(|plan| (plan.objects, plan.has_personal_data) = (objects.clone(), is_tagged));
+    }
+
+    /// Whether this workload, or the route that an inbound request took, is tagged as handling personal data.
+    pub(crate) fn serves_personal_data(&self, headers: &HeaderMap) -> bool {
+        self.plan.load().has_personal_data || find_header(headers, &PERSONAL_DATA).is_some()
     }
 
     /// Sets the configured access log mode and clears any operator override.
@@ -455,6 +465,7 @@ pub(crate) struct RequestDetails<'a> {
     pub(crate) caller: Cow<'a, str>,
     /// The matched route rule, if any.
     pub(crate) rule: Option<&'a str>,
+    pub(crate) has_personal_data: bool,
     pub(crate) attempts: usize,
     /// Why the last failed attempt failed.
     pub(crate) last_error: Option<&'a str>,

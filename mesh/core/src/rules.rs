@@ -3,7 +3,7 @@
 //! Deterministic, no I/O.
 //!
 //! Layers, lowest first: `notes` < `field`, `metadata` < `matching` < `routing` < `access` < `istio`, `gateway_api` < `isthmus` < `rule` <
-//! `guardrail` < `parse` < `unreadable` < `ruling`.
+//! `guardrail`, `personal_data` < `parse` < `unreadable` < `ruling`.
 
 pub mod access;
 mod field;
@@ -15,6 +15,7 @@ mod matching;
 mod metadata;
 mod notes;
 mod parse;
+pub mod personal_data;
 mod routing;
 mod rule;
 mod ruling;

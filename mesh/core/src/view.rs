@@ -20,7 +20,7 @@ use crate::{
         ObjectId, OverrideId, RegionId, RegionStatus, ResourceKey, Service, ServiceName, Tenant, TenantId, Timestamp,
         TrafficOverride,
     },
-    rules::{ParsedObject, ServiceSelectorSpec, Spec},
+    rules::{ParsedObject, ServiceSelectorSpec, Spec, personal_data},
     spiffe::{TrustBundle, TrustDomain},
 };
 
@@ -48,6 +48,13 @@ impl ServiceEntry {
             endpoints: endpoints.collect(),
             ..self.clone()
         }
+    }
+
+    /// Whether any endpoint is tagged as handling personal data.
+    #[must_use]
+    pub fn has_personal_data(&self) -> bool {
+        let mut values = self.endpoints.values().map(|it| it.labels.get(personal_data::KEY));
+        values.any(personal_data::is_tagged)
     }
 
     fn is_empty(&self) -> bool {

@@ -163,7 +163,7 @@ impl EdgeHandler {
         };
         // A preflight request has no credentials, and the rule answers it without a backend.
         if rule.external_auth().is_some() && !route_action::is_cors_preflight(&rule.entry.rule, call) {
-            context.rule = Some(Arc::clone(&rule.entry.name));
+            context.set_rule(&rule.entry);
             Box::pin(filter.apply_external_auth(&self.local, (rule, &origin()), call, body, respond)).await?;
         }
         if call.upgrade.is_some() {

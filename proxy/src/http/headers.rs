@@ -19,6 +19,8 @@ pub(crate) const HOPS: HeaderName = HeaderName::from_static("x-isthmus-hops");
 pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 /// The client's proxy will send this request elsewhere if the server's proxy returns it unprocessed.
 pub(crate) const SPILLOVER: HeaderName = HeaderName::from_static("x-isthmus-spillover");
+/// The request matched a route with personal data. Tells the server's proxy, which does not match routes.
+pub(crate) const PERSONAL_DATA: HeaderName = HeaderName::from_static("x-isthmus-personal-data");
 /// Why a proxy generated the response itself. Stripped from application responses.
 pub(crate) const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason");
 /// The [`REASON`] for a response that was malformed or too large. Its request was processed, and is never retried.

@@ -367,6 +367,7 @@ impl RequestHandler for InboundHandler {
             upstream: None,
             caller: self.origin.client_name(),
             rule: None,
+            has_personal_data: telemetry.serves_personal_data(&call.head.headers),
             attempts: 1,
             last_error: None,
         });

@@ -139,6 +139,7 @@ impl AccessLogEntry<'_> {
             "destination_version": write_escaped_string(self.destination_version),
             "caller": write_escaped_string(Some(&*details.caller)),
             "route_name": write_escaped_string(details.rule),
+            "personal_data": write_json_value(details.has_personal_data.then_some(true)),
             "tries": write_json_value(Some(details.attempts)),
         }
         line.extend_from_slice(b"}\n");

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, fmt::Write};
 use mesh::{
     identity::SpiffeId,
     model::{Endpoint, Protocol, RegionId, WorkloadId},
+    rules::personal_data,
 };
 
 use super::{TelemetryConfig, otlp::OtlpAttributes};
@@ -27,6 +28,7 @@ pub(crate) struct WorkloadLabels {
     pub(super) region: String,
     /// The workload's SPIFFE ID.
     pub(super) principal: String,
+    pub(super) has_personal_data: bool,
 }
 
 impl WorkloadLabels {
@@ -37,6 +39,7 @@ impl WorkloadLabels {
             || (UNKNOWN.to_owned(), UNKNOWN.to_owned()),
             |(namespace, account)| (namespace.to_string(), account.to_string()),
         );
+        let has_personal_data = personal_data::is_tagged(label(personal_data::KEY));
         let label = |key| label(key).filter(|value| !value.is_empty());
         let workload = label("workload").or_else(|| label(DEPLOYMENT_LABEL));
         let workload = workload.map_or(account, str::to_owned);
@@ -45,6 +48,7 @@ impl WorkloadLabels {
             version: label("version").unwrap_or(DEFAULT_VERSION).to_owned(),
             region: region.to_string(),
             principal: id.to_string(),
+            has_personal_data,
             workload,
             namespace,
         }
@@ -79,6 +83,7 @@ impl WorkloadLabels {
             version: DEFAULT_VERSION.to_owned(),
             region: unknown(),
             principal: unknown(),
+            has_personal_data: false,
         }
     }
 

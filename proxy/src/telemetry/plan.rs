@@ -18,6 +18,8 @@ pub(super) enum CollectorProtocol {
 #[derive(Clone, Debug, Default)]
 pub(super) struct TelemetryPolicy {
     pub(super) objects: TelemetrySpec,
+    /// From the workload's current labels.
+    pub(super) has_personal_data: bool,
     /// The collector URL. Like the next four fields, it comes from the proxy's configuration file.
     pub(super) traces: Option<Uri>,
     pub(super) is_zipkin: bool,

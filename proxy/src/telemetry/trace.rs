@@ -73,6 +73,7 @@ impl RequestTracer {
                 attempts: 0,
                 tags,
                 gateway: None,
+                has_personal_data: false,
                 is_zipkin: plan.collector_protocol() == Some(CollectorProtocol::Zipkin),
             })
         })
@@ -110,6 +111,7 @@ pub(crate) struct RequestTrace {
     tags: OtlpAttributes,
     /// The gateway used by the current attempt.
     gateway: Option<String>,
+    pub(crate) has_personal_data: bool,
     is_zipkin: bool,
 }
 
@@ -202,6 +204,9 @@ impl RequestTrace {
         mut attributes: OtlpAttributes,
     ) {
         attributes.extend(&self.tags);
+        if self.has_personal_data {
+            attributes.add_string("isthmus.personal_data", "true");
+        }
         let (then, wall) = self.clocks;
         let nanoseconds = |at: Instant| u64::try_from((wall + (at - then)).as_nanos()).unwrap_or(u64::MAX);
         let span = OtlpSpan {
@@ -225,6 +230,7 @@ impl RequestTrace {
         outcome: RequestOutcome,
         details: &RequestDetails<'_>,
     ) {
+        self.has_personal_data |= details.has_personal_data;
         let (head, uri) = (request.head, &request.head.uri);
         let method = head.method.as_str();
         let mut attributes = OtlpAttributes::for_span();

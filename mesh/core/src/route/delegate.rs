@@ -164,6 +164,7 @@ fn merge_rule(outer: &RouteRule, target: &RouteDelegate, inner: &RouteRule, matc
         mirrors: merge_mirrors(outer, inner),
         cors: inner.cors.as_ref().or(outer.cors.as_ref()).cloned(),
         written: inner.written,
+        has_personal_data: inner.has_personal_data || outer.has_personal_data,
         external_auth: None,
     }
 }

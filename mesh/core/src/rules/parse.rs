@@ -23,17 +23,19 @@ use super::{
     guardrail,
     isthmus::{cluster_kinds, expiry, records},
     notes::UNKNOWN_FIELD,
+    personal_data,
 };
 use crate::model::{ConfigObject, Labels, Namespace, ObjectId};
 
 /// The known annotations under `isthmus.dev/`.
-const ANNOTATIONS: [&str; 8] = [
+const ANNOTATIONS: [&str; 9] = [
     "collector",
     "expires-at",
     "faults",
     "guardrail",
     "guardrail-exceptions",
     "hedge",
+    "personal-data",
     "tls-ca-certificates",
     "tls-server-name",
 ];
@@ -122,7 +124,7 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
             annotations().get(key).warn_keep_checking(text);
         }
     }
-    let rule = match definition {
+    let mut rule = match definition {
         Some(definition) => (definition.parse)(object, &spec, &metadata)?,
         None if cluster_kinds::is_controller_kind(&metadata.group, &metadata.kind) => {
             cluster_kinds::check_controller_object(object, &metadata);
@@ -134,6 +136,7 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
         }
         None => return None,
     };
+    personal_data::tag_routes(object, &metadata, &mut rule);
     guardrail::check_annotations(object, &metadata, &rule);
     metadata.kind = ObjectKind::stored_name(&metadata.group, &metadata.kind).to_owned();
     Some((metadata, rule))

@@ -179,6 +179,7 @@ impl RouteBuilder {
             label: format!("{}:{}", target.service, target.port),
             table: kept.map_or(newest, |kept| kept.table.clone()),
             traffic_policy,
+            has_personal_data: built_from.1.has_personal_data(),
             built_from,
             backends,
             level: plan.level,

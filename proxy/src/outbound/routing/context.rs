@@ -5,7 +5,10 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use mesh::{route::eject::MonotonicTime, rules::ExchangeInfo};
+use mesh::{
+    route::{RouteEntry, eject::MonotonicTime},
+    rules::ExchangeInfo,
+};
 
 use super::route::OutboundRoute;
 use crate::{
@@ -35,6 +38,7 @@ pub(crate) struct RequestContext {
     pub(crate) route: Option<Arc<OutboundRoute>>,
     /// The name of the matched rule.
     pub(crate) rule: Option<Arc<str>>,
+    pub(crate) rule_has_personal_data: bool,
     /// The endpoints tried, in order. Any response came from the last one.
     pub(crate) tried: Vec<Arc<RouteEndpoint>>,
     /// A bit for each of the first entries of `tried`, set if that endpoint had no capacity for the request.
@@ -59,6 +63,11 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
+    pub(crate) fn set_rule(&mut self, entry: &RouteEntry) {
+        self.rule = Some(Arc::clone(&entry.name));
+        self.rule_has_personal_data = entry.rule.has_personal_data;
+    }
+
     /// Collects the values of the variables in header changes. Reads the clock.
     pub(crate) fn exchange_info(&self) -> ExchangeInfo {
         let mut info = ExchangeInfo {
@@ -106,6 +115,8 @@ impl RequestContext {
             upstream: self.tried.last().map(|member| &*member.upstream.endpoint),
             caller: telemetry.principal().into(),
             rule: self.rule.as_deref(),
+            has_personal_data: self.rule_has_personal_data
+                || self.route.as_ref().is_some_and(|it| it.has_personal_data),
             attempts: self.tried.len(),
             last_error: self.last_error.as_deref(),
         });

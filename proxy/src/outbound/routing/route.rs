@@ -35,6 +35,7 @@ pub(crate) struct OutboundRoute {
     pub(crate) built_from: (Arc<Service>, Arc<ServiceEntry>),
     /// The other services that this route's rules send traffic to, with their catalog entries when the route was built.
     pub(crate) backends: Vec<(ServiceName, Option<Arc<ServiceEntry>>)>,
+    pub(crate) has_personal_data: bool,
     pub(crate) level: PlanAvailability,
     /// The reason to give clients if no endpoint is usable and a FailoverPolicy or a drill excludes some.
     pub(crate) exclusion_reason: Option<String>,

@@ -22,7 +22,7 @@ use super::{
     state::OutboundWorker,
 };
 use crate::{
-    http::{body::ResponseWriter, call::ProxyRequest, exchange},
+    http::{body::ResponseWriter, call::ProxyRequest, exchange, headers::PERSONAL_DATA},
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
         policy::{
@@ -92,7 +92,12 @@ pub(crate) async fn apply_rule<'a>(
     respond: &mut impl ResponseWriter,
     context: &mut RequestContext,
 ) -> Result<Option<SelectedBackend<'a>>, OutboundRequestError> {
-    context.rule = Some(Arc::clone(&matched.entry.name));
+    context.set_rule(matched.entry);
+    if context.rule_has_personal_data {
+        call.head
+            .headers
+            .insert(PERSONAL_DATA, HeaderValue::from_static("true"));
+    }
     if let Some(trace) = &mut context.trace {
         trace.set_rule(&matched.entry.name);
     }

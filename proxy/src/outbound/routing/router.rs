@@ -140,6 +140,9 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let shared = &router.local.shared;
         let tries_max = shared.settings.load().tries_max as usize;
         let breaker = router.route.traffic_policy.as_ref().map(|state| &state.breaker);
+        if let Some(trace) = &mut context.trace {
+            trace.has_personal_data = context.rule_has_personal_data || router.route.has_personal_data;
+        }
         let history = (&mut context.tried, &mut context.last_error);
         Self {
             router,

@@ -39,7 +39,7 @@ pub(crate) async fn serve_service_connect(
 ) -> Result<(), OutboundRequestError> {
     let mut route = Arc::clone(route);
     if let Some(MatchedRule { entry, .. }) = matched {
-        context.rule = Some(Arc::clone(&entry.name));
+        context.set_rule(entry);
         route = route_action::pick_backend_route(local, entry).await?;
         context.route = Some(Arc::clone(&route));
     }

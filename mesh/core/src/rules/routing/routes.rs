@@ -134,6 +134,7 @@ pub struct RouteRule {
     pub mirrors: Vec<RequestMirror>,
     pub cors: Option<CorsPolicy>,
     pub written: WrittenFields,
+    pub has_personal_data: bool,
     /// Only in routes that have no service as a parent.
     pub external_auth: Option<Arc<ExternalAuthFilter>>,
 }
@@ -167,6 +168,7 @@ impl RouteRule {
             mirrors: Vec::new(),
             cors: None,
             written: WrittenFields::default(),
+            has_personal_data: false,
             external_auth: None,
         }
     }
