@@ -3,36 +3,40 @@
 
 mod callers;
 mod check;
+mod compare;
 mod exceptions;
+mod guardrails;
 mod index;
 mod page;
+mod personal_data;
 mod report;
 #[cfg(test)]
 mod testing;
 mod text;
 mod words;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use mesh::{
-    model::{ConfigObject, ObjectId, Timestamp},
+    model::{Timestamp, View},
+    rules::Spec,
     runtime::clock,
 };
 use proto::{
-    admin::v1::{ListEndpointsRequest, ListObjectsRequest, ReadOptions, ServiceRow, TrafficRequest},
+    admin::v1::{ListEndpointsRequest, ListObjectsRequest, ObjectRow, ReadOptions, ServiceRow, TrafficRequest},
     registry::v1::Endpoint,
 };
 
 use super::{
     CommandContext,
-    objects::build_catalog_view,
+    objects::{build_catalog_view, config_object_from_row, parse_listed_object_spec},
     services,
     top::gather::{build_traffic_request, fetch_traffic},
 };
 use crate::{
-    args::AccessCommand,
+    args::{AccessCommand, GlobalOptions},
     connect::{RegistryAdminClient, rpc},
-    failure::{CliExitCode, CliResult, OrFail},
+    failure::{CliError, CliExitCode, CliResult, OrFail},
 };
 
 /// Pause between the per-service calls that a registry older than 0.3.0 needs. Uses half of its default limit of 1,000
@@ -42,36 +46,63 @@ const CALL_INTERVAL: Duration = Duration::from_millis(2);
 pub(super) async fn run(context: &CommandContext, command: AccessCommand) -> CliResult {
     match command {
         AccessCommand::Test { files } => check::run_policy_tests(context, &files),
-        AccessCommand::Report { html, last } => {
-            let report = fetch_access_report(context, last).await?;
-            if let Some(file) = html {
-                let written = std::fs::write(&file, page::render_html(&report));
-                written.or_fail_with(format!("cannot write {}", file.display()))?;
+        AccessCommand::Report { html, last, others } => {
+            let (first, others) = (
+                fetch_access_report(context, last).await?,
+                others.list_options(&context.global),
+            );
+            if others.is_empty() {
+                write_page(html, || page::render_html(&first.0))?;
+                return context.print_output(&first.0, text::render_access_report);
             }
-            context.print_output(&report, text::render_access_report)
+            let report = Box::pin(compare_regions(first, others, last)).await?;
+            write_page(html, || page::render_regions(&report))?;
+            context.print_output(&report, text::render_regions)
         }
     }
 }
 
+fn write_page(file: Option<PathBuf>, render: impl FnOnce() -> String) -> CliResult {
+    let Some(file) = file else { return Ok(()) };
+    std::fs::write(&file, render()).or_fail_with(format!("cannot write {}", file.display()))
+}
+
+/// Fails unless every region responds, so that a partial comparison is never taken for a complete one.
+async fn compare_regions(
+    first: (report::AccessReport, View),
+    others: Vec<(String, GlobalOptions)>,
+    last: Duration,
+) -> CliResult<compare::MultiRegionReport> {
+    let mut regions = vec![first];
+    for (flag, options) in others {
+        let fetched = fetch_access_report(&CommandContext::new(&options), last).await;
+        let (report, view) = fetched.map_err(|error| {
+            let error = error.context(format!("cannot compare with {flag}"));
+            error.with_hint("check that region's registry and credentials")
+        })?;
+        if regions.iter().any(|(known, _)| known.region == report.region) {
+            let text = format!("{flag} selects region {} again; name each region once", report.region);
+            return Err(CliError::usage(text));
+        }
+        regions.push((report, view));
+    }
+    Ok(compare::MultiRegionReport::new(regions))
+}
+
 /// Fetches the objects, services and traffic, and builds the report.
-async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliResult<report::AccessReport> {
+async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliResult<(report::AccessReport, View)> {
     let client = context.connect_client().await?;
     let objects = super::objects::fetch_objects(&client, ListObjectsRequest::default()).await?;
     let services = services::fetch_services(&client, client.read_options(), String::new()).await?;
     let listed = pair_services_with_endpoints(&client, client.read_options(), services.services).await?;
     let region = objects.position.unwrap_or_default().region;
-    let rows = objects.objects.into_iter().filter(|row| row.region == region);
-    let parsed = rows.filter_map(|row| {
-        let name = row.name?;
-        let (namespace, region) = (name.namespace.parse().ok()?, region.parse().ok()?);
-        let object = ConfigObject {
-            id: ObjectId::new(&name.kind, namespace, &name.name, region).ok()?,
-            body: row.body.into(),
-            created_at: Timestamp(row.created_at_ms),
-            generation: row.generation,
-        };
-        Some((object, Timestamp(row.changed_at_ms)))
-    });
+    // Of the objects of peers, only routes matter: they can tag an imported service.
+    let is_route = |row: &ObjectRow| matches!(parse_listed_object_spec(row), Some(Spec::Routes(_)));
+    let rows = objects
+        .objects
+        .iter()
+        .filter(|row| row.region == region || is_route(row));
+    let parsed = rows.filter_map(|row| Some((config_object_from_row(row)?, Timestamp(row.changed_at_ms))));
     let parsed: Vec<_> = parsed.collect();
     let changed: BTreeMap<_, _> = parsed.iter().map(|(object, at)| (object.id.clone(), *at)).collect();
     let view = build_catalog_view(&region, parsed.into_iter().map(|(object, _)| object))?;
@@ -80,13 +111,9 @@ async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliRes
         ..build_traffic_request(last, "")
     };
     let traffic = fetch_traffic(&client, request).await?;
-    Ok(report::build_access_report(
-        &view,
-        &changed,
-        &listed,
-        &traffic,
-        clock::wall(),
-    ))
+    let mut report = report::build_access_report(&view, &changed, &listed, &traffic, clock::wall());
+    report.personal_data = personal_data::list_tagged_services(&view, &objects.objects, &listed);
+    Ok((report, view))
 }
 
 /// Pairs each service with its endpoints. One call lists them all; a registry before 0.3.0 needs a call per service.

@@ -36,8 +36,7 @@ pub mod what_if;
 pub use claim::find_route_conflicts;
 pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::may_dial_cluster_ip;
-pub(crate) use delegate::merge_delegated_rules;
-pub use delegate::{find_delegation_partners, find_required_exports};
+pub use delegate::{find_delegation_partners, find_required_exports, merge_delegated_rules};
 pub use egress::{
     EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes, EgressGatewayTarget,
     EgressRoutes, EgressRoutesCache, ExternalRoute,

@@ -1,6 +1,6 @@
 //! Renders the access report as a self-contained HTML page. Deterministic, no I/O.
 
-use super::report::AccessReport;
+use super::{compare::MultiRegionReport, report::AccessReport};
 use crate::{cmd::events::format_utc, render::non_empty_or};
 
 const HEAD: &str = "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>Who may call whom</title><style>\
@@ -16,21 +16,40 @@ fn escape_html(text: &str) -> String {
         .replace('"', "&quot;")
 }
 
-fn render_html_table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+fn render_html_table<'a>(head: impl AsRef<[&'a str]>, rows: impl Iterator<Item: AsRef<[String]>>) -> String {
     let row = |cells: &[String], tag: &str| {
         let cells = cells.iter().map(|cell| format!("<{tag}>{}</{tag}>", escape_html(cell)));
         format!("<tr>{}</tr>\n", cells.collect::<String>())
     };
-    let rows: String = rows.map(|cells| row(&cells, "td")).collect();
-    format!("<table>{}{rows}</table>\n", row(&head.map(str::to_owned), "th"))
+    let rows: String = rows.map(|cells| row(cells.as_ref(), "td")).collect();
+    let head: Vec<_> = head.as_ref().iter().map(ToString::to_string).collect();
+    format!("<table>{}{rows}</table>\n", row(&head, "th"))
 }
 
 pub(super) fn render_html(report: &AccessReport) -> String {
+    format!("{HEAD}\n{}", render_region(report))
+}
+
+pub(super) fn render_regions(report: &MultiRegionReport) -> String {
+    let table = report.build_difference_table();
+    let differences = match table.rows() {
+        [] => "<p>No differences.</p>\n".to_owned(),
+        rows => render_html_table(table.headings(), rows.iter()),
+    };
+    let regions: String = report.regions.iter().map(render_region).collect();
+    format!("{HEAD}\n<h1>Differences between the regions</h1>\n{differences}{regions}")
+}
+
+fn render_region(report: &AccessReport) -> String {
     let (region, counted) = (
         escape_html(&report.region),
         escape_html(&report.describe_counted_period()),
     );
-    let mut page = format!("{HEAD}\n<h1>Who may call whom in {region}</h1>\n<p>{counted}</p>\n");
+    let mut page = format!("<h1>Who may call whom in {region}</h1>\n<p>{counted}</p>\n");
+    for (title, table) in report.build_optional_tables() {
+        page += &format!("<h2>{title}</h2>\n");
+        page += &render_html_table(table.headings(), table.rows().iter());
+    }
     for service in &report.services {
         let exported = non_empty_or(&service.exported_to, "no other region");
         page += &format!("<h2>{}</h2>\n", escape_html(&service.name));

@@ -27,7 +27,9 @@ use serde_json::Value;
 use super::{
     callers::{self, CallerRequestCount},
     exceptions::ServicePolicies,
+    guardrails::{self, GuardrailReport},
     index::SelectorIndex,
+    personal_data::{self, PersonalDataReport},
     words,
 };
 use crate::{
@@ -36,7 +38,7 @@ use crate::{
         services::{format_export_targets, format_service_name},
         top::{format_missing_node, gather::RegionTraffic},
     },
-    render::{self, join_items},
+    render::{self, TextTable, join_items},
 };
 
 /// Describes the allowed callers when no ALLOW policy restricts them. Scripts match this exact text in the JSON report.
@@ -53,9 +55,22 @@ pub(super) struct AccessReport {
     pub(super) unanswered: Vec<String>,
     /// Access policies that select no running workload. A mistyped selector leaves its service unprotected.
     pub(super) without_effect: Vec<String>,
+    pub(super) guardrails: Vec<GuardrailReport>,
+    pub(super) personal_data: Vec<PersonalDataReport>,
 }
 
 impl AccessReport {
+    /// The sections that appear only if they have rows, with their titles.
+    pub(super) fn build_optional_tables(&self) -> Vec<(&'static str, TextTable)> {
+        let [guardrails, exceptions] = guardrails::build_tables(&self.guardrails);
+        let tables = [
+            ("Guardrails", guardrails),
+            ("Guardrail exceptions", exceptions),
+            ("Personal data", personal_data::build_table(&self.personal_data)),
+        ];
+        tables.into_iter().filter(|(_, it)| !it.rows().is_empty()).collect()
+    }
+
     /// Describes the period that the request counts cover, and any registry nodes that did not respond.
     pub(super) fn describe_counted_period(&self) -> String {
         let mut text = format!("requests are counted since {}", format_utc(self.counted_since_ms));
@@ -156,11 +171,12 @@ pub(super) fn build_access_report(
             return Some(entry);
         }
         let workloads = build_policy_workloads(service.namespace.parse().ok()?, &domain, &own);
-        let about = index.find_selecting_objects(&workloads);
+        let mut about = index.find_selecting_objects(&workloads);
+        used.extend(about.iter().map(|ruling| ruling.object.id.clone()));
+        about.retain(|ruling| !workloads.iter().all(|it| view.is_waived(ruling, &it.namespace)));
         // The code below scans a whole catalog view, so build a small one with only this service's policies.
         let objects = about.iter().map(|ruling| ruling.object.clone());
         let view = &super::build_catalog_view(view.region()?.as_str(), objects).ok()?;
-        used.extend(about.iter().map(|ruling| ruling.object.id.clone()));
         let known = Some(&called).filter(|_| uncounted.is_empty());
         let rules = about.iter().flat_map(|ruling| build_rule_rows(ruling, known));
         entry.callers.extend(rules);
@@ -182,15 +198,21 @@ pub(super) fn build_access_report(
         Some(entry)
     });
     let services = services.collect();
-    let selectors = view.objects().filter(|ruling| ruling.rule.inbound_selector().is_some());
-    let idle = selectors.filter(|ruling| !used.contains(&ruling.object.id));
     AccessReport {
         region: view.region().map(ToString::to_string).unwrap_or_default(),
         services,
         counted_since_ms: now.minus(traffic.complete_window).0,
         unanswered: traffic.unanswered.clone(),
-        without_effect: idle.map(|ruling| ruling.object.id.to_string()).collect(),
+        without_effect: list_unused_policies(view, &used),
+        guardrails: guardrails::list_guardrails(view),
+        personal_data: Vec::new(),
     }
+}
+
+fn list_unused_policies(view: &View, used: &BTreeSet<ObjectId>) -> Vec<String> {
+    let selectors = view.objects().filter(|ruling| ruling.rule.inbound_selector().is_some());
+    let idle = selectors.filter(|ruling| !used.contains(&ruling.object.id));
+    idle.map(|ruling| ruling.object.id.to_string()).collect()
 }
 
 /// Tells the user to query the other regions that run a service, because policies are not replicated.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::report::AccessReport;
+use super::{compare::MultiRegionReport, report::AccessReport};
 use crate::{cmd::events::format_utc, render::TextTable};
 
 pub(super) fn render_access_report(report: &AccessReport) -> String {
@@ -41,12 +41,33 @@ pub(super) fn render_access_report(report: &AccessReport) -> String {
             exceptions.add_row(&[&exception.what, &exception.by, &format_utc(exception.changed_at_ms)]);
         }
     }
-    text += &format!("\n\n{}", exceptions.render_or("no exceptions"));
+    // The exceptions of guardrails follow in their own table.
+    let none = if report.guardrails.is_empty() {
+        "no exceptions"
+    } else {
+        "no overly permissive policies"
+    };
+    text += &format!("\n\n{}", exceptions.render_or(none));
     for object in &report.without_effect {
         text += &format!(
             "\n{object} selects no running workload that serves a service in this region; unless it is for an ingress, \
              compare its selector with `isthmus endpoints`"
         );
     }
+    for (_, table) in report.build_optional_tables() {
+        text = format!("{}\n\n{}", text.trim_end(), table.render_or(""));
+    }
     text
+}
+
+pub(super) fn render_regions(report: &MultiRegionReport) -> String {
+    let mut text = String::new();
+    for region in &report.regions {
+        text += &format!(
+            "region {}\n\n{}\n\n",
+            region.region,
+            render_access_report(region).trim_end()
+        );
+    }
+    text + &report.build_difference_table().render_or("no differences")
 }

@@ -75,7 +75,8 @@ pub(super) fn merge_delegates(view: &View, root: &ObjectId, routes: &RouteSet) -
 }
 
 /// Returns the rules of the object `root`, with those of its delegates in place.
-pub(crate) fn merge_delegated_rules(view: &View, root: &ObjectId, routes: &RouteSet) -> Vec<Arc<RouteRule>> {
+#[must_use]
+pub fn merge_delegated_rules(view: &View, root: &ObjectId, routes: &RouteSet) -> Vec<Arc<RouteRule>> {
     merge_delegates(view, root, routes).rules
 }
 
