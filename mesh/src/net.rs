@@ -4,13 +4,16 @@ pub mod caller_limits;
 pub mod close;
 pub mod copy;
 pub mod dial;
+pub mod fetch;
 pub mod grpc;
 pub mod hello;
+pub mod http_client;
 pub mod keyed_counter;
 pub mod listen;
 pub mod nodes;
 pub mod pending_handshakes;
 pub mod probe;
+pub mod roots;
 pub mod silence;
 
 #[doc(hidden)]

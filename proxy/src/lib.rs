@@ -6,7 +6,6 @@ pub mod agent;
 mod alt_names;
 mod app;
 mod child;
-mod client;
 mod compat;
 pub mod config;
 pub mod edge;
@@ -18,12 +17,13 @@ pub mod outbound;
 mod pages;
 mod rate_limit_service;
 mod reload;
-mod roots;
 mod run;
 pub mod shared;
 pub mod telemetry;
 #[cfg(test)]
 mod testing;
+
+use mesh::net::{http_client as client, roots};
 
 pub use addresses::Addresses;
 pub use app::{ProxyExit, Running, start};

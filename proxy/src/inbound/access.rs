@@ -5,7 +5,6 @@
 mod changes;
 mod check;
 mod ext_authz;
-mod fetch;
 mod ingress;
 mod provider;
 mod query;

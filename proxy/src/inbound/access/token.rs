@@ -9,6 +9,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, Method, header, request};
 use mesh::{
     identity::jwt::{JwtError, KeySet},
+    net::fetch::{FetchError, fetch_document},
     rules::access::{JwksSource, JwtClaims, JwtRequirement, JwtRule, header_names_collide},
     runtime::{ExitPolicy, TaskSupervisor, clock},
 };
@@ -17,7 +18,6 @@ use serde_json::Value;
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
-use super::fetch::{FetchError, fetch_document};
 use crate::http::headers::remove_matching_headers;
 
 /// Maximum JWTs per request, since each one costs a signature check.

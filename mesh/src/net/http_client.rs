@@ -1,5 +1,5 @@
-//! HTTP client for the proxy's own requests: health checks, JWKS, external authorization and trace export. Callers open the
-//! connection, because each has its own rules for addresses and TLS. Proxied traffic does not pass here: see `http`.
+//! HTTP client for a daemon's own requests: health checks, JWKS, external authorization and trace export. Callers open the
+//! connection, because each has its own rules for addresses and TLS. Proxied traffic does not pass here.
 
 use std::pin::pin;
 
@@ -8,11 +8,12 @@ use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Collected, Full, Limited};
 use hyper::{body::Incoming, client::conn};
 use hyper_util::rt::TokioIo;
-use mesh::runtime::HyperExecutor;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::runtime::HyperExecutor;
+
 /// Sends one HTTP/1.1 request and passes the response to `read`. The connection closes when `read` completes.
-pub(crate) async fn send_http1<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>>>(
+pub async fn send_http1<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>>>(
     io: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<Full<Bytes>>,
     read: impl FnOnce(Response<Incoming>) -> F,
@@ -22,7 +23,7 @@ pub(crate) async fn send_http1<T, E: From<hyper::Error>, F: Future<Output = Resu
 }
 
 /// Sends one unary gRPC call over HTTP/2 and passes the response to `read`. The connection closes when `read` completes.
-pub(crate) async fn send_grpc<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>>>(
+pub async fn send_grpc<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>>>(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     executor: HyperExecutor,
     request: Request<Full<Bytes>>,
@@ -34,7 +35,7 @@ pub(crate) async fn send_grpc<T, E: From<hyper::Error>, F: Future<Output = Resul
 }
 
 /// Adds the request headers that gRPC requires.
-pub(crate) fn with_grpc_headers<B>(mut request: Request<B>) -> Request<B> {
+pub fn with_grpc_headers<B>(mut request: Request<B>) -> Request<B> {
     let headers = request.headers_mut();
     headers.append(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.append(header::TE, HeaderValue::from_static("trailers"));
@@ -42,16 +43,16 @@ pub(crate) fn with_grpc_headers<B>(mut request: Request<B>) -> Request<B> {
 }
 
 /// Reads a whole body with its trailers. Returns `None` if it fails or exceeds `bytes_max`.
-pub(crate) async fn read_limited_body(body: Incoming, bytes_max: usize) -> Option<Collected<Bytes>> {
+pub async fn read_limited_body(body: Incoming, bytes_max: usize) -> Option<Collected<Bytes>> {
     Limited::new(body, bytes_max).collect().await.ok()
 }
 
-pub(crate) fn is_https(uri: &Uri) -> bool {
+pub fn is_https(uri: &Uri) -> bool {
     uri.scheme_str() == Some("https")
 }
 
 /// The port of a URI, or the default port of its scheme.
-pub(crate) fn port_or_default(uri: &Uri) -> u16 {
+pub fn port_or_default(uri: &Uri) -> u16 {
     uri.port_u16().unwrap_or(if is_https(uri) { 443 } else { 80 })
 }
 
@@ -66,7 +67,7 @@ async fn drive_connection<T>(exchange: impl Future<Output = T>, connection: impl
 }
 
 /// Resolves a URL that may be relative (RFC 3986, 5.2).
-pub(crate) fn resolve_reference(base: &Uri, reference: &str) -> Option<Uri> {
+pub fn resolve_reference(base: &Uri, reference: &str) -> Option<Uri> {
     let reference = reference.split('#').next()?;
     let (scheme, authority, path) = (base.scheme_str()?, base.authority()?, base.path());
     let absolute = if reference.split(['/', '?']).next()?.contains(':') {

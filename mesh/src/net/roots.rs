@@ -2,20 +2,26 @@
 
 use std::sync::{Arc, OnceLock};
 
-use mesh::input::read_credential;
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, client::WantsClientCert, crypto::aws_lc_rs};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
+use crate::input::read_credential;
+
 /// Starts a TLS client configuration that trusts the CAs in `file`, or the system's if it is `None`. Fails if there are none.
-pub(crate) fn client_config_builder(
-    file: Option<&str>,
-) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
+pub fn client_config_builder(file: Option<&str>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let certificates = file.map_or_else(load_system_certificates, load_file_certificates);
     let certificates = certificates.map_err(|error| format!("cannot read CA certificates: {error}"))?;
+    client_config_builder_for(certificates, file.unwrap_or("the system trust store"))
+}
+
+/// Starts a TLS client configuration that trusts `certificates`. Fails if there are none, and names `source`.
+pub fn client_config_builder_for(
+    certificates: Vec<CertificateDer<'_>>,
+    source: &str,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
     let mut store = RootCertStore::empty();
     let (known, _) = store.add_parsable_certificates(certificates);
     if known == 0 {
-        let source = file.unwrap_or("the system trust store");
         return Err(format!("there are no certificates in {source}"));
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
@@ -32,7 +38,7 @@ fn load_file_certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, St
 
 /// Loads the system trust store, or `SSL_CERT_FILE` and `SSL_CERT_DIR` if set. Unreadable files are an error only if
 /// nothing loads. The store has hundreds of files, so the first successful load is kept for the life of the process.
-pub(crate) fn load_system_certificates() -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn load_system_certificates() -> Result<Vec<CertificateDer<'static>>, String> {
     static CACHED: OnceLock<Vec<CertificateDer<'static>>> = OnceLock::new();
     if let Some(certificates) = CACHED.get() {
         return Ok(certificates.clone());

@@ -3,7 +3,7 @@
 use http::Uri;
 
 use super::FetchError;
-use crate::client::{is_https, resolve_reference};
+use crate::net::http_client::{is_https, resolve_reference};
 
 /// Returns the target of a redirect from `base`. It must be an HTTP URL, and HTTPS if `base` is.
 pub(super) fn resolve_redirect(base: &Uri, location: &str) -> Result<Uri, FetchError> {

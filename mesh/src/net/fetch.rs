@@ -1,4 +1,4 @@
-//! Fetches JWKS and OpenID discovery documents, with limits on size, time and redirects. Refuses link-local addresses,
+//! Fetches JWKS, OpenID discovery documents and SPIFFE bundles, with limits on size, time and redirects. Refuses link-local addresses,
 //! where cloud metadata services hand out credentials.
 
 mod redirect;
@@ -13,13 +13,15 @@ use std::{
 use bytes::Bytes;
 use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
-use mesh::net::dial::{DialError, dial_address};
 use rustls::{ClientConfig, pki_types::ServerName};
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-use crate::{client, roots};
+use super::{
+    dial::{DialError, dial_address},
+    http_client, roots,
+};
 
 /// Maximum size of a fetched document. A large JWKS has about ten keys of 1 to 2 KB each.
 const BYTES_MAX: usize = 256 * 1024;
@@ -27,7 +29,7 @@ const BYTES_MAX: usize = 256 * 1024;
 const REDIRECTS_MAX: usize = 10;
 
 #[derive(Debug, Error)]
-pub(super) enum FetchError {
+pub enum FetchError {
     #[error("{0} is not a valid HTTP URL")]
     Address(String),
     #[error("cannot resolve {0}")]
@@ -48,7 +50,7 @@ pub(super) enum FetchError {
     InvalidRedirect,
     #[error("server redirects from HTTPS to {0}, which is not encrypted; serve the keys over HTTPS")]
     InsecureRedirect(String),
-    #[error("more than {REDIRECTS_MAX} redirects; set jwksUri to the final URL")]
+    #[error("more than {REDIRECTS_MAX} redirects; configure the final URL")]
     TooManyRedirects,
     #[error("response is truncated or larger than {BYTES_MAX} bytes")]
     Body,
@@ -63,8 +65,17 @@ enum FetchResponse {
 }
 
 /// Fetches a document by URL. `timeout` includes all redirects.
-pub(super) async fn fetch_document(address: &str, timeout: Duration) -> Result<Bytes, FetchError> {
-    let fetched = tokio::time::timeout(timeout, follow_redirects(address, timeout, pick_allowed_address)).await;
+pub async fn fetch_document(address: &str, timeout: Duration) -> Result<Bytes, FetchError> {
+    fetch_document_with_tls(address, timeout, None).await
+}
+
+/// Like [`fetch_document`], but verifies every server with `tls` instead of the system's roots, if it is given.
+pub async fn fetch_document_with_tls(
+    address: &str,
+    timeout: Duration,
+    tls: Option<Arc<ClientConfig>>,
+) -> Result<Bytes, FetchError> {
+    let fetched = tokio::time::timeout(timeout, follow_redirects(address, timeout, tls, pick_allowed_address)).await;
     fetched.unwrap_or(Err(FetchError::TimedOut(timeout)))
 }
 
@@ -72,17 +83,18 @@ pub(super) async fn fetch_document(address: &str, timeout: Duration) -> Result<B
 async fn follow_redirects(
     address: &str,
     timeout: Duration,
+    tls: Option<Arc<ClientConfig>>,
     pick_address: impl Fn(&str, Vec<SocketAddr>) -> Result<SocketAddr, FetchError>,
 ) -> Result<Bytes, FetchError> {
     let mut uri: Uri = address.parse().map_err(|_| FetchError::Address(address.to_owned()))?;
     for _ in 0..=REDIRECTS_MAX {
         let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
         let host = host.trim_matches(['[', ']']);
-        let found = tokio::net::lookup_host((host, client::port_or_default(&uri))).await;
+        let found = tokio::net::lookup_host((host, http_client::port_or_default(&uri))).await;
         let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
         // Dial the checked address, so that a second lookup cannot bypass the check.
         let address = pick_address(host, found.collect())?;
-        match fetch_from(address, host, &uri, timeout).await? {
+        match fetch_from(address, host, &uri, timeout, tls.clone()).await? {
             FetchResponse::Document(document) => return Ok(document),
             FetchResponse::Redirect(target) => uri = target,
         }
@@ -95,13 +107,14 @@ async fn fetch_from(
     host: &str,
     uri: &Uri,
     timeout: Duration,
+    tls: Option<Arc<ClientConfig>>,
 ) -> Result<FetchResponse, FetchError> {
     let stream = dial_address(address, timeout).await?;
-    if !client::is_https(uri) {
+    if !http_client::is_https(uri) {
         return send_get_request(uri, stream).await;
     }
     let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
-    let connector = TlsConnector::from(system_tls_config().ok_or(FetchError::NoRoots)?);
+    let connector = TlsConnector::from(tls.or_else(system_tls_config).ok_or(FetchError::NoRoots)?);
     send_get_request(uri, connector.connect(name, stream).await.map_err(FetchError::Tls)?).await
 }
 
@@ -115,7 +128,7 @@ async fn send_get_request(
         .header(header::ACCEPT, "application/json")
         .body(Full::default());
     let request = request.map_err(|_| FetchError::Address(uri.to_string()))?;
-    client::send_http1(stream, request, |response| async {
+    http_client::send_http1(stream, request, |response| async {
         if matches!(response.status().as_u16(), 301..=303 | 307 | 308) {
             let location = response.headers().get(header::LOCATION);
             let location = location.and_then(|location| location.to_str().ok());
@@ -125,7 +138,7 @@ async fn send_get_request(
         if response.status() != StatusCode::OK {
             return Err(FetchError::Status(response.status()));
         }
-        let body = client::read_limited_body(response.into_body(), BYTES_MAX).await;
+        let body = http_client::read_limited_body(response.into_body(), BYTES_MAX).await;
         Ok(FetchResponse::Document(body.ok_or(FetchError::Body)?.to_bytes()))
     })
     .await
@@ -155,74 +168,75 @@ fn system_tls_config() -> Option<Arc<ClientConfig>> {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    use tokio::{
-        io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
-        net::TcpStream,
-    };
+    use tokio::net::TcpListener;
 
     use super::*;
-    use crate::testing::ProxyTestMesh;
+    use crate::{
+        admin::serve_admin,
+        runtime::{ExitPolicy, TaskSupervisor},
+    };
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Starts a server that responds to each path with the status and `Location` that `respond` returns, and with the
     /// path as the body. Returns its address and the number of its requests.
     async fn start_server(
-        world: &ProxyTestMesh,
+        tasks: &TaskSupervisor,
         respond: impl Fn(&str) -> (u16, String) + Clone + Send + Sync + 'static,
     ) -> (SocketAddr, Arc<AtomicU64>) {
         let requests = Arc::new(AtomicU64::new(0));
         let counter = Arc::clone(&requests);
-        let server = world.start_custom_application(move |mut stream: TcpStream, _| {
-            let (respond, counter) = (respond.clone(), Arc::clone(&counter));
-            async move {
-                let (mut reader, mut head) = (BufReader::new(&mut stream), String::new());
-                while reader.read_line(&mut head).await.unwrap() > 2 {}
-                counter.fetch_add(1, Ordering::Relaxed);
-                let path = head.split(' ').nth(1).unwrap();
-                let ((status, location), length) = (respond(path), path.len());
-                let head = format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\ncontent-length: {length}");
-                stream
-                    .write_all(format!("{head}\r\n\r\n{path}").as_bytes())
-                    .await
-                    .unwrap();
-            }
+        let routes = axum::Router::new().fallback(move |uri: Uri| {
+            counter.fetch_add(1, Ordering::Relaxed);
+            let (status, location) = respond(uri.path());
+            std::future::ready((
+                StatusCode::from_u16(status).unwrap(),
+                [(header::LOCATION, location)],
+                uri.path().to_owned(),
+            ))
         });
-        (server.await.address, requests)
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        tasks.spawn(
+            "server",
+            ExitPolicy::Ignore,
+            serve_admin(listener, routes, tasks.shutdown().clone()),
+        );
+        (address, requests)
     }
 
     #[tokio::test]
     async fn redirects_are_followed_up_to_a_limit() {
-        let world = ProxyTestMesh::new();
+        let tasks = TaskSupervisor::default();
         let count_down = |path: &str| match path[1..].parse::<usize>().unwrap() {
             0 => (200, String::new()),
             left => ([301, 302, 303, 307, 308][left % 5], format!("/{}", left - 1)),
         };
-        let (server, requests) = start_server(&world, count_down).await;
+        let (server, requests) = start_server(&tasks, count_down).await;
         let document = fetch_document(&format!("http://{server}/{REDIRECTS_MAX}"), TIMEOUT).await;
         assert_eq!(document.unwrap(), "/0");
         assert_eq!(requests.swap(0, Ordering::Relaxed), 11);
         let endless = fetch_document(&format!("http://{server}/1000"), TIMEOUT).await;
         assert!(matches!(endless, Err(FetchError::TooManyRedirects)), "{endless:?}");
         assert_eq!(requests.load(Ordering::Relaxed), 11);
-        world.tasks.shutdown().trigger();
+        tasks.shutdown().trigger();
     }
 
     #[tokio::test]
     async fn redirect_cannot_reach_a_refused_address() {
-        let world = ProxyTestMesh::new();
-        let (target, requests) = start_server(&world, |_| (200, String::new())).await;
-        let (issuer, _) = start_server(&world, move |_| (302, format!("http://{target}/moved"))).await;
+        let tasks = TaskSupervisor::default();
+        let (target, requests) = start_server(&tasks, |_| (200, String::new())).await;
+        let (issuer, _) = start_server(&tasks, move |_| (302, format!("http://{target}/moved"))).await;
         let url = format!("http://{issuer}/keys");
         let refuse_target = |host: &str, mut addresses: Vec<SocketAddr>| {
             addresses.retain(|address| *address != target);
             pick_allowed_address(host, addresses)
         };
-        let refused = follow_redirects(&url, TIMEOUT, refuse_target).await;
+        let refused = follow_redirects(&url, TIMEOUT, None, refuse_target).await;
         assert!(matches!(refused, Err(FetchError::LinkLocal(_))), "{refused:?}");
         assert_eq!(requests.load(Ordering::Relaxed), 0);
         assert_eq!(fetch_document(&url, TIMEOUT).await.unwrap(), "/moved");
-        world.tasks.shutdown().trigger();
+        tasks.shutdown().trigger();
     }
 
     #[test]
