@@ -34,6 +34,7 @@ mod tags;
 pub(crate) mod testing;
 #[cfg(test)]
 pub(crate) mod tests;
+mod trust_domain;
 mod visible;
 
 pub use account::{AccountGrant, WEIGHT_MAX_DEFAULT, WorkloadAccount};
@@ -57,6 +58,8 @@ use query::SELECTOR;
 pub use record::{CatalogLoader, RecordError};
 pub use rotation::{AuthorityRecord, NextRoot, RootRotation, RotateStep, RotationStage};
 pub use state::CatalogState;
+pub(crate) use trust_domain::SPIFFE_LEVEL;
+pub use trust_domain::{BundleEndpoint, TrustDomainRecord};
 
 #[doc(hidden)]
 pub use crate::compat::catalog::*;

@@ -48,6 +48,9 @@ pub const REGION_DIRECT_ENDPOINTS: NamedLimit =
     NamedLimit::new("direct-endpoints-per-region", 100_000, "endpoints", "remove some first");
 /// Maximum peers per region. Proxies cannot decode a service that is defined in more than 256 regions.
 pub const PEERS: NamedLimit = NamedLimit::new("peers", 255, "peers", "remove a peer first");
+/// Maximum foreign trust domains per region. Every proxy holds their bundles.
+pub const FOREIGN_TRUST_DOMAINS: NamedLimit =
+    NamedLimit::new("foreign-trust-domains", 32, "trust domains", "remove one first");
 /// Maximum size of one region's root certificates. Every issued certificate is sent with the roots of all regions.
 pub const TRUST_BUNDLE_SIZE: NamedLimit =
     NamedLimit::new("trust-bundle-size", 128 << 10, "bytes", "use fewer root certificates");

@@ -4,6 +4,7 @@
 mod change;
 mod endpoint;
 mod export;
+mod foreign_domain;
 mod label_limit;
 mod labels;
 mod object;
@@ -22,6 +23,7 @@ pub use crate::names::{
 pub use change::{CatalogResource, CatalogUpdate, ResourceKey};
 pub use endpoint::{Endpoint, EndpointState, FRONTED_ADDRESS_LABEL, Gateway, Locality, READINESS_LABEL};
 pub use export::{Export, ExportAudience, ImportPolicy};
+pub use foreign_domain::ForeignTrustDomain;
 pub use label_limit::{LABELS_MAX, fit_labels};
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, ConfigObject, ObjectId};

@@ -8,6 +8,7 @@ mod indirect_routes;
 mod local_services;
 mod replaced;
 pub(crate) mod scope;
+mod trust;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -16,9 +17,9 @@ use imbl::OrdMap;
 use self::replaced::PreSnapshotObjects;
 use crate::{
     model::{
-        CatalogResource, CatalogUpdate, ClusterId, Cursor, Endpoint, EndpointId, Gateway, GatewayId, Labels, Namespace,
-        ObjectId, OverrideId, RegionId, RegionStatus, ResourceKey, Service, ServiceName, Tenant, TenantId, Timestamp,
-        TrafficOverride,
+        CatalogResource, CatalogUpdate, ClusterId, Cursor, Endpoint, EndpointId, ForeignTrustDomain, Gateway,
+        GatewayId, Labels, Namespace, ObjectId, OverrideId, RegionId, RegionStatus, ResourceKey, Service, ServiceName,
+        Tenant, TenantId, Timestamp, TrafficOverride,
     },
     rules::{ParsedObject, ServiceSelectorSpec, Spec, personal_data},
     spiffe::{TrustBundle, TrustDomain},
@@ -99,6 +100,7 @@ pub struct View {
     by_virtual_ip: OrdMap<IpAddr, Arc<Service>>,
     by_cluster_ip: OrdMap<IpAddr, Arc<ServiceSelectorSpec>>,
     gateways: OrdMap<GatewayId, Arc<Gateway>>,
+    foreign_domains: OrdMap<TrustDomain, Arc<ForeignTrustDomain>>,
     bundles: OrdMap<TrustDomain, Arc<TrustBundle>>,
     tenants: OrdMap<TenantId, Arc<Tenant>>,
     overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,
@@ -170,16 +172,6 @@ impl View {
             && self.indirect_routes.ptr_eq(&other.indirect_routes)
             && self.peer_authentications.ptr_eq(&other.peer_authentications)
             && self.next_exception_expiry == other.next_exception_expiry
-    }
-
-    /// Whether the service is exported to a peer region with this trust domain.
-    #[must_use]
-    pub fn is_exported_to(&self, name: &ServiceName, domain: &TrustDomain) -> bool {
-        let Some((service, _)) = self.service(name) else {
-            return false;
-        };
-        let mut peers = self.regions.values().filter(|status| status.trust_domain == *domain);
-        peers.any(|status| service.exported_to.includes(&status.region))
     }
 
     /// The service that owns a virtual address.
@@ -290,6 +282,7 @@ impl View {
             .flat_map(|parsed| parsed.last_good_version().into_iter().chain([&parsed.object]));
         services
             .chain(clone_records(&self.gateways).map(CatalogResource::Gateway))
+            .chain(clone_records(&self.foreign_domains).map(CatalogResource::ForeignDomain))
             .chain(clone_records(&self.bundles).map(CatalogResource::Bundle))
             .chain(clone_records(&self.tenants).map(CatalogResource::Tenant))
             .chain(clone_records(&self.overrides).map(CatalogResource::Override))
@@ -400,6 +393,7 @@ impl View {
                 self.entry_mut(&name).endpoints.insert(endpoint.id.clone(), endpoint);
             }
             CatalogResource::Gateway(gateway) => _ = self.gateways.insert(gateway.id.clone(), gateway.into()),
+            CatalogResource::ForeignDomain(it) => _ = self.foreign_domains.insert(it.name().clone(), it.into()),
             CatalogResource::Bundle(bundle) => _ = self.bundles.insert(bundle.trust_domain().clone(), bundle.into()),
             CatalogResource::Tenant(tenant) => _ = self.tenants.insert(tenant.id.clone(), tenant.into()),
             CatalogResource::Override(drill) => _ = self.overrides.insert(drill.id.clone(), drill.into()),
@@ -446,6 +440,7 @@ impl View {
                 }
             }
             ResourceKey::Gateway(id) => _ = self.gateways.remove(&id),
+            ResourceKey::ForeignDomain(domain) => _ = self.foreign_domains.remove(&domain),
             ResourceKey::Bundle(domain) => _ = self.bundles.remove(&domain),
             ResourceKey::Tenant(id) => _ = self.tenants.remove(&id),
             ResourceKey::Override(id) => _ = self.overrides.remove(&id),

@@ -1,7 +1,7 @@
 //! The process's SVID and trust bundles, both replaceable at run time. Handshakes use the latest of each. A bundle
 //! change starts a new generation of TLS configurations.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -86,6 +86,21 @@ impl LocalIdentity {
     #[must_use]
     pub fn bundle(&self, domain: &TrustDomain) -> Option<Arc<TrustBundle>> {
         self.0.trust.bundle(domain)
+    }
+
+    /// The bundles of this trust domain, its peers and the foreign trust domains.
+    #[must_use]
+    pub fn all_bundles(&self) -> BTreeMap<TrustDomain, Arc<TrustBundle>> {
+        self.0.trust.all_bundles()
+    }
+
+    /// Replaces the bundles of foreign trust domains with those of `view`. A change starts a new generation.
+    pub fn replace_foreign_bundles(&self, view: &crate::model::View) {
+        let bundles: Vec<_> = view.foreign_domains().values().map(|domain| &domain.bundle).collect();
+        let _guard = self.0.write_lock.lock();
+        if self.0.trust.replace_foreign(&bundles) {
+            self.0.changed.send_modify(|generation| *generation += 1);
+        }
     }
 
     /// Replaces the SVID for all future handshakes.

@@ -1,7 +1,11 @@
 //! Verifies X509-SVID chains: the SPIFFE validation rules first, then RFC 5280 path validation against the bundle of
 //! the leaf's trust domain. Bundles are never merged, and a missing bundle fails verification.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 use rustls::CommonState;
@@ -224,6 +228,8 @@ type AnchorsByDomain = HashMap<TrustDomain, Arc<TrustDomainAnchors>>;
 #[derive(Debug, Default)]
 pub(super) struct TrustStore {
     domains: ArcSwap<AnchorsByDomain>,
+    /// Trust domains outside the mesh. They verify only clients, and never a name that `domains` has.
+    foreign: ArcSwap<AnchorsByDomain>,
 }
 
 impl TrustStore {
@@ -256,6 +262,32 @@ impl TrustStore {
         changed
     }
 
+    /// Replaces the bundles of foreign trust domains. Returns whether any changed. Callers must serialize calls.
+    pub(super) fn replace_foreign(&self, bundles: &[&TrustBundle]) -> bool {
+        let old = self.foreign.load();
+        let is_known = |bundle: &&TrustBundle| {
+            old.get(bundle.trust_domain())
+                .is_some_and(|known| *known.bundle == **bundle)
+        };
+        if old.len() == bundles.len() && bundles.iter().all(is_known) {
+            return false;
+        }
+        let parse = |bundle: &&TrustBundle| {
+            let anchors = TrustDomainAnchors::from_bundle(Arc::new(TrustBundle::clone(bundle)));
+            (bundle.trust_domain().clone(), Arc::new(anchors))
+        };
+        self.foreign.store(Arc::new(bundles.iter().map(parse).collect()));
+        true
+    }
+
+    pub(super) fn all_bundles(&self) -> BTreeMap<TrustDomain, Arc<TrustBundle>> {
+        let mut bundles = BTreeMap::new();
+        for domains in [self.foreign.load(), self.domains.load()] {
+            bundles.extend(domains.iter().map(|(name, it)| (name.clone(), Arc::clone(&it.bundle))));
+        }
+        bundles
+    }
+
     pub(super) fn bundle(&self, domain: &TrustDomain) -> Option<Arc<TrustBundle>> {
         Some(Arc::clone(&self.domains.load().get(domain)?.bundle))
     }
@@ -274,7 +306,9 @@ impl TrustStore {
         }
         let domain = id.trust_domain();
         let domains = self.domains.load();
-        let Some(own) = domains.get(&domain) else {
+        let foreign = self.foreign.load();
+        let foreign = foreign.get(&domain).filter(|_| side == PeerSide::Client);
+        let Some(own) = domains.get(&domain).or(foreign) else {
             return Err(CertVerifyError::UnknownTrustDomain(domain));
         };
         if own.anchors.is_empty() {

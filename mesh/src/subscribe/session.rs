@@ -113,6 +113,7 @@ impl Subscription {
             None => (View::default(), None),
             Some(cached) => {
                 info!(revision = %cached.view.cursor().revision, "routing state loaded from disk");
+                identity.replace_foreign_bundles(&cached.view);
                 pending = None;
                 // Trust bundles cached before this certificate was issued may belong to a replaced CA.
                 if cached.saved_at >= identity.svid().not_before() {
@@ -450,6 +451,7 @@ impl SubscriptionTask {
         // Install trust bundles first, so that every peer in the new view can be verified. The local trust domain's
         // bundle is never removed.
         self.identity.replace_bundles(view.bundles().values().cloned());
+        self.identity.replace_foreign_bundles(&view);
         self.metrics.revision.set(view.cursor().revision.0 as f64);
         self.publisher.publish(view);
         if should_save {

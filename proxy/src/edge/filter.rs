@@ -249,6 +249,7 @@ impl EdgeFilter {
 /// The attributes that policies match on. A client certificate gives no mesh identity, since the mesh did not issue it.
 pub(super) fn describe_origin(connection: &EdgeConnection, client: IngressClient) -> ConnectionAttributes {
     ConnectionAttributes {
+        is_foreign: false,
         caller: None,
         from: Some(connection.client.ip()),
         to: SocketAddr::new(connection.local.ip(), connection.port),

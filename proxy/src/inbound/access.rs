@@ -78,6 +78,8 @@ pub(crate) struct InboundAuthorizer {
 pub(crate) struct ConnectionAttributes {
     /// The client's identity; `None` for an unauthenticated client outside the mesh.
     pub(crate) caller: Option<SpiffeId>,
+    /// Whether the client's trust domain is outside the mesh.
+    pub(crate) is_foreign: bool,
     pub(crate) from: Option<IpAddr>,
     /// Where the application listens.
     pub(crate) to: SocketAddr,
@@ -115,6 +117,7 @@ impl ConnectionAttributes {
         });
         inspect(&access::AccessRequest {
             caller: self.caller.as_ref(),
+            is_foreign: self.is_foreign,
             from: self.from,
             to: Some(self.to),
             service_port: Some(self.service_port),

@@ -33,6 +33,8 @@ pub(crate) enum AdmissionError {
     Anonymous,
     #[error("caller {0} is in another trust domain, and {1} is not exported to its region; export it there")]
     NotExported(SpiffeId, ServiceName),
+    #[error("the trust domain of caller {0} may not call {1}; allow it with `isthmus trust-domains add --may-call`")]
+    NotGranted(SpiffeId, ServiceName),
     /// The client is not in the service's `allow` list.
     #[error("caller {0} is not allowed to call {1}")]
     NotAllowed(SpiffeId, ServiceName),
@@ -52,7 +54,7 @@ impl AdmissionError {
             Self::NotServed { .. } | Self::OtherEndpoint(_) | Self::PortNotCaptured(_) | Self::PortNotOpen(_) => {
                 "not-served"
             }
-            Self::NotExported(..) | Self::ForeignCaller(_) => "not-exported",
+            Self::NotExported(..) | Self::NotGranted(..) | Self::ForeignCaller(_) => "not-exported",
             Self::Policy(..) | Self::PlaintextDenied(_) => "access-denied",
             Self::TooManyConnections(_) => "too-many",
             Self::Anonymous | Self::NotAllowed(..) => "not-allowed",
@@ -93,7 +95,11 @@ pub(crate) fn check_caller(
         let foreign = || AdmissionError::ForeignCaller(caller.clone());
         return (domain == *own).then(|| caller.clone()).ok_or_else(foreign);
     };
-    if domain != *own && !view.is_exported_to(&served.service, &domain) {
+    if let Some(foreign) = view.foreign_domains().get(&domain) {
+        if !foreign.may_call.contains(&served.service) {
+            return Err(AdmissionError::NotGranted(caller.clone(), served.service.clone()));
+        }
+    } else if domain != *own && !view.is_exported_to(&served.service, &domain) {
         return Err(AdmissionError::NotExported(caller.clone(), served.service.clone()));
     }
     if served.allow.as_ref().is_some_and(|allow| !allow.contains(caller)) {

@@ -211,6 +211,7 @@ mod tests {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
         let origin = ConnectionAttributes {
+            is_foreign: false,
             ingress: None,
             caller: None,
             from: client.parse().ok(),

@@ -212,12 +212,16 @@ fn find_client_metrics(shared: &InboundState, admitted: &AdmittedCaller, protoco
     let pod = name.as_deref().and_then(|name| name.rsplit_once('-'));
     let workload = pod.and_then(|(pod, _)| infer_pod_owner(pod));
     let bundle = shared.identity.bundle(&caller.trust_domain());
-    let party = bundle.map_or_else(WorkloadLabels::unknown, |bundle| {
-        WorkloadLabels::new(caller, bundle.region(), |key| {
-            workload.filter(|_| key == DEPLOYMENT_LABEL)
-        })
-    });
-    let is_remote = caller.trust_domain() != shared.identity.trust_domain();
+    let is_remote = bundle.is_some() && caller.trust_domain() != shared.identity.trust_domain();
+    let party = bundle.map_or_else(
+        || WorkloadLabels::foreign(caller),
+        |bundle| {
+            WorkloadLabels::new(caller, bundle.region(), |key| {
+                workload.filter(|_| key == DEPLOYMENT_LABEL)
+            })
+        },
+    );
+
     let remote_caller = is_remote.then(|| caller.clone());
     let telemetry = &shared.telemetry;
     match &admitted.service {
@@ -291,7 +295,8 @@ async fn handshake_and_admit(
     let caller = identity::peer_spiffe_id(session)?;
     shared.authorizer.wait_for_policies().await;
     let own = shared.identity.trust_domain();
-    let caller = match admit::check_caller(caller.as_ref(), &own, &shared.views.load(), service) {
+    let view = shared.views.load();
+    let caller = match admit::check_caller(caller.as_ref(), &own, &view, service) {
         Ok(caller) => caller,
         Err(denied) => return Ok((stream, Err(denied))),
     };
@@ -299,6 +304,7 @@ async fn handshake_and_admit(
     let origin = ConnectionAttributes {
         ingress: None,
         caller: Some(caller.clone()),
+        is_foreign: view.foreign_domains().contains_key(&caller.trust_domain()),
         from,
         to: port.application,
         service_port: port.port,

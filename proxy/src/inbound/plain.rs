@@ -57,6 +57,7 @@ pub(super) async fn serve_plaintext_connection(
             }
         }
         let origin = ConnectionAttributes {
+            is_foreign: false,
             ingress: None,
             caller: None,
             from: stream.peer_addr().ok().map(|peer| peer.ip().to_canonical()),

@@ -73,6 +73,14 @@ impl WorkloadLabels {
         }
     }
 
+    /// Labels for a client in a trust domain outside the mesh. It can have any number of IDs, so they share one series.
+    pub(crate) fn foreign(id: &SpiffeId) -> Self {
+        Self {
+            principal: id.trust_domain().id().to_string(),
+            ..Self::unknown()
+        }
+    }
+
     /// Labels for an unidentified workload.
     pub(crate) fn unknown() -> Self {
         let unknown = || UNKNOWN.to_owned();

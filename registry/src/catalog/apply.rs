@@ -19,6 +19,7 @@ mod store;
 mod sweep;
 mod tenant;
 mod token;
+mod trust_domain;
 
 use std::{collections::BTreeSet, fmt::Display};
 
@@ -185,6 +186,8 @@ impl BatchTransaction<'_> {
             CatalogCommand::RedeemToken { digest, region } => self.redeem_token(digest, region.as_ref()),
             CatalogCommand::PutPeer(record) => self.put_peer(record),
             CatalogCommand::RemovePeer(region) => self.remove_peer(region),
+            CatalogCommand::PutTrustDomain(record) => self.put_trust_domain(record),
+            CatalogCommand::RemoveTrustDomain(name) => self.remove_trust_domain(name),
             CatalogCommand::Import { peer, set } => self.import_from_peer(peer, set),
             CatalogCommand::PutPeerStatus {
                 peer,

@@ -20,7 +20,7 @@ use thiserror::Error;
 
 use super::{
     AuthorityRecord, DigestCheckpoint, DirectEndpointChange, DivergenceFinding, DivergenceSubject, DrillRunState,
-    GatewayLease, LeaseHolderId, ObjectChange, RotateStep, WorkloadAccount, WorkloadLease,
+    GatewayLease, LeaseHolderId, ObjectChange, RotateStep, TrustDomainRecord, WorkloadAccount, WorkloadLease,
 };
 
 /// A change to the catalog, replicated through Raft. Each `epoch` is the one that [`CommandReply::Attached`] returned.
@@ -184,6 +184,9 @@ pub enum CatalogCommand {
     },
     /// Changes the endpoints without a proxy that one source declares for a service.
     ChangeDirectEndpoints(Box<DirectEndpointChange>),
+    /// Stores a foreign trust domain, if the stored record still has the revision that this one names.
+    PutTrustDomain(Box<TrustDomainRecord>),
+    RemoveTrustDomain(TrustDomain),
 }
 
 /// SHA-256 of a token's secret: the secret itself is never stored.

@@ -87,6 +87,7 @@ impl CatalogCommand {
             Self::AdoptWorkload(_) => 6,
             Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => 7,
             Self::ChangeDirectEndpoints(_) => 8,
+            Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => super::SPIFFE_LEVEL,
         }
     }
 }

@@ -190,6 +190,14 @@ fn check_field_limits(
                 growth(format_args!("service {name}"), before.service_port_limit(), &count)
             })
         }
+        CatalogCommand::PutTrustDomain(record) => {
+            let count = |state: &CatalogState| state.foreign_domains().count();
+            growth(
+                format_args!("{}", record.domain.name()),
+                limits::FOREIGN_TRUST_DOMAINS,
+                &count,
+            )
+        }
         CatalogCommand::PutPeer(record) => {
             let count = |state: &CatalogState| state.peers().count();
             growth(format_args!("peer {}", record.region), limits::PEERS, &count)?;

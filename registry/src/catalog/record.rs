@@ -124,6 +124,7 @@ impl CatalogState {
             RecordKey::Tenant(id) => encode_value(out, self.tenants.get(id)?),
             RecordKey::Token(digest) => encode_value(out, self.tokens.get(digest)?),
             RecordKey::Bundle(domain) => encode_value(out, self.bundles.get(domain)?),
+            RecordKey::ForeignDomain(domain) => encode_value(out, self.foreign_domains.get(domain)?),
             RecordKey::Authority => encode_value(out, self.authority.as_ref()?),
             RecordKey::Drill(id) => encode_value(out, self.drills.get(id)?),
             RecordKey::Override(id) => encode_value(out, self.overrides.get(id)?),
@@ -189,6 +190,7 @@ impl CatalogState {
             map_record_keys(&self.drill_runs, RecordKey::DrillRun),
             map_record_keys(&self.drill_leases, RecordKey::DrillLease),
             endpoints(true),
+            map_record_keys(&self.foreign_domains, RecordKey::ForeignDomain),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
         kinds.into_iter().flatten()
@@ -238,6 +240,7 @@ impl CatalogState {
             RecordKey::Tenant(id) => decode_into_map(&mut self.tenants, id, key, bytes)?,
             RecordKey::Token(digest) => decode_into_map(&mut self.tokens, digest, key, bytes)?,
             RecordKey::Bundle(domain) => decode_into_map(&mut self.bundles, domain, key, bytes)?,
+            RecordKey::ForeignDomain(domain) => decode_into_map(&mut self.foreign_domains, domain, key, bytes)?,
             RecordKey::Authority => self.authority = Some(Arc::new(decode_value(key, bytes)?)),
             RecordKey::Drill(id) => decode_into_map(&mut self.drills, id, key, bytes)?,
             RecordKey::Override(id) => decode_into_map(&mut self.overrides, id, key, bytes)?,

@@ -53,6 +53,7 @@ pub(super) enum RecordKey {
     DrillRun(OverrideId),
     DrillLease(OverrideId),
     DirectEndpoint(ServiceName, EndpointId),
+    ForeignDomain(TrustDomain),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -88,6 +89,7 @@ impl RecordKey {
             Self::Gateway(id) => ResourceKey::Gateway(id.clone()),
             Self::Tenant(id) => ResourceKey::Tenant(id.clone()),
             Self::Bundle(domain) => ResourceKey::Bundle(domain.clone()),
+            Self::ForeignDomain(domain) => ResourceKey::ForeignDomain(domain.clone()),
             Self::Drill(id) | Self::Override(id) => ResourceKey::Override(id.clone()),
             Self::Region(region) => ResourceKey::Region(region.clone()),
             Self::Object(id) => ResourceKey::Object(id.clone()),
@@ -129,6 +131,7 @@ impl RecordKey {
             Self::DrillRun(id) => join_key_parts(32, &[id]),
             Self::DrillLease(id) => join_key_parts(33, &[id]),
             Self::DirectEndpoint(name, id) => join_key_parts(34, &[name.namespace(), &name.name(), id]),
+            Self::ForeignDomain(domain) => join_key_parts(35, &[domain]),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -181,6 +184,7 @@ impl RecordKey {
             32 => Self::DrillRun(part()?.parse().ok()?),
             33 => Self::DrillLease(part()?.parse().ok()?),
             34 => Self::DirectEndpoint(name(part(), part())?, part()?.parse().ok()?),
+            35 => Self::ForeignDomain(part()?.parse().ok()?),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

@@ -15,7 +15,7 @@ use mesh::{
 use super::{
     AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
     FailoverDrill, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition, TokenDigest,
-    TokenRecord, WorkloadAccount, WorkloadLeaseRecord,
+    TokenRecord, TrustDomainRecord, WorkloadAccount, WorkloadLeaseRecord,
     digest::{CatalogDigests, RejectedImports},
     entry::RegionMetadata,
     record_key::RecordKey,
@@ -36,6 +36,7 @@ pub struct CatalogState {
     pub(super) tenants: OrdMap<TenantId, Arc<Tenant>>,
     pub(super) tokens: OrdMap<TokenDigest, Arc<TokenRecord>>,
     pub(super) bundles: OrdMap<TrustDomain, Arc<TrustBundle>>,
+    pub(super) foreign_domains: OrdMap<TrustDomain, Arc<TrustDomainRecord>>,
     pub(super) authority: Option<Arc<AuthorityRecord>>,
     pub(super) drills: OrdMap<OverrideId, Arc<FailoverDrill>>,
     pub(super) overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,

@@ -52,6 +52,8 @@ tags!(CatalogCommand {
     40 => PutDrillRun { id, expected, run },
     41 => LeaseDrillRun { id, lease, ends_at },
     42 => ChangeDirectEndpoints(change),
+    43 => PutTrustDomain(record),
+    44 => RemoveTrustDomain(name),
 });
 
 tags!(DrillPhase {

@@ -10,4 +10,5 @@ mod others;
 mod peers;
 mod random;
 mod share;
+mod trust_domains;
 pub(crate) mod upgrade;

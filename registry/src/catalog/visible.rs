@@ -24,6 +24,9 @@ impl CatalogState {
             ResourceKey::Service(name) => CatalogResource::Service(self.service(name)?),
             ResourceKey::Endpoint(service, id) => CatalogResource::Endpoint(Arc::clone(self.endpoint(service, id)?)),
             ResourceKey::Gateway(id) => CatalogResource::Gateway(Gateway::clone(self.gateways.get(id)?)),
+            ResourceKey::ForeignDomain(name) => {
+                CatalogResource::ForeignDomain(self.foreign_domain(name)?.domain.clone())
+            }
             ResourceKey::Bundle(domain) => CatalogResource::Bundle(TrustBundle::clone(self.bundles.get(domain)?)),
             ResourceKey::Override(id) => CatalogResource::Override(match self.drills.get(id) {
                 Some(drill) => drill.order.clone(),
@@ -68,6 +71,7 @@ impl CatalogState {
                 self.is_own_region(region).then(|| self.export_audience(service))
             }
             ResourceKey::Gateway(id) => everybody_if_own(&self.gateways.get(id)?.region),
+            ResourceKey::ForeignDomain(_) => None,
             ResourceKey::Bundle(domain) => everybody_if_own(self.bundles.get(domain)?.region()),
             ResourceKey::Override(id) => self.drills.get(id).map(|_| ExportAudience::Everybody),
             ResourceKey::Tenant(id) => everybody_if_own(&self.tenants.get(id)?.region),
@@ -102,7 +106,10 @@ impl CatalogState {
                 gateway.cluster == *cluster && self.is_own_region(&gateway.region)
             }
             ResourceKey::Bundle(_) | ResourceKey::Region(_) => true,
-            ResourceKey::Override(_) | ResourceKey::Tenant(_) | ResourceKey::Object(_) => false,
+            ResourceKey::Override(_)
+            | ResourceKey::Tenant(_)
+            | ResourceKey::ForeignDomain(_)
+            | ResourceKey::Object(_) => false,
         };
         if is_wanted { self.resource(key) } else { None }
     }
@@ -151,6 +158,7 @@ impl CatalogState {
         let regions = self.regions.keys().chain(self.meta.region.iter());
         gateways
             .chain(bundles)
+            .chain(self.foreign_domains.keys().cloned().map(ResourceKey::ForeignDomain))
             .chain(self.tenants.keys().cloned().map(ResourceKey::Tenant))
             .chain(overrides.cloned().map(ResourceKey::Override))
             .chain(self.objects.keys().cloned().map(ResourceKey::Object))

@@ -173,6 +173,8 @@ impl ImportUpdateSplitter {
                 .endpoints
                 .push(Arc::unwrap_or_clone(it)),
             CatalogResource::Gateway(gateway) => self.chunk_with_room(&gateway).gateways.push(gateway),
+            // Each region decides for itself whom it trusts.
+            CatalogResource::ForeignDomain(_) => {}
             CatalogResource::Bundle(bundle) => self.chunk_with_room(&bundle).bundles.push(bundle),
             CatalogResource::Tenant(tenant) => self.chunk_with_room(&tenant).tenants.push(tenant),
             CatalogResource::Override(order) => self.chunk_with_room(&order).overrides.push(order),

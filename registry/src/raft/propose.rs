@@ -129,6 +129,8 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         | CatalogCommand::SetAccount { .. }
         | CatalogCommand::AdoptWorkload(_)
         | CatalogCommand::RemoveTenant(_)
+        | CatalogCommand::PutTrustDomain(_)
+        | CatalogCommand::RemoveTrustDomain(_)
         | CatalogCommand::RemovePeer(_)
         | CatalogCommand::PutBundle(_)
         | CatalogCommand::Rotate(_) => false,

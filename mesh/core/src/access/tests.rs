@@ -3,6 +3,7 @@
 mod claims;
 mod corpus;
 mod escapes;
+mod foreign;
 mod ingress;
 mod istio;
 mod model;

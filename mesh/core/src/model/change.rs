@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use super::{
-    ConfigObject, Cursor, Endpoint, EndpointId, Gateway, GatewayId, ObjectId, OverrideId, RegionId, RegionStatus,
-    Service, ServiceName, Tenant, TenantId, Timestamp, TrafficOverride,
+    ConfigObject, Cursor, Endpoint, EndpointId, ForeignTrustDomain, Gateway, GatewayId, ObjectId, OverrideId, RegionId,
+    RegionStatus, Service, ServiceName, Tenant, TenantId, Timestamp, TrafficOverride,
 };
 use crate::spiffe::{TrustBundle, TrustDomain};
 
@@ -20,6 +20,8 @@ pub enum ResourceKey {
     Gateway(GatewayId),
     /// Key of a trust bundle: `bundle/<trust domain>`.
     Bundle(TrustDomain),
+    /// Key of a foreign trust domain: `trust-domain/<trust domain>`.
+    ForeignDomain(TrustDomain),
     /// Key of a traffic override: `override/<id>`.
     Override(OverrideId),
     /// Key of a tenant: `tenant/<id>`.
@@ -37,6 +39,7 @@ impl fmt::Display for ResourceKey {
             Self::Endpoint(service, id) => write!(f, "endpoint/{service}/{id}"),
             Self::Gateway(id) => write!(f, "gateway/{id}"),
             Self::Bundle(domain) => write!(f, "bundle/{domain}"),
+            Self::ForeignDomain(domain) => write!(f, "trust-domain/{domain}"),
             Self::Override(id) => write!(f, "override/{id}"),
             Self::Tenant(id) => write!(f, "tenant/{id}"),
             Self::Region(id) => write!(f, "region/{id}"),
@@ -59,6 +62,8 @@ pub enum CatalogResource {
     Gateway(Gateway),
     /// A trust domain's anchors.
     Bundle(TrustBundle),
+    /// A trust domain outside the mesh. Sent to proxies.
+    ForeignDomain(ForeignTrustDomain),
     /// A traffic override. Sent to all subscribers and peers.
     Override(TrafficOverride),
     /// A tenant. Sent to proxies and peers.
@@ -78,6 +83,7 @@ impl CatalogResource {
             Self::Endpoint(endpoint) => ResourceKey::Endpoint(endpoint.service.clone(), endpoint.id.clone()),
             Self::Gateway(gateway) => ResourceKey::Gateway(gateway.id.clone()),
             Self::Bundle(bundle) => ResourceKey::Bundle(bundle.trust_domain().clone()),
+            Self::ForeignDomain(domain) => ResourceKey::ForeignDomain(domain.name().clone()),
             Self::Override(order) => ResourceKey::Override(order.id.clone()),
             Self::Tenant(tenant) => ResourceKey::Tenant(tenant.id.clone()),
             Self::Region(status) => ResourceKey::Region(status.region.clone()),

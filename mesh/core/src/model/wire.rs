@@ -1,6 +1,7 @@
 //! Converts between protobuf messages and the model. All external input is validated here.
 
 mod error;
+mod foreign_domain;
 mod object;
 mod policy;
 mod port_lists;
@@ -280,6 +281,7 @@ impl From<CatalogResource> for pb::Resource {
             CatalogResource::Service(service) => Kind::Service(port_lists::split_service(service.into())),
             CatalogResource::Endpoint(endpoint) => Kind::Endpoint(port_lists::split_endpoint(endpoint.as_ref().into())),
             CatalogResource::Gateway(gateway) => Kind::Gateway(gateway.into()),
+            CatalogResource::ForeignDomain(domain) => Kind::ForeignTrustDomain(domain.into()),
             CatalogResource::Bundle(bundle) => Kind::TrustBundle(bundle.into()),
             CatalogResource::Override(order) => Kind::Override(order.into()),
             CatalogResource::Tenant(tenant) => Kind::Tenant(tenant.into()),
@@ -298,6 +300,7 @@ impl TryFrom<pb::resource::Kind> for CatalogResource {
             Kind::Service(service) => Self::Service(service.try_into()?),
             Kind::Endpoint(endpoint) => Endpoint::try_from(endpoint)?.into(),
             Kind::Gateway(gateway) => Self::Gateway(gateway.try_into()?),
+            Kind::ForeignTrustDomain(domain) => Self::ForeignDomain(domain.try_into()?),
             Kind::TrustBundle(bundle) => Self::Bundle(bundle.try_into()?),
             Kind::Override(order) => Self::Override(order.try_into()?),
             Kind::Tenant(tenant) => Self::Tenant(tenant.try_into()?),
@@ -327,6 +330,7 @@ impl ResourceKey {
                 )
             }
             "gateway" => Self::Gateway(map_field_error("key", id.parse())?),
+            "trust-domain" => Self::ForeignDomain(map_field_error("key", id.parse())?),
             "bundle" => Self::Bundle(map_field_error("key", id.parse())?),
             "override" => Self::Override(map_field_error("key", id.parse())?),
             "tenant" => Self::Tenant(map_field_error("key", id.parse())?),

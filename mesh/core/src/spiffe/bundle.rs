@@ -102,6 +102,12 @@ impl TrustBundle {
         self.refresh_hint
     }
 
+    /// Sets how often consumers should poll.
+    #[must_use]
+    pub fn with_refresh_hint(self, refresh_hint: Duration) -> Self {
+        Self { refresh_hint, ..self }
+    }
+
     /// Returns the trust anchors as DER.
     pub fn anchors(&self) -> impl ExactSizeIterator<Item = CertificateDer<'_>> {
         self.anchors.iter().map(|der| CertificateDer::from_slice(der))

@@ -280,6 +280,7 @@ mod tests {
 
     fn with_request<T>(body: Option<&'static str>, inspect: impl FnOnce(&CheckedRequest<'_>) -> T) -> T {
         let origin = ConnectionAttributes {
+            is_foreign: false,
             caller: None,
             from: "10.0.0.1".parse().ok(),
             to: "10.0.0.2:443".parse().unwrap(),

@@ -190,7 +190,7 @@ impl BatchTransaction<'_> {
             ResourceKey::Tenant(id) => self.remove_tenant(id),
             ResourceKey::Override(id) => self.set_override(id, None),
             // A bundle is removed only with its peer: losing it by accident would break all connections to that peer.
-            ResourceKey::Bundle(_) | ResourceKey::Region(_) => {}
+            ResourceKey::Bundle(_) | ResourceKey::Region(_) | ResourceKey::ForeignDomain(_) => {}
             // Configuration objects are removed by the `ImportObjects` command instead.
             ResourceKey::Object(_) => {}
         }

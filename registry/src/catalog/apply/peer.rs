@@ -18,6 +18,10 @@ impl BatchTransaction<'_> {
             let text = format!("region {region} sent the bundle of region {}", record.bundle.region());
             return Err(conflict_error(text));
         }
+        if self.state.foreign_domain(domain).is_some() {
+            let text = format!("{domain} is a foreign trust domain here; run `isthmus trust-domains remove {domain}`");
+            return Err(conflict_error(text));
+        }
         let user = self.state.bundles.get(domain).map(|bundle| bundle.region());
         if let Some(other) = user.filter(|other| *other != region) {
             let text = format!(

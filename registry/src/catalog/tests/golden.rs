@@ -6,6 +6,7 @@ use mesh::model::{
     Cursor, EndpointState, ExportAudience, ImportPolicy, Incarnation, NodeId, Port, Protocol, Revision, Timestamp,
 };
 
+use super::trust_domains::put_trust_domain;
 use crate::{
     catalog::{
         AuthorityRecord, CatalogCommand, CatalogState, CommandRejection, CommandReply, DigestCheckpoint,
@@ -130,6 +131,8 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         PutDrillRun => sample_drill_run(Some(Revision(40))),
         LeaseDrillRun => sample_drill_lease(),
         ChangeDirectEndpoints => direct_endpoint_command(),
+        PutTrustDomain => put_trust_domain("partner"),
+        RemoveTrustDomain => CatalogCommand::RemoveTrustDomain(parse_id("partner.test")),
     })
 }
 
@@ -251,6 +254,7 @@ fn build_full_catalog() -> CatalogState {
         change_object_command("pay", Some("{}")),
         sample_drill_run(None),
         sample_drill_lease(),
+        put_trust_domain("partner"),
         direct_endpoint_command(),
     ];
     for command in commands {
@@ -274,6 +278,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Tenant(_) => "Tenant",
         RecordKey::Token(_) => "Token",
         RecordKey::Bundle(_) => "Bundle",
+        RecordKey::ForeignDomain(_) => "ForeignDomain",
         RecordKey::Authority => "Authority",
         RecordKey::Drill(_) => "Drill",
         RecordKey::Override(_) => "Override",
@@ -295,7 +300,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 28;
+const KINDS: usize = 29;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

@@ -78,6 +78,7 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
     let text = match (&old, &new) {
         (_, Some(CatalogResource::Service(new))) => describe_service(old.as_ref(), new),
         (_, Some(CatalogResource::Gateway(new))) => describe_gateway(old.as_ref(), new),
+        (_, Some(CatalogResource::ForeignDomain(_))) => Some(old.as_ref().map_or("added", |_| "changed").to_owned()),
         (_, Some(CatalogResource::Bundle(new))) => describe_bundle(old.as_ref(), new),
         // A renewal changes only the expiry.
         (Some(CatalogResource::Override(old)), Some(CatalogResource::Override(new))) if old.percent == new.percent => {
@@ -105,7 +106,7 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
             Some(event)
         }
         ResourceKey::Gateway(id) => event("gateway", id),
-        ResourceKey::Bundle(domain) => event("trust", domain),
+        ResourceKey::Bundle(domain) | ResourceKey::ForeignDomain(domain) => event("trust", domain),
         ResourceKey::Override(id) => event("drill", id),
         ResourceKey::Tenant(id) => event("tenant", id),
         ResourceKey::Region(region) => event("peer", region),

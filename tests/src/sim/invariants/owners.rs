@@ -17,6 +17,7 @@ pub(crate) fn find_owner_region(resource: &CatalogResource) -> Option<&RegionId>
     match resource {
         CatalogResource::Endpoint(endpoint) => Some(&endpoint.locality.region),
         CatalogResource::Gateway(gateway) => Some(&gateway.region),
+        CatalogResource::ForeignDomain(domain) => Some(domain.bundle.region()),
         CatalogResource::Tenant(tenant) => Some(&tenant.region),
         CatalogResource::Override(order) => Some(&order.origin),
         CatalogResource::Bundle(bundle) => Some(bundle.region()),

@@ -53,8 +53,16 @@ fn check_rate(name: &'static str, rate: f64) -> Result<f64, WireError> {
 }
 
 /// The resource kinds that this version knows, as they appear at the start of a resource key.
-const KINDS: [&str; 8] = [
-    "service", "endpoint", "gateway", "bundle", "override", "tenant", "region", "object",
+const KINDS: &[&str] = &[
+    "service",
+    "endpoint",
+    "gateway",
+    "bundle",
+    "trust-domain",
+    "override",
+    "tenant",
+    "region",
+    "object",
 ];
 
 /// Whether this version knows the key's kind. Returns true for a key without a kind, so that parsing rejects it.

@@ -13,6 +13,8 @@ use crate::spiffe::SpiffeId;
 pub struct AccessRequest<'a> {
     /// The client's identity, from a verified certificate.
     pub caller: Option<&'a SpiffeId>,
+    /// Whether the client is in a trust domain outside the mesh, where a path says nothing about our namespaces.
+    pub is_foreign: bool,
     /// The source IP. For clients in other clusters, this is the gateway's address.
     pub from: Option<IpAddr>,
     /// The destination: the address on which the application listens.

@@ -203,6 +203,14 @@ impl PolicyCondition {
         let caller = || call.caller.map(PrincipalParts::new);
         let text = |text: &str| matcher.matches(text);
         match &self.attribute {
+            PolicyAttribute::Principal if call.is_foreign => {
+                // A suffix such as `*/ns/shop/sa/web` names no trust domain, so it may deny but not grant.
+                let is_suffix = matches!(matcher, ValueMatcher::Text(PolicyStringMatch::Suffix(_)));
+                (!is_suffix || strictness == MatchStrictness::Loose)
+                    && caller().is_some_and(|caller| text(caller.whole))
+            }
+            PolicyAttribute::Domain if call.is_foreign => caller().is_some_and(|caller| text(caller.domain)),
+            PolicyAttribute::Namespace | PolicyAttribute::Account if call.is_foreign => false,
             PolicyAttribute::Principal => caller().is_some_and(|caller| match matcher {
                 ValueMatcher::LocalDomain(path) => mesh.contains(caller.domain) && path.matches(caller.path),
                 matcher => {
@@ -314,10 +322,10 @@ pub(super) fn strip_authority(host: &str) -> &str {
 }
 
 /// Returns the original client's IP: the last `x-forwarded-for` entry, or else the source IP. The header is ignored for
-/// unauthenticated clients, and if that entry is not an address. An ingress has already determined the address.
+/// clients outside the mesh, and if that entry is not an address. An ingress has already determined the address.
 pub(super) fn find_remote_ip(call: &AccessRequest<'_>) -> Option<IpAddr> {
     let forwarded = || -> Option<IpAddr> {
-        let request = call.request.filter(|_| call.caller.is_some())?;
+        let request = call.request.filter(|_| call.caller.is_some() && !call.is_foreign)?;
         let list = request.headers.get_all("x-forwarded-for").iter().next_back()?;
         // Split before decoding, so that the entries that a client wrote cannot hide the one that an ingress appended.
         let last = list.as_bytes().rsplit(|byte| *byte == b',').next()?;

@@ -1,0 +1,24 @@
+//! SPIFFE trust domains outside the mesh. Deterministic, no I/O.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::ServiceName;
+use crate::spiffe::{TrustBundle, TrustDomain};
+
+/// A trust domain that is not a region, such as a SPIRE server's. Its own resource kind keeps it away from the
+/// registry's trust store, from peers, and from older proxies, which would take it for a region.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForeignTrustDomain {
+    pub bundle: TrustBundle,
+    /// The services that its workloads may connect to. Access policies apply in addition.
+    pub may_call: BTreeSet<ServiceName>,
+}
+
+impl ForeignTrustDomain {
+    #[must_use]
+    pub fn name(&self) -> &TrustDomain {
+        self.bundle.trust_domain()
+    }
+}
