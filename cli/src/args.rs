@@ -26,6 +26,7 @@ pub(crate) use operator::{
 };
 pub(crate) use run_ports::{HealthArg, PortArg, UpstreamArg};
 pub(crate) use traffic::{DashboardArgs, EventsArgs, RolloutArgs, RolloutCommand, TapArgs, TopArgs};
+pub(crate) use trust_domains::{TrustDomainsArgs, TrustDomainsCommand};
 pub(crate) use what_if::{WhatIfArgs, WhatIfEvent};
 
 pub(crate) use self::settings::ConfigSource;
@@ -45,6 +46,7 @@ mod operator;
 mod run_ports;
 mod settings;
 mod traffic;
+mod trust_domains;
 mod what_if;
 
 /// Where a registry node run by systemd writes the operator credentials.
@@ -183,6 +185,8 @@ pub(crate) enum CliCommand {
     /// Connect this region with others
     #[command(subcommand)]
     Peer(PeerCommand),
+    /// List or change the trusted SPIFFE trust domains outside the mesh
+    TrustDomains(TrustDomainsArgs),
     /// Show or replace the region's certificate authority
     #[command(subcommand)]
     Ca(CaCommand),

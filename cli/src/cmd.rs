@@ -29,6 +29,7 @@ pub(crate) mod tap;
 pub(crate) mod tenants;
 mod token;
 pub(crate) mod top;
+mod trust_domains;
 pub(crate) mod what_if;
 pub(crate) mod why;
 
@@ -117,6 +118,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Accounts(args) => accounts::run(context, args).await,
         CliCommand::Operators(command) => operators::run(context, command).await,
         CliCommand::Peer(command) => peer::run(context, command).await,
+        CliCommand::TrustDomains(args) => trust_domains::run(context, args).await,
         CliCommand::Ca(command) => ca::run(context, command).await,
         CliCommand::Services(args) => services::run(context, args).await,
         CliCommand::Endpoints(args) => services::run_endpoints_command(context, args).await,

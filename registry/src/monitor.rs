@@ -1,6 +1,7 @@
 //! Background tasks that check a node and report on it. They act on the shared context; the API reads their results.
 
 pub(crate) mod consistency;
+pub(crate) mod foreign_bundles;
 pub(crate) mod gauges;
 pub(crate) mod legacy_gaps;
 pub(crate) mod objectives;

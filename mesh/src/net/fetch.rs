@@ -22,6 +22,7 @@ use super::{
     dial::{DialError, dial_address},
     http_client, roots,
 };
+use crate::identity::CertVerifyError;
 
 /// Maximum size of a fetched document. A large JWKS has about ten keys of 1 to 2 KB each.
 const BYTES_MAX: usize = 256 * 1024;
@@ -42,6 +43,8 @@ pub enum FetchError {
     NoRoots,
     #[error("TLS failed")]
     Tls(#[source] io::Error),
+    #[error("server certificate rejected")]
+    Svid(#[source] CertVerifyError),
     #[error("HTTP failed")]
     Http(#[from] hyper::Error),
     #[error("server returned {0}")]
@@ -115,7 +118,13 @@ async fn fetch_from(
     }
     let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
     let connector = TlsConnector::from(tls.or_else(system_tls_config).ok_or(FetchError::NoRoots)?);
-    send_get_request(uri, connector.connect(name, stream).await.map_err(FetchError::Tls)?).await
+    send_get_request(uri, connector.connect(name, stream).await.map_err(describe_tls_error)?).await
+}
+
+fn describe_tls_error(error: io::Error) -> FetchError {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let rejected = tls.and_then(CertVerifyError::from_tls_error).cloned();
+    rejected.map_or(FetchError::Tls(error), FetchError::Svid)
 }
 
 async fn send_get_request(

@@ -26,6 +26,7 @@ mod taps;
 mod tenants;
 mod tokens;
 mod traffic;
+mod trust_domains;
 mod what_if;
 
 use std::sync::Arc;
@@ -219,6 +220,9 @@ methods! {
     join_peer(pb::JoinPeerRequest) -> pb::Peer;
     list_peers(pb::ReadOptions) -> pb::PeerList;
     remove_peer(pb::RemovePeerRequest) -> pb::Committed;
+    list_trust_domains(pb::ReadOptions) -> pb::TrustDomainList;
+    add_trust_domain(pb::AddTrustDomainRequest) -> pb::TrustDomainStatus;
+    remove_trust_domain(pb::RemoveTrustDomainRequest) -> pb::Committed;
     repair_peer(pb::RepairPeerRequest) -> pb::Committed;
     rotate_authority(pb::RotateAuthorityRequest) -> pb::Committed;
     get_authority(pb::ReadOptions) -> pb::AuthorityStatus;

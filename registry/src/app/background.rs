@@ -19,8 +19,8 @@ use crate::{
     federation::PeerSideMessage,
     health,
     monitor::{
-        consistency::ConsistencyChecker, gauges::GaugeUpdater, legacy_gaps, objectives, peer_traffic, pod_watch,
-        saving, workload_entries,
+        consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::GaugeUpdater, legacy_gaps,
+        objectives, peer_traffic, pod_watch, saving, workload_entries,
     },
     node::{self, CaRotationTask, CertificateRenewalTask},
     rollout,
@@ -56,6 +56,7 @@ pub(super) fn spawn_background_tasks(
     let entries = workload_entries::reconcile_workload_entries(node());
     spawn("workload-entries", StopProcess, entries.boxed());
     spawn("pod-watch", Ignore, pod_watch::monitor_pod_watch(node()).boxed());
+    spawn("foreign-bundles", StopProcess, poll_foreign_bundles(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
     spawn("announce", Ignore, node::announce_addresses(node()).boxed());
     tasks.spawn("gauges", StopProcess, GaugeUpdater::new(node(), metrics).run());

@@ -11,6 +11,7 @@ mod peers;
 mod policies;
 mod ports;
 mod services;
+mod trust_domains;
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -66,6 +67,7 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
             run("drills", services::check_drills, "no region to evacuate");
         }
     }
+    all.extend(trust_domains::check_foreign_bundles(&diagnosis).list);
     all.extend(check_ingress(&inputs.status_warnings).list);
     all
 }

@@ -9,7 +9,7 @@ use mesh::{
 };
 use tracing::info;
 
-use super::AdminHandler;
+use super::{AdminHandler, trust_domains::describe_trust_domain};
 use crate::{
     api::fields::to_strings,
     authz::CallerRole,
@@ -75,6 +75,8 @@ fn describe_changed_resource(command: &CatalogCommand, state: &CatalogState) -> 
         }
         CatalogCommand::PutTenant(Tenant { id, .. }) | CatalogCommand::RemoveTenant(id) => describe_tenant(state, id),
         CatalogCommand::PutToken(record) => describe_token(state, record),
+        CatalogCommand::PutTrustDomain(record) => describe_trust_domain(state, record.domain.name()),
+        CatalogCommand::RemoveTrustDomain(name) => describe_trust_domain(state, name),
         CatalogCommand::RemovePeer(id) => (format!("peer {id}"), state.peer(id).map(|_| "joined".to_owned())),
         CatalogCommand::RepairPeer(region) => {
             let held = state.peer(region).and_then(|peer| peer.held);

@@ -70,6 +70,7 @@ impl AdminHandler {
             dns: Some(dns),
             peers: self.peer_statuses(state),
             trusted_domains: self.trusted_domains(state),
+            foreign_trust_domains: self.trust_domain_statuses(state),
             subscribers: parts.list_subscribers(),
             unverified_endpoints: state.unverified_count() as u64,
             drills: self.active_drills(state),

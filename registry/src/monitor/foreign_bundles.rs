@@ -1,0 +1,100 @@
+//! Polls the bundle endpoints of foreign trust domains and commits the results. Runs on the leader.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use mesh::{
+    identity::{ALPN_NONE, BootstrapTrust, ExpectedPeer, TrustBundle, TrustDomain},
+    limits,
+    net::{fetch::fetch_document_with_tls, roots::client_config_builder_for},
+    ops::format_error_chain,
+};
+use proto::registry::v1 as pb;
+use tracing::{info, warn};
+
+use crate::{
+    catalog::{BundleEndpoint, CatalogCommand, TrustDomainRecord},
+    context::NodeContext,
+    machine::delayed_interval,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shorter than the timeout of the command that adds a trust domain.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Polls until dropped. The schedule is in the catalog, so a new leader continues it.
+pub(crate) async fn poll_foreign_bundles(parts: Arc<NodeContext>) {
+    let mut tick = delayed_interval(CHECK_INTERVAL);
+    loop {
+        tick.tick().await;
+        if !parts.replica.position().is_leader {
+            continue;
+        }
+        let mut polls = Vec::new();
+        for record in parts.replica.state().foreign_domains() {
+            if record.is_due(parts.now()) {
+                polls.push(Box::pin(poll_endpoint(&parts, Arc::clone(record))));
+            }
+        }
+        join_all(polls).await;
+    }
+}
+
+async fn poll_endpoint(parts: &NodeContext, record: Arc<TrustDomainRecord>) {
+    let name = record.domain.name();
+    let fetched = fetch_bundle(parts, name, &record.endpoint, None).await;
+    let next = record.after_poll(fetched, parts.now());
+    if !next.error.is_empty() {
+        warn!(trust_domain = %name, error = ?next.error, "cannot refresh a foreign bundle; keeping the last one");
+    }
+    if let Err(error) = parts.propose(CatalogCommand::PutTrustDomain(next.into())).await {
+        warn!(trust_domain = %name, %error, "cannot store a foreign bundle");
+        // The poll is still due, so spare the endpoint.
+        tokio::time::sleep(FETCH_TIMEOUT).await;
+    }
+}
+
+/// Fetches the bundle of `name`. An `https_spiffe` server is verified with `bootstrap`, or else with the stored bundle
+/// of its own trust domain.
+pub(crate) async fn fetch_bundle(
+    parts: &NodeContext,
+    name: &TrustDomain,
+    endpoint: &BundleEndpoint,
+    bootstrap: Option<TrustBundle>,
+) -> Result<TrustBundle, String> {
+    let region = &parts.config.region;
+    let tls = match &endpoint.spiffe_id {
+        Some(id) => {
+            let domain = id.trust_domain();
+            let bundle = bootstrap.or_else(|| find_stored_bundle(parts, &domain));
+            let bundle = bundle.ok_or_else(|| format!("no bundle of {domain} to verify {id}; add it with --bundle"))?;
+            let trust = BootstrapTrust::new(domain, region, bundle.anchors().map(|der| der.to_vec()).collect());
+            let trust = trust.map_err(|error| error.to_string())?;
+            Some(trust.client_config(&ExpectedPeer::id(id.clone()), ALPN_NONE))
+        }
+        None if endpoint.web_roots.is_empty() => None,
+        None => {
+            let roots = endpoint.web_roots.iter().cloned().map(Into::into).collect();
+            Some(Arc::new(
+                client_config_builder_for(roots, "--ca-file")?.with_no_client_auth(),
+            ))
+        }
+    };
+    let document = Box::pin(fetch_document_with_tls(&endpoint.url, FETCH_TIMEOUT, tls)).await;
+    let document = document.map_err(|error| format_error_chain(&error))?;
+    limits::TRUST_BUNDLE_SIZE
+        .check(document.len())
+        .map_err(|error| error.to_string())?;
+    let bundle = TrustBundle::parse_json(name.clone(), region.clone(), &String::from_utf8_lossy(&document));
+    let bundle = bundle.map_err(|error| format_error_chain(&error))?;
+    // A bundle that proxies cannot decode would stop all their updates.
+    TrustBundle::try_from(pb::TrustBundle::from(bundle.clone())).map_err(|error| error.to_string())?;
+    let (sequence, roots) = (bundle.sequence(), bundle.anchors().len());
+    info!(trust_domain = %name, url = %endpoint.url, sequence, roots, "foreign bundle fetched");
+    Ok(bundle)
+}
+
+fn find_stored_bundle(parts: &NodeContext, domain: &TrustDomain) -> Option<TrustBundle> {
+    let of_region = parts.identity.bundle(domain).map(Arc::unwrap_or_clone);
+    of_region.or_else(|| Some(parts.replica.state().foreign_domain(domain)?.domain.bundle.clone()))
+}
