@@ -20,7 +20,7 @@ use crate::{
     subscribe::ViewReader,
 };
 use proto::registry::v1 as pb;
-pub use server::serve_admin;
+pub use server::{serve_admin, serve_https};
 pub use settings::AdminListenConfig;
 
 #[doc(hidden)]

@@ -2,6 +2,7 @@
 //! `authz`. Handlers change the catalog only through Raft proposals.
 
 mod admin;
+mod bundle_endpoint;
 mod certificate;
 mod fields;
 mod gate;
@@ -14,6 +15,7 @@ mod send_limit;
 pub mod watch;
 
 pub(crate) use admin::{AdminApi, AdminHandler, diagnose::DIAGNOSES_MAX, objects::expiry::expire_objects};
+pub(crate) use bundle_endpoint::build_bundle_router;
 pub(crate) use certificate::CertificateApi;
 pub(crate) use gate::AdmissionInterceptor;
 pub(crate) use http::build_http_router;

@@ -26,6 +26,9 @@ const HTTP_PORT: u16 = 15014;
 const FEDERATION_PORT: u16 = 15016;
 const DNS_PORT: u16 = 8053;
 
+/// How often the consumers of `listen.bundle` are asked to poll. SPIRE accepts no shorter hint.
+pub(crate) const BUNDLE_REFRESH_HINT: Duration = Duration::from_secs(60);
+
 /// Configuration of one registry node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
@@ -87,6 +90,8 @@ pub struct ListenConfig {
     /// `listen.probes`: only `/livez`, `/ready` and `/metrics`, for the kubelet and Prometheus, which connect to the
     /// pod IP. Disabled by default; `listen.http` serves them too.
     pub probes: Option<SocketAddr>,
+    /// `listen.bundle`: the SPIFFE bundle endpoint; HTTPS without client authentication. Disabled by default.
+    pub bundle: Option<SocketAddr>,
     /// `listen.dns`: DNS over UDP and TCP. Default `127.0.0.1:8053`, because port 53 requires privileges.
     pub dns: SocketAddr,
 }
@@ -229,6 +234,7 @@ fn read_listen_config(section: &ConfigSection) -> ListenConfig {
         federation: section.get_or("federation", any(FEDERATION_PORT)),
         dns: section.get_or("dns", loopback(DNS_PORT)),
         probes: section.optional("probes"),
+        bundle: section.optional("bundle"),
     };
     let mut all = vec![
         ("api", listen.api),
@@ -238,6 +244,7 @@ fn read_listen_config(section: &ConfigSection) -> ListenConfig {
         ("dns", listen.dns),
     ];
     all.extend(listen.probes.map(|address| ("probes", address)));
+    all.extend(listen.bundle.map(|address| ("bundle", address)));
     for (at, (key, address)) in all.iter().enumerate() {
         for (other_key, other) in &all[..at] {
             if addresses_conflict(*address, *other) {

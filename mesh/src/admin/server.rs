@@ -1,7 +1,7 @@
 //! The admin HTTP server. Limits connections, header read time and connection lifetime. New connections evict idle
 //! ones.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     Router,
@@ -13,6 +13,8 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
 use tower::ServiceExt;
 use tracing::debug;
 
@@ -44,6 +46,15 @@ const CONNECTION_MAX_AGE: Duration = Duration::from_secs(60);
 
 /// Serves until `stop` is triggered. Trigger it after draining, so that operators can watch the drain.
 pub async fn serve_admin(listener: TcpListener, routes: Router, stop: Shutdown) {
+    accept_connections(listener, None, routes, stop).await;
+}
+
+/// Like [`serve_admin`], over TLS.
+pub async fn serve_https(listener: TcpListener, tls: Arc<rustls::ServerConfig>, routes: Router, stop: Shutdown) {
+    accept_connections(listener, Some(tls.into()), routes, stop).await;
+}
+
+async fn accept_connections(listener: TcpListener, tls: Option<TlsAcceptor>, routes: Router, stop: Shutdown) {
     // The admin listener's own metrics are not exported.
     let acceptor = BoundedAcceptor::new(listener, "admin", CONNECTIONS_MAX, &MetricsRegistry::default());
     let mut acceptor = acceptor.with_handshake_limits(HANDSHAKE_LIMITS);
@@ -51,7 +62,7 @@ pub async fn serve_admin(listener: TcpListener, routes: Router, stop: Shutdown) 
     loop {
         tokio::select! {
             () = stop.triggered() => break,
-            accepted = acceptor.accept() => connections.push(serve_connection(accepted, routes.clone(), stop.clone())),
+            accepted = acceptor.accept() => connections.push(serve_connection(accepted, tls.clone(), routes.clone(), stop.clone())),
             Some(()) = connections.next() => {}
         }
     }
@@ -73,8 +84,19 @@ fn is_cross_origin_write(request: &Request<Incoming>) -> bool {
     !only_reads && !text(header::ORIGIN).is_none_or(is_own)
 }
 
-async fn serve_connection(accepted: AcceptedConnection, routes: Router, stop: Shutdown) {
+async fn serve_connection(accepted: AcceptedConnection, tls: Option<TlsAcceptor>, routes: Router, stop: Shutdown) {
     let AcceptedConnection { stream, peer, mut slot } = accepted;
+    let stream = match tls {
+        None => Either::Left(stream),
+        Some(tls) => tokio::select! {
+            handshake = Box::pin(tls.accept(stream)) => match handshake {
+                Ok(stream) => Either::Right(Box::new(stream)),
+                Err(error) => return debug!(target: LOG_TARGET, %peer, %error, "TLS handshake failed"),
+            },
+            _ = tokio::time::timeout(HEADER_READ_TIMEOUT, slot.evicted()) => return,
+            () = stop.triggered() => return,
+        },
+    };
     let service = service_fn(move |request: Request<Incoming>| {
         let routes = routes.clone();
         async move {

@@ -150,6 +150,12 @@ impl LocalIdentity {
         self.cached_server_config(client_auth, ALPN_H2, TlsVersions::Tls13Only)
     }
 
+    /// Builds a TLS server configuration that asks for no client certificate.
+    #[must_use]
+    pub fn public_server_config(&self) -> Arc<rustls::ServerConfig> {
+        Arc::new(tls::build_public_server_config(&self.0.own))
+    }
+
     fn cached_server_config(&self, auth: ClientAuth, alpn: Alpn, versions: TlsVersions) -> Arc<rustls::ServerConfig> {
         tls::get_or_build_config(&self.0.configs.load().servers, (auth, alpn, versions), || {
             tls::build_server_config(&self.0.own, &self.0.trust, auth, alpn, versions)

@@ -132,6 +132,14 @@ pub(super) fn build_server_config(
     config
 }
 
+pub(super) fn build_public_server_config(own: &Arc<SvidResolver>) -> rustls::ServerConfig {
+    rustls::ServerConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has suites for TLS 1.2 and 1.3")
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::clone(own) as Arc<dyn ResolvesServerCert>)
+}
+
 pub(super) fn build_client_config(
     own: Option<&Arc<SvidResolver>>,
     trust: &Arc<TrustStore>,

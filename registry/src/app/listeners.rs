@@ -42,6 +42,7 @@ pub(super) struct BoundListeners {
     http: TcpListener,
     federation: TcpListener,
     probes: Option<TcpListener>,
+    bundle: Option<TcpListener>,
 }
 
 fn wrap_listen_error<E: Error + Send + Sync + 'static>(what: &'static str) -> impl FnOnce(E) -> RegistryNodeError {
@@ -59,6 +60,7 @@ impl BoundListeners {
             http: listen_tcp(config.listen.http).map_err(wrap_listen_error("listen.http"))?,
             federation: listen_tcp(config.listen.federation).map_err(wrap_listen_error("listen.federation"))?,
             probes: (config.listen.probes.map(listen_tcp).transpose()).map_err(wrap_listen_error("listen.probes"))?,
+            bundle: (config.listen.bundle.map(listen_tcp).transpose()).map_err(wrap_listen_error("listen.bundle"))?,
         })
     }
 
@@ -109,6 +111,12 @@ impl BoundListeners {
             let Some(listener) = listener else { continue };
             let served = mesh::admin::serve_admin(listener, pages, parts.tasks.shutdown().clone());
             parts.tasks.spawn(name, ExitPolicy::StopProcess, served);
+        }
+        if let Some(listener) = self.bundle {
+            let routes = api::build_bundle_router(Arc::clone(parts));
+            let (tls, stop) = (parts.identity.public_server_config(), parts.tasks.shutdown().clone());
+            let served = mesh::admin::serve_https(listener, tls, routes, stop);
+            parts.tasks.spawn("bundle", ExitPolicy::StopProcess, served);
         }
         Ok(addresses)
     }
