@@ -1,6 +1,7 @@
 //! Workload identity: SPIFFE IDs, trust bundles and TLS. Each peer is verified only against its own trust domain's
 //! bundle.
 
+mod application;
 mod crypto;
 pub mod csr;
 mod source;
@@ -11,6 +12,7 @@ mod tls;
 pub mod token;
 mod verify;
 
+pub use application::{APPLICATION_UNIT, is_application_certificate};
 pub use csr::KeyRequest;
 pub use mesh_core::spiffe::*;
 pub use source::{BootstrapTrust, IdentityError, LocalIdentity};

@@ -1,6 +1,7 @@
 //! Obtains and renews the process's SVID. Uses the saved SVID if it is valid, otherwise exchanges a join token for one,
 //! and renews it at half its lifetime. A registry outage has no effect until the certificate expires.
 
+mod application;
 mod error;
 mod join_credential;
 mod persist;
@@ -10,7 +11,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use metrics::{Counter, Gauge};
 use proto::registry::{v1 as pb, v1::certificates_client::CertificatesClient};
-use tonic::Code;
+use tonic::{Code, Response, Status, transport::Channel};
 use tracing::{error, info, warn};
 
 use self::{
@@ -29,6 +30,7 @@ use crate::{
     runtime::{ExitPolicy, ExponentialBackoff, Shutdown, TaskSupervisor, clock},
 };
 
+pub use application::request_application_svid;
 pub use error::ObtainIdentityError;
 pub use join_credential::PodCredentials;
 pub use settings::{IdentityConfig, TokenFileError};
@@ -162,6 +164,20 @@ async fn request_certificate(
         workload_id: workload.map(ToString::to_string).unwrap_or_default(),
         pod: proof.pod,
     };
+    let issue = |channel: Channel| async move { CertificatesClient::new(channel).issue(request).await };
+    let reply = call_any_node(addresses, credentials, domain, issue).await?;
+    let svid = key.complete(reply.chain.iter().map(|der| der.to_vec()).collect())?;
+    let bundles = reply.bundles.into_iter().map(TrustBundle::try_from);
+    let bundles = bundles.map(|bundle| bundle.map(Arc::new)).collect::<Result<_, _>>()?;
+    Ok(IssuedSvid { svid, bundles })
+}
+
+async fn call_any_node<F: Future<Output = Result<Response<pb::IssueReply>, Status>>>(
+    addresses: &[String],
+    credentials: &ClientCredentials,
+    domain: &TrustDomain,
+    issue: impl FnOnce(Channel) -> F,
+) -> Result<pb::IssueReply, CertIssueError> {
     let attempt = async {
         let timeouts = ChannelTimeouts {
             connect: CALL_TIMEOUT / 2,
@@ -169,16 +185,12 @@ async fn request_certificate(
         };
         let expect = ExpectedPeer::System(SystemRole::Registry, domain.clone());
         let channel = grpc::connect_any_node(addresses, credentials, &expect, timeouts).await?;
-        Ok::<_, CertIssueError>(CertificatesClient::new(channel).issue(request).await?.into_inner())
+        Ok::<_, CertIssueError>(issue(channel).await?.into_inner())
     };
     // One slow address must not use up the time of the others.
     let total_timeout = CALL_TIMEOUT * u32::try_from(addresses.len().clamp(1, 8)).unwrap_or(1);
     let timely = tokio::time::timeout(total_timeout, attempt).await;
-    let reply = timely.map_err(|_| CertIssueError::TimedOut)??;
-    let svid = key.complete(reply.chain.iter().map(|der| der.to_vec()).collect())?;
-    let bundles = reply.bundles.into_iter().map(TrustBundle::try_from);
-    let bundles = bundles.map(|bundle| bundle.map(Arc::new)).collect::<Result<_, _>>()?;
-    Ok(IssuedSvid { svid, bundles })
+    timely.map_err(|_| CertIssueError::TimedOut)?
 }
 
 /// Obtains the first certificate, retrying with backoff.

@@ -2,6 +2,7 @@
 //! `authz`. Handlers change the catalog only through Raft proposals.
 
 mod admin;
+mod application_certificate;
 mod bundle_endpoint;
 mod certificate;
 mod fields;
@@ -15,6 +16,7 @@ mod send_limit;
 pub mod watch;
 
 pub(crate) use admin::{AdminApi, AdminHandler, diagnose::DIAGNOSES_MAX, objects::expiry::expire_objects};
+pub(crate) use application_certificate::ApplicationCertificateApi;
 pub(crate) use bundle_endpoint::build_bundle_router;
 pub(crate) use certificate::CertificateApi;
 pub(crate) use gate::AdmissionInterceptor;

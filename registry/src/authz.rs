@@ -139,6 +139,9 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
     "registry.v1.PodAddresses" {
         "Resolve" [Workload] "only pods with a sidecar, in the node's own Kubernetes cluster"
     }
+    "registry.v1.ApplicationCertificates" {
+        "Issue" [Workload] "only its own identity, marked so that registries refuse it"
+    }
     "registry.v1.Certificates" {
         "Issue" [Newcomer Workload Gateway Reader] "its token's identity, or a renewal of its own; \
             for a workload, only its own name"

@@ -305,12 +305,26 @@ pub(crate) fn sign_csr(
     lifetime: Duration,
     now: Timestamp,
 ) -> ApiResult<IssuedChain> {
+    sign_csr_in_unit(state, csr, (id, name), None, lifetime, now)
+}
+
+/// Like [`sign_csr`], with an organizational unit in the subject.
+pub(super) fn sign_csr_in_unit(
+    state: &CatalogState,
+    csr: &[u8],
+    (id, name): (&SpiffeId, Option<&str>),
+    unit: Option<&str>,
+    lifetime: Duration,
+    now: Timestamp,
+) -> ApiResult<IssuedChain> {
     let (Some(record), Some(bundle)) = (state.authority(), state.own_bundle()) else {
         return Err(RegistryApiError::Empty);
     };
     let failed = |error: crate::authority::AuthorityError| RegistryApiError::Authority(error.to_string());
     let authority = IssuingCa::from_record(record, bundle.trust_domain()).map_err(failed)?;
-    let chain = authority.issue_named(csr, id, name, lifetime, now).map_err(failed)?;
+    let chain = authority
+        .issue_in_unit(csr, (id, name), unit, lifetime, now)
+        .map_err(failed)?;
     Ok((chain, now.plus(lifetime).min(record.not_after)))
 }
 

@@ -16,8 +16,8 @@ use mesh::{
 use proto::{
     admin::v1::admin_server::AdminServer,
     registry::v1::{
-        certificates_server::CertificatesServer, pod_addresses_server::PodAddressesServer,
-        register_server::RegisterServer,
+        application_certificates_server::ApplicationCertificatesServer, certificates_server::CertificatesServer,
+        pod_addresses_server::PodAddressesServer, register_server::RegisterServer,
     },
 };
 use tokio::net::TcpListener;
@@ -142,12 +142,14 @@ fn build_api_routes(parts: &Arc<NodeContext>) -> Routes {
         .max_decoding_message_size(message_bytes.max(grpc::MESSAGE_BYTES_MAX))
         .max_encoding_message_size(mesh::limits::ADMIN_RESPONSE_BYTES_MAX);
     let certificates = CertificatesServer::new(CertificateApi(Arc::clone(parts)));
+    let applications = ApplicationCertificatesServer::new(api::ApplicationCertificateApi(Arc::clone(parts)));
     let pod_addresses = PodAddressesServer::new(PodAddressApi {
         cluster: parts.config.node.cluster.clone(),
         directory: parts.pod_directory.clone(),
     });
     Routes::new(RegisterServer::new(RegisterApi(agents)).max_decoding_message_size(message_bytes))
         .add_service(certificates.max_decoding_message_size(message_bytes))
+        .add_service(applications.max_decoding_message_size(message_bytes))
         .add_service(pod_addresses.max_decoding_message_size(message_bytes))
         .add_service(admin)
         .add_service(WatchService::new(Arc::clone(&parts.hub), parts.tasks.clone()))

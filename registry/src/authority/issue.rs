@@ -150,6 +150,18 @@ impl IssuingCa {
         ttl: Duration,
         now: Timestamp,
     ) -> Result<Vec<Vec<u8>>, AuthorityError> {
+        self.issue_in_unit(request_der, (id, name), None, ttl, now)
+    }
+
+    /// Like [`Self::issue_named`], with an organizational unit in the subject.
+    pub(crate) fn issue_in_unit(
+        &self,
+        request_der: &[u8],
+        (id, name): (&SpiffeId, Option<&str>),
+        unit: Option<&str>,
+        ttl: Duration,
+        now: Timestamp,
+    ) -> Result<Vec<Vec<u8>>, AuthorityError> {
         if id.trust_domain() != self.domain || id.path().is_empty() {
             let (id, domain) = (id.clone(), self.domain.clone());
             return Err(AuthorityError::ForeignId { id, domain });
@@ -165,7 +177,13 @@ impl IssuingCa {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request_der))
             .map_err(|_| AuthorityError::Request)?;
         let until = now.plus(ttl.min(TTL_MAX)).min(self.not_after);
-        let certificate = certificate::build_leaf_params(id, name, (backdate_for_skew(now), until))?
+        let mut params = certificate::build_leaf_params(id, name, (backdate_for_skew(now), until))?;
+        if let Some(unit) = unit {
+            params
+                .distinguished_name
+                .push(rcgen::DnType::OrganizationalUnitName, unit);
+        }
+        let certificate = params
             .signed_by(&request.public_key, &self.issuer)
             .map_err(AuthorityError::Sign)?;
         let mut chain = vec![certificate.der().to_vec()];

@@ -289,6 +289,9 @@ impl GrpcServerState {
         let (_, state) = tls.get_ref();
         let id = identity::peer_spiffe_id(state).map_err(|fault| fault.to_string())?;
         let leaf = state.peer_certificates().and_then(<[_]>::first);
+        if leaf.is_some_and(identity::is_application_certificate) {
+            return Err("a certificate from the Workload API is not valid for the control plane".to_owned());
+        }
         let caller = GrpcCaller {
             id,
             name: leaf.and_then(leaf_dns_name),

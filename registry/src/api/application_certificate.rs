@@ -1,0 +1,56 @@
+//! `isthmus.registry.v1.ApplicationCertificates`: issues the marked SVID that a proxy hands to its application.
+
+use std::sync::Arc;
+
+use mesh::{
+    identity::APPLICATION_UNIT,
+    net::grpc::{CertificateExpiry, GrpcCaller},
+    runtime::clock,
+};
+use proto::registry::v1::{self as pb, application_certificates_server::ApplicationCertificates};
+use tonic::{Request, Response, Status};
+use tracing::info;
+
+use super::certificate::{build_issue_reply, remaining_certificate_lifetime, sign_csr_in_unit};
+use crate::{
+    catalog::SPIFFE_LEVEL,
+    context::{ApiResult, NodeContext},
+    error::RegistryApiError,
+    raft::propose::ProposeError,
+};
+
+pub(crate) struct ApplicationCertificateApi(pub(crate) Arc<NodeContext>);
+
+#[tonic::async_trait]
+impl ApplicationCertificates for ApplicationCertificateApi {
+    async fn issue(&self, request: Request<pb::IssueRequest>) -> Result<Response<pb::IssueReply>, Status> {
+        let reply = self
+            .sign(&request)
+            .inspect_err(|_| self.0.metrics.issue_refused.increment(1))?;
+        self.0.metrics.issued_by_svid.increment(1);
+        Ok(Response::new(reply))
+    }
+}
+
+impl ApplicationCertificateApi {
+    fn sign(&self, request: &Request<pb::IssueRequest>) -> ApiResult<pb::IssueReply> {
+        let (state, now) = (self.0.replica.state(), clock::wall());
+        // An older node does not know the mark, and would accept the certificate as the proxy's.
+        let (needs, level) = (SPIFFE_LEVEL, state.level());
+        if level < needs {
+            return Err(ProposeError::Level { needs, level }.into());
+        }
+        let caller = GrpcCaller::from_request(request);
+        let Some((id, name)) = caller.and_then(|caller| caller.id.as_ref().zip(caller.name.as_deref())) else {
+            return Err(RegistryApiError::NotAllowed {
+                caller: caller.and_then(|caller| caller.id.clone()),
+                needs: "a certificate with a workload ID",
+            });
+        };
+        remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
+        let (csr, lifetime) = (&request.get_ref().csr, self.0.config.certificates.lifetime);
+        let issued = sign_csr_in_unit(&state, csr, (id, Some(name)), Some(APPLICATION_UNIT), lifetime, now)?;
+        info!(%id, workload = name, not_after = issued.1.0, "application certificate issued");
+        Ok(build_issue_reply(&state, id, issued))
+    }
+}
