@@ -49,6 +49,8 @@ pub struct Config {
     pub workload: WorkloadConfig,
     /// The `[identity]` table: where the certificate is stored and how the first one is obtained.
     pub identity: mesh::renew::IdentityConfig,
+    /// The `[spiffe]` table: the Workload API and certificate files for the application.
+    pub spiffe: crate::spiffe::SpiffeConfig,
     /// `[[service]]`: the services that the application provides. Empty for a client-only workload.
     pub services: Vec<LocalService>,
     /// Additional services selected by the workload's labels. Set from ServiceSelector objects, not from the file.
@@ -135,6 +137,7 @@ impl Config {
         let workload = WorkloadConfig::read(&file.section("workload"), cluster.as_ref());
         let identity =
             mesh::renew::IdentityConfig::read(file, data_dir.as_deref().unwrap_or(Path::new("")), region.as_ref());
+        let spiffe = crate::spiffe::SpiffeConfig::read(file, &identity.directory);
         let namespace = workload.as_ref().map(|workload| &workload.namespace);
         let services = services::read_local_services(&file.sections("service"), namespace);
         let (inbound_section, outbound_section) = (file.section("inbound"), file.section("outbound"));
@@ -169,6 +172,7 @@ impl Config {
             capture_required,
             workload: workload?,
             identity,
+            spiffe,
             services,
             selected: Vec::new(),
             live_pod: live_pod::LivePod::default(),

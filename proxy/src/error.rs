@@ -31,6 +31,12 @@ pub enum Error {
     Identity(#[from] ObtainIdentityError),
     #[error("cannot start application {program:?}; check that it is installed and executable")]
     Application { program: String, source: io::Error },
+    #[error("cannot use spiffe.{key} {path}")]
+    Spiffe {
+        key: &'static str,
+        path: std::path::PathBuf,
+        source: io::Error,
+    },
     /// A critical task exited unexpectedly.
     #[error("the proxy failed")]
     Task(#[from] TaskError),

@@ -15,7 +15,16 @@ use crate::{
         mux,
     },
     outbound::routing::request_target,
+    spiffe::authority_header::AuthorityRewriter,
 };
+
+/// Rewrites `:authority` in the bytes of a Workload API client, which arrive `chunk_bytes` at a time.
+#[must_use]
+pub fn rewrite_authority(data: &[u8], chunk_bytes: usize) -> Vec<u8> {
+    let (mut bytes, mut rewriter) = (data.to_vec(), AuthorityRewriter::default());
+    bytes.chunks_mut(chunk_bytes).for_each(|chunk| rewriter.rewrite(chunk));
+    bytes
+}
 
 /// Returns a request's authority from its target and `Host` header, or `None` if it is rejected.
 ///

@@ -19,6 +19,7 @@ mod rate_limit_service;
 mod reload;
 mod run;
 pub mod shared;
+pub mod spiffe;
 pub mod telemetry;
 #[cfg(test)]
 mod testing;

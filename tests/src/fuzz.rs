@@ -51,6 +51,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     ("http1_request", fuzz_http1_request),
     ("http1_response", fuzz_http1_response),
     ("frames", fuzz_mux_frames),
+    ("workload_api", fuzz_workload_api),
     ("rate_limit_call", fuzz_rate_limit_call),
     ("access", fuzz_path_normalization),
     ("jwt", fuzz_jwt),
@@ -368,6 +369,12 @@ pub fn fuzz_http1_response(data: &[u8]) {
         return;
     };
     assert_eq!((&ours.start, &ours.body), (&start, &body));
+}
+
+/// Rewrites the bytes of a Workload API client. A second pass changes nothing, wherever the input is split.
+pub fn fuzz_workload_api(data: &[u8]) {
+    let rewritten = proxy::fuzz::rewrite_authority(data, usize::MAX);
+    assert_eq!(proxy::fuzz::rewrite_authority(&rewritten, 1), rewritten);
 }
 
 /// Parses proxy-to-proxy frames. The result must not depend on where the input is split.

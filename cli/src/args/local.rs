@@ -48,6 +48,9 @@ pub(crate) struct RunArgs {
     /// The account for its certificate [default: the service's name in its namespace; for a caller, default/default]
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pub(crate) account: Option<String>,
+    /// Serve the SPIFFE Workload API to the command, and set SPIFFE_ENDPOINT_SOCKET
+    #[arg(long)]
+    pub(crate) spiffe: bool,
     /// A label for rules to match, for example version=v2; can be given several times
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub(crate) labels: Vec<(String, String)>,

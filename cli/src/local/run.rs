@@ -62,7 +62,10 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
     };
     let file = work_dir.path().join("proxy.toml");
     fs::write(&file, settings.to_toml())?;
-    let config = daemon::load_proxy_config(file.as_path())?;
+    let mut config = daemon::load_proxy_config(file.as_path())?;
+    // The work directory's path can be too long for a socket.
+    let socket_dir = args.spiffe.then(tempfile::tempdir).transpose()?;
+    config.spiffe.socket = socket_dir.as_ref().map(|dir| dir.path().join("spiffe.sock"));
 
     let proxy = tokio::select! {
         () = stop.triggered() => return Ok(ExitCode::SUCCESS),

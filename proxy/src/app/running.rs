@@ -112,7 +112,9 @@ impl Running {
             () = tokio::time::sleep(VIEW_WAIT) => {}
             () = self.shutdown.triggered() => {}
         }
-        match ApplicationProcess::spawn(&self.settings.current().launcher, &command, environment) {
+        let mut environment = environment.to_vec();
+        environment.extend(self.settings.current().spiffe.socket_variable());
+        match ApplicationProcess::spawn(&self.settings.current().launcher, &command, &environment) {
             Ok(application) => self.wait_and_shut_down(Some(application), std::future::pending()).await,
             Err(source) => {
                 self.shutdown.trigger();

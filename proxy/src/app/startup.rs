@@ -24,6 +24,7 @@ use crate::{
     http::memory::MemoryBudget,
     outbound::{OutboundDeps, egress::pods::load_pod_addresses},
     rate_limit_service::{self, RateLimitService},
+    spiffe::{SpiffeDeps, start_spiffe},
     telemetry::{ProxyTelemetry, WorkloadLabels},
 };
 
@@ -64,7 +65,6 @@ impl WorkloadRuntime {
             // Waiting for the registry must not block shutdown.
             () = shutdown.triggered() => return Err(ObtainIdentityError::Stopped.into()),
         };
-        drop(waiting);
 
         let subscribe = SubscriptionConfig::new(
             nodes.clone(),
@@ -73,6 +73,16 @@ impl WorkloadRuntime {
             Some(config.data_dir.join("view")),
         );
         let subscription = Subscription::spawn(subscribe, identity.clone(), tasks, metrics, ready);
+        let deps = SpiffeDeps {
+            identity: &identity,
+            nodes: &nodes,
+            data_dir: &config.data_dir,
+            tasks,
+            metrics,
+            ready,
+        };
+        start_spiffe(&config.spiffe, &deps)?;
+        drop(waiting);
         let own = WorkloadLabels::new(&identity.id(), &config.region, |key| {
             workload.labels.get(key).map(String::as_str)
         });

@@ -22,7 +22,7 @@ const LAYERS: [(&str, &str); 9] = [
     ),
     (
         "proxy/src",
-        "addresses alt_names child error http telemetry inbound outbound rate_limit_service fuzz config \
+        "addresses alt_names child error http spiffe telemetry inbound outbound rate_limit_service fuzz config \
          agent reload pages app run shared edge",
     ),
     (

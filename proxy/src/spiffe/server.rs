@@ -1,0 +1,172 @@
+//! Serves the SPIFFE Workload API on a Unix socket.
+
+use std::{convert::Infallible, fs, io, os::unix::fs::FileTypeExt, path::Path, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
+use http_body::Frame;
+use http_body_util::StreamBody;
+use hyper::{body::Incoming, server::conn::http2, service::service_fn};
+use hyper_util::rt::TokioIo;
+use mesh::{
+    net::http_client::read_limited_body,
+    ops::MetricsRegistry,
+    runtime::{HyperExecutor, TaskSupervisor},
+};
+use tokio::{
+    net::{UnixListener, UnixSocket, UnixStream},
+    sync::watch,
+};
+use tokio_stream::wrappers::WatchStream;
+use tonic::{Code, Status, body::Body};
+use tracing::{debug, warn};
+
+use super::{
+    FileAccess, authority_header::AuthorityRewritingReader, credentials::ApplicationCredentials, files, messages,
+};
+use crate::http::grpc::{encode_grpc_frame, set_grpc_status};
+
+/// Enough for an application with one connection for each worker process.
+const CONNECTIONS_MAX: usize = 256;
+const STREAMS_MAX: u32 = 32;
+const BACKLOG: u32 = 128;
+/// The X.509 requests are empty; the others carry at most a token.
+const REQUEST_BYTES_MAX: usize = 16 * 1024;
+/// Keeps a lack of file descriptors from using up the CPU.
+const ACCEPT_RETRY: Duration = Duration::from_secs(1);
+/// How long a refused user's connection stays open to receive the error.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+type CredentialReceiver = watch::Receiver<Option<ApplicationCredentials>>;
+type ResponseEncoder = fn(&ApplicationCredentials) -> Vec<u8>;
+
+/// Binds the socket. Replaces one that a stopped process left behind, but no live socket and no other file.
+pub(super) fn bind_socket(path: &Path, access: FileAccess) -> io::Result<UnixListener> {
+    files::create_directory(path.parent().unwrap_or(path), access)?;
+    if path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket())
+        && std::os::unix::net::UnixStream::connect(path).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
+    {
+        fs::remove_file(path)?;
+    }
+    let socket = UnixSocket::new_stream()?;
+    socket.bind(path)?;
+    // Nobody can connect before `listen`.
+    fs::set_permissions(path, access.restrict(0o666))?;
+    socket.listen(BACKLOG)
+}
+
+pub(super) struct WorkloadApiServer {
+    pub(super) credentials: CredentialReceiver,
+    pub(super) users: Option<Vec<u32>>,
+    pub(super) tasks: TaskSupervisor,
+    pub(super) metrics: MetricsRegistry,
+}
+
+impl WorkloadApiServer {
+    /// Serves until the proxy's tasks stop, which is after the application has.
+    pub(super) async fn serve(self, listener: UnixListener) {
+        let mut connections = FuturesUnordered::new();
+        loop {
+            let accepted = tokio::select! {
+                () = self.tasks.shutdown().triggered() => return,
+                Some(()) = connections.next() => continue,
+                accepted = listener.accept() => accepted,
+            };
+            match accepted {
+                Ok(_) if connections.len() >= CONNECTIONS_MAX => self.count_refusal("too-many"),
+                Ok((stream, _)) => connections.push(self.serve_connection(stream)),
+                Err(error) => {
+                    warn!(%error, "cannot accept a connection on spiffe.socket");
+                    tokio::time::sleep(ACCEPT_RETRY).await;
+                }
+            }
+        }
+    }
+
+    async fn serve_connection(&self, stream: UnixStream) {
+        let is_listed = |users: &Vec<u32>| stream.peer_cred().is_ok_and(|peer| users.contains(&peer.uid()));
+        let is_allowed = self.users.as_ref().is_none_or(is_listed);
+        let credentials = is_allowed.then(|| self.credentials.clone());
+        let service = service_fn(move |request: Request<Incoming>| handle_call(request, credentials.clone()));
+        let (reader, writer) = stream.into_split();
+        let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer));
+        let mut builder = http2::Builder::new(HyperExecutor("workload-api-call", self.tasks.clone()));
+        let serving = builder
+            .max_concurrent_streams(STREAMS_MAX)
+            .serve_connection(io, service);
+        if !is_allowed {
+            self.count_refusal("user");
+        }
+        tokio::select! {
+            ended = serving => debug!(?ended, "Workload API connection ended"),
+            () = tokio::time::sleep(REFUSAL_TIMEOUT), if !is_allowed => {}
+        }
+    }
+
+    fn count_refusal(&self, reason: &str) {
+        let (name, help) = ("isthmus_spiffe_refused_total", "Workload API connections refused");
+        self.metrics.counter(name, help, &[("reason", reason)]).increment(1);
+    }
+}
+
+/// `credentials` is `None` for a user who may not have them.
+async fn handle_call(
+    request: Request<Incoming>,
+    credentials: Option<CredentialReceiver>,
+) -> Result<Response<Body>, Infallible> {
+    let (head, body) = request.into_parts();
+    // Responding before the request has ended would reset the stream.
+    let is_complete = read_limited_body(body, REQUEST_BYTES_MAX).await.is_some();
+    let has_header = head
+        .headers
+        .get("workload.spiffe.io")
+        .is_some_and(|value| value == "true");
+    let status = match (head.uri.path().strip_prefix("/SpiffeWorkloadAPI/"), credentials) {
+        _ if !has_header => Status::invalid_argument("missing metadata workload.spiffe.io: true"),
+        _ if !is_complete => Status::invalid_argument("request is truncated or too large"),
+        (_, None) => Status::permission_denied("this user is not in the proxy's spiffe.users"),
+        (Some("FetchX509SVID"), Some(it)) => return Ok(stream_updates(it, messages::encode_svid_response)),
+        (Some("FetchX509Bundles"), Some(it)) => return Ok(stream_updates(it, messages::encode_bundles_response)),
+        _ => Status::unimplemented("only FetchX509SVID and FetchX509Bundles are supported"),
+    };
+    Ok(status.into_http())
+}
+
+/// Sends the current state and each change. A slow client skips to the newest.
+fn stream_updates(credentials: CredentialReceiver, encode: ResponseEncoder) -> Response<Body> {
+    let frames = WatchStream::new(credentials).map(move |current| -> Result<Frame<Bytes>, Infallible> {
+        let Some(current) = current else {
+            let (mut trailers, text) = (HeaderMap::new(), "no valid certificate; see the proxy's log");
+            set_grpc_status(&mut trailers, Code::Unavailable as u16, text);
+            return Ok(Frame::trailers(trailers));
+        };
+        Ok(Frame::data(encode_grpc_frame(&encode(&current))))
+    });
+    let mut response = Response::new(Body::new(StreamBody::new(frames)));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn live_socket_and_other_files_are_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let (socket, file) = (directory.path().join("socket"), directory.path().join("file"));
+        // Bound but not listening, like the socket of a stopped process.
+        UnixSocket::new_stream().unwrap().bind(&socket).unwrap();
+        let _live = bind_socket(&socket, FileAccess::Owner).unwrap();
+        fs::write(&file, "").unwrap();
+        for path in [socket, file] {
+            assert_eq!(
+                bind_socket(&path, FileAccess::Owner).unwrap_err().kind(),
+                io::ErrorKind::AddrInUse
+            );
+        }
+    }
+}
