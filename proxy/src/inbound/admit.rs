@@ -1,4 +1,4 @@
-//! Inbound connection admission. The SNI must name a service and port of this workload, and no other endpoint, and the
+//! Inbound connection admission. The SNI must select a service and port of this workload, and no other endpoint, and the
 //! service must allow the client. Deterministic, no I/O.
 
 use mesh::{
@@ -13,7 +13,7 @@ use super::settings::{InboundService, ServedPort};
 /// Why a connection is refused.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(crate) enum AdmissionError {
-    #[error("no server name")]
+    #[error("the server name selects no single port; send outbound_.<port>_._.<name>.<namespace>.svc.cluster.local")]
     NoName,
     /// The SNI is not a mesh name.
     #[error(transparent)]
@@ -67,7 +67,12 @@ pub(crate) fn find_service<'a>(
     served: &'a [InboundService],
     name: Option<&str>,
 ) -> Result<(&'a InboundService, &'a ServedPort), AdmissionError> {
-    let sni: MeshSni = name.ok_or(AdmissionError::NoName)?.parse()?;
+    let name = name.unwrap_or_default();
+    // Host names have no underscore, and all names that proxies send have one.
+    if !name.contains('_') {
+        return find_only_port(served, name);
+    }
+    let sni: MeshSni = name.parse()?;
     let not_served = || AdmissionError::NotServed {
         service: sni.service.clone(),
         port: sni.port,
@@ -78,6 +83,23 @@ pub(crate) fn find_service<'a>(
     match (&sni.subset, &service.endpoint) {
         (Some(requested), Some(own)) if requested != own => Err(AdmissionError::OtherEndpoint(requested.clone())),
         _ => Ok((service, port)),
+    }
+}
+
+/// Finds the port for a SPIFFE client without a proxy, which sends the host that it dialed or no name: the only port of
+/// the service that the host names, or else of the workload.
+fn find_only_port<'a>(
+    served: &'a [InboundService],
+    host: &str,
+) -> Result<(&'a InboundService, &'a ServedPort), AdmissionError> {
+    let is_named = |it: &&InboundService| {
+        host.split('.')
+            .take(2)
+            .eq([it.service.name(), it.service.namespace().as_str()])
+    };
+    match served.iter().find(is_named).map_or(served, std::slice::from_ref) {
+        [service] if service.ports.len() == 1 => Ok((service, &service.ports[0])),
+        _ => Err(AdmissionError::NoName),
     }
 }
 
@@ -141,12 +163,22 @@ mod tests {
             ),
             (Some("outbound_.81_._.pay.shop.svc.cluster.local"), Some("not-served")),
             (Some("outbound_.80_._.cart.shop.svc.cluster.local"), Some("not-served")),
-            (Some("pay.shop"), Some("bad-name")),
-            (None, Some("bad-name")),
+            (Some("outbound_.pay.shop"), Some("bad-name")),
+            (Some("vm-1.example"), None),
+            (None, None),
         ] {
             let denied = find_service(&served, name).err().map(|denied| denied.reason_code());
             assert_eq!(denied, reason, "{name:?}");
         }
+    }
+
+    #[test]
+    fn host_name_selects_among_several_services() {
+        let mut served = [build_inbound_service(None), build_inbound_service(None)];
+        served[1].service = "cart.shop".parse().unwrap();
+        let (found, _) = find_service(&served, Some("cart.shop.svc.cluster.local")).unwrap();
+        assert_eq!(found.service, served[1].service);
+        assert_eq!(find_service(&served, None).err(), Some(AdmissionError::NoName));
     }
 
     /// A view of region `eu`, which peers with `us` and `ap` and exports `pay.shop` only to `us`.
