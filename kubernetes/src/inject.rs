@@ -7,6 +7,7 @@ mod patch;
 mod pod;
 mod resources;
 mod sidecar;
+mod spiffe;
 
 use std::{fmt, net::IpAddr};
 
@@ -261,6 +262,9 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
     }
     let rewrites = pod::plan_probe_rewrites(pod, |port| options.capture.skip_inbound.is_captured(port));
     replace_probes(&mut patch, pod, &rewrites);
+    if options.spiffe {
+        spiffe::mount_in_containers(&mut patch, pod);
+    }
     // Insert before the user's init containers, so they are in the mesh too. They start once the proxy is ready.
     let init = ["spec", "initContainers"];
     let capture = (!mesh.cni).then(|| sidecar::build_capture_container(options, mesh));
@@ -268,7 +272,8 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
     for (at, container) in capture.into_iter().chain([proxy]).enumerate() {
         patch.insert(pod, &init, &at.to_string(), container);
     }
-    for volume in sidecar::build_sidecar_volumes() {
+    let shared_volume = options.spiffe.then(spiffe::build_volume);
+    for volume in sidecar::build_sidecar_volumes().into_iter().chain(shared_volume) {
         // A copy of a pod without its init containers still has the volumes.
         if !iter_spec_list(pod, "volumes").any(|existing| existing["name"] == volume["name"]) {
             patch.insert(pod, &["spec", "volumes"], "-", volume);
@@ -300,6 +305,9 @@ fn build_update_patch(pod: &Value, mesh: &InjectionConfig) -> Option<InjectionPa
         replace_probes(&mut patch, pod, &rewrites);
         let arguments = sidecar::replace_checks_argument(&init[at], &rewrites);
         patch.insert(pod, &["spec", "initContainers", &at.to_string()], "args", arguments);
+    }
+    if spiffe::has_mount(&init[at]) {
+        spiffe::mount_in_containers(&mut patch, pod);
     }
     // The CNI plugin captures from the start, so a container that runs before the proxy would have no network.
     if at > 0 && !init.iter().any(|container| container["name"] == CAPTURE) {

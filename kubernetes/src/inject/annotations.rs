@@ -61,6 +61,8 @@ pub(super) struct InjectOptions {
     pub(super) capture: CaptureOptions,
     /// `isthmus.dev/log`: the proxy's log filter.
     pub(super) log: Option<String>,
+    /// `isthmus.dev/spiffe`: whether the containers get the Workload API and certificate files. Default `disabled`.
+    pub(super) spiffe: bool,
 }
 
 impl InjectOptions {
@@ -77,6 +79,7 @@ impl InjectOptions {
             serves_rate_limits: parse_switch(pod, "isthmus.dev/rate-limit-service")?,
             capture: CaptureOptions::from_annotations(pod)?,
             log: parse_log_filter(pod, "isthmus.dev/log")?,
+            spiffe: parse_switch(pod, "isthmus.dev/spiffe")?,
         })
     }
 }
@@ -104,17 +107,17 @@ fn parse_annotation<'a, T>(
     value.as_str().and_then(parse).map(Some).ok_or_else(invalid)
 }
 
+fn parse_switch(pod: &Value, key: &'static str) -> Result<bool, InjectAnnotationError> {
+    let value = parse_annotation(pod, key, "write enabled or disabled", |text| {
+        matches!(text, "enabled" | "disabled").then_some(text)
+    })?;
+    Ok(value == Some("enabled"))
+}
+
 fn parse_amount<'a>(pod: &'a Value, key: &'static str) -> Result<Option<&'a str>, InjectAnnotationError> {
     parse_annotation(pod, key, "write for example \"100m\" or \"64Mi\"", |text| {
         parse_quantity(text).is_some_and(|amount| amount > 0.0).then_some(text)
     })
-}
-
-fn parse_switch(pod: &Value, key: &'static str) -> Result<bool, InjectAnnotationError> {
-    let value = parse_annotation(pod, key, "write \"true\" or \"false\"", |text| {
-        text.parse::<bool>().ok()
-    })?;
-    Ok(value.unwrap_or_default())
 }
 
 fn parse_ports(pod: &Value, key: &'static str) -> Result<Vec<u16>, InjectAnnotationError> {

@@ -8,6 +8,7 @@ use super::{
     CAPTURE, InjectionConfig, PROXY, PROXY_UID, READY_PORT,
     annotations::{CaptureOptions, InjectOptions, SkippedInboundPorts},
     pod::{self, ProbeRewrite},
+    spiffe,
 };
 use crate::{
     cluster::{AUDIENCE, TOKEN_FILE},
@@ -67,6 +68,11 @@ pub(super) fn build_proxy_container(
     mesh: &InjectionConfig,
 ) -> Value {
     let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
+    let mut mounts = vec![
+        json!({"name": DATA.0, "mountPath": DATA.1}),
+        json!({"name": TOKEN.0, "mountPath": TOKEN.1, "readOnly": true}),
+    ];
+    mounts.extend(options.spiffe.then(spiffe::build_proxy_mount));
     json!({
         "name": PROXY,
         "image": mesh.image,
@@ -109,10 +115,7 @@ pub(super) fn build_proxy_container(
             "timeoutSeconds": 5,
         },
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        "volumeMounts": [
-            {"name": DATA.0, "mountPath": DATA.1},
-            {"name": TOKEN.0, "mountPath": TOKEN.1, "readOnly": true},
-        ],
+        "volumeMounts": mounts,
     })
 }
 
@@ -160,6 +163,9 @@ fn build_proxy_args(
     }
     if options.serves_rate_limits {
         settings.push(("rate_limit_service.enabled", true.into()));
+    }
+    if options.spiffe {
+        settings.extend(spiffe::build_proxy_settings());
     }
     if mesh.cni {
         settings.push(("capture_required", true.into()));

@@ -120,6 +120,31 @@ fn proxy_config_value(pod: &Value, key: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
+#[test]
+fn spiffe_annotation_reaches_every_container_once() {
+    let inject = |pod: &mut Value| match inject_sidecar(pod, "shop", &test_injection_config()) {
+        InjectionOutcome::Injected(patch) => patch.apply(pod),
+        other => panic!("{other:?}"),
+    };
+    let mut pod = json!({
+        "metadata": {"annotations": {"isthmus.dev/spiffe": "enabled"}},
+        "spec": {"initContainers": [{"name": "setup"}], "containers": [{"name": "app"}]},
+    });
+    inject(&mut pod);
+    let containers = pod["spec"]["containers"].as_array_mut().unwrap();
+    containers.push(json!({"name": "added-later"}));
+    inject(&mut pod);
+    let socket = proxy_config_value(&pod, "spiffe.socket").unwrap().replace('"', "");
+    let variable = json!([{"name": "SPIFFE_ENDPOINT_SOCKET", "value": format!("unix://{socket}")}]);
+    for container in iter_spec_list(&pod, "initContainers")
+        .skip(2)
+        .chain(iter_spec_list(&pod, "containers"))
+    {
+        assert_eq!(container["env"], variable);
+        assert_eq!(container["volumeMounts"][0]["name"], pod["spec"]["volumes"][2]["name"]);
+    }
+}
+
 /// Whether `after` contains all of `before`, with list items in the same order.
 fn is_preserved_in(before: &Value, after: &Value) -> bool {
     match (before, after) {
