@@ -107,16 +107,23 @@ async fn serve_inbound_connection(
     mut slot: ConnectionSlot,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
+    let mut captured = None;
     if shared.settings.capture
         && let Some(to) = original_destination(&stream)
     {
-        return Box::pin(plain::serve_plaintext_connection(local, stream, to, slot)).await;
+        captured = tokio::select! {
+            found = plain::detect_tls_on_http_port(shared, &stream, to) => found,
+            () = slot.evicted() => return Err(InboundConnectionError::Evicted),
+        };
+        if captured.is_none() {
+            return Box::pin(plain::serve_plaintext_connection(local, stream, to, slot)).await;
+        }
     }
     let limit = shared.settings.handshake_timeout;
     // Subscribe before the handshake, so that no trust change after its check is missed.
     let changed = shared.identity.changed();
     let (mut stream, admission) = tokio::select! {
-        let_in = tokio::time::timeout(limit, handshake_and_admit(shared, stream)) => let_in.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
+        let_in = tokio::time::timeout(limit, handshake_and_admit(shared, stream, captured.as_ref())) => let_in.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
         () = slot.evicted() => return Err(InboundConnectionError::Evicted),
     };
     let with_permit = |let_in: AdmittedConnection| {
@@ -255,21 +262,23 @@ impl Drop for CallerConnectionPermit<'_> {
 async fn handshake_and_admit(
     shared: &InboundState,
     stream: TcpStream,
+    captured: Option<&(InboundService, ServedPort)>,
 ) -> Result<(TlsStream<ReadAheadSocket>, Result<AdmittedConnection, AdmissionError>), InboundConnectionError> {
     let from = stream.peer_addr().ok().map(|peer| peer.ip().to_canonical());
     let start = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), ReadAheadSocket::new(stream));
     let mut start = start.await.map_err(InboundConnectionError::Tls)?;
     let served = shared.served.load();
     let pod_name = start.client_hello().server_name().and_then(PodSni::parse);
-    let found = match pod_name {
-        Some(PodSni { port }) => {
+    let found = match (captured, pod_name) {
+        (Some((service, port)), _) => Ok((Some(service), port.clone())),
+        (None, Some(PodSni { port })) => {
             let listener = start.io.socket.local_addr().map_err(InboundConnectionError::Tls)?;
             match pod_port::find_pod_port(&shared.settings, &served, listener, port) {
                 Ok((None, _)) if !shared.open_ports.contains(port).await => Err(AdmissionError::PortNotOpen(port)),
                 found => found,
             }
         }
-        None => admit::find_service(&served, start.client_hello().server_name())
+        (None, None) => admit::find_service(&served, start.client_hello().server_name())
             .map(|(service, port)| (Some(service), port.clone())),
     };
     if found.is_err() {
@@ -279,14 +288,7 @@ async fn handshake_and_admit(
     let (service, port) = found?;
     let hello = start.client_hello();
     let server_name = hello.server_name().map(Box::from);
-    let offered = |token: &[u8]| hello.alpn().into_iter().flatten().any(|other| other == token);
-    let alpn: Alpn = match port.protocol.is_http() {
-        true if ALPN_MUX.iter().any(|token| offered(token)) => ALPN_MUX,
-        true if offered(b"h2") => ALPN_H2,
-        true if offered(b"http/1.1") => ALPN_HTTP1,
-        false if offered(ALPN_TUNNEL[0]) => ALPN_TUNNEL,
-        _ => ALPN_NONE,
-    };
+    let alpn = select_alpn(&hello, port.protocol);
     let config = shared.identity.server_config(ClientAuth::Required, alpn);
     let began = clock::now();
     let stream = start.into_stream(config).await.map_err(InboundConnectionError::Tls)?;
@@ -323,6 +325,17 @@ async fn handshake_and_admit(
         windows,
     };
     Ok((stream, Ok(connection)))
+}
+
+fn select_alpn(hello: &rustls::server::ClientHello<'_>, protocol: Protocol) -> Alpn {
+    let offered = |token: &[u8]| hello.alpn().into_iter().flatten().any(|other| other == token);
+    match protocol.is_http() {
+        true if ALPN_MUX.iter().any(|token| offered(token)) => ALPN_MUX,
+        true if offered(b"h2") => ALPN_H2,
+        true if offered(b"http/1.1") => ALPN_HTTP1,
+        false if offered(ALPN_TUNNEL[0]) => ALPN_TUNNEL,
+        _ => ALPN_NONE,
+    }
 }
 
 /// Waits until the client loses access: its certificate's trust anchors are removed, or the service is no longer

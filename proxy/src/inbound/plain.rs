@@ -25,6 +25,26 @@ use super::{
 };
 use crate::http::{call::ResponseOutcome, http1::Http1Writer, memory::FlowControlWindows, relay::relay_streams};
 
+/// The first byte of a TLS handshake. No HTTP request starts with it.
+const TLS_HANDSHAKE: u8 = 22;
+
+/// Returns the HTTP port at `to` if the client starts TLS there, as a SPIFFE client without a proxy does. On other ports,
+/// TLS is the application's own.
+pub(super) async fn detect_tls_on_http_port(
+    shared: &InboundState,
+    stream: &TcpStream,
+    to: SocketAddr,
+) -> Option<(InboundService, ServedPort)> {
+    let find = || find_captured_port(shared, to).filter(|(_, port)| port.protocol.is_http());
+    find()?;
+    let mut first = [0];
+    // A silent client counts as plaintext.
+    let peek = tokio::time::timeout(shared.settings.handshake_timeout, stream.peek(&mut first));
+    shared.accept.run_until_triggered(peek).await?.ok()?.ok()?;
+    // The services may have changed during the wait.
+    (first == [TLS_HANDSHAKE]).then(find)?
+}
+
 /// Serves a connection whose original destination is `to`.
 pub(super) async fn serve_plaintext_connection(
     local: &Arc<InboundWorker>,
@@ -35,10 +55,7 @@ pub(super) async fn serve_plaintext_connection(
     let shared = &local.shared;
     let known = tokio::time::timeout(shared.settings.handshake_timeout, shared.authorizer.wait_for_policies());
     known.await.map_err(|_| InboundConnectionError::HandshakeTimeout)?;
-    // A dual-stack pod has the same HTTP ports at its second address.
-    let find_in_pod = || pod_port::find_http_port(&shared.served.load(), to.port());
-    let served = find_served_port(&shared.served.load(), to);
-    let served = served.or_else(|| shared.settings.pod_address.and_then(|_| find_in_pod()));
+    let served = find_captured_port(shared, to);
     if served.as_ref().is_some_and(|(service, _)| service.allow.is_some()) {
         return Err(AdmissionError::Anonymous.into());
     }
@@ -75,6 +92,13 @@ pub(super) async fn serve_plaintext_connection(
         served = serving => served,
         () = slot.evicted() => Err(InboundConnectionError::Evicted),
     }
+}
+
+fn find_captured_port(shared: &InboundState, to: SocketAddr) -> Option<(InboundService, ServedPort)> {
+    // A dual-stack pod has the same HTTP ports at its second address.
+    let find_in_pod = || pod_port::find_http_port(&shared.served.load(), to.port());
+    let served = find_served_port(&shared.served.load(), to);
+    served.or_else(|| shared.settings.pod_address.and_then(|_| find_in_pod()))
 }
 
 /// Finds the service whose application listens at `to`. A loopback application matches by port alone. So does one in
