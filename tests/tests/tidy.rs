@@ -20,9 +20,10 @@ use tidy::source::separate_test_code;
 const LINES_MAX: usize = 500;
 
 /// The workspace crates that each crate may depend on.
-const EDGES: [(&str, &[&str]); 11] = [
+const EDGES: [(&str, &[&str]); 12] = [
     ("proto", &[]),
     ("mesh-core", &["proto"]),
+    ("mesh-migrate", &["mesh-core"]),
     ("mesh", &["mesh-core", "proto"]),
     ("registry", &["mesh", "proto"]),
     ("eastwest-gateway", &["mesh", "proto"]),
@@ -42,6 +43,7 @@ const EDGES: [(&str, &[&str]); 11] = [
             "kubernetes",
             "lab",
             "mesh",
+            "mesh-migrate",
             "proto",
             "proxy",
             "registry",
@@ -55,6 +57,7 @@ const EDGES: [(&str, &[&str]); 11] = [
             "eastwest-gateway",
             "lab",
             "mesh",
+            "mesh-migrate",
             "proto",
             "proxy",
             "registry",
@@ -149,7 +152,7 @@ fn no_mod_rs_files() {
 fn crates_depend_downwards_only() {
     let mut broken = Vec::new();
     for (name, allowed) in EDGES {
-        let dir = if name == "mesh-core" { "mesh/core" } else { name };
+        let dir = name.replace("mesh-", "mesh/");
         let text =
             fs::read_to_string(find_workspace_root().join(dir).join("Cargo.toml")).expect("each crate has a manifest");
         for (other, _) in EDGES {

@@ -9,7 +9,7 @@ use super::paths::{ModuleSource, read_crate};
 use crate::{assert_no_violations, read_source_files};
 
 /// Each source directory with its modules, from the lowest layer to the highest.
-const LAYERS: [(&str, &str); 9] = [
+const LAYERS: [(&str, &str); 10] = [
     (
         "mesh/core/src",
         "input names yaml spiffe model limits rules view traffic quota access route edge health",
@@ -28,6 +28,10 @@ const LAYERS: [(&str, &str); 9] = [
     (
         "proxy/src/outbound",
         "settings local_reply inspector upstream policy routing egress accept maintenance pool_metrics",
+    ),
+    (
+        "mesh/migrate/src",
+        "names options detect report source input pattern output",
     ),
     (
         "eastwest-gateway/src",

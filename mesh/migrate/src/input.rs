@@ -1,0 +1,153 @@
+//! All source objects, and the Services and workloads among them. Deterministic, no I/O.
+
+use serde_json::Value;
+
+use crate::{
+    detect::SourceMesh,
+    names::{LabelMap, ServiceRef, selects},
+    options::MigrateOptions,
+    source::{Field, Source},
+};
+
+/// What converters read.
+pub(crate) struct Input<'a> {
+    pub(crate) options: &'a MigrateOptions,
+    pub(crate) sources: &'a [Source],
+    pub(crate) services: Vec<Service<'a>>,
+    pub(crate) workloads: Vec<Workload<'a>>,
+}
+
+/// A Kubernetes Service.
+pub(crate) struct Service<'a> {
+    pub(crate) source: &'a Source,
+    pub(crate) id: ServiceRef,
+    pub(crate) selector: LabelMap,
+}
+
+/// A pod, or an object with a pod template.
+pub(crate) struct Workload<'a> {
+    pub(crate) source: &'a Source,
+    /// The pod or template, with `metadata` and `spec`.
+    pub(crate) pod: Field<'a>,
+    pub(crate) namespace: &'a str,
+    pub(crate) account: &'a str,
+    pub(crate) labels: LabelMap,
+    pub(crate) replicas: u64,
+}
+
+/// Labels that change with each rollout or run, so that a selector must not use them.
+const GENERATED_LABELS: [&str; 4] = [
+    "pod-template-hash",
+    "controller-revision-hash",
+    "controller-uid",
+    "batch.kubernetes.io/controller-uid",
+];
+
+impl<'a> Input<'a> {
+    pub(crate) fn new(sources: &'a [Source], options: &'a MigrateOptions) -> Self {
+        let services = sources
+            .iter()
+            .filter(|source| (source.group(), source.kind()) == ("", "Service"));
+        let services = services.map(|source| Service {
+            source,
+            id: ServiceRef::new(source.namespace(), source.name()),
+            selector: peek_labels(&source.spec().peek()["selector"]),
+        });
+        Self {
+            options,
+            sources,
+            services: services.collect(),
+            workloads: sources.iter().filter_map(Workload::read).collect(),
+        }
+    }
+
+    /// The objects of a mesh's own kinds.
+    pub(crate) fn of_mesh(&self, mesh: SourceMesh) -> Vec<&'a Source> {
+        let sources = self.sources.iter();
+        sources
+            .filter(|source| SourceMesh::detect(source.root().peek()) == Some(mesh))
+            .collect()
+    }
+
+    pub(crate) fn of_kind(&self, group: &str, kind: &str) -> Vec<&'a Source> {
+        let sources = self.sources.iter();
+        sources
+            .filter(|source| source.kind() == kind && source.group() == group)
+            .collect()
+    }
+
+    pub(crate) fn find(&self, group: &str, kind: &str, namespace: &str, name: &str) -> Option<&'a Source> {
+        let mut sources = self.of_kind(group, kind).into_iter();
+        sources.find(|source| source.name() == name && source.namespace() == namespace)
+    }
+
+    pub(crate) fn service(&self, id: &ServiceRef) -> Option<&Service<'a>> {
+        self.services.iter().find(|service| service.id == *id)
+    }
+
+    /// Resolves a name from `--service`, or else a Kubernetes host name.
+    pub(crate) fn resolve_host(&self, host: &str, own_namespace: &str) -> Option<ServiceRef> {
+        let given = self.options.services.get(host).cloned();
+        given.or_else(|| ServiceRef::from_host(host, own_namespace))
+    }
+
+    pub(crate) fn select_workloads(&self, namespace: &str, selector: &LabelMap) -> Vec<&Workload<'a>> {
+        let workloads = self.workloads.iter();
+        workloads
+            .filter(|workload| workload.namespace == namespace && selects(selector, &workload.labels))
+            .collect()
+    }
+}
+
+impl<'a> Workload<'a> {
+    fn read(source: &'a Source) -> Option<Self> {
+        let pod = match (source.group(), source.kind()) {
+            ("", "Pod") => source.root(),
+            ("batch", "CronJob") => source.spec().get("jobTemplate").get("spec").get("template"),
+            ("apps" | "extensions", "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet")
+            | ("", "ReplicationController")
+            | ("batch", "Job")
+            | ("argoproj.io", "Rollout") => source.spec().get("template").present()?,
+            _ => return None,
+        };
+        let spec = &pod.peek()["spec"];
+        let account = spec["serviceAccountName"].as_str().or(spec["serviceAccount"].as_str());
+        let mut labels = peek_labels(&pod.peek()["metadata"]["labels"]);
+        labels.retain(|key, _| !GENERATED_LABELS.contains(&key.as_str()));
+        Some(Self {
+            source,
+            namespace: source.namespace(),
+            account: account.unwrap_or("default"),
+            labels,
+            replicas: source.spec().peek()["replicas"].as_u64().unwrap_or(1),
+            pod,
+        })
+    }
+
+    pub(crate) fn annotations(&self) -> Field<'a> {
+        self.pod.get("metadata").get("annotations")
+    }
+
+    /// The numbers of the container ports with this name.
+    pub(crate) fn named_ports(&self, name: &str) -> Vec<u16> {
+        let spec = &self.pod.peek()["spec"];
+        let containers = peek_items(&spec["containers"])
+            .iter()
+            .chain(peek_items(&spec["initContainers"]));
+        let ports = containers.flat_map(|container| peek_items(&container["ports"]));
+        let named = ports.filter(|port| port["name"] == name && port["protocol"] != "UDP");
+        named
+            .filter_map(|port| u16::try_from(port["containerPort"].as_u64()?).ok())
+            .collect()
+    }
+}
+
+pub(crate) fn peek_items(list: &Value) -> &[Value] {
+    list.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+pub(crate) fn peek_labels(map: &Value) -> LabelMap {
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let entries = map.as_object().into_iter().flatten();
+    entries.map(|(key, value)| (key.clone(), text(value))).collect()
+}

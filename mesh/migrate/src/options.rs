@@ -1,0 +1,48 @@
+//! Facts about the old mesh that its manifests do not contain. Deterministic, no I/O.
+
+use std::{collections::BTreeMap, str::FromStr};
+
+use crate::names::{AccountRef, ServiceRef};
+
+/// The user's answers to what no manifest says.
+#[derive(Clone, Debug, Default)]
+pub struct MigrateOptions {
+    /// The namespace of objects that name none. Default: `default`.
+    pub namespace: Option<String>,
+    /// If this is unknown, converters of access policies assume `Deny` and say so.
+    pub default_policy: Option<DefaultPolicy>,
+    /// The services behind names that are not Kubernetes host names.
+    pub services: BTreeMap<String, ServiceRef>,
+    /// The service accounts behind the old mesh's identities.
+    pub accounts: BTreeMap<String, AccountRef>,
+    /// The regions behind the old mesh's datacenters, peers and clusters.
+    pub regions: BTreeMap<String, String>,
+}
+
+/// What the old mesh does with a request that no policy covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DefaultPolicy {
+    Allow,
+    /// Allows every caller with a mesh identity.
+    Authenticated,
+    /// Allows callers from this cluster with a mesh identity.
+    ClusterAuthenticated,
+    /// Allows callers from this cluster.
+    ClusterUnauthenticated,
+    Deny,
+}
+
+impl FromStr for DefaultPolicy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "allow" | "all-unauthenticated" | "audit" => Ok(Self::Allow),
+            "all-authenticated" => Ok(Self::Authenticated),
+            "cluster-authenticated" => Ok(Self::ClusterAuthenticated),
+            "cluster-unauthenticated" => Ok(Self::ClusterUnauthenticated),
+            "deny" => Ok(Self::Deny),
+            _ => Err(format!("{text:?} is not allow, deny or a default policy of Linkerd")),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Translates regular expressions to the string matches of an AuthorizationPolicy. Deterministic, no I/O.
+
+/// Returns the string that `regex` spells out. An unescaped `.` counts as a dot.
+fn parse_literal(regex: &str) -> Option<PolicyPattern> {
+    let (mut text, mut is_exact, mut chars) = (String::new(), true, regex.chars());
+    while let Some(char) = chars.next() {
+        is_exact &= char != '.';
+        text.push(match char {
+            '\\' => chars
+                .next()
+                .filter(|next| next.is_ascii_punctuation() && !"*{}<>".contains(*next))?,
+            _ if "^$*+?()[]{}|".contains(char) => return None,
+            _ => char,
+        });
+    }
+    Some(PolicyPattern { text, is_exact })
+}
+
+fn strip_anchors(regex: &str) -> &str {
+    let regex = regex.strip_prefix('^').unwrap_or(regex);
+    regex.strip_suffix('$').unwrap_or(regex)
+}
+
+/// A string match that accepts nothing that the expression, matched against the whole value, rejects.
+pub(crate) struct PolicyPattern {
+    pub(crate) text: String,
+    /// If false, it accepts less, so it must not be used to deny.
+    pub(crate) is_exact: bool,
+}
+
+impl PolicyPattern {
+    /// Translates `literal`, `literal.*` and `.*literal`.
+    pub(crate) fn from_regex(regex: &str) -> Option<Self> {
+        let regex = strip_anchors(regex);
+        let (before, literal, after) = match (regex.strip_suffix(".*"), regex.strip_prefix(".*")) {
+            (Some(start), _) => ("", start, "*"),
+            (None, Some(end)) => ("*", end, ""),
+            (None, None) => ("", regex, ""),
+        };
+        let Self { text, is_exact } = parse_literal(literal)?;
+        let text = format!("{before}{text}{after}");
+        (!text.is_empty()).then_some(Self { text, is_exact })
+    }
+
+    /// Also translates whole segments that are `[^/]+` or `[^/]*`, and a last one that is `.*`.
+    pub(crate) fn from_path_regex(regex: &str) -> Option<Self> {
+        if !regex.contains("[^/]") || regex.contains('{') {
+            return Self::from_regex(regex);
+        }
+        let template = strip_anchors(regex).replace("[^/]+", "{*}").replace("[^/]*", "{*}");
+        let (start, end) = template
+            .strip_suffix("/.*")
+            .map_or((template.as_str(), ""), |start| (start, "/{**}"));
+        let (mut segments, mut is_exact) = (Vec::new(), !regex.contains("[^/]*"));
+        for segment in start.split('/') {
+            if segment == "{*}" {
+                segments.push(segment.to_owned());
+            } else {
+                let literal = parse_literal(segment)?;
+                is_exact &= literal.is_exact;
+                segments.push(literal.text);
+            }
+        }
+        let text = segments.join("/") + end;
+        Some(Self { text, is_exact })
+    }
+}
+
+/// Whether a policy matches this text literally.
+pub(crate) fn is_policy_literal(text: &str) -> bool {
+    !text.is_empty() && !text.contains('*')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_simple_expressions_are_translated() {
+        for (regex, expected) in [
+            (r"^/a\.b$", Some(("/a.b", true))),
+            ("/a.b", Some(("/a.b", false))),
+            ("/api/.*", Some(("/api/*", true))),
+            (".*", Some(("*", true))),
+            (r".*\.png", Some(("*.png", true))),
+            ("/a/[^/]+/b/.*", Some(("/a/{*}/b/{**}", true))),
+            ("/a/[^/]*", Some(("/a/{*}", false))),
+            ("/a[^/]+", None),
+            (r"/a\.*", None),
+            (r"/a\*", None),
+            (r"/a/\d", None),
+            ("/a*", None),
+            (".*a.*", None),
+            ("", None),
+        ] {
+            let pattern = PolicyPattern::from_path_regex(regex);
+            let found = pattern
+                .as_ref()
+                .map(|pattern| (pattern.text.as_str(), pattern.is_exact));
+            assert_eq!(found, expected, "{regex}");
+        }
+    }
+}
