@@ -5,6 +5,7 @@
 //! Other names that a proxy routes (`pay.shop`, `pay.shop.svc.cluster.local`) resolve if the service exists, as do
 //! ServiceEntry hosts when traffic is captured. Everything else is forwarded to the upstream servers, or refused if
 //! there are none. In a pod, the cluster's DNS is asked first for the names that it owns; see `name_owner`.
+//! On request, a proxy also serves the zone `consul`.
 
 mod answer;
 mod client_limits;

@@ -5,6 +5,7 @@
 
 pub mod admin;
 mod compat;
+pub mod consul;
 pub mod dns;
 pub mod identity;
 pub mod input;

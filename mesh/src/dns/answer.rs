@@ -7,8 +7,14 @@ use hickory_proto::{
     serialize::binary::{BinDecodable, BinDecoder},
 };
 
-use super::zone::{self, DnsZoneLookup, QueryContext};
-use crate::model::{ServiceName, View};
+use super::{
+    name::DnsZone,
+    zone::{self, DnsZoneLookup, QueryContext},
+};
+use crate::{
+    consul::ConsulDirectory,
+    model::{ServiceName, View},
+};
 
 /// Maximum UDP response size, whatever the client advertises. Larger ones are fragmented on some paths (DNS Flag Day
 /// 2020).
@@ -56,6 +62,17 @@ pub(super) fn handle_query(
     request: &[u8],
     transport: DnsTransport,
 ) -> DnsAction {
+    handle_query_with_consul(view, context, None, request, transport)
+}
+
+/// Like [`handle_query`], and serves the zone `consul` if there is a directory.
+pub(super) fn handle_query_with_consul(
+    view: &View,
+    mut context: QueryContext<'_>,
+    consul: Option<&ConsulDirectory>,
+    request: &[u8],
+    transport: DnsTransport,
+) -> DnsAction {
     if request.len() < HEADER_BYTES || is_response(request) {
         return DnsAction::Drop;
     }
@@ -86,7 +103,16 @@ pub(super) fn handle_query(
     if query.query_class() != DNSClass::IN || matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR) {
         return refuse(response, ResponseCode::Refused);
     }
-    let found = zone::find_records(view, context, query.name(), query.query_type());
+    let mut found = zone::find_records(view, context, query.name(), query.query_type());
+    // The services of a namespace called `consul` keep their short names.
+    if let Some(directory) = consul
+        && found == DnsZoneLookup::Outside
+        && DnsZone::Consul.origin().zone_of(query.name())
+    {
+        // As in Consul, nothing may be cached.
+        context.ttl = 0;
+        found = zone::consul::find_consul_records(directory, view, context, query.name(), query.query_type());
+    }
     if found == DnsZoneLookup::Outside {
         return DnsAction::Forward;
     }
@@ -155,6 +181,10 @@ pub(super) fn is_success(response: &[u8]) -> bool {
 /// Whether a request asks for a name that this server is authoritative for.
 pub(super) fn asks_for_mesh_zone(request: &[u8]) -> bool {
     parse_first_question(request).is_some_and(|question| super::name::is_in_mesh_zone(question.name()))
+}
+
+pub(super) fn asks_for_consul_zone(request: &[u8]) -> bool {
+    parse_first_question(request).is_some_and(|question| DnsZone::Consul.origin().zone_of(question.name()))
 }
 
 pub(super) fn is_zone_transfer(request: &[u8]) -> bool {

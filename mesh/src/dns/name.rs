@@ -11,19 +11,22 @@ pub(super) enum DnsZone {
     ClusterSet,
     /// The `region.isthmus` zone, for names pinned to one region.
     Region,
+    /// The `consul` zone, which is served only on request.
+    Consul,
 }
 
 impl DnsZone {
-    fn labels(self) -> [&'static str; 2] {
+    fn labels(self) -> &'static [&'static str] {
         match self {
-            Self::ClusterSet => ["clusterset", "local"],
-            Self::Region => ["region", "isthmus"],
+            Self::ClusterSet => &["clusterset", "local"],
+            Self::Region => &["region", "isthmus"],
+            Self::Consul => &["consul"],
         }
     }
 
     /// The zone's name. The labels are always valid, so the fallback to the root is unreachable.
     pub(super) fn origin(self) -> Name {
-        Name::from_labels(self.labels().map(str::as_bytes)).unwrap_or_else(|_| Name::root())
+        Name::from_labels(self.labels().iter().copied().map(str::as_bytes)).unwrap_or_else(|_| Name::root())
     }
 
     /// Builds the SOA record for negative responses and SOA queries. `ttl` is the negative caching time.
@@ -37,8 +40,8 @@ impl DnsZone {
     }
 
     pub(super) fn name_server(self) -> Name {
-        let [first, last] = self.labels();
-        Name::from_labels(["ns", "dns", first, last].map(str::as_bytes)).unwrap_or_else(|_| Name::root())
+        let labels = ["ns", "dns"].into_iter().chain(self.labels().iter().copied());
+        Name::from_labels(labels.map(str::as_bytes)).unwrap_or_else(|_| Name::root())
     }
 }
 

@@ -29,6 +29,7 @@ use super::{
     source::DnsSource,
 };
 use crate::{
+    consul::ConsulDirectory,
     model::{Locality, Namespace, PodAddresses},
     net::listen::original_destination,
     ops::MetricsRegistry,
@@ -75,6 +76,8 @@ struct DnsServerState {
     ttl: u32,
     idle: Duration,
     forwarder: DnsForwarder,
+    /// The zone `consul`, and where its unknown names go.
+    consul: Option<(ConsulDirectory, DnsForwarder)>,
     in_flight: Arc<Semaphore>,
     limiter: DnsClientLimiter,
     began: Instant,
@@ -164,6 +167,11 @@ pub async fn start_dns_server(
         DnsSource::Views(views) => (views, None),
         DnsSource::Demand(demand) => (demand.views().clone(), Some(demand)),
     };
+    let forward_to = |servers| DnsForwarder {
+        servers,
+        own: address,
+        server_timeout: settings.upstream_timeout,
+    };
     let saturating_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let shared = Arc::new(DnsServerState {
         views,
@@ -174,11 +182,10 @@ pub async fn start_dns_server(
         external_hosts: settings.captured.map(EgressRoutesCache::new),
         ttl: u32::try_from(settings.ttl.as_secs()).unwrap_or(u32::MAX),
         idle: settings.idle,
-        forwarder: DnsForwarder {
-            servers,
-            own: address,
-            server_timeout: settings.upstream_timeout,
-        },
+        forwarder: forward_to(servers),
+        consul: settings
+            .consul
+            .map(|it| (it.clone(), forward_to(UpstreamServers::Fixed(it.dns_forward)))),
         in_flight: Arc::new(Semaphore::new(settings.in_flight_max)),
         limiter: DnsClientLimiter::new(client_limits::DnsClientLimits {
             per_second: settings.queries_per_source,

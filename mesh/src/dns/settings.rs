@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use super::DnsUpstreams;
-use crate::{model::PodAddresses, ops::ConfigSection, route::LiveClient};
+use crate::{consul::ConsulDirectory, model::PodAddresses, ops::ConfigSection, route::LiveClient};
 
 /// The `[dns]` table.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,6 +29,8 @@ pub struct DnsConfig {
     pub pods: Option<PodAddresses>,
     /// The captured workload, which determines the ServiceEntry hosts that resolve. Not configurable.
     pub captured: Option<LiveClient>,
+    /// Serves the zone `consul`. Set from a proxy's `[consul]` table.
+    pub consul: Option<ConsulDirectory>,
 }
 
 impl Default for DnsConfig {
@@ -43,6 +45,7 @@ impl Default for DnsConfig {
             queries_per_source: 5_000,
             pods: None,
             captured: None,
+            consul: None,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! Deterministic, no I/O.
 
 mod cluster_local;
+pub(super) mod consul;
 
 use std::{cmp::Ordering, collections::BTreeSet, net::IpAddr};
 

@@ -30,6 +30,9 @@ pub(super) const DELEGATES_LEVEL: u32 = 7;
 /// The feature level that raised the limits on a service's ports and a region's objects.
 pub(super) const HIGHER_COUNTS_LEVEL: u32 = 9;
 
+/// The feature level at which an endpoint has the Consul metadata of only its own service.
+pub(super) const SERVICE_LABELS_LEVEL: u32 = 10;
+
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.
     #[must_use]

@@ -89,11 +89,22 @@ impl PodAddresses {
         if self.is_local(endpoint) {
             return vec![endpoint.address];
         }
+        self.hash_to_addresses((&endpoint.locality.region, &endpoint.cluster, endpoint.address))
+            .to_vec()
+    }
+
+    /// The virtual addresses of one endpoint, even a local one. Unlike a pod's, they take the service's ports.
+    #[must_use]
+    pub fn endpoint_addresses(&self, endpoint: &Endpoint) -> [IpAddr; 2] {
+        self.hash_to_addresses((&endpoint.service, &endpoint.id))
+    }
+
+    fn hash_to_addresses(&self, subject: impl Hash) -> [IpAddr; 2] {
         let mut hasher = DefaultHasher::new();
-        (self.key, &endpoint.locality.region, &endpoint.cluster, endpoint.address).hash(&mut hasher);
+        (self.key, subject).hash(&mut hasher);
         let hash = hasher.finish();
         let [second, third, ..] = hash.to_be_bytes();
-        vec![
+        [
             Ipv4Addr::new(VIRTUAL_POD_V4_OCTET, second, third, (hash % 254) as u8 + 1).into(),
             Ipv6Addr::from_bits(VIRTUAL_POD_V6_PREFIX | u128::from(hash)).into(),
         ]

@@ -11,6 +11,7 @@ use crate::{
     dns::{
         answer::{self, DnsAction, DnsOutcome, DnsTransport},
         external,
+        forward::DnsForwarder,
         name_owner::{DnsNameOwner, find_name_owner},
         original_server::find_original_server,
         zone::QueryContext,
@@ -27,8 +28,15 @@ impl DnsServerState {
         self.pods.is_some()
     }
 
+    fn forwarder_for(&self, request: &[u8]) -> &DnsForwarder {
+        match &self.consul {
+            Some((_, forwarder)) if answer::asks_for_consul_zone(request) => forwarder,
+            _ => &self.forwarder,
+        }
+    }
+
     fn may_forward(&self, request: &[u8]) -> bool {
-        self.forwarder.is_enabled() && !answer::asks_for_mesh_zone(request)
+        self.forwarder_for(request).is_enabled() && !answer::asks_for_mesh_zone(request)
     }
 
     fn is_defined_locally(&self, name: &ServiceName) -> bool {
@@ -82,8 +90,9 @@ impl DnsServerState {
 
     pub(super) fn handle_query(&self, request: &[u8], transport: DnsTransport) -> DnsAction {
         let (view, context) = (self.views.load(), self.query_context());
+        let consul = self.consul.as_ref().map(|(directory, _)| directory);
         let mut reply = match self.find_owner(&view, context, request) {
-            DnsNameOwner::Mesh => answer::handle_query(&view, context, request, transport),
+            DnsNameOwner::Mesh => answer::handle_query_with_consul(&view, context, consul, request, transport),
             DnsNameOwner::UpstreamFirst => DnsAction::ForwardFirst,
             DnsNameOwner::Upstream => DnsAction::Forward,
         };
@@ -98,7 +107,7 @@ impl DnsServerState {
                 return DnsAction::Forward;
             }
             DnsAction::Send(_, outcome) => self.metrics.count(outcome),
-            DnsAction::Forward if !self.forwarder.is_enabled() => {
+            DnsAction::Forward if !self.forwarder_for(request).is_enabled() => {
                 self.metrics.count(DnsOutcome::Refused);
                 let refusal = answer::build_error_response(request, ResponseCode::Refused, false);
                 return refusal.map_or(DnsAction::Drop, |bytes| DnsAction::Send(bytes, DnsOutcome::Refused));
@@ -116,7 +125,12 @@ impl DnsServerState {
         original: Option<SocketAddr>,
         mut action: DnsAction,
     ) -> Option<Vec<u8>> {
-        if let DnsAction::Fetch(service) = &action {
+        // The name of a Consul node can need several services. Each is tried once.
+        let mut tried = Vec::new();
+        while let DnsAction::Fetch(service) = &action
+            && !tried.contains(service)
+        {
+            tried.push(service.clone());
             self.load_endpoints(service).await;
             action = self.handle_query(request, transport);
         }
@@ -172,7 +186,7 @@ impl DnsServerState {
     }
 
     async fn forward(&self, request: &[u8], transport: DnsTransport, original: Option<SocketAddr>) -> Option<Vec<u8>> {
-        match self.forwarder.forward(request, transport, original).await {
+        match self.forwarder_for(request).forward(request, transport, original).await {
             Ok(answer) => {
                 self.metrics.forwarded.increment(1);
                 Some(answer)

@@ -11,6 +11,7 @@ use mesh::model::{
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::catalog::{
     CommandRejection, CommandReply, GatewayLease, LeaseHolderId, ServiceDefinition, WorkloadLease, WorkloadService,
+    level::SERVICE_LABELS_LEVEL,
     merge::{PortDisplay, find_overlapping_port, sort_ports},
 };
 
@@ -186,6 +187,10 @@ impl BatchTransaction<'_> {
     pub(super) fn put_endpoints(&mut self, region: &RegionId, lease: &WorkloadLease, unverified: bool) {
         let state = self.effective_state(lease);
         for service in &lease.services {
+            let labels = match self.state.level() >= SERVICE_LABELS_LEVEL {
+                true => mesh::consul::labels_for_service(&lease.labels, &service.name),
+                false => lease.labels.clone(),
+            };
             self.put_endpoint(Endpoint {
                 id: service.endpoint.clone(),
                 service: service.name.clone(),
@@ -199,7 +204,7 @@ impl BatchTransaction<'_> {
                 state,
                 weight: lease.weight,
                 capacity_rps: lease.capacity_rps,
-                labels: lease.labels.clone(),
+                labels,
                 identity: lease.identity.clone(),
                 ports: service.ports.iter().map(|port| port.number).collect(),
                 unverified,
