@@ -23,6 +23,7 @@ use crate::{
     addresses::Addresses,
     agent::{capture, probe, register},
     config::Config,
+    consul::ConsulServer,
     error::Error,
     http::memory::MemoryBudget,
     inbound::{self, InboundProxy},
@@ -76,7 +77,7 @@ fn build_traffic_source(telemetry: &Arc<ProxyTelemetry>, inbound: &InboundProxy)
 }
 
 async fn start_components(
-    config: Config,
+    mut config: Config,
     shutdown: Shutdown,
     tasks: TaskSupervisor,
     budgets: MemoryBudgets,
@@ -146,6 +147,7 @@ async fn start_components(
         pod_states: workload.pod.is_some().then_some(pod_states),
         ..runtime.attach_config(build_traffic_source(&telemetry, &inbound))
     };
+    let consul = Box::pin(ConsulServer::bind(&mut config, runtime.consul_deps(&outbound))).await?;
     let registration = register::build_registration(&config, inbound.address());
     let attachment = Arc::new(runtime.register(attach, registration));
     let (services, checked) = watch::channel(config.services.clone());
@@ -163,6 +165,7 @@ async fn start_components(
             let settings = dns::DnsConfig {
                 pods: config.outbound.capture.then_some(pods),
                 captured: config.outbound.capture.then(|| outbound.client()),
+                consul: consul.as_ref().map(|consul| consul.directory.clone()),
                 ..config.dns.clone()
             };
             let serving = dns::start_dns_server(settings, listen, demand, config.locality(), &tasks, &metrics);
@@ -178,14 +181,6 @@ async fn start_components(
         telemetry: Arc::clone(&telemetry),
     };
     let settings = LiveConfig::new(config, parts);
-    let reported = Arc::clone(&settings);
-    let report = move |state| reported.set_local_state(state);
-    register::spawn_state_reporter(report, healthy.clone(), drains, shutdown.clone(), &tasks);
-    let followed = Arc::clone(&settings);
-    let registration = async move { followed.watch_registration().await };
-    spawn_until_shutdown(&tasks, "endpoint-ids", ExitPolicy::StopProcess, registration);
-    let selection = service_selector::sync_selected_services(Arc::clone(&settings), views.clone(), reported_pod);
-    spawn_until_shutdown(&tasks, "selected-services", ExitPolicy::Ignore, selection);
     let addresses = Addresses {
         outbound: outbound.address(),
         inbound: inbound.address(),
@@ -194,6 +189,16 @@ async fn start_components(
         metrics: pages.metrics,
         pages: pages.pages,
     };
+    // Before the first state report, which must count the restored checks.
+    let consul = consul.map(|consul| consul.serve(&settings, &addresses));
+    let reported = Arc::clone(&settings);
+    let report = move |state| reported.set_local_state(state);
+    register::spawn_state_reporter(report, healthy.clone(), drains, shutdown.clone(), &tasks);
+    let followed = Arc::clone(&settings);
+    let registration = async move { followed.watch_registration().await };
+    spawn_until_shutdown(&tasks, "endpoint-ids", ExitPolicy::StopProcess, registration);
+    let selection = service_selector::sync_selected_services(Arc::clone(&settings), views.clone(), reported_pod);
+    spawn_until_shutdown(&tasks, "selected-services", ExitPolicy::Ignore, selection);
     capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks);
     drop(unmonitored);
     let reload = pages::ReloadHandler::default();
@@ -209,6 +214,7 @@ async fn start_components(
     pages.serve(routes, &tasks);
     Ok(Running {
         addresses,
+        consul,
         ready,
         healthy,
         metrics,

@@ -1,6 +1,7 @@
 //! Validated proxy configuration. Parsing reports all errors at once, each with its key and a fix. Does no file I/O.
 //! Defaults are documented on the fields.
 
+mod consul;
 mod egress_gateway;
 pub(crate) mod health_check;
 pub mod live_pod;
@@ -22,7 +23,11 @@ use mesh::{
     runtime::WorkerConfig,
 };
 
-pub use self::{services::LocalService, workload::WorkloadConfig};
+pub use self::{
+    consul::{ConsulConfig, RegisteredService},
+    services::LocalService,
+    workload::WorkloadConfig,
+};
 use crate::{inbound, outbound, telemetry};
 
 /// Proxy configuration.
@@ -55,6 +60,10 @@ pub struct Config {
     pub services: Vec<LocalService>,
     /// Additional services selected by the workload's labels. Set from ServiceSelector objects, not from the file.
     pub selected: Vec<LocalService>,
+    /// The services that the application registered through Consul's API. Not from the file.
+    pub registered: Vec<RegisteredService>,
+    /// The `[consul]` table, if it is enabled.
+    pub consul: Option<ConsulConfig>,
     /// What the registry reports about the workload's pod. Not from the file.
     pub live_pod: live_pod::LivePod,
     /// `[inbound]`: the listener for traffic from the mesh.
@@ -147,8 +156,10 @@ impl Config {
         let pod = workload.as_ref().filter(|workload| workload.pod.is_some());
         inbound.pod_address = pod.and_then(|pod| pod.address).filter(|_| inbound.capture);
         inbound_section.finish_section();
-        let outbound = outbound::OutboundConfig::read(&outbound_section, &file.sections("upstream"));
+        let mut outbound = outbound::OutboundConfig::read(&outbound_section, &file.sections("upstream"));
         outbound_section.finish_section();
+        let consul = ConsulConfig::read(file, outbound.capture);
+        outbound.consul_names = consul.is_some();
         if capture_required && !outbound.capture && !inbound.capture {
             file.add_error(
                 "capture_required",
@@ -175,6 +186,8 @@ impl Config {
             spiffe,
             services,
             selected: Vec::new(),
+            registered: Vec::new(),
+            consul,
             live_pod: live_pod::LivePod::default(),
             inbound,
             outbound,
@@ -204,9 +217,14 @@ impl Config {
         self.application.or(self.workload.address)
     }
 
-    /// All services of the application, both configured and label-selected.
+    /// All services of the application, whether configured, label-selected or registered.
     pub(crate) fn all_services(&self) -> impl Iterator<Item = &LocalService> {
-        self.services.iter().chain(&self.selected)
+        let registered = self
+            .registered
+            .iter()
+            .filter_map(|registered| registered.served.as_ref());
+        let is_undeclared = move |service: &&LocalService| self.declared_services().all(|it| it.name != service.name);
+        self.declared_services().chain(registered.filter(is_undeclared))
     }
 
     /// Formats the configuration for `/config`, with the join token redacted.

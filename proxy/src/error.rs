@@ -23,6 +23,8 @@ pub enum Error {
     Threads(#[source] io::Error),
     #[error("cannot start DNS")]
     Dns(#[from] dns::DnsServeError),
+    #[error("cannot read consul.token_file")]
+    ConsulToken(#[source] io::Error),
     /// The token file is not readable.
     #[error(transparent)]
     TokenFile(#[from] TokenFileError),

@@ -8,6 +8,7 @@ mod app;
 mod child;
 mod compat;
 pub mod config;
+mod consul;
 pub mod edge;
 mod error;
 pub mod fuzz;

@@ -146,7 +146,8 @@ impl OutboundProxy {
     /// Starts the forwarding path alone, for a workload without an application. No local process can call as it.
     pub(crate) fn without_listeners(settings: OutboundConfig, mut deps: OutboundDeps) -> Self {
         let address = settings.listen;
-        let (members, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
+        let (mut members, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
+        members.has_endpoint_addresses = settings.consul_names;
         let shared = Arc::new(build_outbound_state(settings, deps));
         let egress = Arc::new(EgressState::new(Arc::clone(&shared), members, pod_dialer));
         pool_metrics::register_pool_metrics(&shared);
@@ -189,7 +190,18 @@ impl OutboundProxy {
         permit: impl Send + 'static,
         authority: Arc<str>,
     ) {
-        listener::dispatch_connection(&self.workers, accepted.stream, (accepted.slot, permit), Some(authority));
+        listener::dispatch_connection(
+            &self.workers,
+            accepted.stream,
+            (accepted.slot, permit),
+            Some(authority),
+            None,
+        );
+    }
+
+    /// Serves a connection accepted elsewhere as if the application had opened it to `original`.
+    pub(crate) fn serve_as_captured(&self, accepted: AcceptedConnection, original: SocketAddr) {
+        listener::dispatch_connection(&self.workers, accepted.stream, accepted.slot, None, Some(original));
     }
 
     /// Makes `inbound` serve the egress gateway's service, whose connections leave through this proxy.

@@ -2,6 +2,7 @@
 //! restart. If the registry rejects the new services, the previous configuration is restored.
 
 pub(crate) mod pod_state;
+mod registered;
 pub(crate) mod service_selector;
 mod state;
 

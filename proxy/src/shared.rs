@@ -452,6 +452,7 @@ impl SharedProxyState {
         config.rate_limit_listen = None;
         config.threads.count = NonZeroUsize::MIN;
         config.dns_listen = None;
+        config.consul = None;
         // Use ephemeral loopback ports, since no client needs a fixed port for a pod proxy's own listeners.
         let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         config.admin = admin::AdminListenConfig {

@@ -43,6 +43,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     ("dns_request", fuzz_dns_request),
     ("dns_answer", fuzz_dns_response),
     ("dns_name", fuzz_dns_name),
+    ("consul", fuzz_consul_request),
     ("bundle", fuzz_trust_bundle),
     ("certificate", fuzz_certificate),
     ("signing_request", fuzz_signing_request),
@@ -76,6 +77,11 @@ pub fn fuzz_watch_update(data: &[u8]) {
     assert_eq!(again, update);
     let view = View::default().with_update(update);
     assert!(view.resources().count() < 1 << 20);
+}
+
+/// Parses a Consul registration, filter, query string and DNS name.
+pub fn fuzz_consul_request(data: &[u8]) {
+    std::hint::black_box(decode_utf8(data).map(proxy::fuzz::consul_request));
 }
 
 /// Parses individual resources. Accepted ones must round-trip.

@@ -187,6 +187,15 @@ async fn send_probe_get(
 ) -> Result<http::response::Parts, ProbeError> {
     let mut request = build_probe_request(app, "GET", path, Bytes::new());
     request.headers_mut().extend(headers);
+    send_probe_request(app, request, is_tls).await
+}
+
+/// Returns the response headers. Follows no redirect.
+pub(crate) async fn send_probe_request(
+    app: SocketAddr,
+    request: Request<Full<Bytes>>,
+    is_tls: bool,
+) -> Result<http::response::Parts, ProbeError> {
     let io = connect_to_application(app).await?;
     let read = |response: http::Response<_>| async { Ok(response.into_parts().0) };
     if is_tls {

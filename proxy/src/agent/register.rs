@@ -59,6 +59,7 @@ pub(crate) fn build_registration(config: &Config, inbound: SocketAddr) -> LeaseH
 fn build_registered_labels(config: &Config) -> BTreeMap<String, String> {
     let (live, configured) = (&config.live_pod, &config.workload.labels);
     let mut labels = live.labels.as_ref().unwrap_or(configured).clone();
+    labels.extend(config.consul_labels().0);
     if config.workload.pod.is_none() && config.application.is_none() {
         return labels;
     }

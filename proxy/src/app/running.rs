@@ -38,6 +38,8 @@ pub enum ProxyExit {
 /// Handle to a running proxy.
 pub struct Running {
     pub addresses: Addresses,
+    /// The bound address of Consul's HTTP API, if it is enabled.
+    pub consul: Option<std::net::SocketAddr>,
     /// Readiness state, including the conditions still pending.
     pub ready: Readiness,
     /// Whether the application passes its health checks.

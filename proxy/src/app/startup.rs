@@ -20,9 +20,10 @@ use mesh::{
 use super::running::{JOIN_DEADLINE, ListenerShutdown};
 use crate::{
     config::Config,
+    consul::ConsulDeps,
     error::Error,
     http::memory::MemoryBudget,
-    outbound::{OutboundDeps, egress::pods::load_pod_addresses},
+    outbound::{OutboundDeps, OutboundProxy, egress::pods::load_pod_addresses},
     rate_limit_service::{self, RateLimitService},
     spiffe::{SpiffeDeps, start_spiffe},
     telemetry::{ProxyTelemetry, WorkloadLabels},
@@ -155,6 +156,17 @@ impl WorkloadRuntime {
         );
         rate_limit_service::start_server(listen, service, self.views.clone(), &self.tasks, &self.metrics)
             .map_err(Error::for_listener("rate_limit_service"))
+    }
+
+    pub(crate) fn consul_deps(&self, outbound: &OutboundProxy) -> ConsulDeps {
+        ConsulDeps {
+            outbound: outbound.clone(),
+            demand: self.demand.clone(),
+            contact: self.subscription.connectivity(),
+            pods: self.pods.clone(),
+            tasks: self.tasks.clone(),
+            metrics: self.metrics.clone(),
+        }
     }
 
     /// What the workload's lease reports: its usage, its taps and `traffic`.

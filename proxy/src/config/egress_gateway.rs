@@ -29,7 +29,7 @@ impl Config {
             internal: read_ranges(&section, "internal_ranges"),
             allowed: read_ranges(&section, "allowed_ranges"),
         };
-        for key in ["rate_limit_service", "service", "upstream"]
+        for key in ["rate_limit_service", "service", "upstream", "consul"]
             .into_iter()
             .filter(|key| file.has(key))
         {

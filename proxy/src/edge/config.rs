@@ -21,7 +21,8 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// The default of `outbound.demand.services_max`: an ingress loads the endpoints of every backend.
 const BACKEND_SERVICES_MAX: usize = 10_000;
 /// The keys of a proxy's file that concern only an application.
-const APPLICATION_KEYS: [&str; 7] = [
+const APPLICATION_KEYS: [&str; 8] = [
+    "consul",
     "spiffe",
     "capture_required",
     "dns",

@@ -37,6 +37,8 @@ pub struct OutboundConfig {
     pub services: Vec<ServiceName>,
     /// Subscribes to all services, at the cost of memory and update traffic. Default false: only those in use.
     pub everything: bool,
+    /// Whether requests may name services in the `consul` domain. Set from the `[consul]` table.
+    pub consul_names: bool,
     /// Timeouts and limits for loading a service's endpoints on first use and unloading them when idle.
     pub demand: demand::EndpointLoaderConfig,
     /// Failover regions in order of preference; the rest follow by round-trip time. Default none.
@@ -98,6 +100,7 @@ impl Default for OutboundConfig {
             upstreams: Vec::new(),
             services: Vec::new(),
             everything: false,
+            consul_names: false,
             demand: demand::EndpointLoaderConfig::default(),
             failover: Vec::new(),
             warm_failover: true,
@@ -135,6 +138,7 @@ impl OutboundConfig {
             upstreams: upstreams.iter().filter_map(read_upstream).collect(),
             services: section.get_or("services", default.services),
             everything: section.get_or("everything", default.everything),
+            consul_names: default.consul_names,
             demand: demand::EndpointLoaderConfig::read(&demand),
             failover: section.get_or("failover", default.failover),
             warm_failover: section.get_or("warm_failover", default.warm_failover),

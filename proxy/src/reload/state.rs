@@ -24,6 +24,8 @@ pub(super) struct ReloadState {
     /// The last configuration that the registry accepted, used for rollback.
     accepted: Option<Arc<Config>>,
     pub(super) local: LocalState,
+    /// The state that follows from the checks registered through Consul's API.
+    pub(super) checked: EndpointState,
 }
 
 impl ReloadState {
@@ -32,11 +34,15 @@ impl ReloadState {
             current: Arc::new(config),
             accepted: None,
             local: LocalState::default(),
+            checked: EndpointState::Ready,
         }
     }
 
     pub(super) fn endpoint_state(&self) -> EndpointState {
-        register::derive_endpoint_state(self.local, self.current.live_pod.readiness)
+        match register::derive_endpoint_state(self.local, self.current.live_pod.readiness) {
+            EndpointState::Draining => EndpointState::Draining,
+            own => own.max(self.checked),
+        }
     }
 
     /// Makes `next` the current configuration. If the workload is registered and its registration is unchanged, this

@@ -241,6 +241,12 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
             encode_dns_query("example.com", 255),
         ],
         "dns_answer" => vec![encode_dns_exchange(&encode_dns_query("example.com", 1))],
+        "consul" => texts(&[
+            r#"{"Name":"pay","Port":80,"Checks":[{"TTL":"1s"},{"HTTP":"http://[::1]:80/","Interval":"1s"}]}"#,
+            r#"not ("a" in Service.Tags or Service.Meta["b"] != `c`)"#,
+            "index=1&wait=5s&tag=a%3Db&dc=us&passing",
+            "_pay._v1.service.shop.ns.us.dc.consul",
+        ]),
         "dns_name" => texts(&["pay.shop", "pay.shop.svc.clusterset.local.", "nameserver 192.0.2.1\n"]),
         "bundle" => {
             let (root, ..) = generate_der_samples();

@@ -14,7 +14,10 @@ const LAYERS: [(&str, &str); 10] = [
         "mesh/core/src",
         "input names yaml spiffe model limits rules view traffic quota access route edge health",
     ),
-    ("mesh/src", "input runtime ops identity net renew subscribe admin dns"),
+    (
+        "mesh/src",
+        "input runtime ops identity net renew subscribe admin consul dns",
+    ),
     (
         "registry/src",
         "codec tags metrics authz diversions ejections catalog direct authority legacy quota registration raft watch config \
@@ -22,8 +25,8 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "proxy/src",
-        "addresses alt_names child error http spiffe telemetry inbound outbound rate_limit_service fuzz config \
-         agent reload pages app run shared edge",
+        "addresses alt_names child error http spiffe telemetry inbound outbound rate_limit_service config \
+         agent reload consul fuzz pages app run shared edge",
     ),
     (
         "proxy/src/outbound",

@@ -7,6 +7,7 @@ use http::{Version, uri::Authority};
 use mesh::model::is_virtual_pod;
 
 use super::{
+    consul::resolve_consul_name,
     downstream::{OutboundHandler, OutboundListenerWorker},
     original_dst,
 };
@@ -137,6 +138,13 @@ impl OutboundHandler {
         let name = self.upstream.as_deref().unwrap_or(authority.as_str());
         match local.find_route(name).await {
             Err(refusal @ OutboundError::UnknownService(_)) => {
+                let has_consul_names = local.shared.settings.load().consul_names;
+                if has_consul_names
+                    && let Ok(name) = name.parse::<Authority>()
+                    && let Some(found) = Box::pin(resolve_consul_name(&self.worker, &name)).await?
+                {
+                    return Ok(found);
+                }
                 let host = resolve_external_host(self, call, authority);
                 host.map(RequestDestination::Direct).ok_or(refusal)
             }

@@ -32,7 +32,7 @@ pub(crate) async fn accept_outbound_connections(
 ) {
     let shared = Arc::clone(&workers[0].local.shared);
     while let Some(accepted) = shared.accept.run_until_triggered(acceptor.accept()).await {
-        dispatch_connection(&workers, accepted.stream, accepted.slot, upstream.clone());
+        dispatch_connection(&workers, accepted.stream, accepted.slot, upstream.clone(), None);
     }
     drop(acceptor);
     // This is a critical task, so it must not exit before the process does.
@@ -40,12 +40,13 @@ pub(crate) async fn accept_outbound_connections(
 }
 
 /// Hands a connection to a worker thread. `permit` is held until it closes; `upstream` is its fixed destination, if
-/// any.
+/// any. `original` replaces the address that the firewall recorded.
 pub(crate) fn dispatch_connection(
     workers: &[Arc<OutboundListenerWorker>],
     stream: TcpStream,
     permit: impl Send + 'static,
     upstream: Option<Arc<str>>,
+    original: Option<SocketAddr>,
 ) {
     let shared = &workers[0].local.shared;
     let held = (permit, shared.drain.guard());
@@ -60,7 +61,7 @@ pub(crate) fn dispatch_connection(
             if let Ok(stream) = stream {
                 let may_be_captured = worker.local.shared.settings.load().capture && upstream.is_none();
                 let captured = may_be_captured.then(|| original_destination(&stream)).flatten();
-                serve_outbound_connection(worker, stream, upstream, captured).await;
+                serve_outbound_connection(worker, stream, upstream, original.or(captured)).await;
             }
         }
     });

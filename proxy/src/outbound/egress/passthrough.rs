@@ -21,7 +21,7 @@ use tokio::io::AsyncWriteExt;
 use super::{
     connect::{self, EgressAlpn, EgressState},
     connection::DirectConnection,
-    pods::{self, PodPort},
+    pods::{self, PodPort, PodPortKey},
     retry::{ExternalRetries, TriedEndpoint},
 };
 use crate::{
@@ -127,19 +127,28 @@ impl PassthroughPeer<'_> {
     }
 }
 
-/// The HTTP/2 connections of one client, with the route that they were opened for. Each is labeled with its endpoint.
+/// The HTTP/2 connections of one client, with the route or pod that they were opened for. Each is labeled with its endpoint.
 #[derive(Default)]
 pub(crate) struct ClientHttp2Connections(Mutex<Option<Box<Http2PoolWithRoute>>>);
 
-type Http2PoolWithRoute = (Option<ExternalRoute>, Arc<http2::Http2ConnectionPool<usize>>);
+type Http2PoolWithRoute = (
+    Option<ExternalRoute>,
+    Arc<http2::Http2ConnectionPool<usize>>,
+    Option<PodPortKey>,
+);
 
 impl ClientHttp2Connections {
     /// Returns the pool for the peer's route, without connections to `tried` endpoints if there are others.
     fn get_pool(&self, peer: &PassthroughPeer<'_>, tried: &[TriedEndpoint]) -> Arc<http2::Http2ConnectionPool<usize>> {
+        let pod = if let PassthroughPeer::Pod(pod) = peer {
+            Some(pod.key())
+        } else {
+            None
+        };
         let pool = {
             let mut slot = self.0.lock();
-            slot.take_if(|cached| cached.0.as_ref() != peer.route());
-            let cached = slot.get_or_insert_with(|| Box::new((peer.route().cloned(), Arc::default())));
+            slot.take_if(|cached| cached.0.as_ref() != peer.route() || cached.2 != pod);
+            let cached = slot.get_or_insert_with(|| Box::new((peer.route().cloned(), Arc::default(), pod)));
             Arc::clone(&cached.1)
         };
         if !tried.is_empty() && peer.route().is_some_and(|route| route.endpoints.len() > 1) {

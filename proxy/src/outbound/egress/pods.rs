@@ -6,7 +6,9 @@ use std::{collections::HashMap, fs, net::SocketAddr, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use mesh::{
-    model::{ClusterId, Endpoint, EndpointTransport, PodAddresses, Port, Protocol, Service, ServiceName, View},
+    model::{
+        ClusterId, Endpoint, EndpointId, EndpointTransport, PodAddresses, Port, Protocol, Service, ServiceName, View,
+    },
     route::{FailoverPolicies, matcher},
     rules::{ServiceSelectorSpec, Spec},
 };
@@ -23,6 +25,9 @@ use crate::{
         upstream::dial::{UpstreamEndpoint, UpstreamTrafficKind},
     },
 };
+
+/// Identifies a [`PodPort`] across views.
+pub(crate) type PodPortKey = (EndpointId, u16);
 
 /// One service port on one pod.
 #[derive(Debug)]
@@ -47,6 +52,10 @@ impl PodPort {
         self.endpoint.unverified
     }
 
+    pub(crate) fn key(&self) -> PodPortKey {
+        (self.endpoint.id.clone(), self.port)
+    }
+
     /// Formats `service:port`.
     pub(crate) fn authority(&self) -> String {
         format!("{}:{}", self.service, self.port)
@@ -62,7 +71,9 @@ impl PodPort {
 
 /// Maps addresses to pods. The index is rebuilt lazily after a view change.
 pub(crate) struct PodDirectory {
-    addresses: PodAddresses,
+    pub(crate) addresses: PodAddresses,
+    /// Whether each endpoint also has virtual addresses of its own, for Consul's clients.
+    pub(crate) has_endpoint_addresses: bool,
     index: ArcSwap<PodIndex>,
     /// Services with direct pod connections. Each open connection holds a clone of its service's `Arc`.
     active_services: Mutex<HashMap<ServiceName, Arc<()>>>,
@@ -93,6 +104,7 @@ impl PodDirectory {
     pub(crate) fn new(addresses: PodAddresses) -> Self {
         Self {
             addresses,
+            has_endpoint_addresses: false,
             index: ArcSwap::default(),
             active_services: Mutex::default(),
         }
@@ -113,7 +125,7 @@ impl PodDirectory {
         if index.view.as_ref().is_none_or(|seen| !Arc::ptr_eq(seen, view)) {
             index = Arc::new(PodIndex {
                 view: Some(Arc::clone(view)),
-                pods: index_pods(view, &self.addresses),
+                pods: index_pods(view, self),
             });
             self.index.store(Arc::clone(&index));
         }
@@ -122,7 +134,8 @@ impl PodDirectory {
 }
 
 /// Indexes pods by address. An address shared by two pods maps to `None`, so that traffic never reaches the wrong one.
-fn index_pods(view: &View, addresses: &PodAddresses) -> HashMap<SocketAddr, Option<Arc<PodPort>>> {
+fn index_pods(view: &View, directory: &PodDirectory) -> HashMap<SocketAddr, Option<Arc<PodPort>>> {
+    let addresses = &directory.addresses;
     let selectors = view.objects().filter_map(|parsed| match &parsed.rule {
         Spec::Selector(selector) if Some(parsed.object.id.region()) == view.region() => {
             Some((&selector.service, selector))
@@ -141,17 +154,33 @@ fn index_pods(view: &View, addresses: &PodAddresses) -> HashMap<SocketAddr, Opti
             let is_near = addresses.is_local(endpoint);
             let is_served = |port: &&Port| endpoint.ports.contains(&port.number);
             for port in service.ports.iter().filter(is_served) {
-                let Some(target) = resolve_target_port(service, port, selector.filter(|_| is_near)) else {
+                let mut targets: Vec<SocketAddr> = Vec::new();
+                if let Some(target) = resolve_target_port(service, port, selector.filter(|_| is_near)) {
+                    targets.extend(
+                        addresses
+                            .addresses_for(endpoint)
+                            .into_iter()
+                            .map(|ip| SocketAddr::new(ip, target)),
+                    );
+                }
+                if directory.has_endpoint_addresses {
+                    targets.extend(
+                        addresses
+                            .endpoint_addresses(endpoint)
+                            .map(|ip| SocketAddr::new(ip, port.number)),
+                    );
+                }
+                if targets.is_empty() {
                     continue;
-                };
+                }
                 let pod = Arc::new(PodPort {
                     service: name.clone(),
                     port: port.number,
                     protocol: port.protocol,
                     endpoint: Arc::clone(endpoint),
                 });
-                for address in addresses.addresses_for(endpoint) {
-                    let known = pods.entry(SocketAddr::new(address, target));
+                for target in targets {
+                    let known = pods.entry(target);
                     let known = known.or_insert_with(|| Some(Arc::clone(&pod)));
                     // The same pod may belong to several services.
                     let is_same = |known: &Arc<PodPort>| {

@@ -66,7 +66,8 @@ pub(super) fn select_services(view: &View, config: &Config, pod: &ReportedPod) -
     let best = candidates.iter().filter_map(Candidate::readiness).max();
     let readiness = pod.memberships.as_ref().map(|_| best.unwrap_or(PodReadiness::Ready));
     let mut selection = Selection::default();
-    if labels.len() + ADDED_LABELS_MAX > LABELS_MAX {
+    let consul_labels = config.consul.as_ref().map_or(0, |_| mesh::consul::METADATA_LABELS_MAX);
+    if labels.len() + ADDED_LABELS_MAX + consul_labels > LABELS_MAX {
         selection.pod.selected_label_keys = find_selected_keys(view, &matched);
     }
     selection.pod.labels = pod.labels.is_some().then_some(labels);

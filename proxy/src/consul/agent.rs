@@ -1,0 +1,286 @@
+//! Registers the application's services with the registry and runs their checks. A registration succeeds only once the
+//! registry has accepted it. Check results, maintenance and deregistration do not wait for the registry.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use mesh::{
+    consul::CheckStatus,
+    model::Timestamp,
+    runtime::{ExitPolicy, TaskSupervisor, clock},
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{info, warn};
+
+use super::{
+    check::CheckDefinition,
+    error::{ApiError, ApiResult},
+    local_address::is_listening,
+    registration::Registration,
+    service_table::{CheckState, ServiceTable},
+    store::save_registrations,
+};
+use crate::{config::Config, reload::LiveConfig};
+
+/// The resolution of TTLs and check intervals.
+const TICK: Duration = Duration::from_millis(250);
+/// Longer than a leader election.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The counterpart of a Consul agent's local state.
+pub(super) struct ConsulAgent {
+    pub(super) live: Arc<LiveConfig>,
+    pub(super) tasks: TaskSupervisor,
+    /// Locked before the state of `live`, so that changes reach it in order.
+    table: Mutex<ServiceTable>,
+    /// Held to change anything but the status of a check, and to save.
+    writer: tokio::sync::Mutex<()>,
+    has_unsaved_status: AtomicBool,
+    proxy_ports: Vec<u16>,
+    started: Instant,
+}
+
+impl ConsulAgent {
+    pub(super) fn new(
+        live: Arc<LiveConfig>,
+        table: ServiceTable,
+        proxy_ports: Vec<u16>,
+        tasks: TaskSupervisor,
+    ) -> Arc<Self> {
+        live.set_checked_state(table.endpoint_state());
+        Arc::new(Self {
+            live,
+            tasks,
+            table: Mutex::new(table),
+            writer: tokio::sync::Mutex::new(()),
+            has_unsaved_status: AtomicBool::new(false),
+            proxy_ports,
+            started: clock::now(),
+        })
+    }
+
+    fn now(&self) -> Timestamp {
+        Timestamp(0).plus(self.started.elapsed())
+    }
+
+    pub(super) fn snapshot(&self) -> ServiceTable {
+        self.table.lock().clone()
+    }
+
+    /// Applies `change` and submits the result to the registry, unless it is invalid. The caller holds `writer`.
+    fn submit<T>(&self, change: impl FnOnce(&mut ServiceTable) -> ApiResult<T>) -> ApiResult<T> {
+        let mut table = self.table.lock();
+        let mut next = table.clone();
+        let output = change(&mut next)?;
+        next.validate_checks()?;
+        self.live
+            .set_registered_services(next.registered_services(), next.endpoint_state());
+        *table = next;
+        Ok(output)
+    }
+
+    async fn save(&self) {
+        save_registrations(&self.live.current(), self.snapshot()).await;
+    }
+
+    /// Makes a change that the registry has no reason to refuse.
+    pub(super) async fn edit(&self, change: impl FnOnce(&mut ServiceTable) -> ApiResult<()>) -> ApiResult<()> {
+        let _writer = self.writer.lock().await;
+        self.submit(change)?;
+        self.save().await;
+        Ok(())
+    }
+
+    /// Not cancel-safe: a refused registration must be undone.
+    pub(super) async fn register(
+        &self,
+        mut registration: Registration,
+        mut checks: Vec<CheckDefinition>,
+    ) -> ApiResult<()> {
+        let _writer = timeout(REGISTRY_TIMEOUT, self.writer.lock())
+            .await
+            .map_err(|_| ApiError::registry_unreachable())?;
+        self.prepare(&mut registration, &mut checks).await?;
+        let (id, service) = (registration.metadata.id.clone(), registration.to_service());
+        let is_new = !self.live.current().registered.contains(&service);
+        if is_new {
+            let attached = timeout(REGISTRY_TIMEOUT, self.wait_until_attached()).await;
+            attached.map_err(|_| self.lease_error().unwrap_or_else(ApiError::registry_unreachable))?;
+        } else if let Some(error) = self.lease_error() {
+            return Err(error);
+        }
+        let replaced = self.submit(|table| Ok(table.insert(registration, checks, self.now())))?;
+        if is_new {
+            let error = match timeout(REGISTRY_TIMEOUT, self.live.wait_for_rejection()).await {
+                // A later change may have been accepted after this one was rolled back.
+                Ok(None) if self.live.current().registered.contains(&service) => None,
+                Ok(Some(reason)) => Some(ApiError::refused(&reason)),
+                _ => Some(ApiError::registry_unreachable()),
+            };
+            if let Some(error) = error {
+                self.submit(|table| {
+                    table.services.remove(&id);
+                    table.services.extend(replaced.services);
+                    Ok(())
+                })?;
+                return Err(error);
+            }
+            info!(service = %service.name, ?id, "registered through the Consul API");
+        }
+        self.save().await;
+        Ok(())
+    }
+
+    fn lease_error(&self) -> Option<ApiError> {
+        self.live.lease_rejection().as_deref().map(ApiError::refused)
+    }
+
+    /// Also waits for the response to any earlier change, which could be mistaken for that to the next one.
+    async fn wait_until_attached(&self) {
+        while !self.live.is_attached() {
+            sleep(TICK / 10).await;
+        }
+        self.live.wait_for_rejection().await;
+    }
+
+    /// Resolves the addresses of a registration, and checks that the workload can take it.
+    async fn prepare(&self, registration: &mut Registration, checks: &mut [CheckDefinition]) -> ApiResult<()> {
+        let config = self.live.current();
+        registration
+            .address
+            .resolve("Address", &config, &self.proxy_ports)
+            .await?;
+        registration.assign_port(checks, &config)?;
+        let mut table = self.snapshot();
+        let replaced = table.insert(registration.clone(), checks.to_vec(), self.now());
+        table.validate_checks()?;
+        require_room_for_metadata(&table, &config)?;
+        for check in checks {
+            self.resolve_check(check).await?;
+        }
+        // An application that restarts may come back with another ID and port.
+        for (id, other) in replaced.services {
+            let address = other.registration.address.socket;
+            if id != registration.metadata.id && address != registration.address.socket && is_listening(address).await {
+                let (name, fix) = (&registration.name, "deregister it, or give each instance its own proxy");
+                return Err(ApiError::Conflict(format!(
+                    "this workload already serves {name} as {id:?}; {fix}"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn resolve_check(&self, check: &mut CheckDefinition) -> ApiResult<()> {
+        let Some((_, address)) = &mut check.probe else {
+            return Ok(());
+        };
+        address.resolve("Check", &self.live.current(), &self.proxy_ports).await
+    }
+
+    pub(super) async fn add_check(&self, service: &str, mut check: CheckDefinition) -> ApiResult<()> {
+        self.resolve_check(&mut check).await?;
+        self.edit(|table| {
+            table.remove_check(&check.id);
+            table
+                .service_mut(service)?
+                .checks
+                .push(CheckState::new(check, self.now()));
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) fn update_ttl(&self, id: &str, status: CheckStatus, output: &str) -> ApiResult<()> {
+        self.update_checks(|table| {
+            let check = table.check_mut(id)?;
+            if check.definition.probe.is_some() {
+                return Err(ApiError::invalid(id, "is not a TTL check"));
+            }
+            check.record(status, output, self.now());
+            Ok(())
+        })
+    }
+
+    /// Runs `change`, which may only record results, and reports the statuses that it changed.
+    fn update_checks<T>(&self, change: impl FnOnce(&mut ServiceTable) -> T) -> T {
+        let mut table = self.table.lock();
+        let before: Vec<_> = table.checks().map(|check| check.status).collect();
+        let output = change(&mut table);
+        for (check, _) in table
+            .checks()
+            .zip(before)
+            .filter(|(check, before)| check.status != *before)
+        {
+            self.has_unsaved_status.store(true, Ordering::Relaxed);
+            info!(check = ?check.definition.id, status = ?check.status, output = ?check.output, "check changed");
+        }
+        self.live.set_checked_state(table.endpoint_state());
+        output
+    }
+
+    /// Runs the checks. Never returns.
+    pub(super) async fn run(self: &Arc<Self>) {
+        let mut resubmit_at = clock::now();
+        loop {
+            sleep(TICK).await;
+            for check in self.update_checks(|table| table.advance(self.now())) {
+                self.tasks
+                    .spawn("consul-check", ExitPolicy::Ignore, Arc::clone(self).probe(check));
+            }
+            let Ok(_writer) = self.writer.try_lock() else { continue };
+            let expired = self.table.lock().find_expired(self.now());
+            // A deregistration is rolled back if the registry refuses another change that was sent with it.
+            if expired.is_some() || clock::now() >= resubmit_at {
+                resubmit_at = clock::now() + REGISTRY_TIMEOUT;
+                let removed = self.submit(|table| Ok(expired.as_ref().and_then(|id| table.services.remove(id))));
+                if let Ok(Some(service)) = removed {
+                    warn!(service = %service.registration.name, "deregistered after DeregisterCriticalServiceAfter");
+                }
+            }
+            if self.has_unsaved_status.swap(false, Ordering::Relaxed) || expired.is_some() {
+                self.save().await;
+            }
+        }
+    }
+
+    async fn probe(self: Arc<Self>, definition: CheckDefinition) {
+        let result = self
+            .tasks
+            .shutdown()
+            .run_until_triggered(definition.run(&self.tasks))
+            .await;
+        let Some((status, output)) = result.flatten() else {
+            return;
+        };
+        self.update_checks(|table| {
+            if let Ok(check) = table.check_mut(&definition.id)
+                && check.definition == definition
+            {
+                if status == CheckStatus::Critical && check.output != output {
+                    warn!(check = ?definition.id, "check failed: {output}");
+                }
+                check.record(status, &output, self.now());
+            }
+        });
+    }
+}
+
+fn require_room_for_metadata(table: &ServiceTable, config: &Config) -> ApiResult<()> {
+    let mut next = config.clone();
+    next.registered = table.registered_services();
+    let (_, omitted) = next.consul_labels();
+    match next.registered.iter().any(|service| omitted.contains(&service.name)) {
+        true => Err(ApiError::invalid(
+            "Tags and Meta",
+            "are too large; all services of a workload share 8 KiB",
+        )),
+        false => Ok(()),
+    }
+}

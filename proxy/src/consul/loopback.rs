@@ -1,0 +1,110 @@
+//! Loopback ports that stand in for virtual addresses, for clients whose traffic is not captured.
+
+use std::{
+    collections::HashMap,
+    io,
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use mesh::{
+    consul::LoopbackForwarder,
+    model::{Endpoint, View},
+    net::listen::{BoundedAcceptor, listen_tcp},
+    ops::MetricsRegistry,
+    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
+    subscribe::ViewReader,
+};
+use parking_lot::Mutex;
+
+use super::ConsulDeps;
+use crate::outbound::OutboundProxy;
+
+/// A small part of the ephemeral port range.
+const LISTENERS_MAX: usize = 2048;
+
+struct LoopbackListener {
+    address: SocketAddr,
+    endpoint: Arc<Endpoint>,
+    stop: Shutdown,
+}
+
+impl LoopbackListener {
+    fn is_obsolete(&self, target: SocketAddr, view: &View) -> bool {
+        let name = &self.endpoint.service;
+        view.service(name).is_none_or(|(service, entry)| {
+            let is_gone = view.holds_endpoints_of(name) && !entry.endpoints.contains_key(&self.endpoint.id);
+            match service.virtual_ips.contains(&target.ip()) {
+                true => service.port(target.port()).is_none(),
+                false => is_gone,
+            }
+        })
+    }
+}
+
+impl Drop for LoopbackListener {
+    fn drop(&mut self) {
+        self.stop.trigger();
+    }
+}
+
+/// One listener for each address that a client was given.
+pub(super) struct LoopbackListeners {
+    /// By target. A leaf lock.
+    listeners: Mutex<HashMap<SocketAddr, LoopbackListener>>,
+    connections_max: usize,
+    outbound: OutboundProxy,
+    views: ViewReader,
+    tasks: TaskSupervisor,
+    metrics: MetricsRegistry,
+}
+
+impl LoopbackListeners {
+    pub(super) fn new(deps: &ConsulDeps, connections_max: usize) -> Self {
+        Self {
+            listeners: Mutex::default(),
+            connections_max,
+            outbound: deps.outbound.clone(),
+            views: deps.demand.views().clone(),
+            tasks: deps.tasks.clone(),
+            metrics: deps.metrics.clone(),
+        }
+    }
+}
+
+impl LoopbackForwarder for LoopbackListeners {
+    fn forward(&self, target: SocketAddr, endpoint: &Arc<Endpoint>) -> io::Result<SocketAddr> {
+        let mut listeners = self.listeners.lock();
+        if let Some(listener) = listeners.get(&target) {
+            return Ok(listener.address);
+        }
+        // Obsolete ports stay open as long as possible, so that a client with an old result reaches no other service.
+        if listeners.len() >= LISTENERS_MAX {
+            let view = self.views.load();
+            listeners.retain(|target, listener| !listener.is_obsolete(*target, &view));
+        }
+        if listeners.len() >= LISTENERS_MAX {
+            return Err(io::Error::other(format!(
+                "{LISTENERS_MAX} are open; use traffic capture and consul.addresses = \"virtual\""
+            )));
+        }
+        let socket = listen_tcp((Ipv4Addr::LOCALHOST, 0).into()).map_err(io::Error::other)?;
+        let (address, stop) = (socket.local_addr()?, self.tasks.shutdown().child());
+        let mut acceptor = BoundedAcceptor::new(socket, "consul-loopback", self.connections_max, &self.metrics);
+        let (outbound, stopped) = (self.outbound.clone(), stop.clone());
+        self.tasks.spawn("consul-loopback", ExitPolicy::Ignore, async move {
+            while let Some(accepted) = stopped.run_until_triggered(acceptor.accept()).await {
+                outbound.serve_as_captured(accepted, target);
+            }
+        });
+        listeners.insert(
+            target,
+            LoopbackListener {
+                address,
+                endpoint: Arc::clone(endpoint),
+                stop,
+            },
+        );
+        Ok(address)
+    }
+}

@@ -1,0 +1,255 @@
+//! The HTTP listener of Consul's API. Local programs may read and write, other hosts may read with the token, and web
+//! pages may do nothing.
+
+use std::{
+    convert::Infallible,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header, uri::Authority};
+use http_body_util::Full;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use mesh::{
+    net::{
+        listen::{AcceptedConnection, BoundedAcceptor},
+        pending_handshakes::HandshakeLimits,
+    },
+    ops::MetricsRegistry,
+    runtime::{ExitPolicy, TaskSupervisor, clock},
+};
+use tokio::{
+    net::TcpListener,
+    sync::{Notify, oneshot},
+    time::timeout,
+};
+
+use super::{
+    api::{ConsulApi, FIXED_INDEX, WriteRoute},
+    blocking::QueryResult,
+    error::{ApiError, ApiResult},
+    query::{QueryParams, percent_decode},
+};
+use crate::client::read_limited_body;
+
+/// Connections beyond those of blocking queries, so that heartbeats get through when these are at their limit.
+const SPARE_CONNECTIONS: usize = 1024;
+/// For connections from other hosts that have not sent the token yet.
+const HANDSHAKE_LIMITS: HandshakeLimits = HandshakeLimits {
+    total_max: SPARE_CONNECTIONS / 2,
+    source_max: SPARE_CONNECTIONS / 4,
+};
+/// Longer than clients keep an idle connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(330);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+const BODY_BYTES_MAX: usize = 64 * 1024;
+
+/// Where a connection comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientLocation {
+    Local,
+    Remote,
+}
+
+/// What a request may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ApiAccess {
+    ReadOnly,
+    ReadWrite,
+}
+
+fn find_client_location(accepted: &AcceptedConnection) -> ClientLocation {
+    // The inbound proxy uses other loopback addresses to stand for clients on other hosts.
+    let peer = accepted.peer.ip().to_canonical();
+    let is_to_loopback = accepted
+        .stream
+        .local_addr()
+        .is_ok_and(|own| own.ip().to_canonical().is_loopback());
+    match is_to_loopback && (peer == Ipv4Addr::LOCALHOST || peer == Ipv6Addr::LOCALHOST) {
+        true => ClientLocation::Local,
+        false => ClientLocation::Remote,
+    }
+}
+
+pub(super) fn authorize(headers: &HeaderMap, location: ClientLocation, token: Option<&str>) -> ApiResult<ApiAccess> {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let forbidden = |reason: &str| Err(ApiError::Forbidden(reason.to_owned()));
+    if headers.contains_key(header::ORIGIN) {
+        return forbidden("requests with an Origin header are refused, because they come from web pages");
+    }
+    // A page whose name was pointed at loopback sends that name.
+    let names_loopback = text("host")
+        .and_then(|host| host.parse::<Authority>().ok())
+        .is_some_and(|authority| {
+            let host = authority.host().trim_matches(['[', ']']);
+            host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+        });
+    if location == ClientLocation::Local && names_loopback {
+        return Ok(ApiAccess::ReadWrite);
+    }
+    let given = text("x-consul-token").or_else(|| text("authorization")?.strip_prefix("Bearer "));
+    match given.zip(token) {
+        Some((given, token)) if is_same_secret(given, token) => Ok(ApiAccess::ReadOnly),
+        _ => forbidden("connect to localhost, or send the token from consul.token_file in X-Consul-Token"),
+    }
+}
+
+/// Takes the same time wherever the first difference is.
+fn is_same_secret(one: &str, other: &str) -> bool {
+    let difference = one
+        .bytes()
+        .zip(other.bytes())
+        .fold(0_u8, |sum, (a, b)| std::hint::black_box(sum | (a ^ b)));
+    one.len() == other.len() && difference == 0
+}
+
+pub(super) struct ApiListener {
+    pub(super) api: Arc<ConsulApi>,
+    pub(super) token: Option<String>,
+    pub(super) metrics: MetricsRegistry,
+}
+
+impl ApiListener {
+    /// Never returns.
+    pub(super) async fn accept(self: Arc<Self>, listener: TcpListener, blocked_max: u16, tasks: &TaskSupervisor) {
+        let acceptor = BoundedAcceptor::new(
+            listener,
+            "consul",
+            usize::from(blocked_max) + SPARE_CONNECTIONS,
+            &self.metrics,
+        );
+        let mut acceptor = acceptor.with_handshake_limits(HANDSHAKE_LIMITS);
+        loop {
+            let mut accepted = acceptor.accept().await;
+            let location = find_client_location(&accepted);
+            if location == ClientLocation::Local {
+                accepted.slot.mark_authenticated();
+            }
+            tasks.spawn(
+                "consul-connection",
+                ExitPolicy::Ignore,
+                Arc::clone(&self).serve_connection(accepted, location),
+            );
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, accepted: AcceptedConnection, location: ClientLocation) {
+        let AcceptedConnection { stream, mut slot, .. } = accepted;
+        let (stop, authorized) = (self.api.agent.tasks.shutdown().clone(), Arc::new(Notify::new()));
+        let notify = Arc::clone(&authorized);
+        let service = service_fn(move |request: Request<Incoming>| {
+            let access = authorize(request.headers(), location, self.token.as_deref());
+            if access.is_ok() {
+                notify.notify_one();
+            }
+            let server = Arc::clone(&self);
+            async move {
+                let result = match access {
+                    Ok(access) => server.handle(request, access).await,
+                    Err(error) => Err(error),
+                };
+                Ok::<_, Infallible>(server.build_response(result))
+            }
+        });
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+        // Some clients look up `X-Consul-Index` with its case.
+        builder.max_buf_size(HEAD_BYTES_MAX).title_case_headers(true);
+        let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service));
+        loop {
+            tokio::select! {
+                _ = serving.as_mut() => return,
+                () = stop.triggered() => return,
+                () = slot.evicted() => return,
+                () = authorized.notified() => {}
+            }
+            slot.mark_authenticated();
+        }
+    }
+
+    async fn handle(&self, request: Request<Incoming>, access: ApiAccess) -> QueryResult {
+        let (head, body) = request.into_parts();
+        let route = percent_decode(head.uri.path().strip_prefix("/v1/").ok_or(ApiError::NotImplemented)?)?;
+        let params = parse_params(&head)?;
+        let Some(write) = WriteRoute::parse(&route) else {
+            if head.method != Method::GET {
+                return Err(ApiError::NotImplemented);
+            }
+            return self.api.read(&route, &params, access == ApiAccess::ReadOnly).await;
+        };
+        if access == ApiAccess::ReadOnly {
+            return Err(ApiError::Forbidden(
+                "the token allows only reading; register on localhost".to_owned(),
+            ));
+        }
+        if head.method != Method::PUT {
+            return Err(ApiError::Method("PUT"));
+        }
+        let body = timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX))
+            .await
+            .ok()
+            .flatten();
+        let body = body
+            .ok_or_else(|| ApiError::invalid("request body", "is incomplete or larger than 64 KiB"))?
+            .to_bytes();
+        // A task finishes the write even if the client disconnects.
+        let (api, (sender, written)) = (Arc::clone(&self.api), oneshot::channel());
+        self.api
+            .agent
+            .tasks
+            .spawn("consul-write", ExitPolicy::Ignore, async move {
+                let writing = Box::pin(api.write(write, &params, &body));
+                let result = api.agent.tasks.shutdown().run_until_triggered(writing).await;
+                let _ = sender.send(result); // The client may be gone.
+            });
+        let stopping = || ApiError::Unavailable("the proxy is shutting down".to_owned());
+        written.await.ok().flatten().ok_or_else(stopping)??;
+        Ok((FIXED_INDEX, Bytes::new()))
+    }
+
+    fn build_response(&self, result: QueryResult) -> Response<Full<Bytes>> {
+        let (status, content_type, (index, body)) = match result {
+            Ok(result) => (StatusCode::OK, "application/json", result),
+            Err(error) => (
+                error.status(),
+                "text/plain; charset=utf-8",
+                (FIXED_INDEX, Bytes::from(format!("{error}\n"))),
+            ),
+        };
+        let help = "responses of the Consul API";
+        self.metrics
+            .counter("isthmus_consul_responses_total", help, &[("code", status.as_str())])
+            .increment(1);
+        let contact = &self.api.contact;
+        let age_ms = u64::try_from(contact.age(clock::wall()).unwrap_or_default().as_millis()).unwrap_or(u64::MAX);
+        let has_leader = if contact.is_connected() { "true" } else { "false" };
+        let mut response = Response::new(Full::new(body));
+        *response.status_mut() = status;
+        let headers = response.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        headers.insert("x-consul-index", HeaderValue::from(index));
+        headers.insert("x-consul-knownleader", HeaderValue::from_static(has_leader));
+        headers.insert("x-consul-lastcontact", HeaderValue::from(age_ms));
+        response
+    }
+}
+
+fn parse_params(head: &http::request::Parts) -> ApiResult<QueryParams> {
+    let mut params = QueryParams::parse(head.uri.query().unwrap_or_default())?;
+    for (key, name) in [("ns", "x-consul-namespace"), ("partition", "x-consul-partition")] {
+        if let Some(value) = head.headers.get(name) {
+            params.add_default(key, &String::from_utf8_lossy(value.as_bytes()));
+        }
+    }
+    for key in ["partition", "sameness-group"] {
+        if params.get(key).is_some_and(|value| value != "default") {
+            return Err(ApiError::invalid(key, "is not supported; select a region with dc"));
+        }
+    }
+    Ok(params)
+}
