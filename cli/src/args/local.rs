@@ -45,6 +45,13 @@ pub(crate) struct RunArgs {
     /// times
     #[arg(long = "upstream", value_name = "[LOCAL_PORT:]SERVICE:PORT")]
     pub(crate) upstreams: Vec<UpstreamArg>,
+    /// Serve Consul's discovery API on 127.0.0.1, and set CONSUL_HTTP_ADDR [default: a free port]
+    #[arg(long, value_name = "PORT", num_args = 0..=1, default_missing_value = "0")]
+    pub(crate) consul: Option<u16>,
+    /// What Consul's API returns: loopback ports that lead through the mesh, or each instance's own address for a
+    /// scraper [default: loopback]
+    #[arg(long, value_name = "KIND", requires = "consul", value_parser = ["loopback", "instance"])]
+    pub(crate) consul_addresses: Option<String>,
     /// The account for its certificate [default: the service's name in its namespace; for a caller, default/default]
     #[arg(long, value_name = "NAMESPACE/ACCOUNT")]
     pub(crate) account: Option<String>,

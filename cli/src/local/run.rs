@@ -61,8 +61,12 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
         labels: &args.labels,
     };
     let file = work_dir.path().join("proxy.toml");
-    fs::write(&file, settings.to_toml())?;
+    fs::write(&file, settings.to_toml() + &format_consul_table(args))?;
     let mut config = daemon::load_proxy_config(file.as_path())?;
+    if args.consul.is_some() {
+        // The command may register a service, whose clients need time to learn of a shutdown.
+        config.drain.delay = std::time::Duration::from_secs(1);
+    }
     // The work directory's path can be too long for a socket.
     let socket_dir = args.spiffe.then(tempfile::tempdir).transpose()?;
     config.spiffe.socket = socket_dir.as_ref().map(|dir| dir.path().join("spiffe.sock"));
@@ -73,6 +77,11 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
     };
     let (addresses, live_config, mut healthy) = (&proxy.addresses, proxy.settings(), proxy.healthy.clone());
     let (environment, pages) = (build_proxy_env(addresses.outbound, addresses.pages), addresses.pages);
+    let environment = [
+        environment.to_vec(),
+        proxy.consul.map(build_consul_env).unwrap_or_default(),
+    ]
+    .concat();
     let announce = async {
         let Some(service) = &args.service else {
             return pending().await;
@@ -224,6 +233,20 @@ impl LocalProxyConfigValues<'_> {
         }
         settings
     }
+}
+
+fn format_consul_table(args: &RunArgs) -> String {
+    let addresses = args.consul_addresses.as_deref().unwrap_or("loopback");
+    let table = |port: u16| format!("\n[consul]\nlisten = \"127.0.0.1:{port}\"\naddresses = \"{addresses}\"\n");
+    args.consul.map(table).unwrap_or_default()
+}
+
+/// Spring Cloud Consul does not read the variable that other clients use.
+fn build_consul_env(api: SocketAddr) -> Vec<(&'static str, String)> {
+    vec![
+        ("CONSUL_HTTP_ADDR", api.to_string()),
+        ("SPRING_CLOUD_CONSUL_PORT", api.port().to_string()),
+    ]
 }
 
 fn format_service_table(service: &ServiceName, port: &ServedPort) -> String {

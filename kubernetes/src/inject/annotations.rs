@@ -59,6 +59,10 @@ pub(super) struct InjectOptions {
     /// `isthmus.dev/rate-limit-service`: whether the proxy serves Envoy's rate limit service. Default false.
     pub(super) serves_rate_limits: bool,
     pub(super) capture: CaptureOptions,
+    /// `isthmus.dev/consul`: whether the proxy serves Consul's API and names. Default false.
+    pub(super) serves_consul: bool,
+    /// `isthmus.dev/consul-<key>`: settings of `[consul]`.
+    pub(super) consul_settings: Vec<(&'static str, toml::Value)>,
     /// `isthmus.dev/log`: the proxy's log filter.
     pub(super) log: Option<String>,
     /// `isthmus.dev/spiffe`: whether the containers get the Workload API and certificate files. Default `disabled`.
@@ -78,6 +82,8 @@ impl InjectOptions {
             resources: resources.to_json(),
             serves_rate_limits: parse_switch(pod, "isthmus.dev/rate-limit-service")?,
             capture: CaptureOptions::from_annotations(pod)?,
+            serves_consul: parse_switch(pod, "isthmus.dev/consul")?,
+            consul_settings: parse_consul_settings(pod)?,
             log: parse_log_filter(pod, "isthmus.dev/log")?,
             spiffe: parse_switch(pod, "isthmus.dev/spiffe")?,
         })
@@ -126,6 +132,26 @@ fn parse_ports(pod: &Value, key: &'static str) -> Result<Vec<u16>, InjectAnnotat
         text.split(',').map(parse_port).collect::<Option<Vec<u16>>>()
     })?;
     Ok(ports.unwrap_or_default())
+}
+
+fn parse_consul_settings(pod: &Value) -> Result<Vec<(&'static str, toml::Value)>, InjectAnnotationError> {
+    let addresses = parse_annotation(
+        pod,
+        "isthmus.dev/consul-addresses",
+        "write virtual or instance",
+        |text| matches!(text, "virtual" | "instance").then(|| ("consul.addresses", toml::Value::from(text))),
+    )?;
+    let remedy = "write addresses such as \"10.0.0.2:8600,10.0.0.3:8600\"";
+    let forward = parse_annotation(pod, "isthmus.dev/consul-dns-forward", remedy, |text| {
+        let servers: Vec<&str> = text.split(',').map(str::trim).collect();
+        let are_valid = servers
+            .iter()
+            .all(|server| server.parse::<std::net::SocketAddr>().is_ok());
+        are_valid.then(|| ("consul.dns_forward", toml::Value::from(servers)))
+    })?;
+    let failover =
+        parse_switch(pod, "isthmus.dev/consul-failover")?.then(|| ("consul.failover", toml::Value::from(true)));
+    Ok([addresses, forward, failover].into_iter().flatten().collect())
 }
 
 fn parse_log_filter(pod: &Value, key: &'static str) -> Result<Option<String>, InjectAnnotationError> {

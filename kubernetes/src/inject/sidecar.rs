@@ -167,6 +167,10 @@ fn build_proxy_args(
     if options.spiffe {
         settings.extend(spiffe::build_proxy_settings());
     }
+    if options.serves_consul {
+        settings.push(("consul.enabled", true.into()));
+        settings.extend_from_slice(&options.consul_settings);
+    }
     if mesh.cni {
         settings.push(("capture_required", true.into()));
     }

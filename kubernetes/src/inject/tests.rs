@@ -390,6 +390,8 @@ fn invalid_label_or_annotation_is_reported_by_key() {
         ("isthmus.dev/proxy-memory-limit", json!("-1")),
         ("isthmus.dev/proxy-cpu-limit", json!("0")),
         ("isthmus.dev/rate-limit-service", json!("yes")),
+        ("isthmus.dev/consul-addresses", json!("real")),
+        ("isthmus.dev/consul-dns-forward", json!("10.0.0.2")),
         ("isthmus.dev/skip-ports", json!("smtp")),
         ("isthmus.dev/skip-ports", json!("25,")),
         ("isthmus.dev/skip-ports", json!("70000")),
