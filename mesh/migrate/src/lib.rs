@@ -2,8 +2,11 @@
 //! what differs, or an error. The output never allows a request that the input denies.
 //! Deterministic, no I/O.
 
+mod consul;
 mod detect;
+mod ingress;
 mod input;
+mod matching;
 mod names;
 mod options;
 mod output;
@@ -34,6 +37,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
         .collect();
     let (input, mut output) = (Input::new(&sources, options), Output::default());
     reject_redefinitions(&input, &mut output);
+    consul::convert(&input, &mut output);
     Migration {
         objects: output.finish(&sources),
         sources: sources.iter().filter_map(Source::finish).collect(),

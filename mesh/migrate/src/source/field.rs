@@ -11,6 +11,17 @@ use crate::{detect::SourceMesh, names::LabelMap, report::Severity};
 
 static MISSING: Value = Value::Null;
 
+fn is_zero(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Bool(flag) => !flag,
+        Value::Number(number) => number.as_u64() == Some(0),
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_zero),
+    }
+}
+
 /// A field that may be missing. Its readers return `None` if it is, and also record an error if it has the wrong type.
 #[derive(Clone)]
 pub(crate) struct Field<'a> {
@@ -62,11 +73,11 @@ impl<'a> Field<'a> {
         value
     }
 
-    /// Looks up a key. For Consul, `pathExact` also finds `PathExact` and `path_exact`.
+    /// Looks up a key. For Consul and App Mesh, `pathExact` also finds `PathExact` and `path_exact`.
     pub(crate) fn get(&self, key: &str) -> Self {
-        let is_consul = self.source.mesh() == Some(SourceMesh::Consul);
+        let ignores_case = matches!(self.source.mesh(), Some(SourceMesh::Consul | SourceMesh::AppMesh));
         let found = self.check_type(self.value.as_object(), "a map").and_then(|fields| {
-            let mut others = fields.iter().take_while(|_| is_consul);
+            let mut others = fields.iter().take_while(|_| ignores_case);
             let exact = fields.get_key_value(key);
             exact.or_else(|| others.find(|(name, _)| name.replace('_', "").eq_ignore_ascii_case(key)))
         });
@@ -96,6 +107,25 @@ impl<'a> Field<'a> {
 
     pub(crate) fn present(&self) -> Option<Self> {
         self.is_some().then(|| self.clone())
+    }
+
+    /// Like `present`, but ignores the zero values that Go programs print for fields that are not set.
+    pub(crate) fn nonzero(&self) -> Option<Self> {
+        if is_zero(self.value) {
+            self.ignore();
+            return None;
+        }
+        Some(self.clone())
+    }
+
+    pub(crate) fn nonempty_text(&self) -> Option<&'a str> {
+        self.text().filter(|text| !text.is_empty())
+    }
+
+    pub(crate) fn note_if_nonzero(&self, text: &str) {
+        if let Some(field) = self.nonzero() {
+            field.note_if_present(text);
+        }
     }
 
     /// Records an error if the field is missing.

@@ -1,0 +1,304 @@
+//! Converts intentions. In Consul, the most specific one decides alone. Here, each becomes an ALLOW that leaves out the
+//! callers of more specific ones. A selector cannot leave out a service, so where a wildcard destination or the default
+//! allows something, a service's own intentions also become a DENY. Deterministic, no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::{
+    callers::{Callers, describe_wildcard, may_overlap},
+    entries::{ConfigEntries, ConfigEntry, is_crd, read_namespace},
+    jwt::require_token,
+    permissions::{self, Action, Permission, RULES_MAX},
+};
+use crate::{
+    names::{LabelMap, ROOT_NAMESPACE, ServiceRef, is_root_namespace},
+    options::DefaultPolicy,
+    output::{Output, match_labels, simplify_rule},
+    source::Field,
+};
+
+/// In the order in which they are converted: the region's rules depend on those of namespaces, and a service's on both.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Destination {
+    Namespace(String),
+    Region,
+    Service(ServiceRef),
+}
+
+struct Intention {
+    callers: Callers,
+    /// Policy rules without `from`. Each request matches one of the two lists.
+    allowed: Vec<Value>,
+    /// `None` if there are too many, which matters only if a DENY is needed.
+    denied: Option<Vec<Value>>,
+}
+
+impl Intention {
+    fn is_restrictive(&self) -> bool {
+        self.denied.as_ref().is_none_or(|rules| !rules.is_empty())
+    }
+}
+
+/// The intentions of one destination, by precedence.
+struct IntentionList<'a> {
+    origin: Field<'a>,
+    intentions: Vec<Intention>,
+    jwt_rules: Vec<Value>,
+}
+
+impl<'a> IntentionList<'a> {
+    fn new(origin: &Field<'a>) -> Self {
+        Self {
+            origin: origin.clone(),
+            intentions: Vec::new(),
+            jwt_rules: Vec::new(),
+        }
+    }
+}
+
+pub(super) fn convert(entries: &ConfigEntries<'_>, output: &mut Output) {
+    let own: Vec<_> = entries.all.iter().filter(|it| it.kind == "serviceintentions").collect();
+    let Some(first) = own.first().copied().or(entries.all.first()) else {
+        return;
+    };
+    let (default, text) = match entries.input.options.default_policy {
+        None if own.is_empty() => {
+            return first.body.note(
+                "no access policy is written, because the input has no intentions; add them, or pass --default-policy",
+            );
+        }
+        None => (
+            Action::Deny,
+            "calls without an intention are denied in the whole region; if Consul allowed them, pass --default-policy allow",
+        ),
+        Some(DefaultPolicy::Deny) => (
+            Action::Deny,
+            "calls without an intention are denied in the whole region",
+        ),
+        Some(_) => (
+            Action::Allow,
+            "calls without an intention are allowed only from this region's workloads",
+        ),
+    };
+    first.body.note(text);
+    let mut lists = BTreeMap::new();
+    for entry in own {
+        let Some((destination, list)) = read_list(entries, entry, default) else {
+            output.withhold(
+                &entry.body,
+                "has an invalid destination, or a field that may restrict access",
+            );
+            continue;
+        };
+        if lists.insert(destination, list).is_some() {
+            output.withhold(&entry.body, "has the destination of another entry; merge the two");
+        }
+    }
+    let region = lists
+        .entry(Destination::Region)
+        .or_insert_with(|| IntentionList::new(&first.body));
+    if default == Action::Allow {
+        region.intentions.push(Intention {
+            callers: Callers::local(),
+            allowed: vec![json!({})],
+            denied: Some(Vec::new()),
+        });
+    }
+    write_policies(entries, &lists, output);
+}
+
+fn read_list<'a>(
+    entries: &ConfigEntries<'_>,
+    entry: &ConfigEntry<'a>,
+    default: Action,
+) -> Option<(Destination, IntentionList<'a>)> {
+    let body = &entry.body;
+    let target = if is_crd(body) {
+        body.get("destination")
+    } else {
+        body.clone()
+    };
+    let (name, written) = (target.get("name").required(), read_namespace(&target));
+    let own = written.filter(|it| *it != "*").unwrap_or(body.source.namespace());
+    let destination = match (name.text()?, written) {
+        ("*", Some("*")) => Destination::Region,
+        ("*", _) if is_root_namespace(own) => return None,
+        ("*", _) => {
+            name.note(describe_wildcard(own));
+            Destination::Namespace(own.to_owned())
+        }
+        _ => Destination::Service(
+            entries
+                .resolve(&name, written, own)
+                .filter(|it| !is_root_namespace(&it.namespace))?,
+        ),
+    };
+    // Checked before the sources are read, since an error in one of them only makes that source deny.
+    let (sources, jwt) = (body.get("sources").items(), body.get("jwt"));
+    body.get("sources").ignore();
+    let mut list = IntentionList::new(&name);
+    require_token(entries, &jwt, Vec::new(), &mut list.jwt_rules);
+    if !body.is_clean() {
+        return None;
+    }
+    for source in sources {
+        let callers = Callers::read(entries, &source, own);
+        let permissions = read_permissions(entries, &source, default, &mut list.jwt_rules);
+        let permissions = require_token(entries, &jwt, permissions, &mut list.jwt_rules);
+        let [allowed, denied] = [Action::Allow, Action::Deny].map(|it| permissions::build_rules(&permissions, it));
+        let allowed = allowed.or_else(|| {
+            source.fail(format!(
+                "needs over {RULES_MAX} rules, so it is not allowed; use fewer permissions"
+            ))
+        });
+        let allowed = allowed.unwrap_or_default();
+        list.intentions.push(Intention {
+            callers,
+            allowed,
+            denied,
+        });
+    }
+    list.intentions
+        .sort_by_key(|it| (it.callers.wildcards, !it.is_restrictive(), !it.allowed.is_empty()));
+    Some((destination, list))
+}
+
+/// The last permission matches every request.
+fn read_permissions(
+    entries: &ConfigEntries<'_>,
+    source: &Field<'_>,
+    default: Action,
+    jwt_rules: &mut Vec<Value>,
+) -> Vec<Permission> {
+    source.ignore_keys(&[
+        "description",
+        "precedence",
+        "type",
+        "legacyID",
+        "legacyMeta",
+        "legacyCreateTime",
+        "legacyUpdateTime",
+    ]);
+    let (items, action) = (source.get("permissions").items(), source.get("action"));
+    source.get("permissions").ignore();
+    let last = if items.is_empty() {
+        Action::read(&action)
+    } else {
+        default
+    };
+    if !items.is_empty() && action.nonzero().is_some() {
+        action.error("cannot be combined with permissions");
+    }
+    if !source.is_clean() {
+        return vec![Permission::for_all(Action::Deny)];
+    }
+    let mut permissions = Vec::new();
+    for item in items {
+        let mut read = require_token(entries, &item.get("jwt"), vec![Permission::read(&item)], jwt_rules);
+        if !item.is_clean() {
+            read.retain(|it| it.action == Action::Deny);
+        }
+        permissions.extend(read);
+    }
+    permissions.push(Permission::for_all(last));
+    permissions
+}
+
+fn write_policies(entries: &ConfigEntries<'_>, lists: &BTreeMap<Destination, IntentionList<'_>>, output: &mut Output) {
+    let (mut restricted, mut open_namespaces) = (Vec::new(), BTreeSet::new());
+    for (destination, list) in lists {
+        let origin = &list.origin;
+        let (namespace, name, selector, excluded) = match destination {
+            Destination::Namespace(namespace) => {
+                restricted.extend(list.intentions.iter().flat_map(list_restricted).cloned());
+                (namespace.as_str(), "consul.namespace", LabelMap::new(), Vec::new())
+            }
+            Destination::Region => (ROOT_NAMESPACE, "consul", LabelMap::new(), restricted.clone()),
+            Destination::Service(id) => (
+                id.namespace.as_str(),
+                id.name.as_str(),
+                entries.selector(origin, id),
+                Vec::new(),
+            ),
+        };
+        let rules = build_allow_rules(&list.intentions, excluded);
+        if selector.is_empty() && !rules.is_empty() {
+            open_namespaces.insert(namespace);
+        }
+        output.allow(origin, namespace, name, &selector, rules);
+        if !list.jwt_rules.is_empty() {
+            let spec = json!({"selector": match_labels(&selector), "jwtRules": list.jwt_rules});
+            output.add(origin, "RequestAuthentication", namespace, name, spec);
+        }
+        if let Destination::Service(service) = destination
+            && (open_namespaces.contains(namespace) || open_namespaces.contains(ROOT_NAMESPACE))
+        {
+            write_denials(entries, service, list, output);
+        }
+    }
+}
+
+/// The callers that a less specific intention must not allow.
+fn list_restricted(intention: &Intention) -> &[String] {
+    if intention.is_restrictive() {
+        &intention.callers.possible
+    } else {
+        &[]
+    }
+}
+
+fn build_allow_rules(intentions: &[Intention], mut excluded: Vec<String>) -> Vec<Value> {
+    let mut rules = Vec::new();
+    for intention in intentions {
+        rules.extend(add_callers(&intention.allowed, &intention.callers.certain, &excluded));
+        excluded.extend_from_slice(list_restricted(intention));
+    }
+    rules
+}
+
+fn write_denials(entries: &ConfigEntries<'_>, service: &ServiceRef, list: &IntentionList<'_>, output: &mut Output) {
+    let (mut rules, mut decided) = (Vec::new(), Vec::new());
+    for intention in &list.intentions {
+        let Some(denied) = &intention.denied else {
+            return output.withhold(
+                &list.origin,
+                &format!("needs over {RULES_MAX} DENY rules for a source; use fewer permissions"),
+            );
+        };
+        rules.extend(add_callers(denied, &intention.callers.possible, &decided));
+        decided.extend_from_slice(&intention.callers.certain);
+    }
+    if rules.is_empty() {
+        return;
+    }
+    let Some(selector) = entries.known_selector(service) else {
+        return output.withhold(
+            &list.origin,
+            &format!("needs a DENY, but its labels are unknown; add a Service {service} with a selector"),
+        );
+    };
+    let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": rules});
+    output.add(
+        &list.origin,
+        "AuthorizationPolicy",
+        &service.namespace,
+        &format!("{}-deny", service.name),
+        spec,
+    );
+}
+
+fn add_callers(rules: &[Value], principals: &[String], excluded: &[String]) -> Vec<Value> {
+    let principals: Vec<&String> = principals.iter().filter(|it| !excluded.contains(it)).collect();
+    let excluded = excluded
+        .iter()
+        .filter(|other| principals.iter().any(|it| may_overlap(it, other)));
+    let excluded: BTreeSet<&String> = excluded.collect();
+    let mut rules = rules.to_vec();
+    rules.retain_mut(|rule| {
+        rule["from"] = json!([{"source": {"principals": principals, "notPrincipals": excluded}}]);
+        simplify_rule(rule)
+    });
+    rules
+}

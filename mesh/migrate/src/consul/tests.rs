@@ -1,0 +1,192 @@
+mod model;
+
+use crate::{
+    DefaultPolicy,
+    testing::{CALL, Call, Converted, convert, yaml},
+};
+
+fn build_crd(kind: &str, name: &str, spec: &str) -> String {
+    format!(
+        "---\n{{apiVersion: consul.hashicorp.com/v1alpha1, kind: {kind}, metadata: {{name: {name}}}, spec: {spec}}}\n"
+    )
+}
+
+fn build_service(namespace: &str, name: &str) -> String {
+    let metadata = format!("{{name: {name}, namespace: {namespace}}}");
+    format!("---\n{{apiVersion: v1, kind: Service, metadata: {metadata}, spec: {{selector: {{app: {name}}}}}}}\n")
+}
+
+fn convert_sources(sources: &str, more: &str, default: DefaultPolicy) -> Converted {
+    let spec = format!("{{destination: {{name: pay}}, sources: {sources}}}");
+    convert(&(build_crd("ServiceIntentions", "pay", &spec) + more), Some(default))
+}
+
+#[test]
+fn discovery_chain_is_flattened() {
+    let converted = convert(
+        r#"
+Kind: service-router
+Name: pay
+ModifyIndex: 7
+Routes:
+- Match: {HTTP: {PathPrefix: /old/, Header: [{Name: X-Client, Suffix: .app}]}}
+  Destination: {Service: legacy, PrefixRewrite: /, NumRetries: 2, RetryOnStatusCodes: [503]}
+---
+{Kind: service-splitter, Name: pay, Splits: [{Weight: 75}, {Weight: 25, Service: next}]}
+---
+{Kind: service-splitter, Name: next, Splits: [{Weight: 90}, {Weight: 10, Service: legacy}]}
+---
+{Kind: service-resolver, Name: legacy, Redirect: {Service: pay, ServiceSubset: v1}}
+---
+Kind: service-resolver
+Name: pay
+DefaultSubset: v2
+RequestTimeout: 3s
+Subsets: {v1: {Filter: Service.Meta.version == 1}, v2: {Filter: 'Service.Meta.version == "2"'}}
+Failover: {"*": {Targets: [{Peer: us}, {Datacenter: ap}]}}
+---
+{Kind: ingress-gateway, Name: edge, Listeners: [{Port: 80, Protocol: http, Services: [{Name: pay, Hosts: [pay.example.com]}]}]}
+"#,
+        None,
+    );
+    converted.assert_no_errors();
+    let expected = yaml(
+        r"
+hosts: [&pay pay.shop.svc.cluster.local]
+http:
+- match: [{uri: {prefix: /old/}, headers: {x-client: {regex: '.*\.app'}}}]
+  rewrite: {uri: /}
+  retries: {attempts: 2, retryOn: '503'}
+  timeout: 3s
+  route: [{destination: {host: *pay, subset: v1}}]
+- timeout: 3s
+  route:
+  - {destination: {host: *pay, subset: v2}, weight: 7500}
+  - {destination: {host: next.shop.svc.cluster.local}, weight: 2250}
+  - {destination: {host: *pay, subset: v1}, weight: 250}
+",
+    );
+    assert_eq!(*converted.spec("VirtualService", "pay"), expected);
+    assert_eq!(
+        converted.spec("VirtualService", "edge.ingress")["http"][1]["route"],
+        expected["http"][1]["route"]
+    );
+    assert_eq!(
+        converted.spec("DestinationRule", "pay")["subsets"][1],
+        yaml("{name: v2, labels: {version: '2'}}")
+    );
+    assert_eq!(
+        *converted.spec("FailoverPolicy", "pay"),
+        yaml("{service: pay, order: [us, ap]}")
+    );
+}
+
+#[test]
+fn what_has_no_equivalent_is_an_error_and_writes_nothing() {
+    let resolver = |name: &str, spec: &str| build_crd("ServiceResolver", name, spec);
+    let export = |to: &str| {
+        build_crd(
+            "ExportedServices",
+            "default",
+            &format!("{{services: [{{name: pay, consumers: [{to}]}}]}}"),
+        )
+    };
+    for (input, finding) in [
+        (
+            [
+                resolver("a", "{redirect: {service: b}}"),
+                resolver("b", "{redirect: {service: a}}"),
+            ]
+            .concat(),
+            "loop",
+        ),
+        (
+            resolver(
+                "a",
+                "{subsets: {x: {filter: Service.Meta.v == 1 or Service.Meta.v == 2}}}",
+            ),
+            "joined by",
+        ),
+        (resolver("a", "{failover: {'*': {service: b}}}"), "only to itself"),
+        (export("{samenessGroup: gone}"), "is not in the input"),
+        (export("{peer: all}"), "region name"),
+        (
+            build_crd(
+                "ServiceDefaults",
+                "a",
+                "{mutualTLSMode: strict, envoyExtensions: [{name: builtin/lua}]}",
+            ),
+            "may deny",
+        ),
+    ] {
+        let converted = convert(&input, None);
+        converted.assert_finding(finding);
+        assert!(converted.migration.objects.is_empty(), "{input}");
+    }
+    assert_eq!(
+        *convert(&export("{peer: us}"), None).spec("ServiceExport", "pay"),
+        yaml("to: [us]")
+    );
+}
+
+#[test]
+fn denial_holds_wherever_the_caller_runs_and_needs_the_labels_of_the_destination() {
+    let sources = "[{name: web, action: deny}]";
+    let converted = convert_sources(sources, &build_service("shop", "pay"), DefaultPolicy::Allow);
+    let allowed = ["shop/web", "blog/web", "", "shop/cart"].map(|from| converted.allows(Call { from, ..CALL }));
+    assert_eq!(allowed, [false, false, false, true]);
+    assert!(
+        convert_sources(sources, "", DefaultPolicy::Allow)
+            .migration
+            .objects
+            .is_empty()
+    );
+}
+
+#[test]
+fn shared_account_or_unknown_field_grants_nothing() {
+    let pod = |name| format!("---\n{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{}}}}\n");
+    for (sources, pods, expected) in [
+        ("[{name: web, action: allow}]", pod("web"), true),
+        ("[{name: web, action: allow}]", ["web", "cart"].map(pod).concat(), false),
+        ("[{name: web, action: allow, unless: x}]", pod("web"), false),
+        (
+            "[{name: web, permissions: [{action: allow, http: {pathGlob: /a}}]}]",
+            pod("web"),
+            false,
+        ),
+    ] {
+        let converted = convert_sources(sources, &pods, DefaultPolicy::Deny);
+        assert_eq!(
+            converted.allows(Call {
+                from: "shop/default",
+                ..CALL
+            }),
+            expected,
+            "{sources} {pods}"
+        );
+    }
+}
+
+#[test]
+fn required_token_becomes_a_condition() {
+    let provider = build_crd(
+        "JWTProvider",
+        "sso",
+        "{issuer: sso, jsonWebKeySet: {remote: {uri: 'https://sso.example/keys'}}}",
+    );
+    let sources = "[{name: web, permissions: [{action: allow, http: {pathPrefix: /}, \
+                   jwt: {providers: [{name: sso, verifyClaims: [{path: [a, b], value: admin}]}]}}]}]";
+    let converted = convert_sources(sources, &provider, DefaultPolicy::Deny);
+    converted.assert_no_errors();
+    assert!(!converted.allows(CALL));
+    assert_eq!(
+        converted.spec("RequestAuthentication", "pay")["jwtRules"][0]["issuer"],
+        "sso"
+    );
+    let expected = yaml("{key: 'request.auth.claims[a][b]', values: [admin]}");
+    assert_eq!(
+        converted.spec("AuthorizationPolicy", "pay")["rules"][0]["when"][1],
+        expected
+    );
+}
