@@ -2,6 +2,8 @@
 //! what differs, or an error. The output never allows a request that the input denies.
 //! Deterministic, no I/O.
 
+mod app_mesh;
+mod cloud_formation;
 mod consul;
 mod detect;
 mod ingress;
@@ -37,6 +39,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
         .collect();
     let (input, mut output) = (Input::new(&sources, options), Output::default());
     reject_redefinitions(&input, &mut output);
+    app_mesh::convert(&input, &mut output);
     consul::convert(&input, &mut output);
     Migration {
         objects: output.finish(&sources),

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 pub(crate) use self::field::Field;
 use crate::{
+    cloud_formation::resolve_references,
     detect::SourceMesh,
     report::{MigrationFinding, Severity, SourceReport},
 };
@@ -41,7 +42,7 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn new(index: usize, origin: SourceDocument, default_namespace: &str) -> Self {
-        let value = Box::new(origin.document.value());
+        let value = Box::new(resolve_references(origin.document.value()));
         Self {
             index,
             mesh: Cell::new(SourceMesh::detect(&value)),
@@ -92,7 +93,8 @@ impl Source {
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.first_text(&["/metadata/name", "/Name"]).unwrap_or_default()
+        self.first_text(&["/metadata/name", "/Name", "/name"])
+            .unwrap_or_default()
     }
 
     pub(crate) fn namespace(&self) -> &str {

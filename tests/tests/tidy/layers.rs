@@ -34,7 +34,8 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "mesh/migrate/src",
-        "names options detect report source input pattern output",
+        "names options cloud_formation detect report source input pattern output \
+         matching ingress consul app_mesh",
     ),
     (
         "eastwest-gateway/src",

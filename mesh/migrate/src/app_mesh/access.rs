@@ -1,0 +1,306 @@
+//! Converts backends, listener TLS and the egress filter. In App Mesh, a caller's proxy reaches only its backends. Here,
+//! each node allows the callers that have it as one. Deterministic, no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::{
+    nodes::{VirtualNode, VirtualNodes},
+    resources::{MeshResource, MeshResources, to_label},
+    services::VirtualServices,
+};
+use crate::{
+    input::Input,
+    names::{AccountRef, LabelMap, is_root_namespace, selects},
+    options::DefaultPolicy,
+    output::{Output, match_labels},
+    source::Field,
+};
+
+/// A virtual node or virtual gateway.
+pub(super) struct MeshCaller<'a> {
+    pub(super) resource: &'a MeshResource<'a>,
+    pub(super) node: Option<&'a VirtualNode<'a>>,
+    /// The indexes of the nodes that it may call.
+    pub(super) targets: BTreeSet<usize>,
+}
+
+pub(super) fn convert<'a>(
+    input: &Input<'_>,
+    nodes: &'a VirtualNodes<'a>,
+    services: &VirtualServices,
+    mut callers: Vec<MeshCaller<'a>>,
+    output: &mut Output,
+) {
+    let resources = nodes.resources;
+    let is_open = allows_all(input, resources);
+    for group in resources.of_kind("backendGroup") {
+        group.spec.get("virtualservices").ignore();
+    }
+    for node in nodes.all.values().filter(|node| !node.is_external) {
+        let backends = read_backends(resources, &node.resource.spec);
+        let targets = backends
+            .iter()
+            .filter_map(|index| services.get(index))
+            .flat_map(|it| &it.targets);
+        callers.push(MeshCaller {
+            resource: node.resource,
+            node: Some(node),
+            targets: targets.copied().collect(),
+        });
+    }
+    let mut namespaces = BTreeMap::new();
+    for caller in &callers {
+        caller.note_client_policies(nodes);
+        if is_root_namespace(caller.namespace()) {
+            output.withhold(
+                &caller.resource.spec,
+                "is in a root namespace, whose policies apply everywhere; move it",
+            );
+        }
+        if let Some(node) = caller.node {
+            write_inbound_policies(input, node, &callers, is_open, output);
+            namespaces.entry(node.namespace()).or_insert(&node.resource.spec);
+        }
+    }
+    for (namespace, origin) in namespaces.into_iter().filter(|_| !is_open) {
+        close_namespace(origin, namespace, output);
+        let spec = json!({"default": "deny", "allow": list_external_hosts(nodes, &callers, namespace)});
+        output.add(origin, "EgressPolicy", namespace, "app-mesh", spec);
+    }
+}
+
+/// Whether the egress filter lets callers reach more than their backends.
+fn allows_all(input: &Input<'_>, resources: &MeshResources<'_>) -> bool {
+    let (meshes, default) = (resources.of_kind("mesh"), input.options.default_policy);
+    let mut is_open = !meshes.is_empty() || default == Some(DefaultPolicy::Allow);
+    for mesh in &meshes {
+        mesh.spec
+            .ignore_keys(&["serviceDiscoveryType", "serviceDiscovery", "meshServiceDiscovery"]);
+        mesh.spec
+            .get("namespaceSelector")
+            .note_if_present("is left out; label these namespaces isthmus.dev/inject");
+        is_open &= mesh.spec.get("egressFilter").get("type").text() == Some("ALLOW_ALL");
+    }
+    if let Some(first) = resources.all.first().filter(|_| meshes.is_empty() && default.is_none()) {
+        first
+            .spec
+            .note("the mesh is not in the input, so DROP_ALL is assumed; add it, or pass --default-policy allow");
+    }
+    is_open
+}
+
+fn close_namespace(origin: &Field<'_>, namespace: &str, output: &mut Output) {
+    origin.note(format!(
+        "workloads in {namespace} accept only the callers that have them as a backend; allow others, such as a load balancer, in an AuthorizationPolicy"
+    ));
+    output.allow(origin, namespace, "app-mesh", &LabelMap::new(), Vec::new());
+}
+
+/// The indexes of the virtual services that a node may call.
+fn read_backends(resources: &MeshResources<'_>, spec: &Field<'_>) -> Vec<usize> {
+    let mut services: Vec<&MeshResource<'_>> = Vec::new();
+    for backend in spec.get("backends").items() {
+        services.extend(resources.follow(&backend.get("virtualService"), "virtualService"));
+    }
+    for group in spec.get("backendGroups").items() {
+        if group.get("name").text() == Some("*") {
+            let namespace = group.get("namespace").text().unwrap_or(spec.source.namespace());
+            services.extend(
+                resources
+                    .of_kind("virtualService")
+                    .into_iter()
+                    .filter(|it| it.namespace == namespace),
+            );
+        } else if let Some(group) = resources.find(&group, "backendGroup") {
+            let members = group.spec.get("virtualservices").items();
+            services.extend(members.iter().filter_map(|it| resources.find(it, "virtualService")));
+        }
+    }
+    services.into_iter().map(|it| it.index).collect()
+}
+
+fn write_inbound_policies(
+    input: &Input<'_>,
+    node: &VirtualNode<'_>,
+    callers: &[MeshCaller<'_>],
+    is_open: bool,
+    output: &mut Output,
+) {
+    let (origin, namespace) = (&node.resource.spec, node.namespace());
+    if !origin.get("podSelector").is_clean() {
+        return output.withhold(&origin.get("podSelector"), "must have only matchLabels");
+    }
+    let mut verifies_clients = false;
+    for tls in origin
+        .get("listeners")
+        .items()
+        .iter()
+        .filter_map(|it| it.get("tls").present())
+    {
+        tls.get("certificate")
+            .note_if_present("is replaced by the workload's mesh certificate");
+        tls.get("validation")
+            .get("trust")
+            .note_if_present("is replaced by the region's roots");
+        verifies_clients |= tls.get("validation").is_some();
+        if !matches!(tls.get("mode").text(), Some("PERMISSIVE" | "DISABLED")) {
+            let selector = node.known_selector.as_ref().and_then(match_labels);
+            let (name, scope) = if selector.is_some() {
+                (node.name(), "node")
+            } else {
+                ("app-mesh".to_owned(), "namespace")
+            };
+            tls.get("mode")
+                .note(format!("requires mutual TLS on all ports of the {scope}"));
+            output.add(
+                &tls,
+                "PeerAuthentication",
+                namespace,
+                &name,
+                json!({"selector": selector, "mtls": {"mode": "STRICT"}}),
+            );
+        }
+    }
+    if is_open && !verifies_clients {
+        return;
+    } else if is_open && node.known_selector.is_none() {
+        output.withhold(
+            origin,
+            "verifies clients, but its labels are unknown; add its Service with a selector",
+        );
+    }
+    let mut rules: Vec<Value> = Vec::new();
+    for listener in &node.listeners {
+        let tls = listener.field.get("tls");
+        let validation = tls.get("validation");
+        let names = validation
+            .get("subjectAlternativeNames")
+            .get("match")
+            .get("exact")
+            .texts();
+        let mut principals: BTreeSet<String> = BTreeSet::new();
+        for caller in callers.iter().filter(|it| it.targets.contains(&node.resource.index)) {
+            if validation.is_some() && !caller.has_certificate(&names) {
+                validation.note(format!(
+                    "{} is not allowed: the input does not show that it has an accepted certificate",
+                    caller.resource.name
+                ));
+            } else if tls.is_clean() {
+                principals.extend(caller.find_principals(input, callers));
+            }
+        }
+        if !principals.is_empty() {
+            let ports = [listener.port.to_string()];
+            rules.push(
+                json!({"from": [{"source": {"principals": principals}}], "to": [{"operation": {"ports": ports}}]}),
+            );
+        }
+    }
+    if is_open || !rules.is_empty() {
+        output.allow(origin, namespace, &node.name(), &node.selector(), rules);
+    }
+}
+
+/// An EgressPolicy is for a whole namespace, so it gets only the hosts that all nodes there may call.
+fn list_external_hosts(nodes: &VirtualNodes<'_>, callers: &[MeshCaller<'_>], namespace: &str) -> Vec<String> {
+    let mut hosts = vec!["*.amazonaws.com:443".to_owned()];
+    let local: Vec<_> = callers
+        .iter()
+        .filter(|it| it.node.is_some() && it.namespace() == namespace)
+        .collect();
+    for (index, node) in nodes.all.iter().filter(|(_, node)| node.is_external) {
+        let count = local.iter().filter(|it| it.targets.contains(index)).count();
+        if count == local.len() {
+            hosts.extend(node.listeners.iter().map(|it| format!("{}:{}", node.host, it.port)));
+        } else if count > 0 {
+            node.resource.spec.get("serviceDiscovery").error(format!(
+                "is blocked, because only some nodes in {namespace} may call it; add it to the EgressPolicy if all may"
+            ));
+        }
+    }
+    hosts
+}
+
+impl<'a> MeshCaller<'a> {
+    fn namespace(&self) -> &str {
+        self.node.map_or(self.resource.namespace, |node| node.namespace())
+    }
+
+    fn client_policies(&self) -> Vec<Field<'a>> {
+        let spec = &self.resource.spec;
+        let backends = spec
+            .get("backends")
+            .items()
+            .into_iter()
+            .map(|it| it.get("virtualService"));
+        backends
+            .chain([spec.get("backendDefaults")])
+            .filter_map(|it| it.get("clientPolicy").nonzero())
+            .collect()
+    }
+
+    fn note_client_policies(&self, nodes: &VirtualNodes<'_>) {
+        let calls_outside = self
+            .targets
+            .iter()
+            .filter_map(|it| nodes.all.get(it))
+            .any(|it| it.is_external);
+        for policy in self.client_policies() {
+            if calls_outside {
+                policy.error("is not converted for hosts outside the mesh; write a DestinationRule with tls");
+            } else {
+                policy.note_if_present("is replaced by mutual TLS with mesh certificates");
+            }
+        }
+    }
+
+    /// Whether it presents a certificate, which has one of `names` as far as its host or SDS secret shows.
+    fn has_certificate(&self, names: &[&str]) -> bool {
+        let mut certificates = self
+            .client_policies()
+            .into_iter()
+            .filter_map(|it| it.get("tls").get("certificate").present());
+        certificates.any(|certificate| {
+            let name = certificate
+                .get("sds")
+                .get("secretName")
+                .text()
+                .or(self.node.map(|node| node.host.as_str()));
+            names.is_empty() || name.is_some_and(|name| names.contains(&name))
+        })
+    }
+
+    /// Its pods' service accounts if no other workload has them, or else a new one with its name.
+    fn find_principals(&self, input: &Input<'_>, callers: &[MeshCaller<'_>]) -> Vec<String> {
+        let (name, namespace, origin) = (&self.resource.name, self.namespace(), &self.resource.spec);
+        if let Some(account) = input.options.accounts.get(name) {
+            return vec![account.principal()];
+        }
+        let selector = self.node.and_then(|node| node.known_selector.as_ref());
+        let (mut own, mut taken) = (BTreeSet::new(), BTreeSet::from(["default".to_owned()]));
+        for workload in input.workloads.iter().filter(|it| it.namespace == namespace) {
+            let is_own = selector.is_some_and(|it| selects(it, &workload.labels));
+            let accounts = if is_own { &mut own } else { &mut taken };
+            accounts.insert(workload.account.to_owned());
+        }
+        if own.is_empty() || !own.is_disjoint(&taken) {
+            let others = callers
+                .iter()
+                .filter(|it| it.resource.index != self.resource.index && it.namespace() == namespace);
+            taken.extend(others.map(|it| to_label(&it.resource.name)));
+            let mut account = to_label(name);
+            while taken.contains(&account) {
+                account = format!("{account}-{}", self.resource.index);
+            }
+            origin.note(format!(
+                "needs its own service account {namespace}/{account} to call its backends; --account '{name}=NAMESPACE/ACCOUNT' chooses another"
+            ));
+            own = BTreeSet::from([account]);
+        }
+        own.iter()
+            .filter_map(|it| Some(AccountRef::new(namespace, it)?.principal()))
+            .collect()
+    }
+}
