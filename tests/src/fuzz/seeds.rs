@@ -303,6 +303,9 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
                 "timeouts":{"request":"1s"},"backendRefs":[{"name":"pay","port":80}]}]}}"#,
             r#"{"apiVersion":"gateway.networking.k8s.io/v1","kind":"GRPCRoute","metadata":{"name":"pay"},"spec":{"rules":[
                 {"matches":[{"method":{"type":"RegularExpression","service":"a.*","method":"b"}}],"backendRefs":[]}]}}"#,
+            r#"{"apiVersion":"isthmus.dev/v1","kind":"EgressPolicy","spec":{"default":"deny"},"metadata":{"name":"base",
+                "namespace":"isthmus-system","annotations":{"isthmus.dev/guardrail":"true","isthmus.dev/guardrail-exceptions":
+                "- {name: a, namespace: shop, reason: b, expiresAt: 2030-01-31T18:00:00Z}"}}}"#,
             r#"{"apiVersion":"telemetry.istio.io/v1","kind":"Telemetry","metadata":{"name":"t"},"spec":{"tracing":[
                 {"randomSamplingPercentage":1.0,"customTags":{"a":{"literal":{"value":"b"}}}}]}}"#,
         ]),
