@@ -23,6 +23,8 @@ ha: false
 registry:
   # 1 or 3. Three nodes tolerate the loss of one.
   replicas: 1
+  # Serves the region's roots as a SPIFFE bundle endpoint, on port 15018 of the Service isthmus-registry.
+  bundleEndpoint: false
   storage:
     # The size and class cannot be changed after installation.
     size: 2Gi

@@ -15,6 +15,9 @@ spec:
   ingress:
     - ports: [{port: 15012}, {port: 8053}, {port: 8053, protocol: UDP}]
       from: [{namespaceSelector: {}}]
+{{- if .Values.registry.bundleEndpoint }}
+    - ports: [{port: 15018}]
+{{- end }}
     - ports: [{port: 15013}, {port: 15016}]
       from: [{podSelector: {matchLabels: {app.kubernetes.io/name: isthmus-registry}}}]
     - ports: [{port: 15016}]

@@ -34,6 +34,9 @@ spec:
     - {name: api, port: 15012}
     - {name: dns, port: 53, targetPort: 8053, protocol: UDP}
     - {name: dns-tcp, port: 53, targetPort: 8053}
+{{- if .Values.registry.bundleEndpoint }}
+    - {name: bundle, port: 15018}
+{{- end }}
 ---
 # For registries of other regions.
 apiVersion: v1
@@ -134,6 +137,9 @@ spec:
             - --set=listen.federation=0.0.0.0:15016
             - --set=listen.probes=0.0.0.0:15021
             - --set=listen.dns=0.0.0.0:8053
+{{- if .Values.registry.bundleEndpoint }}
+            - --set=listen.bundle=0.0.0.0:15018
+{{- end }}
             # Kubernetes does not limit the Services that select a pod.
             - --set=limits.workload_services=256
           env:
