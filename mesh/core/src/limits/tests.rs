@@ -136,6 +136,7 @@ fn reference_page_agrees_with_the_constants() {
         DIRECT_ENDPOINTS,
         REGION_DIRECT_ENDPOINTS,
         PEERS,
+        FOREIGN_TRUST_DOMAINS,
         TRUST_BUNDLE_SIZE,
         RECORD_SIZE,
         COMMAND_SIZE,
