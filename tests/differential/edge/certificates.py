@@ -40,12 +40,15 @@ class Authority:
     def issue(self, directory: Path, *hosts: str, use_rsa: bool = False) -> KeyPair:
         """Writes a pair for servers and clients. It overwrites the files one after the other, as `cp` would."""
         key = rsa.generate_private_key(65537, 2048) if use_rsa else ec.generate_private_key(ec.SECP256R1())
+        names = [x509.UniformResourceIdentifier(host) if "://" in host else x509.DNSName(host) for host in hosts]
+        signature_and_encipherment = x509.KeyUsage(True, False, use_rsa, False, False, False, False, False, False)
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         certificate = (
             self._begin(build_name(hosts[0]))
             .public_key(key.public_key())
-            .add_extension(x509.SubjectAlternativeName([x509.DNSName(host) for host in hosts]), critical=False)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(usages, critical=False)
+            .add_extension(signature_and_encipherment, critical=True)
             .sign(self._key, hashes.SHA256())
         )
         der = certificate.public_bytes(serialization.Encoding.DER)

@@ -1,0 +1,1 @@
+"""The SPIFFE features, with go-spiffe and the Python client."""
