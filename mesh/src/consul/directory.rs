@@ -1,7 +1,8 @@
 //! Chooses the instances that a client sees, and an address for each that works for this client.
 //!
 //! Interchangeable instances share the service's address, so that routes and retries apply. If the client can tell them
-//! apart, each gets its own: a connection meant for the tag `primary` must not reach a replica.
+//! apart or selects some, each gets its own: a connection meant for the tag `primary` must not reach a replica, even
+//! one that registers later.
 
 use std::{fmt, io, net::SocketAddr, sync::Arc};
 

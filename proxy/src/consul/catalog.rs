@@ -92,19 +92,19 @@ impl ResponseBuilder<'_> {
     fn build_rows(&self, name: &ServiceName) -> ApiResult<Vec<(ServiceInstance, Value)>> {
         let (query, directory) = (self.query, &self.directory);
         let instances = directory.list_instances(self.view, name, query.region.as_ref());
-        let mut is_shared = directory.are_interchangeable(&instances, query.region.as_ref());
+        let selects_all =
+            query.tags.is_empty() && query.node_meta.is_empty() && query.filter.is_none() && query.node.is_none();
+        let is_shared = selects_all && directory.are_interchangeable(&instances, query.region.as_ref());
         let mut rows = Vec::new();
         for mut instance in instances {
             self.complete_meta(&mut instance);
-            // A filter sees the application's own address, since the client's address depends on what it selects.
+            // A filter sees the application's own address, so that no port is opened for an instance that it drops.
             let own = instance.application_address(self.view, instance.port);
             let row = self.format_row(
                 &instance,
                 own.unwrap_or(SocketAddr::new(instance.endpoint.address, instance.port)),
             );
-            if !self.is_selected(&instance, &row)? {
-                is_shared = false;
-            } else if query.status.is_none_or(|status| status == instance.status()) {
+            if self.is_selected(&instance, &row)? && query.status.is_none_or(|status| status == instance.status()) {
                 rows.push((instance, row));
             }
         }

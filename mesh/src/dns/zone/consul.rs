@@ -62,7 +62,7 @@ impl DnsRecordSearch<'_> {
             return DnsZoneLookup::EndpointsNotLoaded(service.clone());
         }
         let mut instances = directory.list_instances(view, service, region);
-        let is_shared = directory.are_interchangeable(&instances, region);
+        let is_shared = lookup.tag.is_none() && directory.are_interchangeable(&instances, region);
         instances.retain(|it| it.is_usable() && lookup.tag.as_deref().is_none_or(|tag| it.has_tag(tag)));
         if instances.is_empty() {
             return DnsZoneLookup::NxDomain(ZONE);
