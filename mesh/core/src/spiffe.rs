@@ -8,6 +8,7 @@ pub mod jwt;
 mod pod_sni;
 pub mod sni;
 pub mod system;
+mod tenant_operator;
 
 pub use bundle::{BundleError, TrustBundle, encode_pem};
 pub use id::{SpiffeId, SpiffeIdError, TrustDomain};
@@ -17,3 +18,4 @@ pub use sni::{
     has_istio_token,
 };
 pub use system::SystemRole;
+pub use tenant_operator::TenantOperator;

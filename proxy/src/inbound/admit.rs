@@ -2,7 +2,7 @@
 //! service must allow the client. Deterministic, no I/O.
 
 use mesh::{
-    identity::{MeshSni, SniError, SpiffeId, TrustDomain},
+    identity::{MeshSni, SniError, SpiffeId, TenantOperator, TrustDomain},
     model::{EndpointId, ServiceName, View},
     rules::access::DecisionReason,
 };
@@ -29,7 +29,7 @@ pub(crate) enum AdmissionError {
     /// The SNI names another endpoint, perhaps one that previously had this address.
     #[error("endpoint {0} does not run here")]
     OtherEndpoint(EndpointId),
-    #[error("caller without certificate")]
+    #[error("caller without a workload certificate")]
     Anonymous,
     #[error("caller {0} is in another trust domain, and {1} is not exported to its region; export it there")]
     NotExported(SpiffeId, ServiceName),
@@ -111,6 +111,8 @@ pub(crate) fn check_caller(
     view: &View,
     served: Option<&InboundService>,
 ) -> Result<SpiffeId, AdmissionError> {
+    // A tenant's operator has no namespace, so it would pass the policies that deny its tenant's namespaces.
+    let caller = caller.filter(|id| TenantOperator::from_id(id).is_none());
     let caller = caller.ok_or(AdmissionError::Anonymous)?;
     let domain = caller.trust_domain();
     let Some(served) = served else {
@@ -249,5 +251,12 @@ mod tests {
         assert_eq!(reason(None, &view, None), Some("not-allowed"));
         assert_eq!(reason(Some(far), &view, Some(&[far])), None);
         assert_eq!(reason(Some(near), &view, Some(&[far])), Some("not-allowed"));
+    }
+
+    #[test]
+    fn tenants_operator_cannot_call_workloads() {
+        let id = SpiffeId::parse("spiffe://eu/tenant/shop/operator-read").expect("valid");
+        let checked = check_caller(Some(&id), &id.trust_domain(), &View::default(), None);
+        assert_eq!(checked, Err(AdmissionError::Anonymous));
     }
 }
