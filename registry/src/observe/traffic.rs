@@ -11,12 +11,15 @@ mod saved;
 pub(crate) mod taps;
 mod unreadable;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mesh::{
     edge::GatewaySelector,
     identity::SpiffeId,
-    model::{RegionId, ServiceName, WorkloadId},
+    model::{Namespace, RegionId, ServiceName, WorkloadId},
     runtime::clock,
     traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge, WaitingRequests, decode_report},
 };
@@ -335,6 +338,16 @@ impl TrafficStore {
     /// Returns the bucket length and the counts per time bucket, oldest first.
     pub(crate) fn time_series(&self, span: Duration, service: Option<&ServiceName>) -> (Duration, Vec<TrafficBucket>) {
         self.history.lock().time_series(span, service, self.now())
+    }
+
+    /// Like [`Self::time_series`], for all services of some namespaces.
+    pub(crate) fn time_series_in(
+        &self,
+        span: Duration,
+        namespaces: &BTreeSet<Namespace>,
+    ) -> (Duration, Vec<TrafficBucket>) {
+        let is_selected = |service: &ServiceName| namespaces.contains(service.namespace());
+        self.history.lock().time_series_where(span, is_selected, self.now())
     }
 }
 

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, iter, time::Duration};
 
-use mesh::traffic::TrafficBucket;
+use mesh::{
+    model::Namespace,
+    traffic::{RequestStats, TrafficBucket, TrafficEdge},
+};
 use prost::Message;
 use proto::{
     admin::v1::{self as pb},
@@ -11,7 +14,12 @@ use proto::{
 };
 
 use super::{AdminHandler, saturate_to_u64, status::policies};
-use crate::{api::fields::parse_optional, cluster_rpc::NodeClients, context::ApiResult, error::check_parsed_field};
+use crate::{
+    api::fields::{parse_optional, parse_set},
+    cluster_rpc::NodeClients,
+    context::ApiResult,
+    error::check_parsed_field,
+};
 
 /// Used when the request specifies no time window.
 const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
@@ -24,6 +32,8 @@ impl AdminHandler {
     pub(crate) async fn get_traffic(&self, mut request: pb::TrafficRequest) -> ApiResult<pb::TrafficReply> {
         let reading = self.read_local().await?;
         let service = parse_optional("service", &request.service)?;
+        let namespaces: BTreeSet<Namespace> = parse_set("namespaces", &request.namespaces)?;
+        let is_by_namespace = request.service.is_empty() && !namespaces.is_empty();
         let span = match request.within_ms {
             0 => DEFAULT_WINDOW,
             ms => Duration::from_millis(ms),
@@ -42,7 +52,10 @@ impl AdminHandler {
             return Ok(reply);
         }
         if request.course {
-            let (step, course) = traffic.time_series(span, service.as_ref());
+            let (step, course) = match is_by_namespace {
+                true => traffic.time_series_in(span, &namespaces),
+                false => traffic.time_series(span, service.as_ref()),
+            };
             reply.step_ms = saturate_to_u64(step.as_millis());
             reply.course = course.iter().map(TrafficBucket::to_proto).collect();
         } else {
@@ -57,17 +70,8 @@ impl AdminHandler {
                 edges.extend(visits.into_iter().map(|edge| (edge, true)));
             }
             reply.over_ms = saturate_to_u64(over.as_millis());
-            edges.sort_by_cached_key(|((_, counts), _)| std::cmp::Reverse(counts.slo_total(None)));
-            let mut bytes_left = RESPONSE_BYTES_MAX;
-            let shown = edges.iter().map(|((edge, counts), by_callee)| Traffic {
-                by_callee: *by_callee,
-                ..edge.to_proto(counts)
-            });
-            let fits = |message: &Traffic| {
-                bytes_left = bytes_left.saturating_sub(message.encoded_len());
-                bytes_left > 0
-            };
-            reply.traffic = shown.take_while(fits).collect();
+            edges.retain(|((edge, _), _)| !is_by_namespace || namespaces.contains(edge.callee.service.namespace()));
+            reply.traffic = encode_busiest_edges(edges);
         }
         if request.whole_region {
             let mut others = NodeClients::default();
@@ -101,6 +105,21 @@ impl AdminHandler {
             ..pb::TrafficReply::default()
         })
     }
+}
+
+/// Encodes as many edges as fit in a response. The flag says whether the callee counted the edge.
+fn encode_busiest_edges(mut edges: Vec<((TrafficEdge, RequestStats), bool)>) -> Vec<Traffic> {
+    edges.sort_by_cached_key(|((_, counts), _)| std::cmp::Reverse(counts.slo_total(None)));
+    let mut bytes_left = RESPONSE_BYTES_MAX;
+    let shown = edges.iter().map(|((edge, counts), by_callee)| Traffic {
+        by_callee: *by_callee,
+        ..edge.to_proto(counts)
+    });
+    let fits = |message: &Traffic| {
+        bytes_left = bytes_left.saturating_sub(message.encoded_len());
+        bytes_left > 0
+    };
+    shown.take_while(fits).collect()
 }
 
 /// Drops the server-side counts of caller-callee pairs that the client side also reports, so that no request counts

@@ -219,17 +219,37 @@ impl TrafficHistory {
         service: Option<&ServiceName>,
         now: Duration,
     ) -> (Duration, Vec<TrafficBucket>) {
+        self.sum_time_series(span, service.map(|_| self.edges_of_service(service)), now)
+    }
+
+    /// Like [`Self::time_series`], for several services. Scans all edges.
+    pub(super) fn time_series_where(
+        &self,
+        span: Duration,
+        is_selected: impl Fn(&ServiceName) -> bool,
+        now: Duration,
+    ) -> (Duration, Vec<TrafficBucket>) {
+        let edges = self.edges.iter().filter(|(edge, _)| is_selected(&edge.callee.service));
+        self.sum_time_series(span, Some(edges), now)
+    }
+
+    /// Without `edges`, returns the totals.
+    fn sum_time_series<'a>(
+        &self,
+        span: Duration,
+        edges: Option<impl Iterator<Item = (&'a TrafficEdge, &'a [PackedBuckets; 3])>>,
+        now: Duration,
+    ) -> (Duration, Vec<TrafficBucket>) {
         let scale = SCALES.iter().position(|(_, kept, _)| span <= *kept);
         let scale = scale.unwrap_or(SCALES.len() - 1);
         let from = first_bucket_in_span(scale, span, now);
         let mut course = BTreeMap::<u32, TrafficBucket>::new();
-        if service.is_none() {
+        if edges.is_none() {
             course.extend(self.totals[scale].range(from..).map(|(slot, sum)| (*slot, sum.clone())));
-        } else {
-            for (edge, scales) in self.edges_of_service(service) {
-                for (slot, counts) in scales[scale].buckets_since(from) {
-                    add_to_bucket(course.entry(slot).or_default(), &edge.callee, &counts);
-                }
+        }
+        for (edge, scales) in edges.into_iter().flatten() {
+            for (slot, counts) in scales[scale].buckets_since(from) {
+                add_to_bucket(course.entry(slot).or_default(), &edge.callee, &counts);
             }
         }
         let dated = |(slot, sum)| TrafficBucket {
