@@ -3,7 +3,10 @@
 
 use std::fmt;
 
-use mesh::identity::{SpiffeId, SystemRole, TrustDomain, system};
+use mesh::{
+    identity::{SpiffeId, SystemRole, TenantOperator, TrustDomain, system},
+    model::TenantId,
+};
 use thiserror::Error;
 
 /// A caller's role in this region, derived from its certificate.
@@ -27,7 +30,8 @@ pub enum CallerRole {
     Registry,
     /// A registry node of a trusted peer region.
     Peer,
-    /// Any other valid certificate, such as a workload of another region.
+    /// Any other valid certificate, such as a workload of another region. A tenant's operator has no role in the
+    /// region as a whole either: see [`MethodPermission::tenant`].
     Foreigner,
 }
 
@@ -108,6 +112,8 @@ pub struct MethodPermission {
     pub who: &'static [CallerRole],
     /// Documents further checks that the handler makes.
     pub within: &'static str,
+    /// What a tenant's operator with one of the allowed roles may do. If empty, it is refused.
+    pub tenant: &'static str,
 }
 
 impl MethodPermission {
@@ -119,11 +125,12 @@ impl MethodPermission {
 }
 
 macro_rules! rules {
-    ($($service:literal { $($method:literal [$($who:ident)*] $within:literal)* })*) => {
+    ($($service:literal { $($method:literal [$($who:ident)*] $within:literal $(tenant $tenant:literal)?)* })*) => {
         &[$($(MethodPermission {
             method: concat!("/isthmus.", $service, "/", $method),
             who: &[$(CallerRole::$who),*],
             within: $within,
+            tenant: concat!("" $(, $tenant)?),
         },)*)*]
     };
 }
@@ -147,29 +154,29 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
             for a workload, only its own name"
     }
     "admin.v1.Admin" {
-        "GetStatus" [Reader] ""
+        "GetStatus" [Reader] "" tenant "nodes, peers and gateways; its own counts, proxies and warnings"
         "Diagnose" [Reader] ""
-        "ListServices" [Reader] ""
-        "ListEndpoints" [Reader] ""
-        "RemoveService" [Operator] ""
-        "SetMaintenance" [Operator] ""
+        "ListServices" [Reader] "" tenant "its services"
+        "ListEndpoints" [Reader] "" tenant "its services"
+        "RemoveService" [Operator] "" tenant "its services"
+        "SetMaintenance" [Operator] "" tenant "its registered workloads"
         "SetDirectEndpoints" [Operator] "only endpoints without a proxy, and no loopback or link-local address"
         "ListDirectServices" [Reader] ""
         "Resolve" [Reader] ""
-        "Why" [Reader] ""
-        "ListTenants" [Reader] ""
+        "Why" [Reader] "" tenant "its services"
+        "ListTenants" [Reader] "" tenant "itself"
         "PutTenant" [Operator] ""
         "RemoveTenant" [Operator] ""
-        "ListExports" [Reader] ""
-        "PutExport" [Operator] ""
-        "SetExport" [Operator] ""
-        "RemoveExport" [Operator] ""
+        "ListExports" [Reader] "" tenant "its services"
+        "PutExport" [Operator] "" tenant "its services"
+        "SetExport" [Operator] "" tenant "its services"
+        "RemoveExport" [Operator] "" tenant "its services"
         "PutImportPolicy" [Administrator] ""
         "CreateToken" [Administrator] ""
         "CreatePeerToken" [Administrator] ""
         "CreateNodeToken" [Administrator] ""
         "JoinPeer" [Administrator Controller] ""
-        "ListPeers" [Reader] ""
+        "ListPeers" [Reader] "" tenant "only its own imports"
         "RemovePeer" [Administrator Controller] ""
         "ListTrustDomains" [Reader] ""
         "AddTrustDomain" [Administrator] ""
@@ -179,29 +186,31 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "GetAuthority" [Reader] ""
         "RemoveNode" [Administrator] ""
         "StartDrill" [Operator] ""
-        "RenewDrill" [Operator] ""
-        "EndDrill" [Operator] ""
-        "ListDrills" [Reader] ""
-        "RunDrill" [Operator] ""
-        "GetDrillRun" [Reader Registry] ""
-        "ListDrillRuns" [Reader] ""
+        "RenewDrill" [Operator] "" tenant "drills of its services"
+        "EndDrill" [Operator] "" tenant "drills of its services"
+        "ListDrills" [Reader] "" tenant "drills that affect it"
+        "RunDrill" [Operator] "" tenant "one of its services, with guards"
+        "GetDrillRun" [Reader Registry] "" tenant "drills of its services"
+        "ListDrillRuns" [Reader] "" tenant "drills of its services"
         "Evacuate" [Operator] ""
         "WhatIf" [Reader Registry] "each peer reports only the services that it shares with this region"
+            tenant "its services"
         "ReleaseUnverified" [Operator] ""
         "SaveSnapshot" [Administrator] "a snapshot contains the CA key, so read access is not enough"
-        "ListAccounts" [Reader] ""
+        "ListAccounts" [Reader] "" tenant "its accounts"
         "SetAccount" [Administrator] ""
         "RemoveAccount" [Administrator] ""
         "AddOperator" [Administrator] ""
-        "Apply" [Operator] "import policies need the role administer"
-        "ListObjects" [Reader] ""
-        "GetTraffic" [Reader Registry] ""
-        "ListEvents" [Reader] ""
+        "Apply" [Operator] "import policies need the role administer" tenant "objects that affect only itself"
+        "ListObjects" [Reader] "" tenant "its objects, and region-wide policies"
+        "GetTraffic" [Reader Registry] "" tenant "requests to its services"
+        "ListEvents" [Reader] "" tenant "its own, and those of nodes, peers and gateways"
         "TapRequests" [Operator Registry] "request paths may contain personal data, so read access is not enough"
-        "TapPeers" [Operator Registry] "each peer decides what it returns"
+            tenant "requests to its services"
+        "TapPeers" [Operator Registry] "each peer decides what it returns" tenant "requests to its services"
         "TakeVisits" [Registry] "the leader forwards the submitted data to a peer"
-        "ListObjectives" [Reader Registry] ""
-        "GetServiceHealth" [Reader Registry] ""
+        "ListObjectives" [Reader Registry] "" tenant "its services"
+        "GetServiceHealth" [Reader Registry] "" tenant "its services"
         "ListEndpointLoad" [Registry] ""
         "GetDrillTraffic" [Registry] "the leader filters what it forwards to a peer"
         "GetPodWatchStatus" [Registry] ""
@@ -259,6 +268,13 @@ pub enum MethodAuthzError {
         /// Describes the allowed roles.
         needs: String,
     },
+    /// The caller is a tenant's operator, and the method is closed to those or to its role.
+    #[error("an operator of tenant {tenant} is not allowed to call {method}; it needs {needs}")]
+    Tenant {
+        tenant: TenantId,
+        method: &'static str,
+        needs: &'static str,
+    },
 }
 
 fn describe_caller(caller: Option<&SpiffeId>, who: CallerRole) -> String {
@@ -276,6 +292,12 @@ pub fn authorize_method(
 ) -> Result<&'static MethodPermission, MethodAuthzError> {
     let rule = METHOD_PERMISSIONS.iter().find(|rule| rule.method == method);
     let rule = rule.ok_or_else(|| MethodAuthzError::Unknown(method.chars().take(100).collect()))?;
+    if let Some(operator) = caller
+        .filter(|id| id.trust_domain() == *own)
+        .and_then(TenantOperator::from_id)
+    {
+        return authorize_tenant_operator(operator, rule);
+    }
     let who = CallerRole::from_identity(caller, own);
     if rule.allows(who) {
         return Ok(rule);
@@ -287,6 +309,23 @@ pub fn authorize_method(
         method: rule.method,
         needs: needs.join(" and "),
     })
+}
+
+fn authorize_tenant_operator(
+    operator: TenantOperator,
+    rule: &'static MethodPermission,
+) -> Result<&'static MethodPermission, MethodAuthzError> {
+    let role = match operator.role {
+        SystemRole::OperatorOperate => CallerRole::Operator,
+        _ => CallerRole::Reader,
+    };
+    let needs = match rule.tenant {
+        "" => "credentials for the whole region",
+        _ if rule.allows(role) => return Ok(rule),
+        _ => "the role operate",
+    };
+    let (tenant, method) = (operator.tenant, rule.method);
+    Err(MethodAuthzError::Tenant { tenant, method, needs })
 }
 
 const fn describe_role(who: CallerRole) -> &'static str {
@@ -311,11 +350,13 @@ const fn describe_role(who: CallerRole) -> &'static str {
 /// Renders the permission table for SECURITY.md.
 #[must_use]
 pub fn markdown_table() -> String {
-    let mut text = String::from("| method | who may call it | restrictions |\n|---|---|---|\n");
+    let mut text =
+        String::from("| method | who may call it | restrictions | a tenant's operator |\n|---|---|---|---|\n");
     for rule in METHOD_PERMISSIONS {
         let who: Vec<_> = rule.who.iter().map(|who| who.as_str()).collect();
         let method = rule.method.trim_start_matches("/isthmus.");
-        text += &format!("| `{method}` | {} | {} |\n", who.join(", "), rule.within);
+        let tenant = if rule.tenant.is_empty() { "refused" } else { rule.tenant };
+        text += &format!("| `{method}` | {} | {} | {tenant} |\n", who.join(", "), rule.within);
     }
     text += "\n| page | what it shows |\n|---|---|\n";
     for (path, what) in HTTP_ENDPOINTS {

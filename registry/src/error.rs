@@ -47,6 +47,9 @@ pub(crate) enum RegistryApiError {
     /// The caller's role may not call this method.
     #[error(transparent)]
     MethodDenied(#[from] MethodAuthzError),
+    /// A tenant's operator asked for something beyond its tenant.
+    #[error("{0}")]
+    OutsideTenant(String),
     /// The caller exceeded a per-caller limit.
     #[error("{bound} {what} is the maximum for one caller ({setting}); try again in {wait:?}")]
     Limited {
@@ -166,6 +169,9 @@ impl RegistryApiError {
 
             Self::NotFound { .. } | Self::Mistyped { .. } | Self::NotEvacuated(_) => (Code::NotFound, Never),
             Self::Limited { .. } | Self::Busy { .. } => (Code::ResourceExhausted, Later),
+            Self::MethodDenied(MethodAuthzError::Tenant { .. }) | Self::OutsideTenant(_) => {
+                (Code::PermissionDenied, Never)
+            }
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),
             Self::Stopping | Self::StalePods | Self::Empty => (Code::Unavailable, Later),

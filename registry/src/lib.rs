@@ -38,6 +38,7 @@ pub mod raft;
 mod registration;
 mod rollout;
 mod tags;
+mod tenant_scope;
 pub mod watch;
 mod what_if;
 

@@ -12,6 +12,8 @@ mod operated;
 mod pods;
 #[path = "node/policies.rs"]
 mod policies;
+#[path = "node/teams.rs"]
+mod teams;
 #[path = "node/world.rs"]
 mod world;
 

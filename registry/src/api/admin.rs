@@ -23,6 +23,7 @@ mod routing;
 mod source_view;
 mod status;
 mod taps;
+mod tenant_admin;
 mod tenants;
 mod tokens;
 mod traffic;
@@ -32,12 +33,13 @@ mod what_if;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mesh::model::Timestamp;
+use mesh::{identity::TenantOperator, model::Timestamp};
 use proto::{admin::v1 as pb, registry::v1::IssueReply};
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
+use self::tenant_admin::TenantAdmin;
 use crate::{
     authz::CallerRole,
     catalog::{CatalogCommand, CatalogState},
@@ -55,6 +57,8 @@ pub(crate) struct AdminHandler {
     operator: Arc<str>,
     /// The caller's role, for checks beyond the permission table.
     who: CallerRole,
+    /// Set if the caller is limited to a tenant. Its calls go through [`TenantAdmin`].
+    tenant_operator: Option<TenantOperator>,
     /// Expiry of the client certificate, if it belongs to a person. `None` for the shared admin certificate that each
     /// node renews on disk.
     personal_expiry: Option<Timestamp>,
@@ -72,6 +76,7 @@ impl AdminHandler {
             parts,
             operator: "nobody".into(),
             who: CallerRole::Newcomer,
+            tenant_operator: None,
             personal_expiry: None,
         }
     }
@@ -165,15 +170,33 @@ impl AdminApi {
     }
 }
 
-/// Implements each listed gRPC method by calling the [`AdminHandler`] method of the same name.
+/// Implements each listed gRPC method by calling the [`AdminHandler`] method of the same name or, for a tenant's
+/// operator, that of [`TenantAdmin`].
 macro_rules! methods {
     ($($method:ident($message:ty) -> $answer:ty;)*) => {
+        /// The admin methods as a tenant's operator gets them. Each refuses unless it is overridden.
+        #[tonic::async_trait]
+        trait TenantMethods: Sync {
+            $(
+                async fn $method(&self, _request: $message) -> ApiResult<$answer> {
+                    Err(RegistryApiError::OutsideTenant("this call needs credentials for the whole region".to_owned()))
+                }
+            )*
+        }
+
         #[tonic::async_trait]
         impl pb::admin_server::Admin for AdminApi {
             $(
                 async fn $method(&self, request: Request<$message>) -> Result<Response<$answer>, Status> {
                     let (metadata, extensions, message) = request.into_parts();
-                    let result = self.begin_call(metadata, extensions).$method(message).await;
+                    let handler = self.begin_call(metadata, extensions);
+                    let result = match handler.tenant_operator.clone() {
+                        None => handler.$method(message).await,
+                        Some(operator) => match TenantAdmin::new(handler, &operator).await {
+                            Ok(admin) => admin.$method(message).await.map_err(|error| admin.scope.filter_error(error)),
+                            Err(error) => Err(error),
+                        },
+                    };
                     let reply = result.map_err(|error| self.count_error(error))?;
                     Ok(Response::from_parts(self.response_metadata(), reply, Extensions::new()))
                 }

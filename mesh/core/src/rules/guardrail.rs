@@ -75,6 +75,14 @@ impl Guardrail {
     }
 }
 
+/// Removes the exceptions that `is_kept` rejects from an object, for a reader who may not see them.
+pub fn retain_exceptions(object: &mut Value, is_kept: impl FnMut(&GuardrailException) -> bool) {
+    if let Some(mut guardrail) = Guardrail::from_metadata(&object["metadata"]).filter(|it| !it.exceptions.is_empty()) {
+        guardrail.exceptions.retain(is_kept);
+        guardrail.annotate(&mut object["metadata"]);
+    }
+}
+
 /// Whether the author of an object meant it to be a guardrail.
 pub(super) fn is_marked(metadata: &Value) -> bool {
     let maps = ["annotations", "labels"].map(|key| metadata[key].as_object());

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mesh::{
+    identity::TenantOperator,
     model::{Export, ExportAudience, ImportPolicy, OverrideId, ServiceName, Tenant, TenantId},
     net::grpc::{CertificateExpiry, GrpcCaller},
 };
@@ -28,6 +29,7 @@ impl AdminHandler {
         let who = caller.map(|caller| CallerRole::from_identity(caller.id.as_ref(), &self.parts.trust_domain));
         Self {
             who: who.unwrap_or(self.who),
+            tenant_operator: caller.and_then(|caller| TenantOperator::from_id(caller.id.as_ref()?)),
             personal_expiry: name.map(|_| CertificateExpiry::from_request(request).unwrap_or_default()),
             parts: Arc::clone(&self.parts),
             operator: operator.unwrap_or_else(|| Arc::clone(&self.operator)),

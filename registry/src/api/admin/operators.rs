@@ -1,21 +1,34 @@
-//! Issues operator certificates, which carry a person's name and role.
+//! Issues operator certificates, which carry a person's name, role and optional tenant.
 
-use mesh::{identity::SystemRole, model::ServiceAccount, runtime::clock};
+use std::sync::Arc;
+
+use mesh::{
+    identity::{SpiffeId, SystemRole, TenantOperator},
+    model::{ServiceAccount, TenantId},
+    runtime::clock,
+};
 use proto::{admin::v1 as pb, registry::v1::IssueReply};
 
 use super::AdminHandler;
 use crate::{
     api::{certificate, fields::invalid_field},
     authority::OPERATOR_LIFETIME,
+    catalog::CatalogState,
     context::ApiResult,
-    error::check_parsed_field,
+    error::{RegistryApiError, check_parsed_field},
+    lookup,
+    tenant_scope::TenantScope,
 };
+
+/// From this feature level on, every node accepts such operators, and limits the traffic that it reports for them.
+const TENANT_OPERATORS_LEVEL: u32 = 10;
 
 impl AdminHandler {
     pub(crate) async fn add_operator(&self, request: pb::AddOperatorRequest) -> ApiResult<IssueReply> {
         // Operator names are DNS labels, like service account names.
         let name: ServiceAccount = check_parsed_field("name", request.name.parse())?;
-        let role = match request.role.as_str() {
+        let (role, tenant) = request.role.split_once(':').unzip();
+        let role = match role.unwrap_or(&request.role) {
             "read" => SystemRole::OperatorRead,
             "operate" => SystemRole::OperatorOperate,
             "administer" => SystemRole::Operator,
@@ -27,7 +40,10 @@ impl AdminHandler {
             }
         };
         let state = self.latest_state().await?;
-        let id = role.id(&self.parts.trust_domain);
+        let id = match tenant {
+            Some(tenant) => self.build_tenant_operator_id(&state, role, tenant)?,
+            None => role.id(&self.parts.trust_domain),
+        };
         let subject = (&id, Some(name.as_str()));
         let now = clock::wall();
         // Limit the new certificate to the caller's own expiry, or operators could extend their access by adding
@@ -39,5 +55,45 @@ impl AdminHandler {
         let issued = certificate::sign_csr(&state, &request.csr, subject, lifetime, now)?;
         self.log_audit(&format!("operator {name}"), "none", &request.role);
         Ok(certificate::build_issue_reply(&state, &id, issued))
+    }
+
+    fn build_tenant_operator_id(
+        &self,
+        state: &Arc<CatalogState>,
+        role: SystemRole,
+        tenant: &str,
+    ) -> ApiResult<SpiffeId> {
+        let (method, needs, level) = ("a tenant's operator", TENANT_OPERATORS_LEVEL, state.level());
+        if level < needs {
+            return Err(RegistryApiError::Unsupported { method, needs, level });
+        }
+        if !TenantOperator::ROLES.contains(&role) {
+            return Err(invalid_field(
+                "role",
+                "administer cannot be limited to a tenant; use read or operate",
+            ));
+        }
+        let tenant: TenantId = check_parsed_field("tenant", tenant.parse())?;
+        let Some(record) = state.tenant(&tenant) else {
+            let known = state.tenants().map(|it| it.id.to_string());
+            return Err(lookup::not_found_error(
+                "tenant",
+                &tenant,
+                known,
+                "isthmus tenants lists them",
+            ));
+        };
+        let namespace_limit = (record.region != self.parts.config.region).then(|| record.namespaces.clone());
+        let operator = TenantOperator {
+            tenant,
+            role,
+            namespace_limit,
+        };
+        // Issue no credentials that would be refused at once.
+        TenantScope::new(Arc::clone(state), &operator)?;
+        let too_long = "belongs to a peer, and its namespaces do not fit in a certificate; split the tenant";
+        operator
+            .to_id(&self.parts.trust_domain)
+            .map_err(|_| invalid_field("tenant", too_long))
     }
 }

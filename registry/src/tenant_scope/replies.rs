@@ -1,0 +1,92 @@
+//! Removes what belongs to other tenants from status, events, traffic and route explanations. Deterministic, no I/O.
+
+use mesh::model::Endpoint;
+use proto::admin::v1 as pb;
+
+use super::TenantScope;
+
+impl TenantScope {
+    fn count_endpoints(&self, is_counted: impl Fn(&Endpoint) -> bool) -> u64 {
+        let all = self.state.all_endpoints();
+        all.filter(|it| self.owns_namespace(it.service.namespace().as_str()) && is_counted(it))
+            .count() as u64
+    }
+
+    /// Keeps the region's nodes, peers and gateways. Fields that are not named here are withheld.
+    pub(crate) fn filter_status(&self, mut status: pb::Status) -> pb::Status {
+        status
+            .subscribers
+            .retain(|it| it.name.strip_prefix("proxy/").and_then(|id| self.owns_workload(id)) == Some(true));
+        status.warnings.retain(|text| self.mentions_own(text));
+        status.warnings.iter_mut().for_each(|text| self.redact(text));
+        status.peers.iter_mut().for_each(|peer| self.filter_peer(peer));
+        let services = self.state.services();
+        pb::Status {
+            position: status.position,
+            nodes: status.nodes,
+            peers: status.peers,
+            subscribers: status.subscribers,
+            services: services
+                .filter(|it| self.owns_namespace(it.name.namespace().as_str()))
+                .count() as u64,
+            endpoints: self.count_endpoints(|_| true),
+            version: status.version,
+            trust_domain: status.trust_domain,
+            warnings: status.warnings,
+            gateways: status.gateways,
+            unreachable_gateways: status.unreachable_gateways,
+            level: status.level,
+            ..pb::Status::default()
+        }
+    }
+
+    pub(crate) fn filter_peer(&self, peer: &mut pb::Peer) {
+        peer.imported_endpoints = self.count_endpoints(|it| it.locality.region.as_str() == peer.region);
+        if let Some(import) = &mut peer.import {
+            import.services.retain(|service| self.owns_service(service));
+        }
+        self.redact(&mut peer.divergence);
+        self.redact(&mut peer.last_error);
+    }
+
+    /// Returns whether to keep the event.
+    pub(crate) fn filter_event(&self, event: &mut pb::Event) -> bool {
+        let is_kept = match event.kind.as_str() {
+            "peer" | "gateway" | "restart" => true,
+            "tenant" => event.name == self.tenant.as_str(),
+            "object" => self.mentions_own(&event.name),
+            "drill" => self.filter_drill_event(event),
+            _ => self.owns_service(&event.name),
+        };
+        if is_kept {
+            self.redact(&mut event.text);
+        }
+        is_kept
+    }
+
+    pub(crate) fn filter_tap(&self, reply: &mut pb::TapReply) {
+        reply.sightings.retain(|seen| self.owns_service(&seen.service));
+        for seen in &mut reply.sightings {
+            self.redact(&mut seen.rule);
+        }
+    }
+
+    /// A route that an operator of the region wrote can lead to another tenant's endpoints.
+    pub(crate) fn filter_route_explanation(&self, reply: &mut pb::WhyReply) {
+        let mut hidden: Vec<String> = Vec::new();
+        reply.candidates.retain(|candidate| {
+            let other = candidate
+                .endpoint
+                .as_ref()
+                .filter(|it| !self.owns_namespace(&it.namespace));
+            hidden.extend(other.map(|endpoint| endpoint.id.clone()));
+            other.is_none()
+        });
+        reply.admissions.retain_mut(|admission| {
+            admission.endpoints.retain(|id| !hidden.contains(id));
+            !admission.endpoints.is_empty()
+        });
+        self.redact(&mut reply.verdict);
+        self.redact(&mut reply.rule);
+    }
+}
