@@ -56,6 +56,9 @@ pub(crate) enum OperatorsCommand {
         /// The operator's role
         #[arg(long, value_enum)]
         role: OperatorRole,
+        /// Limit the role read or operate to this tenant's namespaces
+        #[arg(long)]
+        tenant: Option<mesh::model::TenantId>,
         /// The directory to create [default: ./NAME]
         #[arg(long, value_name = "DIR")]
         to: Option<PathBuf>,
