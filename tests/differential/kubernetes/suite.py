@@ -10,6 +10,7 @@ from differential.kubernetes.cluster import Cluster
 from differential.kubernetes.namespace import Namespace
 from differential.kubernetes.scenarios import (
     admission,
+    guardrails,
     headless,
     membership,
     new_routes,
@@ -47,6 +48,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
 # These change the installation, so they run alone, in this order.
 EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
     "registry-down": routing.stop_registry,
+    "guardrail": guardrails.override_permissive,
     "check": operations.check_installation,
     "restricted": admission.run_restricted,
     "cni-agent-down": admission.stop_cni_agent,
