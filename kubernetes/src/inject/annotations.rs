@@ -56,7 +56,7 @@ impl CaptureOptions {
 pub(super) struct InjectOptions {
     /// `isthmus.dev/proxy-cpu`, `-memory`, `-cpu-limit`, `-memory-limit`. Default: the cluster's `sidecar.resources`.
     pub(super) resources: Value,
-    /// `isthmus.dev/rate-limit-service`: whether the proxy serves Envoy's rate limit service. Default false.
+    /// `isthmus.dev/rate-limit-service`: whether the proxy serves Envoy's rate limit service. Default `disabled`.
     pub(super) serves_rate_limits: bool,
     pub(super) capture: CaptureOptions,
     /// `isthmus.dev/consul`: whether the proxy serves Consul's API and names. Default false.

@@ -81,7 +81,7 @@ impl RateLimitService {
     fn admit_unknown_domain(&self, request: &RateLimitRequest) -> RateLimitResponse {
         let domain: String = request.domain.chars().take(100).collect();
         self.stats.unknown_domain.increment(1);
-        self.stats.warn(format_args!(
+        self.stats.domain_warning.log(format_args!(
             "domain {domain:?} is not limited: no ConfigMap in namespace {} defines it; add one with `isthmus apply`",
             self.namespace
         ));

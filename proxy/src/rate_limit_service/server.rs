@@ -99,7 +99,7 @@ impl RateLimitServer {
             Ok(frame) => build_response(frame),
             Err(status) => {
                 self.service.stats.failed.increment(1);
-                self.service.stats.warn(status.message());
+                self.service.stats.error_warning.log(status.message());
                 status.into_http()
             }
         })

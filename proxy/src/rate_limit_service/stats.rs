@@ -22,7 +22,8 @@ pub(super) struct ServiceStats {
     registry: MetricsRegistry,
     /// By domain, descriptor and result.
     hits: Mutex<HashMap<[String; 3], Counter>>,
-    warned_at: Mutex<Option<Instant>>,
+    pub(super) domain_warning: ThrottledWarning,
+    pub(super) error_warning: ThrottledWarning,
 }
 
 impl ServiceStats {
@@ -40,7 +41,8 @@ impl ServiceStats {
             overflows: registry.counter("isthmus_rate_limit_service_overflows_total", help, &[]),
             registry: registry.clone(),
             hits: Mutex::default(),
-            warned_at: Mutex::default(),
+            domain_warning: ThrottledWarning::default(),
+            error_warning: ThrottledWarning::default(),
         }
     }
 
@@ -59,9 +61,15 @@ impl ServiceStats {
         });
         counter.increment(hits);
     }
+}
 
-    pub(super) fn warn(&self, message: impl Display) {
-        let mut warned_at = self.warned_at.lock();
+/// Holds the time of the last warning of one kind.
+#[derive(Default)]
+pub(super) struct ThrottledWarning(Mutex<Option<Instant>>);
+
+impl ThrottledWarning {
+    pub(super) fn log(&self, message: impl Display) {
+        let mut warned_at = self.0.lock();
         if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *warned_at = Some(clock::now());
             drop(warned_at);
