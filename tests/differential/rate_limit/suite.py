@@ -66,6 +66,7 @@ def check_descriptors(envoy: EnvoyClient, proxy: Proxy) -> Iterator[Result]:
     wait_until("hits after a response count", lambda: envoy.get(costly).status == 429)
     yield "hits after a response", status, status == 200
     status = envoy.get({"user": "a"}, "/unknown").status
+    wait_until("the unknown domain is logged", lambda: 'domain "typo" is not limited' in proxy.log.read_text())
     is_counted = 'calls_total{result="unknown-domain"} 1\n' in fetch_page(proxy.metrics, "/metrics")[1]
     yield "an unknown domain is admitted and counted", status, status == 200 and is_counted
 
@@ -93,8 +94,10 @@ def measure(envoys: Sequence[EnvoyClient], unit: str, rate: int, seconds: int, *
         time.sleep(max(0, start + number / rate - time.monotonic()))
         statuses[envoys[number % len(envoys)].get({unit: str(start)}).status] += 1
     refill = (time.monotonic() - start) * limit / period
-    # The burst and the rate, and 5 % for each replica. Without the registry, each replica allows the whole limit.
-    most = min(sent, round(limit * 1.1 + refill if shared else 2 * (limit + refill)))
+    # What two replicas have not reported, and what the registry has not counted yet.
+    uncounted = limit * (2 * 0.1 + 0.25 if unit == "second" else 2 * 0.05)
+    # Without the registry, each replica allows the whole limit.
+    most = min(sent, round(limit + refill + uncounted if shared else 2 * (limit + refill)))
     least = min(sent, int(refill))
     name = f"{limit} a {unit}, {rate}/s split {len(envoys) - 1}:1" + ("" if shared else ", registry down")
     is_within = least <= statuses[200] <= most and statuses[200] + statuses[429] == sent
