@@ -20,12 +20,13 @@ pub enum SourceMesh {
 }
 
 /// The domains of each mesh's API groups, labels and annotations.
-const DOMAINS: [(&str, SourceMesh); 8] = [
+const DOMAINS: [(&str, SourceMesh); 9] = [
     ("appmesh.k8s.aws", SourceMesh::AppMesh),
     ("cilium.io", SourceMesh::Cilium),
     ("io.cilium", SourceMesh::Cilium),
     ("consul.hashicorp.com", SourceMesh::Consul),
     ("istio.io", SourceMesh::Istio),
+    ("istio-injection", SourceMesh::Istio),
     ("linkerd.io", SourceMesh::Linkerd),
     ("smi-spec.io", SourceMesh::Smi),
     ("openservicemesh.io", SourceMesh::Smi),

@@ -1,10 +1,12 @@
 //! All source objects, and the Services and workloads among them. Deterministic, no I/O.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::{
     detect::SourceMesh,
-    names::{LabelMap, ServiceRef, selects},
+    names::{LabelMap, ServiceRef, is_root_namespace, selects},
     options::MigrateOptions,
     source::{Field, Source},
 };
@@ -15,6 +17,8 @@ pub(crate) struct Input<'a> {
     pub(crate) sources: &'a [Source],
     pub(crate) services: Vec<Service<'a>>,
     pub(crate) workloads: Vec<Workload<'a>>,
+    /// The labels and annotations of objects and pod templates that belong to a mesh, with their keys.
+    pub(crate) mesh_metadata: Vec<(SourceMesh, &'a str, Field<'a>)>,
 }
 
 /// A Kubernetes Service.
@@ -53,11 +57,23 @@ impl<'a> Input<'a> {
             id: ServiceRef::new(source.namespace(), source.name()),
             selector: peek_labels(&source.spec().peek()["selector"]),
         });
+        let workloads: Vec<_> = sources.iter().filter_map(Workload::read).collect();
+        let objects = sources
+            .iter()
+            .map(Source::root)
+            .chain(workloads.iter().map(|workload| workload.pod.clone()));
+        let mesh_metadata = objects
+            .filter(|object| object.peek()["metadata"].is_object())
+            .flat_map(|object| ["labels", "annotations"].map(|key| object.get("metadata").get(key)))
+            .flat_map(|map| map.entries())
+            .filter_map(|(key, field)| Some((SourceMesh::from_key(key)?, key, field)))
+            .collect();
         Self {
             options,
             sources,
             services: services.collect(),
-            workloads: sources.iter().filter_map(Workload::read).collect(),
+            workloads,
+            mesh_metadata,
         }
     }
 
@@ -67,6 +83,25 @@ impl<'a> Input<'a> {
         sources
             .filter(|source| SourceMesh::detect(source.root().peek()) == Some(mesh))
             .collect()
+    }
+
+    /// The first object that has a kind, label or annotation of a mesh.
+    pub(crate) fn find_mention(&self, mesh: SourceMesh) -> Option<&'a Source> {
+        let annotated = self.mesh_metadata.iter().find(|(owner, ..)| *owner == mesh);
+        self.of_mesh(mesh)
+            .first()
+            .copied()
+            .or(annotated.map(|(_, _, field)| field.source))
+    }
+
+    /// The namespaces that a mesh-wide default is written for.
+    pub(crate) fn namespaces(&self) -> BTreeSet<&'a str> {
+        let named = self.sources.iter().filter_map(|source| match source.kind() {
+            "Namespace" => Some(source.name()),
+            kind => (kind == "Service" || source.mesh().is_some()).then(|| source.namespace()),
+        });
+        let all = named.chain(self.workloads.iter().map(|workload| workload.namespace));
+        all.filter(|namespace| !is_root_namespace(namespace)).collect()
     }
 
     pub(crate) fn of_kind(&self, group: &str, kind: &str) -> Vec<&'a Source> {

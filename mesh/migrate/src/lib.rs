@@ -8,11 +8,13 @@ mod consul;
 mod detect;
 mod ingress;
 mod input;
+mod linkerd;
 mod matching;
 mod names;
 mod options;
 mod output;
 mod pattern;
+mod rate_limit;
 mod report;
 mod source;
 #[cfg(test)]
@@ -41,6 +43,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     reject_redefinitions(&input, &mut output);
     app_mesh::convert(&input, &mut output);
     consul::convert(&input, &mut output);
+    linkerd::convert(&input, &mut output);
     Migration {
         objects: output.finish(&sources),
         sources: sources.iter().filter_map(Source::finish).collect(),

@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 /// Policies in this namespace apply to the whole region.
 pub(crate) const ROOT_NAMESPACE: &str = "isthmus-system";
 
+/// Every workload of this region, and of the peers that are declared the same mesh.
+pub(crate) const MESH_PRINCIPALS: &str = "cluster.local/*";
+
 pub(crate) type LabelMap = BTreeMap<String, String>;
 
 pub(crate) fn is_root_namespace(namespace: &str) -> bool {
@@ -49,6 +52,15 @@ impl ServiceRef {
 
     pub(crate) fn host(&self) -> String {
         format!("{self}.svc.cluster.local")
+    }
+
+    /// The name of an object in `namespace` that configures this service.
+    pub(crate) fn object_name(&self, namespace: &str) -> String {
+        if self.namespace == namespace {
+            self.name.clone()
+        } else {
+            self.to_string()
+        }
     }
 
     /// The `route` of a VirtualService rule that sends everything to this service.

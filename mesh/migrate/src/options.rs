@@ -11,6 +11,8 @@ pub struct MigrateOptions {
     pub namespace: Option<String>,
     /// If this is unknown, converters of access policies assume `Deny` and say so.
     pub default_policy: Option<DefaultPolicy>,
+    /// Linkerd's `clusterNetworks`, as CIDR blocks.
+    pub cluster_networks: Vec<String>,
     /// The services behind names that are not Kubernetes host names.
     pub services: BTreeMap<String, ServiceRef>,
     /// The service accounts behind the old mesh's identities.

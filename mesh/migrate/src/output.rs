@@ -32,6 +32,8 @@ const NAME_LENGTH_MAX: usize = 240;
 pub(crate) struct Output {
     /// By namespace, kind and name.
     objects: BTreeMap<(String, &'static str, String), OutputObject>,
+    /// The VirtualServices of `partial_routes`, by namespace.
+    partial: Vec<(String, ServiceRef)>,
     is_withheld: bool,
 }
 
@@ -87,6 +89,63 @@ impl Output {
         self.merge(origin, "VirtualService", &service.namespace, &service.name, spec);
     }
 
+    /// Merges HTTP rules that need not cover all requests or have a `route`. Such requests go where another source's
+    /// rule without `match` sends them, or else to the service.
+    pub(crate) fn partial_routes(
+        &mut self,
+        origin: &Field<'_>,
+        namespace: &str,
+        service: &ServiceRef,
+        rules: Vec<Value>,
+    ) {
+        if !rules.is_empty() {
+            let spec = json!({"hosts": [service.host()], "http": rules});
+            self.merge(
+                origin,
+                "VirtualService",
+                namespace,
+                &service.object_name(namespace),
+                spec,
+            );
+            self.partial.push((namespace.to_owned(), service.clone()));
+        }
+    }
+
+    fn complete_routes(&mut self) {
+        for (namespace, service) in &self.partial {
+            let key = (
+                namespace.clone(),
+                "VirtualService",
+                sanitize_name(&service.object_name(namespace)),
+            );
+            let object = self.objects.get_mut(&key);
+            let Some(rules) = object.and_then(|object| object.value["spec"]["http"].as_array_mut()) else {
+                continue;
+            };
+            if rules.iter().all(|rule| !rule["match"].is_null()) {
+                rules.push(json!({}));
+            }
+            let route = rules
+                .last()
+                .and_then(|rule| rule.get("route").cloned())
+                .unwrap_or_else(|| service.route());
+            for rule in rules.iter_mut().filter(|rule| rule["route"].is_null()) {
+                rule["route"] = route.clone();
+            }
+        }
+    }
+
+    /// Denies a namespace all external hosts but these and those of earlier calls.
+    pub(crate) fn restrict_egress(&mut self, origin: &Field<'_>, namespace: &str, hosts: Vec<String>) {
+        self.merge(
+            origin,
+            "EgressPolicy",
+            namespace,
+            "egress",
+            json!({"default": "deny", "allow": non_empty(hosts)}),
+        );
+    }
+
     /// Merges `subsets` or a `trafficPolicy` into the service's DestinationRule.
     pub(crate) fn destination_rule(&mut self, origin: &Field<'_>, service: &ServiceRef, mut spec: Value) {
         spec["host"] = json!(service.host());
@@ -116,8 +175,26 @@ impl Output {
         self.is_withheld = true;
     }
 
+    /// ALLOW policies add up, so one mesh's default could open what another mesh closes.
+    fn reject_mixed_policies(&mut self, sources: &[Source]) {
+        let policies = self.objects.iter().filter(|(key, _)| key.1 == "AuthorizationPolicy");
+        let mut origins: Vec<_> = policies
+            .map(|(_, object)| &sources[object.origin.0])
+            .filter(|source| source.mesh().is_some())
+            .collect();
+        origins.dedup_by_key(|source| source.mesh());
+        if let Some(source) = origins.get(1) {
+            self.withhold(
+                &source.root().get("kind"),
+                "the input has access policies of two meshes; convert each alone",
+            );
+        }
+    }
+
     /// Returns the valid objects, and reports the others at their sources.
     pub(crate) fn finish(mut self, sources: &[Source]) -> Vec<Value> {
+        self.complete_routes();
+        self.reject_mixed_policies(sources);
         let mut objects = Vec::new();
         for ((_, kind, name), OutputObject { value, origin }) in self.objects {
             let Some(error) = find_error(&value) else {

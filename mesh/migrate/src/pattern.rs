@@ -1,5 +1,7 @@
 //! Translates regular expressions to the string matches of an AuthorizationPolicy. Deterministic, no I/O.
 
+use crate::source::Field;
+
 /// Returns the string that `regex` spells out. An unescaped `.` counts as a dot.
 fn parse_literal(regex: &str) -> Option<PolicyPattern> {
     let (mut text, mut is_exact, mut chars) = (String::new(), true, regex.chars());
@@ -29,6 +31,18 @@ pub(crate) struct PolicyPattern {
 }
 
 impl PolicyPattern {
+    /// Translates the expression in a field for an ALLOW rule, and reports what is lost.
+    pub(crate) fn read(field: &Field<'_>, translate: fn(&str) -> Option<Self>) -> Option<String> {
+        let Some(pattern) = translate(field.text()?) else {
+            return field
+                .fail("allows nothing: a policy matches only a literal, a prefix, a suffix or whole path segments");
+        };
+        if !pattern.is_exact {
+            field.note(format!("allows only {}", pattern.text));
+        }
+        Some(pattern.text)
+    }
+
     /// Translates `literal`, `literal.*` and `.*literal`.
     pub(crate) fn from_regex(regex: &str) -> Option<Self> {
         let regex = strip_anchors(regex);

@@ -1,6 +1,6 @@
 //! Runs a migration and evaluates its output with the parser and authorizer that proxies use.
 
-use std::net::SocketAddr;
+use std::{cell::Cell, net::SocketAddr};
 
 use http::{HeaderMap, HeaderName};
 use mesh_core::{
@@ -14,6 +14,10 @@ use mesh_core::{
     spiffe::{SpiffeId, TrustDomain},
     view::View,
     yaml::read_documents,
+};
+use proptest::{
+    strategy::Strategy,
+    test_runner::{Config, TestRunner},
 };
 use serde_json::Value;
 
@@ -169,4 +173,102 @@ impl Converted {
         };
         Authorizer::compile(&self.view, &workload).predict(&request).code() == "allowed"
     }
+}
+
+/// One YAML document. `name` may be followed by more metadata.
+pub(crate) fn object(group: &str, kind: &str, name: &str, spec: &str) -> String {
+    let version = if group.is_empty() {
+        "v1".to_owned()
+    } else {
+        format!("{group}/v1")
+    };
+    format!("---\napiVersion: {version}\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n")
+}
+
+/// A Deployment with two replicas, whose port `http` is 8080.
+pub(crate) fn deployment(name: &str, account: &str, pod_metadata: &str) -> String {
+    let pod = format!("serviceAccountName: {account}, containers: [{{ports: [{{name: http, containerPort: 8080}}]}}]");
+    let spec = format!("replicas: 2, template: {{metadata: {{{pod_metadata}}}, spec: {{{pod}}}}}");
+    object("apps", "Deployment", name, &spec)
+}
+
+/// The Deployment that `CALL` goes to.
+pub(crate) fn pay_deployment() -> String {
+    deployment("pay", "pay", "labels: {app: pay}")
+}
+
+/// The Service of `pay_deployment`, with HTTP on 8080 and TCP on 9090.
+pub(crate) fn pay_service(metadata: &str) -> String {
+    let spec = "selector: {app: pay}, ports: [{port: 80, targetPort: http}, {port: 9090, appProtocol: tcp}]";
+    object("", "Service", &format!("pay, {metadata}"), spec)
+}
+
+/// Combinations of callers, ports and requests, for comparisons with a model.
+pub(crate) fn sample_calls(labels: &'static [(&'static str, &'static str)]) -> Vec<Call<'static>> {
+    let mut calls = Vec::new();
+    for (from, address) in [
+        ("shop/web", "10.0.0.1"),
+        ("shop/web", "10.1.0.1"),
+        ("ops/web", "10.0.0.1"),
+        ("us/shop/web", "10.0.0.1"),
+        ("", "10.0.0.1"),
+        ("", "192.0.2.1"),
+    ] {
+        for request in [
+            "GET /",
+            "GET /a",
+            "POST /a",
+            "GET /ab",
+            "GET /a/b",
+            "POST /a/b",
+            "PUT /a/1",
+        ] {
+            for port in [8080, 9090] {
+                let call = Call {
+                    from,
+                    address,
+                    labels,
+                    port,
+                    request,
+                    ..CALL
+                };
+                calls.extend([
+                    call,
+                    Call {
+                        headers: &[("x-key", "1")],
+                        ..call
+                    },
+                ]);
+            }
+        }
+    }
+    calls
+}
+
+/// Checks generated cases, each of which gives its conversion and the model's verdicts. The output must never allow
+/// more, and must allow the same if there is no finding. Enough cases must be of that kind, with both verdicts.
+pub(crate) fn compare_with_model<S: Strategy>(
+    cases: &S,
+    run: impl Fn(&S::Value) -> (Converted, Vec<(Call<'static>, bool)>),
+) {
+    let config = Config {
+        failure_persistence: None,
+        ..Config::default()
+    };
+    let (total, exact) = (config.cases, Cell::new(0_u32));
+    let result = TestRunner::new(config).run(cases, |case| {
+        let (converted, verdicts) = run(&case);
+        let findings = converted.findings();
+        for (call, expected) in &verdicts {
+            let is_allowed = converted.allows(*call);
+            let is_correct = is_allowed == *expected || (*expected && !findings.is_empty());
+            assert!(is_correct, "{call:?} is allowed: {is_allowed}\n{findings}");
+        }
+        let has_both = verdicts.iter().any(|one| one.1) && verdicts.iter().any(|one| !one.1);
+        exact.set(exact.get() + u32::from(has_both && findings.is_empty()));
+        Ok(())
+    });
+    result.unwrap();
+    println!("{} of {total} cases had both verdicts and no finding", exact.get());
+    assert!(exact.get() >= total / 20);
 }

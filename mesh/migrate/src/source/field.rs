@@ -7,7 +7,11 @@ use mesh_core::rules::{join_field_path, parse_go_duration};
 use serde_json::Value;
 
 use super::Source;
-use crate::{detect::SourceMesh, names::LabelMap, report::Severity};
+use crate::{
+    detect::SourceMesh,
+    names::{AccountRef, LabelMap},
+    report::Severity,
+};
 
 static MISSING: Value = Value::Null;
 
@@ -181,6 +185,24 @@ impl<'a> Field<'a> {
     pub(crate) fn port(&self) -> Option<u16> {
         let port = u16::try_from(self.integer()?).ok().filter(|port| *port > 0);
         self.check_type(port, "a port from 1 to 65535")
+    }
+
+    /// Reads a Kubernetes quantity, such as `1`, `0.5` or `500m`.
+    pub(crate) fn thousandths(&self) -> Option<u64> {
+        let parse = |text: &str| match text.strip_suffix('m') {
+            Some(digits) => digits.parse::<f64>().ok().map(|number| number / 1000.0),
+            None => text.parse::<f64>().ok(),
+        };
+        let number = self.raw().as_f64().or_else(|| parse(self.value.as_str()?));
+        let number = self.check_type(number.filter(|number| *number >= 0.0), "a quantity, such as 1 or 500m")?;
+        Some((number * 1000.0).round() as u64)
+    }
+
+    /// Reads the `name` and `namespace` of a reference to a service account.
+    pub(crate) fn account(&self) -> Option<AccountRef> {
+        let namespace = self.get("namespace").text().unwrap_or(self.source.namespace());
+        let account = AccountRef::new(namespace, self.get("name").required().text()?);
+        self.check_type(account, "a valid service account")
     }
 
     /// Reads a Go duration, rounded up to whole milliseconds.

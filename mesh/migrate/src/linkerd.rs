@@ -1,0 +1,103 @@
+//! Converts Linkerd's policies, routes and multi-cluster labels. Deterministic, no I/O.
+
+mod access;
+mod clients;
+mod defaults;
+mod egress;
+mod inbound_routes;
+#[cfg(test)]
+mod model;
+mod profile;
+mod routes;
+mod selector;
+mod server;
+#[cfg(test)]
+mod tests;
+
+use serde_json::json;
+
+use crate::{
+    detect::SourceMesh,
+    input::{Input, Service, peek_items},
+    output::Output,
+    source::Source,
+};
+
+const POLICY_GROUP: &str = "policy.linkerd.io";
+const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
+
+pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
+    let mut routes = [find_routes(input, "Server"), find_routes(input, "EgressNetwork")].concat();
+    let outbound = find_routes(input, "Service");
+    // Only Linkerd calls the group of a Service `core`.
+    let names_core = outbound
+        .iter()
+        .any(|route| route.spec().peek()["parentRefs"][0]["group"] == "core");
+    if routes.is_empty() && !names_core && input.find_mention(SourceMesh::Linkerd).is_none() {
+        return;
+    }
+    routes.extend(outbound);
+    for source in input.of_mesh(SourceMesh::Linkerd) {
+        let (kind, spec) = (source.root().get("kind"), source.spec());
+        match (source.group(), source.kind()) {
+            (_, "ServiceProfile") => profile::convert_profile(input, output, source),
+            (_, "Link") => spec.note_if_present("needs no object; connect the regions with `isthmus peer join`"),
+            (_, "ExternalWorkload") => spec.error("has no equivalent object; run `isthmus proxy` on that machine"),
+            (_, "HTTPRoute") if routes.iter().all(|route| route.index != source.index) => {
+                output.withhold(&spec, "has no Server, Service or EgressNetwork in parentRefs");
+            }
+            (POLICY_GROUP, "Server" | "ServerAuthorization" | "AuthorizationPolicy" | "MeshTLSAuthentication")
+            | (POLICY_GROUP, "NetworkAuthentication" | "HTTPRoute" | "HTTPLocalRateLimitPolicy" | "EgressNetwork") => {}
+            _ => output.withhold(&kind, "is not a kind of this API group"),
+        }
+    }
+    access::convert_access(input, output);
+    egress::convert_egress(input, output);
+    routes::convert_routes(input, output);
+    for service in &input.services {
+        convert_export(output, service);
+    }
+}
+
+/// The routes that have a parent of this kind.
+fn find_routes<'a>(input: &Input<'a>, parent_kind: &str) -> Vec<&'a Source> {
+    let routes = input.sources.iter().filter(|source| {
+        let mut parents = peek_items(&source.root().peek()["spec"]["parentRefs"]).iter();
+        [POLICY_GROUP, GATEWAY_GROUP].contains(&source.group())
+            && parents.any(|parent| {
+                parent["kind"]
+                    .as_str()
+                    .is_some_and(|kind| kind.eq_ignore_ascii_case(parent_kind))
+            })
+    });
+    routes.collect()
+}
+
+fn convert_export(output: &mut Output, service: &Service<'_>) {
+    let (id, labels) = (&service.id, service.source.root().get("metadata").get("labels"));
+    let (exported, federated) = (
+        labels.get("mirror.linkerd.io/exported"),
+        labels.get("mirror.linkerd.io/federated"),
+    );
+    let (namespace, name) = (&id.namespace, &id.name);
+    if matches!(exported.text(), Some("true" | "remote-discovery")) {
+        exported.note(format!(
+            "is exported to every peer, where {id} can also fail over to it; callers of {name}-CLUSTER must use \
+             {id}.svc.REGION.region.isthmus, and policies must name them instead of the gateway"
+        ));
+        output.merge(&exported, "ServiceExport", namespace, name, json!({}));
+    }
+    if federated.text() == Some("member") {
+        federated.note(format!(
+            "is exported to every peer; callers of {name}-federated must use {id}, which now spans all regions"
+        ));
+        output.merge(&federated, "ServiceExport", namespace, name, json!({}));
+        output.merge(
+            &federated,
+            "FailoverPolicy",
+            namespace,
+            name,
+            json!({"service": name, "mode": "spread"}),
+        );
+    }
+}

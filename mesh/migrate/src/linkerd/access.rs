@@ -1,0 +1,202 @@
+//! Writes one policy for each Server from its authorizations and routes, and its rate limits. Deterministic, no I/O.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::{
+    POLICY_GROUP, clients,
+    defaults::convert_defaults,
+    find_routes,
+    inbound_routes::InboundRoute,
+    selector::LabelSelector,
+    server::{Server, read_servers},
+};
+use crate::{
+    input::{Input, peek_labels},
+    output::Output,
+    rate_limit::{ReplicaLimit, add_request_limit},
+    source::{Field, Source},
+};
+
+/// The authorized clients of Servers and routes, by `Source::index`.
+type Authorizations = BTreeMap<usize, Vec<Value>>;
+
+const NO_TARGET: &str = "has no effect, because no such Server or route on a Server is in the input; add it";
+
+pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
+    let servers = read_servers(input, output);
+    let routes: Vec<InboundRoute<'a>> = find_routes(input, "Server")
+        .into_iter()
+        .map(InboundRoute::read)
+        .collect();
+    for route in &routes {
+        if route.servers.iter().any(|name| {
+            input
+                .find(POLICY_GROUP, "Server", route.source.namespace(), name)
+                .is_none()
+        }) {
+            reject_missing_target(output, &route.source.spec().get("parentRefs"));
+        }
+    }
+    let authorizations = read_authorizations(input, output);
+    for server in &servers {
+        let (namespace, name, spec) = (server.source.namespace(), server.source.name(), server.source.spec());
+        let attached = routes
+            .iter()
+            .filter(|route| route.source.namespace() == namespace && route.servers.contains(&name));
+        let attached: Vec<_> = attached.collect();
+        check_route_kinds(server, &attached);
+        let mut common = clients::default_clients(input, &spec.get("accessPolicy"), server.access_policy);
+        common.extend_from_slice(clients_of(&authorizations, server.source));
+        for port in &server.ports {
+            let number = port.number.filter(|_| spec.is_clean());
+            let rules = number.map(|number| build_rules(number, &common, &attached, &authorizations));
+            output.allow(&spec, namespace, name, &port.selector, rules.unwrap_or_default());
+        }
+    }
+    convert_defaults(input, output, &servers);
+    for source in input.of_kind(POLICY_GROUP, "HTTPLocalRateLimitPolicy") {
+        convert_rate_limit(input, output, &servers, source);
+    }
+}
+
+/// The missing object would close ports or paths that the default policy or another route now opens.
+fn reject_missing_target(output: &mut Output, reference: &Field<'_>) {
+    output.withhold(
+        reference,
+        "names a Server, or a route on one, that is not in the input; add it",
+    );
+}
+
+fn clients_of<'a>(authorizations: &'a Authorizations, target: &Source) -> &'a [Value] {
+    authorizations.get(&target.index).map(Vec::as_slice).unwrap_or_default()
+}
+
+/// Versions of Linkerd differ in whether they apply an HTTPRoute to gRPC.
+fn check_route_kinds(server: &Server<'_>, routes: &[&InboundRoute<'_>]) {
+    for route in routes {
+        let (kind, name) = (route.source.kind(), route.source.name());
+        if !matches!(
+            (server.protocol, kind),
+            ("gRPC", "GRPCRoute") | ("unknown" | "HTTP/1" | "HTTP/2", "HTTPRoute")
+        ) {
+            let text = format!("does not fit {kind} {name}, so the port is closed; change one of them");
+            server.source.spec().get("proxyProtocol").error(text);
+        }
+    }
+}
+
+/// `common` are the clients of the Server itself. If it has routes, they too must match one.
+fn build_rules(
+    port: u16,
+    common: &[Value],
+    routes: &[&InboundRoute<'_>],
+    authorizations: &Authorizations,
+) -> Vec<Value> {
+    if routes.is_empty() {
+        let ports = [port.to_string()];
+        let rule = |client: &Value| json!({"from": [{"source": client}], "to": [{"operation": {"ports": ports}}]});
+        return common.iter().map(rule).collect();
+    }
+    let mut rules = Vec::new();
+    for route in routes {
+        for client in common.iter().chain(clients_of(authorizations, route.source)) {
+            let others = routes
+                .iter()
+                .filter(|other| !common.contains(client) && !clients_of(authorizations, other.source).contains(client));
+            let others: Vec<_> = others.flat_map(|other| &other.matches).collect();
+            rules.extend(
+                route
+                    .matches
+                    .iter()
+                    .map(|one| one.to_rule(client, port, others.clone())),
+            );
+        }
+    }
+    rules
+}
+
+fn read_authorizations(input: &Input<'_>, output: &mut Output) -> Authorizations {
+    // An authentication that no policy uses must be valid too.
+    for source in input.of_kind(POLICY_GROUP, "MeshTLSAuthentication") {
+        clients::read_mesh_tls(input, source);
+    }
+    for source in input.of_kind(POLICY_GROUP, "NetworkAuthentication") {
+        clients::read_network_authentication(source);
+    }
+    let candidates = [input.of_kind(POLICY_GROUP, "Server"), find_routes(input, "Server")].concat();
+    let mut authorizations = Authorizations::new();
+    for source in input.sources.iter().filter(|source| source.group() == POLICY_GROUP) {
+        let spec = source.spec();
+        let (reference, clients) = match source.kind() {
+            "ServerAuthorization" => (spec.get("server"), clients::read_client(input, &spec.get("client"))),
+            "AuthorizationPolicy" => (
+                spec.get("targetRef"),
+                clients::read_requirements(input, &spec.get("requiredAuthenticationRefs")),
+            ),
+            _ => continue,
+        };
+        let targets = select_targets(&reference, &candidates);
+        if targets.is_empty() && reference.peek()["kind"] == "Namespace" {
+            reference.note(NO_TARGET);
+        } else if targets.is_empty() {
+            reject_missing_target(output, &reference);
+        }
+        for target in targets.into_iter().filter(|_| spec.is_clean()) {
+            authorizations
+                .entry(target.index)
+                .or_default()
+                .extend_from_slice(&clients);
+        }
+    }
+    authorizations
+}
+
+fn select_targets<'a>(reference: &Field<'_>, candidates: &[&'a Source]) -> Vec<&'a Source> {
+    let (namespace, name) = (reference.source.namespace(), reference.get("name").text());
+    let (group, kind) = match reference.source.kind() {
+        "ServerAuthorization" => (Some(POLICY_GROUP), "Server"),
+        _ => (reference.get("group").text(), clients::read_kind(reference)),
+    };
+    let selector = name
+        .is_none()
+        .then(|| LabelSelector::read(&reference.get("selector")))
+        .flatten();
+    let is_target = |target: &Source| match &selector {
+        _ if kind == "Namespace" => target.kind() == "Server" && name == Some(namespace),
+        _ if target.kind() != kind || group != Some(target.group()) => false,
+        Some(selector) => selector.matches(&peek_labels(&target.root().peek()["metadata"]["labels"])),
+        None => name == Some(target.name()),
+    };
+    candidates
+        .iter()
+        .copied()
+        .filter(|target| target.namespace() == namespace && is_target(target))
+        .collect()
+}
+
+fn convert_rate_limit(input: &Input<'_>, output: &mut Output, servers: &[Server<'_>], source: &Source) {
+    let (spec, mut limits) = (source.spec(), Vec::new());
+    for (field, key) in [("total", "generic_key"), ("identity", "caller")] {
+        let requests = spec.get(field).get("requestsPerSecond").integer();
+        limits.extend(requests.map(|requests| ReplicaLimit {
+            key,
+            unit: "second",
+            requests,
+            burst: None,
+        }));
+    }
+    spec.get("overrides")
+        .error_if_present("is not converted: add a `caller` descriptor with the value REGION/ns/NAMESPACE/sa/ACCOUNT");
+    let targets = select_targets(&spec.get("targetRef"), &input.of_kind(POLICY_GROUP, "Server"));
+    let server = servers
+        .iter()
+        .find(|server| targets.iter().any(|target| target.index == server.source.index));
+    let Some(server) = server else {
+        return spec.get("targetRef").error(NO_TARGET);
+    };
+    for port in &server.ports {
+        add_request_limit(input, output, &spec, &port.selector, &limits);
+    }
+}

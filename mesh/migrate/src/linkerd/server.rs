@@ -1,0 +1,152 @@
+//! Finds the pods and ports of each Server. Deterministic, no I/O.
+
+use super::{POLICY_GROUP, selector::LabelSelector};
+use crate::{
+    input::{Input, Workload},
+    names::{LabelMap, is_root_namespace, selects},
+    options::DefaultPolicy,
+    output::Output,
+    source::Source,
+};
+
+pub(super) struct Server<'a> {
+    pub(super) source: &'a Source,
+    pub(super) protocol: &'a str,
+    pub(super) access_policy: DefaultPolicy,
+    pub(super) ports: Vec<ServerPort>,
+}
+
+/// A port that a Server takes away from the default policy.
+pub(super) struct ServerPort {
+    pub(super) selector: LabelMap,
+    /// `None` if it could be any port.
+    pub(super) number: Option<u16>,
+}
+
+/// Reads all Servers. One with an error has at least its real ports, and must allow nothing on them.
+pub(super) fn read_servers<'a>(input: &Input<'a>, output: &mut Output) -> Vec<Server<'a>> {
+    let mut servers: Vec<Server<'a>> = Vec::new();
+    for source in input.of_kind(POLICY_GROUP, "Server") {
+        let spec = source.spec();
+        if is_root_namespace(source.namespace()) {
+            output.withhold(&spec, "is in a namespace whose policies apply to the whole region");
+        }
+        let server = Server {
+            source,
+            protocol: spec.get("proxyProtocol").text().unwrap_or("unknown"),
+            access_policy: super::clients::read_default_policy(&spec.get("accessPolicy"))
+                .unwrap_or(DefaultPolicy::Deny),
+            ports: read_ports(input, source),
+        };
+        for other in servers.iter().filter(|other| server.may_conflict(input, other)) {
+            for (one, other) in [(source, other.source), (other.source, source)] {
+                one.spec().get("port").error(format!(
+                    "may also belong to Server {}, so it allows nothing; add the workloads to the input, or make the \
+                     selectors distinct",
+                    other.name()
+                ));
+            }
+        }
+        servers.push(server);
+    }
+    servers
+}
+
+impl Server<'_> {
+    fn may_conflict(&self, input: &Input<'_>, other: &Server<'_>) -> bool {
+        let namespace = self.source.namespace();
+        let overlap = |one: &ServerPort, other: &ServerPort| {
+            one.number.zip(other.number).is_none_or(|(one, other)| one == other)
+                && may_overlap(input, namespace, &one.selector, &other.selector)
+        };
+        other.source.namespace() == namespace
+            && other.source.name() != self.source.name()
+            && self
+                .ports
+                .iter()
+                .any(|one| other.ports.iter().any(|other| overlap(one, other)))
+    }
+}
+
+/// Whether a pod could match both selectors. If the input has workloads for both, those decide.
+pub(super) fn may_overlap(input: &Input<'_>, namespace: &str, one: &LabelMap, other: &LabelMap) -> bool {
+    if one
+        .iter()
+        .any(|(key, value)| other.get(key).is_some_and(|other| other != value))
+    {
+        return false;
+    }
+    let workloads = input.select_workloads(namespace, one);
+    workloads.is_empty()
+        || input.select_workloads(namespace, other).is_empty()
+        || workloads.iter().any(|workload| selects(other, &workload.labels))
+}
+
+fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
+    let (port, mut pods) = (source.spec().get("port").required(), source.spec().get("podSelector"));
+    let name = port.raw().as_str();
+    let number = if name.is_some() { None } else { port.port() };
+    if let Some(machines) = source.spec().get("externalWorkloadSelector").present() {
+        machines.error("is not converted, because a selector cannot tell machines from pods; the port is closed");
+        pods = machines;
+    }
+    let Some(selector) = LabelSelector::read(&pods) else {
+        return vec![ServerPort {
+            selector: LabelMap::new(),
+            number,
+        }];
+    };
+    if name == Some("linkerd-admin") {
+        port.note("is left out: it is a port of Linkerd's proxy");
+        return Vec::new();
+    }
+    if let (None, Some(selectors)) = (name, selector.alternatives()) {
+        return selectors
+            .into_iter()
+            .map(|selector| ServerPort { selector, number })
+            .collect();
+    }
+    let numbers_of = |workload: &Workload<'_>| -> Vec<Option<u16>> {
+        match name {
+            _ if !selector.matches(&workload.labels) => Vec::new(),
+            Some(name) => workload.named_ports(name).into_iter().map(Some).collect(),
+            None => vec![number],
+        }
+    };
+    let numbers_below = |labels: &LabelMap| {
+        let mut all: Vec<_> = input
+            .select_workloads(source.namespace(), labels)
+            .into_iter()
+            .map(numbers_of)
+            .collect();
+        all.dedup();
+        all
+    };
+    let (cause, mut ports) = (if name.is_some() { &port } else { &pods }, Vec::new());
+    for workload in input.select_workloads(source.namespace(), &selector.labels) {
+        let is_uniform = pods.peek()["matchExpressions"].is_null() && numbers_below(&selector.labels).len() == 1;
+        let labels = if is_uniform { &selector.labels } else { &workload.labels };
+        for number in numbers_of(workload) {
+            if numbers_below(labels).len() > 1 {
+                let name = workload.source.name();
+                cause.error(format!(
+                    "allows nothing, because the labels of {name} also select other pods; give it a label of its own"
+                ));
+            } else if !is_uniform {
+                cause.note("becomes a policy for each matching workload of the input; later workloads need their own");
+            }
+            ports.push(ServerPort {
+                selector: labels.clone(),
+                number,
+            });
+        }
+    }
+    if ports.is_empty() {
+        cause.error("matches no workload in the input, so whatever it could match is closed; add the workloads");
+        ports.push(ServerPort {
+            selector: selector.labels.clone(),
+            number,
+        });
+    }
+    ports
+}

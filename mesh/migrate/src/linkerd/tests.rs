@@ -1,0 +1,203 @@
+use super::{GATEWAY_GROUP, POLICY_GROUP};
+use crate::{
+    DefaultPolicy, MigrateOptions,
+    testing::{CALL, Call, convert, convert_with, object, pay_deployment, pay_service, yaml},
+};
+
+const ALLOW: Option<DefaultPolicy> = Some(DefaultPolicy::Allow);
+const WEB: &str = "{kind: ServiceAccount, name: web}";
+
+pub(super) fn policy(kind: &str, name: &str, spec: &str) -> String {
+    object(POLICY_GROUP, kind, name, spec)
+}
+
+fn reference(kind: &str, name: &str) -> String {
+    format!("{{group: {POLICY_GROUP}, kind: {kind}, name: {name}}}")
+}
+
+pub(super) fn authorize(kind: &str, name: &str, clients: &str) -> String {
+    let spec = format!(
+        "targetRef: {}, requiredAuthenticationRefs: [{clients}]",
+        reference(kind, name)
+    );
+    policy("AuthorizationPolicy", name, &spec)
+}
+
+pub(super) fn route(name: &str, server: &str, conditions: &str) -> String {
+    let spec = format!(
+        "parentRefs: [{}], rules: [{{matches: [{{{conditions}}}]}}]",
+        reference("Server", server)
+    );
+    policy("HTTPRoute", name, &spec)
+}
+
+fn server() -> String {
+    policy("Server", "pay", "podSelector: {matchLabels: {app: pay}}, port: 8080")
+}
+
+#[test]
+fn a_server_closes_one_port_unless_the_default_is_unknown() {
+    let input = server() + &authorize("Server", "pay", WEB);
+    let (stranger, open, closed) = (Call { from: "", ..CALL }, convert(&input, ALLOW), convert(&input, None));
+    assert_eq!(open.findings(), "");
+    assert!(open.allows(CALL) && !open.allows(stranger) && open.allows(Call { port: 81, ..stranger }));
+    closed.assert_finding("--default-policy");
+    assert!(closed.allows(CALL) && !closed.allows(Call { port: 81, ..CALL }));
+}
+
+#[test]
+fn a_misspelled_word_never_opens_anything() {
+    let input = [
+        server(),
+        route("all", "pay", ""),
+        authorize("HTTPRoute", "all", WEB),
+        route("admin", "pay", "path: {value: /admin}"),
+        authorize("HTTPRoute", "admin", "{kind: ServiceAccount, name: root}"),
+    ]
+    .concat();
+    assert!(convert(&input, ALLOW).allows(CALL));
+    for word in "spec podSelector matchLabels port Server parentRefs rules matches path value group kind name targetRef Refs HTTPRoute linkerd".split(' ') {
+        for (at, _) in input.match_indices(word) {
+            let mut broken = input.clone();
+            broken.insert(at + 1, 'x');
+            let converted = convert(&broken, ALLOW);
+            let is_open = converted.allows(Call { from: "", ..CALL }) || converted.allows(Call { request: "GET /admin", ..CALL });
+            assert!(converted.migration.objects.is_empty() || !is_open, "{broken}");
+        }
+    }
+}
+
+#[test]
+fn a_server_authorization_without_networks_is_for_the_cluster() {
+    let input = server()
+        + &policy(
+            "ServerAuthorization",
+            "all",
+            "server: {selector: {}}, client: {unauthenticated: true}",
+        );
+    let plain = Call { from: "", ..CALL };
+    assert!(!convert(&input, None).allows(plain));
+    let options = MigrateOptions {
+        namespace: Some("shop".into()),
+        cluster_networks: vec!["10.0.0.0/8".into()],
+        ..MigrateOptions::default()
+    };
+    let converted = convert_with(&input, &options);
+    assert!(
+        converted.allows(plain)
+            && !converted.allows(Call {
+                address: "192.0.2.1",
+                ..plain
+            })
+    );
+}
+
+#[test]
+fn identities_match_only_their_own_trust_domain() {
+    for (subject, domain, is_allowed) in [
+        ("web.shop", "cluster.local", true),
+        ("*.shop", "cluster.local", true),
+        ("w*.shop", "cluster.local", false),
+        ("web.shop", "east", false),
+    ] {
+        let identities = format!("identities: ['{subject}.serviceaccount.identity.linkerd.{domain}']");
+        let kind = "MeshTLSAuthentication";
+        let input = server() + &policy(kind, "web", &identities) + &authorize("Server", "pay", &reference(kind, "web"));
+        assert_eq!(convert(&input, ALLOW).allows(CALL), is_allowed, "{identities}");
+    }
+}
+
+#[test]
+fn a_profile_and_a_split_share_one_virtual_service() {
+    let routes = "routes: [{condition: {pathRegex: /a, any: [{method: GET}, {method: PUT}]}, timeout: 1s}], retryBudget: {retryRatio: 0.2}";
+    let split = object(
+        "split.smi-spec.io",
+        "TrafficSplit",
+        "pay",
+        "service: pay, backends: [{service: new, weight: 500m}]",
+    );
+    let converted = convert(
+        &(object("linkerd.io", "ServiceProfile", "pay.shop.svc.cluster.local", routes) + &split),
+        None,
+    );
+    converted.assert_no_errors();
+    let rules = &converted.spec("VirtualService", "pay")["http"];
+    assert_eq!(rules[0]["match"][1], yaml("{uri: {regex: /a}, method: {exact: PUT}}"));
+    assert_eq!(
+        rules[1],
+        yaml("route: [{destination: {host: new.shop.svc.cluster.local}, weight: 500}]")
+    );
+    assert_eq!(rules[0]["route"], rules[1]["route"]);
+}
+
+#[test]
+fn service_annotations_apply_with_and_without_a_route() {
+    let service = pay_service(
+        "labels: {mirror.linkerd.io/federated: member}, annotations: {retry.linkerd.io/http: 502-503, timeout.linkerd.io/request: 2s, balancer.linkerd.io/failure-accrual: consecutive}",
+    );
+    let alone = convert(&service, None);
+    assert_eq!(
+        alone.spec("VirtualService", "pay")["http"][0]["retries"]["retryOn"],
+        "connect-failure,502,503"
+    );
+    assert_eq!(
+        alone.spec("DestinationRule", "pay")["trafficPolicy"]["outlierDetection"]["consecutive5xxErrors"],
+        7
+    );
+    assert_eq!(alone.spec("FailoverPolicy", "pay")["mode"], "spread");
+    let route = policy(
+        "HTTPRoute",
+        "all",
+        "parentRefs: [{group: core, kind: Service, name: pay}]",
+    );
+    let expected =
+        "{backendRefs: [{name: pay, port: 80}], retry: {attempts: 1, codes: [502, 503]}, timeouts: {request: 2s}}";
+    assert_eq!(
+        convert(&(service + &route), None).spec("HTTPRoute", "all")["rules"][0],
+        yaml(expected)
+    );
+}
+
+#[test]
+fn a_rate_limit_is_multiplied_by_the_replicas() {
+    let spec = format!(
+        "targetRef: {}, total: {{requestsPerSecond: 10}}",
+        reference("Server", "pay")
+    );
+    let converted = convert(
+        &(server() + &pay_deployment() + &policy("HTTPLocalRateLimitPolicy", "pay", &spec)),
+        ALLOW,
+    );
+    assert_eq!(
+        converted.spec("RequestLimit", "pay")["descriptors"][0]["rate_limit"]["requests_per_unit"],
+        20
+    );
+}
+
+#[test]
+fn egress_is_allowed_only_for_whole_hosts() {
+    for (rule, expected) in [
+        ("", "{default: deny, allow: ['a.example:80']}"),
+        ("matches: [{method: GET}]", "default: deny"),
+    ] {
+        let parent = reference("EgressNetwork", "all, port: 80");
+        let route = object(
+            GATEWAY_GROUP,
+            "HTTPRoute",
+            "a",
+            &format!("parentRefs: [{parent}], hostnames: [a.example], rules: [{{{rule}}}]"),
+        );
+        let converted = convert(&(policy("EgressNetwork", "all", "trafficPolicy: Deny") + &route), None);
+        assert_eq!(*converted.spec("EgressPolicy", "egress"), yaml(expected));
+    }
+}
+
+#[test]
+fn a_route_without_annotations_also_gets_its_default_backend() {
+    let parent = "parentRefs: [{group: core, kind: Service, name: pay, port: 80}]";
+    let converted = convert(&object(GATEWAY_GROUP, "HTTPRoute", "all", parent), None);
+    assert_eq!(
+        converted.spec("HTTPRoute", "all")["rules"][0],
+        yaml("backendRefs: [{name: pay, port: 80}]")
+    );
+}
