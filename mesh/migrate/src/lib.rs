@@ -16,6 +16,7 @@ mod output;
 mod pattern;
 mod rate_limit;
 mod report;
+mod smi;
 mod source;
 #[cfg(test)]
 mod testing;
@@ -43,6 +44,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     reject_redefinitions(&input, &mut output);
     app_mesh::convert(&input, &mut output);
     consul::convert(&input, &mut output);
+    smi::convert(&input, &mut output);
     linkerd::convert(&input, &mut output);
     Migration {
         objects: output.finish(&sources),

@@ -1,0 +1,111 @@
+use super::SPECS_GROUP;
+use crate::testing::{CALL, Call, Converted, convert, deployment, object, pay_deployment, pay_service, yaml};
+
+/// A TrafficTarget for the account `web` of the namespace `from`.
+pub(super) fn target(name: &str, from: &str, to: &str, rules: &str) -> String {
+    let sources = format!("[{{kind: ServiceAccount, name: web, namespace: {from}}}]");
+    let spec = format!("destination: {{kind: ServiceAccount, name: {to}}}, sources: {sources}, rules: [{rules}]");
+    object("access.smi-spec.io", "TrafficTarget", name, &spec)
+}
+
+fn convert_osm(kind: &str, spec: &str, more: &str) -> Converted {
+    let policy = object("policy.openservicemesh.io", kind, "pay", spec);
+    convert(&(policy + &pay_deployment() + &pay_service("") + more), None)
+}
+
+#[test]
+fn permissive_mode_allows_all_meshed_callers() {
+    let config = object(
+        "config.openservicemesh.io",
+        "MeshConfig",
+        "osm",
+        "traffic: {enablePermissiveTrafficPolicyMode: true}",
+    );
+    let rules =
+        object(SPECS_GROUP, "TCPRoute", "all", "") + &target("pay", "ops", "pay", "{kind: TCPRoute, name: all}");
+    let converted = convert(&(config + &rules + &pay_deployment()), None);
+    converted.assert_finding("dry run");
+    assert!(converted.allows(CALL) && !converted.allows(Call { from: "", ..CALL }));
+    let closed = convert(&rules, None);
+    closed.assert_finding("no workload in the input");
+    assert!(!closed.allows(Call {
+        from: "ops/web",
+        ..CALL
+    }));
+}
+
+#[test]
+fn unmatched_requests_of_a_split_go_to_the_service() {
+    let spec = "service: pay, backends: [{service: new, weight: 1}], matches: [{kind: HTTPRouteGroup, name: beta}]";
+    let split = object("split.smi-spec.io", "TrafficSplit", "pay", spec);
+    assert!(convert(&split, None).migration.objects.is_empty());
+    let converted = convert(
+        &(split
+            + &object(
+                SPECS_GROUP,
+                "HTTPRouteGroup",
+                "beta",
+                "matches: [{headers: [{X-Beta: a.*}]}]",
+            )),
+        None,
+    );
+    let rules = &converted.spec("VirtualService", "pay")["http"];
+    assert_eq!(rules[0]["match"][0]["headers"], yaml("x-beta: {regex: a.*}"));
+    assert_eq!(
+        rules[1],
+        yaml("route: [{destination: {host: pay.shop.svc.cluster.local}}]")
+    );
+}
+
+#[test]
+fn egress_is_not_extended_to_other_accounts() {
+    let spec =
+        "sources: [{kind: ServiceAccount, name: pay}], hosts: [a.example], ports: [{number: 443, protocol: https}]";
+    assert_eq!(
+        convert_osm("Egress", spec, "").spec("EgressPolicy", "egress")["allow"][0],
+        "a.example:443"
+    );
+    let shared = convert_osm("Egress", spec, &deployment("web", "web", ""));
+    assert_eq!(*shared.spec("EgressPolicy", "egress"), yaml("default: deny"));
+}
+
+#[test]
+fn an_ingress_backend_admits_only_its_sources() {
+    let spec =
+        "backends: [{name: pay, port: {number: 8080, protocol: http}}], sources: [{kind: IPRange, name: 10.0.0.0/8}]";
+    let converted = convert_osm("IngressBackend", spec, "");
+    assert!(
+        converted.allows(Call { from: "", ..CALL })
+            && !converted.allows(Call {
+                address: "192.0.2.1",
+                ..CALL
+            })
+    );
+    assert!(!convert_osm("IngressBackend", &spec.replace("IPRange", "Service"), "").allows(CALL));
+}
+
+#[test]
+fn retries_apply_to_the_source_only() {
+    let spec = "source: {kind: ServiceAccount, name: pay}, destinations: [{name: db}], retryPolicy: {retryOn: 5xx, numRetries: 3}";
+    let converted = convert_osm("Retry", spec, "");
+    let rules = &converted.spec("VirtualService", "db")["http"];
+    assert_eq!(
+        rules[0]["match"][0],
+        yaml("{sourceNamespace: shop, sourceLabels: {app: pay}}")
+    );
+    assert!(rules[0]["retries"]["attempts"] == 3 && rules[1]["retries"].is_null());
+}
+
+#[test]
+fn upstream_settings_become_limits() {
+    let spec = "host: pay.shop, connectionSettings: {http: {maxRequests: 4}}, rateLimit: {local: {http: {requests: 3, unit: minute, burst: 1}}}";
+    let converted = convert_osm("UpstreamTrafficSetting", spec, "");
+    assert_eq!(
+        converted.spec("DestinationRule", "pay")["trafficPolicy"],
+        yaml("connectionPool: {http: {http2MaxRequests: 4}}")
+    );
+    assert_eq!(
+        converted.spec("RequestLimit", "pay")["descriptors"][0]["rate_limit"],
+        yaml("{unit: minute, requests_per_unit: 6, burst: 8}")
+    );
+}
