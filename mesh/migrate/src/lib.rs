@@ -2,12 +2,15 @@
 //! what differs, or an error. The output never allows a request that the input denies.
 //! Deterministic, no I/O.
 
+mod annotations;
 mod app_mesh;
+mod cilium;
 mod cloud_formation;
 mod consul;
 mod detect;
 mod ingress;
 mod input;
+mod istio;
 mod linkerd;
 mod matching;
 mod names;
@@ -20,6 +23,8 @@ mod smi;
 mod source;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
@@ -46,6 +51,9 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     consul::convert(&input, &mut output);
     smi::convert(&input, &mut output);
     linkerd::convert(&input, &mut output);
+    cilium::convert(&input, &mut output);
+    istio::report(&input);
+    annotations::report(&input);
     Migration {
         objects: output.finish(&sources),
         sources: sources.iter().filter_map(Source::finish).collect(),

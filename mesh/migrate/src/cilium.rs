@@ -1,0 +1,81 @@
+//! Converts the global Services of Cilium Cluster Mesh. Cilium remains the cluster's network. Deterministic, no I/O.
+
+use serde_json::json;
+
+use crate::{
+    detect::SourceMesh,
+    input::{Input, Service},
+    output::Output,
+    source::Source,
+};
+
+pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
+    let mut policies = Vec::new();
+    for source in input.of_mesh(SourceMesh::Cilium) {
+        if source.kind().ends_with("NetworkPolicy") {
+            source.root().error(
+                "is not converted. Cilium still enforces it, but sees meshed requests as TLS to port 15006, and other \
+                 clusters as the gateway; write an AuthorizationPolicy, then leave this object out of the input",
+            );
+            policies.push(source);
+        } else {
+            source.root().note_if_present("stays with Cilium");
+        }
+    }
+    for service in &input.services {
+        convert_service(output, service, &policies);
+    }
+}
+
+fn convert_service(output: &mut Output, service: &Service<'_>, policies: &[&Source]) {
+    let (namespace, name, annotations) = (
+        service.id.namespace.as_str(),
+        &service.id.name,
+        service.source.annotations(),
+    );
+    let get = |key: &str, old_key: &str| {
+        let current = annotations.get(&format!("service.cilium.io/{key}")).present();
+        current.unwrap_or_else(|| annotations.get(&format!("io.cilium/{old_key}")))
+    };
+    let Some(global) = get("global", "global-service").present() else {
+        return;
+    };
+    let (shared, affinity) = (get("shared", "shared-service"), get("affinity", "service-affinity"));
+    service.source.attribute_to(SourceMesh::Cilium);
+    let is_guarded = policies
+        .iter()
+        .any(|policy| policy.kind().contains("Clusterwide") || policy.namespace() == namespace);
+    let is_global = global.boolean() == Some(true);
+    if is_global && is_guarded {
+        global.error("stays local, because a network policy may restrict its traffic between clusters");
+    }
+    if !is_global || is_guarded {
+        return output.merge(
+            &global,
+            "FailoverPolicy",
+            namespace,
+            name,
+            json!({"service": name, "localOnly": true}),
+        );
+    }
+    global.note(format!(
+        "covers TCP ports and every peer; callers without a sidecar must use {}.svc.clusterset.local",
+        service.id
+    ));
+    if !shared.is_some() || shared.boolean() == Some(true) {
+        output.merge(&global, "ServiceExport", namespace, name, json!({}));
+    }
+    match affinity.text().unwrap_or("none") {
+        "local" => {}
+        "none" => output.merge(
+            &global,
+            "FailoverPolicy",
+            namespace,
+            name,
+            json!({"service": name, "mode": "spread"}),
+        ),
+        _ => affinity.error("is not converted; write a FailoverPolicy with `weights` for the other regions"),
+    }
+    let slices = annotations.get("service.cilium.io/global-sync-endpoint-slices");
+    slices.note_if_present("is left out; use the EndpointSlices of the ServiceImport");
+}

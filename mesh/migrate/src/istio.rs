@@ -1,0 +1,190 @@
+//! Reports what behaves differently than in Istio. Its objects need no conversion. Deterministic, no I/O.
+
+use mesh_core::{
+    rules::{FindingSeverity, join_field_path, parse_object},
+    yaml::read_documents,
+};
+use serde_json::Value;
+
+use crate::{
+    detect::SourceMesh,
+    input::Input,
+    report::Severity,
+    source::{Field, Source},
+};
+
+/// Supported fields that behave differently: the kind, the field's key, and the difference.
+const DIFFERENCES: [(&str, &str, &str); 13] = [
+    (
+        "VirtualService",
+        "queryParams",
+        "matches the decoded name and value, not the text as sent",
+    ),
+    (
+        "VirtualService",
+        "grpcStatus",
+        "gives clients that do not use gRPC a 503, not a 200",
+    ),
+    (
+        "VirtualService",
+        "mirror",
+        "gets the path after `rewrite`, and no body over 64 KiB",
+    ),
+    (
+        "VirtualService",
+        "mirrors",
+        "get the path after `rewrite`, and no body over 64 KiB",
+    ),
+    (
+        "VirtualService",
+        "timeout",
+        "ends a gRPC call with DEADLINE_EXCEEDED, not UNAVAILABLE",
+    ),
+    (
+        "DestinationRule",
+        "maxConnections",
+        "also counts each active request to an HTTP port",
+    ),
+    (
+        "DestinationRule",
+        "distribute",
+        "also uses localities without a weight when the others fail",
+    ),
+    ("AuthorizationPolicy", "hosts", "also matches with a port"),
+    (
+        "AuthorizationPolicy",
+        "provider",
+        "needs an ExternalAuthorization of that name, or it denies",
+    ),
+    (
+        "AuthorizationPolicy",
+        "principals",
+        "names regions as trust domains; cluster.local covers peers only after `isthmus peer same-mesh`",
+    ),
+    (
+        "RequestAuthentication",
+        "audiences",
+        "rejects another audience with 401, not 403",
+    ),
+    ("Sidecar", "outboundTrafficPolicy", "blocks a request with 403, not 502"),
+    (
+        "Gateway",
+        "selector",
+        "needs an Isthmus ingress with these labels; see `isthmus ingress --help`",
+    ),
+];
+
+pub(crate) fn report(input: &Input<'_>) {
+    for source in input.of_mesh(SourceMesh::Istio) {
+        report_object(source);
+    }
+    for source in input
+        .of_kind("", "ConfigMap")
+        .into_iter()
+        .filter(|source| source.name().starts_with("istio"))
+    {
+        let field = source.root().get("data").get("mesh");
+        let Some(text) = field.text() else { continue };
+        source.attribute_to(SourceMesh::Istio);
+        match read_documents(text) {
+            Ok(documents) => documents
+                .iter()
+                .for_each(|document| report_mesh_config(&field, &document.value())),
+            Err(error) => field.error(error.to_string()),
+        }
+    }
+    for source in input.of_kind("gateway.networking.k8s.io", "Gateway") {
+        let class = source.spec().get("gatewayClassName");
+        match class.text() {
+            Some("istio") => class.note("is not served; change it to isthmus"),
+            Some("istio-waypoint") => class.error("has no equivalent: there are no waypoints; use sidecars"),
+            _ => continue,
+        }
+        source.attribute_to(SourceMesh::Istio);
+    }
+}
+
+fn report_object(source: &Source) {
+    let mut object = source.root().raw().clone();
+    let alternative = match source.kind() {
+        "WasmPlugin" => Some("use an ExternalAuthorization or a VirtualService"),
+        "ProxyConfig" => Some("use the Helm values and the isthmus.dev/proxy-… annotations"),
+        "WorkloadGroup" => Some("a machine joins with `isthmus token` and `isthmus proxy`"),
+        _ => None,
+    };
+    if let Some(alternative) = alternative {
+        return source
+            .root()
+            .get("kind")
+            .error(format!("is not supported; {alternative}"));
+    }
+    if object["metadata"].is_object() {
+        object["metadata"]["namespace"] = source.namespace().into();
+    }
+    for finding in parse_object(&object).1 {
+        // `lint` only warns about a filter without effect, but it may be what protects a workload.
+        let is_lost = source.kind() == "EnvoyFilter" && finding.text.contains("does not use Envoy");
+        let is_error = is_lost || finding.verdict == FindingSeverity::Refused;
+        if !finding.path.starts_with("spec.meshConfig") {
+            source.record(
+                &finding.path,
+                if is_error { Severity::Error } else { Severity::Note },
+                finding.text,
+            );
+        }
+    }
+    let config = source.spec().get("meshConfig");
+    report_mesh_config(&config, config.peek());
+    report_differences(&source.spec());
+}
+
+fn report_differences(field: &Field<'_>) {
+    match field.peek() {
+        Value::Array(_) => field.items().iter().for_each(report_differences),
+        Value::Object(_) => {
+            for (key, child) in field.entries() {
+                if let Some(row) = DIFFERENCES
+                    .iter()
+                    .find(|row| row.0 == field.source.kind() && row.1 == key)
+                {
+                    child.note(row.2);
+                }
+                report_differences(&child);
+            }
+        }
+        Value::String(text) if text.starts_with("request.auth.claims[") => {
+            field.note("also matches a boolean or number by its text, so an ALLOW can admit more");
+        }
+        _ => {}
+    }
+}
+
+/// A setting is an error if more is allowed without it.
+fn report_mesh_config(origin: &Field<'_>, config: &Value) {
+    use Severity::{Error, Note};
+    for (key, value) in config.as_object().into_iter().flatten() {
+        let (severity, advice) = match key.as_str() {
+            "outboundTrafficPolicy" if value["mode"] == "ALLOW_ANY" => continue,
+            "rootNamespace" if value == "istio-system" => continue,
+            "trustDomain" if value == "cluster.local" => continue,
+            "outboundTrafficPolicy" => (Error, "write an EgressPolicy with `default: deny` in isthmus-system"),
+            "rootNamespace" => (Error, "move the mesh-wide policies to isthmus-system"),
+            "trustDomain" | "trustDomainAliases" => (
+                Error,
+                "write cluster.local in policies, or their DENY rules stop matching",
+            ),
+            "extensionProviders" | "defaultProviders" => (Note, "write an ExternalAuthorization or a Telemetry"),
+            "localityLbSetting" | "serviceSettings" => (Note, "write a FailoverPolicy"),
+            "defaultHttpRetryPolicy" => (Note, "set `retries` in each VirtualService"),
+            "pathNormalization" => (Note, "a denial applies to every reading of an ambiguous path"),
+            key if key.ends_with("ExportTo") => (Note, "set `exportTo` in each object"),
+            key if key.starts_with("accessLog") || key == "enableTracing" => (Note, "write a Telemetry"),
+            _ => (Note, "Isthmus is configured by its Helm values"),
+        };
+        origin.source.record(
+            &join_field_path(&origin.path, key),
+            severity,
+            format!("has no effect; {advice}"),
+        );
+    }
+}

@@ -1,0 +1,83 @@
+use crate::testing::{convert, deployment, object, pay_service};
+
+fn server(name: &str, more: &str) -> String {
+    object(
+        "policy.linkerd.io",
+        "Server",
+        name,
+        &format!("podSelector: {{}}, port: 80, {more}"),
+    )
+}
+
+#[test]
+fn an_unread_field_is_an_error_with_its_line() {
+    convert(&server("pay", "\n  extra: {a: 1}"), None).assert_finding("in.yaml:6: error: spec.extra: is not converted");
+}
+
+#[test]
+fn nothing_is_printed_if_no_safe_policy_exists() {
+    for (more, finding) in [
+        (server("pay", "accessPolicy: audit"), "defined twice"),
+        (server("pay, namespace: istio-system", ""), "whole region"),
+        (server("pay, namespace: Shop_", ""), "would be invalid"),
+        (object("access.smi-spec.io", "TrafficTarget", "pay", ""), "two meshes"),
+    ] {
+        let converted = convert(&(server("pay", "") + &more), None);
+        converted.assert_finding(finding);
+        assert!(converted.migration.objects.is_empty());
+    }
+}
+
+#[test]
+fn a_global_service_is_exported_only_if_it_is_shared_and_unguarded() {
+    let guard = object("cilium.io", "CiliumNetworkPolicy", "pay", "");
+    for (annotation, more, kinds) in [
+        ("", "", "FailoverPolicy ServiceExport"),
+        ("service.cilium.io/affinity: local", "", "ServiceExport"),
+        ("service.cilium.io/shared: 'false'", "", "FailoverPolicy"),
+        ("io.cilium/shared-service: maybe", "", "FailoverPolicy"),
+        ("", guard.as_str(), "FailoverPolicy"),
+    ] {
+        let service = pay_service(&format!(
+            "annotations: {{service.cilium.io/global: 'true', {annotation}}}"
+        ));
+        let objects = convert(&(service + more), None).migration.objects;
+        let found: Vec<_> = objects.iter().filter_map(|object| object["kind"].as_str()).collect();
+        assert_eq!(found.join(" "), kinds);
+    }
+}
+
+#[test]
+fn istio_gets_a_report_and_no_objects() {
+    let pool = "host: pay, trafficPolicy: {connectionPool: {tcp: {maxConnections: 1}}}";
+    let config =
+        object("", "ConfigMap", "istio", "") + "data: {mesh: 'outboundTrafficPolicy: {mode: REGISTRY_ONLY}'}\n";
+    let cases = [
+        (
+            object("networking.istio.io", "DestinationRule", "pay", pool),
+            "maxConnections: also counts",
+        ),
+        (
+            object("extensions.istio.io", "WasmPlugin", "pay", ""),
+            "error: kind: is not supported",
+        ),
+        (config, "error: data.mesh.outboundTrafficPolicy"),
+        (
+            object("", "Namespace", "shop, labels: {istio-injection: enabled}", ""),
+            "isthmus.dev/inject",
+        ),
+        (
+            deployment("pay", "pay", "annotations: {sidecar.istio.io/proxyCPU: 1m}"),
+            "isthmus.dev/proxy-cpu",
+        ),
+        (
+            object("", "Service", "pay", "ports: [{name: web, port: 80}]"),
+            "declares no protocol",
+        ),
+    ];
+    let converted = convert(&cases.iter().map(|(yaml, _)| yaml.as_str()).collect::<String>(), None);
+    assert!(converted.migration.objects.is_empty());
+    for (_, finding) in cases {
+        converted.assert_finding(finding);
+    }
+}
