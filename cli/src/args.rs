@@ -18,6 +18,7 @@ pub(crate) use inject::InjectArgs;
 pub(crate) use install::InstallArgs;
 pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};
+pub(crate) use migrate::MigrateArgs;
 pub(crate) use objects::{ApplyArgs, DeleteArgs, GetArgs, LintArgs, ObjectArgs, ObjectFileArgs, RollbackArgs};
 pub(crate) use operator::{
     AccountsArgs, AccountsCommand, CaCommand, EndpointsArgs, EndpointsCommand, ExportArgs, OperatorsCommand,
@@ -41,6 +42,7 @@ mod inject;
 mod install;
 mod kind;
 mod local;
+mod migrate;
 mod objects;
 mod operator;
 mod run_ports;
@@ -212,6 +214,8 @@ pub(crate) enum CliCommand {
     Delete(DeleteArgs),
     /// Check files as `apply` would, without a registry
     Lint(LintArgs),
+    /// Convert another mesh's manifests, or report what differs from Istio
+    Migrate(MigrateArgs),
     /// Show who changed an object, when, and how
     History(ObjectArgs),
     /// Restore an earlier version of an object, even if it was deleted

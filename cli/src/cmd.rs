@@ -131,6 +131,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Describe(args) => describe::run(context, args).await,
         CliCommand::Delete(args) => objects::delete_objects(context, args).await,
         CliCommand::Lint(args) => objects::lint_files(context, args),
+        CliCommand::Migrate(args) => objects::migrate_objects(context, args).await,
         CliCommand::History(args) => objects::print_history(context, args).await,
         CliCommand::Rollback(args) => objects::rollback_object(context, args).await,
         CliCommand::Resolve(args) => services::resolve_name(context, args).await,

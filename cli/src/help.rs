@@ -9,7 +9,7 @@ use crate::args::Cli;
 pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("Local", "demo up run ingress"),
     ("Kubernetes", "install check inject coredns kind"),
-    ("Object", "apply get describe diff delete lint history rollback"),
+    ("Object", "apply get describe diff delete lint migrate history rollback"),
     ("Service", "services endpoints resolve rollout tenants"),
     ("Multi-Region", "peer export unexport exports what-if drill evacuate"),
     ("Monitoring", "status top slo events dashboard"),

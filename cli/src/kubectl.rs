@@ -205,7 +205,7 @@ async fn create_token(context: &str) -> CliResult<String> {
 }
 
 /// Runs `kubectl` and returns its standard output.
-async fn run_kubectl(context: &str, arguments: &[&str]) -> CliResult<String> {
+pub(crate) async fn run_kubectl(context: &str, arguments: &[&str]) -> CliResult<String> {
     take_stdout(context, arguments, &wait_for_kubectl(context, arguments).await?)
 }
 

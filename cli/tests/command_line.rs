@@ -56,6 +56,34 @@ fn write_credentials(dir: &Path) {
 }
 
 #[test]
+fn lint_suggests_migrate_whose_output_it_accepts() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |command: &[&str], text: &str| {
+        let file = dir.path().join("in.yaml");
+        fs::write(&file, text).unwrap();
+        run_isthmus(&[command, &["-f", file.to_str().unwrap()]].concat())
+    };
+    let server = "apiVersion: policy.linkerd.io/v1beta3\nkind: Server\nmetadata: {name: pay}\nspec:\n  podSelector: {}\n  port: 80\n";
+    let linted = run(&["lint"], server);
+    assert!(exit_code(&linted) == 0 && stdout_text(&linted).contains("`isthmus migrate`"));
+    for (more, code, finding) in [
+        ("", 0, "--default-policy"),
+        ("  prot: 1", 4, "in.yaml:7: error: spec.prot"),
+    ] {
+        let migrated = run(&["migrate"], &format!("{server}{more}"));
+        assert!(
+            exit_code(&migrated) == code && stderr_text(&migrated).contains(finding),
+            "{migrated:?}"
+        );
+        assert_eq!(exit_code(&run(&["lint"], &stdout_text(&migrated))), 0);
+    }
+    let unreadable = run(&["migrate"], &format!("{server}---\n["));
+    assert!(exit_code(&unreadable) == 2 && unreadable.stdout.is_empty());
+    let json: serde_json::Value = serde_json::from_slice(&run(&["migrate", "-o", "json"], server).stdout).unwrap();
+    assert_eq!(json["sources"][0]["mesh"], "linkerd");
+}
+
+#[test]
 fn help_names_every_command_and_what_exit_codes_mean() {
     let output = run_isthmus(&["--help"]);
     assert_eq!(exit_code(&output), 0);

@@ -6,6 +6,7 @@ pub(super) mod files;
 mod get;
 mod history;
 mod lint;
+mod migrate;
 mod report;
 mod send;
 mod walk;
@@ -26,6 +27,7 @@ pub(crate) use self::{
     get::{fetch_objects, get_objects, tabulate_config_objects},
     history::{fetch_generations, print_history, render_history, rollback_object},
     lint::lint_files,
+    migrate::migrate_objects,
 };
 use super::CommandContext;
 use crate::{

@@ -13,6 +13,7 @@ use mesh::{
     rules::{IngressRole, ObjectKind, ObjectOwner},
     yaml::{YamlDocument, YamlError, YamlReader},
 };
+use mesh_migrate::SourceMesh;
 use proto::admin::v1::ObjectName;
 use serde_json::{Value, json};
 
@@ -65,6 +66,34 @@ pub(crate) fn read_source_objects(paths: &[PathBuf], namespace: Option<&str>) ->
         (objects, bytes) = (objects + 1, bytes + body.len());
         limits::check_apply_size(objects, bytes).map(|()| body)
     })
+}
+
+/// Parses generated objects, all of which belong to Isthmus, and checks the size limits of `apply`.
+pub(super) fn parse_source_objects(name: &str, text: &str) -> CliResult<Vec<ObjectFromFile>> {
+    let documents = YamlReader::default().parse_objects(text);
+    let documents = documents.map_err(|error| CliError::usage(format_yaml_error(name, &error)))?;
+    let sources = documents.into_iter().map(|document| {
+        let value = document.value();
+        ObjectFromFile {
+            file: name.into(),
+            document,
+            name: extract_object_name(&value, false),
+            owner: ObjectOwner::Isthmus,
+            ingress_role: IngressRole::of(&value),
+            body: value.to_string(),
+        }
+    });
+    let sources: Vec<_> = sources.collect();
+    let size = limits::check_apply_size(sources.len(), sources.iter().map(|source| source.body.len()).sum());
+    size.map_err(|limit| CliError::usage(format!("{name}: {limit}")))?;
+    Ok(sources)
+}
+
+/// Suggests `isthmus migrate` for an object that it converts.
+pub(super) fn suggest_migration(source: &ObjectFromFile) -> Option<String> {
+    let mesh = SourceMesh::detect(&source.document.value());
+    let mesh = mesh.filter(|mesh| !matches!(mesh, SourceMesh::Istio | SourceMesh::Cilium))?;
+    Some(format!("is written for {mesh}; convert it with `isthmus migrate`"))
 }
 
 /// Like `read_source_objects`, but drops the bodies, so the size limits of `apply` are not checked.

@@ -35,7 +35,7 @@ pub(crate) fn lint_files(context: &CommandContext, args: LintArgs) -> CliResult 
 }
 
 /// Validates the objects and returns one result for each.
-fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectApplyResult>> {
+pub(super) fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectApplyResult>> {
     let region = RegionId::parse("lint").or_fail()?;
     let (mut lines, mut objects, mut earlier) = (Vec::new(), BTreeMap::new(), DuplicateObjectDetector::default());
     let uses_ingress = files::has_own_gateway(sources);
@@ -82,6 +82,14 @@ fn lint_objects(sources: &[ObjectFromFile]) -> CliResult<Vec<ObjectApplyResult>>
         let findings = parsed.map(|parsed| [reviewer.review(parsed), gateways.review(parsed)].concat());
         let located = LocatedFinding::locate_all(findings.unwrap_or_default(), &sources[*at]);
         lines[*at].findings.extend(located);
+    }
+    for (line, source) in lines.iter_mut().zip(sources) {
+        let hint = files::suggest_migration(source).map(|text| FieldFinding {
+            verdict: FindingSeverity::Warned,
+            ..build_error_finding("", text)
+        });
+        line.findings
+            .extend(LocatedFinding::locate_all(Vec::from_iter(hint), source));
     }
     for line in lines.iter_mut().filter(|line| line.error_count() > 0) {
         "refused".clone_into(&mut line.change);

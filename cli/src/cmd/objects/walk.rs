@@ -15,6 +15,10 @@ const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 
 /// Lists the files under each path, sorted by name. An explicitly named file may have any extension.
 pub(super) fn find_object_files(paths: &[PathBuf]) -> CliResult<Vec<PathBuf>> {
+    find_files(paths, &EXTENSIONS)
+}
+
+pub(super) fn find_files(paths: &[PathBuf], extensions: &[&str]) -> CliResult<Vec<PathBuf>> {
     let mut files = Vec::new();
     for path in paths {
         let (mut pending, mut visited) = (vec![path.clone()], BTreeSet::new());
@@ -26,7 +30,8 @@ pub(super) fn find_object_files(paths: &[PathBuf]) -> CliResult<Vec<PathBuf>> {
             let unreadable = format!("cannot read {}", next.display());
             // Symbolic links can lead to the same directory twice, or form a cycle.
             if visited.insert(fs::canonicalize(&next).or_fail_with(&unreadable)?) {
-                let entries = list_directory_entries(&next, files.len() + pending.len()).or_fail_with(&unreadable)?;
+                let entries =
+                    list_directory_entries(&next, extensions, files.len() + pending.len()).or_fail_with(&unreadable)?;
                 pending.extend(entries.into_iter().rev());
             }
         }
@@ -36,13 +41,13 @@ pub(super) fn find_object_files(paths: &[PathBuf]) -> CliResult<Vec<PathBuf>> {
 
 /// Lists the subdirectories and object files of a directory. `before` is the number of files found so far, for the
 /// limit.
-fn list_directory_entries(directory: &Path, before: usize) -> io::Result<Vec<PathBuf>> {
+fn list_directory_entries(directory: &Path, extensions: &[&str], before: usize) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let path = entry.path();
         let extension = path.extension().unwrap_or_default();
-        let has_objects = EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known));
+        let has_objects = extensions.iter().any(|known| extension.eq_ignore_ascii_case(known));
         if entry.file_name().as_encoded_bytes().starts_with(b".") {
             continue;
         }
