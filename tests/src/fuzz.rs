@@ -22,7 +22,7 @@ use prost::Message;
 use proto::{admin::v1 as admin, raft::v1 as raft, registry::v1 as pb};
 use registry::authority::IssuingCa;
 
-pub use rules::{fuzz_object_parser, fuzz_route_matching};
+pub use rules::{fuzz_migration, fuzz_object_parser, fuzz_route_matching};
 pub use seeds::build_seed_inputs;
 
 /// A fuzz target's name and function.
@@ -57,6 +57,7 @@ pub const TARGETS: &[FuzzTarget] = &[
     ("access", fuzz_path_normalization),
     ("jwt", fuzz_jwt),
     ("object", fuzz_object_parser),
+    ("migration", fuzz_migration),
     ("decision", fuzz_route_matching),
 ];
 

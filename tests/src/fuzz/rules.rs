@@ -25,6 +25,18 @@ pub fn fuzz_object_parser(data: &[u8]) {
     assert_eq!(rules::parse_object(&object), (read, findings));
 }
 
+/// Converts another mesh's manifests. The output must be valid.
+pub fn fuzz_migration(data: &[u8]) {
+    let documents = mesh::yaml::read_documents(&String::from_utf8_lossy(data)).unwrap_or_default();
+    let documents = documents.into_iter().map(|document| mesh_migrate::SourceDocument {
+        file: String::new(),
+        document,
+    });
+    for object in mesh_migrate::migrate(documents.collect(), &mesh_migrate::MigrateOptions::default()).objects {
+        assert!(rules::parse_object(&object).0.is_some(), "{object}");
+    }
+}
+
 /// A route match for the naive reference implementation.
 #[derive(Clone, Copy)]
 struct NaiveRouteMatch {

@@ -287,6 +287,12 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
                 .to_vec(),
             b"\x07\0\0\0\0\0\0\0\x06\0\0\x04\0\0\0\x01\0\0\x01\0\x85\0\0\x01\0\0\0\x01\x02\x09\0\0\0\0\0\0\0".to_vec(),
         ],
+        "migration" => texts(&[
+            "{apiVersion: policy.linkerd.io/v1, kind: Server, metadata: {name: a}, spec: {podSelector: {}, port: 80}}",
+            "{apiVersion: linkerd.io/v1, kind: ServiceProfile, metadata: {name: a}, spec: {routes: [condition: {method: GET}]}}",
+            "{apiVersion: split.smi-spec.io/v1, kind: TrafficSplit, spec: {service: a, backends: [{service: b, weight: 1m}]}}",
+            "{Kind: service-intentions, Name: a, Sources: [{Name: b, Action: allow}]}",
+        ]),
         "object" => texts(&[
             r#"{"apiVersion":"networking.istio.io/v1","kind":"VirtualService","metadata":{"name":"pay","namespace":"shop"},"spec":{
                 "hosts":["pay"],"http":[{"match":[{"uri":{"prefix":"/a"},"headers":{"x":{"exact":"1"}}}],"timeout":"3s",
