@@ -5,7 +5,7 @@ use std::{env, error::Error, fs, path::Path};
 #[path = "build/samples.rs"]
 mod samples;
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "isthmus/registry/v1/resource.proto",
     "isthmus/registry/v1/registry.proto",
     "isthmus/registry/v1/pod_address.proto",
@@ -14,6 +14,7 @@ const FILES: [&str; 11] = [
     "isthmus/federation/v1/federation.proto",
     "isthmus/raft/v1/raft.proto",
     "isthmus/admin/v1/health.proto",
+    "isthmus/admin/v1/revocation.proto",
     "isthmus/admin/v1/what_if.proto",
     "isthmus/admin/v1/drill.proto",
     "isthmus/admin/v1/admin.proto",

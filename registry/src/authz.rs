@@ -201,6 +201,10 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "SetAccount" [Administrator] ""
         "RemoveAccount" [Administrator] ""
         "AddOperator" [Administrator] ""
+        "Revoke" [Administrator] "only identities of this region"
+        "UndoRevocation" [Administrator] "only identities of this region"
+        "ListRevocations" [Reader] ""
+        "GetRevocationGaps" [Registry] ""
         "Apply" [Operator] "import policies need the role administer" tenant "objects that affect only itself"
         "ListObjects" [Reader] "" tenant "its objects, and region-wide policies"
         "GetTraffic" [Reader Registry] "" tenant "requests to its services"
@@ -439,6 +443,7 @@ mod tests {
                 "/ListEndpointLoad",
                 "/GetDrillTraffic",
                 "/GetPodWatchStatus",
+                "/GetRevocationGaps",
             ]
             .into_iter()
             .any(is_measured)

@@ -121,8 +121,8 @@ pub struct LeaseConfig {
 /// The `[certificates]` table: lifetime of issued certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateConfig {
-    /// `certificates.lifetime`: lifetime of SVIDs, which are renewed halfway through. Default 1 h: short enough to need
-    /// no revocation, and long enough to survive a 30-minute registry outage.
+    /// `certificates.lifetime`: lifetime of SVIDs, which are renewed halfway through. Default 1 h: long enough to
+    /// survive a 30-minute registry outage.
     pub lifetime: Duration,
 }
 

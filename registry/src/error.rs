@@ -59,6 +59,8 @@ pub(crate) enum RegistryApiError {
         setting: &'static str,
         wait: Duration,
     },
+    #[error("{0} is revoked; use another name, or see `isthmus revoke list`")]
+    Revoked(String),
     /// A token is malformed or of the wrong kind.
     #[error("token: {0}")]
     Token(String),
@@ -172,6 +174,7 @@ impl RegistryApiError {
             Self::MethodDenied(MethodAuthzError::Tenant { .. }) | Self::OutsideTenant(_) => {
                 (Code::PermissionDenied, Never)
             }
+            Self::Revoked(_) => (Code::PermissionDenied, Never),
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),
             Self::Stopping | Self::StalePods | Self::Empty => (Code::Unavailable, Later),

@@ -13,6 +13,7 @@ mod join;
 mod link;
 mod local_region;
 mod meters;
+mod revocations;
 mod round_trip;
 mod server;
 mod session;

@@ -7,5 +7,6 @@ pub(crate) mod legacy_gaps;
 pub(crate) mod objectives;
 pub(crate) mod peer_traffic;
 pub(crate) mod pod_watch;
+pub(crate) mod revocation_gaps;
 pub(crate) mod saving;
 pub(crate) mod workload_entries;

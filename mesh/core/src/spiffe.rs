@@ -6,6 +6,7 @@ mod id;
 mod jwks;
 pub mod jwt;
 mod pod_sni;
+mod revocation;
 pub mod sni;
 pub mod system;
 mod tenant_operator;
@@ -13,6 +14,7 @@ mod tenant_operator;
 pub use bundle::{BundleError, TrustBundle, encode_pem};
 pub use id::{SpiffeId, SpiffeIdError, TrustDomain};
 pub use pod_sni::PodSni;
+pub use revocation::{RevocationId, RevocationKind, RevocationSet};
 pub use sni::{
     ALPN_H2, ALPN_HTTP_CLIENT, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, ALPN_TCP_CLIENT, Alpn, MeshSni, SniError,
     has_istio_token,

@@ -22,7 +22,7 @@ use crate::{
         Tenant, TenantId, Timestamp, TrafficOverride,
     },
     rules::{ParsedObject, ServiceSelectorSpec, Spec, personal_data},
-    spiffe::{TrustBundle, TrustDomain},
+    spiffe::{RevocationSet, TrustBundle, TrustDomain},
 };
 
 /// A service with its endpoints.
@@ -102,6 +102,7 @@ pub struct View {
     gateways: OrdMap<GatewayId, Arc<Gateway>>,
     foreign_domains: OrdMap<TrustDomain, Arc<ForeignTrustDomain>>,
     bundles: OrdMap<TrustDomain, Arc<TrustBundle>>,
+    revocations: RevocationSet,
     tenants: OrdMap<TenantId, Arc<Tenant>>,
     overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,
     regions: OrdMap<RegionId, Arc<RegionStatus>>,
@@ -284,6 +285,7 @@ impl View {
             .chain(clone_records(&self.gateways).map(CatalogResource::Gateway))
             .chain(clone_records(&self.foreign_domains).map(CatalogResource::ForeignDomain))
             .chain(clone_records(&self.bundles).map(CatalogResource::Bundle))
+            .chain(self.revocations.0.iter().cloned().map(CatalogResource::Revocation))
             .chain(clone_records(&self.tenants).map(CatalogResource::Tenant))
             .chain(clone_records(&self.overrides).map(CatalogResource::Override))
             .chain(clone_records(&self.regions).map(CatalogResource::Region))
@@ -395,6 +397,7 @@ impl View {
             CatalogResource::Gateway(gateway) => _ = self.gateways.insert(gateway.id.clone(), gateway.into()),
             CatalogResource::ForeignDomain(it) => _ = self.foreign_domains.insert(it.name().clone(), it.into()),
             CatalogResource::Bundle(bundle) => _ = self.bundles.insert(bundle.trust_domain().clone(), bundle.into()),
+            CatalogResource::Revocation(id) => _ = self.revocations.0.insert(id),
             CatalogResource::Tenant(tenant) => _ = self.tenants.insert(tenant.id.clone(), tenant.into()),
             CatalogResource::Override(drill) => _ = self.overrides.insert(drill.id.clone(), drill.into()),
             CatalogResource::Region(status) => _ = self.regions.insert(status.region.clone(), status.into()),
@@ -442,6 +445,7 @@ impl View {
             ResourceKey::Gateway(id) => _ = self.gateways.remove(&id),
             ResourceKey::ForeignDomain(domain) => _ = self.foreign_domains.remove(&domain),
             ResourceKey::Bundle(domain) => _ = self.bundles.remove(&domain),
+            ResourceKey::Revocation(id) => _ = self.revocations.0.remove(&id),
             ResourceKey::Tenant(id) => _ = self.tenants.remove(&id),
             ResourceKey::Override(id) => _ = self.overrides.remove(&id),
             ResourceKey::Region(region) => _ = self.regions.remove(&region),

@@ -10,8 +10,8 @@ use thiserror::Error;
 use tokio::sync::watch;
 
 use super::{
-    ALPN_H2, Alpn, BundleError, CertVerifyError, ClientAuth, ExpectedPeer, PeerSide, SpiffeId, Svid, TrustBundle,
-    TrustDomain, sni,
+    ALPN_H2, Alpn, BundleError, CertVerifyError, ClientAuth, ExpectedPeer, PeerSide, RevocationId, RevocationSet,
+    SpiffeId, Svid, TrustBundle, TrustDomain, sni,
     tls::{self, SvidResolver, TlsConfigCache, TlsVersions},
     verify::{self, TrustStore},
 };
@@ -103,6 +103,18 @@ impl LocalIdentity {
         }
     }
 
+    /// Replaces the revoked identities. A change starts a new generation.
+    pub fn replace_revocations(&self, revocations: RevocationSet) {
+        let (_guard, new) = (self.0.write_lock.lock(), Arc::new(revocations));
+        if self.0.trust.revocations.swap(Arc::clone(&new)) != new {
+            self.0.changed.send_modify(|generation| *generation += 1);
+        }
+    }
+
+    pub(crate) fn find_revocation(&self, id: &SpiffeId, name: Option<&str>) -> Option<RevocationId> {
+        self.0.trust.revocations.load().find(id, name)
+    }
+
     /// Replaces the SVID for all future handshakes.
     ///
     /// # Errors
@@ -130,8 +142,8 @@ impl LocalIdentity {
         changed
     }
 
-    /// Subscribes to the generation counter, which increases on every bundle change. Connection owners should then
-    /// verify their peers again.
+    /// Subscribes to the generation counter, which increases when bundles or revocations change. Connection owners
+    /// should then verify their peers again.
     #[must_use]
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
@@ -144,7 +156,7 @@ impl LocalIdentity {
     }
 
     /// Returns the TLS server configuration for control plane connections (TLS 1.3 and HTTP/2 only), cached per
-    /// generation.
+    /// generation. It accepts revoked clients, so that the server can tell them why it refuses their calls.
     #[must_use]
     pub fn control_config(&self, client_auth: ClientAuth) -> Arc<rustls::ServerConfig> {
         self.cached_server_config(client_auth, ALPN_H2, TlsVersions::Tls13Only)
@@ -189,7 +201,8 @@ impl LocalIdentity {
     ) -> Result<(), CertVerifyError> {
         let (leaf, intermediates) = chain.split_first().ok_or(CertVerifyError::NoCertificate)?;
         let since = verify::to_unix_time(since);
-        self.0.trust.verify(leaf, intermediates, side, since).map(drop)
+        let id = self.0.trust.verify(leaf, intermediates, side, since)?;
+        self.0.trust.check_not_revoked(&id, leaf)
     }
 }
 

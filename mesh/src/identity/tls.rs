@@ -2,7 +2,7 @@
 //! certificates resolved per handshake and SPIFFE peer verification. Configurations are rebuilt when bundles change.
 //!
 //! Session resumption is disabled: it skips peer verification and reports the previous certificate, which may have
-//! expired since.
+//! expired or been revoked since.
 
 mod expect;
 mod verifier;
@@ -120,6 +120,8 @@ pub(super) fn build_server_config(
         trust: Arc::clone(trust),
         expect: None,
         client_auth,
+        // The control plane refuses a revoked client after the handshake, with a reason.
+        refuses_revoked: versions != TlsVersions::Tls13Only,
     };
     let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(versions.list())
@@ -150,6 +152,7 @@ pub(super) fn build_client_config(
         trust: Arc::clone(trust),
         expect: Some(expect.clone()),
         client_auth: ClientAuth::Required,
+        refuses_revoked: true,
     };
     let builder = rustls::ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()

@@ -13,7 +13,7 @@ use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use thiserror::Error;
 use x509_parser::{certificate::X509Certificate, error::X509Error, extensions::GeneralName};
 
-use super::{SpiffeId, SpiffeIdError, TrustBundle, TrustDomain, crypto::crypto_provider};
+use super::{RevocationId, RevocationSet, SpiffeId, SpiffeIdError, TrustBundle, TrustDomain, crypto::crypto_provider};
 use crate::model::Timestamp;
 
 /// The peer's role in the connection.
@@ -68,6 +68,9 @@ pub enum CertVerifyError {
     /// The trust domain's bundle is empty.
     #[error("all keys of trust domain {0} are revoked")]
     Revoked(TrustDomain),
+    /// The certificate is valid, but its workload, account or operator is revoked.
+    #[error("{} of trust domain {} is revoked", .0.subject(), .0.trust_domain())]
+    RevokedIdentity(RevocationId),
     /// The issuer is not in the trust domain's bundle.
     #[error("certificate of {0} is not signed by a CA of its own trust domain")]
     WrongCa(SpiffeId),
@@ -230,6 +233,7 @@ pub(super) struct TrustStore {
     domains: ArcSwap<AnchorsByDomain>,
     /// Trust domains outside the mesh. They verify only clients, and never a name that `domains` has.
     foreign: ArcSwap<AnchorsByDomain>,
+    pub(super) revocations: ArcSwap<RevocationSet>,
 }
 
 impl TrustStore {
@@ -292,7 +296,17 @@ impl TrustStore {
         Some(Arc::clone(&self.domains.load().get(domain)?.bundle))
     }
 
-    /// Fully verifies a chain and returns the leaf's SPIFFE ID.
+    /// Checks a leaf whose SPIFFE ID is `id`.
+    pub(super) fn check_not_revoked(&self, id: &SpiffeId, leaf: &CertificateDer<'_>) -> Result<(), CertVerifyError> {
+        let revocations = self.revocations.load();
+        if revocations.is_empty() {
+            return Ok(());
+        }
+        let found = revocations.find(id, leaf_dns_name(leaf).as_deref());
+        found.map_or(Ok(()), |found| Err(CertVerifyError::RevokedIdentity(found)))
+    }
+
+    /// Verifies a chain, except for revocation, and returns the leaf's SPIFFE ID.
     pub(super) fn verify(
         &self,
         leaf: &CertificateDer<'_>,

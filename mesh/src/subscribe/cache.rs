@@ -103,10 +103,13 @@ fn decode_view_file(path: &Path, bytes: &[u8]) -> Result<CachedView, CacheError>
     }
     let saved_at = Timestamp(i64::from(number(16)) | (i64::from(number(20)) << 32));
     let (interest, update) = body.split_at_checked(number(24) as usize).ok_or_else(shape)?;
+    let mut is_partial = format == FORMAT_PARTIAL;
     let interest = if interest.is_empty() {
         None
     } else {
         let wire = pb::Interest::decode(interest).map_err(|error| content(error.into()))?;
+        // Earlier releases skipped the revocations that they were sent, and a delta does not repeat them.
+        is_partial |= !wire.revocations;
         WatchInterest::from_wire(&wire)
     };
     let mut update = pb::Update::decode(update).map_err(|error| content(error.into()))?;
@@ -120,7 +123,7 @@ fn decode_view_file(path: &Path, bytes: &[u8]) -> Result<CachedView, CacheError>
         view: View::default().with_update(update).with_coverage(coverage),
         interest,
         saved_at,
-        is_partial: format == FORMAT_PARTIAL,
+        is_partial,
     })
 }
 
@@ -201,6 +204,19 @@ mod tests {
         assert_eq!((cached.view, cached.saved_at), (view, Timestamp(77)));
         assert_eq!(cached.interest, Some(WatchInterest::everything()));
         assert!(load_cached_view(&directory.path().join("absent")).unwrap().is_none());
+    }
+
+    #[test]
+    fn view_of_a_release_without_revocations_is_partial() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, _) = save_sample_view(directory.path());
+        let mut bytes = fs::read(&path).unwrap();
+        assert!(!decode_view_file(&path, &bytes).unwrap().is_partial);
+        // The flag is the last byte of the interest.
+        bytes[HEADER_BYTES + WatchInterest::everything().to_cache_format().encoded_len() - 1] = 0;
+        let sum = crc32fast::hash(&bytes[16..]);
+        bytes[12..16].copy_from_slice(&sum.to_le_bytes());
+        assert!(decode_view_file(&path, &bytes).unwrap().is_partial);
     }
 
     #[test]

@@ -81,6 +81,7 @@ impl WatchInterest {
             sequence,
             direct_endpoints: self.direct_endpoints,
             guardrails: true,
+            revocations: true,
         }
     }
 

@@ -114,6 +114,7 @@ impl Subscription {
             Some(cached) => {
                 info!(revision = %cached.view.cursor().revision, "routing state loaded from disk");
                 identity.replace_foreign_bundles(&cached.view);
+                identity.replace_revocations(cached.view.revocations().clone());
                 pending = None;
                 // Trust bundles cached before this certificate was issued may belong to a replaced CA.
                 if cached.saved_at >= identity.svid().not_before() {
@@ -448,6 +449,7 @@ impl SubscriptionTask {
     /// Publishes `view`. An update that changes only the revision is not saved to disk, at the cost of a longer delta
     /// after a restart.
     fn publish(&mut self, view: View, should_save: bool) {
+        self.identity.replace_revocations(view.revocations().clone());
         // Install trust bundles first, so that every peer in the new view can be verified. The local trust domain's
         // bundle is never removed.
         self.identity.replace_bundles(view.bundles().values().cloned());

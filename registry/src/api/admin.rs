@@ -19,6 +19,7 @@ mod objectives;
 pub(crate) mod objects;
 mod operators;
 mod peers;
+mod revocations;
 mod routing;
 mod source_view;
 mod status;
@@ -268,6 +269,10 @@ methods! {
     set_account(pb::SetAccountRequest) -> pb::AccountChanged;
     remove_account(pb::RemoveAccountRequest) -> pb::AccountChanged;
     add_operator(pb::AddOperatorRequest) -> IssueReply;
+    revoke(pb::RevokeRequest) -> pb::RevocationReply;
+    undo_revocation(pb::UndoRevocationRequest) -> pb::RevocationReply;
+    list_revocations(pb::ReadOptions) -> pb::RevocationList;
+    get_revocation_gaps(pb::RevocationGapsRequest) -> pb::RevocationGapList;
     apply(pb::ApplyRequest) -> pb::ApplyReply;
     list_objects(pb::ListObjectsRequest) -> pb::ObjectList;
     get_traffic(pb::TrafficRequest) -> pb::TrafficReply;

@@ -68,7 +68,7 @@ impl CertificateApi {
         let (now, mut operator_lifetime) = (clock::wall(), OPERATOR_LIFETIME);
         let (id, name) = if request.join_token.is_empty() {
             let renewed = self.renewal_identity(caller, workload)?;
-            // Operators' certificates cannot be revoked, so a renewal may change the key but not the expiry.
+            // An operator's access must end, so a renewal may change the key but not the expiry.
             operator_lifetime = remaining_certificate_lifetime(expiry, now)?;
             parts.metrics.issued_by_svid.increment(1);
             renewed
@@ -81,7 +81,9 @@ impl CertificateApi {
             of_pod
         } else {
             let is_workload = |grant: &TokenGrant| matches!(grant, TokenGrant::Workload { .. });
-            let grant = redeem_token(parts, compute_token_digest(&request.join_token)?, is_workload).await?;
+            let digest = compute_token_digest(&request.join_token)?;
+            self.check_token_holder(digest, workload.as_ref())?;
+            let grant = redeem_token(parts, digest, is_workload).await?;
             let id = attest::approve_identity(AttestationProof::Token(&grant), &parts.trust_domain)?.id;
             parts.metrics.issued_by_token.increment(1);
             // Operator names are assigned by whoever adds the operator, not by the requester.
@@ -97,6 +99,24 @@ impl CertificateApi {
         let issued = sign_csr(&state, &request.csr, (&id, name.as_deref()), lifetime, now)?;
         info!(%id, ?name, not_after = issued.1.0, "certificate issued");
         Ok(build_issue_reply(&state, &id, issued))
+    }
+
+    /// Refuses a revoked holder early, so that its retries do not use up the token. Signing checks again.
+    fn check_token_holder(&self, digest: TokenDigest, workload: Option<&WorkloadId>) -> ApiResult<()> {
+        let state = self.0.replica.state();
+        let grant = state
+            .tokens()
+            .find(|token| token.digest == digest)
+            .map(|token| &token.grant);
+        let Some(TokenGrant::Workload {
+            namespace,
+            service_account,
+        }) = grant
+        else {
+            return Ok(());
+        };
+        let id = self.0.trust_domain.workload_id(namespace, service_account);
+        check_not_revoked(&state, &id, workload.map(WorkloadId::as_str))
     }
 
     /// Returns the identity and name for a renewal, both unchanged. An unnamed certificate from an older release may
@@ -164,6 +184,11 @@ impl CertificateApi {
         }
         Ok((id, own.map(|own| own.as_str().into())))
     }
+}
+
+pub(super) fn check_not_revoked(state: &CatalogState, id: &SpiffeId, name: Option<&str>) -> ApiResult<()> {
+    let found = state.find_revocation(id, name);
+    found.map_or(Ok(()), |found| Err(RegistryApiError::Revoked(found.subject())))
 }
 
 pub(super) fn token_error(reason: impl ToString) -> RegistryApiError {
@@ -317,6 +342,7 @@ pub(super) fn sign_csr_in_unit(
     lifetime: Duration,
     now: Timestamp,
 ) -> ApiResult<IssuedChain> {
+    check_not_revoked(state, id, name)?;
     let (Some(record), Some(bundle)) = (state.authority(), state.own_bundle()) else {
         return Err(RegistryApiError::Empty);
     };

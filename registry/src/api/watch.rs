@@ -96,6 +96,7 @@ impl WatchService {
         };
         let interest = start.interest.unwrap_or_default();
         let (sequence, wants_direct) = (interest.sequence, interest.direct_endpoints);
+        let ignores_revocations = !interest.revocations;
         let ignores_guardrails = !interest.guardrails && start.subscriber.contains("proxy/");
         let scope = parse_watch_scope(interest, role)?;
         let shown = start
@@ -114,6 +115,9 @@ impl WatchService {
         let full = || Status::resource_exhausted("this node has reached its subscriber limit; use another node");
         let ticket = self.hub.subscribers().register(&start.subscriber, version);
         let ticket = ticket.ok_or_else(full)?;
+        if ignores_revocations {
+            ticket.mark_ignoring_revocations();
+        }
         if ignores_guardrails {
             ticket.mark_ignoring_guardrails();
         }

@@ -83,6 +83,7 @@ pub(super) fn refresh_identity_from_catalog(
         });
     }
     identity.replace_bundles(state.bundles().cloned());
+    identity.replace_revocations(state.revocation_set());
     if let Some(svid) = node::renew_svid_if_due(config, identity, &state)? {
         svid.save(&disk.identity_dir())?;
         identity.replace_svid(svid)?;

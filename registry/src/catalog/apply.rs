@@ -14,6 +14,7 @@ mod maintenance;
 mod object;
 mod peer;
 mod region;
+mod revocation;
 mod rotate;
 mod store;
 mod sweep;
@@ -184,6 +185,7 @@ impl BatchTransaction<'_> {
             CatalogCommand::RemoveTenant(id) => self.remove_local_tenant(id),
             CatalogCommand::PutToken(token) => self.put_token(token),
             CatalogCommand::RedeemToken { digest, region } => self.redeem_token(digest, region.as_ref()),
+            CatalogCommand::ChangeRevocations(change) => self.change_revocations(change),
             CatalogCommand::PutPeer(record) => self.put_peer(record),
             CatalogCommand::RemovePeer(region) => self.remove_peer(region),
             CatalogCommand::PutTrustDomain(record) => self.put_trust_domain(record),

@@ -20,7 +20,8 @@ use thiserror::Error;
 
 use super::{
     AuthorityRecord, DigestCheckpoint, DirectEndpointChange, DivergenceFinding, DivergenceSubject, DrillRunState,
-    GatewayLease, LeaseHolderId, ObjectChange, RotateStep, TrustDomainRecord, WorkloadAccount, WorkloadLease,
+    GatewayLease, LeaseHolderId, ObjectChange, RevocationChange, RotateStep, TrustDomainRecord, WorkloadAccount,
+    WorkloadLease,
 };
 
 /// A change to the catalog, replicated through Raft. Each `epoch` is the one that [`CommandReply::Attached`] returned.
@@ -187,6 +188,7 @@ pub enum CatalogCommand {
     /// Stores a foreign trust domain, if the stored record still has the revision that this one names.
     PutTrustDomain(Box<TrustDomainRecord>),
     RemoveTrustDomain(TrustDomain),
+    ChangeRevocations(Box<RevocationChange>),
 }
 
 /// SHA-256 of a token's secret: the secret itself is never stored.

@@ -90,6 +90,7 @@ impl CatalogCommand {
             Self::AdoptWorkload(_) => 6,
             Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => 7,
             Self::ChangeDirectEndpoints(_) => 8,
+            Self::ChangeRevocations(_) => super::REVOCATION_LEVEL,
             Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => super::SPIFFE_LEVEL,
         }
     }

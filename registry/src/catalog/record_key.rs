@@ -3,7 +3,7 @@
 use std::{fmt::Display, io::Write as _};
 
 use mesh::{
-    identity::TrustDomain,
+    identity::{RevocationId, TrustDomain},
     model::{
         Endpoint, EndpointId, GatewayId, Namespace, NodeId, ObjectId, OverrideId, RegionId, ResourceKey, ServiceName,
         TenantId, WorkloadId,
@@ -54,6 +54,9 @@ pub(super) enum RecordKey {
     DrillLease(OverrideId),
     DirectEndpoint(ServiceName, EndpointId),
     ForeignDomain(TrustDomain),
+    Revocation(RevocationId),
+    Operator(RevocationId),
+    TokenCreator(TokenDigest),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -93,6 +96,7 @@ impl RecordKey {
             Self::Drill(id) | Self::Override(id) => ResourceKey::Override(id.clone()),
             Self::Region(region) => ResourceKey::Region(region.clone()),
             Self::Object(id) => ResourceKey::Object(id.clone()),
+            Self::Revocation(id) => ResourceKey::Revocation(id.clone()),
             _ => return None,
         })
     }
@@ -132,6 +136,9 @@ impl RecordKey {
             Self::DrillLease(id) => join_key_parts(33, &[id]),
             Self::DirectEndpoint(name, id) => join_key_parts(34, &[name.namespace(), &name.name(), id]),
             Self::ForeignDomain(domain) => join_key_parts(35, &[domain]),
+            Self::Revocation(id) => join_key_parts(36, &[id]),
+            Self::Operator(id) => join_key_parts(37, &[id]),
+            Self::TokenCreator(digest) => [&[38], digest.as_slice()].concat(),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -185,6 +192,9 @@ impl RecordKey {
             33 => Self::DrillLease(part()?.parse().ok()?),
             34 => Self::DirectEndpoint(name(part(), part())?, part()?.parse().ok()?),
             35 => Self::ForeignDomain(part()?.parse().ok()?),
+            36 => Self::Revocation(part()?.parse().ok()?),
+            37 => Self::Operator(part()?.parse().ok()?),
+            38 => Self::TokenCreator(id.try_into().ok()?),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

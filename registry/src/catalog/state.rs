@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use imbl::OrdMap;
 use mesh::{
-    identity::{TrustBundle, TrustDomain},
+    identity::{RevocationId, TrustBundle, TrustDomain},
     model::{
         Endpoint, EndpointId, Export, ExportAudience, Gateway, GatewayId, Incarnation, Namespace, NodeId, ObjectId,
         OverrideId, RegionId, RegionStatus, Service, ServiceName, StringInterner, Tenant, TenantId, Timestamp,
@@ -19,6 +19,7 @@ use super::{
     digest::{CatalogDigests, RejectedImports},
     entry::RegionMetadata,
     record_key::RecordKey,
+    revocation::{OperatorRecord, RevocationRecord},
 };
 use crate::catalog::merge;
 
@@ -35,6 +36,10 @@ pub struct CatalogState {
     pub(super) peers: OrdMap<RegionId, Arc<PeerImportState>>,
     pub(super) tenants: OrdMap<TenantId, Arc<Tenant>>,
     pub(super) tokens: OrdMap<TokenDigest, Arc<TokenRecord>>,
+    /// The named operator who created a token.
+    pub(super) token_creators: OrdMap<TokenDigest, Arc<RevocationId>>,
+    pub(super) operators: OrdMap<RevocationId, Arc<OperatorRecord>>,
+    pub(super) revocations: OrdMap<RevocationId, Arc<RevocationRecord>>,
     pub(super) bundles: OrdMap<TrustDomain, Arc<TrustBundle>>,
     pub(super) foreign_domains: OrdMap<TrustDomain, Arc<TrustDomainRecord>>,
     pub(super) authority: Option<Arc<AuthorityRecord>>,

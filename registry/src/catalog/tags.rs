@@ -2,8 +2,8 @@
 //! Deterministic, no I/O.
 
 use super::{
-    CatalogCommand, CommandRejection, CommandReply, DivergenceSubject, DrillPhase, LeaseHolderId, RotateStep,
-    RotationStage, TokenGrant, digest::DigestCategory,
+    CatalogCommand, CommandRejection, CommandReply, DivergenceSubject, DrillPhase, LeaseHolderId, RevocationChange,
+    RotateStep, RotationStage, TokenGrant, digest::DigestCategory,
 };
 use crate::tags::tags;
 
@@ -54,6 +54,15 @@ tags!(CatalogCommand {
     42 => ChangeDirectEndpoints(change),
     43 => PutTrustDomain(record),
     44 => RemoveTrustDomain(name),
+    45 => ChangeRevocations(change),
+});
+
+tags!(RevocationChange {
+    0 => Revoke { id, by, reason, keep_added },
+    1 => Undo(id),
+    2 => Import { peer, incarnation, added, removed },
+    3 => RecordOperator { id, by, expires_at },
+    4 => RecordToken { digest, by },
 });
 
 tags!(DrillPhase {

@@ -9,6 +9,7 @@ mod objects;
 mod others;
 mod peers;
 mod random;
+mod revocations;
 mod share;
 mod trust_domains;
 pub(crate) mod upgrade;

@@ -38,6 +38,7 @@ impl CatalogState {
             }
             ResourceKey::Region(region) => CatalogResource::Region(RegionStatus::clone(self.regions.get(region)?)),
             ResourceKey::Object(id) => CatalogResource::Object(self.objects.get(id)?.object(id)?),
+            ResourceKey::Revocation(id) => self.revocation(id).map(|_| CatalogResource::Revocation(id.clone()))?,
         })
     }
 
@@ -72,6 +73,10 @@ impl CatalogState {
             }
             ResourceKey::Gateway(id) => everybody_if_own(&self.gateways.get(id)?.region),
             ResourceKey::ForeignDomain(_) => None,
+            ResourceKey::Revocation(id) => {
+                let is_own = self.revocation(id)?.imported_from.is_none();
+                is_own.then_some(ExportAudience::Everybody)
+            }
             ResourceKey::Bundle(domain) => everybody_if_own(self.bundles.get(domain)?.region()),
             ResourceKey::Override(id) => self.drills.get(id).map(|_| ExportAudience::Everybody),
             ResourceKey::Tenant(id) => everybody_if_own(&self.tenants.get(id)?.region),
@@ -109,6 +114,7 @@ impl CatalogState {
             ResourceKey::Override(_)
             | ResourceKey::Tenant(_)
             | ResourceKey::ForeignDomain(_)
+            | ResourceKey::Revocation(_)
             | ResourceKey::Object(_) => false,
         };
         if is_wanted { self.resource(key) } else { None }
@@ -158,6 +164,7 @@ impl CatalogState {
         let regions = self.regions.keys().chain(self.meta.region.iter());
         gateways
             .chain(bundles)
+            .chain(self.revocations.keys().cloned().map(ResourceKey::Revocation))
             .chain(self.foreign_domains.keys().cloned().map(ResourceKey::ForeignDomain))
             .chain(self.tenants.keys().cloned().map(ResourceKey::Tenant))
             .chain(overrides.cloned().map(ResourceKey::Override))

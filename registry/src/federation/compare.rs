@@ -29,6 +29,7 @@ pub(super) fn digest_to_proto(held: Cursor, parts: &CategoryDigests) -> pb::Dige
     pb::Digest {
         held: Some(held.into()),
         parts: parts.collect(),
+        ..pb::Digest::default()
     }
 }
 

@@ -29,7 +29,7 @@ pub fn split_into_sets(update: CatalogUpdate, committed: Option<Cursor>, owned: 
     let (is_full, held) = (update.full, update.held);
     let named: BTreeSet<ResourceKey> = update.upserts.iter().map(CatalogResource::key).collect();
     let mut packer = ImportUpdateSplitter::default();
-    let is_record = |key: &&ResourceKey| !matches!(key, ResourceKey::Object(_));
+    let is_record = |key: &&ResourceKey| !matches!(key, ResourceKey::Object(_) | ResourceKey::Revocation(_));
     for key in update.removed.iter().filter(is_record) {
         packer.remove(key);
     }
@@ -178,8 +178,8 @@ impl ImportUpdateSplitter {
             CatalogResource::Bundle(bundle) => self.chunk_with_room(&bundle).bundles.push(bundle),
             CatalogResource::Tenant(tenant) => self.chunk_with_room(&tenant).tenants.push(tenant),
             CatalogResource::Override(order) => self.chunk_with_room(&order).overrides.push(order),
-            // A peer's region statuses are not imported, and configuration objects go into `ImportObjects` commands.
-            CatalogResource::Region(_) | CatalogResource::Object(_) => {}
+            // A peer's region statuses are not imported, and objects and revocations have their own commands.
+            CatalogResource::Region(_) | CatalogResource::Object(_) | CatalogResource::Revocation(_) => {}
         }
     }
 

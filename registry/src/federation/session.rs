@@ -258,7 +258,10 @@ impl PeerSession {
                         }
                     }
                 }
-                Some(Kind::Digest(digest)) => _ = channels.digests.send_replace(Some(digest.try_into()?)),
+                Some(Kind::Digest(digest)) => {
+                    self.slot_guard.record_revocation_status(&digest);
+                    channels.digests.send_replace(Some(digest.try_into()?));
+                }
                 Some(Kind::Card(card)) => _ = channels.cards.send_replace(Some(card.try_into()?)),
                 Some(Kind::Spending(spending)) => {
                     let state = self.shared.hub.state();

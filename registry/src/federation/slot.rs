@@ -3,15 +3,18 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh::{
+    identity::RevocationId,
     model::{RegionId, Revision, Timestamp},
     ops::MetricsRegistry,
     runtime::Shutdown,
 };
 use parking_lot::Mutex;
-use proto::federation::v1::PeerMessage;
+use proto::federation::v1::{Digest, PeerMessage};
 use tokio::sync::{mpsc, watch};
 
-use super::{freshness::ObservedPeerStatus, meters::PeerStreamMetrics, round_trip::RoundTripWindow};
+use super::{
+    freshness::ObservedPeerStatus, meters::PeerStreamMetrics, revocations::LOST_MAX, round_trip::RoundTripWindow,
+};
 
 /// A stream with a message within this time counts as alive. Pings are sent every second.
 const ALIVE_WINDOW: Duration = Duration::from_secs(3);
@@ -32,6 +35,10 @@ pub struct PeerStatus {
     pub version: String,
     /// How far the peer's clock is ahead of this node's, measured by the last ping.
     pub clock_ahead_ms: Option<i64>,
+    /// The peer runs an earlier release on at least one node.
+    pub ignores_revocations: bool,
+    /// Revocations that the peer keeps from before this region was restored.
+    pub lost_revocations: Vec<RevocationId>,
 }
 
 /// The [`PeerStreamSlot`] of each peer.
@@ -226,6 +233,14 @@ impl PeerSlotGuard {
     /// Records that the peer has committed our exports up to `revision`.
     pub(crate) fn record_ack(&self, revision: Revision) {
         self.update_status(|status| status.acknowledged = revision);
+    }
+
+    pub(super) fn record_revocation_status(&self, digest: &Digest) {
+        let lost = digest.lost_revocations.iter().take(LOST_MAX);
+        self.update_status(|status| {
+            status.ignores_revocations = !digest.enforces_revocations;
+            status.lost_revocations = lost.filter_map(|id| id.parse().ok()).collect();
+        });
     }
 
     /// Marks the stream as closed, with the reason.

@@ -14,12 +14,20 @@ use crate::{catalog::CatalogState, watch::WatchHub};
 #[doc(hidden)]
 pub use crate::compat::federation_trust::*;
 
-/// Copies the catalog's trust bundles into `identity` whenever they change, until shutdown.
+/// Copies the catalog's trust bundles and revocations into `identity` whenever they change, until shutdown.
 pub async fn sync_trust_bundles(hub: Arc<WatchHub>, identity: LocalIdentity, stop: Shutdown) {
     let mut moments = hub.watch_versions();
     let mut known: Vec<Arc<TrustBundle>> = Vec::new();
+    let mut last: Option<Arc<CatalogState>> = None;
     loop {
         let state = Arc::clone(&moments.borrow_and_update().state);
+        if state.region().is_some()
+            && last
+                .replace(Arc::clone(&state))
+                .is_none_or(|last| !last.has_same_revocations(&state))
+        {
+            identity.replace_revocations(state.revocation_set());
+        }
         if let Some(bundles) = find_changed_bundles(&known, &state) {
             known.clone_from(&bundles);
             if identity.replace_bundles(bundles) {

@@ -139,6 +139,7 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         CatalogCommand::AttachWorkload(_)
         | CatalogCommand::AttachGateway(_)
         | CatalogCommand::ChangeObject(_)
+        | CatalogCommand::ChangeRevocations(_)
         | CatalogCommand::Together(_)
         | CatalogCommand::ReleaseUnverified
         | CatalogCommand::PutExport(_)

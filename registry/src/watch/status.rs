@@ -51,6 +51,7 @@ struct SubscriberEntry {
     name: String,
     version: String,
     ignores_guardrails: AtomicBool,
+    ignores_revocations: AtomicBool,
     /// Each subscriber's progress has its own lock, because a thousand may be served concurrently.
     progress: Mutex<AckProgress>,
 }
@@ -112,6 +113,7 @@ impl SubscriberTable {
             name: name.chars().take(128).collect(),
             version: version.chars().take(32).collect(),
             ignores_guardrails: AtomicBool::new(false),
+            ignores_revocations: AtomicBool::new(false),
             progress: Mutex::default(),
         });
         table.insert(id, Arc::clone(&row));
@@ -145,6 +147,17 @@ impl SubscriberTable {
         rows.map(|row| row.name.clone()).collect()
     }
 
+    /// Each proxy, with the revision up to which it enforces revocations. `None` if its release does not know them.
+    pub(crate) fn list_revocation_progress(&self) -> Vec<(String, Option<Revision>)> {
+        let table = self.table.lock();
+        let proxies = table.values().filter(|row| row.name.starts_with("proxy/"));
+        let progress = proxies.map(|row| {
+            let enforces = !row.ignores_revocations.load(Ordering::Relaxed);
+            (row.name.clone(), enforces.then(|| row.progress.lock().acknowledged))
+        });
+        progress.collect()
+    }
+
     /// The lag of the slowest subscriber.
     #[must_use]
     pub fn lag_max(&self, now: Timestamp) -> Duration {
@@ -172,6 +185,10 @@ pub struct SubscriberRegistration {
 impl SubscriberRegistration {
     pub(crate) fn mark_ignoring_guardrails(&self) {
         self.row.ignores_guardrails.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn mark_ignoring_revocations(&self) {
+        self.row.ignores_revocations.store(true, Ordering::Relaxed);
     }
 
     pub fn record_sent(&self, held: Cursor, sent_at: Timestamp, committed_at: Option<Timestamp>) {

@@ -21,7 +21,8 @@ type PendingReply = LocalBoxFuture<'static, Result<String, Status>>;
 const REFUSED: &str = "Diagnose SetDirectEndpoints ListDirectServices Resolve PutTenant RemoveTenant PutImportPolicy \
     CreateToken CreatePeerToken CreateNodeToken JoinPeer RemovePeer RepairPeer RotateAuthority GetAuthority RemoveNode \
     StartDrill Evacuate ReleaseUnverified SaveSnapshot SetAccount RemoveAccount AddOperator TakeVisits ListEndpointLoad \
-    GetDrillTraffic GetPodWatchStatus ListTrustDomains AddTrustDomain RemoveTrustDomain";
+    GetDrillTraffic GetPodWatchStatus ListTrustDomains AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
+    ListRevocations GetRevocationGaps";
 
 enum Expectation {
     /// The request names a tenant's resource: refused for bank, and successful for shop.

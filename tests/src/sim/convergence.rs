@@ -84,9 +84,11 @@ fn find_import_divergence(state: &CatalogState, theirs: &CatalogState) -> Option
     let accepted = |key: &ResourceKey| match key {
         ResourceKey::Service(service) | ResourceKey::Endpoint(service, _) => peer.record.import.accepts(service),
         ResourceKey::Gateway(_) | ResourceKey::Tenant(_) | ResourceKey::Override(_) => true,
-        ResourceKey::Bundle(_) | ResourceKey::ForeignDomain(_) | ResourceKey::Region(_) | ResourceKey::Object(_) => {
-            false
-        }
+        ResourceKey::Bundle(_)
+        | ResourceKey::Revocation(_)
+        | ResourceKey::ForeignDomain(_)
+        | ResourceKey::Region(_)
+        | ResourceKey::Object(_) => false,
     };
     let exported: BTreeSet<ResourceKey> = theirs
         .keys()

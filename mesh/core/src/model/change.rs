@@ -6,7 +6,7 @@ use super::{
     ConfigObject, Cursor, Endpoint, EndpointId, ForeignTrustDomain, Gateway, GatewayId, ObjectId, OverrideId, RegionId,
     RegionStatus, Service, ServiceName, Tenant, TenantId, Timestamp, TrafficOverride,
 };
-use crate::spiffe::{TrustBundle, TrustDomain};
+use crate::spiffe::{RevocationId, TrustBundle, TrustDomain};
 
 /// Identifies a resource. An endpoint's key includes its service name, so that removals can be filtered by
 /// subscription.
@@ -30,6 +30,8 @@ pub enum ResourceKey {
     Region(RegionId),
     /// Key of a configuration object: `object/<region>/<kind>/<namespace>/<name>`.
     Object(ObjectId),
+    /// Key of a revocation: `revocation/<trust domain>/<kind>/<name>`.
+    Revocation(RevocationId),
 }
 
 impl fmt::Display for ResourceKey {
@@ -43,6 +45,7 @@ impl fmt::Display for ResourceKey {
             Self::Override(id) => write!(f, "override/{id}"),
             Self::Tenant(id) => write!(f, "tenant/{id}"),
             Self::Region(id) => write!(f, "region/{id}"),
+            Self::Revocation(id) => write!(f, "revocation/{id}"),
             Self::Object(id) => {
                 let (region, kind, namespace, name) = (id.region(), id.kind(), id.namespace(), id.name());
                 write!(f, "object/{region}/{kind}/{namespace}/{name}")
@@ -72,6 +75,8 @@ pub enum CatalogResource {
     Region(RegionStatus),
     /// A configuration object. Sent to proxies, and to peers if it applies to services visible to them.
     Object(ConfigObject),
+    /// A revoked identity. Sent to proxies and peers.
+    Revocation(RevocationId),
 }
 
 impl CatalogResource {
@@ -88,6 +93,7 @@ impl CatalogResource {
             Self::Tenant(tenant) => ResourceKey::Tenant(tenant.id.clone()),
             Self::Region(status) => ResourceKey::Region(status.region.clone()),
             Self::Object(object) => ResourceKey::Object(object.id.clone()),
+            Self::Revocation(id) => ResourceKey::Revocation(id.clone()),
         }
     }
 }

@@ -287,6 +287,7 @@ impl From<CatalogResource> for pb::Resource {
             CatalogResource::Tenant(tenant) => Kind::Tenant(tenant.into()),
             CatalogResource::Region(status) => Kind::RegionStatus(status.into()),
             CatalogResource::Object(object) => Kind::Object(object.into()),
+            CatalogResource::Revocation(id) => Kind::RevokedIdentity(pb::RevokedIdentity { id: id.into() }),
         };
         Self { kind: Some(kind) }
     }
@@ -306,6 +307,7 @@ impl TryFrom<pb::resource::Kind> for CatalogResource {
             Kind::Tenant(tenant) => Self::Tenant(tenant.try_into()?),
             Kind::RegionStatus(status) => Self::Region(status.try_into()?),
             Kind::Object(object) => Self::Object(object.try_into()?),
+            Kind::RevokedIdentity(it) => Self::Revocation(map_field_error("revoked_identity.id", it.id.parse())?),
             Kind::TenantShare(_) | Kind::QuotaLease(_) | Kind::LeaseReport(_) => {
                 return Err(WireError::new("resource", "is of a kind that only release 0.1.0 uses"));
             }
@@ -336,6 +338,7 @@ impl ResourceKey {
             "tenant" => Self::Tenant(map_field_error("key", id.parse())?),
             "region" => Self::Region(map_field_error("key", id.parse())?),
             "object" => Self::Object(object::parse_object_id(id)?),
+            "revocation" => Self::Revocation(map_field_error("key", id.parse())?),
             _ => return Err(WireError::new("key", "has an unknown kind")),
         })
     }

@@ -1,4 +1,4 @@
-//! What other trust domains may call. Deterministic, no I/O.
+//! Who is revoked, and what other trust domains may call. Deterministic, no I/O.
 
 use std::sync::Arc;
 
@@ -7,10 +7,15 @@ use imbl::OrdMap;
 use super::View;
 use crate::{
     model::{ForeignTrustDomain, ServiceName},
-    spiffe::TrustDomain,
+    spiffe::{RevocationSet, TrustDomain},
 };
 
 impl View {
+    #[must_use]
+    pub fn revocations(&self) -> &RevocationSet {
+        &self.revocations
+    }
+
     /// Whether the service is exported to a peer region with this trust domain.
     #[must_use]
     pub fn is_exported_to(&self, name: &ServiceName, domain: &TrustDomain) -> bool {

@@ -176,6 +176,7 @@ async fn invalid_client_certificates_are_rejected() {
         let trust = Arc::new(TrustStore::default());
         trust.replace([eu.bundle()], None);
         let verifier = SpiffeVerifier {
+            refuses_revoked: true,
             trust,
             expect: None,
             client_auth: ClientAuth::Required,
@@ -313,6 +314,7 @@ async fn istio_peers_can_use_tls12_and_no_alpn() {
     .await;
     assert_eq!(accepted.unwrap().alpn, None, "opaque TCP is answered without ALPN");
     let verifier = SpiffeVerifier {
+        refuses_revoked: true,
         trust: Arc::new(TrustStore::default()),
         expect: None,
         client_auth: ClientAuth::Required,

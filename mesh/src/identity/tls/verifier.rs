@@ -19,6 +19,7 @@ pub(super) struct SpiffeVerifier {
     /// With `None`, any valid SVID is accepted and the caller authorizes it.
     pub(super) expect: Option<ExpectedPeer>,
     pub(super) client_auth: ClientAuth,
+    pub(super) refuses_revoked: bool,
 }
 
 impl SpiffeVerifier {
@@ -30,6 +31,9 @@ impl SpiffeVerifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let id = self.trust.verify(leaf, intermediates, side, now)?;
+        if self.refuses_revoked {
+            self.trust.check_not_revoked(&id, leaf)?;
+        }
         self.expect.as_ref().map_or(Ok(()), |expect| Ok(expect.check(&id)?))
     }
 }

@@ -6,6 +6,7 @@ use std::{any::Any, fmt};
 use tonic::Status;
 
 use super::GrpcCaller;
+use crate::identity::RevocationId;
 
 /// Admits or rejects connections and calls. Runs on every call, so it must be fast and must not block.
 pub trait CallInterceptor: Send + Sync + 'static {
@@ -68,5 +69,18 @@ impl CallInterceptor for AllowAllInterceptor {
 
     fn call(&self, _: &GrpcCaller, _: &str) -> Result<AdmissionPermit, Status> {
         Ok(AdmissionPermit::default())
+    }
+}
+
+/// Refuses every call of a revoked client. It counts against no limit, since others may have the same SPIFFE ID.
+pub(super) struct RevokedCallerInterceptor(pub(super) RevocationId);
+
+impl CallInterceptor for RevokedCallerInterceptor {
+    fn connection(&self, _: &GrpcCaller) -> Result<AdmissionPermit, String> {
+        Ok(AdmissionPermit::default())
+    }
+
+    fn call(&self, _: &GrpcCaller, _: &str) -> Result<AdmissionPermit, Status> {
+        Err(Status::unauthenticated(format!("{} is revoked", self.0.subject())))
     }
 }

@@ -25,6 +25,7 @@ use super::{
     AllowAllInterceptor, CallInterceptor, GrpcCaller,
     connection::{GrpcConnection, PeerRevalidator},
     exchange,
+    interceptor::RevokedCallerInterceptor,
 };
 use crate::{
     identity::{self, ClientAuth, LocalIdentity, PeerSide, leaf_dns_name},
@@ -43,6 +44,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOG_INTERVAL_MS: i64 = 1_000;
 /// Maximum age of a connection without a client certificate. Such clients make a single short call.
 const UNAUTHENTICATED_MAX_AGE: Duration = Duration::from_secs(60);
+
+/// Maximum age of a revoked client's connection. Its next one works if the revocation has been undone.
+const REVOKED_MAX_AGE: Duration = Duration::from_secs(2);
 
 /// Options of a gRPC listener.
 #[derive(Clone)]
@@ -118,7 +122,7 @@ impl GrpcServerMetrics {
             ),
             untrusted: counter(
                 "isthmus_connections_swept_total",
-                "connections closed because the peer is no longer trusted after a change of trust bundles",
+                "connections closed because the peer is no longer trusted after a change of trust bundles or revocations",
             ),
             rate_limited: counter(
                 "isthmus_handshakes_limited_total",
@@ -230,7 +234,9 @@ impl GrpcServerState {
                 return;
             }
         };
-        let _pass = match self.options.gate.connection(&caller) {
+        let refusing = self.dispatcher_for_revoked(&caller);
+        let dispatcher = refusing.as_ref().unwrap_or(&self.dispatcher);
+        let _pass = match dispatcher.gate.connection(&caller) {
             Ok(pass) => pass,
             Err(reason) => {
                 self.metrics.rejected.increment(1);
@@ -241,16 +247,32 @@ impl GrpcServerState {
             }
         };
         let mut age = self.options.age.mul_f64(1.0 - fastrand::f64() / 10.0);
-        if caller.id.is_some() {
+        if refusing.is_some() {
+            age = REVOKED_MAX_AGE;
+        } else if caller.id.is_some() {
             slot.mark_authenticated();
         } else {
             age = age.min(UNAUTHENTICATED_MAX_AGE);
         }
         tokio::select! {
-            () = self.dispatcher.serve(connection, caller, age, &self.stop) => {}
+            () = dispatcher.serve(connection, caller, age, &self.stop) => {}
             () = self.abort.triggered() => {}
             () = slot.evicted() => {}
         }
+    }
+
+    /// Returns a dispatcher that refuses every call, if the client is revoked.
+    fn dispatcher_for_revoked(&self, caller: &GrpcCaller) -> Option<exchange::CallDispatcher> {
+        let revocation = self
+            .identity
+            .find_revocation(caller.id.as_ref()?, caller.name.as_deref())?;
+        if self.may_log_failure() {
+            warn!(listener = self.options.name, peer = %caller.address, %revocation, "revoked client refused");
+        }
+        Some(exchange::CallDispatcher {
+            gate: Arc::new(RevokedCallerInterceptor(revocation)),
+            ..self.dispatcher.clone()
+        })
     }
 
     fn check_handshake_rate(&self, address: IpAddr) -> Result<(), caller_limits::CallerLimitError> {

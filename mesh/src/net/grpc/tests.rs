@@ -293,3 +293,25 @@ async fn shutdown_aborts_calls_after_drain_deadline() {
     assert!(hung.is_err());
     joined.expect("clean shutdown");
 }
+
+#[tokio::test]
+async fn revoked_client_loses_open_calls_and_is_told_why() {
+    let (_, _, server, client) = start_federated_pair().await;
+    let channel = server.dial(client.clone()).await.unwrap();
+    let revoke = async {
+        call_echo_service(&channel, "").await.unwrap();
+        let revoked = crate::identity::RevocationId::covering(&client.id(), None);
+        server.identity.replace_revocations(revoked.collect());
+    };
+    let both = async { tokio::join!(call_echo_service(&channel, "hang"), revoke) };
+    let (hung, ()) = tokio::time::timeout(test_support::TEST_TIMEOUT, both).await.unwrap();
+    assert!(hung.is_err());
+
+    let channel = server.dial(client.clone()).await.unwrap();
+    let refusal = call_echo_service(&channel, "").await.unwrap_err();
+    assert!(refusal.message().ends_with("is revoked"), "{refusal}");
+
+    server.identity.replace_revocations(Default::default());
+    let channel = server.dial(client).await.unwrap();
+    assert_eq!(call_echo_service(&channel, "").await.unwrap(), [CART]);
+}

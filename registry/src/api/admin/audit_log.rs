@@ -10,7 +10,7 @@ use mesh::{
 };
 use tracing::info;
 
-use super::{AdminHandler, trust_domains::describe_trust_domain};
+use super::{AdminHandler, revocations::describe_revocation, trust_domains::describe_trust_domain};
 use crate::{
     api::fields::to_strings,
     authz::CallerRole,
@@ -76,6 +76,7 @@ fn describe_changed_resource(command: &CatalogCommand, state: &CatalogState) -> 
             (format!("import from {peer}"), imported)
         }
         CatalogCommand::PutTenant(Tenant { id, .. }) | CatalogCommand::RemoveTenant(id) => describe_tenant(state, id),
+        CatalogCommand::ChangeRevocations(change) => describe_revocation(state, change)?,
         CatalogCommand::PutToken(record) => describe_token(state, record),
         CatalogCommand::PutTrustDomain(record) => describe_trust_domain(state, record.domain.name()),
         CatalogCommand::RemoveTrustDomain(name) => describe_trust_domain(state, name),

@@ -27,7 +27,7 @@ use crate::{
     catalog::CatalogState,
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
-    monitor::legacy_gaps,
+    monitor::{legacy_gaps, revocation_gaps},
 };
 
 /// Maximum concurrent diagnoses. Each writes to disk and opens connections.
@@ -87,6 +87,7 @@ impl AdminHandler {
             excluded_services: policies::list_field_findings(&view, find_excluded_services),
             unserved: list_unavailable_services(state),
             enforcement_gaps: legacy_gaps::list_enforcement_gaps(parts),
+            revocation_gaps: revocation_gaps::list_gaps(parts, revocation_gaps::newest_revision(state)),
             objectives: parts.objectives.list(&parts.views.load(), parts.now(), &parts.traffic),
         })
     }

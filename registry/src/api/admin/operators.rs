@@ -53,6 +53,7 @@ impl AdminHandler {
             None => OPERATOR_LIFETIME,
         };
         let issued = certificate::sign_csr(&state, &request.csr, subject, lifetime, now)?;
+        self.record_operator(name.as_str(), issued.1).await?;
         self.log_audit(&format!("operator {name}"), "none", &request.role);
         Ok(certificate::build_issue_reply(&state, &id, issued))
     }

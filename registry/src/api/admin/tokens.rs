@@ -11,9 +11,12 @@ use proto::admin::v1 as pb;
 
 use super::AdminHandler;
 use crate::{
-    api::fields::{invalid_field, parse_optional},
+    api::{
+        certificate::check_not_revoked,
+        fields::{invalid_field, parse_optional},
+    },
     authority::attest::{self, AttestationProof},
-    catalog::{CatalogCommand, TokenGrant, TokenRecord},
+    catalog::{TokenGrant, TokenRecord},
     context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
     raft::NodeAddresses,
@@ -36,6 +39,7 @@ impl AdminHandler {
         };
         // Validate now, so that no token is issued that could not be redeemed.
         let id = attest::approve_identity(AttestationProof::Token(&grant), &self.parts.trust_domain)?.id;
+        check_not_revoked(&self.parts.replica.state(), &id, None)?;
         if self.personal_expiry.is_some() && system::parse_system_role(&id).is_some_and(SystemRole::is_operator) {
             let error = "is an operator's role, and its certificate would expire after yours; \
                          use `isthmus operators add`";
@@ -83,7 +87,7 @@ impl AdminHandler {
             expires_at,
             uses,
         };
-        self.commit(CatalogCommand::PutToken(record)).await?;
+        self.commit(self.build_put_token(record)).await?;
         let nodes = parts.replica.nodes();
         let token = JoinToken {
             kind,

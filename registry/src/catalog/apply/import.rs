@@ -191,8 +191,8 @@ impl BatchTransaction<'_> {
             ResourceKey::Override(id) => self.set_override(id, None),
             // A bundle is removed only with its peer: losing it by accident would break all connections to that peer.
             ResourceKey::Bundle(_) | ResourceKey::Region(_) | ResourceKey::ForeignDomain(_) => {}
-            // Configuration objects are removed by the `ImportObjects` command instead.
-            ResourceKey::Object(_) => {}
+            // These have their own import commands.
+            ResourceKey::Object(_) | ResourceKey::Revocation(_) => {}
         }
     }
 
@@ -200,6 +200,9 @@ impl BatchTransaction<'_> {
     pub(super) fn remove_imports(&mut self, region: &RegionId) {
         for key in self.state.imported_keys(region) {
             self.remove_imported(region, &key);
+        }
+        for (id, _) in self.state.imported_revocations(region) {
+            self.remove_revocation(&id);
         }
         for id in self.state.imported_objects(region) {
             self.set_object(&id, None);

@@ -8,7 +8,7 @@ use mesh::model::{
     Endpoint, EndpointState, EndpointTransport, GatewayId, Locality, Port, RegionId, ServiceName, WorkloadId,
 };
 
-use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
+use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error, revocation::revoked_error};
 use crate::catalog::{
     CommandRejection, CommandReply, GatewayLease, LeaseHolderId, ServiceDefinition, WorkloadLease, WorkloadService,
     level::SERVICE_LABELS_LEVEL,
@@ -24,6 +24,9 @@ impl BatchTransaction<'_> {
 
     pub(super) fn attach_workload(&mut self, lease: &Arc<WorkloadLease>) -> CommandResult {
         let region = self.own_region()?;
+        if let Some(id) = self.state.find_revocation(&lease.identity, Some(lease.id.as_str())) {
+            return Err(revoked_error(&id));
+        }
         let before = self.state.workload(&lease.id).map(|hold| Arc::clone(&hold.lease));
         if let Some(before) = before.as_ref().filter(|before| before.identity != lease.identity) {
             let (id, holder, requester) = (&lease.id, &before.identity, &lease.identity);

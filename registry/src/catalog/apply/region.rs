@@ -7,8 +7,8 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::catalog::{
-    AuthorityRecord, CommandRejection, CommandReply, LARGE_RECORDS_LEVEL, OBJECTS_LEVEL, level::HIGHER_COUNTS_LEVEL,
-    level_2, record_key::RecordKey,
+    AuthorityRecord, CommandRejection, CommandReply, LARGE_RECORDS_LEVEL, OBJECTS_LEVEL, REVOCATION_LEVEL,
+    level::HIGHER_COUNTS_LEVEL, level_2, record_key::RecordKey,
 };
 
 impl BatchTransaction<'_> {
@@ -79,7 +79,14 @@ impl BatchTransaction<'_> {
         if level > self.state.level() {
             let had_accounts = self.state.enforces_accounts();
             let is_new = |from: u32| (self.state.level() + 1..=level).contains(&from);
-            let imports_more = is_new(OBJECTS_LEVEL) || is_new(LARGE_RECORDS_LEVEL) || is_new(HIGHER_COUNTS_LEVEL);
+            let imports_more = [
+                OBJECTS_LEVEL,
+                LARGE_RECORDS_LEVEL,
+                HIGHER_COUNTS_LEVEL,
+                REVOCATION_LEVEL,
+            ]
+            .into_iter()
+            .any(is_new);
             if is_new(HIGHER_COUNTS_LEVEL) {
                 // More ports of their regions now fit in the merged definitions.
                 let merged = self.state.definitions.iter().filter(|(_, origins)| origins.len() > 1);
@@ -94,7 +101,7 @@ impl BatchTransaction<'_> {
                 self.grant_existing_services();
             }
             if imports_more {
-                // Below this feature level, peers' configuration objects or large records were not imported, so request
+                // Below this feature level, peers' objects, revocations or large records were not imported, so request
                 // a full snapshot from each peer.
                 let peers: Vec<_> = self.state.peers.keys().cloned().collect();
                 peers.iter().for_each(|peer| drop(self.repair_peer(peer)));

@@ -282,6 +282,9 @@ impl BatchTransaction<'_> {
     }
 
     pub(super) fn set_token(&mut self, digest: &TokenDigest, token: Option<TokenRecord>) {
+        if token.is_none() && self.state.token_creators.remove(digest).is_some() {
+            self.mark_written(RecordKey::TokenCreator(*digest));
+        }
         set_map_entry(&mut self.state.tokens, digest, token.map(Arc::new));
         self.mark_written(RecordKey::Token(*digest));
     }

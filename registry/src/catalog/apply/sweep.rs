@@ -40,6 +40,7 @@ impl BatchTransaction<'_> {
             }
         }
         self.sweep_objects();
+        self.sweep_operators();
         Ok(CommandReply::Done)
     }
 }

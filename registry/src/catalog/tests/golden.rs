@@ -6,13 +6,16 @@ use mesh::model::{
     Cursor, EndpointState, ExportAudience, ImportPolicy, Incarnation, NodeId, Port, Protocol, Revision, Timestamp,
 };
 
-use super::trust_domains::put_trust_domain;
+use super::{
+    revocations::{add_operator, import_from_us, record_token, revoke},
+    trust_domains::put_trust_domain,
+};
 use crate::{
     catalog::{
         AuthorityRecord, CatalogCommand, CatalogState, CommandRejection, CommandReply, DigestCheckpoint,
         DivergenceFinding, DivergenceSubject, DrillPhase, DrillRunState, FailoverDrill, ImportSet, LEVEL,
-        LeaseHolderId, NextRoot, RotateStep, TokenGrant, TokenRecord, digest::DigestCategory, record_key::RecordKey,
-        testing::*,
+        LeaseHolderId, NextRoot, RevocationChange, RotateStep, TokenGrant, TokenRecord, digest::DigestCategory,
+        record_key::RecordKey, testing::*,
     },
     golden::{GoldenFile, samples},
 };
@@ -131,6 +134,7 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         PutDrillRun => sample_drill_run(Some(Revision(40))),
         LeaseDrillRun => sample_drill_lease(),
         ChangeDirectEndpoints => direct_endpoint_command(),
+        ChangeRevocations => revoke("workload/pay-1", false).into(),
         PutTrustDomain => put_trust_domain("partner"),
         RemoveTrustDomain => CatalogCommand::RemoveTrustDomain(parse_id("partner.test")),
     })
@@ -211,6 +215,16 @@ pub(crate) fn sample_replies() -> Vec<(&'static str, CommandReply)> {
     })
 }
 
+pub(crate) fn sample_revocation_changes() -> Vec<(&'static str, RevocationChange)> {
+    samples!(crate::catalog::RevocationChange, {
+        Revoke => revoke("operator/alice", true),
+        Undo => RevocationChange::Undo(parse_id("eu.test/account/shop/pay")),
+        Import => import_from_us("us.test/workload/a", "us.test/workload/b"),
+        RecordOperator => add_operator("bob", "alice"),
+        RecordToken => record_token(9, "alice"),
+    })
+}
+
 /// A catalogue with a record of every kind.
 fn build_full_catalog() -> CatalogState {
     let mut world = TestCatalog::new("eu");
@@ -254,6 +268,9 @@ fn build_full_catalog() -> CatalogState {
         change_object_command("pay", Some("{}")),
         sample_drill_run(None),
         sample_drill_lease(),
+        revoke("account/shop/stolen", false).into(),
+        add_operator("bob", "alice").into(),
+        record_token(9, "alice").into(),
         put_trust_domain("partner"),
         direct_endpoint_command(),
     ];
@@ -279,6 +296,9 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Token(_) => "Token",
         RecordKey::Bundle(_) => "Bundle",
         RecordKey::ForeignDomain(_) => "ForeignDomain",
+        RecordKey::Revocation(_) => "Revocation",
+        RecordKey::Operator(_) => "Operator",
+        RecordKey::TokenCreator(_) => "TokenCreator",
         RecordKey::Authority => "Authority",
         RecordKey::Drill(_) => "Drill",
         RecordKey::Override(_) => "Override",
@@ -300,7 +320,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 29;
+const KINDS: usize = 32;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

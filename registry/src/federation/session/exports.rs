@@ -8,8 +8,11 @@ use tokio::sync::watch;
 
 use super::{PeerHandshake, PeerSession, PeerSessionError, PeerSessionResult};
 use crate::{
-    catalog::digest::DigestCategory,
-    federation::compare::{self, PeerExportDigest},
+    catalog::{REVOCATION_LEVEL, digest::DigestCategory},
+    federation::{
+        compare::{self, PeerExportDigest},
+        revocations,
+    },
     legacy::{AMBIGUOUS_VERSION, ClientVersion, proxy_counts},
     watch::{WatchScope, WatchSubscriber, split_into_chunks},
 };
@@ -99,6 +102,8 @@ impl PeerSession {
         if has_withheld_tenants {
             digest.parts.retain(|part| part.tag != DigestCategory::Tenants.tag());
         }
+        digest.enforces_revocations = moment.state.level() >= REVOCATION_LEVEL;
+        digest.lost_revocations = revocations::list_lost(&moment.state, &self.peer);
         self.send(Kind::Digest(digest)).await
     }
 }

@@ -12,10 +12,10 @@ use tracing::{debug, error, info};
 
 use super::{PeerHandshake, PeerSession, PeerSessionError, PeerSessionResult};
 use crate::{
-    catalog::{CatalogCommand, DivergenceFinding, DivergenceSubject, ImportSet, OBJECTS_LEVEL},
+    catalog::{CatalogCommand, DivergenceFinding, DivergenceSubject, ImportSet, OBJECTS_LEVEL, REVOCATION_LEVEL},
     federation::{
         compare::{self, PeerExportDigest},
-        import,
+        import, revocations,
     },
     legacy::proxy_counts::ProxyCounts,
 };
@@ -76,6 +76,9 @@ impl PeerSession {
             let (peer, set) = (peer.clone(), Box::new(set));
             self.commit(CatalogCommand::Import { peer, set })
         };
+        for command in revocations::import_commands(&state, &update) {
+            self.commit(command).await?;
+        }
         if state.level() >= OBJECTS_LEVEL {
             let owned = match update.full {
                 true => state.imported_objects(peer),
@@ -91,7 +94,13 @@ impl PeerSession {
             last.tenant_proxies = counts;
         }
         let commits = stream::iter(sets.into_iter().map(commit)).buffered(IMPORT_CONCURRENCY);
-        commits.try_collect().await
+        commits.try_collect::<()>().await?;
+        if state.level() < REVOCATION_LEVEL && self.shared.hub.state().level() >= REVOCATION_LEVEL {
+            // This update skipped revocations, and may have overwritten the cursor that the new level cleared.
+            self.commit(CatalogCommand::RepairPeer(peer.clone())).await?;
+            return Err(PeerSessionError::Repair);
+        }
+        Ok(())
     }
 
     /// Compares the digest of the local imports with the peer's at the same cursor, and records or clears a mismatch in

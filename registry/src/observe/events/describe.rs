@@ -93,6 +93,11 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
         (Some(CatalogResource::Override(old)), None) if old.is_evacuation() => {
             Some(format!("evacuation of {} undone", old.region))
         }
+        (_, Some(CatalogResource::Revocation(id))) => Some(match after.revocation(id)?.reason.as_str() {
+            "" => "revoked".to_owned(),
+            reason => format!("revoked: {reason}"),
+        }),
+        (Some(CatalogResource::Revocation(_)), None) => Some("no longer revoked".to_owned()),
         (Some(CatalogResource::Override(_)), None) => Some("ended".to_owned()),
         (Some(_), None) => Some("removed".to_owned()),
         _ => None,
@@ -107,6 +112,10 @@ fn event_for_key(before: &CatalogState, after: &CatalogState, key: &ResourceKey,
         }
         ResourceKey::Gateway(id) => event("gateway", id),
         ResourceKey::Bundle(domain) | ResourceKey::ForeignDomain(domain) => event("trust", domain),
+        ResourceKey::Revocation(id) => Some(ChangeEvent {
+            by: after.revocation(id).map(|it| it.by.clone()).unwrap_or_default(),
+            ..event("revocation", id)?
+        }),
         ResourceKey::Override(id) => event("drill", id),
         ResourceKey::Tenant(id) => event("tenant", id),
         ResourceKey::Region(region) => event("peer", region),

@@ -24,7 +24,8 @@ use crate::{
         CommandBatch,
         testing::parse_id,
         tests::golden::{
-            sample_commands, sample_rejections, sample_replies, sample_rotation_steps, sample_token_grants,
+            sample_commands, sample_rejections, sample_replies, sample_revocation_changes, sample_rotation_steps,
+            sample_token_grants,
         },
     },
     ejections::ProxyEjections,
@@ -274,6 +275,9 @@ fn add_response_samples(book: &mut GoldenFile) {
     }
     for (name, refusal) in sample_rejections() {
         add_sample(book, &format!("refusal.{name}"), &refusal);
+    }
+    for (name, change) in sample_revocation_changes() {
+        add_sample(book, &format!("revocation.{name}"), &change);
     }
     for (name, step) in sample_rotation_steps() {
         add_sample(book, &format!("rotation.{name}"), &step);

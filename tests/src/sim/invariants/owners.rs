@@ -21,9 +21,12 @@ pub(crate) fn find_owner_region(resource: &CatalogResource) -> Option<&RegionId>
         CatalogResource::Tenant(tenant) => Some(&tenant.region),
         CatalogResource::Override(order) => Some(&order.origin),
         CatalogResource::Bundle(bundle) => Some(bundle.region()),
-        // Imported configuration objects are committed before the import cursor advances, so they cannot be compared at
+        // Imported objects and revocations are committed before the import cursor advances, so they cannot be compared at
         // that cursor.
-        CatalogResource::Service(_) | CatalogResource::Region(_) | CatalogResource::Object(_) => None,
+        CatalogResource::Service(_)
+        | CatalogResource::Region(_)
+        | CatalogResource::Revocation(_)
+        | CatalogResource::Object(_) => None,
     }
 }
 

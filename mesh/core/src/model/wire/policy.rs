@@ -63,6 +63,7 @@ const KINDS: &[&str] = &[
     "tenant",
     "region",
     "object",
+    "revocation",
 ];
 
 /// Whether this version knows the key's kind. Returns true for a key without a kind, so that parsing rejects it.

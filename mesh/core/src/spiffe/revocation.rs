@@ -1,0 +1,197 @@
+//! Revoked identities, and which certificates they cover. A revocation bans a name, so it also covers certificates that
+//! are issued later. Deterministic, no I/O.
+
+use std::{fmt, sync::Arc};
+
+use imbl::OrdSet;
+
+use super::{SpiffeId, TrustDomain, system};
+use crate::names::{IdError, Namespace, ServiceAccount, WorkloadId, serde_str::string_id};
+
+/// What a revocation names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RevocationKind {
+    Workload,
+    Account,
+    Operator,
+}
+
+impl RevocationKind {
+    pub fn parse(text: &str) -> Result<Self, IdError> {
+        let mut all = [Self::Workload, Self::Account, Self::Operator].into_iter();
+        let found = all.find(|kind| kind.as_str() == text);
+        found.ok_or_else(|| IdError::new("kind", text, "is not workload, account or operator"))
+    }
+
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Workload => "workload",
+            Self::Account => "account",
+            Self::Operator => "operator",
+        }
+    }
+}
+
+impl fmt::Display for RevocationKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// A workload, account or operator of one trust domain, written `<trust domain>/<kind>/<name>`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RevocationId(Arc<str>);
+
+impl RevocationId {
+    /// Fails if `name` is not valid for `kind`, or is an account without which nobody could undo the revocation.
+    pub fn new(domain: &TrustDomain, kind: RevocationKind, name: &str) -> Result<Self, IdError> {
+        let invalid = |problem| IdError::new(kind.as_str(), name, problem);
+        match kind {
+            RevocationKind::Workload => drop(WorkloadId::parse(name)?),
+            RevocationKind::Operator => {
+                ServiceAccount::parse(name)
+                    .map_err(|_| invalid("is not 1 to 63 lower-case letters, digits and '-'"))?;
+            }
+            RevocationKind::Account => {
+                let (namespace, account) = name.split_once('/').ok_or_else(|| invalid("is not NAMESPACE/NAME"))?;
+                let id = domain.workload_id(&Namespace::parse(namespace)?, &ServiceAccount::parse(account)?);
+                if id == system::registry_id(domain) || id == system::operator_id(domain) {
+                    return Err(invalid(
+                        "cannot be revoked without locking the region out; use `isthmus ca rotate`",
+                    ));
+                }
+            }
+        }
+        Ok(Self(format!("{domain}/{kind}/{name}").into()))
+    }
+
+    pub fn parse(text: &str) -> Result<Self, IdError> {
+        let [domain, kind, name] = split_parts(text);
+        let domain = TrustDomain::parse(domain).map_err(|_| IdError::new("trust domain", domain, "is not valid"))?;
+        Self::new(&domain, RevocationKind::parse(kind)?, name)
+    }
+
+    /// The revocations that would cover a certificate with this SPIFFE ID and DNS name.
+    pub fn covering(id: &SpiffeId, name: Option<&str>) -> impl Iterator<Item = Self> + use<> {
+        let (domain, account) = (id.trust_domain(), id.workload());
+        let kind = match &account {
+            Some((namespace, _)) if namespace.as_str() != system::NAMESPACE => RevocationKind::Workload,
+            _ => RevocationKind::Operator,
+        };
+        let by_name = name.map(|name| Self::new(&domain, kind, name));
+        let by_account = account
+            .map(|(namespace, name)| Self::new(&domain, RevocationKind::Account, &format!("{namespace}/{name}")));
+        by_name.into_iter().chain(by_account).flatten()
+    }
+
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    #[must_use]
+    pub fn trust_domain(&self) -> &str {
+        split_parts(&self.0)[0]
+    }
+
+    #[must_use]
+    pub fn kind(&self) -> RevocationKind {
+        RevocationKind::parse(split_parts(&self.0)[1]).expect("the constructor wrote a valid kind")
+    }
+
+    #[must_use]
+    pub fn name(&self) -> &str {
+        split_parts(&self.0)[2]
+    }
+
+    #[must_use]
+    pub fn belongs_to(&self, domain: &TrustDomain) -> bool {
+        self.trust_domain() == domain.as_str()
+    }
+
+    /// The kind and name, such as `account shop/pay`.
+    #[must_use]
+    pub fn subject(&self) -> String {
+        format!("{} {}", self.kind(), self.name())
+    }
+}
+
+string_id!(RevocationId, IdError);
+
+fn split_parts(text: &str) -> [&str; 3] {
+    let mut parts = text.splitn(3, '/');
+    std::array::from_fn(|_| parts.next().unwrap_or_default())
+}
+
+/// The revocations of a region and its peers. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct RevocationSet(pub(crate) OrdSet<RevocationId>);
+
+impl RevocationSet {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The revocation that covers a certificate with this SPIFFE ID and DNS name.
+    #[must_use]
+    pub fn find(&self, id: &SpiffeId, name: Option<&str>) -> Option<RevocationId> {
+        RevocationId::covering(id, name).find(|revocation| self.0.contains(revocation))
+    }
+}
+
+/// Every new view is compared with the last one, and nearly always shares its set.
+impl PartialEq for RevocationSet {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0) || self.0.iter().eq(other.0.iter())
+    }
+}
+
+impl FromIterator<RevocationId> for RevocationSet {
+    fn from_iter<I: IntoIterator<Item = RevocationId>>(ids: I) -> Self {
+        Self(ids.into_iter().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revocation_covers_only_its_kind_name_and_trust_domain() {
+        let ids = ["eu/workload/pay-1", "eu/account/shop/cart", "eu/operator/alice"];
+        let set: RevocationSet = ids.iter().map(|id| RevocationId::parse(id).unwrap()).collect();
+        for (id, name, is_revoked) in [
+            ("eu/ns/shop/sa/pay", Some("pay-1"), true),
+            ("eu/ns/shop/sa/pay", Some("pay-2"), false),
+            ("eu/ns/shop/sa/pay", Some("alice"), false),
+            ("us/ns/shop/sa/pay", Some("pay-1"), false),
+            ("eu/ns/shop/sa/cart", None, true),
+            ("eu/ns/shop/sa/cart", Some("not.a.label"), true),
+            ("eu/ns/blog/sa/cart", None, false),
+            ("eu/ns/isthmus-system/sa/operator", Some("alice"), true),
+            ("eu/ns/isthmus-system/sa/operator", Some("pay-1"), false),
+            ("eu/ns/isthmus-system/sa/operator", None, false),
+            ("eu/tenant/acme/operator-read", Some("alice"), true),
+        ] {
+            let id = SpiffeId::parse(&format!("spiffe://{id}")).unwrap();
+            assert_eq!(set.find(&id, name).is_some(), is_revoked, "{id} {name:?}");
+        }
+    }
+
+    #[test]
+    fn malformed_ids_and_lockouts_are_rejected() {
+        for (id, error) in [
+            ("", "trust domain"),
+            ("eu/pod/a", "kind"),
+            ("eu/workload/a/b", "workload id"),
+            ("eu/operator/", "operator"),
+            ("eu/account/pay", "NAMESPACE/NAME"),
+            ("eu/account/isthmus-system/registry", "locking"),
+            ("eu/account/isthmus-system/operator", "locking"),
+        ] {
+            assert!(RevocationId::parse(id).unwrap_err().to_string().contains(error), "{id}");
+        }
+    }
+}

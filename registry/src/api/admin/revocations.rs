@@ -1,0 +1,312 @@
+//! Revokes workloads, accounts and operators, with guards against mistyped names and lockouts.
+
+use std::collections::BTreeSet;
+
+use mesh::{
+    identity::{RevocationId, RevocationKind, SpiffeId, SystemRole, system},
+    model::{Namespace, Revision, Timestamp, WorkloadId},
+};
+use proto::admin::v1::{self as pb, admin_client::AdminClient};
+
+use super::AdminHandler;
+use crate::{
+    api::fields::invalid_field,
+    authority::OPERATOR_LIFETIME,
+    catalog::{
+        CatalogCommand, CatalogState, CommandRejection, REVOCATION_LEVEL, RevocationChange, RevocationRecord,
+        TokenGrant, TokenRecord, WorkloadAccount,
+    },
+    cluster_rpc::NodeClients,
+    context::ApiResult,
+    error::check_parsed_field,
+    lookup::not_found_error,
+    monitor::revocation_gaps::{self, GapCause},
+    raft::propose::ProposeError,
+};
+
+const REASON_BYTES_MAX: usize = 256;
+
+impl AdminHandler {
+    pub(crate) async fn revoke(&self, request: pb::RevokeRequest) -> ApiResult<pb::RevocationReply> {
+        let id = self.parse_revocation_id(&request.kind, &request.name)?;
+        if request.reason.len() > REASON_BYTES_MAX || request.reason.contains(char::is_control) {
+            return Err(invalid_field(
+                "reason",
+                format!("must be one line of at most {REASON_BYTES_MAX} bytes"),
+            ));
+        }
+        let before = self.latest_state().await?;
+        let (needs, level) = (REVOCATION_LEVEL, before.level());
+        if level < needs {
+            return Err(ProposeError::Level { needs, level }.into());
+        }
+        self.check_certificates_can_match(&before, &id)?;
+        self.check_guards(&before, &id, &request)?;
+        let change = RevocationChange::Revoke {
+            id: id.clone(),
+            by: self.operator.to_string(),
+            reason: request.reason,
+            keep_added: request.keep_added,
+        };
+        self.commit(change.into()).await?;
+
+        let state = self.latest_state().await?;
+        let mut reply = pb::RevocationReply::default();
+        for other in std::iter::once(&id).chain(&state.operators_added_by(&id, self.parts.now())) {
+            match state.revocation(other) {
+                Some(record) => reply.revocations.push(self.build_revocation_row(other, record)),
+                None => reply
+                    .notes
+                    .push(format!("{}, added through {}, stays valid", other.subject(), id.name())),
+            }
+        }
+        reply.notes.extend(self.describe_remaining_access(&before, &id));
+        Ok(reply)
+    }
+
+    pub(crate) async fn undo_revocation(&self, request: pb::UndoRevocationRequest) -> ApiResult<pb::RevocationReply> {
+        let id = self.parse_revocation_id(&request.kind, &request.name)?;
+        let state = self.latest_state().await?;
+        let Some(record) = state.revocation(&id) else {
+            let own = state
+                .revocations()
+                .filter(|(it, _)| it.belongs_to(&self.parts.trust_domain) && it.kind() == id.kind());
+            let hint = "`isthmus revoke list` shows them, and only the region that made one can undo it";
+            return Err(not_found_error(
+                "revocation of",
+                id.name(),
+                own.map(|(it, _)| it.name().to_owned()),
+                hint,
+            ));
+        };
+        let row = self.build_revocation_row(&id, record);
+        self.commit(RevocationChange::Undo(id).into()).await?;
+        let note = match Timestamp(row.certificates_expire_at_ms) > self.parts.now() {
+            true => "its unexpired certificates are valid again, including stolen copies",
+            false => "its certificates have expired; outside Kubernetes it needs a new token or new credentials",
+        };
+        Ok(pb::RevocationReply {
+            revocations: vec![row],
+            notes: vec![note.to_owned()],
+        })
+    }
+
+    pub(crate) async fn list_revocations(&self, options: pb::ReadOptions) -> ApiResult<pb::RevocationList> {
+        let reading = self.read_catalog(Some(options)).await?;
+        let Revision(revision) = revocation_gaps::newest_revision(&reading.state);
+        let call = |mut admin: AdminClient<_>| async move {
+            admin.get_revocation_gaps(pb::RevocationGapsRequest { revision }).await
+        };
+        let mut nodes = NodeClients::default();
+        let others = nodes.query_all(&self.parts, call).await;
+        let mut gaps = revocation_gaps::list_gaps(&self.parts, Revision(revision));
+        gaps.extend(others.into_iter().flat_map(|list| list.gaps));
+        for address in nodes.unresponsive.iter().filter(|_| revision > 0) {
+            gaps.push(GapCause::NodeUnreachable.at(format!("node {address}")));
+        }
+        let rows = reading
+            .state
+            .revocations()
+            .map(|(id, record)| self.build_revocation_row(id, record));
+        Ok(pb::RevocationList {
+            revocations: rows.collect(),
+            gaps,
+            position: Some(reading.position),
+        })
+    }
+
+    pub(crate) async fn get_revocation_gaps(
+        &self,
+        request: pb::RevocationGapsRequest,
+    ) -> ApiResult<pb::RevocationGapList> {
+        let gaps = revocation_gaps::list_gaps(&self.parts, Revision(request.revision));
+        Ok(pb::RevocationGapList { gaps })
+    }
+
+    /// Records that the caller has issued a certificate for operator `name`.
+    pub(super) async fn record_operator(&self, name: &str, expires_at: Timestamp) -> ApiResult<()> {
+        if self.parts.replica.state().level() >= REVOCATION_LEVEL {
+            let id = self.parse_revocation_id(RevocationKind::Operator.as_str(), name)?;
+            let by = self.caller_revocation_id();
+            self.commit(RevocationChange::RecordOperator { id, by, expires_at }.into())
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// The command that stores a token, so that it is deleted if the caller is revoked.
+    pub(super) fn build_put_token(&self, record: TokenRecord) -> CatalogCommand {
+        let (digest, put) = (record.digest, CatalogCommand::PutToken(record));
+        match self.caller_revocation_id() {
+            Some(by) if self.parts.replica.state().level() >= REVOCATION_LEVEL => {
+                CatalogCommand::Together(vec![RevocationChange::RecordToken { digest, by }.into(), put])
+            }
+            _ => put,
+        }
+    }
+
+    /// `None` unless the caller is a named operator.
+    fn caller_revocation_id(&self) -> Option<RevocationId> {
+        self.personal_expiry?;
+        RevocationId::new(&self.parts.trust_domain, RevocationKind::Operator, &self.operator).ok()
+    }
+
+    fn parse_revocation_id(&self, kind: &str, name: &str) -> ApiResult<RevocationId> {
+        let kind = check_parsed_field("kind", RevocationKind::parse(kind))?;
+        let name = match (kind, name.split_once('/')) {
+            (RevocationKind::Workload, Some((namespace, pod))) if self.parts.pods.is_some() => {
+                let namespace = check_parsed_field("name", Namespace::parse(namespace))?;
+                WorkloadId::for_pod(&self.parts.config.node.cluster, &namespace, pod).to_string()
+            }
+            _ => name.to_owned(),
+        };
+        check_parsed_field("name", RevocationId::new(&self.parts.trust_domain, kind, &name))
+    }
+
+    /// Whether a service account of the system namespace is shared by operators.
+    fn is_operator_account(&self, account: &str) -> bool {
+        let id = SpiffeId::parse(&format!(
+            "{}/ns/{}/sa/{account}",
+            self.parts.trust_domain.id(),
+            system::NAMESPACE
+        ));
+        id.is_ok_and(|id| system::parse_system_role(&id).is_some_and(SystemRole::is_operator))
+    }
+
+    /// Rejects the names under which logs and Kubernetes show unnamed operators. No certificate carries them.
+    fn check_certificates_can_match(&self, state: &CatalogState, id: &RevocationId) -> ApiResult<()> {
+        let is_unnamed = id.kind() == RevocationKind::Operator
+            && (id.name() == system::VIEWER || self.is_operator_account(id.name()))
+            && state.recorded_operators().all(|known| known != id);
+        if is_unnamed || system_account(id) == Some(system::VIEWER) {
+            let problem = "stands for credentials from Kubernetes or a node, which name no operator; revoke account \
+                           isthmus-system/operator-read or isthmus-system/operator-operate, or use `isthmus ca rotate`";
+            return Err(invalid_field("name", format!("{:?} {problem}", id.name())));
+        }
+        Ok(())
+    }
+
+    /// Even `--force` cannot revoke the caller: the call would be cut before its audit line and its confirmation.
+    fn check_guards(&self, state: &CatalogState, id: &RevocationId, request: &pb::RevokeRequest) -> ApiResult<()> {
+        let refuse = |problem: &str| -> ApiResult<()> {
+            Err(CommandRejection::Conflict(format!("{} {problem}", id.subject())).into())
+        };
+        if let Some(caller) = self.caller_revocation_id() {
+            if caller == *id {
+                return refuse("is you; use other credentials");
+            }
+            if !request.keep_added && state.operators_added_by(id, self.parts.now()).contains(&caller) {
+                return refuse("added you, so you would be revoked too; use other credentials, or --keep-added");
+            }
+        }
+        if request.force {
+            return Ok(());
+        }
+        if system_account(id).is_some() {
+            return refuse(
+                "is a system account, which all gateways, controllers or operators of a role share; use --force",
+            );
+        }
+        let known = list_known_names(state, id.kind());
+        if known.contains(id.name()) || state.revocation(id).is_some() {
+            return Ok(());
+        }
+        Err(not_found_error(
+            id.kind().as_str(),
+            &request.name,
+            known.into_iter(),
+            "nothing was revoked",
+        ))
+    }
+
+    /// What the holder of the revoked credentials may still have. `state` precedes the revocation.
+    fn describe_remaining_access(&self, state: &CatalogState, id: &RevocationId) -> Option<String> {
+        if id.kind() == RevocationKind::Operator {
+            let note =
+                "check the audit log: an administrator's snapshots, and tokens that were already used, stay valid";
+            return Some(note.to_owned());
+        }
+        let workload = WorkloadId::parse(id.name()).ok()?;
+        let account = WorkloadAccount::from_lease(&state.workload(&workload)?.lease).to_string();
+        let source = if list_token_accounts(state).any(|granted| granted == account) {
+            "a join token that is still valid"
+        } else {
+            self.parts
+                .pods
+                .as_ref()
+                .map(|_| "a new pod, or one behind the shared proxy,")?
+        };
+        Some(format!(
+            "{source} can get a certificate for {account} under another ID; `isthmus revoke account {account}` stops that"
+        ))
+    }
+
+    fn build_revocation_row(&self, id: &RevocationId, record: &RevocationRecord) -> pb::Revocation {
+        let is_shared_by_operators = system_account(id).is_some_and(|account| self.is_operator_account(account));
+        let lifetime = match id.kind() == RevocationKind::Operator || is_shared_by_operators {
+            true => OPERATOR_LIFETIME,
+            false => self.parts.config.certificates.lifetime,
+        };
+        pb::Revocation {
+            trust_domain: id.trust_domain().to_owned(),
+            kind: id.kind().to_string(),
+            name: id.name().to_owned(),
+            revoked_at_ms: record.at.0,
+            revoked_by: record.by.clone(),
+            reason: record.reason.clone(),
+            certificates_expire_at_ms: record.imported_from.map_or(record.at.plus(lifetime).0, |_| 0),
+        }
+    }
+}
+
+/// The service account, if `id` is an account of the system namespace.
+fn system_account(id: &RevocationId) -> Option<&str> {
+    id.name().strip_prefix(system::NAMESPACE)?.strip_prefix('/')
+}
+
+fn list_known_names(state: &CatalogState, kind: RevocationKind) -> BTreeSet<String> {
+    match kind {
+        RevocationKind::Workload => state.workloads().map(|(id, _)| id.to_string()).collect(),
+        RevocationKind::Operator => state.recorded_operators().map(|id| id.name().to_owned()).collect(),
+        RevocationKind::Account => {
+            let running = state
+                .workloads()
+                .map(|(_, it)| WorkloadAccount::from_lease(&it.lease).to_string());
+            let granted = state.account_grants().map(|(account, _)| account.to_string());
+            running.chain(granted).chain(list_token_accounts(state)).collect()
+        }
+    }
+}
+
+fn list_token_accounts(state: &CatalogState) -> impl Iterator<Item = String> {
+    state.tokens().filter_map(|token| match &token.grant {
+        TokenGrant::Workload {
+            namespace,
+            service_account,
+        } => Some(format!("{namespace}/{service_account}")),
+        TokenGrant::Peer { .. } | TokenGrant::Node => None,
+    })
+}
+
+/// For the audit log: the subject of an operator's change, and its value in `state`.
+pub(super) fn describe_revocation(state: &CatalogState, change: &RevocationChange) -> Option<(String, Option<String>)> {
+    let (RevocationChange::Revoke { id, .. } | RevocationChange::Undo(id)) = change else {
+        return None;
+    };
+    let value = state.revocation(id).map(|record| {
+        let mut text = "revoked".to_owned();
+        for added in state
+            .operators_added_by(id, record.at)
+            .iter()
+            .filter(|it| state.revocation(it).is_some())
+        {
+            text += &format!(", with {}", added.name());
+        }
+        if record.reason.is_empty() {
+            text
+        } else {
+            format!("{text}: {}", record.reason)
+        }
+    });
+    Some((format!("revocation of {}", id.subject()), value))
+}
