@@ -22,4 +22,5 @@ pub(crate) mod original;
 pub(crate) mod rarely_ready;
 pub(crate) mod relay;
 pub(crate) mod task_pool;
+pub(crate) mod trust_watch;
 pub(crate) mod tunnel;

@@ -10,8 +10,8 @@ use std::{
 };
 
 /// Polls a future only after it has asked for it. Timers and channels take locks each time that they are polled.
-pub(crate) struct RarelyReady<'a, F> {
-    future: Pin<&'a mut F>,
+pub(crate) struct RarelyReady<F> {
+    future: F,
     wakeup: Option<Arc<Wakeup>>,
 }
 
@@ -28,13 +28,13 @@ impl Wake for Wakeup {
     }
 }
 
-impl<'a, F> RarelyReady<'a, F> {
-    pub(crate) fn new(future: Pin<&'a mut F>) -> Self {
+impl<F> RarelyReady<F> {
+    pub(crate) fn new(future: F) -> Self {
         Self { future, wakeup: None }
     }
 }
 
-impl<F: Future> Future for RarelyReady<'_, F> {
+impl<F: Future + Unpin> Future for RarelyReady<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
@@ -48,7 +48,7 @@ impl<F: Future> Future for RarelyReady<'_, F> {
             task: cx.waker().clone(),
         }));
         let waker = Waker::from(Arc::clone(wakeup));
-        self.future.as_mut().poll(&mut Context::from_waker(&waker))
+        Pin::new(&mut self.future).poll(&mut Context::from_waker(&waker))
     }
 }
 

@@ -338,7 +338,7 @@ fn select_alpn(hello: &rustls::server::ClientHello<'_>, protocol: Protocol) -> A
     }
 }
 
-/// Waits until the client loses access: its certificate's trust anchors are removed, or the service is no longer
+/// Waits until the client loses access: it is revoked, its trust anchors are removed, or the service is no longer
 /// exported to its region.
 async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Receiver<u64>, let_in: AdmittedCaller) {
     let mut views = shared.views.clone();

@@ -1,6 +1,6 @@
 //! The outbound background task. Rebuilds routes on view, label and health changes, probes ejected endpoints and gateways,
 //! closes idle connections, keeps failover connections warm, reports which services are in use, and closes connections
-//! to peers that are no longer trusted or that a drill drains.
+//! that a drill drains.
 
 pub(super) mod standby;
 
@@ -79,10 +79,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
                 Err(_) => is_watching_views = false,
             },
             changed = generation.changed(), if is_watching_bundles => match changed {
-                Ok(()) => {
-                    close_untrusted_connections(&shared);
-                    needs_rebuild = true;
-                }
+                Ok(()) => needs_rebuild = true,
                 Err(_) => is_watching_bundles = false,
             },
             () = shared.labels_changed.notified() => {
@@ -204,17 +201,6 @@ fn maintain_pools(shared: &OutboundState, standby: &mut StandbyConnections, used
     for endpoint_pool in shared.routes.pools() {
         let is_warm = warm.contains(&Arc::as_ptr(&endpoint_pool));
         endpoint_pool.retire_idle(&shared.pool, CLEANUP_INTERVAL, is_warm);
-    }
-}
-
-fn close_untrusted_connections(shared: &OutboundState) {
-    let (pools, identity) = (shared.routes.pools(), &shared.pool.dialer.identity);
-    let cut: usize = pools.iter().map(|pool| pool.close_untrusted(identity)).sum();
-    if cut > 0 {
-        info!(
-            cut,
-            "connections closed: the certificates of their endpoints are no longer trusted"
-        );
     }
 }
 

@@ -15,7 +15,10 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::http::buffers::{READ_BYTES, READS_MAX, WriteBuffer};
+use crate::http::{
+    buffers::{READ_BYTES, READS_MAX, WriteBuffer},
+    trust_watch::ServerTrustWatch,
+};
 
 /// A batch of this size is sent without waiting for the end of the poll.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
@@ -32,6 +35,8 @@ pub(crate) struct ReadAheadSocket {
     pub(crate) socket: TcpStream,
     buffered: Vec<u8>,
     consumed: usize,
+    /// Set on connections to another proxy, after the handshake.
+    pub(crate) server_trust: Option<Box<ServerTrustWatch>>,
 }
 
 impl ReadAheadSocket {
@@ -45,7 +50,12 @@ impl ReadAheadSocket {
             socket,
             buffered,
             consumed: 0,
+            server_trust: None,
         }
+    }
+
+    fn check_server_trust(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.server_trust.as_mut().map_or(Ok(()), |trust| trust.check(cx))
     }
 
     fn poll_read_ahead(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -64,6 +74,7 @@ impl ReadAheadSocket {
 impl AsyncRead for ReadAheadSocket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.check_server_trust(cx)?;
         if this.buffered.is_empty() {
             if into.remaining() >= READ_BYTES {
                 return Pin::new(&mut this.socket).poll_read(cx, into);
@@ -85,7 +96,9 @@ impl AsyncRead for ReadAheadSocket {
 
 impl AsyncWrite for ReadAheadSocket {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
+        let this = self.get_mut();
+        this.check_server_trust(cx)?;
+        Pin::new(&mut this.socket).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -93,7 +106,9 @@ impl AsyncWrite for ReadAheadSocket {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write_vectored(cx, parts)
+        let this = self.get_mut();
+        this.check_server_trust(cx)?;
+        Pin::new(&mut this.socket).poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {

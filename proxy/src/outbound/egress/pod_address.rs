@@ -16,7 +16,7 @@ use std::{
 };
 
 use mesh::{
-    identity::{ALPN_TCP_CLIENT, ExpectedPeer, PodSni},
+    identity::{ALPN_TCP_CLIENT, CertVerifyError, PodSni},
     model::infer_pod_owner,
     net::dial::{DialError, dial_address},
     ops::format_error_chain,
@@ -24,14 +24,13 @@ use mesh::{
 };
 use rustls::AlertDescription;
 use thiserror::Error;
-use tokio_rustls::TlsConnector;
 use tracing::info;
 
 use self::cache::MeshedPod;
 pub(crate) use self::{lookup::PodAddressLookup, source::RegistryPodSource};
 use super::connection::{DirectConnection, new_direct_stream};
 use crate::{
-    http::{http2::ReadAheadSocket, tunnel::TunnelStream},
+    http::tunnel::TunnelStream,
     inbound::SIDECAR_ADMIN_PORTS,
     outbound::{local_reply::OutboundError, routing::state::OutboundState},
     telemetry::{DEPLOYMENT_LABEL, WorkloadLabels},
@@ -51,12 +50,22 @@ enum PodDialError {
     Closed,
     #[error("TLS: {0}")]
     Handshake(String),
+    #[error("{0}")]
+    Revoked(String),
 }
 
 impl PodDialError {
     fn from_handshake(error: &io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::AlertReceived(AlertDescription::UnrecognisedName)) => Self::Unsupported,
+            Some(tls)
+                if matches!(
+                    CertVerifyError::from_tls_error(tls),
+                    Some(CertVerifyError::RevokedIdentity(_))
+                ) =>
+            {
+                Self::Revoked(format_error_chain(error))
+            }
             None if matches!(
                 error.kind(),
                 io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
@@ -73,7 +82,7 @@ impl PodDialError {
         match self {
             Self::Unsupported | Self::Closed => "unsupported",
             Self::ConnectTimedOut | Self::ConnectFailed => "unreachable",
-            Self::Handshake(_) => "handshake",
+            Self::Handshake(_) | Self::Revoked(_) => "handshake",
         }
     }
 }
@@ -104,7 +113,10 @@ impl PodAddressDialer {
         };
         let mut dialed = self.dial(shared, to, &pod).await;
         let mut is_confirmed = false;
-        if !matches!(dialed, Ok(_) | Err(PodDialError::Unsupported)) {
+        if !matches!(
+            dialed,
+            Ok(_) | Err(PodDialError::Unsupported | PodDialError::Revoked(_))
+        ) {
             // Another pod may have the address by now.
             match self.lookup.refresh(address).await {
                 Ok(None) => return Ok(None),
@@ -134,6 +146,7 @@ impl PodAddressDialer {
     ) -> Result<(), OutboundError> {
         let has_connected = self.lookup.cache.lock().has_connected(to.ip());
         let is_lasting = match error {
+            PodDialError::Revoked(_) => return Err(unreachable_error(to, error)),
             PodDialError::Handshake(_) if is_confirmed => return Err(unreachable_error(to, error)),
             // The pod has accepted mutual TLS before, so the cause is neither a NetworkPolicy nor an earlier release.
             PodDialError::ConnectTimedOut | PodDialError::Closed if is_confirmed && has_connected => {
@@ -161,15 +174,14 @@ impl PodAddressDialer {
         to: SocketAddr,
         pod: &MeshedPod,
     ) -> Result<DirectConnection, PodDialError> {
-        let (identity, limit) = (&shared.pool.dialer.identity, shared.pool.dialer.timeout);
+        let (dialer, limit) = (&shared.pool.dialer, shared.pool.dialer.timeout);
         let tcp = dial_address(SocketAddr::new(to.ip(), self.inbound_port), limit).await;
         let tcp = tcp.map_err(|error| match error {
             DialError::TimedOut { .. } => PodDialError::ConnectTimedOut,
             DialError::Connect { .. } | DialError::Resolve { .. } => PodDialError::ConnectFailed,
         })?;
-        let config = identity.client_config(&ExpectedPeer::id(pod.identity.clone()), ALPN_TCP_CLIENT);
         let name = PodSni { port: to.port() }.server_name();
-        let handshake = TlsConnector::from(config).connect(name, ReadAheadSocket::new(tcp));
+        let handshake = dialer.connect_mutual_tls(tcp, name, &pod.identity, ALPN_TCP_CLIENT);
         let tls = match tokio::time::timeout(limit, handshake).await {
             Ok(tls) => tls.map_err(|error| PodDialError::from_handshake(&error))?,
             Err(_) => return Err(PodDialError::Handshake(format!("no handshake within {limit:?}"))),

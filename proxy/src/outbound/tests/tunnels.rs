@@ -1,5 +1,6 @@
 //! Tests of TCP tunnels and protocol upgrades.
 
+use mesh::identity::RevocationId;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -113,5 +114,41 @@ async fn upstream_listener_relays_tcp_and_fails_over() {
             .unwrap();
         assert_eq!(response, "HELLO");
     }
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_alone_resets_and_refuses_tunnels_to_a_revoked_server() {
+    let mut world = ProxyTestMesh::new();
+    let application = world
+        .start_custom_application(|mut stream, _| async move {
+            while let Ok(byte) = stream.read_u8().await {
+                stream.write_u8(byte).await.unwrap();
+            }
+        })
+        .await;
+    let server = world.start_workload("ep-1", "db.shop", "eu", application);
+    let mut settings = ProxyTestMesh::outbound_config();
+    settings.upstreams = vec![UpstreamListenerConfig {
+        listen: ([127, 0, 0, 1], 0).into(),
+        service: server.endpoint.service.clone(),
+        port: 5432,
+        region: None,
+    }];
+    let identity = world.identity("eu", "web");
+    let caller = world.start_client_proxy_as(settings, identity.clone());
+    let (listener, ..) = caller.upstreams()[0].clone();
+    let open = async || {
+        let mut stream = TcpStream::connect(listener).await?;
+        stream.write_all(b"a").await?;
+        tokio::time::timeout(TEST_TIMEOUT, stream.read_u8()).await.unwrap()?;
+        Ok::<_, std::io::Error>(stream)
+    };
+    let mut idle = open().await.unwrap();
+
+    identity.replace_revocations(RevocationId::covering(&server.endpoint.identity, None).collect());
+    let ended = tokio::time::timeout(TEST_TIMEOUT, idle.read_u8()).await.unwrap();
+    assert_eq!(ended.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    assert!(open().await.is_err());
     world.tasks.shutdown().trigger();
 }

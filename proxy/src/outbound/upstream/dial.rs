@@ -12,7 +12,9 @@ use std::{
 };
 
 use mesh::{
-    identity::{ALPN_H2, ALPN_HTTP_CLIENT, ALPN_MUX, ALPN_TCP_CLIENT, ExpectedPeer, LocalIdentity, sni::MeshSni},
+    identity::{
+        ALPN_H2, ALPN_HTTP_CLIENT, ALPN_MUX, ALPN_TCP_CLIENT, Alpn, ExpectedPeer, LocalIdentity, SpiffeId, sni::MeshSni,
+    },
     model::{Endpoint, Gateway, ServiceName, View},
     net::{
         dial::{dial_address, dial_tcp},
@@ -28,7 +30,7 @@ use mesh::{
 };
 use parking_lot::Mutex;
 use rustls::AlertDescription;
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::ServerName;
 use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -40,7 +42,8 @@ use super::{
     outlier_detection::OutlierDetector,
 };
 use crate::http::{
-    http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, mux::MuxVersion, tunnel::ALPN_TUNNEL_CLIENT,
+    http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, mux::MuxVersion, trust_watch::ServerTrustWatch,
+    tunnel::ALPN_TUNNEL_CLIENT,
 };
 
 /// Maximum gateways to dial in one attempt.
@@ -169,8 +172,6 @@ impl From<io::Error> for HandshakeError {
 pub(crate) struct UpstreamTlsConnection {
     pub(crate) stream: TlsStream<ReadAheadSocket>,
     pub(crate) protocol: NegotiatedProtocol,
-    /// The peer's certificate chain, reverified when trust bundles change.
-    pub(crate) chain: Vec<CertificateDer<'static>>,
     /// The gateway that the connection goes through, if any.
     pub(crate) gateway: Option<TrackedGateway>,
     /// The round-trip time, estimated from the TLS handshake.
@@ -262,6 +263,23 @@ impl UpstreamDialer {
         Ok((tcp, None))
     }
 
+    /// Completes the handshake with another proxy. The stream fails when that proxy is no longer trusted.
+    pub(crate) async fn connect_mutual_tls(
+        &self,
+        tcp: TcpStream,
+        name: ServerName<'static>,
+        server: &SpiffeId,
+        alpn: Alpn,
+    ) -> io::Result<TlsStream<ReadAheadSocket>> {
+        let changes = self.identity.changed();
+        let connector = TlsConnector::from(self.identity.client_config(&ExpectedPeer::id(server.clone()), alpn));
+        let mut stream = connector.connect(name, ReadAheadSocket::new(tcp)).await?;
+        let (socket, session) = stream.get_mut();
+        let chain = session.peer_certificates().unwrap_or_default();
+        socket.server_trust = Some(Box::new(ServerTrustWatch::new(self.identity.clone(), chain, changes)));
+        Ok(stream)
+    }
+
     async fn tls_handshake(
         &self,
         upstream: &UpstreamEndpoint,
@@ -279,12 +297,8 @@ impl UpstreamDialer {
             UpstreamTrafficKind::Bytes => ALPN_TCP_CLIENT,
             UpstreamTrafficKind::Tunnel => ALPN_TUNNEL_CLIENT,
         };
-        let peer = ExpectedPeer::id(endpoint.identity.clone());
-        let config = self.identity.client_config(&peer, alpn);
         let began = clock::now();
-        let stream = TlsConnector::from(config)
-            .connect(name, ReadAheadSocket::new(tcp))
-            .await?;
+        let stream = self.connect_mutual_tls(tcp, name, &endpoint.identity, alpn).await?;
         if let Some(gateway) = gateway {
             gateway.stats.record_activity(self.health.started.elapsed());
         }
@@ -297,10 +311,8 @@ impl UpstreamDialer {
                 "speaks neither HTTP/2 nor the Isthmus protocol".to_owned(),
             ));
         }
-        let chain = session.peer_certificates().unwrap_or_default();
         Ok(UpstreamTlsConnection {
             protocol: MuxVersion::from_alpn(negotiated).map_or(NegotiatedProtocol::Http2, NegotiatedProtocol::Mux),
-            chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
             gateway: gateway.cloned(),
             round_trip: began.elapsed(),
             is_fallback: sni.subset.is_none(),

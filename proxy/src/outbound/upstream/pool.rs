@@ -9,7 +9,6 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use mesh::{
-    identity::LocalIdentity,
     model::ServiceName,
     runtime::{ExitPolicy, TaskSupervisor},
 };
@@ -377,13 +376,6 @@ impl EndpointPool {
         let open = self.open.load();
         let retired = open.iter().filter(|connection| !connection.status().is_open());
         retired.filter(|connection| !connection.is_finished()).count()
-    }
-
-    /// Aborts connections whose peer certificate is no longer trusted, and returns their number.
-    pub(crate) fn close_untrusted(&self, identity: &LocalIdentity) -> usize {
-        let open = self.open.load();
-        let untrusted = open.iter().filter(|connection| !connection.is_trusted(identity));
-        untrusted.map(|connection| connection.status().abort()).count()
     }
 
     pub(crate) fn abort_all(&self) {

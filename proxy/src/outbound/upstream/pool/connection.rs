@@ -9,13 +9,9 @@ use std::{
 };
 
 use mesh::{
-    identity::{LocalIdentity, PeerSide},
-    model::Timestamp,
     ops::format_error_chain,
     route::eject::{FailureKind, MonotonicTime},
-    runtime::clock,
 };
-use rustls_pki_types::CertificateDer;
 
 use super::{ConnectionPoolContext, EndpointPool};
 use crate::{
@@ -38,9 +34,6 @@ pub(super) struct PooledConnection {
     pub(super) transport: MultiplexedConnection,
     created_at: MonotonicTime,
     max_age: Duration,
-    /// `None` if the endpoint has no proxy, and so no identity.
-    chain: Option<Vec<CertificateDer<'static>>>,
-    handshake_at: Timestamp,
     gateway: Option<TrackedGateway>,
     /// Whether it leads to any endpoint of the service, instead of this pool's.
     is_fallback: bool,
@@ -97,7 +90,7 @@ impl PooledConnection {
             gateway.add_connections(1);
         }
         let mut connection = Self::new(pool, transport, opened.is_fallback);
-        (connection.chain, connection.gateway) = (Some(opened.chain), opened.gateway);
+        connection.gateway = opened.gateway;
         Ok((Arc::new(connection), drive))
     }
 
@@ -111,8 +104,6 @@ impl PooledConnection {
             transport,
             created_at: pool.dialer.health.started.elapsed(),
             max_age: age.mul_f64(1.0 - fastrand::f64() / 10.0),
-            chain: None,
-            handshake_at: clock::wall(),
             gateway: None,
             is_fallback,
             was_used: AtomicBool::new(true),
@@ -136,15 +127,6 @@ impl PooledConnection {
     pub(super) fn is_finished(&self) -> bool {
         let link = self.transport.status();
         link.is_closed() || !link.is_open() && link.requests_in_flight() == 0
-    }
-
-    pub(super) fn is_trusted(&self, identity: &LocalIdentity) -> bool {
-        let chain = self.chain.as_deref();
-        chain.is_none_or(|chain| {
-            identity
-                .reverify_peer(chain, PeerSide::Server, self.handshake_at)
-                .is_ok()
-        })
     }
 
     pub(super) fn check_age(&self, now: MonotonicTime) {
