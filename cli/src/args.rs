@@ -25,6 +25,7 @@ pub(crate) use operator::{
     PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs, UnexportArgs,
     WhyArgs,
 };
+pub(crate) use revoke::RevokeCommand;
 pub(crate) use run_ports::{HealthArg, PortArg, UpstreamArg};
 pub(crate) use traffic::{DashboardArgs, EventsArgs, RolloutArgs, RolloutCommand, TapArgs, TopArgs};
 pub(crate) use trust_domains::{TrustDomainsArgs, TrustDomainsCommand};
@@ -45,6 +46,7 @@ mod local;
 mod migrate;
 mod objects;
 mod operator;
+mod revoke;
 mod run_ports;
 mod settings;
 mod traffic;
@@ -184,6 +186,9 @@ pub(crate) enum CliCommand {
     /// Manage operator credentials for this region
     #[command(subcommand)]
     Operators(OperatorsCommand),
+    /// Ban a workload, account or operator here and in all peers, and close its connections
+    #[command(subcommand)]
+    Revoke(RevokeCommand),
     /// Connect this region with others
     #[command(subcommand)]
     Peer(PeerCommand),

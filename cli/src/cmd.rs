@@ -21,6 +21,7 @@ mod operators;
 pub(crate) mod peer;
 pub(crate) mod registry;
 mod reload;
+mod revoke;
 mod rollout;
 pub(crate) mod services;
 pub(crate) mod slo;
@@ -117,6 +118,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Access(command) => access::run(context, command).await,
         CliCommand::Accounts(args) => accounts::run(context, args).await,
         CliCommand::Operators(command) => operators::run(context, command).await,
+        CliCommand::Revoke(command) => revoke::run(context, command).await,
         CliCommand::Peer(command) => peer::run(context, command).await,
         CliCommand::TrustDomains(args) => trust_domains::run(context, args).await,
         CliCommand::Ca(command) => ca::run(context, command).await,

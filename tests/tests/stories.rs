@@ -43,6 +43,7 @@ mod stories {
     mod reload;
     mod replacement;
     mod restart;
+    mod revocation;
     mod rolling;
     mod rollout;
     mod rules;

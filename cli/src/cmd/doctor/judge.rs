@@ -68,6 +68,7 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
         }
     }
     all.extend(trust_domains::check_foreign_bundles(&diagnosis).list);
+    all.extend(gaps::check_revocations(&diagnosis).list);
     all.extend(check_ingress(&inputs.status_warnings).list);
     all
 }
