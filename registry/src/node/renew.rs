@@ -128,7 +128,22 @@ pub(crate) fn create_placeholder_identity(
 ) -> Result<LocalIdentity, RegistryNodeError> {
     let now = clock::wall();
     let (authority, root) = IssuingCa::create(region, domain, now)?;
-    // The placeholder certificate lasts one second, so that it is renewed at once.
-    let svid = issue_svid(&authority, &system::registry_id(domain), Duration::from_secs(1), now)?;
+    // The placeholder certificate is replaced at once, because its issuer is not the region's.
+    let svid = issue_svid(&authority, &system::registry_id(domain), OPERATOR_LIFETIME, now)?;
     Ok(LocalIdentity::new(svid, [Arc::new(root.bundle(0)?)])?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholder_outlasts_a_slow_start_and_is_due_at_once() {
+        let (region, domain) = (RegionId::parse("eu").unwrap(), TrustDomain::parse("eu").unwrap());
+        let now = clock::wall();
+        let svid = create_placeholder_identity(&region, &domain).unwrap().svid();
+        assert!(svid.not_after() > now.plus(Duration::from_secs(3600)));
+        let (authority, _) = IssuingCa::create(&region, &domain, now).unwrap();
+        assert!(is_renewal_due(&svid, &authority.to_record(), now));
+    }
 }
