@@ -13,6 +13,7 @@ pub mod token;
 mod verify;
 
 pub use application::{APPLICATION_UNIT, is_application_certificate};
+pub use crypto::verify_signature;
 pub use csr::KeyRequest;
 pub use mesh_core::spiffe::*;
 pub use source::{BootstrapTrust, IdentityError, LocalIdentity};

@@ -15,8 +15,12 @@ use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use rustls::{ClientConfig, pki_types::ServerName};
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+};
+use tokio_rustls::{TlsConnector, client::TlsStream};
+use tokio_util::either::Either;
 
 use super::{
     dial::{DialError, dial_address},
@@ -91,13 +95,7 @@ async fn follow_redirects(
 ) -> Result<Bytes, FetchError> {
     let mut uri: Uri = address.parse().map_err(|_| FetchError::Address(address.to_owned()))?;
     for _ in 0..=REDIRECTS_MAX {
-        let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
-        let host = host.trim_matches(['[', ']']);
-        let found = tokio::net::lookup_host((host, http_client::port_or_default(&uri))).await;
-        let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
-        // Dial the checked address, so that a second lookup cannot bypass the check.
-        let address = pick_address(host, found.collect())?;
-        match fetch_from(address, host, &uri, timeout, tls.clone()).await? {
+        match send_get_request(&uri, connect(&uri, timeout, tls.clone(), &pick_address).await?).await? {
             FetchResponse::Document(document) => return Ok(document),
             FetchResponse::Redirect(target) => uri = target,
         }
@@ -105,26 +103,55 @@ async fn follow_redirects(
     Err(FetchError::TooManyRedirects)
 }
 
-async fn fetch_from(
-    address: SocketAddr,
-    host: &str,
+/// Sends a request with an absolute URL, and returns the response's status and body. Follows no redirect, so that
+/// credentials go to no other server.
+pub async fn send_request(
+    request: Request<String>,
+    timeout: Duration,
+    tls: Option<Arc<ClientConfig>>,
+) -> Result<(StatusCode, Bytes), FetchError> {
+    let (uri, mut request) = (request.uri().clone(), request.map(Full::<Bytes>::from));
+    let host = uri
+        .authority()
+        .and_then(|authority| authority.as_str().parse::<http::HeaderValue>().ok());
+    request
+        .headers_mut()
+        .insert(header::HOST, host.ok_or_else(|| FetchError::Address(uri.to_string()))?);
+    *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    let exchange = async {
+        let stream = connect(&uri, timeout, tls, &pick_allowed_address).await?;
+        http_client::send_http1(stream, request, |response| async {
+            let status = response.status();
+            let body = http_client::read_limited_body(response.into_body(), BYTES_MAX).await;
+            Ok::<_, FetchError>((status, body.ok_or(FetchError::Body)?.to_bytes()))
+        })
+        .await
+    };
+    let sent = tokio::time::timeout(timeout, exchange).await;
+    sent.unwrap_or(Err(FetchError::TimedOut(timeout)))
+}
+
+async fn connect(
     uri: &Uri,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
-) -> Result<FetchResponse, FetchError> {
+    pick_address: &impl Fn(&str, Vec<SocketAddr>) -> Result<SocketAddr, FetchError>,
+) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, FetchError> {
+    let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
+    let host = host.trim_matches(['[', ']']);
+    let found = tokio::net::lookup_host((host, http_client::port_or_default(uri))).await;
+    let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
+    // Dial the checked address, so that a second lookup cannot bypass the check.
+    let address = pick_address(host, found.collect())?;
     let stream = dial_address(address, timeout).await?;
     if !http_client::is_https(uri) {
-        return send_get_request(uri, stream).await;
+        return Ok(Either::Left(stream));
     }
     let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
     let connector = TlsConnector::from(tls.or_else(system_tls_config).ok_or(FetchError::NoRoots)?);
-    send_get_request(uri, connector.connect(name, stream).await.map_err(describe_tls_error)?).await
-}
-
-fn describe_tls_error(error: io::Error) -> FetchError {
-    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let rejected = tls.and_then(CertVerifyError::from_tls_error).cloned();
-    rejected.map_or(FetchError::Tls(error), FetchError::Svid)
+    Ok(Either::Right(Box::new(
+        connector.connect(name, stream).await.map_err(FetchError::Tls)?,
+    )))
 }
 
 async fn send_get_request(
