@@ -33,7 +33,7 @@ use crate::{
     federation::{self, FederationHandle},
     machine::NodeEnvironment,
     metrics::RegistryMetrics,
-    node::{NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError},
+    node::{ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError},
     observe::{
         events::EventRecorder, health_cache::HealthCache, load::LoadStore, objectives::SloTracker,
         traffic::TrafficStore,
@@ -80,12 +80,16 @@ async fn start_node(
     join: Option<NodeJoinCredential>,
     stop: Shutdown,
 ) -> Result<Running, RegistryNodeError> {
+    let signer = ConfiguredSigner::new(&config, machine.signer.clone())?;
     let disk = NodeDataDir::new(&config.data_dir);
     let record = load_metadata_or_join(&config, &disk, join).await?;
     config.trust_domain = record.trust_domain.clone();
     let tasks = TaskSupervisor::new(Shutdown::default());
     let started = Box::pin(assemble_node(config, record, disk, machine, tasks.clone())).await;
     if let Ok(running) = &started {
+        if let Some(signer) = signer {
+            signer.start(&running.parts);
+        }
         let farewell = transfer_leadership_and_stop(stop, running.parts.replica.clone(), tasks.shutdown().clone());
         tasks.spawn("farewell", ExitPolicy::Ignore, farewell);
     } else {

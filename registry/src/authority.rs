@@ -3,16 +3,21 @@
 
 pub mod attest;
 mod certificate;
+pub(crate) mod external;
 mod issue;
 pub mod pods;
 mod root;
 pub mod rotate;
+mod signer;
+mod vault;
 
 pub use attest::{ApprovedIdentity, AttestationError, AttestationProof};
 pub(crate) use certificate::parse_validity_period;
 pub use issue::IssuingCa;
 pub use pods::PodAuthenticator;
 pub use root::RootCa;
+pub use signer::{CaSigner, SignedChain, SignerError};
+pub use vault::{VaultLogin, VaultSigner};
 
 use std::time::Duration;
 

@@ -183,6 +183,8 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "RemoveTrustDomain" [Administrator] ""
         "RepairPeer" [Administrator] ""
         "RotateAuthority" [Administrator] ""
+        "RequestAuthority" [Administrator] ""
+        "ImportAuthority" [Administrator] ""
         "GetAuthority" [Reader] ""
         "RemoveNode" [Administrator] ""
         "StartDrill" [Operator] ""

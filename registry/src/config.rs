@@ -2,22 +2,30 @@
 //! I/O. Every default is documented on its field.
 
 mod limits;
+mod signer;
 
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
 use mesh::{
     dns,
     identity::TrustDomain,
-    model::{ClusterId, NodeId, RegionId, Zone},
+    model::{ClusterId, NodeId, RegionId, Timestamp, Zone},
     ops::{ConfigErrors, ConfigSection},
 };
 
-pub use self::limits::LimitConfig;
-use crate::raft;
+pub use self::{
+    limits::LimitConfig,
+    signer::{SignerBackend, SignerConfig},
+};
+use crate::{
+    authority::{CaSigner, external::ExternalCaContext, rotate::RotationTiming},
+    raft,
+};
 
 /// Default ports, chosen to be familiar to Istio users.
 const API_PORT: u16 = 15012;
@@ -52,6 +60,10 @@ pub struct Config {
     pub certificates: CertificateConfig,
     /// `[authority]`: an existing CA to use instead of generating one.
     pub authority: Option<AuthorityFiles>,
+    /// `[signer]`: an external CA that signs and renews the issuing certificate. Should be the same on all nodes.
+    pub signer: Option<SignerConfig>,
+    /// `[rotation]`: `publish_wait` (default 25 min) and `withdraw_wait` (default 30 days, like operators' credentials).
+    pub rotation: RotationTiming,
     /// `[limits]`: connection, rate and size limits for callers.
     pub limits: LimitConfig,
     /// `[raft]`: Raft timers and storage; should be the same on all nodes of a region. The directory follows from
@@ -133,7 +145,7 @@ pub struct AuthorityFiles {
     pub certificate: PathBuf,
     /// `authority.key`: the issuing certificate's key, PKCS#8.
     pub key: PathBuf,
-    /// `authority.root`: the root certificates that become the region's trust anchors.
+    /// `authority.root`: the root certificates that the chain must lead to.
     pub root: PathBuf,
 }
 
@@ -158,6 +170,14 @@ impl Config {
             .has("authority")
             .then(|| read_section(&file, "authority", read_authority_files))
             .flatten();
+        let rotation = read_section(&file, "rotation", |it| {
+            signer::read_rotation(it, &listen, certificates.lifetime)
+        });
+        let read_signer = |section: &ConfigSection| signer::read_signer(section, rotation, certificates.lifetime);
+        let signer = file
+            .has("signer")
+            .then(|| read_section(&file, "signer", read_signer))
+            .flatten();
         let limits = LimitConfig::read(&file.section("limits"), certificates.lifetime);
         let raft = raft::RaftConfig::read(&file.section("raft"));
         let dns = read_section(&file, "dns", dns::DnsConfig::read);
@@ -181,11 +201,32 @@ impl Config {
             lease,
             certificates,
             authority,
+            signer,
+            rotation,
             limits,
             raft,
             dns,
             stop_deadline,
         })
+    }
+
+    /// The client for `[signer]`, unless it needs a Kubernetes cluster.
+    #[must_use]
+    pub fn built_in_signer(&self) -> Option<Arc<dyn CaSigner>> {
+        match &self.signer.as_ref()?.backend {
+            SignerBackend::Vault(vault) => Some(Arc::new((**vault).clone())),
+            SignerBackend::CertManager { .. } => None,
+        }
+    }
+
+    pub(crate) fn external_ca(&self, now: Timestamp) -> ExternalCaContext<'_> {
+        ExternalCaContext {
+            region: &self.region,
+            domain: &self.trust_domain,
+            now,
+            workload_lifetime: self.certificates.lifetime,
+            publish_wait: self.rotation.published_min,
+        }
     }
 
     /// The Raft configuration for the node with this ID.
@@ -325,10 +366,10 @@ fn read_authority_files(section: &ConfigSection) -> Option<AuthorityFiles> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    const SMALLEST: &str = "region = 'eu'\ndata_dir = '/var/lib/isthmus'\n\
+    pub(crate) const SMALLEST: &str = "region = 'eu'\ndata_dir = '/var/lib/isthmus'\n\
         [advertise]\napi = 'r1.eu:15012'\nraft = 'r1.eu:15013'\nfederation = 'r1.eu:15016'\n";
 
     #[test]

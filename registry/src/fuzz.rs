@@ -11,7 +11,7 @@ use prost::Message as _;
 use proto::{federation::v1 as federation, raft::v1 as raft, registry::v1 as pb};
 
 use crate::{
-    authority::IssuingCa,
+    authority::{IssuingCa, external},
     federation::export::RegionDescriptor,
     registration::{RegistrationValidator, WorkloadLimits},
 };
@@ -99,4 +99,13 @@ pub fn signing_request(authority: &IssuingCa, der: &[u8], now: Timestamp) -> boo
     let named = mesh::identity::validate_leaf_cert(&leaf.as_slice().into());
     assert_eq!(named.as_ref(), Ok(&id), "the request decides nothing but the key");
     true
+}
+
+/// Checks the bytes, as PEM or DER, as a chain from an external CA. Returns true if it is valid.
+#[must_use]
+pub fn external_chain(bytes: &[u8], now: Timestamp) -> bool {
+    let domain = TrustDomain::parse(REGION).expect("a valid trust domain");
+    let chain = external::read_certificates(&String::from_utf8_lossy(bytes), "chain");
+    let chain = chain.unwrap_or_else(|_| vec![bytes.to_vec()]);
+    external::build_path(chain.clone(), &chain, &domain, now).is_ok()
 }

@@ -48,7 +48,8 @@ pub use context::Addresses;
 pub use machine::NodeEnvironment;
 pub use metrics::RegistryMetrics;
 pub use node::{
-    InitReport, NodeJoinCredential, RegistryNodeError, forget_node, init_region, is_new_node, restore_node,
+    InitReport, NodeJoinCredential, RegistryNodeError, forget_node, init_region, init_region_with_signer, is_new_node,
+    restore_node,
 };
 
 #[doc(hidden)]

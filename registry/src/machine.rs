@@ -6,7 +6,7 @@ use mesh::runtime::WallClock;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::{
-    authority::PodAuthenticator,
+    authority::{CaSigner, PodAuthenticator},
     config::Config,
     pod_directory::PodDirectory,
     raft::storage::{DataDirectory, FileSystem},
@@ -21,6 +21,8 @@ pub struct NodeEnvironment {
     pub pods: Option<Arc<dyn PodAuthenticator>>,
     /// The cluster's pods and EndpointSlices; `None` outside Kubernetes.
     pub pod_directory: Option<Arc<dyn PodDirectory>>,
+    /// The client for `[signer]`.
+    pub signer: Option<Arc<dyn CaSigner>>,
 }
 
 impl NodeEnvironment {
@@ -32,6 +34,7 @@ impl NodeEnvironment {
             files: Arc::new(DataDirectory::new(config.data_dir.join("raft"))),
             pods: None,
             pod_directory: None,
+            signer: config.built_in_signer(),
         }
     }
 }

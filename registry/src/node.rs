@@ -7,6 +7,7 @@ mod join;
 mod renew;
 mod restore;
 mod rotation;
+mod signing;
 
 use std::{
     io,
@@ -23,19 +24,20 @@ use mesh::{
 use thiserror::Error;
 
 use crate::{
-    authority::AuthorityError,
+    authority::{AuthorityError, SignerError},
     raft::{self, membership, propose},
 };
 
 pub(crate) use announce::announce_addresses;
 pub(crate) use disk::{NodeDataDir, NodeMetadata};
 pub(crate) use init::build_membership_entry;
-pub use init::{InitReport, forget_node, init_region, is_new_node};
+pub use init::{InitReport, forget_node, init_region, init_region_with_signer, is_new_node};
 pub use join::NodeJoinCredential;
 pub(crate) use join::join_region;
 pub(crate) use renew::{CertificateRenewalTask, create_placeholder_identity, renew_svid_if_due};
 pub use restore::restore_node;
 pub(crate) use rotation::{CaRotationTask, next_rotation_action, read_rotation_snapshot};
+pub(crate) use signing::ConfiguredSigner;
 
 /// Why a registry node could not be created or run.
 #[derive(Debug, Error)]
@@ -62,6 +64,8 @@ pub enum RegistryNodeError {
     /// Creating the CA or signing failed.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
+    #[error("no usable certificate from the external CA")]
+    Signer(#[from] SignerError),
     /// A trust anchor is not a CA certificate.
     #[error(transparent)]
     Bundle(#[from] BundleError),

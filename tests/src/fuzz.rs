@@ -277,7 +277,7 @@ pub fn fuzz_trust_bundle(data: &[u8]) {
     }
 }
 
-/// Parses a certificate as a leaf, as a trust anchor and as an issued SVID.
+/// Parses a certificate as a leaf, as a trust anchor, as an issued SVID and as an external CA's chain.
 pub fn fuzz_certificate(data: &[u8]) {
     if let Ok(id) = validate_leaf_cert(&data.into()) {
         assert!(!id.path().is_empty());
@@ -288,6 +288,8 @@ pub fn fuzz_certificate(data: &[u8]) {
     }
     // The private key never matches the certificate, so only check for panics.
     let _ = Svid::parse(vec![data.to_vec()], vec![0; 32]).is_ok();
+    // Most inputs are not valid chains.
+    let _ = registry::fuzz::external_chain(data, NOW);
 }
 
 fn load_test_ca() -> &'static IssuingCa {

@@ -250,6 +250,8 @@ methods! {
     repair_peer(pb::RepairPeerRequest) -> pb::Committed;
     rotate_authority(pb::RotateAuthorityRequest) -> pb::Committed;
     get_authority(pb::ReadOptions) -> pb::AuthorityStatus;
+    request_authority(pb::RequestAuthorityRequest) -> pb::AuthoritySigningRequest;
+    import_authority(pb::ImportAuthorityRequest) -> pb::AuthorityStatus;
     remove_node(pb::RemoveNodeRequest) -> pb::Committed;
     start_drill(pb::StartDrillRequest) -> pb::Drill;
     renew_drill(pb::RenewDrillRequest) -> pb::Drill;

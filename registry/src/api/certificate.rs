@@ -348,10 +348,11 @@ pub(super) fn sign_csr_in_unit(
     };
     let failed = |error: crate::authority::AuthorityError| RegistryApiError::Authority(error.to_string());
     let authority = IssuingCa::from_record(record, bundle.trust_domain()).map_err(failed)?;
+    let authority = authority.anchored_in(bundle);
     let chain = authority
         .issue_in_unit(csr, (id, name), unit, lifetime, now)
         .map_err(failed)?;
-    Ok((chain, now.plus(lifetime).min(record.not_after)))
+    Ok((chain, now.plus(lifetime).min(authority.not_after_for(id))))
 }
 
 /// All trust bundles, the local one first.

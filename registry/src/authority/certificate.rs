@@ -11,7 +11,7 @@ use rcgen::{
     KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
-use x509_parser::extensions::GeneralName;
+use x509_parser::{certificate::X509Certificate, extensions::GeneralName};
 
 use super::{AuthorityError, rotate::ValidityPeriod};
 
@@ -80,11 +80,15 @@ fn build_certificate_params(
 /// The validity period of a certificate; `None` if it does not parse.
 pub(crate) fn parse_validity_period(der: &[u8]) -> Option<ValidityPeriod> {
     let (_, cert) = x509_parser::parse_x509_certificate(der).ok()?;
+    Some(validity_period(&cert))
+}
+
+pub(super) fn validity_period(cert: &X509Certificate<'_>) -> ValidityPeriod {
     let at = |time: x509_parser::time::ASN1Time| Timestamp(time.timestamp().saturating_mul(1000));
-    Some(ValidityPeriod {
+    ValidityPeriod {
         not_before: at(cert.validity().not_before),
         not_after: at(cert.validity().not_after),
-    })
+    }
 }
 
 /// The fields of a validated CA certificate that the authority needs.

@@ -31,6 +31,8 @@ pub struct IssuingCa {
     intermediates: Vec<Vec<u8>>,
     issuer: Issuer<'static, KeyPair>,
     not_after: Timestamp,
+    /// See [`Self::anchored_in`].
+    anchor_not_after: Option<Timestamp>,
 }
 
 impl std::fmt::Debug for IssuingCa {
@@ -47,7 +49,25 @@ impl IssuingCa {
     /// Loads the CA from its catalog record, which must be a valid CA for `domain`.
     pub fn from_record(record: &AuthorityRecord, domain: &TrustDomain) -> Result<Self, AuthorityError> {
         let key = KeyPair::try_from(record.key.as_slice()).map_err(|_| AuthorityError::Key { file: KEY_FILE })?;
-        Self::from_chain_and_key(record.chain.clone(), key, domain)
+        let mut authority = Self::from_chain_and_key(record.chain.clone(), key, domain)?;
+        // An external CA's own certificate can expire before the one that it signed.
+        authority.not_after = authority.not_after.min(record.not_after);
+        Ok(authority)
+    }
+
+    /// If the CA's key is an anchor of `bundle`, nodes and administrators get certificates until that anchor expires.
+    /// Otherwise nobody could import a renewal once the external chain has expired.
+    pub(crate) fn anchored_in(mut self, bundle: &TrustBundle) -> Self {
+        let anchor = super::external::find_own_anchor(&self.to_record(), bundle.anchors());
+        let validity = anchor.and_then(|der| certificate::parse_validity_period(&der));
+        self.anchor_not_after = validity.map(|validity| validity.not_after);
+        self
+    }
+
+    /// The latest expiry of a certificate for `id`.
+    pub(crate) fn not_after_for(&self, id: &SpiffeId) -> Timestamp {
+        let can_renew = *id == system::registry_id(&self.domain) || *id == system::operator_id(&self.domain);
+        self.anchor_not_after.filter(|_| can_renew).unwrap_or(self.not_after)
     }
 
     /// Loads an operator-supplied CA from PEM: the chain (issuing certificate first), key and root. Verifies it by
@@ -92,11 +112,12 @@ impl IssuingCa {
             intermediates,
             issuer,
             not_after: ca.not_after,
+            anchor_not_after: None,
         })
     }
 
     /// Issues a test certificate and verifies it against `bundle`.
-    fn self_test(&self, bundle: &TrustBundle, now: Timestamp) -> Result<(), AuthorityError> {
+    pub(super) fn self_test(&self, bundle: &TrustBundle, now: Timestamp) -> Result<(), AuthorityError> {
         let request = KeyRequest::generate().map_err(AuthorityError::Svid)?;
         let id = system::registry_id(&self.domain);
         let chain = self.issue(request.der(), &id, Duration::from_secs(60), now)?;
@@ -166,8 +187,9 @@ impl IssuingCa {
             let (id, domain) = (id.clone(), self.domain.clone());
             return Err(AuthorityError::ForeignId { id, domain });
         }
-        if now >= self.not_after {
-            let (domain, not_after) = (self.domain.clone(), self.not_after);
+        let not_after = self.not_after_for(id);
+        if now >= not_after {
+            let domain = self.domain.clone();
             return Err(AuthorityError::Expired { domain, not_after });
         }
         if request_der.len() > REQUEST_BYTES_MAX {
@@ -176,7 +198,7 @@ impl IssuingCa {
         // Parsing verifies the CSR's signature, which proves possession of the key.
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request_der))
             .map_err(|_| AuthorityError::Request)?;
-        let until = now.plus(ttl.min(TTL_MAX)).min(self.not_after);
+        let until = now.plus(ttl.min(TTL_MAX)).min(not_after);
         let mut params = certificate::build_leaf_params(id, name, (backdate_for_skew(now), until))?;
         if let Some(unit) = unit {
             params

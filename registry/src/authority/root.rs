@@ -18,7 +18,7 @@ use super::{
 use crate::catalog::AuthorityRecord;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const ROOT_LIFETIME: Duration = DAY.saturating_mul(3650);
+pub(super) const ROOT_LIFETIME: Duration = DAY.saturating_mul(3650);
 const ISSUING_LIFETIME: Duration = DAY.saturating_mul(365);
 const FILE: &str = "root file";
 

@@ -47,6 +47,11 @@ pub struct ValidityPeriod {
 }
 
 impl ValidityPeriod {
+    /// When an issuing certificate is due for renewal.
+    pub(crate) fn renew_at(self) -> Timestamp {
+        self.at_percent(66)
+    }
+
     /// The time at which `percent` of the lifetime has passed.
     fn at_percent(self, percent: u32) -> Timestamp {
         let life = self.not_after.since(self.not_before);
@@ -113,7 +118,7 @@ pub enum RotationAction {
 /// Chooses the next action. Every action is safe to repeat, for example after a leader change.
 #[must_use]
 pub fn next_action(facts: &RotationInputs<'_>) -> RotationAction {
-    let (root_due, issuing_due) = (facts.root.at_percent(80), facts.issuing.at_percent(66));
+    let (root_due, issuing_due) = (facts.root.at_percent(80), facts.issuing.renew_at());
     match facts.change {
         RotationProgress::None if facts.ordered || facts.now >= root_due => RotationAction::MakeRoot,
         RotationProgress::None if facts.now >= issuing_due => RotationAction::RenewIssuing,
@@ -144,7 +149,7 @@ fn step_after_root_published(facts: &RotationInputs<'_>, sequence: u64, at: Time
         return RotationAction::SignWithNew;
     }
     // Keep the old root's issuing certificate fresh while waiting.
-    if facts.now >= facts.issuing.at_percent(66) && facts.issuing.not_after < facts.root.not_after {
+    if facts.now >= facts.issuing.renew_at() && facts.issuing.not_after < facts.root.not_after {
         return RotationAction::RenewIssuing;
     }
     if behind.is_empty() {

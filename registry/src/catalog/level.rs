@@ -79,7 +79,8 @@ impl CatalogCommand {
             | Self::EndDrill(_)
             | Self::Sweep
             | Self::AllocateNode => 1,
-            Self::RepairPeer(_) | Self::Checkpoint(_) | Self::PutFinding { .. } | Self::Rotate(_) => 2,
+            Self::RepairPeer(_) | Self::Checkpoint(_) | Self::PutFinding { .. } => 2,
+            Self::Rotate(step) => step.level(),
             // Allowed at any feature level: it is proposed only after every node has reported support for the new
             // level.
             Self::RaiseLevel(_) => 1,

@@ -137,6 +137,7 @@ impl CatalogState {
             RecordKey::Finding(subject) => encode_value(out, self.findings.get(subject)?),
             RecordKey::Checkpoint => encode_value(out, self.checkpoint.as_ref()?),
             RecordKey::Rotation => encode_value(out, self.rotation.as_ref()?),
+            RecordKey::SigningRequest => encode_value(out, self.signing_request.as_ref()?),
             RecordKey::Level => encode_value(out, &self.level).filter(|_| self.level > 0),
             RecordKey::Maintenance(id) => encode_value(out, self.maintenance.get(id)?),
             RecordKey::Account(account) => encode_value(out, self.accounts.get(account)?),
@@ -197,6 +198,7 @@ impl CatalogState {
             map_record_keys(&self.revocations, RecordKey::Revocation),
             map_record_keys(&self.operators, RecordKey::Operator),
             map_record_keys(&self.token_creators, RecordKey::TokenCreator),
+            single(RecordKey::SigningRequest),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
         kinds.into_iter().flatten()
@@ -262,6 +264,7 @@ impl CatalogState {
             RecordKey::Finding(subject) => decode_into_map(&mut self.findings, subject, key, bytes)?,
             RecordKey::Checkpoint => self.checkpoint = Some(decode_value(key, bytes)?),
             RecordKey::Rotation => self.rotation = Some(Arc::new(decode_value(key, bytes)?)),
+            RecordKey::SigningRequest => self.signing_request = Some(Arc::new(decode_value(key, bytes)?)),
             RecordKey::Level => self.level = decode_value(key, bytes)?,
             RecordKey::Maintenance(id) => {
                 self.maintenance.insert(id, decode_value(key, bytes)?);

@@ -57,6 +57,7 @@ pub(super) enum RecordKey {
     Revocation(RevocationId),
     Operator(RevocationId),
     TokenCreator(TokenDigest),
+    SigningRequest,
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -139,6 +140,7 @@ impl RecordKey {
             Self::Revocation(id) => join_key_parts(36, &[id]),
             Self::Operator(id) => join_key_parts(37, &[id]),
             Self::TokenCreator(digest) => [&[38], digest.as_slice()].concat(),
+            Self::SigningRequest => vec![39],
             Self::Retired(key) => key.clone(),
         }
     }
@@ -195,6 +197,7 @@ impl RecordKey {
             36 => Self::Revocation(part()?.parse().ok()?),
             37 => Self::Operator(part()?.parse().ok()?),
             38 => Self::TokenCreator(id.try_into().ok()?),
+            39 => Self::SigningRequest,
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

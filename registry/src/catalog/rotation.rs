@@ -4,6 +4,11 @@
 use mesh::model::{Revision, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use super::CatalogState;
+
+/// The feature level that introduced signing requests for an external CA.
+pub(crate) const EXTERNAL_CA_LEVEL: u32 = 10;
+
 /// The stage that a root rotation has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotationStage {
@@ -56,6 +61,12 @@ pub enum RotateStep {
     Sign,
     /// Removes the old anchors, which completes the rotation.
     Withdraw,
+    /// Stores a request for an external CA, at any stage. A pending request is kept, unless `replace` is set.
+    Request { request: SigningRequest, replace: bool },
+    /// Stores an externally signed CA, at any stage. A known anchor makes it a renewal; a new one starts a rotation.
+    Import(NextRoot),
+    /// Records why the signer has not signed the pending request.
+    Fail(String),
 }
 
 /// The issuing certificate of the region's authority.
@@ -75,5 +86,51 @@ impl std::fmt::Debug for AuthorityRecord {
         f.debug_struct("AuthorityRecord")
             .field("not_after", &self.not_after)
             .finish_non_exhaustive()
+    }
+}
+
+/// A request that an external CA has yet to sign.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SigningRequest {
+    /// The private key in PKCS#8 DER.
+    pub key: Vec<u8>,
+    pub pem: String,
+    pub created_at: Timestamp,
+    /// The signer's last error, if any.
+    pub error: String,
+}
+
+impl std::fmt::Debug for SigningRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // Omit the key so that it never reaches a log.
+        f.debug_struct("SigningRequest")
+            .field("created_at", &self.created_at)
+            .finish_non_exhaustive()
+    }
+}
+
+impl RotateStep {
+    pub(super) fn level(&self) -> u32 {
+        match self {
+            Self::Order | Self::Make(_) | Self::Publish | Self::Sign | Self::Withdraw => 2,
+            Self::Request { .. } | Self::Import(_) | Self::Fail(_) => EXTERNAL_CA_LEVEL,
+        }
+    }
+}
+
+impl CatalogState {
+    pub(crate) fn signing_request(&self) -> Option<&SigningRequest> {
+        self.signing_request.as_deref()
+    }
+
+    pub(crate) fn next_root(&self) -> Option<&NextRoot> {
+        self.rotation.as_ref()?.next.as_ref()
+    }
+
+    /// The CA that a rotation moves to, or else the one in use.
+    pub(crate) fn newest_authority(&self) -> Option<&AuthorityRecord> {
+        self.next_root()
+            .map(|next| &next.authority)
+            .or(self.authority.as_deref())
     }
 }

@@ -55,6 +55,7 @@ pub struct CatalogState {
     pub(super) findings: OrdMap<DivergenceSubject, Arc<DivergenceFinding>>,
     pub(super) checkpoint: Option<DigestCheckpoint>,
     pub(super) rotation: Option<Arc<RootRotation>>,
+    pub(super) signing_request: Option<Arc<super::SigningRequest>>,
     /// Workloads that an operator has taken out of service, and since when.
     pub(super) maintenance: OrdMap<WorkloadId, Timestamp>,
     pub(super) accounts: OrdMap<WorkloadAccount, Arc<AccountGrant>>,

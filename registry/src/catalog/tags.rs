@@ -130,4 +130,7 @@ tags!(RotateStep {
     2 => Publish,
     3 => Sign,
     4 => Withdraw,
+    5 => Request { request, replace },
+    6 => Import(root),
+    7 => Fail(error),
 });

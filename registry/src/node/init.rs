@@ -1,5 +1,5 @@
 //! Creates a region on its first node, offline: the CA, the replica with its first entry, and the operator's
-//! credentials. Either completes or fails as a whole, and uses no network.
+//! credentials. Either completes or fails as a whole, and contacts only the signer, if there is one.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -11,11 +11,11 @@ use mesh::{
 };
 
 use super::{
-    RegistryNodeError,
+    ConfiguredSigner, RegistryNodeError,
     disk::{NodeDataDir, NodeMetadata},
 };
 use crate::{
-    authority::{IssuingCa, OPERATOR_LIFETIME},
+    authority::{CaSigner, IssuingCa, OPERATOR_LIFETIME, SignedChain, SignerError},
     catalog::{CatalogCommand, CommandReply, LEVEL},
     config::Config,
     raft::{NodeAddresses, RaftReplica},
@@ -34,7 +34,7 @@ pub struct InitReport {
     pub operator: PathBuf,
     /// Expiry of the operator's certificate. The node renews it as long as it can write to the directory.
     pub operator_until: Timestamp,
-    /// Path of the root key, which should be moved off the machine. `None` if the CA was supplied as files.
+    /// Path of the root key, which should be moved off the machine. `None` with an external CA.
     pub root: Option<PathBuf>,
 }
 
@@ -51,10 +51,24 @@ pub fn forget_node(config: &Config) -> Result<(), RegistryNodeError> {
 
 /// Creates a region. Start the node afterward with the same configuration. Fails if `data_dir` is not empty.
 pub async fn init_region(config: &Config) -> Result<InitReport, RegistryNodeError> {
+    Box::pin(init_region_with_signer(config, config.built_in_signer())).await
+}
+
+/// Like [`init_region`], with the client for `[signer]`.
+pub async fn init_region_with_signer(
+    config: &Config,
+    signer: Option<Arc<dyn CaSigner>>,
+) -> Result<InitReport, RegistryNodeError> {
     let disk = NodeDataDir::new(&config.data_dir);
     disk.require_empty()?;
-    let now = clock::wall();
-    let (authority, bundle, root) = load_or_create_ca(config, now)?;
+    let (authority, bundle, root) = match ConfiguredSigner::new(config, signer)? {
+        Some(signer) if config.authority.is_none() => {
+            let (authority, bundle) = signer.sign_first(config).await?;
+            (authority, bundle, None)
+        }
+        _ => load_or_create_ca(config, clock::wall())?,
+    };
+    let (authority, now) = (authority.anchored_in(&bundle), clock::wall());
     let root = root.map(|text| disk.write_root(&text)).transpose()?;
     let id = system::registry_id(&config.trust_domain);
     let svid = issue_svid(&authority, &id, config.certificates.lifetime, now)?;
@@ -99,7 +113,10 @@ fn load_or_create_ca(
     };
     let read = |path: &PathBuf| mesh::input::read_credential(path).map_err(RegistryNodeError::at_path(path));
     let (chain, key, root) = (read(&files.certificate)?, read(&files.key)?, read(&files.root)?);
-    let (authority, bundle) = IssuingCa::from_pem(&config.region, &config.trust_domain, &chain, &key, &root, now)?;
+    let loaded = config
+        .external_ca(now)
+        .load_files(&key, &SignedChain { chain, roots: root });
+    let (authority, bundle) = loaded.map_err(SignerError::from)?;
     Ok((authority, bundle, None))
 }
 

@@ -33,11 +33,11 @@ pub(crate) fn renew_svid_if_due(
     state: &CatalogState,
 ) -> Result<Option<Svid>, RegistryNodeError> {
     let now = clock::wall();
-    let record = state.authority();
-    let Some(record) = record.filter(|record| is_renewal_due(&identity.svid(), record, now)) else {
+    let known = state.authority().zip(state.own_bundle());
+    let Some((record, bundle)) = known.filter(|(record, _)| is_renewal_due(&identity.svid(), record, now)) else {
         return Ok(None);
     };
-    let authority = IssuingCa::from_record(record, &config.trust_domain)?;
+    let authority = IssuingCa::from_record(record, &config.trust_domain)?.anchored_in(bundle);
     let id = system::registry_id(&config.trust_domain);
     Ok(Some(issue_svid(&authority, &id, config.certificates.lifetime, now)?))
 }
@@ -46,8 +46,10 @@ pub(crate) fn renew_svid_if_due(
 /// withdrawn.
 fn is_renewal_due(svid: &Svid, record: &AuthorityRecord, now: Timestamp) -> bool {
     // A certificate issued directly by an operator-supplied root has no issuer in its chain.
-    let issuers = svid.chain().get(1).zip(record.chain.first());
-    let has_old_issuer = issuers.is_some_and(|(issuer, current)| issuer.as_ref() != current.as_slice());
+    let has_old_issuer = record.chain.first().is_some_and(|current| match svid.chain().get(1) {
+        Some(issuer) => issuer.as_ref() != current.as_slice(),
+        None => x509_parser::parse_x509_certificate(current).is_ok_and(|(_, it)| it.subject() != it.issuer()),
+    });
     svid.renew_at() <= now || has_old_issuer
 }
 
@@ -113,7 +115,7 @@ impl CertificateRenewalTask {
         if !is_renewal_due(&svid, record, now) {
             return Ok(());
         }
-        let authority = IssuingCa::from_record(record, &self.parts.trust_domain)?;
+        let authority = IssuingCa::from_record(record, &self.parts.trust_domain)?.anchored_in(bundle);
         let id = system::operator_id(&self.parts.trust_domain);
         let svid = issue_svid(&authority, &id, OPERATOR_LIFETIME, now)?;
         write_operator_credentials(&self.disk, &svid, bundle, own)

@@ -45,7 +45,10 @@ pub async fn restore_node(config: &Config, from: File) -> Result<(), RegistryNod
     else {
         return Err(spoiled("the snapshot has no authority"));
     };
-    let (authority, now) = (IssuingCa::from_record(record, domain)?, clock::wall());
+    let (authority, now) = (
+        IssuingCa::from_record(record, domain)?.anchored_in(bundle),
+        clock::wall(),
+    );
     let id = system::registry_id(domain);
     init::issue_svid(&authority, &id, config.certificates.lifetime, now)?.save(&disk.identity_dir())?;
     init::write_first_node_files(config, domain, &authority, bundle, now).map(drop)

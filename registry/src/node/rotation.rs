@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use super::{RegistryNodeError, disk::NodeDataDir};
 use crate::{
     authority::{
-        RootCa,
+        RootCa, external,
         rotate::{self, RotationAction, RotationInputs, RotationProgress, RotationTiming, ValidityPeriod},
     },
     catalog::{CatalogCommand, CatalogState, CommandReply, NextRoot, RotateStep, RotationStage},
@@ -24,6 +24,8 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// This long before an externally signed certificate expires, its successor signs without waiting for peers.
+const EXTERNAL_SWITCH_MARGIN: Duration = Duration::from_secs(3600);
 
 /// The rotation inputs that are read from the catalog and peer status.
 pub(crate) struct RootRotationStatus {
@@ -32,6 +34,9 @@ pub(crate) struct RootRotationStatus {
     change: RotationProgress,
     ordered: bool,
     acknowledged: BTreeMap<RegionId, u64>,
+    is_external: bool,
+    /// Expiry of the external CA that the rotation moves to.
+    next_not_after: Option<Timestamp>,
 }
 
 /// Gathers the rotation inputs; `None` if the region has no CA yet.
@@ -44,7 +49,7 @@ pub(crate) fn read_rotation_snapshot(
     let anchors = state.own_bundle()?.anchors();
     let old = anchors.filter(|der| next.is_none_or(|next| next.anchor.as_slice() != der.as_ref()));
     let spans = old.filter_map(|der| crate::authority::parse_validity_period(&der));
-    let issuing = crate::authority::parse_validity_period(state.authority()?.chain.first()?)?;
+    let issuing = external::chain_validity(state.authority()?)?;
     let mut published = None;
     let change = match rotation.map(|rotation| rotation.stage) {
         None | Some(RotationStage::Ordered) => RotationProgress::None,
@@ -67,14 +72,32 @@ pub(crate) fn read_rotation_snapshot(
         change,
         ordered: rotation.is_some(),
         acknowledged: peers.collect(),
+        is_external: external::external_issuer(state.authority()?).is_some(),
+        next_not_after: next
+            .filter(|next| external::external_issuer(&next.authority).is_some())
+            .map(|next| next.authority.not_after),
     })
 }
 
-pub(crate) fn next_rotation_action(known: &RootRotationStatus, now: Timestamp, pace: RotationTiming) -> RotationAction {
+pub(crate) fn next_rotation_action(
+    known: &RootRotationStatus,
+    now: Timestamp,
+    mut pace: RotationTiming,
+) -> RotationAction {
+    let is_published = matches!(known.change, RotationProgress::Published { .. });
+    if is_published && known.next_not_after.is_some_and(|end| end <= now) {
+        // The new certificate expired while the rotation waited. Switching to it would stop the region.
+        return RotationAction::RenewIssuing;
+    }
+    let mut root = known.root;
+    if known.is_external {
+        root = known.issuing;
+        pace.patience_end = EXTERNAL_SWITCH_MARGIN.min(root.not_after.since(root.not_before) / 10);
+    }
     rotate::next_action(&RotationInputs {
         now,
         issuing: known.issuing,
-        root: known.root,
+        root,
         ordered: known.ordered,
         change: known.change.clone(),
         acknowledged: &known.acknowledged,
@@ -121,12 +144,12 @@ impl CaRotationTask {
         let disk = NodeDataDir::new(&parts.config.data_dir);
         let ca = (disk, parts.config.authority.is_some());
         let rotator = Self::new(parts.local_region(), hub, federation, ca, parts.clock());
-        let run = rotator.run(parts.tasks.shutdown().clone());
+        let run = rotator
+            .with_timing(parts.config.rotation)
+            .run(parts.tasks.shutdown().clone());
         parts.tasks.spawn("rotation", ExitPolicy::StopProcess, run);
     }
 
-    /// Shortens the waiting periods for tests.
-    #[cfg(test)]
     pub(crate) fn with_timing(mut self, pace: RotationTiming) -> Self {
         self.timing = pace;
         self
@@ -164,8 +187,15 @@ impl CaRotationTask {
         }
         match next {
             RotationAction::Wait { .. } | RotationAction::WaitFor(_) => Ok(()),
+            RotationAction::RenewIssuing | RotationAction::MakeRoot if self.is_external_ca || known.is_external => {
+                if is_new {
+                    warn!("the issuing certificate is due for renewal by its external CA; see: isthmus ca status");
+                }
+                Ok(())
+            }
+            RotationAction::RenewIssuing if self.clock.wall() < known.issuing.renew_at() => Ok(()),
             RotationAction::RenewIssuing => self.renew_issuing_ca(&state, is_new).await,
-            RotationAction::MakeRoot => self.make_root(&state, is_new).await,
+            RotationAction::MakeRoot => self.make_root(&state).await,
             RotationAction::Publish => self.propose_step(RotateStep::Publish).await,
             RotationAction::SignWithNew => self.propose_step(RotateStep::Sign).await,
             RotationAction::Withdraw => self.propose_step(RotateStep::Withdraw).await,
@@ -176,7 +206,7 @@ impl CaRotationTask {
         let (Some(region), Some(domain)) = (state.region(), state.trust_domain()) else {
             return Ok(());
         };
-        let Some(pem) = self.disk.read_root().filter(|_| !self.is_external_ca) else {
+        let Some(pem) = self.disk.read_root() else {
             if is_new {
                 warn!(
                     "the issuing certificate is due for renewal, but the root key is not on this node; run: isthmus ca rotate"
@@ -193,16 +223,10 @@ impl CaRotationTask {
         Ok(())
     }
 
-    async fn make_root(&self, state: &CatalogState, is_new: bool) -> Result<(), RegistryNodeError> {
+    async fn make_root(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
         let (Some(region), Some(domain)) = (state.region(), state.trust_domain()) else {
             return Ok(());
         };
-        if self.is_external_ca {
-            if is_new {
-                warn!("the root from the [authority] files expires soon; create a new one, and a new region with it");
-            }
-            return Ok(());
-        }
         if state.rotation().is_none() {
             self.propose_step(RotateStep::Order).await?;
         }
@@ -243,5 +267,41 @@ impl CaRotationTask {
             CommandReply::Refused(refusal) => Err(refusal.into()),
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn external_ca_waits_for_peers_until_its_last_hour_and_never_switches_to_an_expired_one() {
+        let hour = |count: i64| Timestamp(count * 3_600_000);
+        let until = |end| ValidityPeriod {
+            not_before: hour(0),
+            not_after: hour(end),
+        };
+        let us = RegionId::parse("us").unwrap();
+        let known = RootRotationStatus {
+            issuing: until(48),
+            root: until(80_000),
+            change: RotationProgress::Published {
+                sequence: 2,
+                at: hour(1),
+            },
+            ordered: true,
+            acknowledged: [(us.clone(), 0)].into(),
+            is_external: true,
+            next_not_after: Some(hour(60)),
+        };
+        let actions = [46, 47, 60].map(|now| next_rotation_action(&known, hour(now), RotationTiming::default()));
+        assert_eq!(
+            actions,
+            [
+                RotationAction::WaitFor(vec![us]),
+                RotationAction::SignWithNew,
+                RotationAction::RenewIssuing
+            ]
+        );
     }
 }

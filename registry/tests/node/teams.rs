@@ -20,6 +20,7 @@ type PendingReply = LocalBoxFuture<'static, Result<String, Status>>;
 /// The admin methods that a tenant's operator may never call.
 const REFUSED: &str = "Diagnose SetDirectEndpoints ListDirectServices Resolve PutTenant RemoveTenant PutImportPolicy \
     CreateToken CreatePeerToken CreateNodeToken JoinPeer RemovePeer RepairPeer RotateAuthority GetAuthority RemoveNode \
+    RequestAuthority ImportAuthority \
     StartDrill Evacuate ReleaseUnverified SaveSnapshot SetAccount RemoveAccount AddOperator TakeVisits ListEndpointLoad \
     GetDrillTraffic GetPodWatchStatus ListTrustDomains AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
     ListRevocations GetRevocationGaps";

@@ -260,7 +260,8 @@ pub fn build_seed_inputs(target: &str) -> Vec<Vec<u8>> {
         }
         "certificate" => {
             let (root, leaf, _) = generate_der_samples();
-            vec![root, leaf]
+            let chain = [&leaf, &root].map(|der| mesh::identity::encode_pem("CERTIFICATE", der));
+            vec![root, leaf, chain.concat().into_bytes()]
         }
         "signing_request" => vec![generate_der_samples().2],
         "config" => texts(&[REGISTRY, PROXY, GATEWAY]),

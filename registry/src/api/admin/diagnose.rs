@@ -66,6 +66,7 @@ impl AdminHandler {
             nodes: nodes.into_iter().map(|status| node_to_proto(status, state)).collect(),
             disk: Some(disk),
             certificates: self.list_certificates(state),
+            authority: Some(self.authority_status(state)),
             reach,
             dns: Some(dns),
             peers: self.peer_statuses(state),

@@ -1,10 +1,17 @@
 //! Applies the steps of a root rotation. Deterministic, no I/O.
 
+use std::sync::Arc;
+
 use mesh::identity::TrustBundle;
 
 use super::{BatchTransaction, CommandResult, conflict_error};
-use crate::catalog::{CommandRejection, CommandReply, NextRoot, RootRotation, RotateStep, RotationStage};
+use crate::catalog::{
+    CommandRejection, CommandReply, NextRoot, RootRotation, RotateStep, RotationStage, SigningRequest,
+    record_key::RecordKey,
+};
 
+/// Each import during a rotation can add an anchor. Proxies and peers accept 16.
+const ANCHORS_MAX: usize = 16;
 const WRONG_STAGE: &str = "the root rotation is at another stage; check `isthmus ca status`";
 
 impl BatchTransaction<'_> {
@@ -37,10 +44,79 @@ impl BatchTransaction<'_> {
                 self.publish_bundle(false, &rotation)?;
                 None
             }
+            (RotateStep::Import(root), rotation) => self.import_authority(root, rotation)?,
+            (RotateStep::Request { request, replace }, _) => {
+                if *replace || self.state.signing_request.is_none() {
+                    self.set_signing_request(Some(request.clone()));
+                }
+                return Ok(CommandReply::Done);
+            }
+            (RotateStep::Fail(error), _) => {
+                if let Some(mut request) = self.state.signing_request().cloned() {
+                    request.error.clone_from(error);
+                    self.set_signing_request(Some(request));
+                }
+                return Ok(CommandReply::Done);
+            }
             _ => return Err(conflict_error(WRONG_STAGE)),
         };
+        // A rotation may be the response to a leaked snapshot, which also has the pending request's key.
+        if *step == RotateStep::Order && self.state.signing_request.is_some() {
+            self.set_signing_request(None);
+        }
         self.set_rotation(next);
         Ok(CommandReply::Done)
+    }
+
+    /// Returns the rotation that follows. A new anchor replaces the rotation in progress, whose anchors are withdrawn
+    /// with the other old ones.
+    fn import_authority(
+        &mut self,
+        root: &NextRoot,
+        rotation: Option<RootRotation>,
+    ) -> Result<Option<RootRotation>, CommandRejection> {
+        let key = &root.authority.key;
+        let is_requested = self.state.signing_request().is_some_and(|request| request.key == *key);
+        let is_in_use = self.state.newest_authority().is_some_and(|record| record.key == *key);
+        if !is_requested && !is_in_use {
+            return Err(conflict_error(
+                "the request was replaced; sign the one that `isthmus ca request` prints",
+            ));
+        }
+        let anchors = self.state.own_bundle().into_iter().flat_map(|bundle| bundle.anchors());
+        let anchors: Vec<Vec<u8>> = anchors.map(|der| der.to_vec()).collect();
+        let next = Some(root.clone());
+        let rotation = match rotation {
+            None if anchors.contains(&root.anchor) => None,
+            Some(rotation) if rotation.next.as_ref().is_some_and(|next| next.anchor == root.anchor) => {
+                Some(RootRotation { next, ..rotation })
+            }
+            _ if anchors.len() >= ANCHORS_MAX => {
+                return Err(conflict_error(
+                    "the bundle has too many anchors; wait until the rotation is complete",
+                ));
+            }
+            _ => Some(RootRotation {
+                ordered_at: self.at,
+                stage: RotationStage::Made,
+                next,
+            }),
+        };
+        if rotation
+            .as_ref()
+            .is_none_or(|rotation| matches!(rotation.stage, RotationStage::Signing { .. }))
+        {
+            self.set_authority(root.authority.clone());
+        }
+        if is_requested {
+            self.set_signing_request(None);
+        }
+        Ok(rotation)
+    }
+
+    fn set_signing_request(&mut self, request: Option<SigningRequest>) {
+        self.state.signing_request = request.map(Arc::new);
+        self.mark_written(RecordKey::SigningRequest);
     }
 
     /// Publishes the next bundle with the new anchor, with or without the old ones. Returns its sequence number.

@@ -177,6 +177,16 @@ fn sample_finding() -> CatalogCommand {
     }
 }
 
+fn sample_signing_request() -> RotateStep {
+    let request = crate::catalog::SigningRequest {
+        key: vec![4, 5],
+        pem: "request".into(),
+        created_at: Timestamp(1_700_000_000_005),
+        error: "sealed".into(),
+    };
+    RotateStep::Request { request, replace: true }
+}
+
 pub(crate) fn sample_rotation_steps() -> Vec<(&'static str, RotateStep)> {
     let next = NextRoot {
         anchor: vec![1, 2, 3],
@@ -184,10 +194,13 @@ pub(crate) fn sample_rotation_steps() -> Vec<(&'static str, RotateStep)> {
     };
     samples!(crate::catalog::RotateStep, {
         Order => RotateStep::Order,
-        Make => RotateStep::Make(next),
+        Make => RotateStep::Make(next.clone()),
         Publish => RotateStep::Publish,
         Sign => RotateStep::Sign,
         Withdraw => RotateStep::Withdraw,
+        Request => sample_signing_request(),
+        Import => RotateStep::Import(next),
+        Fail => RotateStep::Fail("denied".into()),
     })
 }
 
@@ -255,6 +268,7 @@ fn build_full_catalog() -> CatalogState {
         sample_checkpoint(),
         sample_finding(),
         CatalogCommand::Rotate(Box::new(RotateStep::Order)),
+        CatalogCommand::Rotate(Box::new(sample_signing_request())),
         CatalogCommand::AttachWorkload(Arc::new(build_workload_lease("repaired", &[]))),
         CatalogCommand::SetMaintenance {
             workload: parse_id("repaired"),
@@ -309,6 +323,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Finding(_) => "Finding",
         RecordKey::Checkpoint => "Checkpoint",
         RecordKey::Rotation => "Rotation",
+        RecordKey::SigningRequest => "SigningRequest",
         RecordKey::Maintenance(_) => "Maintenance",
         RecordKey::Account(_) => "Account",
         RecordKey::Object(_) => "Object",

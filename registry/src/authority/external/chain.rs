@@ -1,0 +1,107 @@
+//! Reads PEM files and validates the path from the issuing certificate to the external root. Deterministic, no I/O.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use mesh::{
+    identity::{TrustDomain, verify_signature},
+    model::Timestamp,
+};
+use x509_parser::certificate::X509Certificate;
+
+use super::{ChainError, constraints::check_ca_certificate, parse, public_key};
+
+/// Every handshake carries the path.
+const PATH_MAX: usize = 8;
+/// Enough for a system's whole trust store.
+const CERTIFICATES_MAX: usize = 512;
+
+/// Ignores duplicates, text around the blocks and all white space: files are often pasted, or joined without a newline.
+pub(crate) fn read_certificates(text: &str, file: &'static str) -> Result<Vec<Vec<u8>>, ChainError> {
+    let mut certificates = Vec::new();
+    for block in text.split("-----BEGIN CERTIFICATE-----").skip(1) {
+        let body = block.split_once("-----END CERTIFICATE-----");
+        let der = body.and_then(|(body, _)| STANDARD.decode(body.split_whitespace().collect::<String>()).ok());
+        let der = der
+            .filter(|der| parse(der).is_ok())
+            .ok_or(ChainError::Malformed(file))?;
+        if !certificates.contains(&der) {
+            certificates.push(der);
+        }
+        if certificates.len() > CERTIFICATES_MAX {
+            return Err(ChainError::TooMany(file, CERTIFICATES_MAX));
+        }
+    }
+    if certificates.is_empty() {
+        return Err(ChainError::NoCertificate(file));
+    }
+    Ok(certificates)
+}
+
+/// Completes `path` from `roots` and checks it. Returns it without a self-signed root, and its earliest expiry.
+pub(crate) fn build_path(
+    mut path: Vec<Vec<u8>>,
+    roots: &[Vec<u8>],
+    domain: &TrustDomain,
+    now: Timestamp,
+) -> Result<(Vec<Vec<u8>>, Timestamp), ChainError> {
+    while path.len() <= PATH_MAX {
+        let Some(issuer) = find_next_issuer(&path, roots) else {
+            break;
+        };
+        path.push(issuer);
+    }
+    if path.len() > PATH_MAX {
+        return Err(ChainError::TooMany("chain", PATH_MAX));
+    }
+    let parsed = path.iter().map(|der| parse(der)).collect::<Result<Vec<_>, _>>()?;
+    for (certificate, issuer) in parsed.iter().zip(parsed.iter().skip(1)) {
+        if !is_signed_by(certificate, issuer) {
+            let is_elsewhere = parsed.iter().any(|other| is_signed_by(certificate, other));
+            return Err(if is_elsewhere {
+                ChainError::Order
+            } else {
+                missing_issuer_error(certificate)
+            });
+        }
+    }
+    let mut not_after = Timestamp(i64::MAX);
+    for (depth, certificate) in parsed.iter().enumerate() {
+        let checked = check_ca_certificate(certificate, depth, domain, now);
+        not_after = not_after.min(checked.map_err(|problem| ChainError::in_certificate(certificate, problem))?);
+    }
+    let last = parsed.last().ok_or(ChainError::NoCertificate("chain"))?;
+    if !path.iter().skip(1).any(|der| roots.contains(der)) {
+        return Err(missing_issuer_error(last));
+    }
+    let length = path.len() - usize::from(is_self_issued(last));
+    Ok((path[..length].to_vec(), not_after))
+}
+
+/// Prefers the latest expiry, because a renewed root often has the same key.
+fn find_next_issuer(path: &[Vec<u8>], roots: &[Vec<u8>]) -> Option<Vec<u8>> {
+    let last = parse(path.last()?).ok().filter(|last| !is_self_issued(last))?;
+    let issuers = roots.iter().filter(|der| !path.contains(der)).filter_map(|der| {
+        let root = parse(der).ok()?;
+        is_signed_by(&last, &root).then_some((root.validity().not_after.timestamp(), der))
+    });
+    let latest = issuers.max();
+    latest.map(|(_, der)| der.clone())
+}
+
+pub(super) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.subject().as_raw() == certificate.issuer().as_raw()
+}
+
+fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+    let signature = &certificate.signature_value.data;
+    certificate.issuer().as_raw() == issuer.subject().as_raw()
+        && verify_signature(public_key(issuer), certificate.tbs_certificate.as_ref(), signature)
+}
+
+fn missing_issuer_error(certificate: &X509Certificate<'_>) -> ChainError {
+    let problem = format!(
+        "does not lead to the root: its issuer {:?} is missing, has another key, or signed with SHA-1 or a weak key; \
+         give every intermediate and the right root",
+        certificate.issuer().to_string()
+    );
+    ChainError::in_certificate(certificate, problem)
+}
