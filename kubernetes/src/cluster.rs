@@ -1,6 +1,7 @@
 //! Kubernetes API access: the trust ConfigMap, pod token validation, and Services' external addresses. Caches only the
 //! token signing keys.
 
+mod cert_manager;
 mod keys;
 
 use std::{collections::BTreeMap, env, sync::Arc, time::Duration};
@@ -28,6 +29,7 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 use tracing::warn;
 
+pub use self::cert_manager::CertificateRequestOutcome;
 use self::keys::TokenSigningKeys;
 use crate::{discovery::ClusterDiscovery, pod::has_sidecar};
 

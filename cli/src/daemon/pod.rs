@@ -1,6 +1,7 @@
 //! Runs a registry node, gateway or shared proxy as a Kubernetes pod, filling in its configuration from the cluster.
 //! The daemons themselves are unaware of Kubernetes.
 
+mod cert_manager;
 mod config_cache;
 mod directory;
 mod shared;
@@ -24,7 +25,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 pub(crate) use self::shared::run_shared_proxy_pod;
-use self::{config_cache::ClusterConfigCache, directory::WatchedPodDirectory};
+use self::{cert_manager::build_signer, config_cache::ClusterConfigCache, directory::WatchedPodDirectory};
 use crate::{
     args::ConfigSource,
     failure::{CliError, CliExitCode, CliResult, OrFail},
@@ -107,6 +108,7 @@ pub(crate) async fn run_registry_pod(
     let machine = NodeEnvironment {
         pod_directory: Some(Arc::new(WatchedPodDirectory(discovery.clone()))),
         pods: Some(Arc::new(TokenReviewAuthenticator(Arc::clone(&cluster)))),
+        signer: build_signer(&cluster, &config),
         ..NodeEnvironment::real(&config)
     };
     let is_invited = invitation.is_some();
@@ -174,10 +176,11 @@ async fn leave_raft_group(running: &Running) -> bool {
 /// Creates the region or returns an invitation to join it, for a node with an empty volume. An empty volume alone does
 /// not imply a new region: the data may have been lost.
 async fn create_or_join_region(
-    cluster: &KubeClusterClient,
+    cluster: &Arc<KubeClusterClient>,
     config: &registry::Config,
     stop: &Shutdown,
 ) -> CliResult<Option<NodeJoinCredential>> {
+    let stopped = || CliError::failed("stopped before the region existed");
     loop {
         match cluster.fetch_trust().await {
             Ok(Some(trust)) => {
@@ -187,16 +190,21 @@ async fn create_or_join_region(
                 return Ok(Some(NodeJoinCredential::Pod { pod, addresses }));
             }
             Ok(None) if parse_pod_ordinal(&config.advertise.raft).is_none_or(|(_, ordinal, _)| ordinal == 0) => {
-                registry::init_region(config).await.or_fail()?;
+                // This can wait for a person to approve the signing request.
+                let creating = Box::pin(registry::init_region_with_signer(config, build_signer(cluster, config)));
+                stop.run_until_triggered(creating)
+                    .await
+                    .ok_or_else(stopped)?
+                    .or_fail()?;
                 info!(region = %config.region, "created the region");
                 return Ok(None);
             }
             Ok(None) => info!("waiting for the first node to create the region"),
             Err(error) => warn!(%error, "cannot find out whether the region exists; retrying"),
         }
-        if stop.run_until_triggered(sleep(POLL_INTERVAL / 5)).await.is_none() {
-            return Err(CliError::failed("stopped before the region existed"));
-        }
+        stop.run_until_triggered(sleep(POLL_INTERVAL / 5))
+            .await
+            .ok_or_else(stopped)?;
     }
 }
 
