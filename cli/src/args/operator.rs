@@ -129,13 +129,28 @@ pub(crate) enum PeerCommand {
     },
 }
 
-#[derive(Clone, Copy, Debug, Subcommand)]
+#[derive(Debug, Subcommand)]
 pub(crate) enum CaCommand {
     /// Replace the region's root certificate without an interruption. The registry does it in steps, which take about a month;
     /// see `isthmus ca status`
     Rotate,
     /// Show when the issuing certificate expires, and the progress of a root rotation
     Status,
+    /// Print a signing request for an external CA, to move the region under it or to renew. The key stays in the registry
+    Request {
+        /// Use a new key even for a renewal, and discard the pending request
+        #[arg(long)]
+        new_key: bool,
+    },
+    /// Check the certificate that an external CA signed for `isthmus ca request`, and move to it without an interruption
+    Import {
+        /// PEM file with the signed certificate, followed by any intermediates
+        #[arg(long, value_name = "FILE")]
+        chain: PathBuf,
+        /// PEM file with the external CA's root certificate
+        #[arg(long, value_name = "FILE")]
+        root: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]

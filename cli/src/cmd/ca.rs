@@ -1,9 +1,15 @@
 //! `isthmus ca`: the region's certificate authority and root rotation.
 
-use proto::admin::v1::{AuthorityStatus, RotateAuthorityRequest};
+use std::path::Path;
+
+use proto::admin::v1::{AuthorityStatus, ImportAuthorityRequest, RequestAuthorityRequest, RotateAuthorityRequest};
 
 use super::CommandContext;
-use crate::{args::CaCommand, connect::rpc, failure::CliResult};
+use crate::{
+    args::CaCommand,
+    connect::rpc,
+    failure::{CliError, CliResult, OrFail},
+};
 
 pub(super) async fn run(context: &CommandContext, command: CaCommand) -> CliResult {
     let client = context.connect_client().await?;
@@ -13,12 +19,34 @@ pub(super) async fn run(context: &CommandContext, command: CaCommand) -> CliResu
             let text = "root rotation started; follow it with `isthmus ca status`";
             context.print_output(&done, |_| text.to_owned())
         }
+        CaCommand::Request { new_key } => {
+            let request = rpc!(client.request_authority(RequestAuthorityRequest { new_key })).await?;
+            context.print_output(&request, |request| request.csr.trim_end().to_owned())
+        }
+        CaCommand::Import { chain, root } => {
+            let (chain, root) = (read_certificate_file(&chain)?, read_certificate_file(&root)?);
+            let status = rpc!(client.import_authority(ImportAuthorityRequest { chain, root })).await?;
+            context.print_output(&status, |status| {
+                format!("certificate imported\n{}", render_ca_status(status))
+            })
+        }
         CaCommand::Status => {
             let read = client.read_options().unwrap_or_default();
             let status = rpc!(client.get_authority(read)).await?;
             context.print_output(&status, render_ca_status)
         }
     }
+}
+
+fn read_certificate_file(path: &Path) -> CliResult<String> {
+    let shown = path.display();
+    let text = mesh::input::read_credential(path).or_fail_with(format!("cannot read {shown}"))?;
+    if text.contains("PRIVATE KEY-----") {
+        return Err(CliError::usage(format!(
+            "{shown} contains a private key; give only certificates"
+        )));
+    }
+    Ok(text)
 }
 
 fn render_ca_status(status: &AuthorityStatus) -> String {
@@ -31,8 +59,16 @@ fn render_ca_status(status: &AuthorityStatus) -> String {
         status.sequence,
         status.anchors,
     );
-    if !status.stage.is_empty() {
-        text += &format!("root rotation: {}\n", status.stage);
+    for (label, value) in [
+        ("signed by", &status.issuer),
+        ("signer", &status.signer),
+        ("signer error", &status.signer_error),
+        ("warning", &status.shared_anchor),
+        ("root rotation", &status.stage),
+    ] {
+        if !value.is_empty() {
+            text += &format!("{label}: {value}\n");
+        }
     }
     if !status.waits_for.is_empty() {
         text += &format!("waiting for {}\n", status.waits_for.join(", "));

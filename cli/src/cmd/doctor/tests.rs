@@ -345,7 +345,7 @@ fn peer_clock_skew_is_attributed_to_the_right_side() {
 #[test]
 fn each_problem_maps_to_its_finding_name() {
     type NodeFactsMutator = fn(&mut NodeFacts);
-    let cases: [(&str, NodeFactsMutator); 21] = [
+    let cases: [(&str, NodeFactsMutator); 22] = [
         ("certificate-expired", |facts| {
             facts.certificates[0].not_after_ms = NOW - 1
         }),
@@ -357,6 +357,9 @@ fn each_problem_maps_to_its_finding_name() {
         }),
         ("authority-near-expiry", |facts| {
             facts.certificates[1].not_after_ms = NOW + 20 * 24 * HOUR;
+        }),
+        ("authority-renewal-due", |facts| {
+            facts.authority.get_or_insert_default().renewal_due = true
         }),
         ("certificate-wrong-ca", |facts| facts.reach[0].fault = "wrong-ca".into()),
         ("certificate-expired", |facts| facts.reach[0].fault = "expired".into()),

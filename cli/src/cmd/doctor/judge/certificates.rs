@@ -59,6 +59,7 @@ pub(super) fn check_region_certificates(case: &DiagnosisContext<'_>, findings: &
         }
     }
     check_signing_certificates(case, findings);
+    check_external_ca(case, findings);
     check_presented_certificates(case, findings);
 }
 
@@ -87,6 +88,38 @@ fn check_signing_certificates(case: &DiagnosisContext<'_>, findings: &mut Doctor
             let text = format!("the region's {what} expires in {time}");
             findings.add_warning("authority-near-expiry", &text, next);
         }
+    }
+}
+
+fn check_external_ca(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    let Some(status) = case
+        .authoritative_report()
+        .and_then(|best| best.facts.authority.as_ref())
+    else {
+        return;
+    };
+    if !status.signer_error.is_empty() {
+        let text = format!("the issuing certificate is not signed: {}", status.signer_error);
+        findings.add_warning(
+            "authority-signer-failing",
+            &text,
+            "fix the cause; the leader retries within 5 minutes",
+        );
+    } else if status.renewal_due {
+        let text = "the certificate from the external CA has less than a third of its lifetime left";
+        findings.add_warning("authority-renewal-due", text, "renew it; see `isthmus ca status`");
+    }
+    let mut others = case.reports.iter().filter_map(|report| report.facts.authority.as_ref());
+    if others.any(|other| other.signer != status.signer) {
+        let text = "the nodes have different signers, and only the leader's is used";
+        findings.add_warning("authority-signer-differs", text, "give every node the same [signer]");
+    }
+    if !status.shared_anchor.is_empty() {
+        let next = match status.stage.as_str() {
+            "" => "sign the output of `isthmus ca request --new-key`, then run `isthmus ca import`",
+            _ => "wait until the rotation withdraws that anchor; see `isthmus ca status`",
+        };
+        findings.add_warning("authority-shared-anchor", &status.shared_anchor, next);
     }
 }
 
