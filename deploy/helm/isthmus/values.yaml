@@ -33,6 +33,25 @@ registry:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
 
+# An external CA that signs and renews the region's issuing certificate. Set certManager.issuer or vault.address.
+signer:
+  lifetime: 8760h
+  certManager:
+    # An Issuer must be in isthmus-system.
+    issuer: ""
+    kind: Issuer
+    group: cert-manager.io
+  # Vault or OpenBao. The registry logs in as isthmus-system/registry, with a token for the audience below.
+  vault:
+    address: ""
+    mount: pki
+    namespace: ""
+    role: isthmus
+    authMount: kubernetes
+    audience: vault
+    # A ConfigMap in isthmus-system whose ca.crt verifies the server. Defaults to the image's roots.
+    caConfigMap: ""
+
 # Registries of other regions connect here, on port 15016.
 federation:
   # Peers that are the same mesh as this region: cluster.local in its policies also matches their workloads. For example ["us"].

@@ -63,6 +63,12 @@ rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [isthmus-trust], verbs: [get, update]}
   # RBAC cannot restrict `create` by resource name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+{{- if .Values.signer }}
+{{- if .Values.signer.certManager.issuer }}
+  - {apiGroups: [cert-manager.io], resources: [certificaterequests], verbs: [create]}
+  - {apiGroups: [cert-manager.io], resources: [certificaterequests], resourceNames: [isthmus-ca], verbs: [get, delete]}
+{{- end }}
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

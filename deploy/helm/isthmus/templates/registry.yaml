@@ -4,6 +4,11 @@
 {{- if and (eq .Values.federation.service.type "ClusterIP") .Values.federation.service.nodePort }}
 {{- fail "federation.service.nodePort needs type NodePort or LoadBalancer; set it to 0 or change the type" }}
 {{- end }}
+{{- if .Values.signer }}
+{{- if and .Values.signer.certManager.issuer .Values.signer.vault.address }}
+{{- fail "signer.certManager.issuer and signer.vault.address are both set; choose one" }}
+{{- end }}
+{{- end }}
 # Peer discovery for registry nodes. It includes unready pods, because nodes need a quorum to become ready.
 apiVersion: v1
 kind: Service
@@ -142,6 +147,28 @@ spec:
 {{- end }}
             # Kubernetes does not limit the Services that select a pod.
             - --set=limits.workload_services=256
+{{- if .Values.signer }}
+{{- if .Values.signer.certManager.issuer }}
+            - {{ printf "--set=signer.lifetime=%s" .Values.signer.lifetime | quote }}
+            - {{ printf "--set=signer.cert_manager.issuer=%s" .Values.signer.certManager.issuer | quote }}
+            - {{ printf "--set=signer.cert_manager.kind=%s" .Values.signer.certManager.kind | quote }}
+            - {{ printf "--set=signer.cert_manager.group=%s" .Values.signer.certManager.group | quote }}
+{{- end }}
+{{- if .Values.signer.vault.address }}
+            - {{ printf "--set=signer.lifetime=%s" .Values.signer.lifetime | quote }}
+            - {{ printf "--set=signer.vault.address=%s" .Values.signer.vault.address | quote }}
+            - {{ printf "--set=signer.vault.mount=%s" .Values.signer.vault.mount | quote }}
+            - {{ printf "--set=signer.vault.kubernetes_role=%s" .Values.signer.vault.role | quote }}
+            - {{ printf "--set=signer.vault.auth_mount=%s" .Values.signer.vault.authMount | quote }}
+            - --set=signer.vault.jwt_file=/var/run/secrets/isthmus/vault-token
+{{- if .Values.signer.vault.namespace }}
+            - {{ printf "--set=signer.vault.namespace=%s" .Values.signer.vault.namespace | quote }}
+{{- end }}
+{{- if .Values.signer.vault.caConfigMap }}
+            - --set=signer.vault.ca_file=/var/run/secrets/isthmus/vault-ca.pem
+{{- end }}
+{{- end }}
+{{- end }}
           env:
             - name: ISTHMUS_LOG
               value: {{ .Values.log | quote }}
@@ -191,6 +218,14 @@ spec:
           projected:
             sources:
               - serviceAccountToken: {audience: isthmus, expirationSeconds: 3600, path: token}
+{{- if .Values.signer }}
+{{- if .Values.signer.vault.address }}
+              - serviceAccountToken: {audience: {{ .Values.signer.vault.audience | quote }}, expirationSeconds: 3600, path: vault-token}
+{{- if .Values.signer.vault.caConfigMap }}
+              - configMap: {name: {{ .Values.signer.vault.caConfigMap | quote }}, items: [{key: ca.crt, path: vault-ca.pem}]}
+{{- end }}
+{{- end }}
+{{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
