@@ -220,6 +220,8 @@ async fn delegated_pod_identity(parts: &NodeContext, proxy: &PodIdentity, pod: &
         let text = format!("belongs to {account}, which cannot get a certificate for pod {pod}");
         return Err(token_error(text));
     }
+    let own = parts.trust_domain.workload_id(&proxy.namespace, &proxy.service_account);
+    check_not_revoked(&parts.replica.state(), &own, None)?;
     let named = pod.split_once('/');
     let named = named.and_then(|(namespace, name)| Some((namespace.parse::<Namespace>().ok()?, name)));
     let named = named.filter(|(namespace, _)| namespace.as_str() != system::NAMESPACE);

@@ -420,3 +420,49 @@ async fn shared_proxy_gets_no_certificate_for_the_address_of_a_node() {
     .await;
     region.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_identity_gets_no_certificate_for_any_token() {
+    let region = TestRegistryRegion::start_with_environment("eu", "", env_with_fake_pods).await;
+    let token = region.create_join_token("shop", "cart", 1).await;
+    let mut operator = region.connect_as_operator().await;
+    let shared = "isthmus-system/shared-proxy/shared-1";
+    for (kind, name, token, pod) in [
+        ("workload", "shop/pay-0", build_pod_token("shop/pay/pay-0"), ""),
+        ("account", "shop/cart", build_pod_token(shared), "shop/cart-bare"),
+        (
+            "account",
+            "isthmus-system/shared-proxy",
+            build_pod_token(shared),
+            "shop/cart-bare",
+        ),
+        (
+            "account",
+            "isthmus-system/operator-read",
+            build_pod_token("isthmus-system/isthmus-viewer/"),
+            "",
+        ),
+        // The refusal must not use up the token.
+        ("account", "shop/cart", token, ""),
+    ] {
+        let (kind, name) = (kind.to_owned(), name.to_owned());
+        let request = admin::RevokeRequest {
+            kind: kind.clone(),
+            name: name.clone(),
+            force: true,
+            ..admin::RevokeRequest::default()
+        };
+        operator.revoke(request).await.unwrap();
+        let refused = issue_svid_for_pod(&region, token.clone(), "", pod)
+            .await
+            .expect_err(&name);
+        assert!(refused.message().contains("is revoked"), "{refused}");
+
+        operator
+            .undo_revocation(admin::UndoRevocationRequest { kind, name })
+            .await
+            .unwrap();
+        issue_svid_for_pod(&region, token, "", pod).await.unwrap();
+    }
+    region.shutdown().await;
+}
