@@ -1,5 +1,6 @@
 //! Converts Consul's config entries, written as CRDs or as JSON. Deterministic, no I/O.
 
+mod api_gateway;
 mod callers;
 mod chain;
 mod defaults;
@@ -36,18 +37,24 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
             "peeringacceptor" => skip("needs no object; run `isthmus peer token` in this region"),
             "peeringdialer" => skip("needs no object; run `isthmus peer join` in this region"),
             "controlplanerequestlimit" | "ratelimit" => skip("protects Consul's servers; see [limits] of the registry"),
-            "gatewayclassconfig" => skip("is not needed; set gatewayClassName: isthmus in each Gateway"),
-            "terminatinggateway" => body.error("is not converted; write a ServiceEntry for each host, and an EgressPolicy with a gateway"),
+            "gatewayclassconfig" => skip("is left out; the chart configures the ingress of each Gateway"),
+            "terminatinggateway" => {
+                body.error("is not converted; write a ServiceEntry for each host, and an EgressPolicy with a gateway")
+            }
             "registration" => body.error("is not converted; write a WorkloadEntry or ServiceEntry"),
-            "meshservice" => body.error("is not converted; name the Service or ServiceImport in the route's backendRefs"),
-            "routeretryfilter" | "routetimeoutfilter" => body.error("is not converted; set retry or timeouts in the HTTPRoute's rule"),
-            "gatewaypolicy" | "routeauthfilter" => body.error(
-                "is not converted; write a RequestAuthentication and an AuthorizationPolicy for the Gateway before you move it",
-            ),
-            "apigateway" | "httproute" | "tcproute" => body.error("is not converted; write a Gateway and routes of the Gateway API"),
+            "meshservice" | "routeretryfilter" | "routetimeoutfilter" => {
+                drop(api_gateway::read_referenced(&entries, body))
+            }
+            "gatewaypolicy" | "routeauthfilter" => {
+                body.error("is not converted; write a RequestAuthentication and an AuthorizationPolicy for the Gateway")
+            }
+            "apigateway" | "httproute" | "tcproute" => {
+                body.error("is not converted; write a Gateway and routes of the Gateway API")
+            }
             _ => body.error("is not converted: this kind has no equivalent"),
         }
     }
+    api_gateway::convert(&entries, output);
     chain::convert(&entries, output);
     intentions::convert(&entries, output);
 }

@@ -36,12 +36,16 @@ impl Callers {
         }
     }
 
-    /// A source that cannot be read may be anybody.
-    pub(super) fn read(entries: &ConfigEntries<'_>, source: &Field<'_>, own: &str) -> Self {
-        Self::try_read(entries, source, own).unwrap_or_else(|| Self {
+    /// May be anybody, so nobody is allowed and everybody denied.
+    pub(super) fn unknown() -> Self {
+        Self {
             possible: vec!["*".to_owned()],
             ..Self::default()
-        })
+        }
+    }
+
+    pub(super) fn read(entries: &ConfigEntries<'_>, source: &Field<'_>, own: &str) -> Self {
+        Self::try_read(entries, source, own).unwrap_or_else(Self::unknown)
     }
 
     fn try_read(entries: &ConfigEntries<'_>, source: &Field<'_>, own: &str) -> Option<Self> {

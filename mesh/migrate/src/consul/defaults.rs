@@ -44,24 +44,27 @@ const PROTOCOL_NOTE: &str = "must be declared on each port, by a Service's appPr
 /// Extensions that cannot deny a request.
 const PASSIVE_EXTENSIONS: [&str; 2] = ["builtin/aws/lambda", "builtin/otel-access-logging"];
 
+pub(super) fn find_denying_extension<'a>(body: &Field<'a>) -> Option<Field<'a>> {
+    let mut extensions = body.get("envoyExtensions").items().into_iter();
+    extensions.find(|it| {
+        it.get("name")
+            .text()
+            .is_none_or(|name| !PASSIVE_EXTENSIONS.contains(&name))
+    })
+}
+
+pub(super) fn has_denying_extension(entries: &ConfigEntries<'_>, service: &ServiceRef) -> bool {
+    let defaults = entries.find("servicedefaults", service);
+    defaults.is_some_and(|it| find_denying_extension(&it.body).is_some())
+}
+
 /// Reads what both kinds of defaults have. Returns the mode for a PeerAuthentication.
-fn read_shared_fields(body: &Field<'_>, output: &mut Output) -> Option<String> {
+fn read_shared_fields(body: &Field<'_>) -> Option<String> {
     for (key, text) in PROXY_SETTINGS {
         body.get(key).note_if_nonzero(text);
     }
     for extension in body.get("envoyExtensions").items() {
-        if extension
-            .get("name")
-            .text()
-            .is_some_and(|name| PASSIVE_EXTENSIONS.contains(&name))
-        {
-            extension.error("has no equivalent: the proxy is not Envoy");
-        } else {
-            output.withhold(
-                &extension,
-                "may deny requests; replace it with an ExternalAuthorization and remove it",
-            );
-        }
+        extension.error("has no equivalent: the proxy is not Envoy");
     }
     let field = body.get("mutualTLSMode");
     let mode = field.nonempty_text()?;
@@ -72,7 +75,13 @@ fn read_shared_fields(body: &Field<'_>, output: &mut Output) -> Option<String> {
 }
 
 pub(super) fn convert_proxy(body: &Field<'_>, output: &mut Output) {
-    if let Some(mode) = read_shared_fields(body, output) {
+    if let Some(extension) = find_denying_extension(body) {
+        output.withhold(
+            &extension,
+            "may deny requests; replace it with an ExternalAuthorization",
+        );
+    }
+    if let Some(mode) = read_shared_fields(body) {
         output.add(
             body,
             "PeerAuthentication",
@@ -122,7 +131,7 @@ pub(super) fn convert_mesh(body: &Field<'_>, output: &mut Output) {
 
 pub(super) fn convert_service(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'_>, output: &mut Output) {
     let body = &entry.body;
-    let mode = read_shared_fields(body, output);
+    let mode = read_shared_fields(body);
     let Some(service) = &entry.service else {
         return body.ignore();
     };

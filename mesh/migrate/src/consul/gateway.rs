@@ -5,8 +5,9 @@ use serde_json::{Value, json};
 
 use super::{
     chain::build_rules,
+    defaults::has_denying_extension,
     entries::{ConfigEntries, ConfigEntry, read_namespace},
-    regions::read_other_partition,
+    regions::{read_other_partition, read_regions},
 };
 use crate::{
     ingress::{add_gateway, add_gateway_routes, build_server, build_server_tls},
@@ -19,6 +20,9 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'_>, outp
     let Some(id) = &entry.service else {
         return body.ignore();
     };
+    if has_denying_extension(entries, id) {
+        return body.error("is left out, because its Envoy extension is not converted");
+    }
     let read_tls = |parent: &Field<'_>| {
         let field = parent.get("tls").nonzero()?;
         field.ignore_keys(&["enabled", "sds"]);
@@ -67,7 +71,15 @@ fn read_rules(entries: &ConfigEntries<'_>, service: &Field<'_>, own: &str, port:
     if name.text() == Some("*") || read_other_partition(service).is_some() {
         return service.fail("is not converted; list each service of this partition by name");
     }
-    let mut rules = build_rules(entries, service, &entries.resolve(&name, read_namespace(service), own)?);
+    let id = entries.resolve(&name, read_namespace(service), own)?;
+    // The FailoverPolicy that selects the region belongs to the redirected name, which the ingress never calls.
+    if let Some(redirect) = entries.find("serviceresolver", &id).map(|it| it.body.get("redirect"))
+        && read_regions(entries, &redirect).is_some()
+        && entries.resolve_target(&redirect, &id)? != id
+    {
+        return service.fail("redirects to another service in another region; name that service");
+    }
+    let mut rules = build_rules(entries, service, &id);
     for rule in &mut rules {
         let mut matches = rule["match"].as_array().cloned().unwrap_or_else(|| vec![json!({})]);
         for conditions in &mut matches {

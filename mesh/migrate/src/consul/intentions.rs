@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::{
     callers::{Callers, describe_wildcard, may_overlap},
+    defaults::find_denying_extension,
     entries::{ConfigEntries, ConfigEntry, is_crd, read_namespace},
     jwt::require_token,
     permissions::{self, Action, Permission, RULES_MAX},
@@ -106,7 +107,39 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, output: &mut Output) {
             denied: Some(Vec::new()),
         });
     }
+    close_extended_services(entries, &mut lists, output);
     write_policies(entries, &lists, output);
+}
+
+/// Denies all calls to a service whose Envoy extension may deny some.
+fn close_extended_services<'a>(
+    entries: &ConfigEntries<'a>,
+    lists: &mut BTreeMap<Destination, IntentionList<'a>>,
+    output: &mut Output,
+) {
+    for entry in entries.all.iter().filter(|it| it.kind == "servicedefaults") {
+        let Some(extension) = find_denying_extension(&entry.body) else {
+            continue;
+        };
+        let Some(service) = entry.service.clone() else {
+            output.withhold(&extension, "may deny requests to a service that is unknown");
+            continue;
+        };
+        extension.error(format!(
+            "may deny requests, so all calls to {service} are denied; replace it with an ExternalAuthorization"
+        ));
+        let mut list = IntentionList::new(&extension);
+        list.intentions.push(Intention {
+            callers: Callers::unknown(),
+            allowed: Vec::new(),
+            denied: Some(vec![json!({})]),
+        });
+        if let Some(replaced) = lists.insert(Destination::Service(service), list) {
+            replaced
+                .origin
+                .error("allows nothing, because the service has an Envoy extension that is not converted");
+        }
+    }
 }
 
 fn read_list<'a>(

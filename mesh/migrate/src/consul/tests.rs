@@ -112,7 +112,7 @@ fn what_has_no_equivalent_is_an_error_and_writes_nothing() {
         (export("{peer: all}"), "region name"),
         (
             build_crd(
-                "ServiceDefaults",
+                "ProxyDefaults",
                 "a",
                 "{mutualTLSMode: strict, envoyExtensions: [{name: builtin/lua}]}",
             ),
@@ -189,4 +189,62 @@ fn required_token_becomes_a_condition() {
         converted.spec("AuthorizationPolicy", "pay")["rules"][0]["when"][1],
         expected
     );
+}
+
+#[test]
+fn extension_that_may_deny_closes_only_its_service() {
+    let defaults = build_crd(
+        "ServiceDefaults",
+        "pay",
+        "{envoyExtensions: [{name: builtin/ext-authz}]}",
+    );
+    let more = [defaults, build_service("shop", "pay")].concat();
+    for default in [DefaultPolicy::Allow, DefaultPolicy::Deny] {
+        let converted = convert_sources("[{name: web, action: allow}]", &more, default);
+        assert!(!converted.allows(CALL));
+        assert_eq!(
+            converted.allows(Call { labels: &[], ..CALL }),
+            default == DefaultPolicy::Allow
+        );
+    }
+}
+
+#[test]
+fn api_gateway_routes_lose_their_references_to_consul() {
+    let objects = "---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: edge}
+spec: {gatewayClassName: consul, listeners: [{name: http, port: 80, protocol: HTTP}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: pay}
+spec:
+  parentRefs: [{name: edge}]
+  rules:
+  - filters: [{type: ExtensionRef, extensionRef: {kind: RouteTimeoutFilter, name: short}}]
+    backendRefs: &pay [{group: consul.hashicorp.com, kind: MeshService, name: alias, port: 80}]
+  - matches: [{path: {value: /admin}}]
+    filters: [{type: ExtensionRef, extensionRef: {kind: RouteAuthFilter, name: sso}}]
+    backendRefs: *pay
+";
+    let input = [
+        build_crd("MeshService", "alias", "{name: pay}"),
+        build_crd("RouteTimeoutFilter", "short", "{requestTimeout: 2s}"),
+    ]
+    .concat()
+        + objects;
+    let converted = convert(&input, None);
+    let expected = "
+rules:
+- {timeouts: {request: 2s}, backendRefs: [{group: '', kind: Service, name: pay, namespace: shop, port: 80}]}
+- matches: [{path: {value: /admin}}]";
+    assert_eq!(converted.spec("HTTPRoute", "pay")["rules"], yaml(expected)["rules"]);
+    assert_eq!(converted.spec("Gateway", "edge")["gatewayClassName"], "isthmus");
+    let guarded = convert(
+        &[input, build_crd("GatewayPolicy", "sso", "{targetRef: {name: edge}}")].concat(),
+        None,
+    );
+    assert!(guarded.migration.objects.iter().all(|it| it["kind"] != "Gateway"));
 }
