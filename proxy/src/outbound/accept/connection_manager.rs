@@ -185,6 +185,11 @@ impl DirectDestination {
                 }
                 external::route_external_request(&client.worker.egress, (host, *port), &authority, call)?
             }
+            Self::Pod(_) if call.is_tunnel() => {
+                context.is_unpacked = true;
+                let inside = client.for_tunnel(self.authority(), Some(self.clone()));
+                return Box::pin(terminate_connect_tunnel(inside, body, respond)).await;
+            }
             Self::Pod(pod) => {
                 let found = client.worker.local.find_route(&pod.authority()).await;
                 context.route = found.ok().map(|slot| slot.load());
