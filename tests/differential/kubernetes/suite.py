@@ -10,6 +10,7 @@ from differential.kubernetes.cluster import Cluster
 from differential.kubernetes.namespace import Namespace
 from differential.kubernetes.scenarios import (
     admission,
+    consul,
     guardrails,
     headless,
     membership,
@@ -32,6 +33,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "selectors": membership.change_selectors,
     "pod-address": routing.call_pod_addresses,
     "headless": headless.call_headless,
+    "consul": consul.register_pods,
     "mixed": membership.mix_pods,
     "last-sidecar": membership.remove_last_sidecar,
     "endpoint-slices": membership.write_endpoint_slices,

@@ -1,0 +1,1 @@
+"""Consul's HTTP API and DNS names, with real clients."""

@@ -1,0 +1,56 @@
+"""Tests Consul's API and names. `--only` takes checks and groups, separated by commas."""
+
+import argparse
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+
+from differential.consul_api import behavior, figures, programs
+from differential.consul_api.lab import Lab
+from differential.mesh import Mesh, SetupError
+
+GROUPS = {
+    "default": {
+        "prometheus": programs.check_prometheus,
+        "traefik": programs.check_traefik,
+        "go": programs.check_go,
+        "python": programs.check_python,
+        "outage": behavior.check_outage,
+        "addresses": behavior.check_addresses,
+        "health": behavior.check_health,
+        "refusals": behavior.check_refusals,
+        "blocking": behavior.check_blocking,
+        "dns": behavior.check_dns,
+        "declared": behavior.check_declared_service,
+    },
+    "spring": {"spring": programs.check_spring},
+    "figures": {"latency": figures.measure_latency, "watchers": figures.measure_watchers},
+}
+CHECKS = {name: check for group in GROUPS.values() for name, check in group.items()}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = "; ".join(f"{name}: {', '.join(group)}" for name, group in GROUPS.items())
+
+
+def run_check(mesh: Mesh, name: str) -> bool:
+    try:
+        CHECKS[name](Lab(mesh, name))
+    except Exception:
+        print(f"FAILED {name}\n{traceback.format_exc(chain=False)}", flush=True)
+        return False
+    print(f"ok     {name}", flush=True)
+    return True
+
+
+def run(args: argparse.Namespace) -> int:
+    names = [name for item in (args.only or "default").split(",") for name in GROUPS.get(item, [item])]
+    if unknown := set(names) - set(CHECKS):
+        raise SetupError(f"unknown checks: {', '.join(unknown)}; see --help")
+    jobs = 1 if set(names) & set(GROUPS["figures"]) else 6
+    with Mesh(args.isthmus, args.directory) as mesh, ThreadPoolExecutor(jobs) as pool:
+        for region in ("eu", "us"):
+            mesh.start_region(region)
+        mesh.peer("eu", "us")
+        results = list(pool.map(lambda name: run_check(mesh, name), names))
+        mesh.check_alive()
+    return 0 if all(results) else 1
