@@ -35,7 +35,11 @@ pub use self::{
     report::{Migration, MigrationFinding, Severity, SourceReport},
     source::SourceDocument,
 };
-use self::{input::Input, output::Output, source::Source};
+use self::{
+    input::{Input, peek_items},
+    output::Output,
+    source::Source,
+};
 
 /// Converts all documents together, since they refer to each other.
 #[must_use]
@@ -46,6 +50,7 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
         .map(|(index, document)| Source::new(index, document, namespace))
         .collect();
     let (input, mut output) = (Input::new(&sources, options), Output::default());
+    reject_unrecognized(&input, &mut output);
     reject_redefinitions(&input, &mut output);
     app_mesh::convert(&input, &mut output);
     consul::convert(&input, &mut output);
@@ -72,6 +77,23 @@ fn reject_redefinitions(input: &Input<'_>, output: &mut Output) {
         if *seen.entry(key).or_insert(spec) != spec {
             let name = source.root().get("metadata").get("name");
             output.withhold(&name, "is defined twice with different specs; remove one");
+        }
+    }
+}
+
+/// Other tools' documents are skipped, but not one that may be a policy with a mistake in its envelope.
+fn reject_unrecognized(input: &Input<'_>, output: &mut Output) {
+    const RESTRICTING_KINDS: [&str; 5] = ["Server", "EgressNetwork", "TrafficTarget", "ServiceIntentions", "List"];
+    for source in input.sources.iter().filter(|source| source.mesh().is_none()) {
+        let value = source.root().peek();
+        let lacks_type = !value["apiVersion"].is_string() || source.kind().is_empty();
+        if peek_items(value).iter().any(|item| SourceMesh::detect(item).is_some()) {
+            output.withhold(&source.root(), "the document is an array; split it with `jq '.[]'`");
+        } else if (lacks_type && value["metadata"]["name"].is_string()) || RESTRICTING_KINDS.contains(&source.kind()) {
+            output.withhold(
+                &source.root(),
+                "apiVersion or kind is not recognized; correct it, or remove the object",
+            );
         }
     }
 }

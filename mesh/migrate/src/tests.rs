@@ -18,6 +18,8 @@ fn an_unread_field_is_an_error_with_its_line() {
 fn nothing_is_printed_if_no_safe_policy_exists() {
     for (more, finding) in [
         (server("pay", "accessPolicy: audit"), "defined twice"),
+        (server("db", "").replace("linkerd", "linkred"), "not recognized"),
+        ("---\n[{Kind: service-intentions}]".to_owned(), "is an array"),
         (server("pay, namespace: istio-system", ""), "whole region"),
         (server("pay, namespace: Shop_", ""), "would be invalid"),
         (object("access.smi-spec.io", "TrafficTarget", "pay", ""), "two meshes"),
