@@ -34,6 +34,7 @@ mod what_if;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use mesh::{identity::TenantOperator, model::Timestamp};
 use proto::{admin::v1 as pb, registry::v1::IssueReply};
 use tokio::sync::mpsc;
@@ -171,13 +172,14 @@ impl AdminApi {
     }
 }
 
+type ResponseFuture<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
+
 /// Implements each listed gRPC method by calling the [`AdminHandler`] method of the same name or, for a tenant's
 /// operator, that of [`TenantAdmin`].
 macro_rules! methods {
     ($($method:ident($message:ty) -> $answer:ty;)*) => {
         /// The admin methods as a tenant's operator gets them. Each refuses unless it is overridden.
-        #[tonic::async_trait]
-        trait TenantMethods: Sync {
+        trait TenantMethods {
             $(
                 async fn $method(&self, _request: $message) -> ApiResult<$answer> {
                     Err(RegistryApiError::OutsideTenant("this call needs credentials for the whole region".to_owned()))
@@ -188,18 +190,29 @@ macro_rules! methods {
         #[tonic::async_trait]
         impl pb::admin_server::Admin for AdminApi {
             $(
-                async fn $method(&self, request: Request<$message>) -> Result<Response<$answer>, Status> {
-                    let (metadata, extensions, message) = request.into_parts();
-                    let handler = self.begin_call(metadata, extensions);
-                    let result = match handler.tenant_operator.clone() {
-                        None => handler.$method(message).await,
-                        Some(operator) => match TenantAdmin::new(handler, &operator).await {
-                            Ok(admin) => admin.$method(message).await.map_err(|error| admin.scope.filter_error(error)),
-                            Err(error) => Err(error),
-                        },
-                    };
-                    let reply = result.map_err(|error| self.count_error(error))?;
-                    Ok(Response::from_parts(self.response_metadata(), reply, Extensions::new()))
+                // What `async_trait` would generate, but with the body in a function without lifetime bounds. Under such
+                // bounds, rustc proves anew for each method that the node's state is `Send`, which takes minutes.
+                fn $method<'api, 'future>(&'api self, request: Request<$message>) -> ResponseFuture<'future, $answer>
+                where
+                    'api: 'future,
+                    Self: 'future,
+                {
+                    fn call(api: &AdminApi, request: Request<$message>) -> ResponseFuture<'_, $answer> {
+                        Box::pin(async move {
+                            let (metadata, extensions, message) = request.into_parts();
+                            let handler = api.begin_call(metadata, extensions);
+                            let result = match handler.tenant_operator.clone() {
+                                None => handler.$method(message).await,
+                                Some(operator) => match TenantAdmin::new(handler, &operator).await {
+                                    Ok(admin) => admin.$method(message).await.map_err(|error| admin.scope.filter_error(error)),
+                                    Err(error) => Err(error),
+                                },
+                            };
+                            let reply = result.map_err(|error| api.count_error(error))?;
+                            Ok(Response::from_parts(api.response_metadata(), reply, Extensions::new()))
+                        })
+                    }
+                    call(self, request)
                 }
             )*
 

@@ -47,7 +47,6 @@ impl TenantAdmin {
     }
 }
 
-#[tonic::async_trait]
 impl TenantMethods for TenantAdmin {
     async fn get_status(&self, request: pb::StatusRequest) -> ApiResult<pb::Status> {
         Ok(self.scope.filter_status(self.handler.get_status(request).await?))
