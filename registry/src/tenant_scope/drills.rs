@@ -1,6 +1,9 @@
 //! The drills that a tenant's operator may run, and what it sees of drills and their reports. Deterministic, no I/O.
 
-use mesh::{model::OverrideId, rules::drill_effect};
+use mesh::{
+    model::{OverrideId, TrafficOverride},
+    rules::drill_effect,
+};
 use proto::admin::v1 as pb;
 
 use super::TenantScope;
@@ -66,10 +69,10 @@ impl TenantScope {
         }) && !self.mentions_others(&drill.summary)
     }
 
-    /// Returns whether to keep the event: only those of this region's drills that affect the tenant.
+    /// Returns whether to keep the event: only those of evacuations, and of this region's drills that affect the tenant.
     pub(super) fn filter_drill_event(&self, event: &mut pb::Event) -> bool {
         let Some(run) = self.load_run(&event.name) else {
-            return false;
+            return event.name.starts_with(TrafficOverride::EVACUATION_PREFIX);
         };
         if let Some(hidden) = self.find_hidden_verdict(&run) {
             event.text = event.text.replace(&hidden, HIDDEN_VERDICT);

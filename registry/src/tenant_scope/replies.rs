@@ -1,4 +1,4 @@
-//! Removes what belongs to other tenants from status, events, traffic and route explanations. Deterministic, no I/O.
+//! Removes what belongs to other tenants from status, events, taps and route explanations. Deterministic, no I/O.
 
 use mesh::model::Endpoint;
 use proto::admin::v1 as pb;

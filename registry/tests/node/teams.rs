@@ -317,6 +317,11 @@ async fn every_admin_method_keeps_tenants_apart() {
             "{method}: {reply}"
         );
     }
+    let evacuation = message!(admin::EvacuateRequest, region: "eu".into(), force: true);
+    administrator.evacuate(evacuation).await.unwrap();
+    let status = Client::new(channel).get_status(admin::StatusRequest::default()).await;
+    assert!(format!("{status:?}").contains("region eu is evacuated"), "{status:?}");
+
     let reader = add_operator(&eu, "read:shop").await.unwrap();
     list_namespace(&reader, "shop").await.unwrap();
     assert_refused(Client::new(reader).put_export(shop.export()).await, "the role read");

@@ -152,7 +152,7 @@ struct StatusWarningInputs<'a> {
     stalled: Vec<String>,
 }
 
-fn describe_running_drill(drill: &pb::Drill, now: Timestamp) -> String {
+pub(super) fn describe_running_drill(drill: &pb::Drill, now: Timestamp) -> String {
     let (id, region, origin) = (&drill.id, &drill.region, &drill.origin);
     if drill.kind == crate::drill::EVACUATION_KIND {
         return format!("region {region} is evacuated; to end that, run `isthmus evacuate --undo` in region {origin}");

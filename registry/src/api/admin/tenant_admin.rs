@@ -6,7 +6,7 @@ use mesh::{identity::TenantOperator, rules::access::ROOT_NAMESPACES};
 use proto::admin::v1 as pb;
 use sha2::{Digest, Sha256};
 
-use super::{AdminHandler, TenantMethods};
+use super::{AdminHandler, TenantMethods, status::describe_running_drill};
 use crate::{context::ApiResult, tenant_scope::TenantScope};
 
 /// Handles one call of a tenant's operator.
@@ -49,7 +49,15 @@ impl TenantAdmin {
 
 impl TenantMethods for TenantAdmin {
     async fn get_status(&self, request: pb::StatusRequest) -> ApiResult<pb::Status> {
-        Ok(self.scope.filter_status(self.handler.get_status(request).await?))
+        let mut status = self.scope.filter_status(self.handler.get_status(request).await?);
+        // Evacuations and region-wide drills affect the tenant, although their warnings name none of its services.
+        let parts = &self.handler.parts;
+        for drill in self.handler.active_drills(&parts.replica.state()) {
+            if self.scope.is_affected_by(&drill) && !status.warnings.iter().any(|text| text.contains(&drill.id)) {
+                status.warnings.push(describe_running_drill(&drill, parts.now()));
+            }
+        }
+        Ok(status)
     }
 
     async fn list_peers(&self, options: pb::ReadOptions) -> ApiResult<pb::PeerList> {
