@@ -184,11 +184,12 @@ async fn serve_admitted_connection(
         Box::pin(serve_tunnel(shared, stream, &id, service, &origin, &edge.flow, &load)).await
     };
     tokio::select! {
-        served = served => served,
+        biased; // a client that was revoked during admission gets no request through
         () = RarelyReady::new(revoked) => {
             info!(caller = %id, "connection closed: the caller is no longer trusted, or the service is no longer exported to its region");
             Ok(())
         }
+        served = served => served,
     }
 }
 
