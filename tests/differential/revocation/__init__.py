@@ -1,0 +1,1 @@
+"""Revokes identities among real processes, under the open connections of ordinary clients."""
