@@ -76,8 +76,12 @@ fn allows_all(input: &Input<'_>, resources: &MeshResources<'_>) -> bool {
     let (meshes, default) = (resources.of_kind("mesh"), input.options.default_policy);
     let mut is_open = !meshes.is_empty() || default == Some(DefaultPolicy::Allow);
     for mesh in &meshes {
-        mesh.spec
-            .ignore_keys(&["serviceDiscoveryType", "serviceDiscovery", "meshServiceDiscovery"]);
+        mesh.spec.ignore_keys(&[
+            "cloudMapNamespaceName",
+            "serviceDiscoveryType",
+            "serviceDiscovery",
+            "meshServiceDiscovery",
+        ]);
         mesh.spec
             .get("namespaceSelector")
             .note_if_present("is left out; label these namespaces isthmus.dev/inject");

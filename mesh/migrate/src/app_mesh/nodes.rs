@@ -202,17 +202,15 @@ fn read_instance_labels(resource: &MeshResource<'_>, map: &Field<'_>, pods: Opti
     };
     let mut labels: LabelMap = attributes.items().iter().filter_map(read).collect();
     // The controller registers each pod for its own node.
-    match pods {
-        Some(pods) => return pods.clone(),
-        None if resource.is_crd() => labels.extend([("virtual-node".to_owned(), resource.name.clone())]),
-        None => {}
+    if let Some(pods) = pods {
+        return pods.clone();
+    }
+    // A parameter without a value cannot be a label, so the node's name stands in for it.
+    if resource.is_crd() || labels.values().any(|value| value.contains("${")) {
+        labels = LabelMap::from([("virtual-node".to_owned(), to_label(&resource.name))]);
     }
     for (key, value) in &labels {
-        if value.contains("${") {
-            attributes.error(format!("{value} has a parameter without a Default; give it one"));
-        } else {
-            map.note(format!("its workloads need the label {key}={value}"));
-        }
+        map.note(format!("its workloads need the label {key}={value}"));
     }
     labels
 }

@@ -105,10 +105,11 @@ impl<'a> MeshResources<'a> {
         } else {
             let name = reference.text()?.rsplit('/').next()?;
             let found = find(name, own).or_else(|| candidates.iter().copied().find(|it| it.aws_name == name));
-            let qualified = name.split_once(['.', '_']);
+            // The controller's versions join a name and its namespace in different ways.
+            let mut joints = name.match_indices(['.', '_', '-']);
             (
                 name,
-                found.or_else(|| qualified.and_then(|(name, namespace)| find(name, namespace))),
+                found.or_else(|| joints.find_map(|(at, _)| find(&name[..at], &name[at + 1..]))),
             )
         };
         found.or_else(|| reference.fail(format!("the {kind} {name} is not in the input; add it")))

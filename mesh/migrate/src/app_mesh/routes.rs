@@ -44,6 +44,10 @@ pub(super) fn find_protocol_route<'a>(spec: &Field<'a>) -> Option<(Field<'a>, bo
 
 /// Sorts by priority, and then puts the more specific match first.
 pub(super) fn sort_routes(specs: &mut [Field<'_>]) {
+    // Sorting a single route would not read its priority.
+    for spec in specs.iter() {
+        spec.get("priority").ignore();
+    }
     specs.sort_by_cached_key(|spec| {
         let conditions = find_protocol_route(spec).map(|(route, _)| read_http_match(&route.get("match")));
         let conditions = conditions.unwrap_or_default();

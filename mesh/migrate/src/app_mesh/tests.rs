@@ -185,3 +185,13 @@ Resources:
     );
     convert(&template.replace("{Name: db}", "{Name: !GetAtt Record.Name}"), None).assert_finding("is not a service");
 }
+
+#[test]
+fn single_route_may_have_a_priority_and_a_qualified_target() {
+    let priority = (
+        "httpRoute: {match: {prefix: /pay}",
+        "priority: 1\nhttpRoute: {match: {prefix: /pay}",
+    );
+    let target = ("virtualNodeRef: {name: pay-v1}", "virtualNodeName: pay-v1-shop");
+    convert_shop(&[priority, target]).assert_no_errors();
+}
