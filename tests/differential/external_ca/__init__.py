@@ -1,0 +1,1 @@
+"""Regions under an external CA, with OpenSSL and Vault."""

@@ -1,0 +1,89 @@
+"""Checks regions under an external CA. `--only` takes names separated by commas."""
+
+import argparse
+import time
+import traceback
+
+from differential.external_ca.company import CA_EXTENSIONS, Vault
+from differential.external_ca.site import FAST_ROTATION, SHORT_LIFETIME, Site, expect_error, verify_chain
+from differential.external_ca.traffic import measure_handshakes
+from differential.mesh import SetupError, require_tools
+
+
+def check_files(site: Site) -> None:
+    site.start_region("eu", registry_toml=FAST_ROTATION)
+    request = site.cli("eu", "ca", "request")
+    site.restart_registry("eu")
+    assert site.cli("eu", "ca", "request") == request
+    expect_error("is not a CA", lambda: site.import_chain("eu", site.ca.sign(request, "")))
+    expect_error("this region's key", lambda: site.import_chain("eu", site.ca.issue("other").read_text()))
+    expect_error("private key", lambda: site.import_chain("eu", site.ca.root.with_suffix(".key").read_text()))
+    chain = site.ca.sign(request, CA_EXTENSIONS + "nameConstraints=critical,permitted;URI:eu")
+    site.import_chain("eu", f"Bag Attributes\n{chain}".replace("\n", "\r\n"), "utf-16")
+    site.wait_for_status("eu", "signs under the company's CA", lambda it: it["issuer"] == "CN=Platform")
+    before = site.status("eu")
+    site.sign_and_import("eu", days=20)
+    after = site.status("eu")
+    assert after["issuing_ends_ms"] > before["issuing_ends_ms"] and after["sequence"] == before["sequence"]
+    site.start_proxy("eu", "pay", "shop")
+    site.verify_workload("eu", "pay")
+
+
+def check_creation(site: Site) -> None:
+    vault = Vault(site.ca)
+    vault.set_capability("deny")
+    with_token = vault.signer_toml(vault.token_login)
+    expect_error("permission denied", lambda: site.start_region("eu", registry_toml=with_token))
+    vault.set_capability("update")
+    settings = {"eu": with_token, "us": vault.signer_toml(vault.app_role_login), "ap": site.ca.authority_toml("ap")}
+    for region, toml in settings.items():
+        site.start_region(region, registry_toml=toml)
+        site.verify_workload(region, "gateway")
+        assert not list(site.directory.rglob("root-key.pem"))
+    expect_error("unable to get", lambda: verify_chain(site.chain("us", "gateway"), site.bundle("ap")))
+    assert "nothing to do" in site.sign_and_import("ap")
+    ends = site.status("eu")["issuing_ends_ms"]
+    site.cli("eu", "ca", "request")
+    site.wait_for_status("eu", "has renewed", lambda it: it["issuing_ends_ms"] > ends and it["sequence"] == 1)
+
+
+def check_expiry(site: Site) -> None:
+    """A signer fails until the certificate has expired, and an operator recovers the region by hand."""
+    vault = Vault(site.ca)
+    site.start_region("eu", registry_toml=FAST_ROTATION + vault.signer_toml(vault.token_login, SHORT_LIFETIME))
+    vault.put("sys/seal")
+    site.wait_for_status("eu", "reports the signer", lambda it: "sealed" in it["signer_error"])
+    assert "authority-signer-failing" in site.doctor("eu")
+    site.wait_for_status("eu", "has expired", lambda it: it["issuing_ends_ms"] / 1000 + 5 < time.time())
+    site.restart_registry("eu")
+    assert "authority-expired" in site.doctor("eu")
+    site.sign_and_import("eu")
+    site.wait_for_status("eu", "has recovered", lambda it: it["issuer"] == "CN=Platform" and not it["signer_error"])
+    site.start_proxy("eu", "pay", "shop")
+    site.verify_workload("eu", "pay")
+
+
+CHECKS = {"files": check_files, "creation": check_creation, "expiry": check_expiry, "traffic": measure_handshakes}
+DEFAULT = "files,creation"
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = f"--only takes {', '.join(CHECKS)}, separated by commas (default: {DEFAULT})"
+
+
+def run(args: argparse.Namespace) -> int:
+    require_tools("openssl")
+    names, failed = (args.only or DEFAULT).split(","), 0
+    if unknown := set(names) - CHECKS.keys():
+        raise SetupError(f"--only {unknown.pop()}: unknown name; use one of {', '.join(CHECKS)}")
+    for name in names:
+        started = time.monotonic()
+        try:
+            with Site(args.isthmus, args.directory / name) as site:
+                CHECKS[name](site)
+            print(f"ok {name} ({time.monotonic() - started:.1f} s)", flush=True)
+        except (AssertionError, SetupError, OSError):
+            print(f"FAILED {name}\n{traceback.format_exc()}", flush=True)
+            failed += 1
+    print(f"external_ca: {len(names) - failed} passed, {failed} failed")
+    return 1 if failed else 0
