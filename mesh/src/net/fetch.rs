@@ -23,7 +23,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    dial::{DialError, dial_address},
+    dial::{DialError, connect_any_address},
     http_client, roots,
 };
 use crate::identity::CertVerifyError;
@@ -82,7 +82,7 @@ pub async fn fetch_document_with_tls(
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
 ) -> Result<Bytes, FetchError> {
-    let fetched = tokio::time::timeout(timeout, follow_redirects(address, timeout, tls, pick_allowed_address)).await;
+    let fetched = tokio::time::timeout(timeout, follow_redirects(address, timeout, tls, pick_allowed_addresses)).await;
     fetched.unwrap_or(Err(FetchError::TimedOut(timeout)))
 }
 
@@ -91,7 +91,7 @@ async fn follow_redirects(
     address: &str,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
-    pick_address: impl Fn(&str, Vec<SocketAddr>) -> Result<SocketAddr, FetchError>,
+    pick_address: impl Fn(&str, Vec<SocketAddr>) -> Result<Vec<SocketAddr>, FetchError>,
 ) -> Result<Bytes, FetchError> {
     let mut uri: Uri = address.parse().map_err(|_| FetchError::Address(address.to_owned()))?;
     for _ in 0..=REDIRECTS_MAX {
@@ -119,7 +119,7 @@ pub async fn send_request(
         .insert(header::HOST, host.ok_or_else(|| FetchError::Address(uri.to_string()))?);
     *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     let exchange = async {
-        let stream = connect(&uri, timeout, tls, &pick_allowed_address).await?;
+        let stream = connect(&uri, timeout, tls, &pick_allowed_addresses).await?;
         http_client::send_http1(stream, request, |response| async {
             let status = response.status();
             let body = http_client::read_limited_body(response.into_body(), BYTES_MAX).await;
@@ -135,15 +135,18 @@ async fn connect(
     uri: &Uri,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
-    pick_address: &impl Fn(&str, Vec<SocketAddr>) -> Result<SocketAddr, FetchError>,
+    pick_address: &impl Fn(&str, Vec<SocketAddr>) -> Result<Vec<SocketAddr>, FetchError>,
 ) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, FetchError> {
     let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
     let host = host.trim_matches(['[', ']']);
     let found = tokio::net::lookup_host((host, http_client::port_or_default(uri))).await;
     let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
-    // Dial the checked address, so that a second lookup cannot bypass the check.
-    let address = pick_address(host, found.collect())?;
-    let stream = dial_address(address, timeout).await?;
+    // Dial the checked addresses, so that a second lookup cannot bypass the check.
+    let addresses = pick_address(host, found.collect())?;
+    let connected = tokio::time::timeout(timeout, connect_any_address(addresses)).await;
+    let connected = connected.map_err(|_| FetchError::TimedOut(timeout))?;
+    let target = format!("{host}:{}", http_client::port_or_default(uri));
+    let stream = connected.map_err(|source| DialError::Connect { target, source })?;
     if !http_client::is_https(uri) {
         return Ok(Either::Left(stream));
     }
@@ -180,9 +183,12 @@ async fn send_get_request(
     .await
 }
 
-fn pick_allowed_address(host: &str, addresses: Vec<SocketAddr>) -> Result<SocketAddr, FetchError> {
-    let allowed = addresses.into_iter().find(|address| !is_link_local(address.ip()));
-    allowed.ok_or_else(|| FetchError::LinkLocal(host.to_owned()))
+fn pick_allowed_addresses(host: &str, mut addresses: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, FetchError> {
+    addresses.retain(|address| !is_link_local(address.ip()));
+    if addresses.is_empty() {
+        return Err(FetchError::LinkLocal(host.to_owned()));
+    }
+    Ok(addresses)
 }
 
 fn is_link_local(address: IpAddr) -> bool {
@@ -266,7 +272,7 @@ mod tests {
         let url = format!("http://{issuer}/keys");
         let refuse_target = |host: &str, mut addresses: Vec<SocketAddr>| {
             addresses.retain(|address| *address != target);
-            pick_allowed_address(host, addresses)
+            pick_allowed_addresses(host, addresses)
         };
         let refused = follow_redirects(&url, TIMEOUT, None, refuse_target).await;
         assert!(matches!(refused, Err(FetchError::LinkLocal(_))), "{refused:?}");
@@ -275,14 +281,30 @@ mod tests {
         tasks.shutdown().trigger();
     }
 
+    #[tokio::test]
+    async fn next_address_is_tried_if_the_first_is_down() {
+        let tasks = TaskSupervisor::default();
+        let (server, _) = start_server(&tasks, |_| (200, String::new())).await;
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let both =
+            |host: &str, _: Vec<SocketAddr>| pick_allowed_addresses(host, vec![closed.local_addr().unwrap(), server]);
+        let document = follow_redirects(&format!("http://{server}/keys"), TIMEOUT, None, both).await;
+        assert_eq!(document.unwrap(), "/keys");
+        tasks.shutdown().trigger();
+    }
+
     #[test]
     fn link_local_addresses_are_never_chosen() {
         let allowed: SocketAddr = "127.0.0.1:80".parse().unwrap();
         for address in ["169.254.169.254", "fe80::1", "::ffff:169.254.1.1", "fd00:ec2::254"] {
             let address = SocketAddr::new(address.parse().unwrap(), 80);
-            let alone = pick_allowed_address("issuer", vec![address]);
+            let alone = pick_allowed_addresses("issuer", vec![address]);
             assert!(matches!(alone, Err(FetchError::LinkLocal(_))), "{address}: {alone:?}");
-            assert_eq!(pick_allowed_address("issuer", vec![address, allowed]).unwrap(), allowed);
+            assert_eq!(
+                pick_allowed_addresses("issuer", vec![address, allowed]).unwrap(),
+                [allowed]
+            );
         }
     }
 }
