@@ -20,6 +20,10 @@ pub trait LocalRegion: Send + Sync + 'static {
     fn catch_up(&self) -> BoxFuture<'_, Result<(), propose::ProposeError>>;
     /// Whether this node is the Raft leader.
     fn is_leader(&self) -> bool;
+    /// Whether a member is known not to respond.
+    fn has_unreachable_node(&self) -> bool {
+        false
+    }
     /// Watches the current leader.
     fn leader_changed(&self) -> watch::Receiver<Option<NodeId>>;
     /// `host:port` of the federation listeners of all nodes.
@@ -58,6 +62,10 @@ impl LocalRegion for RaftLocalRegion {
 
     fn is_leader(&self) -> bool {
         self.replica.position().is_leader
+    }
+
+    fn has_unreachable_node(&self) -> bool {
+        self.replica.nodes().iter().any(|node| node.reachable == Some(false))
     }
 
     fn leader_changed(&self) -> watch::Receiver<Option<NodeId>> {

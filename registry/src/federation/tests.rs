@@ -53,6 +53,7 @@ struct FakeLocalRegion {
     world: Mutex<TestCatalog>,
     hub: Arc<WatchHub>,
     is_leader: AtomicBool,
+    has_unreachable_node: AtomicBool,
     leader: watch::Sender<Option<NodeId>>,
     address: String,
     /// Addresses of nodes added later.
@@ -94,6 +95,10 @@ impl LocalRegion for FakeLocalRegion {
 
     fn is_leader(&self) -> bool {
         self.is_leader.load(Ordering::SeqCst)
+    }
+
+    fn has_unreachable_node(&self) -> bool {
+        self.has_unreachable_node.load(Ordering::SeqCst)
     }
 
     fn leader_changed(&self) -> watch::Receiver<Option<NodeId>> {
@@ -155,6 +160,7 @@ impl FederatedTestRegion {
                 at: 0,
             }),
             hub: Arc::clone(&hub),
+            has_unreachable_node: AtomicBool::new(false),
             is_leader: AtomicBool::new(true),
             leader: watch::Sender::new(None),
             address: listener.local_addr().unwrap().to_string(),

@@ -43,6 +43,7 @@ pub(crate) struct RootRotationStatus {
 pub(crate) fn read_rotation_snapshot(
     state: &CatalogState,
     federation: &FederationHandle,
+    home: &dyn LocalRegion,
 ) -> Option<RootRotationStatus> {
     let rotation = state.rotation();
     let next = rotation.and_then(|rotation| rotation.next.as_ref());
@@ -66,12 +67,16 @@ pub(crate) fn read_rotation_snapshot(
         let sequence = published.filter(|(_, revision)| held >= *revision);
         (region.clone(), sequence.map_or(0, |(sequence, _)| sequence))
     });
+    // A node that misses the new anchor could never verify the others again.
+    let own = state
+        .region()
+        .filter(|_| published.is_some() && home.has_unreachable_node());
     Some(RootRotationStatus {
         issuing,
         root: spans.max_by_key(|span| span.not_after)?,
         change,
         ordered: rotation.is_some(),
-        acknowledged: peers.collect(),
+        acknowledged: peers.chain(own.map(|region| (region.clone(), 0))).collect(),
         is_external: external::external_issuer(state.authority()?).is_some(),
         next_not_after: next
             .filter(|next| external::external_issuer(&next.authority).is_some())
@@ -177,7 +182,9 @@ impl CaRotationTask {
     pub(crate) async fn tick(&mut self) -> Result<(), RegistryNodeError> {
         let state = self.hub.state();
         self.promote_root_if_complete(&state)?;
-        let Some(known) = read_rotation_snapshot(&state, &self.federation).filter(|_| self.home.is_leader()) else {
+        let Some(known) =
+            read_rotation_snapshot(&state, &self.federation, &*self.home).filter(|_| self.home.is_leader())
+        else {
             return Ok(());
         };
         let next = next_rotation_action(&known, self.clock.wall(), self.timing);

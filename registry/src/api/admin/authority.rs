@@ -153,14 +153,17 @@ impl AdminHandler {
     fn describe_next_step(&self, state: &CatalogState, stage: &str) -> (String, Vec<String>) {
         let parts = &self.parts;
         let now = parts.now();
-        let known = node::read_rotation_snapshot(state, &parts.federation);
+        let known = node::read_rotation_snapshot(state, &parts.federation, &*parts.local_region());
         let step = known.map(|known| node::next_rotation_action(&known, now, parts.config.rotation));
         let is_leader = parts.replica.position().is_leader;
         let mut waits_for: Vec<String> = Vec::new();
         let next = match (step, stage) {
             (None, _) => "the region has no certificate authority yet".to_owned(),
             (Some(RotationAction::WaitFor(_)), _) if !is_leader => {
-                "waiting until every peer has the new root; the leader lists the missing ones".to_owned()
+                "waiting until every node and peer has the new root; the leader lists the missing ones".to_owned()
+            }
+            (Some(RotationAction::WaitFor(regions)), _) if regions.contains(&parts.config.region) => {
+                "waiting for a registry node that is down; start it, or run `isthmus registry remove-node`".to_owned()
             }
             (Some(RotationAction::WaitFor(peers)), _) => {
                 waits_for = to_strings(peers);

@@ -181,6 +181,11 @@ async fn root_rotation_does_not_interrupt_federation() {
         state.bundles().any(|bundle| bundle.anchors().len() == 2)
     })
     .await;
+    eu.home.has_unreachable_node.store(true, Ordering::SeqCst);
+    let known = crate::node::read_rotation_snapshot(&eu.hub.state(), &eu.federation, &*eu.home).unwrap();
+    let action = crate::node::next_rotation_action(&known, WallClock::system().wall(), pace);
+    assert!(matches!(action, crate::authority::rotate::RotationAction::WaitFor(it) if it[0].as_str() == "eu"));
+    eu.home.has_unreachable_node.store(false, Ordering::SeqCst);
     for _ in 0..500 {
         rotator.tick().await.unwrap();
         if matches!(stage(), Some(RotationStage::Signing { .. })) {

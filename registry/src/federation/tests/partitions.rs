@@ -203,6 +203,7 @@ impl InMemoryRegion {
                 at: 0,
             }),
             hub: Arc::clone(&hub),
+            has_unreachable_node: AtomicBool::new(false),
             is_leader: AtomicBool::new(true),
             leader: watch::Sender::new(None),
             address: format!("{name}.test:15016"),
