@@ -153,8 +153,14 @@ async fn connect(
     let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
     let connector = TlsConnector::from(tls.or_else(system_tls_config).ok_or(FetchError::NoRoots)?);
     Ok(Either::Right(Box::new(
-        connector.connect(name, stream).await.map_err(FetchError::Tls)?,
+        connector.connect(name, stream).await.map_err(describe_tls_error)?,
     )))
+}
+
+fn describe_tls_error(error: io::Error) -> FetchError {
+    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let rejected = tls.and_then(CertVerifyError::from_tls_error).cloned();
+    rejected.map_or(FetchError::Tls(error), FetchError::Svid)
 }
 
 async fn send_get_request(
