@@ -30,6 +30,8 @@ fn foreign_client_is_not_granted_access_by_its_path_or_an_alias() {
         ("DENY", "principals", "*/sa/web", false),
         ("DENY", "notPrincipals", "*/sa/web", false),
         ("DENY", "notNamespaces", "shop", false),
+        ("DENY", "namespaces", "*", false),
+        ("ALLOW", "notNamespaces", "shop", false),
     ] {
         let spec = json!({"action": action, "rules": [{"from": [{"source": {field: [value]}}]}]});
         let policies = AccessPolicies::compile(&build_view(&[build_policy("shop", "pay", spec)]), &workload).unwrap();

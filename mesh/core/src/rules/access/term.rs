@@ -210,7 +210,11 @@ impl PolicyCondition {
                     && caller().is_some_and(|caller| text(caller.whole))
             }
             PolicyAttribute::Domain if call.is_foreign => caller().is_some_and(|caller| text(caller.domain)),
-            PolicyAttribute::Namespace | PolicyAttribute::Account if call.is_foreign => false,
+            PolicyAttribute::Namespace | PolicyAttribute::Account
+                if call.is_foreign && strictness == MatchStrictness::Strict =>
+            {
+                false
+            }
             PolicyAttribute::Principal => caller().is_some_and(|caller| match matcher {
                 ValueMatcher::LocalDomain(path) => mesh.contains(caller.domain) && path.matches(caller.path),
                 matcher => {
