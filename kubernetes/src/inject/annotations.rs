@@ -1,6 +1,7 @@
 //! Parses a pod's sidecar annotations. Invalid values are rejected, since a silently ignored limit would surface only
 //! in production.
 
+use mesh::identity::TrustDomain;
 use serde_json::Value;
 use tracing_subscriber::EnvFilter;
 
@@ -67,6 +68,8 @@ pub(super) struct InjectOptions {
     pub(super) log: Option<String>,
     /// `isthmus.dev/spiffe`: whether the containers get the Workload API and certificate files. Default `disabled`.
     pub(super) spiffe: bool,
+    /// `isthmus.dev/spiffe-federates-with`: the foreign trust domains whose bundles they get. Default none.
+    pub(super) federates_with: Vec<String>,
 }
 
 impl InjectOptions {
@@ -86,6 +89,7 @@ impl InjectOptions {
             consul_settings: parse_consul_settings(pod)?,
             log: parse_log_filter(pod, "isthmus.dev/log")?,
             spiffe: parse_switch(pod, "isthmus.dev/spiffe")?,
+            federates_with: parse_trust_domains(pod, "isthmus.dev/spiffe-federates-with")?,
         })
     }
 }
@@ -118,6 +122,19 @@ fn parse_switch(pod: &Value, key: &'static str) -> Result<bool, InjectAnnotation
         matches!(text, "enabled" | "disabled").then_some(text)
     })?;
     Ok(value == Some("enabled"))
+}
+
+fn parse_trust_domains(pod: &Value, key: &'static str) -> Result<Vec<String>, InjectAnnotationError> {
+    let names = parse_annotation(
+        pod,
+        key,
+        "write trust domains such as \"a.example,b.example\"",
+        |text| {
+            let parse = |name: &str| Some(TrustDomain::parse(name.trim()).ok()?.to_string());
+            text.split(',').map(parse).collect::<Option<Vec<String>>>()
+        },
+    )?;
+    Ok(names.unwrap_or_default())
 }
 
 fn parse_amount<'a>(pod: &'a Value, key: &'static str) -> Result<Option<&'a str>, InjectAnnotationError> {

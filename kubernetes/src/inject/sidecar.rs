@@ -165,7 +165,7 @@ fn build_proxy_args(
         settings.push(("rate_limit_service.enabled", true.into()));
     }
     if options.spiffe {
-        settings.extend(spiffe::build_proxy_settings());
+        settings.extend(spiffe::build_proxy_settings(&options.federates_with));
     }
     if options.serves_consul {
         settings.push(("consul.enabled", true.into()));

@@ -19,11 +19,12 @@ pub(super) fn build_proxy_mount() -> Value {
 }
 
 /// The containers run as any user, so the mount decides who has access.
-pub(super) fn build_proxy_settings() -> [(&'static str, toml::Value); 3] {
+pub(super) fn build_proxy_settings(federates_with: &[String]) -> [(&'static str, toml::Value); 4] {
     [
         ("spiffe.socket", format!("{DIRECTORY}/{SOCKET}").into()),
         ("spiffe.directory", DIRECTORY.into()),
         ("spiffe.access", "all".into()),
+        ("spiffe.federates_with", federates_with.to_vec().into()),
     ]
 }
 

@@ -4,7 +4,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use mesh::{
-    identity::{LocalIdentity, Svid},
+    identity::{LocalIdentity, Svid, TrustDomain},
     model::Timestamp,
     net::nodes::RegistryNodes,
     ops::{MetricsRegistry, format_error_chain},
@@ -42,7 +42,13 @@ impl ApplicationSvidRenewer {
     }
 
     fn verify(&self, svid: Option<Svid>) -> Option<ApplicationCredentials> {
-        ApplicationCredentials::verify(svid?, &self.identity).ok()
+        let mut credentials = ApplicationCredentials::verify(svid?, &self.identity).ok()?;
+        // The application's own TLS is beyond the proxy's checks, so it trusts a foreign domain only on request.
+        let is_region = |domain: &TrustDomain| self.identity.bundle(domain).is_some();
+        credentials
+            .bundles
+            .retain(|domain, _| is_region(domain) || self.config.federates_with.contains(domain));
+        Some(credentials)
     }
 
     async fn keep_renewed(&self, issued: watch::Sender<Option<Svid>>) {

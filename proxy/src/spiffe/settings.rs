@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh::ops::ConfigSection;
+use mesh::{identity::TrustDomain, ops::ConfigSection};
 
 /// `[spiffe]`: an identity for the application itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,6 +19,8 @@ pub struct SpiffeConfig {
     pub access: FileAccess,
     /// `spiffe.users`: the only user IDs that the socket serves. Default: all that can open it.
     pub users: Option<Vec<u32>>,
+    /// `spiffe.federates_with`: the foreign trust domains whose bundles the application gets. Default none.
+    pub federates_with: Vec<TrustDomain>,
 }
 
 /// Which users get file permissions.
@@ -71,12 +73,14 @@ impl SpiffeConfig {
         if directory.as_deref() == Some(identity_directory) {
             section.add_error("directory", "holds the proxy's own key; choose another");
         }
+        let federates_with = section.get_or("federates_with", Vec::new());
         section.finish_section();
         Self {
             socket,
             directory,
             access,
             users,
+            federates_with,
         }
     }
 

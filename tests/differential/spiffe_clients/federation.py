@@ -48,6 +48,8 @@ def check_endpoints(site: Site, partner: Partner) -> Iterator[Result]:
     registry = "spiffe://eu/ns/isthmus-system/sa/registry"
     roots, _ = site.start_go("fetch", registry, f"https://127.0.0.1:{site.bundle_port}", site.roots).communicate()
     yield "go-spiffe reads our bundle endpoint", roots == site.roots.read_text(), True
+    other = site.mesh.directory / "unfederated"
+    site.mesh.start_proxy("eu", other.name, "shop", extra_toml=f'spiffe.directory = "{other}"')
     bundle, ca_file = f"--bundle={partner.roots}", f"--ca-file={partner.roots}"
     for name, error, part in [
         ("no first bundle", partner.add(), "--bundle"),
@@ -63,6 +65,7 @@ def check_endpoints(site: Site, partner: Partner) -> Iterator[Result]:
     with WorkloadApiClient() as client:
         bundles = client.fetch_x509_context().x509_bundle_set.bundles
     yield "the application gets it", {bundle.trust_domain.name for bundle in bundles}, {"eu", DOMAIN}
+    yield "one that did not ask gets it", DOMAIN in (other / "bundle_map.json").read_text(), False
 
 
 def check_access(site: Site, partner: Partner) -> Iterator[Result]:

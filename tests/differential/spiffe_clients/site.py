@@ -57,7 +57,9 @@ class Site:
         self.application_port = application.server_port
         threading.Thread(target=application.serve_forever, daemon=True).start()
         self.pay = mesh.start_proxy("eu", "pay", "shop", services=[Service("pay", 80, self.application_port)])
-        settings = f'spiffe = {{socket = "{self.socket}", directory = "{self.files}"}}'
+        settings = (
+            f'spiffe = {{socket = "{self.socket}", directory = "{self.files}", federates_with = ["partner.example"]}}'
+        )
         self.web = mesh.start_proxy("eu", "web", "shop", extra_toml=settings)
 
     def start_go(self, *args: str | Path) -> subprocess.Popen[str]:
