@@ -84,7 +84,7 @@ impl TenantScope {
             self.check_spec(spec).map_err(refuse)?;
         }
         let stored = self.load_object(kind, namespace, name);
-        if stored.is_some_and(|it| self.check_spec(&it.rule).is_err()) {
+        if stored.is_some_and(|it| !self.is_private(&it.rule) && self.check_spec(&it.rule).is_err()) {
             let problem =
                 "the stored version affects other tenants, so only an operator of the whole region may change it";
             return Err(refuse(problem.to_owned()));
@@ -98,15 +98,17 @@ impl TenantScope {
     }
 
     fn check_spec(&self, spec: &Spec) -> ScopeCheck {
-        const SHARED_DOMAIN: &str = "rate limit domains are shared by all namespaces, so write a RequestLimit";
+        const SHARED_DOMAIN: &str =
+            "rate limit domains are shared by all namespaces, so ask an operator of the region to apply it";
+        let is_private = self.is_private(spec);
         match spec {
-            Spec::Routes(routes) => self.check_routes(routes),
-            Spec::Destinations(rule) => self.check_host(&rule.host, self.owns_clients(rule.clients.as_deref())),
+            Spec::Routes(routes) => self.check_routes(routes, is_private),
+            Spec::Destinations(rule) => self.check_host(&rule.host, is_private),
             Spec::Outside(entry) => {
                 for service in &entry.services {
                     self.check_reference("host", service, service.namespace())?;
                 }
-                if !self.owns_clients(entry.clients.as_deref()) {
+                if !is_private {
                     return Err("it applies to other tenants' clients, so write spec.exportTo: [\".\"]".to_owned());
                 }
                 let mut hosts = entry.hosts.iter();
@@ -147,9 +149,7 @@ impl TenantScope {
     }
 
     /// Destinations count too: a route sends its clients' requests there under the clients' own identities.
-    fn check_routes(&self, routes: &RouteSet) -> ScopeCheck {
-        // The clients of a delegate are those of the object that delegates to it.
-        let is_private = !routes.is_delegate && self.owns_clients(routes.clients.as_deref());
+    fn check_routes(&self, routes: &RouteSet, is_private: bool) -> ScopeCheck {
         for parent in &routes.parents {
             self.check_host(&parent.host, is_private)?;
         }
@@ -168,8 +168,15 @@ impl TenantScope {
         Ok(())
     }
 
-    /// Whether an `exportTo` names only the tenant's namespaces.
-    fn owns_clients(&self, clients: Option<&[Namespace]>) -> bool {
+    /// Whether `exportTo` limits a rule to the tenant's own clients.
+    fn is_private(&self, spec: &Spec) -> bool {
+        let clients = match spec {
+            // Delegates and the routes of Gateways get their clients from another object.
+            Spec::Routes(routes) if !routes.is_delegate && routes.gateways.is_none() => routes.clients.as_ref(),
+            Spec::Destinations(rule) => rule.clients.as_ref(),
+            Spec::Outside(entry) => entry.clients.as_ref(),
+            _ => None,
+        };
         clients.is_some_and(|all| all.iter().all(|it| self.owns_namespace(it.as_str())))
     }
 

@@ -380,3 +380,23 @@ async fn object_that_other_tenants_use_cannot_be_replaced_or_removed() {
     }
     region.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn private_rule_can_be_removed_after_another_tenant_takes_its_host() {
+    let region = TestRegistryRegion::start("").await;
+    set_tenant(&region, "shop", &["shop"]).await;
+    let mut client = Client::new(add_operator(&region, "operate:shop").await.unwrap());
+    let spec = json!({"host": "pay.bank", "exportTo": ["."]});
+    let rule = build_object("networking.istio.io/v1", "DestinationRule", "shop", &spec);
+    client
+        .apply(message!(admin::ApplyRequest, objects: vec![rule]))
+        .await
+        .unwrap();
+    set_tenant(&region, "bank", &["bank"]).await;
+    let removal = message!(admin::ApplyRequest, removed: vec![name_object("DestinationRule", "shop")]);
+    assert_eq!(
+        client.apply(removal).await.unwrap().get_ref().outcomes[0].change,
+        "removed"
+    );
+    region.shutdown().await;
+}

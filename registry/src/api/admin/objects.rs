@@ -40,6 +40,7 @@ use crate::{
     error::check_parsed_field,
     legacy,
     monitor::legacy_gaps,
+    tenant_scope::TenantScope,
 };
 
 /// How far back a dry run looks for affected callers.
@@ -62,6 +63,9 @@ struct ApplyStep {
 impl AdminHandler {
     pub(crate) async fn apply(&self, request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
         let (CatalogReadResult { state, position }, parts) = (self.read_catalog(None).await?, &self.parts);
+        if let Some(operator) = &self.tenant_operator {
+            TenantScope::new(Arc::clone(&state), operator)?.check_apply(&request)?;
+        }
         let mut steps = self.plan_apply(&state, &request)?;
         let preview =
             ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps).at_time(parts.now());

@@ -143,10 +143,10 @@ impl TenantMethods for TenantAdmin {
         Ok(self.filter_export(self.handler.remove_export(request).await?))
     }
 
+    /// The handler checks the request, against the state from which it plans the change.
     async fn apply(&self, mut request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
         // Otherwise removing a Gateway could remove Istio's kind.
         request.exact_kinds = true;
-        self.scope.check_apply(&request)?;
         let mut reply = self.handler.apply(request).await?;
         self.scope.filter_apply_reply(&mut reply);
         Ok(reply)
