@@ -1,5 +1,5 @@
 //! Registers the application's services with the registry and runs their checks. A registration succeeds only once the
-//! registry has accepted it. Check results, maintenance and deregistration do not wait for the registry.
+//! registry has accepted it. Other changes need no registry, and wait only for a registration that is in flight.
 
 use std::{
     sync::{
@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::FutureExt;
 use mesh::{
     consul::CheckStatus,
     model::Timestamp,
@@ -103,18 +104,13 @@ impl ConsulAgent {
         mut registration: Registration,
         mut checks: Vec<CheckDefinition>,
     ) -> ApiResult<()> {
-        let _writer = timeout(REGISTRY_TIMEOUT, self.writer.lock())
-            .await
-            .map_err(|_| ApiError::registry_unreachable())?;
-        self.prepare(&mut registration, &mut checks).await?;
-        let (id, service) = (registration.metadata.id.clone(), registration.to_service());
-        let is_new = !self.live.current().registered.contains(&service);
-        if is_new {
-            let attached = timeout(REGISTRY_TIMEOUT, self.wait_until_attached()).await;
-            attached.map_err(|_| self.lease_error().unwrap_or_else(ApiError::registry_unreachable))?;
-        } else if let Some(error) = self.lease_error() {
+        let locked = timeout(REGISTRY_TIMEOUT, self.lock_when_ready(&mut registration, &mut checks)).await;
+        let (_writer, is_new) =
+            locked.map_err(|_| self.lease_error().unwrap_or_else(ApiError::registry_unreachable))??;
+        if let Some(error) = self.lease_error() {
             return Err(error);
         }
+        let (id, service) = (registration.metadata.id.clone(), registration.to_service());
         let replaced = self.submit(|table| Ok(table.insert(registration, checks, self.now())))?;
         if is_new {
             let error = match timeout(REGISTRY_TIMEOUT, self.live.wait_for_rejection()).await {
@@ -135,6 +131,25 @@ impl ConsulAgent {
         }
         self.save().await;
         Ok(())
+    }
+
+    /// Takes `writer` once the registration can be submitted, and returns whether it is new to the registry. Waits for
+    /// the registry without the lock, so that an outage does not hold up other changes.
+    async fn lock_when_ready(
+        &self,
+        registration: &mut Registration,
+        checks: &mut [CheckDefinition],
+    ) -> ApiResult<(tokio::sync::MutexGuard<'_, ()>, bool)> {
+        loop {
+            let writer = self.writer.lock().await;
+            self.prepare(registration, checks).await?;
+            let is_new = !self.live.current().registered.contains(&registration.to_service());
+            if !is_new || self.wait_until_attached().now_or_never().is_some() {
+                return Ok((writer, is_new));
+            }
+            drop(writer);
+            self.wait_until_attached().await;
+        }
     }
 
     fn lease_error(&self) -> Option<ApiError> {

@@ -163,7 +163,12 @@ def check_outage(lab: Lab) -> None:
         eventually(lambda: list(pay.get("agent/services")), ["pay"])
         port = int(web.wait_for("pay", "passing")[0].split(":")[1])
         eventually(lambda: fetch_page(port, "/"), (200, "pay"))
-        pay.put("check/warn/service:pay")
-        registry.send_signal(signal.SIGCONT)
+        with ThreadPoolExecutor() as pool:
+            waiting = pool.submit(pay.register, "pay", Tags=["new"], Check={"TTL": "1h", "Status": "passing"})
+            pay.put("check/warn/service:pay")
+            for enable in (True, False):
+                pay.put(f"service/maintenance/pay?enable={enable}")
+            expect(waiting.done(), False)
+            registry.send_signal(signal.SIGCONT)
         web.wait_for("pay", "warning")
         web.wait_for("web")
