@@ -223,8 +223,11 @@ impl Config {
             .registered
             .iter()
             .filter_map(|registered| registered.served.as_ref());
-        let is_undeclared = move |service: &&LocalService| self.declared_services().all(|it| it.name != service.name);
-        self.declared_services().chain(registered.filter(is_undeclared))
+        let is_allowed = move |service: &&LocalService| {
+            self.declared_services()
+                .all(|it| it.name != service.name && !service.bypasses(it))
+        };
+        self.declared_services().chain(registered.filter(is_allowed))
     }
 
     /// Formats the configuration for `/config`, with the join token redacted.

@@ -39,6 +39,12 @@ impl LocalService {
         self.name == other.name && self.port == other.port
     }
 
+    /// Whether this would lead to the application port of `other` without its `allow` list or its HTTP policies.
+    pub(crate) fn bypasses(&self, other: &Self) -> bool {
+        let is_unparsed = other.protocol.is_http() && !self.protocol.is_http();
+        self.app.port() == other.app.port() && (other.allow.is_some() || is_unparsed)
+    }
+
     /// Whether one registration cannot have both.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         let has_same_name = !self.port_name.is_empty() && self.port_name == other.port_name;

@@ -127,8 +127,18 @@ impl Registration {
             _ => None,
         });
         let consul = config.consul.as_ref();
-        self.protocol = Some(consul.and_then(|it| it.protocol).or(checked).unwrap_or(Protocol::Tcp));
+        let shared = config.declared_services().find(|service| service.app.port() == port);
+        let configured = shared.map(|it| it.protocol).or(consul.and_then(|it| it.protocol));
+        self.protocol = Some(configured.or(checked).unwrap_or(Protocol::Tcp));
         self.metadata.port = Some(consul.and_then(|it| it.service_port).unwrap_or(port));
+        if let Some(served) = self.to_service().served
+            && let Some(other) = config.declared_services().find(|other| served.bypasses(other))
+        {
+            return Err(ApiError::Conflict(format!(
+                "Port: {} restricts access to port {port}; register under that name",
+                other.name
+            )));
+        }
         Ok(())
     }
 

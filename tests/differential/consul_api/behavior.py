@@ -147,6 +147,13 @@ def check_declared_service(lab: Lab) -> None:
     pay.wait_for("pay?tag=a", "passing")
 
 
+def check_allow_list(lab: Lab) -> None:
+    port = allocate_port()
+    service = f"name = 'pay'\nport = 80\napp = '127.0.0.1:{port}'\nallow = ['spiffe://eu/ns/shop/sa/web']"
+    lab.mesh.cli("eu", "accounts", "set", f"{lab.namespace}/pay", "--serves", f"other.{lab.namespace}")
+    lab.start("pay", f"[[service]]\n{service}").register("other", 409, Port=port)
+
+
 def check_outage(lab: Lab) -> None:
     """The registry hangs, and the proxy restarts meanwhile."""
     registry = lab.mesh.start_region("ap").registry.process

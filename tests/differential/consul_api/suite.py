@@ -19,6 +19,7 @@ GROUPS = {
         "health": behavior.check_health,
         "refusals": behavior.check_refusals,
         "blocking": behavior.check_blocking,
+        "allow": behavior.check_allow_list,
         "dns": behavior.check_dns,
         "declared": behavior.check_declared_service,
     },
