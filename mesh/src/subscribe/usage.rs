@@ -47,6 +47,8 @@ pub struct UsageReporter {
     cap: watch::Sender<Option<f64>>,
     /// Counters for inbound rate limits.
     limits: RequestLimitCounters,
+    /// Counters of the rate limit service, whose clients must not fill the table of inbound limits.
+    service_limits: RequestLimitCounters,
     /// Counters for dry runs. They have their own table, because a full table makes limits stricter.
     dry_run_limits: RequestLimitCounters,
     /// The instant from which the inbound rate limiters measure time.
@@ -68,6 +70,7 @@ impl Default for UsageReporter {
             reported_at: Mutex::new(clock::now()),
             cap: watch::Sender::new(None),
             limits: RequestLimitCounters::default(),
+            service_limits: RequestLimitCounters::default(),
             dry_run_limits: RequestLimitCounters::default(),
             begun: clock::now(),
             ejected: Mutex::default(),
@@ -121,6 +124,11 @@ impl UsageReporter {
         self.admit_in(&self.dry_run_limits, owner, name, limit).is_ok()
     }
 
+    /// In the order in which they get a heartbeat's space.
+    fn counter_tables(&self) -> [&RequestLimitCounters; 3] {
+        [&self.limits, &self.service_limits, &self.dry_run_limits]
+    }
+
     fn admit_in(
         &self,
         counters: &RequestLimitCounters,
@@ -137,13 +145,14 @@ impl UsageReporter {
 
     /// Counts `hits` for a descriptor of the rate limit service, whose limit is `rate`.
     #[must_use]
-    pub fn count_hits(&self, found: &DescriptorMatch, rate: RequestRate, hits: u64) -> HitsOutcome {
+    pub fn count_hits(&self, domain: &str, found: &DescriptorMatch, rate: RequestRate, hits: u64) -> HitsOutcome {
         let counters = if found.limit.is_shadow {
             &self.dry_run_limits
         } else {
-            &self.limits
+            &self.service_limits
         };
-        let (outcome, is_news) = counters.count_hits((&found.rule, &found.counter), rate, hits, self.begun.elapsed());
+        let rule = format!("{domain:?} {}", found.rule);
+        let (outcome, is_news) = counters.count_hits((&rule, &found.counter), rate, hits, self.begun.elapsed());
         if is_news {
             self.due.notify_one();
         }
@@ -196,7 +205,11 @@ impl UsageReporter {
     pub async fn wait_until_due(&self) {
         loop {
             let counted = self.due.notified();
-            let limits = self.limits.report_urgency().max(self.dry_run_limits.report_urgency());
+            let limits = self
+                .counter_tables()
+                .into_iter()
+                .filter_map(RequestLimitCounters::report_urgency)
+                .max();
             let usage = self.tenant_report_urgency().max(limits);
             let has_unsent = self.diversions.has_unsent() || self.is_ejected_unsent.load(Ordering::Relaxed);
             let Some(due) = usage.max(has_unsent.then_some(ReportUrgency::Soon)) else {
@@ -235,9 +248,8 @@ impl UsageReporter {
         let now = clock::now();
         let told_at = std::mem::replace(&mut *self.reported_at.lock(), now);
         self.is_ejected_unsent.store(false, Ordering::Relaxed);
-        let mut limits = self.limits.take_reports(self.begun.elapsed());
-        // Dry runs get the space that enforced limits leave.
-        limits.extend(self.dry_run_limits.take_reports(self.begun.elapsed()));
+        let tables = self.counter_tables().into_iter();
+        let mut limits: Vec<_> = tables.flat_map(|it| it.take_reports(self.begun.elapsed())).collect();
         limits.truncate(quota::REPORTED_MAX);
         pb::Heartbeat {
             used: self.used.swap(0, Ordering::Relaxed),
@@ -256,7 +268,7 @@ impl UsageReporter {
         let read = |cap: f64| (cap > 0.0).then_some(cap);
         self.cap.send_replace(read(response.cap));
         for limit in &response.limits {
-            for counters in [&self.limits, &self.dry_run_limits] {
+            for counters in self.counter_tables() {
                 counters.set_cap(limit.name, read(limit.cap), self.begun.elapsed());
             }
         }
@@ -316,5 +328,31 @@ mod tests {
         spending.set_tenant_limit(0.0);
         (0..1_000).for_each(|_| spending.record_admitted());
         assert_eq!(waits().await, None, "nobody asks about a tenant without a limit");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rate_limit_service_does_not_fill_the_table_of_inbound_limits() {
+        let (reporter, rate) = (
+            UsageReporter::default(),
+            RequestRate {
+                requests: 1,
+                seconds: 60,
+            },
+        );
+        for value in 0..10_000_u32 {
+            let found = DescriptorMatch {
+                limit: Default::default(),
+                rule: "user".to_owned(),
+                counter: value.to_string(),
+            };
+            assert!(reporter.count_hits("edge", &found, rate, 1).is_admitted);
+        }
+        assert_eq!(reporter.take_heartbeat().limits.len(), quota::REPORTED_MAX);
+        for name in ["a", "b"] {
+            assert_eq!(
+                reporter.admit(("limit", "web"), name, DescriptorLimit::Shared(rate)),
+                Ok(())
+            );
+        }
     }
 }

@@ -62,7 +62,7 @@ impl RateLimitService {
                 Some(found) if found.limit.name.as_ref().is_some_and(|name| replaced.contains(&name)) => {
                     ("replaced", build_status_without_limit(0))
                 }
-                Some(found) => self.count(found, hits),
+                Some(found) => self.count(&domain.name, found, hits),
             };
             let rule = found.as_ref().map_or("", |found| found.rule.as_str());
             self.stats.count_hits(&domain.name, rule, result, hits);
@@ -96,11 +96,11 @@ impl RateLimitService {
     }
 
     /// Returns the metric's `result` and the descriptor's status.
-    fn count(&self, found: &DescriptorMatch, hits: u64) -> (&'static str, DescriptorStatus) {
+    fn count(&self, domain: &str, found: &DescriptorMatch, hits: u64) -> (&'static str, DescriptorStatus) {
         let Some(rate) = found.limit.rate else {
             return ("ok", build_status_without_limit(u32::MAX));
         };
-        let outcome = self.usage.count_hits(found, rate, hits);
+        let outcome = self.usage.count_hits(domain, found, rate, hits);
         self.stats.overflows.increment(u64::from(outcome.is_overflow));
         let (result, code) = match (outcome.is_admitted, found.limit.is_shadow) {
             (true, _) => ("ok", CODE_OK),

@@ -1,7 +1,10 @@
 //! The fields of `envoy.service.ratelimit.v3` that the proxy reads and writes. Deterministic, no I/O.
 
+use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
+
+use crate::http::grpc::encode_grpc_frame;
 
 pub(super) const CODE_OK: i32 = 1;
 pub(super) const CODE_OVER_LIMIT: i32 = 2;
@@ -86,8 +89,6 @@ pub(crate) fn decode_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
 }
 
 /// Encodes the body of a unary gRPC call.
-pub(super) fn encode_frame(message: &impl Message) -> Vec<u8> {
-    let message = message.encode_to_vec();
-    let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
-    [&[0_u8][..], &length[..], &message[..]].concat()
+pub(super) fn encode_frame(message: &impl Message) -> Bytes {
+    encode_grpc_frame(&message.encode_to_vec())
 }

@@ -10,7 +10,10 @@ use http_body_util::StreamBody;
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
 use mesh::{
-    net::listen::{AcceptedConnection, BoundedAcceptor, ListenError, listen_tcp},
+    net::{
+        http_client::read_limited_body,
+        listen::{AcceptedConnection, BoundedAcceptor, ListenError, listen_tcp},
+    },
     ops::MetricsRegistry,
     runtime::{ExitPolicy, HyperExecutor, TaskSupervisor},
     subscribe::ViewReader,
@@ -89,10 +92,10 @@ impl RateLimitServer {
 
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
         let (head, body) = request.into_parts();
-        let body = axum::body::to_bytes(Body::new(body), BODY_BYTES_MAX);
+        let body = read_limited_body(body, BODY_BYTES_MAX);
         let result = match tokio::time::timeout(BODY_TIMEOUT, body).await {
-            Ok(Ok(body)) => self.call(head.uri.path(), &body),
-            Ok(Err(error)) => Err(Status::invalid_argument(format!("cannot read the call: {error}"))),
+            Ok(Some(body)) => self.call(head.uri.path(), &body.to_bytes()),
+            Ok(None) => Err(Status::invalid_argument("the call is incomplete or too large")),
             Err(_) => Err(Status::deadline_exceeded("reading the call timed out")),
         };
         Ok(match result {
@@ -105,7 +108,7 @@ impl RateLimitServer {
         })
     }
 
-    fn call(&self, method: &str, body: &[u8]) -> Result<Vec<u8>, Status> {
+    fn call(&self, method: &str, body: &[u8]) -> Result<Bytes, Status> {
         match method {
             SHOULD_RATE_LIMIT => Ok(encode_frame(
                 &self.service.decide(&self.views.load(), &decode_request(body)?)?,
@@ -118,10 +121,10 @@ impl RateLimitServer {
     }
 }
 
-fn build_response(frame: Vec<u8>) -> Response<Body> {
+fn build_response(frame: Bytes) -> Response<Body> {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    let frames = [Frame::data(Bytes::from(frame)), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+    let frames = [Frame::data(frame), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
     let mut response = Response::new(Body::new(StreamBody::new(futures_util::stream::iter(frames))));
     response
         .headers_mut()
