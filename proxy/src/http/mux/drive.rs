@@ -130,6 +130,13 @@ impl<T: AsyncRead + AsyncWrite + Unpin> MuxDriver<T> {
     }
 }
 
+/// Streams run in their own tasks. If the driver is canceled, as for a revoked client, nothing else would end them.
+impl<T> Drop for MuxDriver<T> {
+    fn drop(&mut self) {
+        self.shared.lock_state().close(MuxError::Closed);
+    }
+}
+
 /// Handle to a mux client connection.
 pub(crate) struct MuxClientConnection {
     shared: Arc<SharedMuxConnection>,

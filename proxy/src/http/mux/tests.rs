@@ -388,3 +388,13 @@ fn reset_never_makes_a_processed_request_look_refused() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn canceling_the_driver_fails_its_streams() {
+    let version = MuxVersion::from_alpn(Some(mesh::identity::ALPN_MUX[0])).unwrap();
+    let link = Link::open(version, NEAR).await;
+    let mut body = link.request(0, 64 * MIB).await;
+    drop(link);
+    let failed = async { while poll_fn(|cx| body.poll_frame(cx)).await.is_ok() {} };
+    timeout(HOUR, failed).await.unwrap();
+}
