@@ -10,6 +10,7 @@ mod svid;
 pub(crate) mod testing;
 mod tls;
 pub mod token;
+mod verified_peer;
 mod verify;
 
 pub use application::{APPLICATION_UNIT, is_application_certificate};
@@ -20,6 +21,7 @@ pub use source::{BootstrapTrust, IdentityError, LocalIdentity};
 pub use svid::{Svid, SvidError, replace_private_file, write_private_file};
 pub use tls::{ClientAuth, ExpectedPeer};
 pub use token::{JoinToken, TokenError, TokenKind, TokenSecret};
+pub use verified_peer::VerifiedPeer;
 pub use verify::{CertVerifyError, PeerSide, leaf_dns_name, leaf_expiry, peer_spiffe_id, validate_leaf_cert};
 
 #[doc(hidden)]

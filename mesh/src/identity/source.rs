@@ -1,7 +1,13 @@
 //! The process's SVID and trust bundles, both replaceable at run time. Handshakes use the latest of each. A bundle
 //! change starts a new generation of TLS configurations.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -12,7 +18,7 @@ use tokio::sync::watch;
 use super::{
     ALPN_H2, Alpn, BundleError, CertVerifyError, ClientAuth, ExpectedPeer, PeerSide, RevocationId, RevocationSet,
     SpiffeId, Svid, TrustBundle, TrustDomain, sni,
-    tls::{self, SvidResolver, TlsConfigCache, TlsVersions},
+    tls::{self, SvidResolver, TlsConfigCache, TlsProfile},
     verify::{self, TrustStore},
 };
 use crate::{
@@ -44,6 +50,8 @@ struct IdentityState {
     trust: Arc<TrustStore>,
     configs: ArcSwap<TlsConfigCache>,
     changed: watch::Sender<u64>,
+    /// The last generation that changed trust anchors, as opposed to revocations.
+    anchors_generation: AtomicU64,
     /// Serializes writers. Readers never take it.
     write_lock: Mutex<()>,
 }
@@ -62,6 +70,7 @@ impl LocalIdentity {
             trust,
             configs: ArcSwap::default(),
             changed: watch::Sender::new(0),
+            anchors_generation: AtomicU64::new(0),
             write_lock: Mutex::new(()),
         })))
     }
@@ -99,8 +108,19 @@ impl LocalIdentity {
         let bundles: Vec<_> = view.foreign_domains().values().map(|domain| &domain.bundle).collect();
         let _guard = self.0.write_lock.lock();
         if self.0.trust.replace_foreign(&bundles) {
-            self.0.changed.send_modify(|generation| *generation += 1);
+            self.announce_new_anchors();
         }
+    }
+
+    fn announce_new_anchors(&self) {
+        self.0.changed.send_modify(|generation| {
+            *generation += 1;
+            self.0.anchors_generation.store(*generation, Ordering::SeqCst);
+        });
+    }
+
+    pub(super) fn anchors_generation(&self) -> u64 {
+        self.0.anchors_generation.load(Ordering::SeqCst)
     }
 
     /// Replaces the revoked identities. A change starts a new generation.
@@ -137,7 +157,7 @@ impl LocalIdentity {
         let changed = self.0.trust.replace(bundles, Some(&self.trust_domain()));
         if changed {
             self.0.configs.store(Arc::default());
-            self.0.changed.send_modify(|generation| *generation += 1);
+            self.announce_new_anchors();
         }
         changed
     }
@@ -152,14 +172,14 @@ impl LocalIdentity {
     /// Returns the TLS server configuration, cached per generation.
     #[must_use]
     pub fn server_config(&self, client_auth: ClientAuth, alpn: Alpn) -> Arc<rustls::ServerConfig> {
-        self.cached_server_config(client_auth, alpn, TlsVersions::Tls12And13)
+        self.cached_server_config(client_auth, alpn, TlsProfile::DataPlane)
     }
 
     /// Returns the TLS server configuration for control plane connections (TLS 1.3 and HTTP/2 only), cached per
     /// generation. It accepts revoked clients, so that the server can tell them why it refuses their calls.
     #[must_use]
     pub fn control_config(&self, client_auth: ClientAuth) -> Arc<rustls::ServerConfig> {
-        self.cached_server_config(client_auth, ALPN_H2, TlsVersions::Tls13Only)
+        self.cached_server_config(client_auth, ALPN_H2, TlsProfile::ControlPlane)
     }
 
     /// Builds a TLS server configuration that asks for no client certificate.
@@ -168,9 +188,9 @@ impl LocalIdentity {
         Arc::new(tls::build_public_server_config(&self.0.own))
     }
 
-    fn cached_server_config(&self, auth: ClientAuth, alpn: Alpn, versions: TlsVersions) -> Arc<rustls::ServerConfig> {
-        tls::get_or_build_config(&self.0.configs.load().servers, (auth, alpn, versions), || {
-            tls::build_server_config(&self.0.own, &self.0.trust, auth, alpn, versions)
+    fn cached_server_config(&self, auth: ClientAuth, alpn: Alpn, profile: TlsProfile) -> Arc<rustls::ServerConfig> {
+        tls::get_or_build_config(&self.0.configs.load().servers, (auth, alpn, profile), || {
+            tls::build_server_config(&self.0.own, &self.0.trust, auth, alpn, profile)
         })
     }
 

@@ -24,22 +24,22 @@ use super::{Alpn, Svid, crypto::crypto_provider, verify::TrustStore};
 /// Maximum cached configurations per generation. The cache is cleared when it is full.
 const CONFIGS_MAX: usize = 1_024;
 
-/// The TLS versions to enable.
+/// The kind of connections that a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum TlsVersions {
+pub(super) enum TlsProfile {
     /// TLS 1.3 only, between Isthmus processes. Rules out renegotiation and older cipher suites.
-    Tls13Only,
+    ControlPlane,
     /// TLS 1.3 and 1.2, between workloads, since Istio peers may only support 1.2.
-    Tls12And13,
+    DataPlane,
 }
 
 const TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-impl TlsVersions {
-    const fn list(self) -> &'static [&'static rustls::SupportedProtocolVersion] {
+impl TlsProfile {
+    const fn versions(self) -> &'static [&'static rustls::SupportedProtocolVersion] {
         match self {
-            Self::Tls13Only => TLS13_ONLY,
-            Self::Tls12And13 => rustls::ALL_VERSIONS,
+            Self::ControlPlane => TLS13_ONLY,
+            Self::DataPlane => rustls::ALL_VERSIONS,
         }
     }
 }
@@ -82,7 +82,7 @@ impl ResolvesClientCert for SvidResolver {
 /// is kept.
 #[derive(Debug, Default)]
 pub(super) struct TlsConfigCache {
-    pub(super) servers: TlsConfigsByKey<(ClientAuth, Alpn, TlsVersions), rustls::ServerConfig>,
+    pub(super) servers: TlsConfigsByKey<(ClientAuth, Alpn, TlsProfile), rustls::ServerConfig>,
     pub(super) clients: TlsConfigsByKey<(ExpectedPeer, Alpn), rustls::ClientConfig>,
 }
 
@@ -114,17 +114,17 @@ pub(super) fn build_server_config(
     trust: &Arc<TrustStore>,
     client_auth: ClientAuth,
     alpn: Alpn,
-    versions: TlsVersions,
+    profile: TlsProfile,
 ) -> rustls::ServerConfig {
     let verifier = SpiffeVerifier {
         trust: Arc::clone(trust),
         expect: None,
         client_auth,
         // The control plane refuses a revoked client after the handshake, with a reason.
-        refuses_revoked: versions != TlsVersions::Tls13Only,
+        refuses_revoked: profile == TlsProfile::DataPlane,
     };
     let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
-        .with_protocol_versions(versions.list())
+        .with_protocol_versions(profile.versions())
         .expect("the provider has suites for TLS 1.2 and 1.3")
         .with_client_cert_verifier(Arc::new(verifier))
         .with_cert_resolver(Arc::clone(own) as Arc<dyn ResolvesServerCert>);

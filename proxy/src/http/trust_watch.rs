@@ -7,10 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use mesh::{
-    identity::{CertVerifyError, LocalIdentity, PeerSide},
-    runtime::clock,
-};
+use mesh::identity::{CertVerifyError, LocalIdentity, PeerSide, VerifiedPeer};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 use tracing::info;
@@ -33,11 +30,11 @@ impl ServerTrustWatch {
         mut changes: watch::Receiver<u64>,
     ) -> Self {
         let chain: Vec<CertificateDer<'static>> = chain.iter().map(|der| der.clone().into_owned()).collect();
-        let since = clock::wall();
+        let mut server = VerifiedPeer::new(identity, PeerSide::Server, chain, &changes);
         let loss: TrustLoss = Box::pin(async move {
             loop {
-                changes.changed().await.expect("`identity` holds the sender");
-                if let Err(error) = identity.reverify_peer(&chain, PeerSide::Server, since) {
+                changes.changed().await.expect("`server` holds the sender");
+                if let Err(error) = server.recheck() {
                     return error;
                 }
             }

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use http::HeaderValue;
 use mesh::{
     identity::{
-        self, ALPN_H2, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, Alpn, ClientAuth, PeerSide, PodSni, SpiffeId, leaf_dns_name,
+        self, ALPN_H2, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, Alpn, ClientAuth, PeerSide, PodSni, SpiffeId, VerifiedPeer,
+        leaf_dns_name,
     },
-    model::{Protocol, Timestamp, infer_pod_owner},
+    model::{Protocol, infer_pod_owner},
     net::{
         close::reset_after_delivery,
         keyed_counter::KeyLimitReached,
@@ -88,7 +89,6 @@ pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>
 struct AdmittedCaller {
     caller: SpiffeId,
     chain: Vec<CertificateDer<'static>>,
-    since: Timestamp,
     /// `None` for a port of the pod that belongs to no service.
     service: Option<InboundService>,
 }
@@ -316,7 +316,6 @@ async fn handshake_and_admit(
     let admitted = AdmittedCaller {
         caller,
         chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
-        since: clock::wall(),
         service: service.cloned(),
     };
     let connection = AdmittedConnection {
@@ -342,6 +341,7 @@ fn select_alpn(hello: &rustls::server::ClientHello<'_>, protocol: Protocol) -> A
 /// Waits until the client loses access: it is revoked, its trust anchors are removed, or the service is no longer
 /// exported to its region.
 async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Receiver<u64>, let_in: AdmittedCaller) {
+    let mut client = VerifiedPeer::new(shared.identity.clone(), PeerSide::Client, let_in.chain, &trust);
     let mut views = shared.views.clone();
     let own = shared.identity.trust_domain();
     loop {
@@ -350,8 +350,7 @@ async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Recei
             // Exports only affect clients in other trust domains, so the rest need not wake up for each view.
             changed = views.changed(), if let_in.caller.trust_domain() != own => changed.is_ok(),
         };
-        let AdmittedCaller { chain, since, .. } = &let_in;
-        let trusted = shared.identity.reverify_peer(chain, PeerSide::Client, *since);
+        let trusted = client.recheck();
         let service = let_in.service.as_ref();
         let authorized = admit::check_caller(Some(&let_in.caller), &own, &shared.views.load(), service);
         if trusted.is_err() || authorized.is_err() {

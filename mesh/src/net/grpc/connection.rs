@@ -21,18 +21,14 @@ use tracing::info;
 
 use super::{GrpcCaller, coalesce::CoalescingStream};
 use crate::{
-    identity::{CertVerifyError, LocalIdentity, PeerSide, leaf_expiry},
+    identity::{CertVerifyError, LocalIdentity, PeerSide, VerifiedPeer, leaf_expiry},
     model::Timestamp,
-    runtime::{Shutdown, clock},
+    runtime::Shutdown,
 };
 
-/// Verifies a connection's peer again whenever the trust bundles change.
+/// Verifies a connection's peer again whenever trust bundles or revocations change.
 pub(super) struct PeerRevalidator {
-    identity: LocalIdentity,
-    /// Whether the peer is the client or the server.
-    side: PeerSide,
-    chain: Vec<CertificateDer<'static>>,
-    since: Timestamp,
+    peer: VerifiedPeer,
     changes: WatchStream<u64>,
     swept: Counter,
 }
@@ -47,10 +43,7 @@ impl PeerRevalidator {
         swept: Counter,
     ) -> Self {
         Self {
-            identity,
-            side,
-            chain,
-            since: clock::wall(),
+            peer: VerifiedPeer::new(identity, side, chain, &changed),
             changes: WatchStream::from_changes(changed),
             swept,
         }
@@ -58,7 +51,7 @@ impl PeerRevalidator {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Result<(), CertVerifyError> {
         while let Poll::Ready(Some(_)) = Pin::new(&mut self.changes).poll_next(cx) {
-            self.identity.reverify_peer(&self.chain, self.side, self.since)?;
+            self.peer.recheck()?;
         }
         Ok(())
     }
@@ -93,7 +86,7 @@ impl GrpcConnection {
 
     /// Returns when the peer's certificate expires, if it presented one.
     pub(super) fn peer_expiry(&self) -> Option<Timestamp> {
-        leaf_expiry(self.revalidator.as_ref()?.chain.first()?)
+        leaf_expiry(self.revalidator.as_ref()?.peer.leaf()?)
     }
 
     /// Fails if the connection was aborted or its peer is no longer trusted. Called from `poll_read`, because an HTTP/2
