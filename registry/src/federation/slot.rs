@@ -35,8 +35,8 @@ pub struct PeerStatus {
     pub version: String,
     /// How far the peer's clock is ahead of this node's, measured by the last ping.
     pub clock_ahead_ms: Option<i64>,
-    /// The peer runs an earlier release on at least one node.
-    pub ignores_revocations: bool,
+    /// False if any node of the peer runs an earlier release; `None` before its first digest.
+    pub enforces_revocations: Option<bool>,
     /// Revocations that the peer keeps from before this region was restored.
     pub lost_revocations: Vec<RevocationId>,
 }
@@ -238,7 +238,7 @@ impl PeerSlotGuard {
     pub(super) fn record_revocation_status(&self, digest: &Digest) {
         let lost = digest.lost_revocations.iter().take(LOST_MAX);
         self.update_status(|status| {
-            status.ignores_revocations = !digest.enforces_revocations;
+            status.enforces_revocations = Some(digest.enforces_revocations);
             status.lost_revocations = lost.filter_map(|id| id.parse().ok()).collect();
         });
     }

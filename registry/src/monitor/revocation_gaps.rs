@@ -75,8 +75,10 @@ fn list_peer_gaps(
     revision: Revision,
 ) -> Vec<RevocationGap> {
     let who = format!("region {peer}");
-    let cause = match (status.acknowledged < revision, status.connected) {
-        _ if status.ignores_revocations && revision.0 > 0 => Some(GapCause::Outdated),
+    let is_unconfirmed = status.acknowledged < revision || status.enforces_revocations.is_none();
+    let cause = match (is_unconfirmed, status.connected) {
+        _ if revision.0 == 0 => None,
+        _ if status.enforces_revocations == Some(false) => Some(GapCause::Outdated),
         (true, true) => Some(GapCause::Pending),
         (true, false) => Some(GapCause::PeerUnreachable),
         (false, _) => None,
@@ -105,18 +107,19 @@ mod tests {
     #[test]
     fn peer_counts_only_if_it_enforces_and_has_acknowledged() {
         let state = TestCatalog::new("eu").state;
-        for (connected, acknowledged, ignores_revocations, lost, expected) in [
-            (false, 5, false, None, ""),
-            (true, 4, false, None, "pending"),
-            (false, 4, false, None, "unreachable"),
-            (true, 5, true, None, "outdated"),
-            (true, 5, false, Some("eu.test/workload/pay"), "lost"),
-            (true, 5, false, Some("ap.test/workload/pay"), ""),
+        for (connected, acknowledged, enforces_revocations, lost, expected) in [
+            (false, 5, Some(true), None, ""),
+            (true, 4, Some(true), None, "pending"),
+            (true, 5, None, None, "pending"),
+            (false, 4, Some(true), None, "unreachable"),
+            (true, 5, Some(false), None, "outdated"),
+            (true, 5, Some(true), Some("eu.test/workload/pay"), "lost"),
+            (true, 5, Some(true), Some("ap.test/workload/pay"), ""),
         ] {
             let status = PeerStatus {
                 connected,
                 acknowledged: Revision(acknowledged),
-                ignores_revocations,
+                enforces_revocations,
                 lost_revocations: lost.into_iter().map(parse_id).collect(),
                 ..PeerStatus::default()
             };

@@ -464,5 +464,13 @@ async fn revoked_identity_gets_no_certificate_for_any_token() {
             .unwrap();
         issue_svid_for_pod(&region, token, "", pod).await.unwrap();
     }
+    let request = admin::RevokeRequest {
+        kind: "workload".to_owned(),
+        name: "shop/cart-bare".to_owned(),
+        force: true,
+        ..admin::RevokeRequest::default()
+    };
+    let refused = operator.revoke(request).await.unwrap_err();
+    assert!(refused.message().contains("revoke account shop/cart"), "{refused}");
     region.shutdown().await;
 }

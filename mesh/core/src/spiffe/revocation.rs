@@ -58,7 +58,7 @@ impl RevocationId {
                 let id = domain.workload_id(&Namespace::parse(namespace)?, &ServiceAccount::parse(account)?);
                 if id == system::registry_id(domain) || id == system::operator_id(domain) {
                     return Err(invalid(
-                        "cannot be revoked without locking the region out; use `isthmus ca rotate`",
+                        "cannot be revoked without locking the region out; see docs/guides/revocation.md",
                     ));
                 }
             }

@@ -14,7 +14,7 @@ use crate::{
     authority::OPERATOR_LIFETIME,
     catalog::{
         CatalogCommand, CatalogState, CommandRejection, REVOCATION_LEVEL, RevocationChange, RevocationRecord,
-        TokenGrant, TokenRecord, WorkloadAccount,
+        TokenGrant, TokenRecord, WorkloadAccount, WorkloadLease,
     },
     cluster_rpc::NodeClients,
     context::ApiResult,
@@ -41,6 +41,7 @@ impl AdminHandler {
             return Err(ProposeError::Level { needs, level }.into());
         }
         self.check_certificates_can_match(&before, &id)?;
+        self.check_pod_has_sidecar(&id, &request.name).await?;
         self.check_guards(&before, &id, &request)?;
         let change = RevocationChange::Revoke {
             id: id.clone(),
@@ -97,10 +98,23 @@ impl AdminHandler {
         let call = |mut admin: AdminClient<_>| async move {
             admin.get_revocation_gaps(pb::RevocationGapsRequest { revision }).await
         };
-        let mut nodes = NodeClients::default();
+        let find_leader = || {
+            self.parts
+                .replica
+                .nodes()
+                .into_iter()
+                .find(|it| it.leader)
+                .map(|it| it.id)
+        };
+        let (leader, mut nodes) = (find_leader(), NodeClients::default());
         let others = nodes.query_all(&self.parts, call).await;
         let mut gaps = revocation_gaps::list_gaps(&self.parts, Revision(revision));
         gaps.extend(others.into_iter().flat_map(|list| list.gaps));
+        // Only the leader reports on peers, so none may have done so during an election.
+        self.read_catalog(Some(options)).await?;
+        if revision > 0 && (leader.is_none() || leader != find_leader()) {
+            gaps.push(GapCause::Pending.at("the leader".to_owned()));
+        }
         for address in nodes.unresponsive.iter().filter(|_| revision > 0) {
             gaps.push(GapCause::NodeUnreachable.at(format!("node {address}")));
         }
@@ -180,10 +194,28 @@ impl AdminHandler {
             && state.recorded_operators().all(|known| known != id);
         if is_unnamed || system_account(id) == Some(system::VIEWER) {
             let problem = "stands for credentials from Kubernetes or a node, which name no operator; revoke account \
-                           isthmus-system/operator-read or isthmus-system/operator-operate, or use `isthmus ca rotate`";
+                           isthmus-system/operator-read or isthmus-system/operator-operate, or see docs/guides/revocation.md";
             return Err(invalid_field("name", format!("{:?} {problem}", id.name())));
         }
         Ok(())
+    }
+
+    /// The ID that NAMESPACE/POD stands for is in no certificate of a pod behind the shared proxy.
+    async fn check_pod_has_sidecar(&self, id: &RevocationId, name: &str) -> ApiResult<()> {
+        let (RevocationKind::Workload, Some((namespace, pod)), Some(pods)) =
+            (id.kind(), name.split_once('/'), &self.parts.pods)
+        else {
+            return Ok(());
+        };
+        let namespace = check_parsed_field("name", Namespace::parse(namespace))?;
+        let Ok(holder) = pods.bare(&namespace, pod).await else {
+            return Ok(());
+        };
+        let command = format!("isthmus revoke account {namespace}/{}", holder.service_account);
+        Err(invalid_field(
+            "name",
+            format!("pod {name} has no sidecar, and so no fixed workload ID; use `{command}`"),
+        ))
     }
 
     /// Even `--force` cannot revoke the caller: the call would be cut before its audit line and its confirmation.
@@ -207,6 +239,9 @@ impl AdminHandler {
                 "is a system account, which all gateways, controllers or operators of a role share; use --force",
             );
         }
+        if find_lease(state, id).is_some_and(|lease| state.is_legacy_workload(&lease.id, &lease.identity)) {
+            return refuse("dates from 0.1.0, whose certificates name no workload; revoke its account, or use --force");
+        }
         let known = list_known_names(state, id.kind());
         if known.contains(id.name()) || state.revocation(id).is_some() {
             return Ok(());
@@ -226,8 +261,12 @@ impl AdminHandler {
                 "check the audit log: an administrator's snapshots, and tokens that were already used, stay valid";
             return Some(note.to_owned());
         }
-        let workload = WorkloadId::parse(id.name()).ok()?;
-        let account = WorkloadAccount::from_lease(&state.workload(&workload)?.lease).to_string();
+        let Some(lease) = find_lease(state, id) else {
+            let is_unknown = state.revocation(id).is_none() && !list_known_names(state, id.kind()).contains(id.name());
+            return is_unknown
+                .then(|| "the name matches no registered workload; check that it is the right one".to_owned());
+        };
+        let account = WorkloadAccount::from_lease(lease).to_string();
         let source = if list_token_accounts(state).any(|granted| granted == account) {
             "a join token that is still valid"
         } else {
@@ -262,6 +301,13 @@ impl AdminHandler {
 /// The service account, if `id` is an account of the system namespace.
 fn system_account(id: &RevocationId) -> Option<&str> {
     id.name().strip_prefix(system::NAMESPACE)?.strip_prefix('/')
+}
+
+fn find_lease<'a>(state: &'a CatalogState, id: &RevocationId) -> Option<&'a WorkloadLease> {
+    let workload = WorkloadId::parse(id.name())
+        .ok()
+        .filter(|_| id.kind() == RevocationKind::Workload)?;
+    Some(&*state.workload(&workload)?.lease)
 }
 
 fn list_known_names(state: &CatalogState, kind: RevocationKind) -> BTreeSet<String> {
