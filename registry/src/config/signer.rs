@@ -9,6 +9,8 @@ use super::{BUNDLE_REFRESH_HINT, ListenConfig, read_bounded_duration, read_secti
 use crate::authority::{VaultLogin, VaultSigner, rotate::RotationTiming};
 
 const DAY_SECONDS: u64 = 24 * 3600;
+/// Nodes copy a new anchor to the operator's credentials and to Kubernetes only every 5 s.
+const PUBLISH_SECONDS_MIN: u64 = 8;
 
 /// The `[signer]` table: the service that signs and renews the issuing certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +43,9 @@ impl fmt::Display for SignerBackend {
 pub(super) fn read_rotation(section: &ConfigSection, listen: &ListenConfig, workload: Duration) -> RotationTiming {
     let default = RotationTiming::default();
     // Consumers of the bundle endpoint lock themselves out if they miss a new anchor.
-    let least = listen.bundle.map_or(1, |_| 5 * BUNDLE_REFRESH_HINT.as_secs());
+    let least = listen
+        .bundle
+        .map_or(PUBLISH_SECONDS_MIN, |_| 5 * BUNDLE_REFRESH_HINT.as_secs());
     let (publish, withdraw) = (default.published_min.as_secs(), default.certificate_max.as_secs());
     RotationTiming {
         published_min: read_bounded_duration(section, "publish_wait", (publish, least, 30 * DAY_SECONDS)),

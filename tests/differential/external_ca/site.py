@@ -9,9 +9,9 @@ from typing import Any
 from differential.external_ca.company import OpenSslCa, openssl
 from differential.mesh import Mesh, SetupError, wait_until
 
-# The shortest lifetime that the registry accepts.
-FAST_ROTATION = "[certificates]\nlifetime = '60s'\n[rotation]\npublish_wait = '3s'\nwithdraw_wait = '60s'\n"
-# The shortest that goes with it. Renewal is due after about two minutes.
+# The shortest times that the registry accepts.
+FAST_ROTATION = "[certificates]\nlifetime = '60s'\n[rotation]\npublish_wait = '8s'\nwithdraw_wait = '60s'\n"
+# About the shortest that goes with them. Renewal is due after about two minutes.
 SHORT_LIFETIME = "190s"
 
 

@@ -159,7 +159,7 @@ impl AdminHandler {
         let mut waits_for: Vec<String> = Vec::new();
         let next = match (step, stage) {
             (None, _) => "the region has no certificate authority yet".to_owned(),
-            (Some(RotationAction::WaitFor(_)), _) if !is_leader => {
+            (Some(RotationAction::WaitFor(_) | RotationAction::SignWithNew), _) if !is_leader => {
                 "waiting until every node and peer has the new root; the leader lists the missing ones".to_owned()
             }
             (Some(RotationAction::WaitFor(regions)), _) if regions.contains(&parts.config.region) => {

@@ -213,7 +213,7 @@ fn build_status_warnings(facts: &StatusWarningInputs<'_>) -> Vec<String> {
     {
         out.push(format!(
             "the region's issuing certificate expires in {} days; renew it: isthmus ca rotate, or put the root's key back on a \
-             node",
+             node; under an external CA: isthmus ca request",
             ends.since(facts.now).as_secs() / 86_400
         ));
     }
