@@ -335,7 +335,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 32;
+const KINDS: usize = 33;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");
