@@ -26,7 +26,7 @@ pub enum CertificateRequestOutcome {
         roots: String,
     },
     Pending(String),
-    /// The request is kept, and not repeated until somebody deletes it.
+    /// The request is kept, and not repeated until it is deleted.
     Denied(String),
     Failed(String),
 }

@@ -61,7 +61,7 @@ fn is_app_mesh(document: &Value) -> bool {
 }
 
 impl SourceMesh {
-    /// Goes by the API group, because the meshes use the same names for different kinds.
+    /// Uses the API group, because the meshes use the same names for different kinds.
     #[must_use]
     pub fn detect(document: &Value) -> Option<Self> {
         match document["apiVersion"].as_str() {

@@ -51,7 +51,7 @@ pub(super) fn bind_socket(path: &Path, access: FileAccess) -> io::Result<UnixLis
     }
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
-    // Nobody can connect before `listen`.
+    // No client can connect before `listen`.
     fs::set_permissions(path, access.restrict(0o666))?;
     socket.listen(BACKLOG)
 }

@@ -44,7 +44,7 @@ impl fmt::Display for RevocationKind {
 pub struct RevocationId(Arc<str>);
 
 impl RevocationId {
-    /// Fails if `name` is not valid for `kind`, or is an account without which nobody could undo the revocation.
+    /// Fails if `name` is not valid for `kind`, or is an account that is needed to undo a revocation.
     pub fn new(domain: &TrustDomain, kind: RevocationKind, name: &str) -> Result<Self, IdError> {
         let invalid = |problem| IdError::new(kind.as_str(), name, problem);
         match kind {

@@ -36,7 +36,7 @@ impl Callers {
         }
     }
 
-    /// May be anybody, so nobody is allowed and everybody denied.
+    /// Could be any client, so it matches none when allowing and all when denying.
     pub(super) fn unknown() -> Self {
         Self {
             possible: vec!["*".to_owned()],

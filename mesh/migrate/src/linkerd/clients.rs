@@ -1,5 +1,5 @@
 //! Converts Linkerd's descriptions of clients to the `source` items of a policy. A client must match one item, so an
-//! empty list allows nobody. Deterministic, no I/O.
+//! empty list allows no client. Deterministic, no I/O.
 
 use mesh_core::rules::IpRange;
 use serde_json::{Value, json};

@@ -33,7 +33,7 @@ impl TenantAdmin {
             return Err(self.scope.refuse("a tap needs one of your services or a request ID"));
         }
         self.scope.check_service_filter(&tap.service)?;
-        // Clients choose the ID, and whoever knows one can poll that tap. Give each tenant IDs of its own.
+        // Clients choose the ID, and the ID is enough to poll a tap. Give each tenant IDs of its own.
         let digest = Sha256::digest(format!("{}/{}", self.scope.tenant, tap.id));
         tap.id = digest
             .iter()

@@ -5,7 +5,7 @@ use mesh::model::Timestamp;
 use super::{DiagnosisContext, DoctorCheckFindings};
 use crate::render::{format_duration, non_empty_or};
 
-/// Yields nothing without a foreign trust domain, or without a quorum, when nobody polls.
+/// Yields nothing without a foreign trust domain, or without a quorum, because only a leader polls.
 pub(super) fn check_foreign_bundles(case: &DiagnosisContext<'_>) -> DoctorCheckFindings {
     let mut findings = DoctorCheckFindings::new("spiffe");
     let current = case.reports.iter().find(|report| report.facts.no_quorum.is_none());
