@@ -38,8 +38,8 @@ pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::may_dial_cluster_ip;
 pub use delegate::{find_delegation_partners, find_required_exports, merge_delegated_rules};
 pub use egress::{
-    EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes, EgressGatewayTarget,
-    EgressRoutes, EgressRoutesCache, ExternalRoute,
+    AuthServiceEgress, EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes,
+    EgressGatewayTarget, EgressRoutes, EgressRoutesCache, ExternalRoute,
 };
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
 pub use explain::{ExplanationRow, RouteExplanation, RuleExplanation, explain_routing, explain_rule};

@@ -26,7 +26,7 @@ use super::{
     dial::{DialError, connect_any_address},
     http_client, roots,
 };
-use crate::identity::CertVerifyError;
+use crate::{identity::CertVerifyError, model::ObjectId};
 
 /// Maximum size of a fetched document. A large JWKS has about ten keys of 1 to 2 KB each.
 const BYTES_MAX: usize = 256 * 1024;
@@ -41,6 +41,8 @@ pub enum FetchError {
     Resolve(String, #[source] io::Error),
     #[error("{0} resolves to a link-local address, which is not allowed")]
     LinkLocal(String),
+    #[error("the guardrail {1} does not allow {0}; add the host to it")]
+    Denied(String, Box<ObjectId>),
     #[error(transparent)]
     Dial(#[from] DialError),
     #[error("no system CA certificates found; install ca-certificates")]
@@ -71,18 +73,27 @@ enum FetchResponse {
     Redirect(Uri),
 }
 
-/// Fetches a document by URL. `timeout` includes all redirects.
-pub async fn fetch_document(address: &str, timeout: Duration) -> Result<Bytes, FetchError> {
-    fetch_document_with_tls(address, timeout, None).await
-}
-
-/// Like [`fetch_document`], but verifies every server with `tls` instead of the system's roots, if it is given.
+/// Fetches a document by URL. `timeout` includes all redirects. Without `tls`, the system's roots verify servers.
 pub async fn fetch_document_with_tls(
     address: &str,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
 ) -> Result<Bytes, FetchError> {
-    let fetched = tokio::time::timeout(timeout, follow_redirects(address, timeout, tls, pick_allowed_addresses)).await;
+    fetch_checked_document(address, timeout, tls, &|_| Ok(())).await
+}
+
+/// Refuses a URL before its host is resolved.
+pub type UrlCheck<'a> = &'a (dyn Fn(&Uri) -> Result<(), FetchError> + Sync);
+
+/// Like [`fetch_document_with_tls`], but `address` and the target of each redirect must pass `check`.
+pub async fn fetch_checked_document(
+    address: &str,
+    timeout: Duration,
+    tls: Option<Arc<ClientConfig>>,
+    check: UrlCheck<'_>,
+) -> Result<Bytes, FetchError> {
+    let fetch = follow_redirects(address, timeout, tls, check, pick_allowed_addresses);
+    let fetched = tokio::time::timeout(timeout, fetch).await;
     fetched.unwrap_or(Err(FetchError::TimedOut(timeout)))
 }
 
@@ -91,10 +102,12 @@ async fn follow_redirects(
     address: &str,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
+    check: UrlCheck<'_>,
     pick_address: impl Fn(&str, Vec<SocketAddr>) -> Result<Vec<SocketAddr>, FetchError>,
 ) -> Result<Bytes, FetchError> {
     let mut uri: Uri = address.parse().map_err(|_| FetchError::Address(address.to_owned()))?;
     for _ in 0..=REDIRECTS_MAX {
+        check(&uri)?;
         match send_get_request(&uri, connect(&uri, timeout, tls.clone(), &pick_address).await?).await? {
             FetchResponse::Document(document) => return Ok(document),
             FetchResponse::Redirect(target) => uri = target,
@@ -261,10 +274,10 @@ mod tests {
             left => ([301, 302, 303, 307, 308][left % 5], format!("/{}", left - 1)),
         };
         let (server, requests) = start_server(&tasks, count_down).await;
-        let document = fetch_document(&format!("http://{server}/{REDIRECTS_MAX}"), TIMEOUT).await;
+        let document = fetch_document_with_tls(&format!("http://{server}/{REDIRECTS_MAX}"), TIMEOUT, None).await;
         assert_eq!(document.unwrap(), "/0");
         assert_eq!(requests.swap(0, Ordering::Relaxed), 11);
-        let endless = fetch_document(&format!("http://{server}/1000"), TIMEOUT).await;
+        let endless = fetch_document_with_tls(&format!("http://{server}/1000"), TIMEOUT, None).await;
         assert!(matches!(endless, Err(FetchError::TooManyRedirects)), "{endless:?}");
         assert_eq!(requests.load(Ordering::Relaxed), 11);
         tasks.shutdown().trigger();
@@ -280,10 +293,16 @@ mod tests {
             addresses.retain(|address| *address != target);
             pick_allowed_addresses(host, addresses)
         };
-        let refused = follow_redirects(&url, TIMEOUT, None, refuse_target).await;
+        let refused = follow_redirects(&url, TIMEOUT, None, &|_| Ok(()), refuse_target).await;
         assert!(matches!(refused, Err(FetchError::LinkLocal(_))), "{refused:?}");
+        let only_issuer = |url: &Uri| match url.port_u16() == Some(issuer.port()) {
+            true => Ok(()),
+            false => Err(FetchError::Address(url.to_string())),
+        };
+        let refused = fetch_checked_document(&url, TIMEOUT, None, &only_issuer).await;
+        assert!(matches!(refused, Err(FetchError::Address(url)) if url.ends_with("/moved")));
         assert_eq!(requests.load(Ordering::Relaxed), 0);
-        assert_eq!(fetch_document(&url, TIMEOUT).await.unwrap(), "/moved");
+        assert_eq!(fetch_document_with_tls(&url, TIMEOUT, None).await.unwrap(), "/moved");
         tasks.shutdown().trigger();
     }
 
@@ -295,7 +314,7 @@ mod tests {
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let both =
             |host: &str, _: Vec<SocketAddr>| pick_allowed_addresses(host, vec![closed.local_addr().unwrap(), server]);
-        let document = follow_redirects(&format!("http://{server}/keys"), TIMEOUT, None, both).await;
+        let document = follow_redirects(&format!("http://{server}/keys"), TIMEOUT, None, &|_| Ok(()), both).await;
         assert_eq!(document.unwrap(), "/keys");
         tasks.shutdown().trigger();
     }

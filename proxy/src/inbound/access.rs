@@ -29,6 +29,7 @@ use mesh::{
     model::{Labels, Namespace, View},
     ops::MetricsRegistry,
     quota::GcraLimiter,
+    route::AuthServiceEgress,
     rules::access::{
         self, AccessPolicies, AuditNote, DecisionReason, EffectiveMtlsModes, IngressClient, JwtClaims, NormalizedPath,
         PolicyWorkload, PriorityClass,
@@ -66,6 +67,8 @@ pub(crate) struct InboundAuthorizer {
     generation: watch::Sender<u64>,
     keyring: JwtAuthenticator,
     providers: ExtAuthzClient,
+    /// Which issuers and providers the proxy may contact.
+    egress: Arc<ArcSwap<AuthServiceEgress>>,
     unreadable: UnreadableConfigReporter,
     spending: Arc<UsageReporter>,
     metrics: MetricsRegistry,
@@ -166,6 +169,7 @@ impl InboundAuthorizer {
             generation: watch::Sender::new(0),
             keyring: JwtAuthenticator::default(),
             providers: ExtAuthzClient::default(),
+            egress: Arc::default(),
             unreadable: UnreadableConfigReporter::default(),
             spending: Arc::clone(spending),
             metrics: metrics.clone(),
@@ -185,7 +189,9 @@ impl InboundAuthorizer {
 
     fn set_policies(&self, view: &View, access: Option<AccessPolicies>) {
         let issuers = access.as_ref().map_or(&[][..], |access| access.issuers());
-        self.keyring.set_issuers(issuers, &self.tasks);
+        let egress = AuthServiceEgress::compile(view, &self.workload.borrow().namespace);
+        self.egress.store(Arc::new(egress));
+        self.keyring.set_issuers(issuers, &self.egress, &self.tasks);
         self.current.store(access.map(Arc::new));
         self.unreadable.report(view, &self.metrics, &self.spending);
         self.generation.send_modify(|generation| *generation += 1);
@@ -333,6 +339,11 @@ impl InboundAuthorizer {
                 let error = "there is no ExternalAuthorization of that name";
                 return deny(DenialResponse::provider_failed(&because, error), because);
             };
+            // Also with `failOpen`, or the guardrail would turn authorization off.
+            if let Err(guardrail) = self.egress.load().check_provider(&provider, clock::wall()) {
+                let error = format!("the guardrail {guardrail} does not allow its address");
+                return deny(DenialResponse::provider_failed(&because, &error), because);
+            }
             let request = CheckedRequest {
                 origin,
                 own_id: &self.own_id,

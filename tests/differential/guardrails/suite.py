@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 
 from differential.edge.checks.site import CheckError
-from differential.guardrails import enforcement, reporting
+from differential.guardrails import auth_services, enforcement, reporting
 from differential.guardrails.shop import Shop
 from differential.mesh import Mesh
 
@@ -21,6 +21,7 @@ def run(args: argparse.Namespace) -> int:
             reporting.check_serving_regions(shop)
             enforcement.check_loosening(shop)
             reporting.check_differences(shop)
+            auth_services.check_auth_services(shop)
             if args.previous:
                 enforcement.check_older_proxy(shop, args.previous)
             enforcement.check_expiry_without_registry(shop)

@@ -2,6 +2,7 @@
 //! [`EgressRoutes::route`] decides for all traffic, whether it came through `http_proxy`, an upstream's listener or
 //! capture. Deterministic, no I/O.
 
+mod auth_services;
 mod cache;
 mod entries;
 mod gateway;
@@ -35,6 +36,7 @@ use crate::{
 };
 
 pub use self::{
+    auth_services::AuthServiceEgress,
     cache::EgressRoutesCache,
     gateway::{EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes, EgressGatewayTarget},
 };

@@ -5,11 +5,13 @@ mod locate;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use arc_swap::ArcSwap;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use http::{HeaderMap, HeaderValue, Method, header, request};
+use http::{HeaderMap, HeaderValue, Method, Uri, header, request};
 use mesh::{
     identity::jwt::{JwtError, KeySet},
-    net::fetch::{FetchError, fetch_document},
+    net::fetch::{FetchError, fetch_checked_document},
+    route::AuthServiceEgress,
     rules::access::{JwksSource, JwtClaims, JwtRequirement, JwtRule, header_names_collide},
     runtime::{ExitPolicy, TaskSupervisor, clock},
 };
@@ -42,7 +44,12 @@ struct JwksCacheEntry {
 
 impl JwtAuthenticator {
     /// Starts caching keys for `issuers` and drops all other keys.
-    pub(super) fn set_issuers(&self, issuers: &[JwtRule], tasks: &TaskSupervisor) {
+    pub(super) fn set_issuers(
+        &self,
+        issuers: &[JwtRule],
+        egress: &Arc<ArcSwap<AuthServiceEgress>>,
+        tasks: &TaskSupervisor,
+    ) {
         let mut sets = self.sets.lock();
         sets.retain(|keys, _| issuers.iter().any(|issuer| issuer.keys == *keys));
         for issuer in issuers {
@@ -59,7 +66,12 @@ impl JwtAuthenticator {
                 refresh_requested: Notify::new(),
             });
             if !is_inline {
-                let refresh = refresh_keys(Arc::downgrade(&slot), issuer.keys.clone(), issuer.timeout);
+                let refresh = refresh_keys(
+                    Arc::downgrade(&slot),
+                    issuer.keys.clone(),
+                    issuer.timeout,
+                    Arc::clone(egress),
+                );
                 let stop = tasks.shutdown().clone();
                 tasks.spawn("inbound-keys", ExitPolicy::Ignore, async move {
                     stop.run_until_triggered(Box::pin(refresh)).await;
@@ -162,9 +174,14 @@ impl JwtAuthenticator {
 }
 
 /// Refetches keys periodically until the cache entry is dropped.
-async fn refresh_keys(slot: std::sync::Weak<JwksCacheEntry>, keys: JwksSource, timeout: Duration) {
+async fn refresh_keys(
+    slot: std::sync::Weak<JwksCacheEntry>,
+    keys: JwksSource,
+    timeout: Duration,
+    egress: Arc<ArcSwap<AuthServiceEgress>>,
+) {
     loop {
-        let result = fetch_keys(&keys, timeout).await;
+        let result = fetch_keys(&keys, timeout, &egress.load_full()).await;
         let Some(slot) = slot.upgrade() else { return };
         let pause = match result {
             Ok(Some(set)) => {
@@ -194,20 +211,30 @@ async fn refresh_keys(slot: std::sync::Weak<JwksCacheEntry>, keys: JwksSource, t
     }
 }
 
-async fn fetch_keys(keys: &JwksSource, timeout: Duration) -> Result<Option<KeySet>, FetchError> {
+async fn fetch_keys(
+    keys: &JwksSource,
+    timeout: Duration,
+    egress: &AuthServiceEgress,
+) -> Result<Option<KeySet>, FetchError> {
+    let check = |url: &Uri| {
+        let checked = egress.check_key_url(keys, url, clock::wall());
+        checked.map_err(|guardrail| FetchError::Denied(url.to_string(), Box::new(guardrail.clone())))
+    };
     let address = match keys {
         JwksSource::Given(set) => return Ok(KeySet::parse(set.as_bytes())),
         JwksSource::At(address) => address.to_string(),
         JwksSource::Discovered(issuer) => {
             let discovery = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-            let discovery: Option<Value> = serde_json::from_slice(&fetch_document(&discovery, timeout).await?).ok();
+            let discovery = fetch_checked_document(&discovery, timeout, None, &check).await?;
+            let discovery: Option<Value> = serde_json::from_slice(&discovery).ok();
             let Some(address) = discovery.as_ref().and_then(|discovery| discovery["jwks_uri"].as_str()) else {
                 return Ok(None);
             };
             address.to_owned()
         }
     };
-    Ok(KeySet::parse(&fetch_document(&address, timeout).await?))
+    let document = fetch_checked_document(&address, timeout, None, &check).await?;
+    Ok(KeySet::parse(&document))
 }
 
 /// Removes client-supplied copies of the headers that carry verified claims, including look-alike spellings.

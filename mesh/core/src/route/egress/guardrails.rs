@@ -37,6 +37,10 @@ impl EgressGuardrails {
         Self { policies, root_entries }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.policies.is_empty()
+    }
+
     fn specs(&self) -> impl Iterator<Item = (&ObjectId, &EgressPolicySpec)> {
         self.policies.iter().filter_map(|parsed| match &parsed.rule {
             Spec::Egress(egress) => Some((&parsed.object.id, egress)),

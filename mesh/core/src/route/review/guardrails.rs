@@ -6,10 +6,10 @@ mod tests;
 
 use crate::{
     model::{ObjectId, Timestamp},
-    route::{ClientAttributes, egress::guardrails::EgressGuardrails},
+    route::{AuthServiceEgress, ClientAttributes, egress::guardrails::EgressGuardrails},
     rules::{
         EgressPolicySpec, FieldFinding, ParsedObject, ServiceEntrySpec, Spec,
-        access::{MtlsMode, is_root_namespace},
+        access::{JwksSource, JwtRule, MtlsMode, is_root_namespace},
         expiry::format_time,
         guardrail::EXCEPTIONS_ANNOTATION,
     },
@@ -48,6 +48,12 @@ impl GuardrailConflict {
             }
             Spec::Egress(policy) => check_egress_policy(&egress(), policy),
             Spec::Outside(entry) if !is_root_namespace(id.namespace()) => check_service_entry(&egress(), entry),
+            Spec::Provider(provider) => {
+                let egress = AuthServiceEgress::compile(view, id.namespace());
+                let denier = egress.check_provider(provider, END_OF_TIME).err();
+                Vec::from_iter(denier.map(|guardrail| Self::new("spec.address", guardrail)))
+            }
+            Spec::Tokens(tokens) => check_issuers(&AuthServiceEgress::compile(view, id.namespace()), &tokens.issuers),
             _ => Vec::new(),
         }
     }
@@ -108,6 +114,24 @@ fn check_service_entry(guardrails: &EgressGuardrails, entry: &ServiceEntrySpec) 
         |(host, port): &(String, u16)| find_denied(guardrails, path, &entry.upstream_addresses(host, *port));
     let conflict = find_denied(guardrails, "spec.hosts", &dialed);
     Vec::from_iter(conflict.or_else(|| dialed.iter().find_map(check_upstream)))
+}
+
+fn check_issuers(egress: &AuthServiceEgress, issuers: &[JwtRule]) -> Vec<GuardrailConflict> {
+    let check = |(at, issuer): (usize, &JwtRule)| {
+        let (field, url) = match &issuer.keys {
+            JwksSource::At(url) => ("jwksUri", url),
+            JwksSource::Discovered(url) => ("issuer", url),
+            JwksSource::Given(_) => return None,
+        };
+        let guardrail = egress
+            .check_key_url(&issuer.keys, &url.parse().ok()?, END_OF_TIME)
+            .err()?;
+        Some(GuardrailConflict::new(
+            &format!("spec.jwtRules[{at}].{field}"),
+            guardrail,
+        ))
+    };
+    issuers.iter().enumerate().filter_map(check).collect()
 }
 
 /// Warns an object about its overridden fields, and a guardrail about its expired exceptions and what it overrides.

@@ -24,8 +24,8 @@ const EXPIRY: Timestamp = Timestamp(60_000);
 
 fn build_object(kind: &str, spec: &Value) -> Value {
     let api = match kind {
-        "EgressPolicy" => "isthmus.dev/v1",
-        "PeerAuthentication" | "AuthorizationPolicy" => "security.istio.io/v1",
+        "EgressPolicy" | "ExternalAuthorization" | "ServiceSelector" => "isthmus.dev/v1",
+        "PeerAuthentication" | "AuthorizationPolicy" | "RequestAuthentication" => "security.istio.io/v1",
         _ => "networking.istio.io/v1",
     };
     build_test_object(api, kind, spec)
@@ -146,6 +146,35 @@ fn namespace_narrows_egress_and_root_entry_widens_it() {
     let reached = ["a.good.test", "b.good.test", "db.vendor.test"].map(|host| reaches(&view, host));
     assert_eq!(reached, [true, false, true]);
     assert!(list_conflicts(&view).is_empty());
+}
+
+#[test]
+fn external_provider_or_issuer_needs_an_exception() {
+    let service = json!({"selector": {"app": "opa"}, "clusterIPs": ["10.96.0.7"], "ports": [{"port": 443}], "accounts": [], "cluster": "a"});
+    let mut service = build_object("ServiceSelector", &service);
+    service["metadata"]["name"] = "opa".into();
+    let allowed = "a.good.test 10.1.2.3 127.0.0.1 [::1] localhost opa opa.shop opa.shop.svc.cluster.local. 10.96.0.7 \
+        opa-0.opa.shop.svc kubernetes.default.svc opa.kube-system";
+    let denied = "a.bad.test 10.2.0.1 other.shop other.shop.svc a.opa.shop opa.shop. localhost.bad.test";
+    for host in allowed.split(' ').chain(denied.split(' ')) {
+        let issuer = |field: &str| json!({"jwtRules": [{field: format!("https://{host}/keys")}]});
+        for (kind, spec, path) in [
+            (
+                "ExternalAuthorization",
+                json!({"address": format!("{host}:443")}),
+                "spec.address",
+            ),
+            ("RequestAuthentication", issuer("jwksUri"), "spec.jwtRules[0].jwksUri"),
+            ("RequestAuthentication", issuer("issuer"), "spec.jwtRules[0].issuer"),
+        ] {
+            let mut objects = [build_object(kind, &spec), service.clone(), build_egress_guardrail()];
+            let expected = Vec::from_iter(denied.split(' ').any(|it| it == host).then_some(path));
+            assert_eq!(list_conflicts(&build_view(&objects)), expected, "{spec}");
+            assert!(list_conflicts(&build_view(&objects).at_time(BEFORE)).is_empty());
+            objects[0]["metadata"]["namespace"] = "isthmus-system".into();
+            assert!(list_conflicts(&build_view(&objects)).is_empty(), "{spec}");
+        }
+    }
 }
 
 #[test]
