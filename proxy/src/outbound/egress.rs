@@ -7,6 +7,7 @@ pub(crate) mod external;
 pub(crate) mod failures;
 pub(crate) mod gateway;
 pub(crate) mod loop_detection;
+mod open_connections;
 pub(crate) mod passthrough;
 pub(crate) mod pod_address;
 pub(crate) mod pods;

@@ -96,6 +96,8 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
                 workers.iter().for_each(|worker| worker.crew.shrink());
                 let used = find_active_routes(&shared, &mut counts);
                 maintain_pools(&shared, &mut standby, &used);
+                // `openUntil` passes without a new view.
+                egress.close_denied_connections(&shared.views.load());
                 shared.routes.add_unused_time(CLEANUP_INTERVAL);
                 let routed = used.iter().map(|route| route.target.service.clone());
                 shared.demand.refresh_usage(routed.chain(egress.members.take_used_services()));

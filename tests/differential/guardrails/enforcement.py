@@ -1,5 +1,7 @@
 """Guardrails and their exceptions, at the proxies of `eu`."""
 
+import contextlib
+import http.client
 import json
 import time
 from pathlib import Path
@@ -7,7 +9,7 @@ from pathlib import Path
 from differential.edge.checks.site import CheckError, expect
 from differential.edge.objects import NAMESPACE, Json, build_object
 from differential.guardrails.shop import Shop, expect_text, fetch_status
-from differential.mesh import wait_until
+from differential.mesh import SETUP_TIMEOUT_SECONDS, wait_until
 
 SECURITY = "security.istio.io/v1"
 ENFORCED, EXCEPTED = [403, 403, 403], [200, 200, 200]
@@ -57,8 +59,8 @@ def check_older_proxy(shop: Shop, previous: Path) -> None:
     expect_text(shop.run_failing("eu", "doctor"), "lets namespaces override the guardrail")
 
 
-def grant_exception(shop: Shop) -> int:
-    """Returns the expiry of an exception that is in effect. Tries longer ones if the machine is too slow."""
+def grant_exception(shop: Shop, tunnel: http.client.HTTPConnection) -> int:
+    """Opens `tunnel` during an exception, and returns its expiry. Tries longer ones if the machine is too slow."""
     for seconds in (4, 16, 64):
         expiry = int(time.time()) + seconds
         until = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(expiry))
@@ -66,14 +68,20 @@ def grant_exception(shop: Shop) -> int:
         shop.mesh.apply("eu", build_guardrails(exception))
         while time.time() < expiry - 1:
             if fetch_statuses(shop) == EXCEPTED:
-                return expiry
+                with contextlib.suppress(OSError):
+                    tunnel.connect()
+                    return expiry
     raise CheckError(f"the exception has no effect: {fetch_statuses(shop)}")
 
 
 def check_expiry_without_registry(shop: Shop) -> None:
-    expiry = grant_exception(shop)
+    tunnel = http.client.HTTPConnection("127.0.0.1", shop.blog.outbound, timeout=SETUP_TIMEOUT_SECONDS)
+    tunnel.set_tunnel(shop.external_host)
+    expiry = grant_exception(shop, tunnel)
     shop.mesh.regions["eu"].registry.process.kill()
     wait_until("the exception has ended", lambda: fetch_statuses(shop) == ENFORCED)
     late = time.time() - expiry
     expect("the exception lasted until its expiry", late >= 0, True)
+    with contextlib.closing(tunnel), contextlib.suppress(ConnectionResetError):
+        expect("the end of the idle tunnel", tunnel.sock.recv(1), b"")
     print(f"without the registry, the exception ended {late:.1f} s after its expiry")

@@ -73,6 +73,10 @@ pub struct ExternalRoute {
     tls_namespace: Option<Namespace>,
     /// The egress gateway and what to ask it for. If set, only the gateway connects to `endpoints` and originates `tls`.
     pub gateway: Option<Box<(ServiceName, EgressGatewayTarget)>>,
+    /// The name or address that the policies allowed.
+    allowed_host: Box<str>,
+    /// Whether rules that the guardrails do not trust lead to another host or port.
+    is_redirected: bool,
     port: u16,
     virtual_service: Option<Arc<ParsedObject>>,
 }
@@ -240,12 +244,8 @@ impl EgressRoutes {
             Some(entry) => entry.upstream_addresses(host, upstream_port),
             None => vec![(fallback.clone(), upstream_port)],
         };
-        // A ServiceEntry or VirtualService can lead an allowed name to another host or port.
-        if !entry.is_some_and(|entry| self.guardrails.trusts_entry(entry, host, upstream_port)) {
-            for (host, port) in &endpoints {
-                self.guardrails.check_allowed(host, *port, now)?;
-            }
-        }
+        let is_redirected = endpoints.iter().any(|to| (&to.0, to.1) != (fallback, port))
+            && !self.guardrails.trusts_entry(&self.entries, host, upstream_port);
         let is_service = |host: &str| host.parse().is_ok_and(|to| self.service_addresses.contains(&to));
         let gateway = self.gateway();
         let gateway = gateway.filter(|_| !endpoints.iter().all(|(host, _)| is_service(host)));
@@ -254,7 +254,7 @@ impl EgressRoutes {
             port,
             server_name: (*host != dialed).then(|| host.clone()),
         };
-        Ok(ExternalRoute {
+        let route = ExternalRoute {
             gateway: gateway.map(|gateway| Box::new((gateway.clone(), target()))),
             tls_namespace: tls_namespace.cloned(),
             endpoints,
@@ -263,9 +263,19 @@ impl EgressRoutes {
                 server_name: tls.server_name.or_else(|| Some(host.as_str().into())),
                 ..tls
             }),
+            allowed_host: fallback.as_str().into(),
+            is_redirected,
             port,
             virtual_service: virtual_service.cloned(),
-        })
+        };
+        self.check_guardrails(&route, now).map(|()| route)
+    }
+
+    /// Checks a route, which may be that of a connection from before these rules. The error is the guardrail that denies it.
+    pub fn check_guardrails(&self, route: &ExternalRoute, now: Timestamp) -> Result<(), &ObjectId> {
+        self.guardrails.check_allowed(&route.allowed_host, route.port, now)?;
+        let mut redirects = route.endpoints.iter().filter(|_| route.is_redirected);
+        redirects.try_for_each(|(host, port)| self.guardrails.check_allowed(host, *port, now))
     }
 
     /// The egress gateway of a guardrail, or else of the oldest EgressPolicy that names one.

@@ -21,6 +21,7 @@ use super::{
     failures::ConnectFailures,
     gateway::client::connect_through_gateway,
     loop_detection::PassthroughConnections,
+    open_connections::OpenExternalConnections,
     pod_address::PodAddressDialer,
     pods::PodDirectory,
     retry::{ExternalRetryBudgets, TriedEndpoint},
@@ -59,6 +60,7 @@ pub(crate) struct EgressState {
     pub(crate) pod_dialer: Option<PodAddressDialer>,
     pub(crate) budgets: ExternalRetryBudgets,
     failures: ConnectFailures,
+    open: OpenExternalConnections,
     /// Finds the routes to egress gateways.
     gateway_routes: Arc<OutboundWorker>,
     rules: EgressRoutesCache,
@@ -77,15 +79,21 @@ impl EgressState {
             pod_dialer,
             budgets: ExternalRetryBudgets::default(),
             failures: ConnectFailures::default(),
+            open: OpenExternalConnections::default(),
             configs: Mutex::default(),
         }
     }
 
     /// Refreshes the cached egress rules and TLS configurations after configuration objects have changed.
     pub(crate) fn update(&self, view: &Arc<View>) {
-        // Compile the egress rules now, so that requests rarely have to wait for that.
-        drop(self.rules(view));
+        // This also compiles the egress rules, so that requests rarely have to wait for that.
+        self.close_denied_connections(view);
         self.configs.lock().clear();
+    }
+
+    /// Closes the open connections that a guardrail denies.
+    pub(crate) fn close_denied_connections(&self, view: &Arc<View>) {
+        self.open.close_denied(&self.rules(view));
     }
 
     pub(crate) fn rules(&self, view: &Arc<View>) -> Arc<EgressRoutes> {
@@ -131,12 +139,15 @@ pub(crate) async fn connect_any_endpoint(
     alpn: EgressAlpn,
     tried: &[TriedEndpoint],
 ) -> Result<(DirectConnection, usize), OutboundError> {
-    let Some(gateway) = &route.gateway else {
-        return dial_any_endpoint(egress, target, (route, None), alpn, tried).await;
+    let (mut connection, endpoint) = if let Some(gateway) = &route.gateway {
+        let tls = route.tls.is_some().then_some(alpn);
+        let connect = Box::pin(connect_through_gateway(&egress.gateway_routes, gateway, target, tls));
+        (connect.await?, 0)
+    } else {
+        dial_any_endpoint(egress, target, (route, None), alpn, tried).await?
     };
-    let tls = route.tls.is_some().then_some(alpn);
-    let connection = Box::pin(connect_through_gateway(&egress.gateway_routes, gateway, target, tls)).await?;
-    Ok((connection, 0))
+    connection.io = egress.open.track(connection.io, route);
+    Ok((connection, endpoint))
 }
 
 /// A route, and in an egress gateway the addresses that it may lead to.

@@ -107,6 +107,12 @@ impl ServiceEntries {
         as_service_entry(self.best_entry(host, |entry| entry.has_port(port))?)
     }
 
+    /// Whether the entry that applies to a port of a host is in a root namespace.
+    pub(super) fn is_from_root(&self, host: &str, port: u16) -> bool {
+        let entry = self.best_entry(host, |entry| entry.has_port(port));
+        entry.is_some_and(|it| is_root_namespace(it.object.id.namespace()))
+    }
+
     /// The namespace whose entry defines a host.
     pub(super) fn namespace_of(&self, host: &str) -> Option<&Namespace> {
         Some(self.best_entry(host, |_| true)?.object.id.namespace())

@@ -6,7 +6,7 @@ use super::{canonicalize_host, entries::ServiceEntries};
 use crate::{
     model::{ObjectId, ServiceName, Timestamp},
     route::ClientAttributes,
-    rules::{EgressPolicySpec, ParsedObject, ServiceEntrySpec, Spec, access::is_root_namespace},
+    rules::{EgressPolicySpec, ParsedObject, Spec, access::is_root_namespace},
     view::View,
 };
 
@@ -61,8 +61,9 @@ impl EgressGuardrails {
         }
     }
 
-    /// Whether a root namespace wrote this entry for a host, so that its endpoints need no further check.
-    pub(super) fn trusts_entry(&self, entry: &ServiceEntrySpec, host: &str, port: u16) -> bool {
-        self.policies.is_empty() || self.root_entries.find(host, port) == Some(entry)
+    /// Whether a root namespace wrote the entry for a host, or an equal one, so that its endpoints need no further check.
+    pub(super) fn trusts_entry(&self, entries: &ServiceEntries, host: &str, port: u16) -> bool {
+        let root = self.root_entries.find(host, port);
+        entries.is_from_root(host, port) || root.is_some() && root == entries.find(host, port)
     }
 }

@@ -65,6 +65,15 @@ fn reaches(view: &View, host: &str) -> bool {
     compile_egress(view).route(host, None, 443, EXPIRY).is_ok()
 }
 
+/// Whether a connection that was opened during the exception may stay open after it.
+fn outlives_exception(object: Value, host: &str) -> bool {
+    let view = build_view(&[build_egress_guardrail(), object]).at_time(BEFORE);
+    let route = compile_egress(&view).route(host, None, 443, BEFORE).unwrap();
+    compile_egress(&view.at_time(EXPIRY))
+        .check_guardrails(&route, EXPIRY)
+        .is_ok()
+}
+
 fn list_conflicts(view: &View) -> Vec<String> {
     let conflicts = view.objects().flat_map(|it| GuardrailConflict::find_all(view, it));
     conflicts.map(|it| it.path).collect()
@@ -114,6 +123,7 @@ fn widening_egress_needs_an_exception() {
         assert_needs_exception(&build_egress_guardrail(), &build_object(kind, &spec), path, |view| {
             reaches(view, host)
         });
+        assert!(!outlives_exception(build_object(kind, &spec), host), "{spec}");
     };
     check("EgressPolicy", json!({"default": "allow"}), bad, "spec.default");
     let open = json!({"default": "deny", "openUntil": "2100-01-01T00:00:00Z"});
@@ -142,6 +152,7 @@ fn namespace_narrows_egress_and_root_entry_widens_it() {
     let entry = json!({"hosts": ["db.vendor.test"], "resolution": "STATIC", "endpoints": [{"address": "192.0.2.1"}]});
     let mut entry = build_object("ServiceEntry", &entry);
     entry["metadata"]["namespace"] = "isthmus-system".into();
+    assert!(outlives_exception(narrow.clone(), "a.good.test") && outlives_exception(entry.clone(), "db.vendor.test"));
     let view = build_view(&[build_egress_guardrail(), narrow, entry]);
     let reached = ["a.good.test", "b.good.test", "db.vendor.test"].map(|host| reaches(&view, host));
     assert_eq!(reached, [true, false, true]);
