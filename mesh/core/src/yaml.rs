@@ -15,7 +15,7 @@ use serde_saphyr::granit_parser::{ErrorKind, Event, Parser, ScanError};
 
 use self::{
     builder::{DocumentBuilder, YamlInputUsage, parser_options},
-    document::YamlNode,
+    document::{LocalTag, YamlNode},
     error::{TEMPLATE_HINT, TextPosition},
 };
 use crate::input::{self, BOM};
@@ -151,8 +151,8 @@ fn parse_events(text: &str, start: TextPosition, builder: &mut DocumentBuilder<'
                 let data = data.map_err(|error| YamlError::syntax(at, &error))?;
                 builder.push_scalar(YamlNode { at, data }, anchor)?;
             }
-            Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
-                builder.open_collection(at, anchor)?
+            Event::SequenceStart(_, anchor, tag) | Event::MappingStart(_, anchor, tag) => {
+                builder.open_collection(at, anchor, tag.as_deref().and_then(LocalTag::read))?
             }
             Event::SequenceEnd => builder.close_list()?,
             Event::MappingEnd => builder.close_map()?,

@@ -10,7 +10,7 @@ use serde_saphyr::granit_parser;
 
 use super::{
     YamlError,
-    document::{AliasExpandedNodeSize, YamlCollection, YamlData, YamlNode, duplicate_key_error},
+    document::{AliasExpandedNodeSize, LocalTag, YamlCollection, YamlData, YamlNode, duplicate_key_error},
     error::{TEMPLATE_HINT, TextPosition},
 };
 use crate::input::{self, InputLimit};
@@ -51,6 +51,7 @@ struct UnclosedYamlCollection {
     anchor: usize,
     /// The stack index of the collection's first node.
     first: usize,
+    tag: Option<LocalTag>,
 }
 
 pub(super) struct DocumentBuilder<'a> {
@@ -105,22 +106,27 @@ impl<'a> DocumentBuilder<'a> {
         self.push(YamlNode { at, data }, 0, size.nodes as usize)
     }
 
-    pub(super) fn open_collection(&mut self, at: TextPosition, anchor: usize) -> Result<(), YamlError> {
+    pub(super) fn open_collection(
+        &mut self,
+        at: TextPosition,
+        anchor: usize,
+        tag: Option<LocalTag>,
+    ) -> Result<(), YamlError> {
         let first = self.stack.len();
-        self.open.push(UnclosedYamlCollection { at, anchor, first });
+        self.open.push(UnclosedYamlCollection { at, anchor, first, tag });
         let depth = input::NESTING_DEPTH.check(self.open.len());
         depth.map_err(|limit| YamlError::limit(at, limit))
     }
 
     pub(super) fn close_list(&mut self) -> Result<(), YamlError> {
-        let UnclosedYamlCollection { at, anchor, first } =
+        let UnclosedYamlCollection { at, anchor, first, tag } =
             self.open.pop().expect("a parser only closes what it opened");
-        let data = YamlData::List(build_collection(self.stack.drain(first..).collect(), None));
+        let data = YamlData::List(build_collection(self.stack.drain(first..).collect(), None, tag));
         self.push(YamlNode { at, data }, anchor, 1)
     }
 
     pub(super) fn close_map(&mut self) -> Result<(), YamlError> {
-        let UnclosedYamlCollection { at, anchor, first } =
+        let UnclosedYamlCollection { at, anchor, first, tag } =
             self.open.pop().expect("a parser only closes what it opened");
         let mut map = MapBuilder::default();
         for [key, value] in self.stack[first..].as_chunks().0 {
@@ -140,7 +146,7 @@ impl<'a> DocumentBuilder<'a> {
             nodes.extend([YamlNode { at, data }, entry.value]);
         }
         let duplicate = map.duplicate.map(Arc::new).or(map.merged_duplicate);
-        let data = YamlData::Map(build_collection(nodes.into(), duplicate));
+        let data = YamlData::Map(build_collection(nodes.into(), duplicate, tag));
         self.push(YamlNode { at, data }, anchor, 1 + map.merged)
     }
 
@@ -162,7 +168,11 @@ impl<'a> DocumentBuilder<'a> {
     }
 }
 
-fn build_collection(nodes: Box<[YamlNode]>, duplicate: Option<Arc<YamlNode>>) -> Arc<YamlCollection> {
+fn build_collection(
+    nodes: Box<[YamlNode]>,
+    duplicate: Option<Arc<YamlNode>>,
+    tag: Option<LocalTag>,
+) -> Arc<YamlCollection> {
     let empty = AliasExpandedNodeSize {
         nodes: 1,
         bytes: 0,
@@ -177,7 +187,12 @@ fn build_collection(nodes: Box<[YamlNode]>, duplicate: Option<Arc<YamlNode>>) ->
             depth: sum.depth.max(size.depth + 1),
         });
     let duplicate = duplicate.or_else(|| nodes.iter().find_map(|node| node.collection()?.duplicate.clone()));
-    Arc::new(YamlCollection { nodes, size, duplicate })
+    Arc::new(YamlCollection {
+        tag: tag.map(Box::new),
+        nodes,
+        size,
+        duplicate,
+    })
 }
 
 struct YamlMapEntry {
@@ -245,6 +260,7 @@ impl MapBuilder {
 fn key_to_string(key: &YamlNode) -> Result<Arc<str>, YamlError> {
     match &key.data {
         YamlData::Text(text) => Ok(Arc::clone(text)),
+        YamlData::TaggedText(tagged) => Ok(Arc::from(&*tagged.1)),
         YamlData::Number(number) => Ok(number.to_string().into()),
         YamlData::Bool(flag) => Ok(flag.to_string().into()),
         YamlData::Map(_) => Err(YamlError::syntax(key.at, &format!("a key is a map{TEMPLATE_HINT}"))),

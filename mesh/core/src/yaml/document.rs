@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Number, Value};
+use serde_saphyr::granit_parser::Tag;
 
 use super::{YamlError, error::TextPosition};
 use crate::input;
@@ -20,6 +21,8 @@ pub(super) enum YamlData {
     Bool(bool),
     Number(Number),
     Text(Arc<str>),
+    /// A string with a local tag, as in `!Ref Port`.
+    TaggedText(Arc<(LocalTag, Box<str>)>),
     /// The YAML merge key: an unquoted `<<`.
     Merge,
     List(Arc<YamlCollection>),
@@ -27,8 +30,23 @@ pub(super) enum YamlData {
     Map(Arc<YamlCollection>),
 }
 
+/// The name of an application's own tag, without its `!`.
+#[derive(Debug)]
+pub(super) struct LocalTag(Box<str>);
+
+impl LocalTag {
+    /// Longer names are cut, because tags do not count against the limit on alias expansion.
+    const LENGTH_MAX: usize = 16;
+
+    pub(super) fn read(tag: &Tag) -> Option<Self> {
+        let name: Box<str> = tag.suffix_in_namespace("!")?.chars().take(Self::LENGTH_MAX).collect();
+        (!name.is_empty()).then_some(Self(name))
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct YamlCollection {
+    pub(super) tag: Option<Box<LocalTag>>,
     pub(super) nodes: Box<[YamlNode]>,
     pub(super) size: AliasExpandedNodeSize,
     /// A key that was written twice, at any depth.
@@ -58,6 +76,7 @@ impl YamlNode {
     pub(super) fn text(&self) -> Option<&str> {
         match &self.data {
             YamlData::Text(text) => Some(text),
+            YamlData::TaggedText(tagged) => Some(&*tagged.1),
             YamlData::Merge => Some("<<"),
             _ => None,
         }
@@ -107,14 +126,31 @@ impl YamlNode {
     }
 
     fn to_json(&self) -> Value {
+        self.to_json_with(Self::to_json)
+    }
+
+    fn to_tagged_json(&self) -> Value {
+        let value = self.to_json_with(Self::to_tagged_json);
+        let tag = match &self.data {
+            YamlData::TaggedText(tagged) => Some(&tagged.0),
+            _ => self.collection().and_then(|collection| collection.tag.as_deref()),
+        };
+        match tag {
+            Some(LocalTag(name)) => Value::Object([(format!("!{name}"), value)].into_iter().collect()),
+            None => value,
+        }
+    }
+
+    fn to_json_with(&self, convert_child: fn(&Self) -> Value) -> Value {
         match &self.data {
             YamlData::Null => Value::Null,
             YamlData::Bool(flag) => Value::Bool(*flag),
             YamlData::Number(number) => Value::Number(number.clone()),
-            YamlData::Text(_) | YamlData::Merge => self.text().into(),
-            YamlData::List(list) => list.nodes.iter().map(Self::to_json).collect(),
+            YamlData::Text(_) | YamlData::TaggedText(_) | YamlData::Merge => self.text().into(),
+            YamlData::List(list) => list.nodes.iter().map(convert_child).collect(),
             YamlData::Map(map) => {
-                let entry = |[key, value]: &[Self; 2]| (key.text().unwrap_or_default().to_owned(), value.to_json());
+                let entry =
+                    |[key, value]: &[Self; 2]| (key.text().unwrap_or_default().to_owned(), convert_child(value));
                 Value::Object(map.entries().iter().map(entry).collect())
             }
         }
@@ -148,6 +184,12 @@ impl YamlDocument {
             fields.entry("apiVersion").or_insert(version.unwrap_or_default());
         }
         value
+    }
+
+    /// Expands the document to JSON in which a local tag, which kubectl drops, is kept: `!Ref a` becomes `{"!Ref": "a"}`.
+    #[must_use]
+    pub fn tagged_value(&self) -> Value {
+        self.root.to_tagged_json()
     }
 
     /// The line of a field such as `spec.http[0].timeout`, or of its nearest ancestor if it is missing.

@@ -40,7 +40,7 @@ fn build_json_document(
     while let Some(first) = text.chars().next() {
         let mut length = 1;
         match first {
-            '{' | '[' => builder.open_collection(at, 0)?,
+            '{' | '[' => builder.open_collection(at, 0, None)?,
             '}' => builder.close_map()?,
             ']' => builder.close_list()?,
             _ if is_filler(first) => length = text.len() - text.trim_start_matches(is_filler).len(),

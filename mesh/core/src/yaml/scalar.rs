@@ -1,11 +1,13 @@
 //! The type of a scalar by kubectl's rules, which are mostly those of YAML 1.1: `yes` is true and `0644` is octal.
 //! Deterministic, no I/O.
 
+use std::sync::Arc;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Number;
 use serde_saphyr::granit_parser::{ScalarStyle, Tag};
 
-use super::document::YamlData;
+use super::document::{LocalTag, YamlData};
 
 /// Resolves a scalar's type and value from its text, style and tag.
 pub(super) fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<YamlData, String> {
@@ -15,6 +17,9 @@ pub(super) fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) 
             _ => Ok(YamlData::Text(text.into())),
         };
     };
+    if let Some(local) = LocalTag::read(tag) {
+        return Ok(YamlData::TaggedText(Arc::new((local, text.into()))));
+    }
     match tag.suffix_in_namespace("tag:yaml.org,2002:").as_deref() {
         Some("binary") => {
             let bytes = STANDARD.decode(text.split_whitespace().collect::<String>());

@@ -171,3 +171,11 @@ fn limits_apply_to_all_files_of_a_command_together() {
             .contains("`alias-expansion`")
     );
 }
+
+#[test]
+fn local_tags_appear_only_in_the_tagged_value() {
+    let document = &read_documents("!Key a: !If [&b !Ref 1, *b, !Map {c: !!str 2}]").unwrap()[0];
+    assert_eq!(document.value(), json!({"a": ["1", "1", {"c": "2"}]}));
+    let expected = json!({"a": {"!If": [{"!Ref": "1"}, {"!Ref": "1"}, {"!Map": {"c": "2"}}]}});
+    assert_eq!(document.tagged_value(), expected);
+}
