@@ -44,7 +44,6 @@ pub(super) fn list_tagged_services(
 ) -> Vec<PersonalDataReport> {
     let mut routes = find_tagged_routes(view);
     let imports = list_import_policies(objects);
-    let unlisted: RegionId = "no-such-region".parse().expect("is a label");
     let reports = services.iter().filter_map(|(row, endpoints)| {
         let service = row.service.as_ref()?;
         let name = ServiceName::parse(&format_service_name(service)).ok()?;
@@ -72,7 +71,7 @@ pub(super) fn list_tagged_services(
             tagged_by,
             may_serve,
             excluded,
-            excludes_new_regions: failover.excluded_by(&unlisted).is_some(),
+            excludes_new_regions: failover.excludes_unlisted_regions(),
             exported_to: row.export.as_ref().map(format_export_targets).unwrap_or_default(),
         })
     });

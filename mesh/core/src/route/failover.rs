@@ -60,6 +60,14 @@ impl<'a> FailoverPolicies<'a> {
         found.map(|(id, _)| *id)
     }
 
+    /// Whether a peer that no policy names is excluded.
+    #[must_use]
+    pub fn excludes_unlisted_regions(&self) -> bool {
+        self.ranked
+            .iter()
+            .any(|(_, spec)| spec.is_local_only || spec.allowed_regions.is_some())
+    }
+
     /// Whether any policy can exclude a region.
     #[must_use]
     pub fn has_exclusions(&self) -> bool {

@@ -325,3 +325,17 @@ fn review_warns_when_every_region_with_endpoints_is_excluded() {
         "spec.deniedRegions excludes ap; spec.deniedRegions excludes us"
     );
 }
+
+#[test]
+fn a_deny_list_does_not_exclude_unlisted_regions() {
+    for (spec, expected) in [
+        (json!({"localOnly": true}), true),
+        (json!({"allowedRegions": ["eu", "us"]}), true),
+        (json!({"deniedRegions": ["us"]}), false),
+    ] {
+        let view = three_regions().policy("shop", &spec).view();
+        let service = "pay.shop".parse().unwrap();
+        let policies = super::FailoverPolicies::for_service(&view, &service);
+        assert_eq!(policies.excludes_unlisted_regions(), expected, "{spec}");
+    }
+}
