@@ -152,6 +152,9 @@ impl LiveConfig {
         if before.telemetry.access_log != now.telemetry.access_log {
             parts.telemetry.set_access_log(now.telemetry.access_log);
         }
+        parts
+            .telemetry
+            .set_service_has_personal_data(now.live_pod.has_personal_data);
         self.publish_services(&state);
         // Register again even after a rollback, so that the registry ends up with what is actually served.
         let registration = register::build_registration(now, parts.inbound.address());

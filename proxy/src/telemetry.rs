@@ -277,9 +277,14 @@ impl ProxyTelemetry {
         self.update_policy(|plan| (plan.objects, plan.has_personal_data) = (objects.clone(), is_tagged));
     }
 
-    /// Whether this workload, or the route that an inbound request took, is tagged as handling personal data.
+    pub(crate) fn set_service_has_personal_data(&self, is_tagged: bool) {
+        self.update_policy(|plan| plan.service_has_personal_data = is_tagged);
+    }
+
+    /// Whether this workload, one of its services or the route of an inbound request is tagged as handling personal data.
     pub(crate) fn serves_personal_data(&self, headers: &HeaderMap) -> bool {
-        self.plan.load().has_personal_data || find_header(headers, &PERSONAL_DATA).is_some()
+        let plan = self.plan.load();
+        plan.has_personal_data || plan.service_has_personal_data || find_header(headers, &PERSONAL_DATA).is_some()
     }
 
     /// Sets the configured access log mode and clears any operator override.

@@ -11,7 +11,7 @@ use mesh::{
     model::{ClusterId, Namespace, ServiceName},
     rules::{
         AFFINITY_SECONDS_ANNOTATION, API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION,
-        NO_BACKENDS_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION, TargetPort,
+        NO_BACKENDS_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION, TargetPort, personal_data,
     },
 };
 use serde_json::{Value, json};
@@ -163,6 +163,9 @@ fn build_selector_object(
     if service.is_node_local {
         object["metadata"]["annotations"][INTERNAL_TRAFFIC_POLICY_ANNOTATION] = "Local".into();
     }
+    if service.has_personal_data {
+        object["metadata"]["labels"][personal_data::KEY] = "true".into();
+    }
     Some(object)
 }
 
@@ -282,6 +285,19 @@ mod tests {
         index.put_pod(pod_json("web-1", "web", "10.1.0.2", json!({})));
         index.put_slice(slice_json("db-a", "db", &[endpoint_json("db-0", "10.1.0.1", true)]));
         assert_eq!(generate_objects(&index)[0]["spec"]["accounts"], json!(["patroni"]));
+    }
+
+    #[test]
+    fn personal_data_tag_is_read_from_a_label_or_an_annotation() {
+        for (place, value) in [("labels", "true"), ("annotations", "true"), ("labels", "false")] {
+            let mut service = build_pay_service();
+            service["metadata"][place][personal_data::KEY] = value.into();
+            let mut index = DiscoveryIndex::synced();
+            index.put_service(service);
+            let (_, spec) = mesh::rules::parse_object(&generate_objects(&index)[0]).0.unwrap();
+            let is_tagged = matches!(spec, mesh::rules::Spec::Selector(it) if it.has_personal_data);
+            assert_eq!(is_tagged, value == "true", "{place}");
+        }
     }
 
     #[test]

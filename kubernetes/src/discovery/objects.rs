@@ -12,7 +12,7 @@ use k8s_openapi::{
 use kube::core::{Object, ObjectMeta};
 use mesh::{
     model::{DirectTls, Labels, Protocol, ServiceAccount},
-    rules::TargetPort,
+    rules::{TargetPort, personal_data},
 };
 use serde::Deserialize;
 
@@ -182,6 +182,8 @@ pub struct ServiceInfo {
     pub client_ip_affinity_seconds: Option<u32>,
     /// Whether `internalTrafficPolicy` is `Local`.
     pub is_node_local: bool,
+    /// Whether a label or an annotation sets the tag.
+    pub has_personal_data: bool,
     /// The ordinary TLS that the annotations select for endpoints without a sidecar, or why they are invalid.
     pub direct_tls: Result<Option<DirectTls>, String>,
 }
@@ -207,6 +209,8 @@ impl ServiceInfo {
         let timeout = timeout.and_then(|seconds| u32::try_from(seconds).ok());
         let has_affinity = spec.session_affinity.as_deref() == Some("ClientIP");
         let annotation = |key: &str| service.metadata.annotations.as_ref()?.get(key).map(String::as_str);
+        let label = |key: &str| service.metadata.labels.as_ref()?.get(key).map(String::as_str);
+        let tags = [label(personal_data::KEY), annotation(personal_data::KEY)];
         let (cluster_ips, ports) = (spec.cluster_ips.iter().flatten(), spec.ports.iter().flatten());
         Some(Self {
             name: ObjectName::from_metadata(&service.metadata),
@@ -216,6 +220,7 @@ impl ServiceInfo {
             ports: ports.filter_map(read_service_port).collect(),
             client_ip_affinity_seconds: has_affinity.then(|| timeout.unwrap_or(AFFINITY_SECONDS_DEFAULT)),
             is_node_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
+            has_personal_data: tags.into_iter().any(personal_data::is_tagged),
             direct_tls: DirectTls::from_annotations(annotation).map_err(|error| error.to_string()),
         })
     }

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use mesh::{
     model::{EndpointId, EndpointState, FRONTED_ADDRESS_LABEL, READINESS_LABEL, fit_labels},
+    rules::personal_data,
     runtime::{ExitPolicy, Shutdown, TaskSupervisor},
     subscribe::{EndpointIds, LeaseHolder},
 };
@@ -60,6 +61,9 @@ fn build_registered_labels(config: &Config) -> BTreeMap<String, String> {
     let (live, configured) = (&config.live_pod, &config.workload.labels);
     let mut labels = live.labels.as_ref().unwrap_or(configured).clone();
     labels.extend(config.consul_labels().0);
+    if live.has_personal_data {
+        labels = BTreeMap::from(&personal_data::tag_endpoint(&labels.into_iter().collect()));
+    }
     if config.workload.pod.is_none() && config.application.is_none() {
         return labels;
     }

@@ -18,6 +18,8 @@ pub struct LivePod {
     /// Service ports that the inbound listener serves but that are not registered, such as those of a Service whose
     /// EndpointSlices do not list the pod yet. Policies need their protocols.
     pub unregistered: Vec<LocalService>,
+    /// Whether a service that selects the workload is tagged as handling personal data. Also set outside Kubernetes.
+    pub has_personal_data: bool,
 }
 
 /// A pod's conditions in an EndpointSlice, from the least to the most ready.

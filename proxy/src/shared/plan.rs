@@ -10,6 +10,7 @@ use mesh::{
     rules::{
         ServiceSelectorSpec, Spec,
         access::{EffectiveMtlsModes, MtlsMode, PolicyWorkload},
+        personal_data,
     },
 };
 
@@ -86,7 +87,11 @@ pub(super) fn plan_fronting<N: AsRef<str>>(
 /// Whether the controller took the endpoint's labels from a pod, which is new, gone or on the host's network.
 fn is_listed_as_pod(endpoint: &Endpoint) -> bool {
     let source = endpoint.direct_target().map(|target| target.source);
-    source == Some(DirectSource::EndpointSlice) && endpoint.labels.iter().any(|(key, _)| key != NODE_LABEL)
+    source == Some(DirectSource::EndpointSlice)
+        && endpoint
+            .labels
+            .iter()
+            .any(|(key, _)| key != NODE_LABEL && key != personal_data::KEY)
 }
 
 /// Leaves out the ports where STRICT applies: the last hop leaves the cluster without mutual TLS.

@@ -20,6 +20,8 @@ pub(super) struct TelemetryPolicy {
     pub(super) objects: TelemetrySpec,
     /// From the workload's current labels.
     pub(super) has_personal_data: bool,
+    /// From the ServiceSelectors that select the workload.
+    pub(super) service_has_personal_data: bool,
     /// The collector URL. Like the next four fields, it comes from the proxy's configuration file.
     pub(super) traces: Option<Uri>,
     pub(super) is_zipkin: bool,

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
     limits::DIRECT_ENDPOINTS,
-    model::{ClusterId, DirectSource, DirectTarget, Namespace, Port, View},
-    rules::{ServiceSelectorSpec, Spec, WorkloadEntrySpec},
+    model::{ClusterId, DirectSource, DirectTarget, Namespace, Port, View, fit_labels},
+    rules::{ServiceSelectorSpec, Spec, WorkloadEntrySpec, personal_data},
 };
 use proto::{admin::v1::DeclaredEndpoint, registry::v1::EndpointState};
 
@@ -99,7 +99,10 @@ fn declare_endpoint(entry: &WorkloadEntrySpec, selector: &ServiceSelectorSpec) -
         state: EndpointState::Ready.into(),
         zone: entry.zone.as_ref().map(ToString::to_string).unwrap_or_default(),
         weight: entry.weight,
-        labels: (&entry.labels).into(),
+        labels: match selector.has_personal_data {
+            true => fit_labels(personal_data::tag_endpoint(&entry.labels).iter(), |_| false),
+            false => (&entry.labels).into(),
+        },
         hostname: String::new(),
     })
 }

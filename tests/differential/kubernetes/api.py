@@ -25,10 +25,17 @@ class ApiError(SetupError):
         self.status = status
 
 
+def pluralize(kind: str) -> str:
+    name = kind.lower()
+    if name.endswith(("cy", "ry")):
+        return f"{name[:-1]}ies"
+    return name + ("es" if name.endswith("s") else "s")
+
+
 def build_path(kind: str, namespace: str = "", name: str = "", version: str = "v1") -> str:
     prefix = "/api/v1" if version == "v1" else f"/apis/{version}"
     scope = f"/namespaces/{namespace}" if namespace else ""
-    return f"{prefix}{scope}/{kind.lower()}s/{name}".rstrip("/")
+    return f"{prefix}{scope}/{pluralize(kind)}/{name}".rstrip("/")
 
 
 def build_object(kind: str, name: str, version: str = "v1", **fields: object) -> Object:

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
-from differential.kubernetes.api import ApiError, Object, build_object, build_path
+from differential.kubernetes.api import ApiError, Object, build_object, build_path, pluralize
 from differential.kubernetes.control_plane import ControlPlane, run_command
 from differential.kubernetes.kubelet import filesystem, network
 from differential.kubernetes.kubelet.node import NODE, Kubelet
@@ -13,12 +13,16 @@ from differential.mesh import SetupError, require_tools, wait_until
 
 SYSTEM_NAMESPACE = "isthmus-system"
 TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kubectl", "coredns", "nsenter", "openssl")
-ISTIO_KINDS = {"PeerAuthentication": "security.istio.io", "VirtualService": "networking.istio.io"}
+ISTIO_KINDS = {
+    "PeerAuthentication": "security.istio.io",
+    "Telemetry": "telemetry.istio.io",
+    "VirtualService": "networking.istio.io",
+}
 
 
 def build_definition(kind: str, group: str, scope: str = "Namespaced") -> Object:
     """Returns a CustomResourceDefinition without a schema, so that only Isthmus can reject an object."""
-    plural = kind.lower() + ("es" if kind.endswith("s") else "s")
+    plural = pluralize(kind)
     schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     version = {"name": "v1", "served": True, "storage": True, "schema": schema, "subresources": {"status": {}}}
     spec = {"group": group, "scope": scope, "names": {"kind": kind, "plural": plural}, "versions": [version]}

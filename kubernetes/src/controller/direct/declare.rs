@@ -8,6 +8,7 @@ use mesh::{
         ClusterId, DirectSource, DirectTarget, DirectTls, EndpointState, FRONTED_ADDRESS_LABEL, Labels, NODE_LABEL,
         Port, ServiceName, Zone, check_direct_address, fit_labels,
     },
+    rules::personal_data,
 };
 use proto::{
     admin::v1::{DeclaredEndpoint, SetDirectEndpointsRequest},
@@ -117,6 +118,9 @@ fn read_endpoint(service: &ServiceInfo, found: &ServiceEndpoint<'_>, tls: Option
     // A pod must be in the same zone as with a sidecar, or clients would prefer its neighbors that have one.
     let zone = pod.map_or(endpoint.zone.as_deref(), |pod| pod.labels.get(ZONE_LABEL));
     let mut labels = pod.map(|pod| pod.labels.clone()).unwrap_or_default();
+    if service.has_personal_data {
+        labels = personal_data::tag_endpoint(&labels);
+    }
     // Lets clients recognize the pod behind the shared proxy, which knows it by its first address.
     if let Some(first) = pod
         .and_then(|pod| pod.addresses.first())

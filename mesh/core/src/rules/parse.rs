@@ -136,7 +136,7 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
         }
         None => return None,
     };
-    personal_data::tag_routes(object, &metadata, &mut rule);
+    personal_data::tag_spec(object, &metadata, &mut rule);
     guardrail::check_annotations(object, &metadata, &rule);
     metadata.kind = ObjectKind::stored_name(&metadata.group, &metadata.kind).to_owned();
     Some((metadata, rule))

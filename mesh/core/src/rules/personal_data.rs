@@ -1,11 +1,29 @@
-//! The tag for workloads and routes that handle personal data. Deterministic, no I/O.
+//! The tag for services, workloads and routes that handle personal data. Deterministic, no I/O.
 
 use std::sync::Arc;
 
 use super::{ObjectMetadata, RouteRule, Spec, SpecField};
+use crate::model::Labels;
 
-/// A label of a workload, or an annotation or label of a route.
+/// A label of a workload, or an annotation or label of a Service, a ServiceSelector or a route.
 pub const KEY: &str = "isthmus.dev/personal-data";
+
+/// The value on an endpoint that has the tag only from its service. It is not `true`, because a policy that selects
+/// that value does not apply to the workload.
+pub const INHERITED: &str = "service";
+
+/// Returns the labels for an endpoint of a tagged service. They carry the tag to clients in all regions.
+#[must_use]
+pub fn tag_endpoint(labels: &Labels) -> Labels {
+    if is_tagged(labels.get(KEY)) {
+        return labels.clone();
+    }
+    labels
+        .iter()
+        .filter(|(key, _)| *key != KEY)
+        .chain([(KEY, INHERITED)])
+        .collect()
+}
 
 /// Whether a value of [`KEY`] sets the tag. A mistyped value does, because a missing tag is the worse error.
 #[must_use]
@@ -13,19 +31,26 @@ pub fn is_tagged(value: Option<&str>) -> bool {
     value.is_some_and(|value| value != "false")
 }
 
-/// Tags all rules of a route, or those that the value names.
-pub(super) fn tag_routes(object: &SpecField<'_>, metadata: &ObjectMetadata, spec: &mut Spec) {
+/// Tags a ServiceSelector, all rules of a route, or those that the value names.
+pub(super) fn tag_spec(object: &SpecField<'_>, metadata: &ObjectMetadata, spec: &mut Spec) {
     let (place, value) = match (metadata.annotations.get(KEY), metadata.labels.get(KEY)) {
         (Some(value), _) => ("annotations", value),
         (None, Some(value)) => ("labels", value),
         (None, None) => return,
     };
+    if let Spec::Selector(selector) = spec {
+        Arc::make_mut(selector).has_personal_data = is_tagged(Some(value));
+        return;
+    }
     let field = object.get("metadata").get(place).get(KEY);
     let Spec::Routes(routes) = spec else {
-        // Tools such as Kustomize put the same labels on all objects of an application.
-        if place == "annotations" {
-            field.warn_keep_checking("has no effect on this kind; annotate a route, or label the workloads");
-        }
+        let fix = match spec {
+            Spec::Outside(_) => "annotate a VirtualService for its hosts",
+            // Tools such as Kustomize put the same labels on all objects of an application.
+            _ if place == "labels" => return,
+            _ => "put it on a Service, a route or the workloads",
+        };
+        field.warn_keep_checking(format!("has no effect on this kind; {fix}"));
         return;
     };
     if !is_tagged(Some(value)) {
@@ -50,8 +75,24 @@ pub(super) fn tag_routes(object: &SpecField<'_>, metadata: &ObjectMetadata, spec
 mod tests {
     use serde_json::json;
 
-    use super::KEY;
+    use super::{INHERITED, KEY, tag_endpoint};
     use crate::rules::testing::{build_test_object, collect_findings, parse_valid};
+
+    #[test]
+    fn endpoint_keeps_its_own_tag_but_cannot_opt_out() {
+        for (own, expected) in [(None, INHERITED), (Some("false"), INHERITED), (Some("true"), "true")] {
+            let labels = tag_endpoint(&own.map(|value| (KEY, value)).into_iter().collect());
+            assert_eq!(labels.get(KEY), Some(expected));
+        }
+    }
+
+    #[test]
+    fn label_on_a_service_entry_gives_a_warning() {
+        let spec = json!({"hosts": ["api.example.com"]});
+        let mut object = build_test_object("networking.istio.io/v1", "ServiceEntry", &spec);
+        object["metadata"]["labels"] = json!({KEY: "true"});
+        assert!(format!("{:?}", collect_findings(&object)).contains("annotate a VirtualService"));
+    }
 
     #[test]
     fn value_selects_the_tagged_rules() {

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The most labels that the proxy adds when it registers.
-const ADDED_LABELS_MAX: usize = 2;
+const ADDED_LABELS_MAX: usize = 3;
 
 /// A named target port that no container declares: service, service port and port name.
 pub(super) type MissingTargetPort = (ServiceName, u16, Box<str>);
@@ -72,6 +72,7 @@ pub(super) fn select_services(view: &View, config: &Config, pod: &ReportedPod) -
     }
     selection.pod.labels = pod.labels.is_some().then_some(labels);
     selection.pod.readiness = readiness;
+    selection.pod.has_personal_data = candidates.iter().any(|it| it.selector.has_personal_data);
     for candidate in &candidates {
         let is_registered = match readiness {
             Some(_) => candidate.readiness() == readiness,

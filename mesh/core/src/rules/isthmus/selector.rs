@@ -48,6 +48,7 @@ pub struct ServiceSelectorSpec {
     pub has_endpoint_tls: bool,
     /// Whether the Service has no backends, although it may still list accounts.
     pub is_vacant: bool,
+    pub has_personal_data: bool,
 }
 
 impl ServiceSelectorSpec {
@@ -130,6 +131,7 @@ pub(in crate::rules) fn read_service_selector(
         is_node_local: own.annotations.get(INTERNAL_TRAFFIC_POLICY_ANNOTATION) == Some("Local"),
         has_endpoint_tls: own.annotations.get(ENDPOINT_TLS_ANNOTATION) == Some("true"),
         is_vacant: own.annotations.get(NO_BACKENDS_ANNOTATION) == Some("true"),
+        has_personal_data: false,
     })
 }
 
