@@ -1,11 +1,9 @@
 """Personal data in access logs and spans, and the access report."""
 
-import json
-
 from differential.edge.checks.site import expect
 from differential.edge.objects import build_object
-from differential.guardrails.shop import Shop, expect_text, fetch_status
-from differential.mesh import wait_until
+from differential.guardrails.shop import TAG, Shop, expect_text, fetch_status
+from differential.mesh import HOST_ADDRESS, wait_until
 
 
 def send_request(port: int, host: str, path: str) -> None:
@@ -15,7 +13,7 @@ def send_request(port: int, host: str, path: str) -> None:
 
 def check_records(shop: Shop, path: str, *, is_tagged: bool) -> None:
     def read_lines() -> dict[str, bool]:
-        lines = map(json.loads, shop.access_log.read_text().split("\n")[:-1])
+        lines = shop.read_access_log()
         return {line["reporter"]: line.get("personal_data", False) for line in lines if line["path"] == path}
 
     def read_spans() -> dict[str, bool]:
@@ -43,6 +41,21 @@ def check_serving_regions(shop: Shop) -> None:
     shop.mesh.apply("us", [build_object("isthmus.dev/v1", "FailoverPolicy", "home", {"localOnly": True})])
     [row] = shop.report("us")["personal_data"]
     expect("regions with a policy", (row["may_serve"], row["excluded"]), ([], {"eu": "FailoverPolicy shop/home"}))
+
+
+def check_external_route(shop: Shop) -> None:
+    spec = {"hosts": [HOST_ADDRESS], "http": [{"route": [{"destination": {"host": HOST_ADDRESS}}]}]}
+    route = build_object("networking.istio.io/v1", "VirtualService", "partner", spec)
+    route["metadata"]["annotations"] = {TAG: "true"}
+    shop.mesh.apply("us", [route])
+
+    def is_logged() -> bool:
+        fetch_status(shop.web.outbound, shop.external_host, "/partner")
+        return any(line["path"] == "/partner" and line.get("personal_data") for line in shop.read_access_log())
+
+    wait_until("a request to the external host is tagged", is_logged)
+    hosts = [row["service"] for row in shop.report("us")["personal_data"] if row["outside_mesh"]]
+    expect("tagged external hosts", hosts, [HOST_ADDRESS])
 
 
 def check_differences(shop: Shop) -> None:

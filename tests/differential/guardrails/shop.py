@@ -71,6 +71,9 @@ class Shop:
         mesh.apply("eu", [build_gateway({"name": "http", "port": 80, "protocol": "HTTP"}), route])
         mesh.start_ingress("eu", GATEWAY, NAMESPACE, f'{telemetry}\n[ingress]\ngateway = "{GATEWAY}"')
 
+    def read_access_log(self) -> list[Json]:
+        return [json.loads(line) for line in self.access_log.read_text().split("\n")[:-1]]
+
     def report(self, region: str, *options: str) -> Json:
         report: Json = json.loads(self.mesh.cli(region, "access", "report", "-o", "json", *options))
         return report

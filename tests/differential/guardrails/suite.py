@@ -19,6 +19,7 @@ def run(args: argparse.Namespace) -> int:
         try:
             reporting.check_tags(shop)
             reporting.check_serving_regions(shop)
+            reporting.check_external_route(shop)
             enforcement.check_loosening(shop)
             reporting.check_differences(shop)
             auth_services.check_auth_services(shop)

@@ -22,10 +22,12 @@ use crate::{
 };
 
 /// Where the requests of this region's clients to one tagged service can go.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct PersonalDataReport {
     pub(super) service: String,
-    /// The labeled workloads and the tagged route rules.
+    /// An external host, or a service that the catalog lacks. The mesh does not decide where it is served.
+    outside_mesh: bool,
+    /// The tagged Services, workloads and route rules.
     tagged_by: BTreeSet<String>,
     /// The regions that offer the service here, without the excluded ones.
     may_serve: Vec<String>,
@@ -42,12 +44,12 @@ pub(super) fn list_tagged_services(
     objects: &[ObjectRow],
     services: &[(ServiceRow, Vec<Endpoint>)],
 ) -> Vec<PersonalDataReport> {
-    let mut routes = find_tagged_routes(view);
+    let mut tags = find_tagged_hosts(view);
     let imports = list_import_policies(objects);
     let reports = services.iter().filter_map(|(row, endpoints)| {
         let service = row.service.as_ref()?;
         let name = ServiceName::parse(&format_service_name(service)).ok()?;
-        let mut tagged_by = routes.remove(&name).unwrap_or_default();
+        let mut tagged_by = tags.remove(&name.to_string()).unwrap_or_default();
         let labeled = endpoints.iter().filter(|it| is_labeled(it));
         tagged_by.extend(labeled.map(|it| format!("workloads in {}", it.region)));
         if tagged_by.is_empty() {
@@ -68,6 +70,7 @@ pub(super) fn list_tagged_services(
         may_serve.sort();
         Some(PersonalDataReport {
             service: name.to_string(),
+            outside_mesh: false,
             tagged_by,
             may_serve,
             excluded,
@@ -75,26 +78,41 @@ pub(super) fn list_tagged_services(
             exported_to: row.export.as_ref().map(format_export_targets).unwrap_or_default(),
         })
     });
-    reports.collect()
+    let mut reports: Vec<_> = reports.collect();
+    reports.extend(tags.into_iter().map(|(service, tagged_by)| PersonalDataReport {
+        service,
+        outside_mesh: true,
+        tagged_by,
+        ..PersonalDataReport::default()
+    }));
+    reports
 }
 
 fn is_labeled(endpoint: &Endpoint) -> bool {
     personal_data::is_tagged(endpoint.labels.get(personal_data::KEY).map(String::as_str))
 }
 
-/// Maps each service to the tagged rules that are attached to it, or send or mirror requests to it.
-fn find_tagged_routes(view: &View) -> BTreeMap<ServiceName, BTreeSet<String>> {
-    let mut found: BTreeMap<ServiceName, BTreeSet<String>> = BTreeMap::new();
+/// Maps each host to its tagged Service, and to the tagged rules that are attached to it, or send or mirror requests to it.
+fn find_tagged_hosts(view: &View) -> BTreeMap<String, BTreeSet<String>> {
+    let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for parsed in view.objects() {
+        if let Spec::Selector(selector) = &parsed.rule
+            && selector.has_personal_data
+        {
+            found
+                .entry(selector.service.to_string())
+                .or_default()
+                .insert("its Service".to_owned());
+        }
         let (object, Spec::Routes(routes)) = (&parsed.object, &parsed.rule) else {
             continue;
         };
         let rules = merge_delegated_rules(view, &object.id, routes);
         for rule in rules.iter().filter(|rule| rule.has_personal_data) {
             let hosts = routes.parents.iter().map(|it| &it.host).chain(rule.destination_hosts());
-            for service in hosts.filter_map(|host| host.service()) {
+            for host in hosts {
                 let tag = format!("{}, {}", object.id, rule.name);
-                found.entry(service.clone()).or_default().insert(tag);
+                found.entry(host.to_string()).or_default().insert(tag);
             }
         }
     }
@@ -115,6 +133,11 @@ fn list_import_policies(objects: &[ObjectRow]) -> Vec<(RegionId, BTreeSet<Servic
 pub(super) fn build_table(services: &[PersonalDataReport]) -> TextTable {
     let mut table = TextTable::new("PERSONAL DATA | TAGGED BY | MAY SERVE | EXCLUDED | NEW REGIONS | EXPORTED TO");
     for it in services {
+        let tagged_by = join_items(&it.tagged_by, "; ");
+        if it.outside_mesh {
+            table.add_row(&[&it.service, &tagged_by, &"outside the mesh"]);
+            continue;
+        }
         let excluded = it.excluded.iter().map(|(region, by)| format!("{region} ({by})"));
         let new_regions = if it.excludes_new_regions {
             "excluded"
@@ -123,7 +146,7 @@ pub(super) fn build_table(services: &[PersonalDataReport]) -> TextTable {
         };
         table.add_row(&[
             &it.service,
-            &join_items(&it.tagged_by, "; "),
+            &tagged_by,
             &non_empty_or(&it.may_serve.join(", "), "no region"),
             &join_items(excluded, ", "),
             &new_regions,

@@ -56,7 +56,7 @@ pub struct EgressRoutes {
     destination_rules: HashMap<String, Arc<ParsedObject>>,
     /// Every DestinationRule for a wildcard, after the end that its hosts share, such as `.example.com`.
     wildcard_rules: Vec<(Box<str>, Arc<ParsedObject>)>,
-    /// The VirtualService that applies to each host or wildcard, if it sets a timeout or retries, or may select TLS.
+    /// The VirtualService that applies to each host or wildcard, if it sets a timeout, retries or a tag, or may select TLS.
     virtual_services: HashMap<String, Arc<ParsedObject>>,
 }
 
@@ -406,7 +406,7 @@ impl EgressRoutes {
         if is_allowed { Ok(()) } else { Err(denier) }
     }
 
-    /// The rule of the route's VirtualService that matches a request. Its timeout and retries apply.
+    /// The rule of the route's VirtualService that matches a request. Its timeout, retries and personal data tag apply.
     #[must_use]
     pub fn match_rule<'a>(
         &self,
@@ -475,7 +475,7 @@ fn has_request_policy(virtual_service: &ParsedObject) -> bool {
         routes
             .rules
             .iter()
-            .any(|rule| rule.timeout.is_some() || rule.retry.is_some())
+            .any(|rule| rule.timeout.is_some() || rule.retry.is_some() || rule.has_personal_data)
     })
 }
 

@@ -196,6 +196,7 @@ impl DirectDestination {
                 passthrough::PassthroughPeer::Pod(pod)
             }
         };
+        context.rule_has_personal_data = peer.has_personal_data();
         let connections = (&*client.worker.egress, &client.http2);
         passthrough::forward_direct_request(connections, &peer, authority, call, body, respond).await
     }

@@ -58,6 +58,10 @@ pub(crate) enum PassthroughPeer<'a> {
 }
 
 impl PassthroughPeer<'_> {
+    pub(crate) fn has_personal_data(&self) -> bool {
+        matches!(self, Self::External { rule: Some(rule), .. } if rule.has_personal_data)
+    }
+
     fn route(&self) -> Option<&ExternalRoute> {
         match self {
             Self::External { route, .. } => Some(route),
