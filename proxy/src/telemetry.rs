@@ -224,7 +224,7 @@ impl ProxyTelemetry {
         self.load.take_report(served)
     }
 
-    /// The metrics for a client's traffic to this workload. `remote_caller` is set for a client in another region: its
+    /// The metrics for a client's traffic to this workload. `remote_caller` is set for a client outside this region: its
     /// traffic is also reported to this region's registry, which its own proxy does not report to.
     pub(crate) fn inbound_metrics(
         &self,

@@ -33,13 +33,22 @@ pub use crate::compat::traffic::*;
 pub enum TrafficCaller {
     /// A service account in the local region.
     Account(Namespace, ServiceAccount),
-    /// A workload in another region. Reported only by the destination's proxy.
+    /// A workload in another region or, without a path, any clients of a trust domain. Reported only by the destination's proxy.
     Foreign(SpiffeId),
     /// A client without mutual TLS. Reported only by the destination's proxy.
     Plain,
 }
 
 impl TrafficCaller {
+    /// The trust domain, if this stands for clients of it whose IDs are not recorded.
+    #[must_use]
+    pub fn aggregated_domain(&self) -> Option<TrustDomain> {
+        match self {
+            Self::Foreign(id) if id.path().is_empty() => Some(id.trust_domain()),
+            _ => None,
+        }
+    }
+
     /// The caller's SPIFFE ID, if any. `own` is the local trust domain.
     #[must_use]
     pub fn id(&self, own: &TrustDomain) -> Option<SpiffeId> {

@@ -220,7 +220,11 @@ fn find_client_metrics(shared: &InboundState, admitted: &AdmittedCaller, protoco
     let pod = name.as_deref().and_then(|name| name.rsplit_once('-'));
     let workload = pod.and_then(|(pod, _)| infer_pod_owner(pod));
     let bundle = shared.identity.bundle(&caller.trust_domain());
-    let is_remote = bundle.is_some() && caller.trust_domain() != shared.identity.trust_domain();
+    let remote_caller = match bundle.is_some() {
+        true => (caller.trust_domain() != shared.identity.trust_domain()).then(|| caller.clone()),
+        // The clients of a foreign trust domain share their metrics, so they are reported together.
+        false => Some(caller.trust_domain().id()),
+    };
     let party = bundle.map_or_else(
         || WorkloadLabels::foreign(caller),
         |bundle| {
@@ -230,7 +234,6 @@ fn find_client_metrics(shared: &InboundState, admitted: &AdmittedCaller, protoco
         },
     );
 
-    let remote_caller = is_remote.then(|| caller.clone());
     let telemetry = &shared.telemetry;
     match &admitted.service {
         Some(served) => telemetry.inbound_metrics(&party, remote_caller, &served.service, protocol),

@@ -244,7 +244,7 @@ impl TrafficStore {
         self.record_edges((!visits.delayed).then(|| GaugeReporter::Peer(peer.clone())), edges);
     }
 
-    /// Records a workload's inbound traffic from cross-region and plaintext callers.
+    /// Records a workload's inbound traffic from cross-region, foreign and plaintext callers.
     pub(crate) fn record_inbound(&self, own: &WorkloadLease, state: &CatalogState, reports: &[pb::Traffic]) {
         if reports.is_empty() {
             return;
@@ -253,11 +253,13 @@ impl TrafficStore {
         let region = state.region().map(ToString::to_string).unwrap_or_default();
         let is_external = |caller: &TrafficCaller| match caller {
             TrafficCaller::Account(..) => false,
-            // Accept only workload identities, whose length is bounded.
+            // Accept only workload identities and trust domains, whose length is bounded.
             TrafficCaller::Foreign(id) if id.workload().is_some() => state
                 .bundles()
                 .any(|bundle| *bundle.trust_domain() == id.trust_domain() && Some(bundle.region()) != state.region()),
-            TrafficCaller::Foreign(_) => false,
+            TrafficCaller::Foreign(_) => caller
+                .aggregated_domain()
+                .is_some_and(|it| state.foreign_domain(&it).is_some()),
             TrafficCaller::Plain => true,
         };
         let now = self.now();

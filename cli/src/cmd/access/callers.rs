@@ -19,7 +19,7 @@ const IDENTITY_FIELDS: [&str; 4] = ["principals", "serviceAccounts", "namespaces
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct CallerRequestCount {
-    /// The caller: an account such as `shop/web`, a SPIFFE ID of another region, or `none` without mutual TLS.
+    /// The caller: an account such as `shop/web`, a SPIFFE ID of another region or of a whole trust domain, or `none` without mutual TLS.
     pub(super) caller: String,
     pub(super) requests: u64,
 }
@@ -74,6 +74,12 @@ impl ServiceCallers {
 
     /// Whether a policy with only this identity would allow any observed caller.
     fn matches_any_caller(&self, policy: &ConfigObject, field: &str, name: &Value) -> bool {
+        // Any client of a foreign trust domain may have been the caller.
+        let named_domain = name.as_str().and_then(|name| name.split('/').next());
+        let mut domains = self.requests.keys().filter_map(TrafficCaller::aggregated_domain);
+        if field == "principals" && domains.any(|domain| Some(domain.as_str()) == named_domain) {
+            return true;
+        }
         let id = &policy.id;
         let body = json!({
             "apiVersion": "security.istio.io/v1", "kind": id.kind(),

@@ -87,7 +87,9 @@ impl RegionTraffic {
         self.window = self.window.max(over);
         for message in &reply.traffic {
             let (edge, counts) = TrafficEdge::from_proto(message).or_fail()?;
-            if let (TrafficCaller::Foreign(id), true) = (&edge.caller, message.by_callee) {
+            if let (TrafficCaller::Foreign(id), true) = (&edge.caller, message.by_callee)
+                && edge.caller.aggregated_domain().is_none()
+            {
                 self.unreported_domains.insert(id.trust_domain().to_string());
             }
             // A rate over less than a second is not meaningful.

@@ -58,11 +58,17 @@ impl AccessLoss {
 struct PortAuthorizers {
     authorizers: Arc<[Authorizer; 2]>,
     to: Option<SocketAddr>,
+    /// Whether a changed object applies to the endpoints.
+    is_affected: bool,
 }
 
 impl PortAuthorizers {
     /// Evaluates the change for a caller, leaving request attributes unspecified.
     fn impact_on(&self, caller: Option<&SpiffeId>) -> AccessImpact {
+        if caller.is_some_and(|id| id.path().is_empty()) {
+            let unknown = "their SPIFFE IDs, which are not recorded";
+            return (self.is_affected.then_some(AccessLoss::Depends), unknown.to_owned());
+        }
         let path = NormalizedPath::new("");
         let call = AccessRequest {
             caller,
@@ -142,6 +148,7 @@ impl ChangePreview {
         let endpoints = self.local_endpoints(&callee.service, Some(&callee.version));
         for (workload, endpoints) in group_by_workload(endpoints, |one| PolicyWorkload::from_endpoint(one)) {
             let authorizers = Arc::new([&self.before, &self.after].map(|view| Authorizer::compile(view, &workload)));
+            let is_affected = self.affects_workload(&workload);
             for port in self
                 .service_ports(&callee.service)
                 .filter(|port| port.protocol.is_http())
@@ -150,17 +157,21 @@ impl ChangePreview {
                 guarded.push(PortAuthorizers {
                     authorizers: Arc::clone(&authorizers),
                     to: one.and_then(|one| find_application_address(&self.after, one, port.number)),
+                    is_affected,
                 });
             }
         }
         guarded
     }
 
+    fn affects_workload(&self, workload: &PolicyWorkload) -> bool {
+        let has_change =
+            |view: &View| find_workload_objects(view, workload).any(|parsed| self.changed.contains(&parsed.object.id));
+        has_change(&self.before) || has_change(&self.after)
+    }
+
     /// Opaque TCP ports that the change affects. Their callers are unknown, because traffic is not counted by port.
     fn affected_tcp_ports(&self) -> Vec<pb::CutOff> {
-        let is_touched = |view: &View, workload: &PolicyWorkload| {
-            find_workload_objects(view, workload).any(|parsed| self.changed.contains(&parsed.object.id))
-        };
         let mut rows = Vec::new();
         for (name, _) in self.after.services() {
             let Some(Port { number, .. }) = self.service_ports(name).find(|port| !port.protocol.is_http()) else {
@@ -170,7 +181,7 @@ impl ChangePreview {
                 PolicyWorkload::from_endpoint(one)
             })
             .iter()
-            .any(|(workload, _)| is_touched(&self.before, workload) || is_touched(&self.after, workload));
+            .any(|(workload, _)| self.affects_workload(workload));
             if touched {
                 rows.push(pb::CutOff {
                     service: name.to_string(),
@@ -291,6 +302,22 @@ mod tests {
             format_denied_callers("AuthorizationPolicy", &json!({"rules": [{}]})),
             Vec::<String>::new()
         );
+    }
+
+    #[test]
+    fn result_for_a_whole_trust_domain_is_left_open() {
+        let edge = TrafficEdge {
+            callee: TrafficCallee::new(parse_id("pay.shop"), "v1", "eu"),
+            caller: parse_id("spiffe://partner.test"),
+        };
+        let requests = BTreeMap::from([(edge, 5)]);
+        for (app, expected) in [("pay", Some("depends")), ("cart", None)] {
+            let spec = json!({"selector": {"matchLabels": {"app": app}},
+                "rules": [{"from": [{"source": {"principals": ["partner.test/batch"]}}]}]});
+            let rows =
+                preview_with_policy("AuthorizationPolicy", &spec).denied_callers(&requests, &parse_id("eu.test"));
+            assert_eq!(rows.first().map(|row| row.verdict.as_str()), expected);
+        }
     }
 
     #[test]
