@@ -178,7 +178,7 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "JoinPeer" [Administrator Controller] ""
         "ListPeers" [Reader] "" tenant "only its own imports"
         "RemovePeer" [Administrator Controller] ""
-        "ListTrustDomains" [Reader] ""
+        "ListTrustDomains" [Reader] "" tenant "those that may call its services"
         "AddTrustDomain" [Administrator] ""
         "RemoveTrustDomain" [Administrator] ""
         "RepairPeer" [Administrator] ""

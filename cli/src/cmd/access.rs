@@ -13,6 +13,7 @@ mod report;
 #[cfg(test)]
 mod testing;
 mod text;
+mod trust_domains;
 mod words;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
@@ -23,12 +24,15 @@ use mesh::{
     runtime::clock,
 };
 use proto::{
-    admin::v1::{ListEndpointsRequest, ListObjectsRequest, ObjectRow, ReadOptions, ServiceRow, TrafficRequest},
+    admin::v1::{
+        ListEndpointsRequest, ListObjectsRequest, ObjectRow, ReadOptions, ServiceRow, TrafficRequest, TrustDomainStatus,
+    },
     registry::v1::Endpoint,
 };
 
 use super::{
     CommandContext,
+    drill::none_if_unimplemented,
     objects::{build_catalog_view, config_object_from_row, parse_listed_object_spec},
     services,
     top::gather::{build_traffic_request, fetch_traffic},
@@ -37,6 +41,7 @@ use crate::{
     args::{AccessCommand, GlobalOptions},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult, OrFail},
+    render::print_stderr,
 };
 
 /// Pause between the per-service calls that a registry older than 0.3.0 needs. Uses half of its default limit of 1,000
@@ -113,7 +118,21 @@ async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliRes
     let traffic = fetch_traffic(&client, request).await?;
     let mut report = report::build_access_report(&view, &changed, &listed, &traffic, clock::wall());
     report.personal_data = personal_data::list_tagged_services(&view, &objects.objects, &listed);
+    trust_domains::add_to_services(&mut report.services, &fetch_trust_domains(&client).await?);
     Ok((report, view))
+}
+
+/// An older registry has no foreign trust domains, or does not list them for a tenant's operator.
+async fn fetch_trust_domains(client: &RegistryAdminClient) -> CliResult<Vec<TrustDomainStatus>> {
+    let read = client.read_options().unwrap_or_default();
+    let call = client.call(|mut admin| async move { none_if_unimplemented(admin.list_trust_domains(read).await) });
+    match call.await {
+        Err(error) if error.exit == CliExitCode::Refused => {
+            print_stderr(&format!("isthmus: the report omits foreign trust domains: {error}"));
+            Ok(Vec::new())
+        }
+        listed => Ok(listed?.unwrap_or_default().trust_domains),
+    }
 }
 
 /// Pairs each service with its endpoints. One call lists them all; a registry before 0.3.0 needs a call per service.

@@ -49,6 +49,13 @@ impl TenantScope {
         self.redact(&mut peer.last_error);
     }
 
+    /// Returns whether to keep the trust domain. Its URL is withheld, because it may contain a secret.
+    pub(crate) fn filter_trust_domain(&self, row: &mut pb::TrustDomainStatus) -> bool {
+        row.may_call.retain(|service| self.owns_service(service));
+        (row.url, row.error) = (String::new(), String::new());
+        !row.may_call.is_empty()
+    }
+
     /// Returns whether to keep the event.
     pub(crate) fn filter_event(&self, event: &mut pb::Event) -> bool {
         let is_kept = match event.kind.as_str() {

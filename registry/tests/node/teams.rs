@@ -3,11 +3,15 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::LocalBoxFuture;
-use mesh::identity::KeyRequest;
+use mesh::{
+    identity::{KeyRequest, TrustBundle},
+    model::{ForeignTrustDomain, Revision, Timestamp},
+};
 use proto::{
     admin::v1::{self as admin, admin_client::AdminClient},
     registry::v1::{self as pb, agent_message::Kind},
 };
+use registry::catalog::{BundleEndpoint, CatalogCommand, TrustDomainRecord};
 use serde_json::{Value, json};
 use tonic::{Code, Status, transport::Channel};
 
@@ -22,7 +26,7 @@ const REFUSED: &str = "Diagnose SetDirectEndpoints ListDirectServices Resolve Pu
     CreateToken CreatePeerToken CreateNodeToken JoinPeer RemovePeer RepairPeer RotateAuthority GetAuthority RemoveNode \
     RequestAuthority ImportAuthority \
     StartDrill Evacuate ReleaseUnverified SaveSnapshot SetAccount RemoveAccount AddOperator TakeVisits ListEndpointLoad \
-    GetDrillTraffic GetPodWatchStatus ListTrustDomains AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
+    GetDrillTraffic GetPodWatchStatus AddTrustDomain RemoveTrustDomain Revoke UndoRevocation \
     ListRevocations GetRevocationGaps";
 
 enum Expectation {
@@ -67,6 +71,7 @@ fn list_rows() -> Vec<MethodRow> {
         Filtered get_status(_ => admin::StatusRequest)
         Filtered list_peers(_ => admin::ReadOptions)
         Filtered list_tenants(_ => admin::ReadOptions)
+        Filtered list_trust_domains(_ => admin::ReadOptions)
         Filtered list_accounts(_ => admin::ReadOptions)
         Filtered list_services(_ => admin::ListServicesRequest)
         Filtered list_endpoints(_ => admin::ListEndpointsRequest, service: "*".into())
@@ -214,6 +219,26 @@ async fn set_tenant(region: &TestRegistryRegion, id: &str, namespaces: &[&str]) 
     region.connect_as_operator().await.put_tenant(request).await.unwrap();
 }
 
+/// Stores a foreign trust domain directly, so that it needs no bundle endpoint.
+async fn trust_partner(region: &TestRegistryRegion, services: &[String]) {
+    let bundle = TrustBundle::new("partner.test".parse().unwrap(), "eu".parse().unwrap(), 1, Vec::new()).unwrap();
+    let may_call = services.iter().map(|name| name.parse().unwrap()).collect();
+    let record = TrustDomainRecord {
+        domain: ForeignTrustDomain { bundle, may_call },
+        endpoint: BundleEndpoint {
+            url: String::new(),
+            spiffe_id: None,
+            web_roots: Vec::new(),
+        },
+        fetched_at: Timestamp(0),
+        attempted_at: Timestamp(0),
+        error: String::new(),
+        revision: Revision(0),
+    };
+    let command = CatalogCommand::PutTrustDomain(record.into());
+    region.running.replica().propose(command).await.unwrap();
+}
+
 async fn add_operator(region: &TestRegistryRegion, role: &str) -> Result<Channel, Status> {
     let key = KeyRequest::generate().unwrap();
     let csr = key.der().to_vec();
@@ -279,6 +304,7 @@ async fn every_admin_method_keeps_tenants_apart() {
     let mut administrator = eu.connect_as_operator().await;
     let import = message!(admin::ImportPolicy, peer: "us".into(), services: vec![shop.service(), bank.service()]);
     administrator.put_import_policy(import).await.unwrap();
+    trust_partner(&eu, &[shop.service(), bank.service()]).await;
     let channel = add_operator(&eu, "operate:shop").await.unwrap();
 
     for name in REFUSED.split(' ') {

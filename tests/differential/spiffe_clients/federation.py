@@ -9,6 +9,7 @@ from pathlib import Path
 from spiffe import WorkloadApiClient
 
 from differential.edge.certificates import Authority
+from differential.edge.objects import Json
 from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError, allocate_port, wait_until
 from differential.spiffe_clients.site import Result, Site, request_caller
 
@@ -68,11 +69,18 @@ def check_endpoints(site: Site, partner: Partner) -> Iterator[Result]:
     yield "one that did not ask gets it", DOMAIN in (other / "bundle_map.json").read_text(), False
 
 
+def report_access(site: Site) -> Json:
+    services: list[Json] = json.loads(site.mesh.cli("eu", "access", "report", "--output=json"))["services"]
+    return next(service for service in services if service["name"] == "pay.shop")
+
+
 def check_access(site: Site, partner: Partner) -> Iterator[Result]:
     batch, namesake = partner.issue(BATCH_ID), partner.issue(f"spiffe://{DOMAIN}/ns/shop/sa/web")
     yield "a foreign client may call nothing by default", request_caller(site.connect(batch)), "refused"
     partner.add("--may-call=pay.shop")
     yield site.wait_for_response("it may call a listed service", batch, BATCH_ID)
+    allowed = [row["who"] for row in report_access(site)["callers"]]
+    yield "the access report says so", f"everybody of the trust domain {DOMAIN}" in allowed, True
     sources = [{"namespaces": ["shop"]}, {"principals": ["cluster.local/*", f"{DOMAIN}/jobs/batch"]}]
     policy = {
         "apiVersion": "security.istio.io/v1",
@@ -84,6 +92,10 @@ def check_access(site: Site, partner: Partner) -> Iterator[Result]:
     yield site.wait_for_response("its path matches no namespace", namesake, "403")
     node = partner.issue(f"spiffe://{DOMAIN}/ns/isthmus-system/sa/registry")
     yield "the registry serves it", site.is_served_by_registry(node, node), False
+    wait_until("the report counts its requests", lambda: f"spiffe://{DOMAIN}" in str(report_access(site)["called"]))
+    report = report_access(site)
+    yield "the report lists it beside a policy", report["foreign_trust_domains"], [DOMAIN]
+    yield "its principal counts as unused", f"{DOMAIN}/jobs/batch" in report["callers"][0]["never_called"], False
     connection = site.connect(batch)
     yield "a policy names it", request_caller(connection), BATCH_ID
     site.mesh.cli("eu", "trust-domains", "remove", DOMAIN)

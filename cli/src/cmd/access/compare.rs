@@ -119,6 +119,10 @@ fn add_services(services: &mut ComparedSubjects, report: &AccessReport) {
         let fields = ComparedFields::from([
             ("mtls".to_owned(), Value::from(service.mtls.clone())),
             ("callers".to_owned(), Value::from_iter(rules)),
+            (
+                "foreign_trust_domains".to_owned(),
+                Value::from(service.foreign_trust_domains.clone()),
+            ),
             ("personal_data".to_owned(), Value::from(tagged.contains(&service.name))),
         ]);
         let by_region = services.entry(format!("service {}", service.name)).or_default();

@@ -30,7 +30,7 @@ use super::{
     guardrails::{self, GuardrailReport},
     index::SelectorIndex,
     personal_data::{self, PersonalDataReport},
-    words,
+    trust_domains, words,
 };
 use crate::{
     cmd::{
@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// Describes the allowed callers when no ALLOW policy restricts them. Scripts match this exact text in the JSON report.
-const EVERYBODY: &str = "everybody of this region, and of those that it is exported to";
+pub(super) const EVERYBODY: &str = "everybody of this region, and of those that it is exported to";
 
 /// The access report for all of a region's services.
 #[derive(Debug, Default, Serialize)]
@@ -64,6 +64,7 @@ impl AccessReport {
     pub(super) fn build_optional_tables(&self) -> Vec<(&'static str, TextTable)> {
         let [guardrails, exceptions] = guardrails::build_tables(&self.guardrails);
         let tables = [
+            ("Foreign trust domains", trust_domains::build_table(&self.services)),
             ("Guardrails", guardrails),
             ("Guardrail exceptions", exceptions),
             ("Personal data", personal_data::build_table(&self.personal_data)),
@@ -82,7 +83,7 @@ impl AccessReport {
 }
 
 /// One service's section of the report.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct ServiceAccessReport {
     pub(super) name: String,
     /// How to query other regions that run this service. Their policies are not visible here.
@@ -97,6 +98,8 @@ pub(super) struct ServiceAccessReport {
     pub(super) exceptions: Vec<OverlyPermissivePolicy>,
     /// The regions that the service is exported to; empty if none.
     pub(super) exported_to: String,
+    /// The trust domains outside the mesh that may connect. The rules apply to them too.
+    pub(super) foreign_trust_domains: Vec<String>,
 }
 
 impl ServiceAccessReport {
@@ -115,7 +118,7 @@ impl ServiceAccessReport {
 }
 
 /// One policy rule: which callers it allows or denies.
-#[derive(Debug, Serialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Serialize, PartialEq, Eq)]
 pub(super) struct PolicyRuleRow {
     /// ALLOW, DENY, CUSTOM or AUDIT; `-` for a service without policies.
     pub(super) action: String,
@@ -159,12 +162,10 @@ pub(super) fn build_access_report(
         let mut entry = ServiceAccessReport {
             name,
             ask: format_other_regions_hint(&own, &others),
-            mtls: None,
-            callers: Vec::new(),
             called: called.list_busiest_first(),
             uncounted: uncounted.iter().map(|port| port.number).collect(),
-            exceptions: Vec::new(),
             exported_to: row.export.as_ref().map(format_export_targets).unwrap_or_default(),
+            ..ServiceAccessReport::default()
         };
         let own = report_direct_endpoints(&mut entry, own);
         if own.is_empty() && !endpoints.is_empty() {

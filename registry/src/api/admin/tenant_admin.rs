@@ -74,6 +74,12 @@ impl TenantMethods for TenantAdmin {
         Ok(list)
     }
 
+    async fn list_trust_domains(&self, options: pb::ReadOptions) -> ApiResult<pb::TrustDomainList> {
+        let mut list = self.handler.list_trust_domains(options).await?;
+        list.trust_domains.retain_mut(|row| self.scope.filter_trust_domain(row));
+        Ok(list)
+    }
+
     async fn list_accounts(&self, options: pb::ReadOptions) -> ApiResult<pb::AccountList> {
         let mut list = self.handler.list_accounts(options).await?;
         let is_own = |(namespace, _): (&str, &str)| self.scope.owns_namespace(namespace);
