@@ -1,6 +1,8 @@
 //! The objects that a tenant's operator may write and read. An object in its own namespace can still act on others, so
 //! kinds are allowed by list, and their references are checked. Deterministic, no I/O.
 
+use std::collections::BTreeSet;
+
 use mesh::{
     limits,
     model::{Namespace, ObjectId},
@@ -10,7 +12,7 @@ use proto::admin::v1 as pb;
 use serde_json::Value;
 
 use super::TenantScope;
-use crate::{context::ApiResult, error::check_parsed_field};
+use crate::{catalog::CatalogCommand, context::ApiResult, error::check_parsed_field};
 
 /// Kinds that a tenant may write, and may also read in a root namespace, where they apply to its workloads.
 const POLICY_KINDS: &[&str] = &[
@@ -70,6 +72,20 @@ impl TenantScope {
         }
         let mut removed = request.removed.iter();
         removed.try_for_each(|it| self.check_change(&it.kind, &it.namespace, &it.name, None))
+    }
+
+    /// Makes the commit fail if an object is no longer the version that [`Self::check_apply`] saw.
+    pub(crate) fn add_preconditions(&self, commands: &mut [CatalogCommand]) {
+        let mut seen = BTreeSet::new();
+        for command in commands {
+            // A second change of an object finds the version that the first one wrote.
+            if let CatalogCommand::ChangeObject(change) = command
+                && seen.insert(change.id.clone())
+            {
+                let stored = self.state.object_history(&change.id);
+                change.expected = Some(stored.map_or(0, |history| history.newest().number));
+            }
+        }
     }
 
     fn check_change(&self, kind: &str, namespace: &str, name: &str, new: Option<&Spec>) -> ApiResult<()> {

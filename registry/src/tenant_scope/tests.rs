@@ -11,16 +11,19 @@ use serde_json::{Value, json};
 use super::*;
 use crate::catalog::{
     CatalogCommand,
-    testing::{TestCatalog, build_tenant},
+    testing::{TestCatalog, build_tenant, change_object_command},
 };
 
 fn build_scope() -> TenantScope {
-    let mut catalog = TestCatalog::new("eu");
+    build_scope_in(&mut TestCatalog::new("eu"))
+}
+
+fn build_scope_in(catalog: &mut TestCatalog) -> TenantScope {
     for (name, namespaces) in [("shop", &["shop", "cart", "istio-system"][..]), ("bank", &["bank"][..])] {
         catalog.apply_command(CatalogCommand::PutTenant(build_tenant(name, namespaces, "eu", 1.0)));
     }
     let id = SpiffeId::parse("spiffe://eu/tenant/shop/operator-operate").unwrap();
-    TenantScope::new(Arc::new(catalog.state), &TenantOperator::from_id(&id).unwrap()).unwrap()
+    TenantScope::new(Arc::new(catalog.state.clone()), &TenantOperator::from_id(&id).unwrap()).unwrap()
 }
 
 #[test]
@@ -46,6 +49,19 @@ fn objects_that_reach_beyond_the_tenant_are_refused() {
             ),
             None => assert_eq!(error, None, "{object}"),
         }
+    }
+}
+
+#[test]
+fn write_fails_if_the_object_changed_after_the_check() {
+    let mut catalog = TestCatalog::new("eu");
+    // A creation, a replacement and a removal.
+    for (own, concurrent) in [(Some("a"), "b"), (Some("c"), "d"), (None, "e")] {
+        let mut commands = vec![change_object_command("pay", own)];
+        build_scope_in(&mut catalog).add_preconditions(&mut commands);
+        catalog.apply_command(change_object_command("pay", Some(concurrent)));
+        let error = catalog.expect_rejection(CatalogCommand::Together(commands));
+        assert!(error.contains("modified concurrently"), "{error}");
     }
 }
 

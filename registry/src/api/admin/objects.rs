@@ -63,8 +63,12 @@ struct ApplyStep {
 impl AdminHandler {
     pub(crate) async fn apply(&self, request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
         let (CatalogReadResult { state, position }, parts) = (self.read_catalog(None).await?, &self.parts);
-        if let Some(operator) = &self.tenant_operator {
-            TenantScope::new(Arc::clone(&state), operator)?.check_apply(&request)?;
+        let operator = self.tenant_operator.as_ref();
+        let scope = operator
+            .map(|it| TenantScope::new(Arc::clone(&state), it))
+            .transpose()?;
+        if let Some(scope) = &scope {
+            scope.check_apply(&request)?;
         }
         let mut steps = self.plan_apply(&state, &request)?;
         let preview =
@@ -85,6 +89,9 @@ impl AdminHandler {
             .flat_map(|step| [step.command.take(), step.expiry_command.take()]);
         commands.extend(planned.flatten());
         delegates::export_together(&preview, &state, self.operator.to_string(), &mut commands);
+        if let Some(scope) = &scope {
+            scope.add_preconditions(&mut commands);
+        }
         let position = if is_refused || commands.is_empty() {
             Some(position)
         } else if request.dry_run {
