@@ -6,7 +6,12 @@ use std::collections::BTreeSet;
 use mesh::{
     limits,
     model::{Namespace, ObjectId},
-    rules::{self, ParsedObject, RecordSpec, RouteSet, RuleHost, Spec, access::ROOT_NAMESPACES, guardrail},
+    rules::{
+        self, ParsedObject, RecordSpec, RouteSet, RuleHost, Spec,
+        access::ROOT_NAMESPACES,
+        gateway::{GatewayParent, GatewayParentKind},
+        guardrail,
+    },
 };
 use proto::admin::v1 as pb;
 use serde_json::Value;
@@ -170,7 +175,13 @@ impl TenantScope {
             self.check_host(&parent.host, is_private)?;
         }
         for parent in routes.gateways.iter().flat_map(|binding| binding.parents.iter()) {
-            self.check_reference("Gateway", &parent.target, &parent.target.namespace)?;
+            if !self.owns_namespace(parent.target.namespace.as_str()) && self.owns_listener(parent) != Some(true) {
+                return Err(format!(
+                    "Gateway {} is not in your tenant, so sectionName must name a listener whose allowedRoutes select \
+                     only your namespaces, by kubernetes.io/metadata.name",
+                    parent.target
+                ));
+            }
         }
         for delegate in routes.delegates() {
             self.check_reference("delegate", delegate, &delegate.namespace)?;
@@ -182,6 +193,27 @@ impl TenantScope {
             }
         }
         Ok(())
+    }
+
+    /// Whether a shared Gateway reserves the named listener for the tenant. On a listener that also admits others, a
+    /// route could take their hosts and paths. `None` if there is no such listener, or it lists no namespaces.
+    fn owns_listener(&self, parent: &GatewayParent) -> Option<bool> {
+        let section = parent
+            .section
+            .as_ref()
+            .filter(|_| parent.kind == GatewayParentKind::Gateway)?;
+        let stored = self.load_object("Gateway", parent.target.namespace.as_str(), &parent.target.name)?;
+        let Spec::Gateway(gateway) = &stored.rule else {
+            return None;
+        };
+        let listener = gateway.listeners.iter().find(|it| it.name == *section)?;
+        Some(
+            listener
+                .namespaces
+                .selected_names()?
+                .iter()
+                .all(|it| self.owns_namespace(it)),
+        )
     }
 
     /// Whether `exportTo` limits a rule to the tenant's own clients.

@@ -426,3 +426,47 @@ async fn private_rule_can_be_removed_after_another_tenant_takes_its_host() {
     );
     region.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn route_attaches_only_to_a_listener_that_is_reserved_for_the_tenant() {
+    let region = TestRegistryRegion::start("").await;
+    set_tenant(&region, "shop", &["shop", "cart"]).await;
+    let mut client = Client::new(add_operator(&region, "operate:shop").await.unwrap());
+    let build_request = |kind: &str, namespace: &str, spec: Value| {
+        let object = build_object("gateway.networking.k8s.io/v1", kind, namespace, &spec);
+        message!(admin::ApplyRequest, objects: vec![object])
+    };
+    let select = |operator: &str, names: [&str; 2]| {
+        let term = json!({"key": "kubernetes.io/metadata.name", "operator": operator, "values": names});
+        json!({"from": "Selector", "selector": {"matchExpressions": [term]}})
+    };
+    for (namespaces, section, is_allowed) in [
+        (json!({"from": "All"}), Some("web"), false),
+        (select("In", ["shop", "bank"]), Some("web"), false),
+        (select("NotIn", ["shop", "cart"]), Some("web"), false),
+        (select("In", ["shop", "cart"]), None, false),
+        (select("In", ["shop", "cart"]), Some("other"), false),
+        (select("In", ["shop", "cart"]), Some("web"), true),
+    ] {
+        let listener =
+            json!({"name": "web", "port": 80, "protocol": "HTTP", "allowedRoutes": {"namespaces": namespaces}});
+        let gateway = build_request(
+            "Gateway",
+            "edge",
+            json!({"gatewayClassName": "isthmus", "listeners": [listener]}),
+        );
+        region.connect_as_operator().await.apply(gateway).await.unwrap();
+        let mut parent = json!({"name": "pay", "namespace": "edge"});
+        if let Some(section) = section {
+            parent["sectionName"] = section.into();
+        }
+        let result = client
+            .apply(build_request("HTTPRoute", "shop", json!({"parentRefs": [parent]})))
+            .await;
+        match is_allowed {
+            true => assert_eq!(result.unwrap().get_ref().outcomes[0].change, "created"),
+            false => assert_refused(result, &format!("{namespaces} {section:?}")),
+        }
+    }
+    region.shutdown().await;
+}

@@ -136,6 +136,18 @@ pub enum NamespaceFilter {
     Selector(Vec<LabelRequirement>),
 }
 
+impl NamespaceFilter {
+    /// The only namespaces that a selector can match, whatever their labels are. `None` if it lists no names.
+    #[must_use]
+    pub fn selected_names(&self) -> Option<&[Box<str>]> {
+        let Self::Selector(terms) = self else { return None };
+        let mut by_name = terms
+            .iter()
+            .filter(|it| *it.key == *NAMESPACE_NAME_LABEL && !it.is_negated);
+        by_name.find_map(|it| it.values.as_deref())
+    }
+}
+
 /// One term of a Kubernetes label selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelRequirement {
