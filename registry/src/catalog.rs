@@ -29,6 +29,7 @@ mod record;
 mod record_key;
 mod revocation;
 mod rotation;
+pub(crate) mod shared_admin;
 mod state;
 mod tags;
 #[cfg(test)]

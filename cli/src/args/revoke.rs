@@ -21,7 +21,7 @@ pub(crate) enum RevokeCommand {
     },
     /// Revoke an operator, the operators that they added, and their unused tokens
     Operator {
-        /// The name that was given to `isthmus operators add`
+        /// The name that was given to `isthmus operators add`, or shared-admin for the credentials from a node or Kubernetes
         name: String,
         /// Leave the operators that they added valid
         #[arg(long, conflicts_with = "undo")]

@@ -88,7 +88,9 @@ impl CertificateApi {
             parts.metrics.issued_by_token.increment(1);
             // Operator names are assigned by whoever adds the operator, not by the requester.
             let name = workload.filter(|_| system::parse_system_role(&id).is_none());
-            (id, name.map(|name| name.as_str().into()))
+            let name = name.map(|name| Arc::<str>::from(name.as_str()));
+            let name = name.or_else(|| parts.replica.state().system_certificate_name(&id));
+            (id, name)
         };
         let lifetime = if system::parse_system_role(&id).is_some_and(SystemRole::is_operator) {
             operator_lifetime
@@ -116,7 +118,7 @@ impl CertificateApi {
             return Ok(());
         };
         let id = self.0.trust_domain.workload_id(namespace, service_account);
-        check_not_revoked(&state, &id, workload.map(WorkloadId::as_str))
+        check_token_usable(&state, &id, workload)
     }
 
     /// Returns the identity and name for a renewal, both unchanged. An unnamed certificate from an older release may
@@ -171,7 +173,10 @@ impl CertificateApi {
                 return Err(token_error(text));
             }
             Some(SystemRole::Controller) => return Ok((id, Some(system::CONTROLLER_HOST.into()))),
-            Some(_) => return Ok((id, None)),
+            Some(_) => {
+                let name = self.0.replica.state().system_certificate_name(&id);
+                return Ok((id, name));
+            }
             None => {}
         }
         let (cluster, namespace) = (&self.0.config.node.cluster, &holder.namespace);
@@ -184,6 +189,12 @@ impl CertificateApi {
         }
         Ok((id, own.map(|own| own.as_str().into())))
     }
+}
+
+/// Fails if the certificate that a token for `id` would yield is revoked.
+pub(super) fn check_token_usable(state: &CatalogState, id: &SpiffeId, workload: Option<&WorkloadId>) -> ApiResult<()> {
+    let name = state.system_certificate_name(id);
+    check_not_revoked(state, id, name.as_deref().or(workload.map(WorkloadId::as_str)))
 }
 
 pub(super) fn check_not_revoked(state: &CatalogState, id: &SpiffeId, name: Option<&str>) -> ApiResult<()> {

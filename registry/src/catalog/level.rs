@@ -11,6 +11,7 @@
 //! - 8: endpoints without a proxy.
 //! - 9: services with over 64 ports, regions with over 10,000 objects.
 //! - 10: revocations, external certificate authorities, foreign trust domains, tenant operators, guardrails, service tags.
+//! - 11: revoking the shared administrator, canceling a signing request.
 
 use mesh::model::Timestamp;
 
@@ -18,7 +19,7 @@ use super::{CatalogCommand, CatalogState};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 10;
+pub const LEVEL: u32 = 11;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;

@@ -76,7 +76,7 @@ pub async fn init_region_with_signer(
 
     commit_init_command(config, &authority, &bundle, svid).await?;
 
-    let operator = write_first_node_files(config, &config.trust_domain, &authority, &bundle, now)?;
+    let operator = write_first_node_files(config, &config.trust_domain, &authority, &bundle, None, now)?;
     Ok(InitReport {
         node: FIRST_NODE_ID,
         operator: disk.operator_dir(),
@@ -91,10 +91,17 @@ pub(super) fn write_first_node_files(
     domain: &TrustDomain,
     authority: &IssuingCa,
     bundle: &TrustBundle,
+    operator_name: Option<&str>,
     now: Timestamp,
 ) -> Result<Svid, RegistryNodeError> {
     let disk = NodeDataDir::new(&config.data_dir);
-    let operator = issue_svid(authority, &system::operator_id(domain), OPERATOR_LIFETIME, now)?;
+    let operator = issue_named_svid(
+        authority,
+        &system::operator_id(domain),
+        operator_name,
+        OPERATOR_LIFETIME,
+        now,
+    )?;
     write_operator_credentials(&disk, &operator, bundle, &config.advertise.api)?;
     let anchors: Vec<_> = bundle.anchors().map(|der| der.to_vec()).collect();
     let metadata = NodeMetadata::new(config.region.clone(), domain.clone(), FIRST_NODE_ID, &anchors);
@@ -126,8 +133,18 @@ pub(super) fn issue_svid(
     lifetime: Duration,
     now: Timestamp,
 ) -> Result<Svid, RegistryNodeError> {
+    issue_named_svid(authority, id, None, lifetime, now)
+}
+
+pub(super) fn issue_named_svid(
+    authority: &IssuingCa,
+    id: &SpiffeId,
+    name: Option<&str>,
+    lifetime: Duration,
+    now: Timestamp,
+) -> Result<Svid, RegistryNodeError> {
     let request = KeyRequest::generate()?;
-    let chain = authority.issue(request.der(), id, lifetime, now)?;
+    let chain = authority.issue_named(request.der(), id, name, lifetime, now)?;
     Ok(request.complete(chain)?)
 }
 

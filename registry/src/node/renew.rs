@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use super::{
     RegistryNodeError,
     disk::NodeDataDir,
-    init::{issue_svid, write_operator_credentials},
+    init::{issue_named_svid, issue_svid, write_operator_credentials},
 };
 use crate::{
     authority::{IssuingCa, OPERATOR_LIFETIME},
@@ -112,12 +112,13 @@ impl CertificateRenewalTask {
         }
         let (own, all) = (&self.parts.config.advertise.api, self.parts.replica.api_addresses());
         self.disk.write_operator_addresses(own, &all)?;
-        if !is_renewal_due(&svid, record, now) {
+        if !is_renewal_due(&svid, record, now) && state.find_revocation(svid.id(), svid.name()).is_none() {
             return Ok(());
         }
         let authority = IssuingCa::from_record(record, &self.parts.trust_domain)?.anchored_in(bundle);
         let id = system::operator_id(&self.parts.trust_domain);
-        let svid = issue_svid(&authority, &id, OPERATOR_LIFETIME, now)?;
+        let name = state.system_certificate_name(&id);
+        let svid = issue_named_svid(&authority, &id, name.as_deref(), OPERATOR_LIFETIME, now)?;
         write_operator_credentials(&self.disk, &svid, bundle, own)
     }
 }

@@ -51,5 +51,6 @@ pub async fn restore_node(config: &Config, from: File) -> Result<(), RegistryNod
     );
     let id = system::registry_id(domain);
     init::issue_svid(&authority, &id, config.certificates.lifetime, now)?.save(&disk.identity_dir())?;
-    init::write_first_node_files(config, domain, &authority, bundle, now).map(drop)
+    let name = state.system_certificate_name(&system::operator_id(domain));
+    init::write_first_node_files(config, domain, &authority, bundle, name.as_deref(), now).map(drop)
 }

@@ -17,7 +17,7 @@ use mesh::{
     runtime::Shutdown,
 };
 use proto::{
-    admin::v1 as admin,
+    admin::v1::{self as admin, admin_client::AdminClient},
     registry::v1::{self as pb, certificates_client::CertificatesClient},
 };
 use registry::{
@@ -472,5 +472,39 @@ async fn revoked_identity_gets_no_certificate_for_any_token() {
     };
     let refused = operator.revoke(request).await.unwrap_err();
     assert!(refused.message().contains("revoke account shop/cart"), "{refused}");
+    region.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn administrator_from_kubernetes_is_revoked_as_the_shared_admin() {
+    let region = TestRegistryRegion::start_with_environment("eu", "", env_with_fake_pods).await;
+    let mut alice = AdminClient::new(super::teams::add_operator(&region, "administer").await.unwrap());
+    for _ in 0..2 {
+        let token = build_pod_token("isthmus-system/operator/");
+        let svid = issue_pod_svid(&region, token, "").await.unwrap();
+        let call = async || {
+            let mut client = AdminClient::new(region.channel_with_svid(svid.clone()).await);
+            client.get_authority(admin::ReadOptions::default()).await
+        };
+        call().await.unwrap();
+        let request = admin::RevokeRequest {
+            kind: "operator".to_owned(),
+            name: "shared-admin".to_owned(),
+            keep_added: true,
+            ..admin::RevokeRequest::default()
+        };
+        alice.revoke(request).await.unwrap();
+        let refused = async {
+            while !call()
+                .await
+                .is_err_and(|status| status.message().contains("is revoked"))
+            {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(test_support::TEST_TIMEOUT, Box::pin(refused))
+            .await
+            .unwrap();
+    }
     region.shutdown().await;
 }

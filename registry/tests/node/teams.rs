@@ -239,7 +239,7 @@ async fn trust_partner(region: &TestRegistryRegion, services: &[String]) {
     region.running.replica().propose(command).await.unwrap();
 }
 
-async fn add_operator(region: &TestRegistryRegion, role: &str) -> Result<Channel, Status> {
+pub(super) async fn add_operator(region: &TestRegistryRegion, role: &str) -> Result<Channel, Status> {
     let key = KeyRequest::generate().unwrap();
     let csr = key.der().to_vec();
     let request = message!(admin::AddOperatorRequest, name: "alice".into(), role: role.into(), csr: csr.into());

@@ -79,6 +79,8 @@ impl RevocationId {
             Some((namespace, _)) if namespace.as_str() != system::NAMESPACE => RevocationKind::Workload,
             _ => RevocationKind::Operator,
         };
+        let is_admin = system::parse_system_role(id) == Some(system::SystemRole::Operator);
+        let name = name.or(is_admin.then_some(system::UNNAMED_ADMIN));
         let by_name = name.map(|name| Self::new(&domain, kind, name));
         let by_account = account
             .map(|(namespace, name)| Self::new(&domain, RevocationKind::Account, &format!("{namespace}/{name}")));

@@ -22,6 +22,9 @@ pub const SHARED_PROXY: &str = "shared-proxy";
 /// cluster role `view` may create tokens for it in every namespace.
 pub const VIEWER: &str = "isthmus-viewer";
 
+/// The operator name whose revocation covers administrators' certificates that have no name.
+pub const UNNAMED_ADMIN: &str = "shared-admin-1";
+
 /// The role of a system identity. Each role has a service account of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SystemRole {

@@ -14,7 +14,9 @@ use super::{AdminHandler, revocations::describe_revocation, trust_domains::descr
 use crate::{
     api::fields::to_strings,
     authz::CallerRole,
-    catalog::{CatalogCommand, CatalogState, RotationStage, TokenGrant, TokenRecord},
+    catalog::{
+        CatalogCommand, CatalogState, RotationStage, TokenGrant, TokenRecord, shared_admin::is_shared_admin_name,
+    },
     context::ApiResult,
     raft::propose::CommittedProposal,
 };
@@ -23,14 +25,15 @@ impl AdminHandler {
     /// Returns a handler for the caller of `request`, named by its certificate or else its service account.
     pub(super) fn for_caller(&self, request: &tonic::Request<()>) -> Self {
         let caller = GrpcCaller::from_request(request);
-        let name = caller.and_then(|caller| caller.name.as_ref());
+        let name = caller.and_then(|caller| caller.name.as_deref());
+        let person = name.filter(|name| !is_shared_admin_name(name));
         let account = |caller: &GrpcCaller| Some(caller.id.as_ref()?.workload()?.1.as_str().into());
         let operator = caller.and_then(|caller| caller.name.clone().or_else(|| account(caller)));
         let who = caller.map(|caller| CallerRole::from_identity(caller.id.as_ref(), &self.parts.trust_domain));
         Self {
             who: who.unwrap_or(self.who),
             tenant_operator: caller.and_then(|caller| TenantOperator::from_id(caller.id.as_ref()?)),
-            personal_expiry: name.map(|_| CertificateExpiry::from_request(request).unwrap_or_default()),
+            personal_expiry: person.map(|_| CertificateExpiry::from_request(request).unwrap_or_default()),
             parts: Arc::clone(&self.parts),
             operator: operator.unwrap_or_else(|| Arc::clone(&self.operator)),
         }

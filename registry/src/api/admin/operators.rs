@@ -13,7 +13,7 @@ use super::AdminHandler;
 use crate::{
     api::{certificate, fields::invalid_field},
     authority::OPERATOR_LIFETIME,
-    catalog::CatalogState,
+    catalog::{CatalogState, shared_admin::is_shared_admin_name},
     context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
     lookup,
@@ -27,6 +27,12 @@ impl AdminHandler {
     pub(crate) async fn add_operator(&self, request: pb::AddOperatorRequest) -> ApiResult<IssueReply> {
         // Operator names are DNS labels, like service account names.
         let name: ServiceAccount = check_parsed_field("name", request.name.parse())?;
+        if is_shared_admin_name(name.as_str()) {
+            return Err(invalid_field(
+                "name",
+                "is reserved for credentials from a node or Kubernetes; choose another",
+            ));
+        }
         let (role, tenant) = request.role.split_once(':').unzip();
         let role = match role.unwrap_or(&request.role) {
             "read" => SystemRole::OperatorRead,

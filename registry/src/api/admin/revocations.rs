@@ -15,6 +15,7 @@ use crate::{
     catalog::{
         CatalogCommand, CatalogState, CommandRejection, REVOCATION_LEVEL, RevocationChange, RevocationRecord,
         TokenGrant, TokenRecord, WorkloadAccount, WorkloadLease,
+        shared_admin::{SHARED_ADMIN, SHARED_ADMIN_LEVEL, is_shared_admin, is_shared_admin_name},
     },
     cluster_rpc::NodeClients,
     context::ApiResult,
@@ -28,6 +29,7 @@ const REASON_BYTES_MAX: usize = 256;
 
 impl AdminHandler {
     pub(crate) async fn revoke(&self, request: pb::RevokeRequest) -> ApiResult<pb::RevocationReply> {
+        let before = self.latest_state().await?;
         let id = self.parse_revocation_id(&request.kind, &request.name)?;
         if request.reason.len() > REASON_BYTES_MAX || request.reason.contains(char::is_control) {
             return Err(invalid_field(
@@ -35,8 +37,12 @@ impl AdminHandler {
                 format!("must be one line of at most {REASON_BYTES_MAX} bytes"),
             ));
         }
-        let before = self.latest_state().await?;
-        let (needs, level) = (REVOCATION_LEVEL, before.level());
+        let needs = if is_shared_admin(&id) {
+            SHARED_ADMIN_LEVEL
+        } else {
+            REVOCATION_LEVEL
+        };
+        let level = before.level();
         if level < needs {
             return Err(ProposeError::Level { needs, level }.into());
         }
@@ -67,6 +73,11 @@ impl AdminHandler {
 
     pub(crate) async fn undo_revocation(&self, request: pb::UndoRevocationRequest) -> ApiResult<pb::RevocationReply> {
         let id = self.parse_revocation_id(&request.kind, &request.name)?;
+        // With two valid names, the next revocation would miss one.
+        if is_shared_admin(&id) {
+            let text = "a revocation of shared credentials cannot be undone; copy <data_dir>/operator again";
+            return Err(CommandRejection::Conflict(text.to_owned()).into());
+        }
         let state = self.latest_state().await?;
         let Some(record) = state.revocation(&id) else {
             let own = state
@@ -159,10 +170,15 @@ impl AdminHandler {
         }
     }
 
-    /// `None` unless the caller is a named operator.
+    /// The revocation that would cover the caller, who is an administrator.
     fn caller_revocation_id(&self) -> Option<RevocationId> {
-        self.personal_expiry?;
-        RevocationId::new(&self.parts.trust_domain, RevocationKind::Operator, &self.operator).ok()
+        let is_named = self.personal_expiry.is_some() || is_shared_admin_name(&self.operator);
+        let name = if is_named {
+            &*self.operator
+        } else {
+            system::UNNAMED_ADMIN
+        };
+        RevocationId::new(&self.parts.trust_domain, RevocationKind::Operator, name).ok()
     }
 
     fn parse_revocation_id(&self, kind: &str, name: &str) -> ApiResult<RevocationId> {
@@ -171,6 +187,9 @@ impl AdminHandler {
             (RevocationKind::Workload, Some((namespace, pod))) if self.parts.pods.is_some() => {
                 let namespace = check_parsed_field("name", Namespace::parse(namespace))?;
                 WorkloadId::for_pod(&self.parts.config.node.cluster, &namespace, pod).to_string()
+            }
+            (RevocationKind::Operator, _) if name == SHARED_ADMIN => {
+                self.parts.replica.state().shared_admin_name(&self.parts.trust_domain)
             }
             _ => name.to_owned(),
         };
@@ -193,8 +212,8 @@ impl AdminHandler {
             && (id.name() == system::VIEWER || self.is_operator_account(id.name()))
             && state.recorded_operators().all(|known| known != id);
         if is_unnamed || system_account(id) == Some(system::VIEWER) {
-            let problem = "stands for credentials from Kubernetes or a node, which name no operator; revoke account \
-                           isthmus-system/operator-read or isthmus-system/operator-operate, or see docs/guides/revocation.md";
+            let problem = "stands for credentials from Kubernetes or a node, which name no operator; revoke operator \
+                           shared-admin, or account isthmus-system/operator-read or isthmus-system/operator-operate";
             return Err(invalid_field("name", format!("{:?} {problem}", id.name())));
         }
         Ok(())
@@ -225,7 +244,7 @@ impl AdminHandler {
         };
         if let Some(caller) = self.caller_revocation_id() {
             if caller == *id {
-                return refuse("is you; use other credentials");
+                return refuse("is you; use other credentials, from `isthmus operators add NAME --role administer`");
             }
             if !request.keep_added && state.operators_added_by(id, self.parts.now()).contains(&caller) {
                 return refuse("added you, so you would be revoked too; use other credentials, or --keep-added");
@@ -256,6 +275,11 @@ impl AdminHandler {
 
     /// What the holder of the revoked credentials may still have. `state` precedes the revocation.
     fn describe_remaining_access(&self, state: &CatalogState, id: &RevocationId) -> Option<String> {
+        if is_shared_admin(id) && state.revocation(id).is_none() {
+            let note = "all unused tokens are deleted, and <data_dir>/operator is renewed within seconds; a stolen disk \
+                        or snapshot still has the issuing key, see docs/guides/stolen-credentials.md";
+            return Some(note.to_owned());
+        }
         if id.kind() == RevocationKind::Operator {
             let note =
                 "check the audit log: an administrator's snapshots, and tokens that were already used, stay valid";
@@ -313,7 +337,14 @@ fn find_lease<'a>(state: &'a CatalogState, id: &RevocationId) -> Option<&'a Work
 fn list_known_names(state: &CatalogState, kind: RevocationKind) -> BTreeSet<String> {
     match kind {
         RevocationKind::Workload => state.workloads().map(|(id, _)| id.to_string()).collect(),
-        RevocationKind::Operator => state.recorded_operators().map(|id| id.name().to_owned()).collect(),
+        RevocationKind::Operator => {
+            let shared = state.trust_domain().map(|domain| state.shared_admin_name(domain));
+            state
+                .recorded_operators()
+                .map(|id| id.name().to_owned())
+                .chain(shared)
+                .collect()
+        }
         RevocationKind::Account => {
             let running = state
                 .workloads()

@@ -12,7 +12,7 @@ use proto::admin::v1 as pb;
 use super::AdminHandler;
 use crate::{
     api::{
-        certificate::check_not_revoked,
+        certificate::check_token_usable,
         fields::{invalid_field, parse_optional},
     },
     authority::attest::{self, AttestationProof},
@@ -39,7 +39,7 @@ impl AdminHandler {
         };
         // Validate now, so that no token is issued that could not be redeemed.
         let id = attest::approve_identity(AttestationProof::Token(&grant), &self.parts.trust_domain)?.id;
-        check_not_revoked(&self.parts.replica.state(), &id, None)?;
+        check_token_usable(&self.parts.replica.state(), &id, None)?;
         if self.personal_expiry.is_some() && system::parse_system_role(&id).is_some_and(SystemRole::is_operator) {
             let error = "is an operator's role, and its certificate would expire after yours; \
                          use `isthmus operators add`";

@@ -9,8 +9,10 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error};
 use crate::catalog::{
-    CommandRejection, CommandReply, LeaseHolderId, RevocationChange, RevocationRecord, record_key::RecordKey,
+    CommandRejection, CommandReply, LeaseHolderId, RevocationChange, RevocationRecord,
+    record_key::RecordKey,
     revocation::OperatorRecord,
+    shared_admin::{SHARED_ADMIN_LEVEL, is_shared_admin},
 };
 
 /// Maximum revocations of one region. Every proxy of every peer holds them.
@@ -30,6 +32,12 @@ impl BatchTransaction<'_> {
                 keep_added,
             } => {
                 self.check_own_identity(id)?;
+                if is_shared_admin(id)
+                    && self.state.level() >= SHARED_ADMIN_LEVEL
+                    && self.state.revocation(id).is_none()
+                {
+                    self.remove_all_tokens();
+                }
                 self.add_own_revocation(id, by, reason);
                 if !keep_added {
                     for added in self.state.operators_added_by(id, self.at) {
@@ -105,6 +113,14 @@ impl BatchTransaction<'_> {
     pub(super) fn remove_revocation(&mut self, id: &RevocationId) {
         if self.state.revocations.remove(id).is_some() {
             self.mark_written(RecordKey::Revocation(id.clone()));
+        }
+    }
+
+    /// Whoever has read a node's disk can create tokens under any name, and a token outlasts a root rotation.
+    fn remove_all_tokens(&mut self) {
+        let digests: Vec<_> = self.state.tokens().map(|token| token.digest).collect();
+        for digest in digests {
+            self.set_token(&digest, None);
         }
     }
 

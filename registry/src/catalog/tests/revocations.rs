@@ -1,9 +1,13 @@
 //! Revocations, and what they take with them.
 
-use mesh::model::{Incarnation, ResourceKey, Timestamp};
+use mesh::{
+    identity::system,
+    model::{Incarnation, ResourceKey, Timestamp},
+};
 
 use crate::catalog::{
     CatalogCommand, CatalogState, RevocationChange, TokenGrant, TokenRecord,
+    shared_admin::SHARED_ADMIN_LEVEL,
     testing::{TestCatalog, build_peer_record, build_workload_lease, parse_id},
 };
 
@@ -40,6 +44,15 @@ pub(super) fn import_from_us(added: &str, removed: &str) -> RevocationChange {
     }
 }
 
+fn put_token(digest: u8) -> CatalogCommand {
+    CatalogCommand::PutToken(TokenRecord {
+        digest: [digest; 32],
+        grant: TokenGrant::Node,
+        expires_at: Timestamp(5_000),
+        uses: 1,
+    })
+}
+
 fn revoked_names(world: &TestCatalog) -> Vec<&str> {
     world.state.revocations().map(|(id, _)| id.name()).collect()
 }
@@ -66,16 +79,10 @@ fn revoked_workloads_lose_their_endpoints_until_undo() {
 fn operator_takes_added_operators_and_unused_tokens_along() {
     let mut world = TestCatalog::new("eu");
     for (digest, name, by) in [(1, "b", "a"), (2, "c", "b"), (3, "a", "c"), (4, "e", "d")] {
-        let token = TokenRecord {
-            digest: [digest; 32],
-            grant: TokenGrant::Node,
-            expires_at: Timestamp(5_000),
-            uses: 1,
-        };
         world.apply(vec![
             add_operator(name, by).into(),
             record_token(digest, by).into(),
-            CatalogCommand::PutToken(token),
+            put_token(digest),
         ]);
     }
     world.apply_command(revoke("operator/a", true).into());
@@ -119,4 +126,24 @@ fn region_changes_and_exports_only_its_own_revocations() {
 
     world.apply_command(CatalogCommand::RemovePeer(parse_id("us")));
     assert_eq!(revoked_names(&world), ["own"]);
+}
+
+#[test]
+fn revoking_the_shared_admin_ends_its_certificates_and_all_tokens() {
+    let mut world = TestCatalog::new("eu");
+    world.apply_command(CatalogCommand::RaiseLevel(SHARED_ADMIN_LEVEL));
+    let domain = world.state.trust_domain().unwrap().clone();
+    let (admin, gateway) = (system::operator_id(&domain), system::gateway_id(&domain));
+    for name in [None, Some("shared-admin-2"), Some("shared-admin-3")] {
+        assert_eq!(world.state.system_certificate_name(&admin).as_deref(), name);
+        assert_eq!(world.state.find_revocation(&admin, name), None);
+        let subject = format!("operator/{}", world.state.shared_admin_name(&domain));
+        world.apply(vec![put_token(1), revoke(&subject, true).into()]);
+        assert!(world.state.find_revocation(&admin, name).is_some());
+        assert_eq!(world.state.tokens().count(), 0);
+        world.apply(vec![put_token(2), revoke(&subject, false).into()]);
+        assert_eq!(world.state.tokens().count(), 1, "a repetition keeps newer tokens");
+    }
+    assert_eq!(world.state.system_certificate_name(&gateway), None);
+    assert_eq!(world.state.find_revocation(&gateway, None), None);
 }
