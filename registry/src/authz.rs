@@ -184,6 +184,7 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "RepairPeer" [Administrator] ""
         "RotateAuthority" [Administrator] ""
         "RequestAuthority" [Administrator] ""
+        "CancelSigning" [Administrator] ""
         "ImportAuthority" [Administrator] ""
         "GetAuthority" [Reader] ""
         "RemoveNode" [Administrator] ""

@@ -141,6 +141,9 @@ pub(crate) enum CaCommand {
         /// Use a new key even for a renewal, and discard the pending request
         #[arg(long)]
         new_key: bool,
+        /// Discard the pending request
+        #[arg(long, conflicts_with = "new_key")]
+        cancel: bool,
     },
     /// Check the certificate that an external CA signed for `isthmus ca request`, and move to it without an interruption
     Import {

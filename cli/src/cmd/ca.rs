@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use proto::admin::v1::{AuthorityStatus, ImportAuthorityRequest, RequestAuthorityRequest, RotateAuthorityRequest};
+use proto::admin::v1::{
+    AuthorityStatus, CancelSigningRequest, ImportAuthorityRequest, RequestAuthorityRequest, RotateAuthorityRequest,
+};
 
 use super::CommandContext;
 use crate::{
@@ -19,7 +21,11 @@ pub(super) async fn run(context: &CommandContext, command: CaCommand) -> CliResu
             let text = "root rotation started; follow it with `isthmus ca status`";
             context.print_output(&done, |_| text.to_owned())
         }
-        CaCommand::Request { new_key } => {
+        CaCommand::Request { cancel: true, .. } => {
+            let done = rpc!(client.cancel_signing(CancelSigningRequest {})).await?;
+            context.print_output(&done, |_| "signing request canceled".to_owned())
+        }
+        CaCommand::Request { new_key, .. } => {
             let request = rpc!(client.request_authority(RequestAuthorityRequest { new_key })).await?;
             context.print_output(&request, |request| request.csr.trim_end().to_owned())
         }

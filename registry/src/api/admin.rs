@@ -264,6 +264,7 @@ methods! {
     rotate_authority(pb::RotateAuthorityRequest) -> pb::Committed;
     get_authority(pb::ReadOptions) -> pb::AuthorityStatus;
     request_authority(pb::RequestAuthorityRequest) -> pb::AuthoritySigningRequest;
+    cancel_signing(pb::CancelSigningRequest) -> pb::Committed;
     import_authority(pb::ImportAuthorityRequest) -> pb::AuthorityStatus;
     remove_node(pb::RemoveNodeRequest) -> pb::Committed;
     start_drill(pb::StartDrillRequest) -> pb::Drill;

@@ -67,6 +67,8 @@ pub enum RotateStep {
     Import(NextRoot),
     /// Records why the signer has not signed the pending request.
     Fail(String),
+    /// Discards the pending request.
+    Cancel,
 }
 
 /// The issuing certificate of the region's authority.
@@ -114,6 +116,7 @@ impl RotateStep {
         match self {
             Self::Order | Self::Make(_) | Self::Publish | Self::Sign | Self::Withdraw => 2,
             Self::Request { .. } | Self::Import(_) | Self::Fail(_) => EXTERNAL_CA_LEVEL,
+            Self::Cancel => 11,
         }
     }
 }

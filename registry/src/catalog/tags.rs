@@ -133,4 +133,5 @@ tags!(RotateStep {
     5 => Request { request, replace },
     6 => Import(root),
     7 => Fail(error),
+    8 => Cancel,
 });

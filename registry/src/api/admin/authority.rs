@@ -69,6 +69,14 @@ impl AdminHandler {
         Ok(committed)
     }
 
+    pub(crate) async fn cancel_signing(&self, _: pb::CancelSigningRequest) -> ApiResult<pb::Committed> {
+        let committed = self
+            .commit(CatalogCommand::Rotate(Box::new(RotateStep::Cancel)))
+            .await?;
+        self.log_audit("signing request", "pending", "none");
+        Ok(committed)
+    }
+
     pub(crate) async fn import_authority(&self, request: pb::ImportAuthorityRequest) -> ApiResult<pb::AuthorityStatus> {
         let state = self.latest_state().await?;
         let signed = SignedChain {

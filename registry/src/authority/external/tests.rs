@@ -188,9 +188,11 @@ fn after_the_root_expires_only_nodes_and_administrators_get_certificates() {
 }
 
 #[test]
-fn rotating_the_own_root_discards_the_pending_key() {
-    let mut region = ExternalCaRegion::new("eu");
-    let signed = CompanyCa::root(|_| ()).sign(&region.request(), |_| ());
-    region.apply([RotateStep::Order]);
-    assert_rejected(&mut region, &signed, "no signing request");
+fn canceling_or_rotating_the_own_root_discards_the_pending_key() {
+    for step in [RotateStep::Cancel, RotateStep::Order] {
+        let mut region = ExternalCaRegion::new("eu");
+        let signed = CompanyCa::root(|_| ()).sign(&region.request(), |_| ());
+        region.apply([step]);
+        assert_rejected(&mut region, &signed, "no signing request");
+    }
 }

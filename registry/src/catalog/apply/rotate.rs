@@ -58,6 +58,7 @@ impl BatchTransaction<'_> {
                 }
                 return Ok(CommandReply::Done);
             }
+            (RotateStep::Cancel, _) => return self.cancel_signing_request(),
             _ => return Err(conflict_error(WRONG_STAGE)),
         };
         // A rotation may be the response to a leaked snapshot, which also has the pending request's key.
@@ -112,6 +113,14 @@ impl BatchTransaction<'_> {
             self.set_signing_request(None);
         }
         Ok(rotation)
+    }
+
+    fn cancel_signing_request(&mut self) -> CommandResult {
+        if self.state.signing_request.is_none() {
+            return Err(conflict_error("no signing request is pending; see `isthmus ca status`"));
+        }
+        self.set_signing_request(None);
+        Ok(CommandReply::Done)
     }
 
     fn set_signing_request(&mut self, request: Option<SigningRequest>) {

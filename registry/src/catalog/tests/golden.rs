@@ -201,6 +201,7 @@ pub(crate) fn sample_rotation_steps() -> Vec<(&'static str, RotateStep)> {
         Request => sample_signing_request(),
         Import => RotateStep::Import(next),
         Fail => RotateStep::Fail("denied".into()),
+        Cancel => RotateStep::Cancel,
     })
 }
 
