@@ -138,22 +138,24 @@ impl ExternalCaContext<'_> {
     pub(crate) fn load_files(&self, key: &str, files: &SignedChain) -> Result<(IssuingCa, TrustBundle), ChainError> {
         let chain = read_certificates(&files.chain, "authority.certificate")?;
         let roots = read_certificates(&files.roots, "authority.root")?;
+        let load = || IssuingCa::from_pem(self.region, self.domain, &files.chain, key, &files.roots, self.now);
         if chain.first().is_some_and(|issuing| roots.contains(issuing)) {
-            return Ok(IssuingCa::from_pem(
-                self.region,
-                self.domain,
-                &files.chain,
-                key,
-                &files.roots,
-                self.now,
-            )?);
+            return Ok(load()?);
         }
         let wrong_key = || ChainError::Authority(AuthorityError::Key { file: "authority.key" });
         let key = PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes()).map_err(|_| wrong_key())?;
         match self.first_ca(key.secret_pkcs8_der(), files) {
             Err(ChainError::WrongKey) => Err(wrong_key()),
+            // For compatibility, it is enough that a test certificate verifies against the root.
+            Err(error) => self.with_own_anchor(load().map_err(|_| error)?.0),
             result => result,
         }
+    }
+
+    fn with_own_anchor(&self, authority: IssuingCa) -> Result<(IssuingCa, TrustBundle), ChainError> {
+        let bundle = self.bundle_with(anchor::create_anchor(&authority.to_record(), self)?)?;
+        authority.self_test(&bundle, self.now)?;
+        Ok((authority, bundle))
     }
 
     fn bundle_with(&self, anchor: Vec<u8>) -> Result<TrustBundle, AuthorityError> {

@@ -1,6 +1,9 @@
 use std::time::Duration;
 
-use mesh::{identity::TrustBundle, runtime::clock};
+use mesh::{
+    identity::{TrustBundle, encode_pem},
+    runtime::clock,
+};
 use rcgen::{BasicConstraints, CertificateParams, CustomExtension, ExtendedKeyUsagePurpose, IsCa};
 
 use super::{
@@ -194,5 +197,30 @@ fn canceling_or_rotating_the_own_root_discards_the_pending_key() {
         let signed = CompanyCa::root(|_| ()).sign(&region.request(), |_| ());
         region.apply([step]);
         assert_rejected(&mut region, &signed, "no signing request");
+    }
+}
+
+#[test]
+fn authority_files_need_only_verify_against_their_root() {
+    let region = ExternalCaRegion::new("eu");
+    let context = region.config.external_ca(clock::wall());
+    let request = context.create_request(None).unwrap();
+    let key = encode_pem("PRIVATE KEY", &request.key);
+    let tolerated: [Change; 3] = [
+        |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
+        |it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
+        |it| constrain(it, EXCLUDED, DNS, "corp.test"),
+    ];
+    for change in tolerated {
+        let root = CompanyCa::root(|it| {
+            it.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
+            change(it);
+        });
+        let mut files = root.sign(&request.pem, |_| ());
+        let (_, bundle) = context.load_files(&key, &files).unwrap();
+        assert!(bundle.anchors().all(|anchor| anchor.as_ref() != root.der.as_slice()));
+        files.roots = CompanyCa::root(|_| ()).pem();
+        let error = context.load_files(&key, &files).unwrap_err().to_string();
+        assert!(error.contains("does not lead to the root"), "{error}");
     }
 }
