@@ -19,6 +19,7 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use x509_parser::certificate::X509Certificate;
 
+use self::chain::is_self_issued;
 pub(crate) use self::{
     anchor::{describe_shared_anchor, find_own_anchor},
     chain::{build_path, read_certificates},
@@ -134,12 +135,13 @@ impl ExternalCaContext<'_> {
         ))
     }
 
-    /// Like [`Self::first_ca`], from `[authority]` files. An issuing certificate among the roots is its own anchor.
+    /// Like [`Self::first_ca`], from `[authority]` files. An issuing certificate that is a root is its own anchor.
     pub(crate) fn load_files(&self, key: &str, files: &SignedChain) -> Result<(IssuingCa, TrustBundle), ChainError> {
         let chain = read_certificates(&files.chain, "authority.certificate")?;
         let roots = read_certificates(&files.roots, "authority.root")?;
         let load = || IssuingCa::from_pem(self.region, self.domain, &files.chain, key, &files.roots, self.now);
-        if chain.first().is_some_and(|issuing| roots.contains(issuing)) {
+        let is_root = |der: &Vec<u8>| roots.contains(der) && parse(der).is_ok_and(|it| is_self_issued(&it));
+        if chain.first().is_some_and(is_root) {
             return Ok(load()?);
         }
         let wrong_key = || ChainError::Authority(AuthorityError::Key { file: "authority.key" });

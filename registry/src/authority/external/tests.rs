@@ -209,7 +209,7 @@ fn authority_files_need_only_verify_against_their_root() {
     let tolerated: [Change; 3] = [
         |it| it.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)),
         |it| it.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth],
-        |it| constrain(it, EXCLUDED, DNS, "corp.test"),
+        |it| constrain(it, EXCLUDED, DNS, "corp"),
     ];
     for change in tolerated {
         let root = CompanyCa::root(|it| {
@@ -217,8 +217,11 @@ fn authority_files_need_only_verify_against_their_root() {
             change(it);
         });
         let mut files = root.sign(&request.pem, |_| ());
-        let (_, bundle) = context.load_files(&key, &files).unwrap();
-        assert!(bundle.anchors().all(|anchor| anchor.as_ref() != root.der.as_slice()));
+        for extra in [String::new(), files.chain.clone()] {
+            files.roots.push_str(&extra);
+            let (_, bundle) = context.load_files(&key, &files).unwrap();
+            assert!(bundle.anchors().all(|anchor| anchor.as_ref() != root.der.as_slice()));
+        }
         files.roots = CompanyCa::root(|_| ()).pem();
         let error = context.load_files(&key, &files).unwrap_err().to_string();
         assert!(error.contains("does not lead to the root"), "{error}");
