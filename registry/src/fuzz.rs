@@ -107,5 +107,5 @@ pub fn external_chain(bytes: &[u8], now: Timestamp) -> bool {
     let domain = TrustDomain::parse(REGION).expect("a valid trust domain");
     let chain = external::read_certificates(&String::from_utf8_lossy(bytes), "chain");
     let chain = chain.unwrap_or_else(|_| vec![bytes.to_vec()]);
-    external::build_path(chain.clone(), &chain, &domain, now).is_ok()
+    external::build_path(&chain, &chain, &domain, now).is_ok()
 }

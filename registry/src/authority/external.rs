@@ -32,8 +32,10 @@ use crate::catalog::{AuthorityRecord, CatalogState, NextRoot, SigningRequest};
 pub(crate) fn external_issuer(record: &AuthorityRecord) -> Option<String> {
     let certificate = parse(record.chain.first()?).ok()?;
     let issuer = certificate.issuer().to_string();
-    let name = issuer.strip_prefix("O=isthmus, CN=");
-    let is_built_in = name.is_some_and(|name| name.split(' ').nth(1) == Some("root"));
+    let tag = issuer
+        .strip_prefix("O=isthmus, CN=")
+        .and_then(|name| name.split_once(" root "));
+    let is_built_in = tag.is_some_and(|(_, tag)| tag.len() == 8 && u32::from_str_radix(tag, 16).is_ok());
     (!is_built_in).then_some(issuer)
 }
 
@@ -111,7 +113,7 @@ impl ExternalCaContext<'_> {
         let given = read_certificates(&signed.chain, "chain")?;
         let roots = read_certificates(&signed.roots, "root")?;
         let key = find_key(keys, &given)?;
-        let (chain, not_after) = build_path(given, &roots, self.domain, self.now)?;
+        let (chain, not_after) = build_path(&given, &roots, self.domain, self.now)?;
         let authority = AuthorityRecord { chain, key, not_after };
         let outlasts = |der: &Vec<u8>| parse_validity_period(der).is_some_and(|it| it.not_after >= not_after);
         let (anchor, wait) = match find_own_anchor(&authority, anchors).filter(outlasts) {

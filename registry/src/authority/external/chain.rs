@@ -8,6 +8,7 @@ use mesh::{
 use x509_parser::certificate::X509Certificate;
 
 use super::{ChainError, constraints::check_ca_certificate, parse, public_key};
+use crate::authority::certificate::validity_period;
 
 /// Every handshake carries the path.
 const PATH_MAX: usize = 8;
@@ -36,15 +37,17 @@ pub(crate) fn read_certificates(text: &str, file: &'static str) -> Result<Vec<Ve
     Ok(certificates)
 }
 
-/// Completes `path` from `roots` and checks it. Returns it without a self-signed root, and its earliest expiry.
+/// Finds and checks the path from the first certificate of `chain` to one of `roots`. Returns it without a self-signed
+/// root, and its earliest expiry.
 pub(crate) fn build_path(
-    mut path: Vec<Vec<u8>>,
+    chain: &[Vec<u8>],
     roots: &[Vec<u8>],
     domain: &TrustDomain,
     now: Timestamp,
 ) -> Result<(Vec<Vec<u8>>, Timestamp), ChainError> {
+    let mut path: Vec<Vec<u8>> = chain.iter().take(1).cloned().collect();
     while path.len() <= PATH_MAX {
-        let Some(issuer) = find_next_issuer(&path, roots) else {
+        let Some(issuer) = find_next_issuer(&path, chain, roots, now) else {
             break;
         };
         path.push(issuer);
@@ -53,16 +56,6 @@ pub(crate) fn build_path(
         return Err(ChainError::TooMany("chain", PATH_MAX));
     }
     let parsed = path.iter().map(|der| parse(der)).collect::<Result<Vec<_>, _>>()?;
-    for (certificate, issuer) in parsed.iter().zip(parsed.iter().skip(1)) {
-        if !is_signed_by(certificate, issuer) {
-            let is_elsewhere = parsed.iter().any(|other| is_signed_by(certificate, other));
-            return Err(if is_elsewhere {
-                ChainError::Order
-            } else {
-                missing_issuer_error(certificate)
-            });
-        }
-    }
     let mut not_after = Timestamp(i64::MAX);
     for (depth, certificate) in parsed.iter().enumerate() {
         let checked = check_ca_certificate(certificate, depth, domain, now);
@@ -76,15 +69,21 @@ pub(crate) fn build_path(
     Ok((path[..length].to_vec(), not_after))
 }
 
-/// Prefers the latest expiry, because a renewed root often has the same key.
-fn find_next_issuer(path: &[Vec<u8>], roots: &[Vec<u8>]) -> Option<Vec<u8>> {
-    let last = parse(path.last()?).ok().filter(|last| !is_self_issued(last))?;
-    let issuers = roots.iter().filter(|der| !path.contains(der)).filter_map(|der| {
-        let root = parse(der).ok()?;
-        is_signed_by(&last, &root).then_some((root.validity().not_after.timestamp(), der))
+/// A CA can have several certificates, renewed or cross-signed. Prefers an unexpired one, then one of `roots`, then the
+/// latest expiry, and visits no CA twice.
+fn find_next_issuer(path: &[Vec<u8>], chain: &[Vec<u8>], roots: &[Vec<u8>], now: Timestamp) -> Option<Vec<u8>> {
+    let visited: Vec<_> = path.iter().filter_map(|der| parse(der).ok()).collect();
+    let last = visited.last()?;
+    let issuers = roots.iter().chain(chain).filter_map(|der| {
+        let issuer = parse(der).ok()?;
+        let is_visited = visited
+            .iter()
+            .any(|it| it.subject().as_raw() == issuer.subject().as_raw() && public_key(it) == public_key(&issuer));
+        let end = validity_period(&issuer).not_after;
+        (!is_visited && is_signed_by(last, &issuer)).then(|| (end > now, roots.contains(der), end, der))
     });
-    let latest = issuers.max();
-    latest.map(|(_, der)| der.clone())
+    let best = issuers.max();
+    best.map(|(.., der)| der.clone())
 }
 
 pub(super) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {

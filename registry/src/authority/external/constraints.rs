@@ -1,7 +1,11 @@
 //! Checks that a CA certificate permits everything that the region issues. Proxies stop at the region's own anchor, so
 //! the external CA's constraints are enforced here. Deterministic, no I/O.
 
-use mesh::{identity::TrustDomain, model::Timestamp, rules::expiry::format_time};
+use mesh::{
+    identity::{TrustDomain, system},
+    model::Timestamp,
+    rules::expiry::format_time,
+};
 use x509_parser::{
     certificate::X509Certificate,
     extensions::{GeneralName, GeneralSubtree, NameConstraints, ParsedExtension},
@@ -81,6 +85,7 @@ fn check_name_constraints(constraints: &NameConstraints<'_>, domain: &TrustDomai
     }
     let limits_names =
         |it: &GeneralSubtree<'_>| matches!(it.base, GeneralName::DNSName(_) | GeneralName::DirectoryName(_));
+    let excluded = excluded.iter().filter(|it| !is_unused_dns_domain(&it.base));
     if permitted.iter().chain(excluded).any(limits_names) {
         return Err(format!(
             "has name constraints on DNS or directory names, but a workload's certificate has its ID as a DNS name \
@@ -88,6 +93,11 @@ fn check_name_constraints(constraints: &NameConstraints<'_>, domain: &TrustDomai
         ));
     }
     Ok(())
+}
+
+/// The DNS names that the region issues have a single label, except the controller's.
+fn is_unused_dns_domain(base: &GeneralName<'_>) -> bool {
+    matches!(base, GeneralName::DNSName(name) if name.contains('.') && !system::CONTROLLER_HOST.ends_with(&name.to_ascii_lowercase()))
 }
 
 /// For each URI subtree, whether it contains the trust domain. A leading dot means subdomains (RFC 5280, 4.2.1.10).

@@ -18,7 +18,7 @@ pub(crate) enum ChainError {
     NoRequest,
     #[error("chain has no certificate for this region's key; sign the request that `isthmus ca request` prints")]
     WrongKey,
-    #[error("chain is in the wrong order; put the region's certificate first, then its issuer, and so on")]
+    #[error("chain is in the wrong order; put the region's certificate first")]
     Order,
     #[error("chain is already imported; to renew it, sign the request that `isthmus ca request` prints")]
     Unchanged,

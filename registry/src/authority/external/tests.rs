@@ -65,7 +65,8 @@ fn regions_under_one_root_cannot_sign_each_others_names() {
 fn unusable_certificates_are_rejected_with_the_reason() {
     let mut region = ExternalCaRegion::new("eu");
     let (request, root) = (region.request(), CompanyCa::root(|_| ()));
-    let at_any_depth: [(Change, &str); 8] = [
+    let at_any_depth: [(Change, &str); 9] = [
+        (|it| constrain(it, EXCLUDED, DNS, ".svc"), "constraints on DNS"),
         (|it| it.is_ca = IsCa::ExplicitNoCa, "is not a CA"),
         (|it| set_validity(it, -2, -1), "expired at"),
         (|it| set_validity(it, 1, 90), "not valid before"),
@@ -104,7 +105,7 @@ fn unusable_certificates_are_rejected_with_the_reason() {
 }
 
 #[test]
-fn chain_must_be_complete_and_in_order() {
+fn chain_must_be_complete_and_start_with_the_regions_certificate() {
     let mut region = ExternalCaRegion::new("eu");
     let root = CompanyCa::root(|_| ());
     let upper = CompanyCa::new("upper", Some(&root), |_| ());
@@ -123,7 +124,6 @@ fn chain_must_be_complete_and_in_order() {
     };
     for (signed, expected) in [
         (files(&[2, 1, 0], &[3]), "wrong order"),
-        (files(&[0, 2, 1], &[3]), "wrong order"),
         (files(&[0, 1], &[3]), "\"CN=upper\" is missing"),
         (files(&[0, 1, 2], &[4]), "does not lead to the root"),
         (files(&[0, 1, 2, 3], &[4]), "does not lead to the root"),
@@ -133,7 +133,11 @@ fn chain_must_be_complete_and_in_order() {
         assert_rejected(&mut region, &signed, expected);
     }
     region.import(&files(&[0, 1, 2], &[3])).unwrap();
-    for same in [files(&[0, 1, 2, 3], &[3]), files(&[0], &[4, 3, 1, 2])] {
+    for same in [
+        files(&[0, 4, 2, 1], &[3]),
+        files(&[0, 1, 2, 3], &[3]),
+        files(&[0], &[4, 3, 1, 2]),
+    ] {
         assert_rejected(&mut region, &same, "already imported");
     }
 }
@@ -226,4 +230,18 @@ fn authority_files_need_only_verify_against_their_root() {
         let error = context.load_files(&key, &files).unwrap_err().to_string();
         assert!(error.contains("does not lead to the root"), "{error}");
     }
+}
+
+#[test]
+fn chain_may_have_a_rollover_certificate_and_exclude_other_dns_domains() {
+    let mut region = ExternalCaRegion::new("eu");
+    let old = CompanyCa::root(|it| constrain(it, EXCLUDED, DNS, "corp.test"));
+    let link = CompanyCa::new("root", Some(&old), |_| ());
+    let chain = link.sign(&region.request(), |_| ()).chain + &link.pem();
+    region
+        .import(&SignedChain {
+            chain,
+            roots: old.pem(),
+        })
+        .unwrap();
 }
