@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 pub(crate) enum RevokeCommand {
     /// Revoke one workload
     Workload {
-        /// The workload's ID; in Kubernetes also NAMESPACE/POD of a pod with a sidecar
+        /// The ID of the workload or of one of its endpoints; in Kubernetes also NAMESPACE/POD of a pod with a sidecar
         id: String,
         #[command(flatten)]
         options: RevokeOptions,

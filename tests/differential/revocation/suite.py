@@ -1,6 +1,7 @@
 """The checks. `connections` also measures the time from the start of `isthmus revoke` until the last one is closed."""
 
 import argparse
+import re
 import shutil
 import subprocess
 import threading
@@ -33,10 +34,11 @@ def check_connections(site: Site) -> None:
 
     site.run("revoke workload eu-wbe", 'did you mean "eu-web"', code=3)
     site.run("revoke workload eu-web", "not found", code=3, region="us")
-    for subject in ("workload eu-web", "account shop/web"):
+    endpoint = re.findall(r"ep-\w+", site.run("endpoints web.shop"))[0]
+    for subject, typed in {"workload eu-web": f"workload {endpoint}", "account shop/web": "account shop/web"}.items():
         expect_open(streams)
         began = time.monotonic()
-        site.run(f"revoke {subject} --reason stolen", "confirmed")
+        site.run(f"revoke {typed} --reason stolen", f"{subject} is revoked", "confirmed")
         expect_refused(streams)
         seconds = max(stream.closed_at or 0 for stream in streams) - began
         print(f"revoke {subject}: {len(streams)} connections closed in three regions after {seconds:.2f} s")

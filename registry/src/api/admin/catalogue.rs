@@ -140,7 +140,7 @@ pub(super) fn is_endpoint_reachable(
 }
 
 /// Finds a workload by its own ID or by the ID of one of its endpoints.
-fn find_workload(state: &CatalogState, id: &str) -> ApiResult<WorkloadId> {
+pub(super) fn find_workload(state: &CatalogState, id: &str) -> ApiResult<WorkloadId> {
     let parsed: WorkloadId = check_parsed_field("id", id.parse())?;
     if state.workload(&parsed).is_some() || state.is_in_maintenance(&parsed) {
         return Ok(parsed);

@@ -8,7 +8,7 @@ use mesh::{
 };
 use proto::admin::v1::{self as pb, admin_client::AdminClient};
 
-use super::AdminHandler;
+use super::{AdminHandler, catalogue::find_workload};
 use crate::{
     api::fields::invalid_field,
     authority::OPERATOR_LIFETIME,
@@ -187,6 +187,9 @@ impl AdminHandler {
             (RevocationKind::Workload, Some((namespace, pod))) if self.parts.pods.is_some() => {
                 let namespace = check_parsed_field("name", Namespace::parse(namespace))?;
                 WorkloadId::for_pod(&self.parts.config.node.cluster, &namespace, pod).to_string()
+            }
+            (RevocationKind::Workload, None) => {
+                find_workload(&self.parts.replica.state(), name).map_or_else(|_| name.to_owned(), |id| id.to_string())
             }
             (RevocationKind::Operator, _) if name == SHARED_ADMIN => {
                 self.parts.replica.state().shared_admin_name(&self.parts.trust_domain)
