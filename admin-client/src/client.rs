@@ -143,12 +143,16 @@ fn is_transport_error(status: &Status) -> bool {
 }
 
 fn build_unreachable_error(addresses: &str, error: anyhow::Error) -> CliError {
+    // A gRPC status keeps only the text of a handshake error.
+    let hint = if format!("{error:#}").contains("not signed by a CA") {
+        "if the region's root was rotated, replace bundle.pem in your credentials with that of <data_dir>/operator"
+    } else {
+        "start it with `isthmus up --region REGION` or `isthmus registry --config FILE`, or \
+        select another node with --registry HOST:PORT"
+    };
     CliError::new(CliExitCode::Unreachable, error)
         .context(format!("registry not reachable at {addresses}"))
-        .with_hint(
-            "start it with `isthmus up --region REGION` or `isthmus registry --config FILE`, or \
-            select another node with --registry HOST:PORT",
-        )
+        .with_hint(hint)
 }
 
 /// Loads an operator's identity from a directory written by `registry init`.

@@ -80,6 +80,12 @@ fn render_ca_status(status: &AuthorityStatus) -> String {
         text += &format!("waiting for {}\n", status.waits_for.join(", "));
     }
     text.push_str(&status.next);
+    if !status.stage.is_empty() {
+        text.push_str(
+            "\nnote: once the new root signs, older tokens stop working, and operators need the new bundle.pem; \
+             see docs/guides/rotate-the-authority.md",
+        );
+    }
     text
 }
 
