@@ -85,6 +85,49 @@ def check_operators(site: Site) -> None:
     site.run("revoke operator bob --undo", code=3)
 
 
+def check_theft(site: Site) -> None:
+    """Follows docs/guides/stolen-credentials.md."""
+    mesh, run = site.mesh, partial(site.run, region="af")
+    timing = 'certificates.lifetime = "1m"\nrotation = {publish_wait = "10s", withdraw_wait = "1m"}'
+    node = mesh.start_region("af", registry_toml=timing).registry
+    mesh.peer("af", "us")
+    site.start("us", "bank")
+    streams = open_streams(site.start("af", "teller", "bank"), "bank")
+    own = mesh.directory / node.name / "operator"
+
+    run("operators add rescue --role administer")
+    run("operators add shared-admin-7 --role administer", "reserved", code=2)
+    for name in ("shared-admin-1", "shared-admin-2"):
+        shutil.copytree(own, mesh.directory / name)
+        run(f"operators add friend-of-{name} --role administer", operator=name)
+        token = run("peer token --for ap", operator=f"friend-of-{name}").split()[0]
+        run("revoke operator shared-admin", "is you", code=4)
+        run("revoke operator shared-admin --keep-added", f"{name} is revoked", f"friend-of-{name}", operator="rescue")
+        run("registry snapshot save stolen.snapshot", f"{name} is revoked", code=4, operator=name)
+        run(f"peer join {token}", "unknown", code=4, region="ap")
+        run(f"revoke operator {name} --undo", "cannot be undone", code=4, operator="rescue")
+        wait_until("the node has new credentials", partial(has_working_credentials, mesh, "af"))
+    run("revoke operator shared-admin-2", "friend-of-shared-admin-2 is revoked")
+
+    # `rescue` now stands for any certificate that the old key signed.
+    run("ca rotate")
+    wait_until("the new root signs", lambda: "SignWithNew" in node.log.read_text())
+    both_roots = (own / "bundle.pem").read_text()
+    wait_until("the old root is withdrawn", lambda: (own / "bundle.pem").read_text().count("BEGIN") == 1)
+    run("services", "replace bundle.pem", code=5, operator="rescue")
+    (mesh.directory / "rescue/bundle.pem").write_text(both_roots)
+    run("registry snapshot save stolen.snapshot", code=5, operator="rescue")
+    run("ca status", "1 anchor")
+    for stream in streams:
+        stream.reopen()
+
+
+def has_working_credentials(mesh: Mesh, region: str) -> bool:
+    return not subprocess.run(
+        [mesh.isthmus, "services"], env=mesh.cli_environment(region), capture_output=True
+    ).returncode
+
+
 def check_edge(site: Site) -> None:
     mesh, port = site.mesh, allocate_port()
     outside = HttpServer((HOST_ADDRESS, 0), HttpHandler)
@@ -175,6 +218,7 @@ def check_upgrade(site: Site) -> None:
 CHECKS = {
     "connections": check_connections,
     "operators": check_operators,
+    "theft": check_theft,
     "edge": check_edge,
     "outages": check_outages,
     "upgrade": check_upgrade,
