@@ -1,6 +1,8 @@
 """Checks the Workload API and the files."""
 
+import http.client
 import logging
+import select
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +14,8 @@ from spiffetls.tlsconfig.authorize import authorize_id
 
 from differential.mesh import HOST_ADDRESS, SETUP_TIMEOUT_SECONDS, Service, allocate_port, wait_until
 from differential.spiffe_clients.site import PAY_ID, WEB_ID, Result, Site, request_caller
+
+DETECTION_SECONDS = 4
 
 
 def call_method(socket: Path, method: str = "FetchX509SVID", header: str = "true", authority: str = "") -> str:
@@ -97,15 +101,24 @@ def check_api(site: Site) -> Iterator[Result]:
 
 def check_captured_port(site: Site) -> Iterator[Result]:
     inbound, port = allocate_port(), site.application_port
-    settings = f'workload.address = "{HOST_ADDRESS}"\ninbound = {{listen = "0.0.0.0:{inbound}", capture = true}}'
+    settings = f'workload.address = "{HOST_ADDRESS}"\ninbound.listen = "0.0.0.0:{inbound}"\n'
+    settings += f'inbound.capture = true\ninbound.handshake_timeout = "{DETECTION_SECONDS}s"'
     site.mesh.start_proxy("eu", "cart", "shop", services=[Service("cart", 80, port)], extra_toml=settings)
     # `isthmus capture` redirects only other machines' connections to the inbound port.
     rules = f"""add table ip spiffe
         add chain ip spiffe output {{ type nat hook output priority -100; }}
         add rule ip spiffe output ip daddr {HOST_ADDRESS} tcp dport {port} redirect to :{inbound}"""
     subprocess.run(["nft", "-f", "-"], input=rules, text=True, check=True)
+    slow = http.client.HTTPConnection(HOST_ADDRESS, port, timeout=SETUP_TIMEOUT_SECONDS)
+    slow.connect()
     output, _ = site.start_go("call", "spiffe://eu/ns/shop/sa/cart").communicate(f"https://{HOST_ADDRESS}:{port}")
     yield "mutual TLS on a captured HTTP port", output.split()[1:], [WEB_ID]
+    yield (
+        "a silent client outlasts the detection of TLS",
+        select.select([slow.sock], [], [], DETECTION_SECONDS + 1)[0],
+        [],
+    )
+    yield "it is then served in plain text", request_caller(slow), ""
 
 
 def check_revocation(site: Site) -> Iterator[Result]:
