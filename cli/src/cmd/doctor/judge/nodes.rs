@@ -11,8 +11,8 @@ pub(super) fn check_reachability(case: &DiagnosisContext<'_>, findings: &mut Doc
         match &probe.outcome {
             NodeProbeOutcome::Facts { .. } | NodeProbeOutcome::Open => {}
             NodeProbeOutcome::Refused(error) => {
-                let next = "pass this region's operator credentials with --credentials DIR, and check that the node \
-                 runs this version";
+                let next = "pass this region's operator credentials, not limited to a tenant, with --credentials DIR, \
+                 and check that the node runs this version";
                 let text = format!("{} returned an error: {error}", probe.address);
                 findings.add_fault("not-told", &text, next);
             }
