@@ -105,10 +105,23 @@ impl RateLimitAccount {
         }
         self.updated_at = now;
         let passed = self.proxies.advance(span) + self.regions.advance(span);
-        let RateLimitParams { rate, spare, is_prompt } = self.params;
+        let RateLimitParams {
+            rate, spare, is_prompt, ..
+        } = self.params;
         let passed = if is_prompt { 0.0 } else { passed };
         self.debt = (self.debt + passed - rate * span.as_secs_f64()).clamp(0.0, spare + rate * DEBT_SECONDS_MAX);
         self.cap *= span.as_secs_f64().exp2();
+    }
+
+    /// The admitted requests by which the debt lags, 250 ms of traffic or more. They count only while proxies reject
+    /// requests, and fade with the debt: below the limit, reports that arrive together would look like a burst.
+    fn pending_debt(&self) -> f64 {
+        let (used, refused) = self.proxies.pending();
+        if self.params.repays_pending && refused >= 1.0 {
+            used.min(self.debt)
+        } else {
+            0.0
+        }
     }
 
     /// Divides the limit among regions and local proxies.
@@ -120,7 +133,7 @@ impl RateLimitAccount {
         self.advance(now);
         let RateLimitParams { rate, spare, .. } = params;
         // Pay back debt beyond the burst over the next few seconds.
-        let total = (rate + spare - self.debt).max(rate / 2.0);
+        let total = (rate + spare - self.debt - self.pending_debt()).max(rate / 2.0);
         let here = self.proxies.demands().sum();
         let region = fair_share_cap(total, iter::once(here).chain(self.regions.demands()));
         let part = self.region_share.filter(|(_, at)| now < *at + REGION_SHARE_TTL);

@@ -35,6 +35,9 @@ pub struct RateLimitParams {
     /// Whether reports count immediately. Otherwise they are spread over their period, so that a late report does not
     /// look like a burst.
     pub is_prompt: bool,
+    /// Whether an overload must also pay back the requests that are still being spread, because `spare` leaves no room
+    /// for them.
+    pub repays_pending: bool,
 }
 
 impl RateLimitKey {
@@ -61,6 +64,7 @@ impl RateLimitKey {
                     rate: quota.requests_per_second,
                     spare,
                     is_prompt: false,
+                    repays_pending: false,
                 })
             }
             // The burst is a whole period's requests, since they may all arrive at once, spread over any replicas.
@@ -70,6 +74,7 @@ impl RateLimitKey {
                 // Count reports immediately unless the period is one second; for a minute or more, their delay is
                 // negligible.
                 is_prompt: rate.seconds > 1,
+                repays_pending: rate.seconds <= 1,
             }),
         }
     }

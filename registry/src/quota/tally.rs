@@ -90,6 +90,12 @@ impl<K: Ord> RateEstimator<K> {
         passed
     }
 
+    /// The admitted and rejected requests that are recorded, but not yet attributed to any time.
+    pub(super) fn pending(&self) -> (f64, f64) {
+        let flows = self.0.values();
+        flows.fold((0.0, 0.0), |sum, flow| (sum.0 + flow.used, sum.1 + flow.refused))
+    }
+
     /// Admitted and rejected requests per second of each source.
     pub fn rates(&self) -> impl Iterator<Item = (&K, f64, f64)> {
         let flows = self.0.iter();

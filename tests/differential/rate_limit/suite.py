@@ -90,22 +90,23 @@ def measure(envoys: Sequence[EnvoyClient], unit: str, rate: int, seconds: int, *
     limit, period = {"second": (100, 1), "minute": (600, 60)}[unit]
     start, sent = time.monotonic(), rate * seconds
     statuses: Counter[int] = Counter()
+    peak = 0.0
     for number in range(sent):
         time.sleep(max(0, start + number / rate - time.monotonic()))
         statuses[envoys[number % len(envoys)].get({unit: str(start)}).status] += 1
+        peak = max(peak, statuses[200] - limit - (time.monotonic() - start) * limit / period)
     refill = (time.monotonic() - start) * limit / period
-    # What two replicas have not reported, and what the registry has not counted yet.
-    uncounted = limit * (2 * 0.1 + 0.25 if unit == "second" else 2 * 0.05)
+    unreported = 2 * 0.05 * limit
     # Without the registry, each replica allows the whole limit.
-    most = min(sent, round(limit + refill + uncounted if shared else 2 * (limit + refill)))
+    most = min(sent, round(limit + refill + unreported if shared else 2 * (limit + refill)))
     least = min(sent, int(refill))
     name = f"{limit} a {unit}, {rate}/s split {len(envoys) - 1}:1" + ("" if shared else ", registry down")
     is_within = least <= statuses[200] <= most and statuses[200] + statuses[429] == sent
-    return name, f"admitted {statuses[200]} of {sent}, bounds {least} to {most}", is_within
+    return name, f"admitted {statuses[200]} of {sent}, bounds {least} to {most}, peak excess {peak:.0f}", is_within
 
 
 def measure_bounds(mesh: Mesh, first: EnvoyClient, second: EnvoyClient, seconds: int) -> Iterator[Result]:
-    for unit, rate in [("second", 90), ("second", 300), ("minute", 9), ("minute", 100)]:
+    for unit, rate in [("second", 90), ("second", 130), ("second", 300), ("minute", 9), ("minute", 100)]:
         yield measure([first, second], unit, rate, seconds)
     yield measure([first] * 9 + [second], "second", 300, seconds)
     mesh.regions["eu"].registry.process.kill()

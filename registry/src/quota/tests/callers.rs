@@ -125,6 +125,19 @@ async fn replicas_together_admit_the_limit() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn overload_of_a_limit_per_second_is_paid_back_and_then_forgotten() {
+    for parts in [[1.5, 1.5, 0.0], [2.7, 0.3, 0.0], [0.65, 0.65, 0.0], [2.0; REPLICAS]] {
+        let mut service = RateLimitedService::new(RATES[0]);
+        let (served, _) = service.simulate_traffic(20, |number, _| parts[number]).await;
+        // The burst, 20 s of the rate, and 5 % of the limit for each replica in use.
+        let most = 2_100 + parts.iter().filter(|part| **part > 0.0).map(|_| 5).sum::<u32>();
+        assert!((2_050..=most).contains(&served), "{parts:?}: {served}");
+        service.simulate_traffic(5, |_, _| 0.3).await;
+        assert_eq!(service.simulate_traffic(20, |_, _| 0.3).await.1, 0, "{parts:?}");
+    }
+}
+
 /// Three replicas admit barely more than a single replica would when a client sends 20 requests per second from the start.
 #[tokio::test(start_paused = true)]
 async fn small_limits_are_enforced_from_the_start() {
