@@ -1,5 +1,5 @@
 //! Blocking queries. Each distinct query has one result with its own index. One task follows the view, rebuilds the
-//! results whose services changed, and wakes only the requests whose result differs.
+//! results whose services changed, and wakes only the requests whose result differs. It visits no other query.
 
 use std::{
     collections::HashMap,
@@ -23,13 +23,13 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
-    time::{Instant, timeout},
+    time::{Instant, timeout, timeout_at},
 };
 
 use super::{
-    catalog::{build_response, list_inputs},
+    catalog::{build_response, list_services},
     error::{ApiError, ApiResult},
-    query::CatalogQuery,
+    query::{CatalogQuery, QueryScope},
 };
 
 /// Results kept beyond those that requests can block on.
@@ -44,9 +44,24 @@ pub(super) type QueryResult = ApiResult<(u64, Bytes)>;
 
 struct WatchedQuery {
     result: watch::Sender<QueryResult>,
-    /// The last view for which the result is known to be right.
-    view: Option<Arc<View>>,
+    /// Whether the result is right for the table's view.
+    is_current: bool,
     used_at: Instant,
+}
+
+struct QueryTable {
+    /// The last view whose changes were applied.
+    view: Arc<View>,
+    by_scope: HashMap<QueryScope, HashMap<CatalogQuery, WatchedQuery>>,
+}
+
+impl QueryTable {
+    fn retain(&mut self, mut keep: impl FnMut(&CatalogQuery, &mut WatchedQuery) -> bool) {
+        self.by_scope.retain(|_, queries| {
+            queries.retain(&mut keep);
+            !queries.is_empty()
+        });
+    }
 }
 
 /// The results of recent queries.
@@ -56,7 +71,7 @@ pub(super) struct QueryWatcher {
     services_max: usize,
     results_max: usize,
     /// Never locked on the data path.
-    queries: Mutex<HashMap<CatalogQuery, WatchedQuery>>,
+    table: Mutex<QueryTable>,
     /// Starts at the time in milliseconds. A catalog revision would not do: it repeats after a restore, and loopback
     /// ports change with a restart of the proxy alone.
     last_index: AtomicU64,
@@ -72,12 +87,16 @@ impl QueryWatcher {
         blocked_max: u16,
         metrics: &MetricsRegistry,
     ) -> Self {
+        let table = QueryTable {
+            view: demand.views().load(),
+            by_scope: HashMap::new(),
+        };
         Self {
             directory,
             demand,
             services_max,
             results_max: usize::from(blocked_max) + IDLE_RESULTS_MAX,
-            queries: Mutex::default(),
+            table: Mutex::new(table),
             last_index: AtomicU64::new(clock::wall().0.unsigned_abs()),
             blocked: Semaphore::new(usize::from(blocked_max)),
             builds: metrics.counter(
@@ -105,10 +124,7 @@ impl QueryWatcher {
         let mut error = self.too_many_services();
         for _ in 0..LOAD_ATTEMPTS {
             let view = self.demand.views().load();
-            let names: Vec<ServiceName> = list_inputs(query, &view)
-                .into_iter()
-                .map(|(name, _)| name.clone())
-                .collect();
+            let names: Vec<ServiceName> = list_services(&query.scope, &view).into_iter().cloned().collect();
             if names.len() > self.services_max && !names.iter().all(|name| view.holds_endpoints_of(name)) {
                 break;
             }
@@ -131,44 +147,42 @@ impl QueryWatcher {
 
     /// Returns `None` if endpoints are missing.
     fn subscribe(&self, query: &CatalogQuery) -> Option<watch::Receiver<QueryResult>> {
-        let mut queries = self.queries.lock();
-        if queries.len() >= self.results_max {
-            queries.retain(|_, watched| !watched.result.is_closed());
+        let mut table = self.table.lock();
+        let view = self.apply_changes(&mut table);
+        if table.by_scope.values().map(HashMap::len).sum::<usize>() >= self.results_max {
+            table.retain(|_, watched| !watched.result.is_closed());
         }
+        let queries = table.by_scope.entry(query.scope.clone()).or_default();
         let watched = queries.entry(query.clone()).or_insert_with(|| WatchedQuery {
             result: watch::Sender::new(Ok((0, Bytes::new()))),
-            view: None,
+            is_current: false,
             used_at: clock::now(),
         });
         watched.used_at = clock::now();
-        let missing = self.refresh(query, watched, &self.demand.views().load());
+        let missing = self.refresh(query, watched, &view);
         missing.is_empty().then(|| watched.result.subscribe())
     }
 
     /// Brings a result up to date, or returns the services whose endpoints are missing for that.
-    fn refresh(&self, query: &CatalogQuery, watched: &mut WatchedQuery, view: &Arc<View>) -> Vec<ServiceName> {
-        let inputs = list_inputs(query, view);
-        let names = inputs.iter().map(|(name, _)| *name);
+    fn refresh(&self, query: &CatalogQuery, watched: &mut WatchedQuery, view: &View) -> Vec<ServiceName> {
+        if watched.is_current {
+            return Vec::new();
+        }
+        let services = list_services(&query.scope, view);
+        let names = services.iter().copied();
         let missing: Vec<_> = names.filter(|name| !view.holds_endpoints_of(name)).cloned().collect();
         if !missing.is_empty() {
             return missing;
         }
-        let is_unchanged = watched.view.replace(Arc::clone(view)).is_some_and(|before| {
-            let old = list_inputs(query, &before);
-            before.has_same_mesh_objects(view)
-                && old.len() == inputs.len()
-                && old.iter().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old.1, new.1))
-        });
+        self.builds.increment(1);
         let last = watched.result.borrow().as_ref().ok().map(|(_, body)| body.clone());
-        if !is_unchanged || last.is_none() {
-            self.builds.increment(1);
-            let body = build_response(query, &self.directory, view).map(|json| Bytes::from(json.to_string()));
-            if body.is_err() || body.as_ref().ok() != last.as_ref() {
-                let index = self.last_index.fetch_add(1, Ordering::Relaxed) + 1;
-                watched
-                    .result
-                    .send_modify(|result| *result = body.map(|body| (index, body)));
-            }
+        let body = build_response(query, &self.directory, view, &services).map(|json| Bytes::from(json.to_string()));
+        watched.is_current = body.is_ok();
+        if body.is_err() || body.as_ref().ok() != last.as_ref() {
+            let index = self.last_index.fetch_add(1, Ordering::Relaxed) + 1;
+            watched
+                .result
+                .send_modify(|result| *result = body.map(|body| (index, body)));
         }
         Vec::new()
     }
@@ -176,34 +190,75 @@ impl QueryWatcher {
     /// Follows the view. Never returns.
     pub(super) async fn run(&self) {
         let mut views = self.demand.views().clone();
-        while !matches!(timeout(IDLE_TIMEOUT / 4, views.changed()).await, Ok(Err(_))) {
-            self.refresh_blocked();
+        let mut sweep_at = clock::now() + IDLE_TIMEOUT / 4;
+        while !matches!(timeout_at(sweep_at, views.changed()).await, Ok(Err(_))) {
+            let (mut table, now) = (self.table.lock(), clock::now());
+            let view = self.apply_changes(&mut table);
+            if now >= sweep_at {
+                sweep_at = now + IDLE_TIMEOUT / 4;
+                table.retain(|query, watched| {
+                    self.refresh_if_blocked(query, watched, &view);
+                    now.saturating_duration_since(watched.used_at) < IDLE_TIMEOUT
+                });
+            }
         }
         std::future::pending::<()>().await;
     }
 
-    fn refresh_blocked(&self) {
-        let mut queries = self.queries.lock();
-        let (view, now) = (self.demand.views().load(), clock::now());
-        queries.retain(|query, watched| {
-            if watched.result.is_closed() {
-                watched.view = None;
-                return now.duration_since(watched.used_at) < IDLE_TIMEOUT;
+    /// Moves the table to the current view, and returns that.
+    fn apply_changes(&self, table: &mut QueryTable) -> Arc<View> {
+        let view = self.demand.views().load();
+        let before = std::mem::replace(&mut table.view, Arc::clone(&view));
+        if table.by_scope.is_empty() {
+            return view;
+        }
+        let Some(changed) = view.services_with_changed_endpoints(&before) else {
+            for (query, watched) in table.by_scope.values_mut().flatten() {
+                watched.is_current = false;
+                self.refresh_if_blocked(query, watched, &view);
             }
-            watched.used_at = now;
-            let missing = self.refresh(query, watched, &view);
-            if !missing.is_empty() {
-                let mut wanted = self.demand.requested_services();
-                wanted.extend(missing.iter().cloned());
-                // Above the limit, two queries would evict each other's services without end.
-                match wanted.len() > self.services_max {
-                    true => watched
-                        .result
-                        .send_modify(|result| *result = Err(self.too_many_services())),
-                    false => self.demand.refresh_usage(missing),
-                }
+            return Arc::clone(&view);
+        };
+        let mut scopes: HashMap<QueryScope, Vec<&ServiceName>> = HashMap::new();
+        for name in changed {
+            for scope in QueryScope::list_containing(name) {
+                scopes.entry(scope).or_default().push(name);
             }
-            true
-        });
+        }
+        for (scope, names) in scopes {
+            for (query, watched) in table.by_scope.get_mut(&scope).into_iter().flatten() {
+                // Most changes do not show in a list of many services, which is expensive to build.
+                watched.is_current = watched.is_current
+                    && !matches!(scope, QueryScope::Service(_))
+                    && names.iter().all(|name| self.has_same_rows(query, name, &before, &view));
+                self.refresh_if_blocked(query, watched, &view);
+            }
+        }
+        Arc::clone(&view)
+    }
+
+    fn has_same_rows(&self, query: &CatalogQuery, name: &ServiceName, before: &View, view: &View) -> bool {
+        let build = |view: &View| build_response(query, &self.directory, view, &[name]);
+        view.holds_endpoints_of(name) && build(before) == build(view)
+    }
+
+    /// Refreshes a result on which requests wait, or asks for its missing endpoints.
+    fn refresh_if_blocked(&self, query: &CatalogQuery, watched: &mut WatchedQuery, view: &View) {
+        if watched.result.is_closed() {
+            return;
+        }
+        watched.used_at = clock::now();
+        let missing = self.refresh(query, watched, view);
+        if !missing.is_empty() {
+            let mut wanted = self.demand.requested_services();
+            wanted.extend(missing.iter().cloned());
+            // Above the limit, two queries would evict each other's services without end.
+            match wanted.len() > self.services_max {
+                true => watched
+                    .result
+                    .send_modify(|result| *result = Err(self.too_many_services())),
+                false => self.demand.refresh_usage(missing),
+            }
+        }
     }
 }

@@ -1,28 +1,29 @@
 //! Builds the responses of the `catalog` and `health` routes from a view.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use mesh::{
     consul::{AddressMode, ConsulDirectory, InstanceMetadata, ServiceInstance},
-    model::{EndpointState, ServiceEntry, ServiceName, View},
+    model::{EndpointState, ServiceName, View},
 };
 use serde_json::{Value, json};
 
 use super::{
     error::{ApiError, ApiResult},
-    query::{CatalogQuery, ResponseShape},
+    query::{CatalogQuery, QueryScope, ResponseShape},
 };
 
-/// The services on which the result of a query depends.
-pub(super) fn list_inputs<'a>(query: &CatalogQuery, view: &'a View) -> Vec<(&'a ServiceName, &'a Arc<ServiceEntry>)> {
-    if let Some(name) = &query.service {
-        let found = name.as_ref().and_then(|name| view.service(name));
-        return Vec::from_iter(found.map(|(service, entry)| (&service.name, entry)));
+/// The services that exist in `scope`.
+pub(super) fn list_services<'a>(scope: &QueryScope, view: &'a View) -> Vec<&'a ServiceName> {
+    let all = view
+        .services()
+        .filter_map(|(name, entry)| entry.service.is_some().then_some(name));
+    match scope {
+        QueryScope::Nothing => Vec::new(),
+        QueryScope::Service(name) => Vec::from_iter(view.service(name).map(|(service, _)| &service.name)),
+        QueryScope::Namespace(namespace) => all.filter(|name| name.namespace() == namespace).collect(),
+        QueryScope::Everything => all.collect(),
     }
-    let is_in_scope = |name: &ServiceName| query.namespace.as_ref().is_none_or(|it| it == name.namespace());
-    view.services()
-        .filter(|(name, entry)| entry.service.is_some() && is_in_scope(name))
-        .collect()
 }
 
 /// A service as the `health` and `agent` routes show it.
@@ -35,15 +36,20 @@ pub(super) fn format_service(name: &str, metadata: &InstanceMetadata, address: S
     })
 }
 
-/// Builds the response to `query`. The endpoints of its inputs must be loaded.
-pub(super) fn build_response(query: &CatalogQuery, directory: &ConsulDirectory, view: &View) -> ApiResult<Value> {
+/// Builds the response to `query` from `services`, whose endpoints must be loaded.
+pub(super) fn build_response(
+    query: &CatalogQuery,
+    directory: &ConsulDirectory,
+    view: &View,
+    services: &[&ServiceName],
+) -> ApiResult<Value> {
     let mut directory = directory.clone();
     if query.is_remote {
         directory.addresses = AddressMode::Instance;
     }
     let builder = ResponseBuilder { query, directory, view };
     let mut rows = Vec::new();
-    for (name, _) in list_inputs(query, view) {
+    for name in services {
         rows.extend(builder.build_rows(name)?);
     }
     Ok(combine_rows(&query.shape, &rows))

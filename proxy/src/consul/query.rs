@@ -96,14 +96,33 @@ pub(super) enum ResponseShape {
     NodeServices,
 }
 
+/// The services on which the result of a query depends.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum QueryScope {
+    Nothing,
+    Service(ServiceName),
+    Namespace(Namespace),
+    Everything,
+}
+
+impl QueryScope {
+    /// The scopes that contain a service.
+    pub(super) fn list_containing(name: &ServiceName) -> [Self; 3] {
+        [
+            Self::Service(name.clone()),
+            Self::Namespace(name.namespace().clone()),
+            Self::Everything,
+        ]
+    }
+}
+
 /// Everything but the view that determines a response. Equal queries share their result.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct CatalogQuery {
     pub(super) shape: ResponseShape,
     /// `None` for `ns=*`.
     pub(super) namespace: Option<Namespace>,
-    /// `Some(None)` for a name that no service can have.
-    pub(super) service: Option<Option<ServiceName>>,
+    pub(super) scope: QueryScope,
     pub(super) node: Option<String>,
     pub(super) region: Option<RegionId>,
     pub(super) status: Option<CheckStatus>,
@@ -147,12 +166,16 @@ impl CatalogQuery {
                 true => ServiceName::parse(&name).ok(),
                 false => ServiceName::new(&name, namespace.as_ref().unwrap_or(own).clone()).ok(),
             });
+        let scope = match service {
+            Some(name) => name.map_or(QueryScope::Nothing, QueryScope::Service),
+            None => namespace.clone().map_or(QueryScope::Everything, QueryScope::Namespace),
+        };
         let region = params.get("peer").or(params.get("dc")).map(RegionId::parse);
         let texts = |key: &str| -> Vec<String> { params.get_all(key).into_iter().map(str::to_owned).collect() };
         Ok(Self {
             shape,
             namespace,
-            service,
+            scope,
             node: node.map(str::to_owned),
             region: region.transpose().map_err(|error| ApiError::invalid("dc", error))?,
             status,

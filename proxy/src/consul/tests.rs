@@ -183,3 +183,28 @@ async fn blocked_query_returns_only_when_its_result_changes() {
     assert!(add_endpoint("db-1", "db.shop").is_none());
     assert!(add_endpoint("pay-1", "pay.shop").unwrap().unwrap().0 > index);
 }
+
+#[tokio::test]
+async fn list_follows_its_services_and_failover_policies() {
+    let mut world = ProxyTestMesh::new();
+    let watcher = build_watcher(&mut world);
+    let application = world.start_application("a").await;
+    let query = CatalogQuery::parse("catalog/services", &QueryParams::parse("dc=us").unwrap(), &shop()).unwrap();
+    let fetch = || watcher.fetch(&query, 0, Duration::ZERO);
+    let mut results = vec![fetch().await.unwrap()];
+    for id in ["pay-1", "pay-2"] {
+        world.start_workload(id, "pay.shop", "us", application.clone());
+        world.publish_catalog_view();
+        results.push(fetch().await.unwrap());
+    }
+    assert_eq!(results[1].1, r#"{"pay":[]}"#);
+    assert_eq!(results[1], results[2]);
+    world.put_object(
+        "isthmus.dev/v1",
+        "FailoverPolicy",
+        "all",
+        &json!({"deniedRegions": ["us"]}),
+    );
+    world.publish_catalog_view();
+    assert_eq!(fetch().await.unwrap().1, "{}");
+}

@@ -24,7 +24,11 @@ GROUPS = {
         "declared": behavior.check_declared_service,
     },
     "spring": {"spring": programs.check_spring},
-    "figures": {"latency": figures.measure_latency, "watchers": figures.measure_watchers},
+    "figures": {
+        "latency": figures.measure_latency,
+        "watchers": figures.measure_watchers,
+        "large": figures.measure_large_catalog,
+    },
 }
 CHECKS = {name: check for group in GROUPS.values() for name, check in group.items()}
 

@@ -4,7 +4,7 @@ use std::{cmp::Ordering, collections::BTreeSet, sync::Arc};
 
 use imbl::OrdMap;
 
-use super::{ServiceEntry, View};
+use super::{EndpointCoverage, ServiceEntry, View};
 use crate::{
     model::{Namespace, ObjectId, ServiceName},
     rules::{ParsedObject, RouteSet, Spec},
@@ -81,6 +81,30 @@ impl View {
         let changes = list_changes(&before.services, &self.services).into_iter();
         let changes = changes.filter(|(_, old, new)| !old.zip(*new).is_some_and(|(old, new)| is_same(old, new)));
         changes.map(|(name, ..)| name).collect()
+    }
+
+    /// Returns the services whose entry or ServiceSelector differs from `before`, or whose endpoints were loaded or
+    /// unloaded. Returns `None` after a change that can affect the usable endpoints of any service.
+    #[must_use]
+    pub fn services_with_changed_endpoints<'a>(&'a self, before: &'a Self) -> Option<BTreeSet<&'a ServiceName>> {
+        let mut names: BTreeSet<&ServiceName> = match (&before.coverage, &self.coverage) {
+            (old, new) if old.ptr_eq(new) => BTreeSet::new(),
+            (EndpointCoverage::Of(old), EndpointCoverage::Of(new)) => old.symmetric_difference(new).collect(),
+            _ => return None,
+        };
+        names.extend(
+            list_changes(&before.services, &self.services)
+                .into_iter()
+                .map(|(name, ..)| name),
+        );
+        for parsed in self.changed_objects(before) {
+            match &parsed.rule {
+                Spec::Failover(_) => return None,
+                Spec::Selector(selector) => _ = names.insert(&selector.service),
+                _ => {}
+            }
+        }
+        self.regions.keys().eq(before.regions.keys()).then_some(names)
     }
 }
 

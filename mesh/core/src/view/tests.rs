@@ -63,6 +63,32 @@ fn delta_shares_unchanged_services() {
 }
 
 #[test]
+fn endpoint_changes_name_only_the_affected_services() {
+    let (pay, cart) = (build_service("pay.shop"), build_service("cart.shop"));
+    let add = |view: &View, service: &Service| {
+        view.with_update(build_update(
+            1,
+            false,
+            vec![CatalogResource::Service(service.clone())],
+            vec![],
+        ))
+    };
+    let first = add(&View::default(), &pay);
+    let second = add(&first, &cart);
+    assert_eq!(
+        second.services_with_changed_endpoints(&first),
+        Some(BTreeSet::from([&cart.name]))
+    );
+    let [unloaded, loaded] = [BTreeSet::new(), BTreeSet::from([pay.name.clone()])]
+        .map(|names| second.clone().with_coverage(EndpointCoverage::Of(Arc::new(names))));
+    assert_eq!(
+        loaded.services_with_changed_endpoints(&unloaded),
+        Some(BTreeSet::from([&pay.name]))
+    );
+    assert_eq!(loaded.services_with_changed_endpoints(&second), None);
+}
+
+#[test]
 fn full_update_replaces_the_view() {
     let first = View::default().with_update(build_update(
         1,
