@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use mesh::{
     consul::{AddressMode, ConsulDirectory, InstanceMetadata, ServiceInstance},
     model::{EndpointState, ServiceName, View},
+    route::rendezvous::stable_hash,
 };
 use serde_json::{Value, json};
 
@@ -203,10 +204,17 @@ impl ResponseBuilder<'_> {
 }
 
 fn format_node(instance: &ServiceInstance) -> Value {
-    let endpoint = &instance.endpoint;
+    let (endpoint, node) = (&instance.endpoint, &instance.metadata.node);
+    let (region, address) = (
+        &endpoint.locality.region,
+        endpoint.fronted_address().unwrap_or(endpoint.address),
+    );
+    // Traefik keeps statuses by node ID and service ID, and replicas usually have the same service ID.
+    let hash = stable_hash(format!("{region}/{node}").as_bytes());
+    let id = format!("{:08x}-0000-8000-8000-{:012x}", hash >> 32, hash & 0xffff_ffff);
     json!({
-        "ID": "", "Node": instance.metadata.node, "Address": endpoint.fronted_address().unwrap_or(endpoint.address),
-        "Datacenter": endpoint.locality.region, "TaggedAddresses": {}, "Meta": BTreeMap::from(instance.node_meta()),
+        "ID": id, "Node": node, "Address": address, "Datacenter": region,
+        "TaggedAddresses": {"lan": address, "wan": address}, "Meta": BTreeMap::from(instance.node_meta()),
     })
 }
 

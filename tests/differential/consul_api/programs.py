@@ -66,9 +66,17 @@ def check_traefik(lab: Lab) -> None:
     options = ["--global.checkNewVersion=false", f"--entryPoints.web.address=127.0.0.1:{port}"]
     with lab.background("traefik", *options, *(f"--providers.consulCatalog.{option}" for option in provider)):
         eventually(lambda: fetch_page(port, "/pay")[0], 404)
-        pay.register("pay", Tags=["traefik.http.routers.pay.rule=PathPrefix(`/pay`)"])
+        tags = ["traefik.http.routers.pay.rule=PathPrefix(`/pay`)"]
+        pay.register("pay", Tags=tags)
         eventually(lambda: fetch_page(port, "/pay"), (200, "pay"))
         expect("/sa/edge" in pay.app.last_headers["/pay"]["x-forwarded-client-cert"], True)
+        # Replicas have the same service ID, and one that is critical must not hide the other.
+        second = lab.start("pay-2", "protocol = 'http'")
+        second.register("pay", Tags=[*tags, "second"])
+        for up, down in [(second, pay), (pay, second)]:
+            up.put("service/maintenance/pay?enable=false")
+            down.put("service/maintenance/pay?enable=true")
+            eventually(lambda: {fetch_page(port, "/pay") for _ in range(4)}, {(200, up.app.name)})
         pay.put("service/maintenance/pay?enable=true")
         eventually(lambda: fetch_page(port, "/pay")[0], 404)
 
