@@ -24,7 +24,7 @@ use super::{
     error::{ApiError, ApiResult},
     local_address::is_listening,
     registration::Registration,
-    service_table::{CheckState, ServiceTable},
+    service_table::{CheckState, ServiceTable, UnlistedChecks},
     store::save_registrations,
 };
 use crate::{config::Config, reload::LiveConfig};
@@ -103,6 +103,7 @@ impl ConsulAgent {
         &self,
         mut registration: Registration,
         mut checks: Vec<CheckDefinition>,
+        unlisted: UnlistedChecks,
     ) -> ApiResult<()> {
         let locked = timeout(REGISTRY_TIMEOUT, self.lock_when_ready(&mut registration, &mut checks)).await;
         let (_writer, is_new) =
@@ -111,7 +112,7 @@ impl ConsulAgent {
             return Err(error);
         }
         let (id, service) = (registration.metadata.id.clone(), registration.to_service());
-        let replaced = self.submit(|table| Ok(table.insert(registration, checks, self.now())))?;
+        let replaced = self.submit(|table| Ok(table.insert(registration, checks, unlisted, self.now())))?;
         if is_new {
             let error = match timeout(REGISTRY_TIMEOUT, self.live.wait_for_rejection()).await {
                 // A later change may have been accepted after this one was rolled back.
@@ -173,7 +174,12 @@ impl ConsulAgent {
             .await?;
         registration.assign_port(checks, &config)?;
         let mut table = self.snapshot();
-        let replaced = table.insert(registration.clone(), checks.to_vec(), self.now());
+        let replaced = table.insert(
+            registration.clone(),
+            checks.to_vec(),
+            UnlistedChecks::Remove,
+            self.now(),
+        );
         table.validate_checks()?;
         require_room_for_metadata(&table, &config)?;
         for check in checks {

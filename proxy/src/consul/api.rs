@@ -20,6 +20,7 @@ use super::{
     json::JsonFields,
     query::{CatalogQuery, QueryParams},
     registration::{Registration, require_own_namespace},
+    service_table::UnlistedChecks,
 };
 use crate::config::Config;
 
@@ -135,6 +136,7 @@ impl ConsulApi {
                 let row = json!({
                     "Node": config.workload.id, "CheckID": id, "Name": name, "Status": status, "Notes": notes,
                     "Output": output, "ServiceID": service_id, "ServiceName": service.registration.name.name(),
+                    "ServiceTags": service.registration.metadata.tags,
                 });
                 rows.insert(id.to_owned(), row);
             };
@@ -169,7 +171,11 @@ impl ConsulApi {
             WriteRoute::Register => {
                 let (registration, checks) = Registration::parse(body, own)?;
                 let name = registration.name.clone();
-                agent.register(registration, checks).await?;
+                let unlisted = match params.flag("replace-existing-checks")? {
+                    Some(true) => UnlistedChecks::Remove,
+                    _ => UnlistedChecks::Keep,
+                };
+                agent.register(registration, checks, unlisted).await?;
                 // The registration stands even if the view is late.
                 let _ = tokio::time::timeout(VISIBILITY_WAIT, self.wait_until_visible(&name)).await;
                 Ok(())

@@ -18,8 +18,11 @@ use crate::agent::probe::{HealthCheckConfig, HealthCheckKind, ProbeError, run_he
 /// Both as in Consul.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// As in Consul. Applications that ask for less rely on it while they start.
+const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 /// Fields without an effect here. The application's certificate is never verified.
-const IGNORED_FIELDS: [&str; 7] = [
+const IGNORED_FIELDS: [&str; 8] = [
+    "ServiceID",
     "TLSSkipVerify",
     "TLSServerName",
     "DisableRedirects",
@@ -88,7 +91,9 @@ impl CheckDefinition {
             initial: parse_status(fields.take::<String>("Status")?.as_deref().unwrap_or("critical"))?,
             successes_min: fields.take("SuccessBeforePassing")?.unwrap_or(1),
             failures_min: fields.take("FailuresBeforeCritical")?.unwrap_or(1),
-            deregister_after: fields.take_duration("DeregisterCriticalServiceAfter")?,
+            deregister_after: fields
+                .take_duration("DeregisterCriticalServiceAfter")?
+                .map(|after| after.max(DEREGISTER_AFTER_MIN)),
         };
         fields.finish(&IGNORED_FIELDS, "use one of TTL, HTTP, TCP and GRPC")?;
         check.interval = match (&check.probe, ttl, interval) {

@@ -25,7 +25,7 @@ fn is_zero(value: &Value) -> bool {
         Value::Number(number) => number.as_u64() == Some(0),
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
-        Value::Object(fields) => fields.values().all(Value::is_null),
+        Value::Object(fields) => fields.values().all(|it| matches!(it, Value::Null | Value::Bool(false))),
     }
 }
 

@@ -71,6 +71,13 @@ pub(super) struct AgentService {
     pub(super) maintenance: Option<String>,
 }
 
+/// What registering a service again does with the checks that it does not list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UnlistedChecks {
+    Keep,
+    Remove,
+}
+
 /// The services by ID.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ServiceTable {
@@ -79,22 +86,39 @@ pub(super) struct ServiceTable {
 
 impl ServiceTable {
     /// Replaces the services with the same ID or name, and returns them. Under the same ID, maintenance and the status
-    /// of unchanged checks are kept.
-    pub(super) fn insert(&mut self, registration: Registration, checks: Vec<CheckDefinition>, now: Timestamp) -> Self {
+    /// of checks are kept.
+    pub(super) fn insert(
+        &mut self,
+        registration: Registration,
+        checks: Vec<CheckDefinition>,
+        unlisted: UnlistedChecks,
+        now: Timestamp,
+    ) -> Self {
         let id = registration.metadata.id.clone();
         let all = std::mem::take(&mut self.services).into_iter();
         let (replaced, kept): (BTreeMap<String, AgentService>, BTreeMap<String, AgentService>) =
             all.partition(|(other, service)| *other == id || service.registration.name == registration.name);
         let before = replaced.get(&id);
-        let checks = checks.into_iter().map(|definition| {
-            let same = before
-                .and_then(|it| it.checks.iter().find(|check| check.definition == definition))
-                .cloned();
-            same.unwrap_or_else(|| CheckState::new(definition, now))
-        });
+        let mut old = before.map(|it| it.checks.clone()).unwrap_or_default();
+        let mut states = Vec::new();
+        for definition in checks {
+            let at = old.iter().position(|check| check.definition.id == definition.id);
+            states.push(match at.map(|at| old.remove(at)) {
+                Some(same) if same.definition == definition => same,
+                Some(CheckState { status, output, .. }) => CheckState {
+                    status,
+                    output,
+                    ..CheckState::new(definition, now)
+                },
+                None => CheckState::new(definition, now),
+            });
+        }
+        if unlisted == UnlistedChecks::Keep {
+            states.extend(old);
+        }
         let service = AgentService {
             registration,
-            checks: checks.collect(),
+            checks: states,
             maintenance: before.and_then(|it| it.maintenance.clone()),
         };
         self.services = kept;

@@ -17,6 +17,7 @@ use super::{
     query::{CatalogQuery, QueryParams},
     registration::Registration,
     server::{ApiAccess, ClientLocation, authorize},
+    service_table::UnlistedChecks,
     *,
 };
 use crate::testing::ProxyTestMesh;
@@ -84,16 +85,16 @@ fn unsupported_registrations_name_the_field() {
 
 #[test]
 fn ttl_check_survives_registering_again_then_expires_and_deregisters() {
-    let check = json!({"ttl": "10s", "DeregisterCriticalServiceAfter": "1m0s"});
+    let check = json!({"ttl": "10s", "DeregisterCriticalServiceAfter": "1s"});
     let (registration, checks) = parse_registration("check", check).unwrap();
     let mut table = ServiceTable::default();
-    table.insert(registration.clone(), checks.clone(), Timestamp(0));
+    table.insert(registration.clone(), checks.clone(), UnlistedChecks::Keep, Timestamp(0));
     assert_eq!(table.endpoint_state(), EndpointState::Unhealthy);
     table
         .check_mut("service:pay")
         .unwrap()
         .record(CheckStatus::Passing, "", Timestamp(0));
-    table.insert(registration, checks, Timestamp(1));
+    table.insert(registration, checks, UnlistedChecks::Keep, Timestamp(1));
     for (now, state, is_expired) in [
         (9_999, EndpointState::Ready, false),
         (10_000, EndpointState::Unhealthy, false),
@@ -105,6 +106,23 @@ fn ttl_check_survives_registering_again_then_expires_and_deregisters() {
             (table.endpoint_state(), table.find_expired(Timestamp(now)).is_some()),
             (state, is_expired)
         );
+    }
+}
+
+#[test]
+fn registering_again_keeps_checks_and_their_status_unless_they_are_replaced() {
+    use UnlistedChecks::{Keep, Remove};
+    let mut table = ServiceTable::default();
+    for (key, value, unlisted, is_ready) in [
+        ("Check", json!({"TTL": "1m", "Status": "passing"}), Keep, true),
+        ("Check", json!({"TTL": "2m", "ServiceID": "pay"}), Keep, true),
+        ("Check", json!({"TTL": "1m", "CheckID": "disk"}), Keep, false),
+        ("Connect", json!({"Native": false}), Keep, false),
+        ("Check", json!({"TTL": "2m"}), Remove, true),
+    ] {
+        let (registration, checks) = parse_registration(key, value).unwrap();
+        table.insert(registration, checks, unlisted, Timestamp(0));
+        assert_eq!(table.endpoint_state() == EndpointState::Ready, is_ready, "{table:?}");
     }
 }
 

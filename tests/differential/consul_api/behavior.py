@@ -60,13 +60,11 @@ def check_health(lab: Lab) -> None:
     target = f"127.0.0.1:{allocate_port()}"
     server.add_insecure_port(target)
     server.start()
+    pay.put("check/deregister/service:pay")
     pay.register("pay", Checks=[{"GRPC": f"{target}/pay", "Interval": "1s"}, {"TCP": target, "Interval": "1s"}])
     pay.wait_for("pay", "passing")
     server.stop(0)
     eventually(lambda: [pay.get("agent/checks")[f"service:pay:{at}"]["Status"] for at in (1, 2)], ["critical"] * 2)
-
-    pay.register("pay", Check={"TTL": "500ms", "Status": "passing", "DeregisterCriticalServiceAfter": "500ms"})
-    pay.wait_for("pay")
 
 
 def check_blocking(lab: Lab) -> None:
