@@ -29,32 +29,43 @@ impl RowFilter {
         filter.ok_or_else(|| ApiError::invalid("filter", format!("is too long or not understood; {fix}")))
     }
 
-    /// Fails if the filter names a field that `row` does not have.
+    /// Fails if the filter names a field that `row` does not have, or that does not fit its operator or value.
     pub(super) fn matches(&self, row: &Value) -> ApiResult<bool> {
         Ok(match self {
             Self::Or(left, right) => [left.matches(row)?, right.matches(row)?].contains(&true),
             Self::And(left, right) => ![left.matches(row)?, right.matches(row)?].contains(&false),
             Self::Not(inner) => !inner.matches(row)?,
-            Self::Equals(path, wanted) => select_values(row, path)?.into_iter().any(|it| is_equal(it, wanted)),
-            Self::Contains(path, wanted) => select_values(row, path)?.into_iter().any(|value| match value {
-                Value::Array(items) => items.iter().any(|item| is_equal(item, wanted)),
-                Value::Object(fields) => fields.contains_key(wanted),
-                other => other.as_str().is_some_and(|text| text.contains(wanted.as_str())),
-            }),
-            Self::IsEmpty(path) => select_values(row, path)?.into_iter().all(|value| match value {
-                Value::Array(items) => items.is_empty(),
-                Value::Object(fields) => fields.is_empty(),
-                other => is_equal(other, ""),
-            }),
+            Self::Equals(path, wanted) => test_values(row, path, |value| match value {
+                Value::String(text) => Some(text == wanted),
+                Value::Number(number) => Some(number.as_i64()? == wanted.parse::<i64>().ok()?),
+                other => Some(other.as_bool()? == wanted.parse::<bool>().ok()?),
+            })?,
+            Self::Contains(path, wanted) => test_values(row, path, |value| match value {
+                Value::Array(items) if items.iter().all(Value::is_string) => {
+                    Some(items.iter().any(|item| item.as_str() == Some(wanted.as_str())))
+                }
+                Value::Object(fields) => Some(fields.contains_key(wanted)),
+                other => Some(other.as_str()?.contains(wanted.as_str())),
+            })?,
+            Self::IsEmpty(path) => !test_values(row, path, |value| match value {
+                Value::Array(items) => Some(!items.is_empty()),
+                Value::Object(fields) => Some(!fields.is_empty()),
+                other => Some(!other.as_str()?.is_empty()),
+            })?,
         })
     }
 }
 
-fn is_equal(value: &Value, wanted: &str) -> bool {
-    match value {
-        Value::String(text) => text == wanted,
-        other => wanted.parse::<Value>().is_ok_and(|wanted| wanted == *other),
-    }
+/// Whether any value at `path` passes `test`, which returns `None` for the wrong type.
+fn test_values(row: &Value, path: &[String], test: impl Fn(&Value) -> Option<bool>) -> ApiResult<bool> {
+    let results: Option<Vec<bool>> = select_values(row, path)?.into_iter().map(test).collect();
+    results.map(|results| results.contains(&true)).ok_or_else(|| {
+        let (field, fix) = (
+            path.join("."),
+            "use `in` for a list or map, and == with a number for a number",
+        );
+        ApiError::invalid("filter", format!("the operator or value does not fit {field}; {fix}"))
+    })
 }
 
 /// The values at `path`. A list on the way contributes each of its elements, and a missing `Meta` key nothing.

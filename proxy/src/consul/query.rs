@@ -160,6 +160,12 @@ impl CatalogQuery {
             "*" => None,
             name => Some(Namespace::parse(name).map_err(|error| ApiError::invalid("ns", error))?),
         };
+        if namespace.is_none() && service.is_some_and(|name| !name.contains('.')) {
+            return Err(ApiError::invalid(
+                "ns",
+                "* works only for lists; write the service as NAME.NAMESPACE",
+            ));
+        }
         let service = service
             .map(str::to_ascii_lowercase)
             .map(|name| match name.contains('.') {

@@ -51,6 +51,10 @@ fn filters_select_rows_or_fail() {
         ("Service.Port == 80 or Service.Typo != 1", None),
         ("Service.Tags matches \"a\"", None),
         ("Service.Port == 80 80", None),
+        ("Service.Tags != a", None),
+        ("Service.Port != abc", None),
+        ("8 not in Service.Port", None),
+        ("Service.Port is not empty", None),
         ("=é", None),
         (deep.as_str(), None),
     ] {

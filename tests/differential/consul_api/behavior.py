@@ -29,6 +29,7 @@ def check_refusals(lab: Lab) -> None:
         ("GET", "kv/key", {}, "localhost", 501),
         ("PUT", "catalog/register", {}, "localhost", 501),
         ("GET", "health/service/pay?filter=Typo==1", {}, "localhost", 400),
+        ("GET", "health/service/pay?ns=*", {}, "localhost", 400),
         ("GET", "health/service/pay?dc=mars", {}, "localhost", 400),
         ("PUT", "agent/check/pass/none", {}, "localhost", 404),
         ("GET", "agent/service/deregister/pay", {}, "localhost", 405),
