@@ -39,7 +39,6 @@ impl ConsulName {
         let found = kinds.find_map(|at| Self::parse_kind(&labels[..at], labels[at], &labels[at + 1..], own));
         found.or_else(|| match labels.as_slice() {
             [name, _, scope @ ..] if name.starts_with('_') => Self::parse_kind(&labels[..2], "service", scope, own),
-            [.., "query"] => None,
             scope => parse_scope(scope, own).map(|_| Self::Parent),
         })
     }
@@ -53,6 +52,7 @@ impl ConsulName {
         let (namespace, region) = parse_scope(scope, own)?;
         let (name, tag) = match (kind, head) {
             ("service" | "connect" | "virtual" | "node" | "addr", []) => return Some(Self::Parent),
+            ("service", [tag]) if tag.starts_with('_') => return Some(Self::Parent),
             ("addr", [hex]) => return parse_hex_address(hex).map(Self::Address),
             ("node", _) => return Some(Self::Node(head.join("."), namespace, region)),
             ("virtual", [name]) if region.is_none() => {
@@ -76,6 +76,8 @@ fn parse_scope(labels: &[&str], own: &Namespace) -> Option<(Namespace, Option<Re
         match pair {
             [name, "ns"] => namespace = Namespace::parse(name).ok()?,
             ["default", "ap"] => {}
+            // A prepared query, which only Consul can answer.
+            ["query"] => return None,
             [name, "dc" | "peer"] | [name] if region.is_none() => region = Some(RegionId::parse(name).ok()?),
             _ => return None,
         }
@@ -124,11 +126,17 @@ mod tests {
             parse("7f000001.addr.eu.consul"),
             Some(ConsulName::Address(Ipv4Addr::LOCALHOST.into()))
         );
-        for name in ["service.consul", "shop.ns.consul", "service.us.dc.consul"] {
+        for name in [
+            "service.consul",
+            "_tcp.service.consul",
+            "shop.ns.consul",
+            "service.us.dc.consul",
+        ] {
             assert_eq!(parse(name), Some(ConsulName::Parent), "{name}");
         }
         for name in [
             "pay.query.consul",
+            "node.query.consul",
             "pay.service.other.ap.consul",
             "pay.service.g.sg.consul",
             "pay.shop",
