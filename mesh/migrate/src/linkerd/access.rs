@@ -22,21 +22,22 @@ use crate::{
 /// The authorized clients of Servers and routes, by `Source::index`.
 type Authorizations = BTreeMap<usize, Vec<Value>>;
 
-const NO_TARGET: &str = "has no effect, because no such Server or route on a Server is in the input; add it";
-
 pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
     let servers = read_servers(input, output);
     let routes: Vec<InboundRoute<'a>> = find_routes(input, "Server")
         .into_iter()
         .map(InboundRoute::read)
         .collect();
-    for route in &routes {
-        if route.servers.iter().any(|name| {
-            input
-                .find(POLICY_GROUP, "Server", route.source.namespace(), name)
-                .is_none()
-        }) {
-            reject_missing_target(output, &route.source.spec().get("parentRefs"));
+    for parent in routes
+        .iter()
+        .flat_map(|route| route.source.spec().get("parentRefs").items())
+    {
+        let name = parent.get("name").text().unwrap_or_default();
+        if input
+            .find(POLICY_GROUP, "Server", parent.source.namespace(), name)
+            .is_none()
+        {
+            report_missing_target(input, output, &parent);
         }
     }
     let authorizations = read_authorizations(input, output);
@@ -61,12 +62,36 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
     }
 }
 
-/// The missing object would close ports or paths that the default policy or another route now opens.
-fn reject_missing_target(output: &mut Output, reference: &Field<'_>) {
-    output.withhold(
-        reference,
-        "names a Server, or a route on one, that is not in the input; add it",
-    );
+/// Linkerd ignores a reference to nothing. If the reference or `-n` is mistaken, the target may restrict access.
+pub(super) fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Field<'_>) {
+    let (own, kind) = (reference.source, reference.peek()["kind"].as_str().unwrap_or("Server"));
+    let names_namespace = |source: &Source| source.root().peek()["metadata"]["namespace"].is_string();
+    let named = || {
+        input
+            .sources
+            .iter()
+            .filter(|other| other.kind() == kind && reference.peek()["name"] == other.name())
+    };
+    let is_misplaced =
+        |other: &Source| other.namespace() != own.namespace() && names_namespace(other) != names_namespace(own);
+    if !reference.is_clean() || !["Server", "HTTPRoute", "GRPCRoute", "Namespace"].contains(&kind) {
+        output.withhold(reference, "does not name a Server, route or Namespace; correct it");
+    } else if named().any(|other| other.namespace() == own.namespace() && other.mesh().is_none()) {
+        output.withhold(
+            reference,
+            "names a route that is not on a Server; correct its apiVersion or parentRefs",
+        );
+    } else if named().any(is_misplaced) {
+        output.withhold(
+            reference,
+            "names an object in another namespace, because one of the two has none; pass -n",
+        );
+    } else {
+        reference.note(
+            "has no effect, as in Linkerd, because the input has no such Server or route on a Server; if the cluster \
+             has one, add it, or what it closes stays open",
+        );
+    }
 }
 
 fn clients_of<'a>(authorizations: &'a Authorizations, target: &Source) -> &'a [Value] {
@@ -138,10 +163,8 @@ fn read_authorizations(input: &Input<'_>, output: &mut Output) -> Authorizations
             _ => continue,
         };
         let targets = select_targets(&reference, &candidates);
-        if targets.is_empty() && reference.peek()["kind"] == "Namespace" {
-            reference.note(NO_TARGET);
-        } else if targets.is_empty() {
-            reject_missing_target(output, &reference);
+        if targets.is_empty() {
+            report_missing_target(input, output, &reference);
         }
         for target in targets.into_iter().filter(|_| spec.is_clean()) {
             authorizations
@@ -194,7 +217,7 @@ fn convert_rate_limit(input: &Input<'_>, output: &mut Output, servers: &[Server<
         .iter()
         .find(|server| targets.iter().any(|target| target.index == server.source.index));
     let Some(server) = server else {
-        return spec.get("targetRef").error(NO_TARGET);
+        return report_missing_target(input, output, &spec.get("targetRef"));
     };
     for port in &server.ports {
         add_request_limit(input, output, &spec, &port.selector, &limits);

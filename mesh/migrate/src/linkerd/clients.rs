@@ -104,16 +104,17 @@ pub(super) fn read_kind<'a>(reference: &Field<'a>) -> &'a str {
     kind
 }
 
-fn follow<T>(input: &Input<'_>, reference: &Field<'_>, read: impl FnOnce(&Source) -> T) -> Option<T> {
+fn follow<T>(input: &Input<'_>, reference: &Field<'_>, read: impl FnOnce(&Source) -> Vec<T>) -> Option<Vec<T>> {
     let namespace = reference
         .get("namespace")
         .text()
         .unwrap_or(reference.source.namespace());
     let name = reference.get("name").required().text()?;
     let Some(target) = input.find(POLICY_GROUP, read_kind(reference), namespace, name) else {
-        return reference.fail(format!(
-            "{namespace}/{name} is not in the input, so the policy allows nothing; add it"
+        reference.note(format!(
+            "{namespace}/{name} is not in the input, so the policy has no effect, as in Linkerd"
         ));
+        return Some(Vec::new());
     };
     let value = read(target);
     match target.spec().is_clean() {

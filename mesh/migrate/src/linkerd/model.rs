@@ -25,7 +25,7 @@ const SELECTORS: [Condition; 6] = [
         |call| call.labels[0].1 != "db",
     ),
 ];
-const PORTS: [(&str, u16); 3] = [("8080", 8080), ("9090", 9090), ("http", 8080)];
+const PORTS: [(&str, u16); 4] = [("8080", 8080), ("9090", 9090), ("http", 8080), ("unnamed", 0)];
 const DEFAULTS: [Condition; 3] = [
     ("deny", |_| false),
     ("all-unauthenticated", |_| true),
@@ -158,6 +158,14 @@ fn policies_allow_no_more_than_linkerd() {
                 .enumerate()
                 .map(|(at, server)| server.to_yaml(&format!("s{at}"))),
         );
+        if overrides[0] == 8 {
+            yaml += &[
+                route("stale", "gone", ""),
+                authorize("HTTPRoute", "stale", ""),
+                authorize("Server", "gone", ""),
+            ]
+            .concat();
+        }
         let mut verdicts = Vec::new();
         for (at, (text, labels)) in PODS.into_iter().enumerate() {
             let own = DEFAULTS.get(overrides[at]).copied();

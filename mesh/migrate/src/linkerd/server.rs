@@ -141,7 +141,13 @@ fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
             });
         }
     }
-    if ports.is_empty() {
+    let workloads = input.select_workloads(source.namespace(), &selector.labels);
+    if ports.is_empty() && workloads.iter().any(|workload| selector.matches(&workload.labels)) {
+        port.note(
+            "has no effect, as in Linkerd, because no selected workload has a port of this name; if an injected \
+             container has one, write its number",
+        );
+    } else if ports.is_empty() {
         cause.error("matches no workload in the input, so whatever it could match is closed; add the workloads");
         ports.push(ServerPort {
             selector: selector.labels.clone(),

@@ -201,3 +201,17 @@ fn a_route_without_annotations_also_gets_its_default_backend() {
         yaml("backendRefs: [{name: pay, port: 80}]")
     );
 }
+
+#[test]
+fn a_reference_to_nothing_has_no_effect_unless_the_namespace_is_a_guess() {
+    let stale = convert(&(server() + &authorize("Server", "gone", WEB)), ALLOW);
+    stale.assert_no_errors();
+    stale.assert_finding("has no effect");
+    assert!(!stale.allows(CALL));
+    let guessed = convert(
+        &(server().replace("name: pay", "name: pay, namespace: bank") + &route("all", "pay", "")),
+        ALLOW,
+    );
+    guessed.assert_finding("pass -n");
+    assert!(guessed.migration.objects.is_empty());
+}
