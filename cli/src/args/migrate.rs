@@ -3,7 +3,11 @@
 use std::{fmt::Display, path::PathBuf, str::FromStr};
 
 use clap::Args;
-use mesh::{identity::TrustDomain, model::Namespace, rules::IpRange};
+use mesh::{
+    identity::TrustDomain,
+    model::{Namespace, RegionId},
+    rules::IpRange,
+};
 use mesh_migrate::{AccountRef, DefaultPolicy, ServiceRef};
 
 const EXAMPLES: &str = "\
@@ -21,6 +25,9 @@ pub(crate) struct MigrateArgs {
     /// The namespace of objects that name none
     #[arg(long, short = 'n', default_value = "default")]
     pub(crate) namespace: Namespace,
+    /// The region in which you will apply the output; rate limits for single callers need it
+    #[arg(long, value_name = "NAME")]
+    pub(crate) region: Option<RegionId>,
     /// What the old mesh does where no policy applies: allow, deny, or a default policy of Linkerd [default: deny, if
     /// the input has access policies]
     #[arg(long, value_name = "POLICY")]

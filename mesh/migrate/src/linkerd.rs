@@ -8,6 +8,7 @@ mod inbound_routes;
 #[cfg(test)]
 mod model;
 mod profile;
+mod rate_limit;
 mod routes;
 mod selector;
 mod server;

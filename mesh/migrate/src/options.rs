@@ -9,6 +9,8 @@ use crate::names::{AccountRef, ServiceRef};
 pub struct MigrateOptions {
     /// The namespace of objects that name none. Default: `default`.
     pub namespace: Option<String>,
+    /// The region in which the output will be applied.
+    pub region: Option<String>,
     /// If this is unknown, converters of access policies assume `Deny` and say so.
     pub default_policy: Option<DefaultPolicy>,
     /// Linkerd's `clusterNetworks`, as CIDR blocks.

@@ -4,7 +4,7 @@ use std::{cell::Cell, net::SocketAddr};
 
 use http::{HeaderMap, HeaderName};
 use mesh_core::{
-    access::{Authorizer, PolicyWorkload},
+    access::{AccessPolicies, Authorizer, PolicyWorkload},
     model::{CatalogResource, CatalogUpdate, ConfigObject, Cursor, Namespace, ObjectId, RegionId, Timestamp},
     rules::{
         Spec,
@@ -62,6 +62,7 @@ pub(crate) fn convert(yaml: &str, default_policy: Option<DefaultPolicy>) -> Conv
         yaml,
         &MigrateOptions {
             namespace,
+            region: Some(REGION.to_owned()),
             default_policy,
             ..MigrateOptions::default()
         },
@@ -142,6 +143,24 @@ impl Converted {
     }
 
     pub(crate) fn allows(&self, call: Call<'_>) -> bool {
+        Self::evaluate(call, |workload, request| {
+            Authorizer::compile(&self.view, workload).predict(request).code() == "allowed"
+        })
+    }
+
+    /// The bursts of the rate limits that count a call, in ascending order.
+    pub(crate) fn limits(&self, call: Call<'_>) -> Vec<u64> {
+        let mut bursts = Vec::new();
+        Self::evaluate(call, |workload, request| {
+            if let Some(policies) = AccessPolicies::compile(&self.view, workload) {
+                policies.for_each_limit(request, |_, _, limit| bursts.push(limit.quota().burst as u64));
+            }
+        });
+        bursts.sort_unstable();
+        bursts
+    }
+
+    fn evaluate<T>(call: Call<'_>, decide: impl FnOnce(&PolicyWorkload, &AccessRequest<'_>) -> T) -> T {
         let workload = PolicyWorkload {
             namespace: Namespace::parse(call.namespace).unwrap(),
             labels: call.labels.iter().copied().collect(),
@@ -171,7 +190,7 @@ impl Converted {
             request: (!method.is_empty()).then_some(http),
             ..AccessRequest::default()
         };
-        Authorizer::compile(&self.view, &workload).predict(&request).code() == "allowed"
+        decide(&workload, &request)
     }
 }
 

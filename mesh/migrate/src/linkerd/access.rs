@@ -9,13 +9,13 @@ use super::{
     defaults::convert_defaults,
     find_routes,
     inbound_routes::InboundRoute,
+    rate_limit::convert_rate_limit,
     selector::LabelSelector,
     server::{Server, read_servers},
 };
 use crate::{
     input::{Input, peek_labels},
     output::Output,
-    rate_limit::{ReplicaLimit, add_request_limit},
     source::{Field, Source},
 };
 
@@ -41,6 +41,7 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
         }
     }
     let authorizations = read_authorizations(input, output);
+    let mut public = Vec::new();
     for server in &servers {
         let (namespace, name, spec) = (server.source.namespace(), server.source.name(), server.source.spec());
         let attached = routes
@@ -53,17 +54,37 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
         for port in &server.ports {
             let number = port.number.filter(|_| spec.is_clean());
             let rules = number.map(|number| build_rules(number, &common, &attached, &authorizations));
+            if rules.as_deref().is_some_and(admits_unmeshed) {
+                public.push(server.source.index);
+            }
             output.allow(&spec, namespace, name, &port.selector, rules.unwrap_or_default());
         }
     }
     convert_defaults(input, output, &servers);
     for source in input.of_kind(POLICY_GROUP, "HTTPLocalRateLimitPolicy") {
-        convert_rate_limit(input, output, &servers, source);
+        let reference = source.spec().get("targetRef");
+        let targets = select_targets(&reference, &input.of_kind(POLICY_GROUP, "Server"));
+        match servers
+            .iter()
+            .find(|server| targets.iter().any(|target| target.index == server.source.index))
+        {
+            Some(server) => convert_rate_limit(
+                input,
+                output,
+                &source.spec(),
+                server,
+                public.contains(&server.source.index),
+            ),
+            None => {
+                report_missing_target(input, output, &reference);
+                source.spec().ignore();
+            }
+        }
     }
 }
 
 /// Linkerd ignores a reference to nothing. If the reference or `-n` is mistaken, the target may restrict access.
-pub(super) fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Field<'_>) {
+fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Field<'_>) {
     let (own, kind) = (reference.source, reference.peek()["kind"].as_str().unwrap_or("Server"));
     let names_namespace = |source: &Source| source.root().peek()["metadata"]["namespace"].is_string();
     let named = || {
@@ -199,27 +220,9 @@ fn select_targets<'a>(reference: &Field<'_>, candidates: &[&'a Source]) -> Vec<&
         .collect()
 }
 
-fn convert_rate_limit(input: &Input<'_>, output: &mut Output, servers: &[Server<'_>], source: &Source) {
-    let (spec, mut limits) = (source.spec(), Vec::new());
-    for (field, key) in [("total", "generic_key"), ("identity", "caller")] {
-        let requests = spec.get(field).get("requestsPerSecond").integer();
-        limits.extend(requests.map(|requests| ReplicaLimit {
-            key,
-            unit: "second",
-            requests,
-            burst: None,
-        }));
-    }
-    spec.get("overrides")
-        .error_if_present("is not converted: add a `caller` descriptor with the value REGION/ns/NAMESPACE/sa/ACCOUNT");
-    let targets = select_targets(&spec.get("targetRef"), &input.of_kind(POLICY_GROUP, "Server"));
-    let server = servers
+/// Whether some client of a Server needs no identity.
+fn admits_unmeshed(rules: &[Value]) -> bool {
+    rules
         .iter()
-        .find(|server| targets.iter().any(|target| target.index == server.source.index));
-    let Some(server) = server else {
-        return report_missing_target(input, output, &spec.get("targetRef"));
-    };
-    for port in &server.ports {
-        add_request_limit(input, output, &spec, &port.selector, &limits);
-    }
+        .any(|rule| rule["from"][0]["source"]["principals"].is_null())
 }

@@ -159,19 +159,29 @@ fn service_annotations_apply_with_and_without_a_route() {
 }
 
 #[test]
-fn a_rate_limit_is_multiplied_by_the_replicas() {
+fn rate_limits_are_multiplied_by_the_replicas_and_cover_every_caller() {
     let spec = format!(
-        "targetRef: {}, total: {{requestsPerSecond: 10}}",
+        "targetRef: {}, total: {{requestsPerSecond: 10}}, identity: {{requestsPerSecond: 2}}, \
+         overrides: [{{requestsPerSecond: 6, clientRefs: [{WEB}, {{kind: ServiceAccount, name: job}}]}}]",
         reference("Server", "pay")
     );
-    let converted = convert(
-        &(server() + &pay_deployment() + &policy("HTTPLocalRateLimitPolicy", "pay", &spec)),
-        ALLOW,
+    let input = server() + &pay_deployment() + &policy("HTTPLocalRateLimitPolicy", "pay", &spec);
+    let converted = convert(&input, ALLOW);
+    assert_eq!(converted.limits(CALL), [6, 20]);
+    assert_eq!(
+        converted.limits(Call {
+            from: "us/shop/web",
+            ..CALL
+        }),
+        [4, 20]
     );
     assert_eq!(
-        converted.spec("RequestLimit", "pay")["descriptors"][0]["rate_limit"]["requests_per_unit"],
-        20
+        convert(&input.replace("Second: 10", "Second: 0"), ALLOW).limits(CALL),
+        [6]
     );
+    convert_with(&input, &MigrateOptions::default()).assert_finding("pass --region");
+    let public = convert(&(input + &authorize("Server", "pay", "")), ALLOW);
+    assert_eq!(public.limits(Call { from: "", ..CALL }), [6, 20]);
 }
 
 #[test]

@@ -200,7 +200,7 @@ impl<'a> Field<'a> {
 
     /// Reads the `name` and `namespace` of a reference to a service account.
     pub(crate) fn account(&self) -> Option<AccountRef> {
-        let namespace = self.get("namespace").text().unwrap_or(self.source.namespace());
+        let namespace = self.get("namespace").nonempty_text().unwrap_or(self.source.namespace());
         let account = AccountRef::new(namespace, self.get("name").required().text()?);
         self.check_type(account, "a valid service account")
     }
