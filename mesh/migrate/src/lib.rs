@@ -17,7 +17,6 @@ mod names;
 mod options;
 mod output;
 mod pattern;
-mod rate_limit;
 mod report;
 mod smi;
 mod source;

@@ -221,6 +221,7 @@ impl OutputObject {
             "VirtualService" | "DestinationRule" | "ServiceEntry" | "Sidecar" => "networking.istio.io/v1",
             "EnvoyFilter" => "networking.istio.io/v1alpha3",
             "AuthorizationPolicy" | "PeerAuthentication" | "RequestAuthentication" => "security.istio.io/v1",
+            "ConfigMap" => "v1",
             "Telemetry" => "telemetry.istio.io/v1",
             "Gateway" | "HTTPRoute" | "GRPCRoute" => "gateway.networking.k8s.io/v1",
             "TCPRoute" | "TLSRoute" => "gateway.networking.k8s.io/v1alpha2",

@@ -5,6 +5,7 @@ mod access;
 mod edge;
 #[cfg(test)]
 mod model;
+mod rate_limit;
 mod route_group;
 #[cfg(test)]
 mod tests;

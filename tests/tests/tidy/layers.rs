@@ -36,7 +36,7 @@ const LAYERS: [(&str, &str); 10] = [
         "mesh/migrate/src",
         "names options cloud_formation detect report source input pattern output \
          matching ingress consul app_mesh \
-         rate_limit linkerd smi cilium istio annotations",
+         linkerd smi cilium istio annotations",
     ),
     (
         "eastwest-gateway/src",

@@ -104,8 +104,33 @@ fn upstream_settings_become_limits() {
         converted.spec("DestinationRule", "pay")["trafficPolicy"],
         yaml("connectionPool: {http: {http2MaxRequests: 4}}")
     );
-    assert_eq!(
-        converted.spec("RequestLimit", "pay")["descriptors"][0]["rate_limit"],
-        yaml("{unit: minute, requests_per_unit: 6, burst: 8}")
-    );
+    assert_eq!(converted.limits(CALL), [4]);
+}
+
+#[test]
+fn route_and_global_limits_count_the_requests_that_they_name() {
+    let spec = "host: pay.shop, rateLimit: {global: {http: {domain: shop, descriptors: [
+        {entries: [{requestHeader: {name: x-plan, key: plan}}]},
+        {entries: [{headerValueMatch: {value: guest, headers: [{name: x-plan, present: false}]}},
+            {remoteAddress: {}}]}]}}},
+        httpRoutes: [{path: '/a/[0-9]', rateLimit: {
+            local: {requests: 1, unit: hour}, global: {descriptors: [{entries: [{genericKey: {value: a}}]}]}}}]";
+    let config = object("", "ConfigMap", "limits, namespace: ops", "")
+        + "data: {a: '{domain: shop, descriptors: [
+            {key: plan, value: free, rate_limit: {unit: hour, requests_per_unit: 2}},
+            {key: header_match, descriptors: [{key: remote_address, rate_limit: {unit: hour, requests_per_unit: 3}}]},
+            {key: generic_key, value: a, rate_limit: {unit: hour, requests_per_unit: 4}}]}'}";
+    let converted = convert_osm("UpstreamTrafficSetting", spec, &config);
+    converted.assert_no_errors();
+    let limits = |request, headers| {
+        converted.limits(Call {
+            request,
+            headers,
+            ..CALL
+        })
+    };
+    assert_eq!(limits("GET /a/b", &[]), [3]);
+    assert_eq!(limits("GET /", &[("x-plan", "free")]), [2]);
+    assert_eq!(limits("GET /a/1", &[("x-plan", "paid")]), [1, 4]);
+    convert_osm("UpstreamTrafficSetting", spec, "").assert_finding("exactly one ConfigMap");
 }

@@ -3,18 +3,12 @@
 use serde_json::{Value, json};
 
 use super::{
+    rate_limit::convert_rate_limits,
     read_account,
     route_group::{GroupMatch, find_route, read_matches},
     select_account,
 };
-use crate::{
-    input::Input,
-    matching::read_attempts,
-    names::ServiceRef,
-    output::Output,
-    rate_limit::{ReplicaLimit, add_request_limit},
-    source::Field,
-};
+use crate::{input::Input, matching::read_attempts, names::ServiceRef, output::Output, source::Field};
 
 fn read_service(input: &Input<'_>, field: &Field<'_>, namespace: &str) -> Option<ServiceRef> {
     let service = input.resolve_host(field.required().text()?, namespace);
@@ -125,24 +119,5 @@ pub(super) fn convert_upstream_setting(input: &Input<'_>, output: &mut Output, s
             json!({"trafficPolicy": {"connectionPool": {"tcp": tcp, "http": http}}}),
         );
     }
-    for field in [spec.get("rateLimit").get("global"), spec.get("httpRoutes")] {
-        field.error_if_present("is not converted; write a RequestLimit");
-    }
-    if let Some(limit) = spec.get("rateLimit").get("local").get("http").present() {
-        let requests = limit.get("requests").required().integer().unwrap_or_default();
-        let burst = limit.get("burst").integer().map(|extra| extra.saturating_add(requests));
-        let unit = limit.get("unit").required().text().unwrap_or_default();
-        let limits = [ReplicaLimit {
-            key: "generic_key",
-            unit,
-            requests,
-            burst,
-        }];
-        match input.service(&service).filter(|service| !service.selector.is_empty()) {
-            Some(service) => add_request_limit(input, output, &limit, &service.selector, &limits),
-            None => limit.error(format!(
-                "needs the selector of the Service {service}; add it to the input"
-            )),
-        }
-    }
+    convert_rate_limits(input, output, spec, &service);
 }

@@ -22,11 +22,16 @@ pub(super) async fn read_cluster(context: &str, input: &mut MigrationInput) -> C
         .filter_map(|line| line.split(' ').next())
         .filter(|name| is_mesh_resource(name));
     let resources: Vec<&str> = CORE_RESOURCES.split(' ').chain(custom).chain(["configmaps"]).collect();
+    // The ConfigMap of a rate limit service has no well-known label.
+    let needs_rate_limits = resources.contains(&"upstreamtrafficsettings.policy.openservicemesh.io");
     for resource in resources {
         let mut arguments = vec!["get", resource, "--all-namespaces", "--output=json"];
-        arguments.extend((resource == "configmaps").then_some("--selector=istio.io/rev"));
+        arguments.extend((resource == "configmaps" && !needs_rate_limits).then_some("--selector=istio.io/rev"));
         let list: Value = serde_json::from_str(&run_kubectl(context, &arguments).await?).or_fail()?;
         for object in list["items"].as_array().into_iter().flatten() {
+            if resource == "configmaps" && !is_mesh_config(object) {
+                continue;
+            }
             let metadata = &object["metadata"];
             let is_owned = OWNER_KINDS
                 .iter()
@@ -39,6 +44,10 @@ pub(super) async fn read_cluster(context: &str, input: &mut MigrationInput) -> C
         }
     }
     Ok(())
+}
+
+fn is_mesh_config(map: &Value) -> bool {
+    map["metadata"]["labels"]["istio.io/rev"].is_string() || map["data"].to_string().contains("descriptors")
 }
 
 /// Takes a name such as `servers.policy.linkerd.io`.
