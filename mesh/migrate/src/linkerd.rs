@@ -4,6 +4,7 @@ mod access;
 mod clients;
 mod defaults;
 mod egress;
+mod grpc_routes;
 mod inbound_routes;
 #[cfg(test)]
 mod model;

@@ -75,7 +75,7 @@ impl<'a> InboundRoute<'a> {
 }
 
 /// A missing list stands for one item with defaults.
-fn items_or_default<'a>(list: &Field<'a>) -> Vec<Field<'a>> {
+pub(super) fn items_or_default<'a>(list: &Field<'a>) -> Vec<Field<'a>> {
     if !list.is_some() {
         return vec![list.clone()];
     }

@@ -1,10 +1,10 @@
 //! Converts routes on Services, and the annotations for retries, timeouts and circuit breaking. Deterministic, no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::find_routes;
+use super::{find_routes, grpc_routes};
 use crate::{
     detect::SourceMesh,
     input::{Input, Service, peek_items},
@@ -96,29 +96,28 @@ pub(super) fn convert_routes(input: &Input<'_>, output: &mut Output) {
         })
         .collect();
     let mut routed = profiled.clone();
+    let mut parents = BTreeMap::<_, Vec<_>>::new();
     for route in find_routes(input, "Service") {
-        let Some(kind) = ["HTTPRoute", "GRPCRoute"]
-            .into_iter()
-            .find(|kind| *kind == route.kind())
-        else {
+        if !["HTTPRoute", "GRPCRoute"].contains(&route.kind()) {
             continue;
-        };
+        }
         route.attribute_to(SourceMesh::Linkerd);
         for parent in route.spec().get("parentRefs").items() {
             let namespace = parent.get("namespace").text().unwrap_or(route.namespace());
             let id = ServiceRef::new(namespace, parent.get("name").text().unwrap_or_default());
-            route.spec().ignore();
             if profiled.contains(&id) {
                 parent.note("is left out: the Service has a ServiceProfile, which Linkerd uses instead");
             } else {
-                let service = input.service(&id);
-                for reference in split_by_port(&parent, service) {
-                    let spec = build_route(route, &reference, service);
-                    output.add(&route.spec(), kind, route.namespace(), route.name(), spec);
-                }
+                parents.entry((route.namespace(), id.clone())).or_default().push(parent);
             }
             routed.extend((namespace == route.namespace()).then_some(id));
         }
+    }
+    for ((namespace, id), parents) in &parents {
+        convert_service_routes(input, output, namespace, id, parents);
+    }
+    for route in find_routes(input, "Service") {
+        route.spec().ignore();
     }
     for service in &input.services {
         convert_failure_accrual(output, service);
@@ -130,6 +129,91 @@ pub(super) fn convert_routes(input: &Input<'_>, output: &mut Output) {
         if retries.is_some() || timeout.is_some() {
             let rules = vec![json!({"retries": retries, "timeout": timeout})];
             output.partial_routes(&service.source.annotations(), &service.id.namespace, &service.id, rules);
+        }
+    }
+}
+
+/// The retries and timeout of a route, which default to those of its Service.
+fn read_settings<'a>(
+    route: &'a Source,
+    service: Option<&Service<'a>>,
+) -> (Option<RetryAnnotations<'a>>, Option<String>) {
+    let service = service.map(|service| service.source);
+    (
+        RetryAnnotations::read(route).or(service.and_then(RetryAnnotations::read)),
+        read_timeout(route).or(service.and_then(read_timeout)),
+    )
+}
+
+/// Converts one namespace's routes for a Service. They do not merge with a VirtualService, so if one GRPCRoute needs
+/// that kind, all do.
+fn convert_service_routes(
+    input: &Input<'_>,
+    output: &mut Output,
+    namespace: &str,
+    id: &ServiceRef,
+    parents: &[Field<'_>],
+) {
+    let (service, mut rules) = (input.service(id), Vec::new());
+    let mut rewritten: Vec<_> = parents
+        .iter()
+        .filter(|parent| parent.source.kind() == "GRPCRoute")
+        .collect();
+    if rewritten
+        .iter()
+        .all(|parent| matches!(read_settings(parent.source, service), (None, None)))
+    {
+        rewritten.clear();
+    }
+    for parent in &rewritten {
+        let (retries, timeout) = read_settings(parent.source, service);
+        let settings = json!({"retries": retries.as_ref().map(RetryAnnotations::to_istio), "timeout": timeout});
+        rules.extend(grpc_routes::read_rules(parent, id, &settings));
+        if !(parent.is_clean() && parent.source.spec().get("rules").is_clean()) {
+            rules.clear();
+            parent.error("stays a GRPCRoute, so the Service's gRPC routes get no retries or timeouts");
+            break;
+        }
+    }
+    if rules.is_empty() {
+        rewritten.clear();
+    }
+    if let Some(first) = rewritten.first() {
+        rules.sort_by_key(|(precedence, _)| *precedence);
+        let rules: Vec<_> = rules.into_iter().map(|(_, rule)| rule).collect();
+        let spec = json!({"hosts": [id.host()], "http": rules});
+        output.merge(first, "VirtualService", namespace, &id.object_name(namespace), spec);
+    }
+    for parent in parents {
+        let route = parent.source;
+        let kind = if route.kind() == "GRPCRoute" {
+            "GRPCRoute"
+        } else {
+            "HTTPRoute"
+        };
+        let covers = |port: &Value| {
+            rewritten
+                .iter()
+                .any(|other| [&Value::Null, port].contains(&&other.peek()["port"]))
+        };
+        if covers(&parent.peek()["port"]) {
+            parent.note(
+                "is replaced by a VirtualService with the port's GRPCRoutes, retries and timeouts; delete this route, \
+                 because the older object applies",
+            );
+            continue;
+        }
+        if !rewritten.is_empty() && parent.peek()["port"].is_null() {
+            parent.error("could hide the VirtualService for the Service's GRPCRoutes; write its port");
+        }
+        for reference in split_by_port(parent, service) {
+            output.add(
+                &route.spec(),
+                kind,
+                namespace,
+                route.name(),
+                build_route(route, &reference, service),
+            );
         }
     }
 }
@@ -157,15 +241,8 @@ fn split_by_port(parent: &Field<'_>, service: Option<&Service<'_>>) -> Vec<Value
 
 /// Copies a route for one parent, whose annotations are its defaults. The rule parser checks the copied fields.
 fn build_route(route: &Source, parent: &Value, service: Option<&Service<'_>>) -> Value {
-    let service = service.map(|service| service.source);
-    let retries = RetryAnnotations::read(route).or(service.and_then(RetryAnnotations::read));
-    let timeout = read_timeout(route).or(service.and_then(read_timeout));
+    let (retries, timeout) = read_settings(route, service);
     let is_http = route.kind() == "HTTPRoute";
-    if !is_http && (retries.is_some() || timeout.is_some()) {
-        route
-            .annotations()
-            .error("sets retries or timeouts, which a GRPCRoute lacks; write a VirtualService");
-    }
     let mut spec = route.spec().peek().clone();
     spec["parentRefs"] = json!([parent]);
     if spec["rules"].is_null() {

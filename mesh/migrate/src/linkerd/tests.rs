@@ -225,3 +225,26 @@ fn a_reference_to_nothing_has_no_effect_unless_the_namespace_is_a_guess() {
     guessed.assert_finding("pass -n");
     assert!(guessed.migration.objects.is_empty());
 }
+
+#[test]
+fn grpc_routes_with_retries_become_one_virtual_service_in_order_of_precedence() {
+    let route = |name: &str, rule: &str| {
+        let spec = format!("parentRefs: [{{group: core, kind: Service, name: pay, port: 80}}], rules: [{{{rule}}}]");
+        object(GATEWAY_GROUP, "GRPCRoute", name, &spec)
+    };
+    let input = route(
+        "all",
+        "filters: [{requestHeaderModifier: {set: [{name: a, value: 5%}]}}]",
+    ) + &route(
+        "get, annotations: {retry.linkerd.io/grpc: internal}",
+        "matches: [{method: {service: a.B, method: Get}}]",
+    );
+    let converted = convert(&input, None);
+    converted.assert_no_errors();
+    assert_eq!(converted.migration.objects.len(), 1);
+    let rules = &converted.spec("VirtualService", "pay")["http"];
+    assert_eq!(rules[0]["match"][0], yaml(r"{port: 80, uri: {regex: /a\.B/Get}}"));
+    assert_eq!(rules[0]["retries"]["retryOn"], "connect-failure,internal");
+    assert!(rules[1]["retries"].is_null() && rules[1]["headers"]["request"]["set"]["a"] == "5%%");
+    convert(&(input + &route("odd", "sessionPersistence: {}")), None).assert_finding("stays a GRPCRoute");
+}
