@@ -28,7 +28,7 @@ pub(crate) struct Service<'a> {
     pub(crate) selector: LabelMap,
 }
 
-/// A pod, or an object with a pod template.
+/// A pod, an object with a pod template, or a machine.
 pub(crate) struct Workload<'a> {
     pub(crate) source: &'a Source,
     /// The pod or template, with `metadata` and `spec`.
@@ -137,7 +137,7 @@ impl<'a> Input<'a> {
 impl<'a> Workload<'a> {
     fn read(source: &'a Source) -> Option<Self> {
         let pod = match (source.group(), source.kind()) {
-            ("", "Pod") => source.root(),
+            ("", "Pod") | ("workload.linkerd.io", "ExternalWorkload") => source.root(),
             ("batch", "CronJob") => source.spec().get("jobTemplate").get("spec").get("template"),
             ("apps" | "extensions", "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet")
             | ("", "ReplicationController")
@@ -163,6 +163,10 @@ impl<'a> Workload<'a> {
         self.pod.get("metadata").get("annotations")
     }
 
+    pub(crate) fn is_machine(&self) -> bool {
+        self.source.kind() == "ExternalWorkload"
+    }
+
     /// The numbers of the container ports with this name.
     pub(crate) fn named_ports(&self, name: &str) -> Vec<u16> {
         let spec = &self.pod.peek()["spec"];
@@ -170,9 +174,10 @@ impl<'a> Workload<'a> {
             .iter()
             .chain(peek_items(&spec["initContainers"]));
         let ports = containers.flat_map(|container| peek_items(&container["ports"]));
+        let ports = ports.chain(peek_items(&spec["ports"]));
         let named = ports.filter(|port| port["name"] == name && port["protocol"] != "UDP");
         named
-            .filter_map(|port| u16::try_from(port["containerPort"].as_u64()?).ok())
+            .filter_map(|port| u16::try_from(port.get("containerPort").unwrap_or(&port["port"]).as_u64()?).ok())
             .collect()
     }
 }

@@ -20,7 +20,8 @@ use serde_json::json;
 
 use crate::{
     detect::SourceMesh,
-    input::{Input, Service, peek_items},
+    input::{Input, Service, peek_items, peek_labels},
+    names::selects,
     output::Output,
     source::Source,
 };
@@ -44,7 +45,7 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
         match (source.group(), source.kind()) {
             (_, "ServiceProfile") => profile::convert_profile(input, output, source),
             (_, "Link") => spec.note_if_present("needs no object; connect the regions with `isthmus peer join`"),
-            (_, "ExternalWorkload") => spec.error("has no equivalent object; run `isthmus proxy` on that machine"),
+            (_, "ExternalWorkload") => report_machine(input, source),
             (_, "HTTPRoute") if routes.iter().all(|route| route.index != source.index) => {
                 output.withhold(&spec, "has no Server, Service or EgressNetwork in parentRefs");
             }
@@ -59,6 +60,37 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     for service in &input.services {
         convert_export(output, service);
     }
+}
+
+/// A machine's policies are written like those of a pod. Its proxy registers it, so it needs no object.
+fn report_machine(input: &Input<'_>, source: &Source) {
+    let (spec, namespace) = (source.spec(), source.namespace());
+    let tls = spec.get("meshTls").present().unwrap_or_else(|| spec.get("meshTLS"));
+    spec.ignore_keys(&["workloadIPs", "ports"]);
+    tls.get("serverName").ignore();
+    let Some(identity) = tls.get("identity").required().text() else {
+        return;
+    };
+    let Some(account) = input
+        .options
+        .accounts
+        .get(identity)
+        .filter(|account| account.namespace == namespace)
+    else {
+        return tls.get("identity").error(format!(
+            "needs a service account; pass --account {identity}={namespace}/ACCOUNT"
+        ));
+    };
+    let labels = peek_labels(&source.root().peek()["metadata"]["labels"]);
+    let services = input.services.iter().filter(|service| {
+        service.id.namespace == namespace && !service.selector.is_empty() && selects(&service.selector, &labels)
+    });
+    let services: Vec<_> = services.map(|service| service.id.to_string()).collect();
+    spec.note(format!(
+        "needs `isthmus proxy` on the machine, with a token for {namespace}/{}, a [[service]] for each of \
+         {services:?}, and the workload.labels {labels:?}, by which its policies select it",
+        account.name
+    ));
 }
 
 /// The routes that have a parent of this kind.

@@ -93,8 +93,12 @@ fn convert_namespace(
     servers: &[&Server<'_>],
 ) {
     let all = LabelMap::new();
-    let policy_of =
-        |workload: &Workload<'_>| read_default_policy(&workload.annotations().get(ANNOTATION)).unwrap_or(policy);
+    let policy_of = |workload: &Workload<'_>| match read_default_policy(&workload.annotations().get(ANNOTATION)) {
+        Some(own) => own,
+        // Linkerd's injector copies a Namespace's annotation to pods only.
+        None if workload.is_machine() => input.options.default_policy.unwrap_or(DefaultPolicy::Deny),
+        None => policy,
+    };
     let ports: Vec<&ServerPort> = servers.iter().flat_map(|server| &server.ports).collect();
     let mut scopes = vec![("linkerd", &all, policy)];
     for server in servers {

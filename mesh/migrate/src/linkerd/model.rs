@@ -2,16 +2,19 @@
 
 use proptest::{collection::vec, prelude::*};
 
-use super::tests::{authorize, policy, route};
+use super::tests::{authorize, machine, policy, route};
 use crate::testing::{Call, compare_with_model, convert, deployment, sample_calls};
 
 type Condition = (&'static str, fn(&Call<'_>) -> bool);
 
-const PODS: [(&str, &[(&str, &str)]); 3] = [
+const PODS: [(&str, &[(&str, &str)]); 4] = [
     ("app: pay, v: a", &[("app", "pay"), ("v", "a")]),
     ("app: pay, v: b", &[("app", "pay"), ("v", "b")]),
     ("app: db, v: a", &[("app", "db"), ("v", "a")]),
+    ("app: pay, v: m", &[("app", "pay"), ("v", "m")]),
 ];
+/// The item of `PODS` that is an ExternalWorkload, in the cases that have it.
+const MACHINE: usize = 3;
 const SELECTORS: [Condition; 6] = [
     ("", |_| true),
     ("matchLabels: {app: pay}", |call| call.labels[0].1 == "pay"),
@@ -71,6 +74,7 @@ const EXTRAS: [Condition; 4] = [
 /// Indexes into the tables.
 #[derive(Debug)]
 struct ModelServer {
+    is_for_machines: bool,
     selector: usize,
     port: usize,
     access: usize,
@@ -83,13 +87,15 @@ impl ModelServer {
     fn generate() -> impl Strategy<Value = Self> {
         let routes = vec((0..PATHS.len(), 0..EXTRAS.len(), 0..CLIENTS.len()), 0..4);
         let parts = (
+            proptest::bool::weighted(0.15),
             0..SELECTORS.len(),
             0..PORTS.len(),
             0..8_usize,
             vec(0..CLIENTS.len(), 0..2),
             routes,
         );
-        parts.prop_map(|(selector, port, access, clients, routes)| Self {
+        parts.prop_map(|(is_for_machines, selector, port, access, clients, routes)| Self {
+            is_for_machines,
             selector,
             port,
             access: access.saturating_sub(5),
@@ -100,10 +106,15 @@ impl ModelServer {
 
     fn to_yaml(&self, name: &str) -> String {
         let (selector, port, access) = (SELECTORS[self.selector].0, PORTS[self.port].0, DEFAULTS[self.access].0);
+        let key = if self.is_for_machines {
+            "externalWorkloadSelector"
+        } else {
+            "podSelector"
+        };
         let mut yaml = policy(
             "Server",
             name,
-            &format!("podSelector: {{{selector}}}, port: {port}, accessPolicy: {access}"),
+            &format!("{key}: {{{selector}}}, port: {port}, accessPolicy: {access}"),
         );
         for client in &self.clients {
             yaml += &authorize("Server", name, CLIENTS[*client].0);
@@ -138,7 +149,7 @@ fn policies_allow_no_more_than_linkerd() {
     let paths = PATHS.map(|(_, path)| regex::Regex::new(path).unwrap());
     let cases = (
         0..DEFAULTS.len(),
-        vec(0..9_usize, PODS.len()),
+        vec(0..9_usize, MACHINE..=PODS.len()),
         vec(ModelServer::generate(), 1..3),
     );
     compare_with_model(&cases, |(default, overrides, servers)| {
@@ -167,18 +178,20 @@ fn policies_allow_no_more_than_linkerd() {
             .concat();
         }
         let mut verdicts = Vec::new();
-        for (at, (text, labels)) in PODS.into_iter().enumerate() {
+        for (at, (text, labels)) in PODS.into_iter().take(overrides.len()).enumerate() {
             let own = DEFAULTS.get(overrides[at]).copied();
             let annotation =
                 own.map(|own| format!("annotations: {{config.linkerd.io/default-inbound-policy: {}}}", own.0));
-            yaml += &deployment(
-                &format!("d{at}"),
-                "pay",
-                &format!("labels: {{{text}}}, {}", annotation.unwrap_or_default()),
-            );
+            let metadata = format!("labels: {{{text}}}, {}", annotation.unwrap_or_default());
+            yaml += &if at == MACHINE {
+                machine(&metadata)
+            } else {
+                deployment(&format!("d{at}"), "pay", &metadata)
+            };
             for call in sample_calls(labels) {
                 let server = servers
                     .iter()
+                    .filter(|one| one.is_for_machines == (at == MACHINE))
                     .find(|one| SELECTORS[one.selector].1(&call) && PORTS[one.port].1 == call.port);
                 let by_default = own.unwrap_or(DEFAULTS[*default]).1(&call);
                 verdicts.push((call, server.map_or(by_default, |server| server.allows(&call, &paths))));

@@ -6,7 +6,7 @@ use crate::{
     names::{LabelMap, is_root_namespace, selects},
     options::DefaultPolicy,
     output::Output,
-    source::Source,
+    source::{Field, Source},
 };
 
 pub(super) struct Server<'a> {
@@ -83,13 +83,19 @@ pub(super) fn may_overlap(input: &Input<'_>, namespace: &str, one: &LabelMap, ot
 }
 
 fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
-    let (port, mut pods) = (source.spec().get("port").required(), source.spec().get("podSelector"));
+    let (port, machines) = (
+        source.spec().get("port").required(),
+        source.spec().get("externalWorkloadSelector"),
+    );
+    let pods = source.spec().get("podSelector");
+    let is_for_machines = machines.is_some() && !pods.is_some();
+    if !is_for_machines {
+        machines.error_if_present("cannot be combined with podSelector; remove one");
+    }
+    let pods = if is_for_machines { machines } else { pods };
     let name = port.raw().as_str();
     let number = if name.is_some() { None } else { port.port() };
-    if let Some(machines) = source.spec().get("externalWorkloadSelector").present() {
-        machines.error("is not converted, because a selector cannot tell machines from pods; the port is closed");
-        pods = machines;
-    }
+
     let Some(selector) = LabelSelector::read(&pods) else {
         return vec![ServerPort {
             selector: LabelMap::new(),
@@ -100,17 +106,42 @@ fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
         port.note("is left out: it is a port of Linkerd's proxy");
         return Vec::new();
     }
-    if let (None, Some(selectors)) = (name, selector.alternatives()) {
+    let mut workloads = input.select_workloads(source.namespace(), &selector.labels);
+    workloads.retain(|workload| selector.matches(&workload.labels));
+    // A policy selects pods and machines alike.
+    let has_machines = is_for_machines || workloads.iter().any(|workload| workload.is_machine());
+    if let (None, false, Some(selectors)) = (name, has_machines, selector.alternatives()) {
         return selectors
             .into_iter()
             .map(|selector| ServerPort { selector, number })
             .collect();
     }
+    workloads.retain(|workload| workload.is_machine() == is_for_machines);
+    if workloads.is_empty() {
+        let cause = if name.is_some() { &port } else { &pods };
+        cause.error("matches no workload in the input, so whatever it could match is closed; add the workloads");
+        return vec![ServerPort {
+            selector: selector.labels,
+            number,
+        }];
+    }
+    find_workload_ports(input, &pods, &selector, &workloads)
+}
+
+/// The ports of a Server that only the input's `workloads` can tell, because of its selector or port name.
+fn find_workload_ports(
+    input: &Input<'_>,
+    pods: &Field<'_>,
+    selector: &LabelSelector<'_>,
+    workloads: &[&Workload<'_>],
+) -> Vec<ServerPort> {
+    let (source, port) = (pods.source, pods.source.spec().get("port"));
+    let name = port.peek().as_str();
     let numbers_of = |workload: &Workload<'_>| -> Vec<Option<u16>> {
         match name {
-            _ if !selector.matches(&workload.labels) => Vec::new(),
+            _ if workloads.iter().all(|own| own.source.index != workload.source.index) => Vec::new(),
             Some(name) => workload.named_ports(name).into_iter().map(Some).collect(),
-            None => vec![number],
+            None => vec![port.port()],
         }
     };
     let numbers_below = |labels: &LabelMap| {
@@ -122,8 +153,8 @@ fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
         all.dedup();
         all
     };
-    let (cause, mut ports) = (if name.is_some() { &port } else { &pods }, Vec::new());
-    for workload in input.select_workloads(source.namespace(), &selector.labels) {
+    let (cause, mut ports) = (if name.is_some() { &port } else { pods }, Vec::new());
+    for workload in workloads {
         let is_uniform = pods.peek()["matchExpressions"].is_null() && numbers_below(&selector.labels).len() == 1;
         let labels = if is_uniform { &selector.labels } else { &workload.labels };
         for number in numbers_of(workload) {
@@ -141,18 +172,11 @@ fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
             });
         }
     }
-    let workloads = input.select_workloads(source.namespace(), &selector.labels);
-    if ports.is_empty() && workloads.iter().any(|workload| selector.matches(&workload.labels)) {
+    if ports.is_empty() {
         port.note(
             "has no effect, as in Linkerd, because no selected workload has a port of this name; if an injected \
              container has one, write its number",
         );
-    } else if ports.is_empty() {
-        cause.error("matches no workload in the input, so whatever it could match is closed; add the workloads");
-        ports.push(ServerPort {
-            selector: selector.labels.clone(),
-            number,
-        });
     }
     ports
 }

@@ -31,6 +31,16 @@ pub(super) fn route(name: &str, server: &str, conditions: &str) -> String {
     policy("HTTPRoute", name, &spec)
 }
 
+pub(super) fn machine(metadata: &str) -> String {
+    let spec = "meshTLS: {identity: 'spiffe://a/vm'}, ports: [{name: http, port: 8080}]";
+    object(
+        "workload.linkerd.io",
+        "ExternalWorkload",
+        &format!("vm, {metadata}"),
+        spec,
+    )
+}
+
 fn server() -> String {
     policy("Server", "pay", "podSelector: {matchLabels: {app: pay}}, port: 8080")
 }
@@ -247,4 +257,25 @@ fn grpc_routes_with_retries_become_one_virtual_service_in_order_of_precedence() 
     assert_eq!(rules[0]["retries"]["retryOn"], "connect-failure,internal");
     assert!(rules[1]["retries"].is_null() && rules[1]["headers"]["request"]["set"]["a"] == "5%%");
     convert(&(input + &route("odd", "sessionPersistence: {}")), None).assert_finding("stays a GRPCRoute");
+}
+
+#[test]
+fn a_server_for_machines_does_not_open_pods() {
+    let input = [
+        machine("labels: {app: pay, at: vm}"),
+        pay_deployment(),
+        pay_service(""),
+        policy("Server", "vm", "externalWorkloadSelector: {}, port: http"),
+        authorize("Server", "vm", WEB),
+    ]
+    .concat();
+    let options = MigrateOptions {
+        namespace: Some("shop".into()),
+        accounts: [("spiffe://a/vm".to_owned(), "shop/vm".parse().unwrap())].into(),
+        ..MigrateOptions::default()
+    };
+    let (converted, labels) = (convert_with(&input, &options), &[("app", "pay"), ("at", "vm")]);
+    converted.assert_no_errors();
+    converted.assert_finding("shop/vm, a [[service]] for each of [\"pay.shop\"]");
+    assert!(converted.allows(Call { labels, ..CALL }) && !converted.allows(CALL));
 }
