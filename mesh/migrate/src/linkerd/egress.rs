@@ -1,11 +1,11 @@
 //! Converts EgressNetworks and their routes to EgressPolicies. Deterministic, no I/O.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{POLICY_GROUP, clients::read_kind, find_routes};
 use crate::{
     detect::SourceMesh,
-    input::Input,
+    input::{Input, peek_items},
     names::{ROOT_NAMESPACE, is_root_namespace},
     output::Output,
     source::{Field, Source},
@@ -50,6 +50,14 @@ fn convert_route(input: &Input<'_>, output: &mut Output, parent: &Field<'_>) {
     };
     let mut networks = input.of_kind(POLICY_GROUP, "EgressNetwork");
     networks.retain(|other| other.namespace() == namespace);
+    if networks
+        .iter()
+        .all(|other| other.spec().peek()["trafficPolicy"] == "Allow")
+        && only_forwards(parent.source)
+    {
+        return spec
+            .note_if_present("needs no object: its network allows this traffic, and the port accepts any protocol");
+    }
     if network.spec().peek() != &json!({"trafficPolicy": "Deny"})
         || networks.len() > 1
         || namespace != own
@@ -61,7 +69,11 @@ fn convert_route(input: &Input<'_>, output: &mut Output, parent: &Field<'_>) {
     }
     let (hosts, port) = (spec.get("hostnames").texts(), parent.get("port").required().port());
     let mut siblings = find_routes(input, "EgressNetwork");
-    siblings.retain(|other| other.spec().peek()["parentRefs"][0]["port"] == parent.peek()["port"]);
+    siblings.retain(|other| {
+        peek_items(&other.spec().peek()["parentRefs"])
+            .iter()
+            .any(|other| other["port"] == parent.peek()["port"])
+    });
     if hosts.is_empty() || !siblings.into_iter().all(passes_everything) {
         spec.error(
             "allows nothing: an EgressPolicy needs hostnames, and no route for the port may match, filter or reroute",
@@ -82,20 +94,36 @@ fn convert_route(input: &Input<'_>, output: &mut Output, parent: &Field<'_>) {
     );
 }
 
-/// Whether a route sends all traffic for its hosts on to the network.
-fn passes_everything(route: &Source) -> bool {
+fn rule_fields(route: &Source) -> Vec<(&str, Field<'_>)> {
     route
         .spec()
         .get("rules")
         .items()
         .iter()
         .flat_map(Field::entries)
-        .all(|(key, field)| match key {
-            "backendRefs" => field
-                .items()
-                .iter()
-                .all(|backend| backend.peek()["kind"] == "EgressNetwork"),
-            "matches" => *field.peek() == json!([{"path": {"type": "PathPrefix", "value": "/"}}]),
-            _ => false,
-        })
+        .collect()
+}
+
+/// Whether a route sends what it matches on to the network, unchanged.
+fn only_forwards(route: &Source) -> bool {
+    let parent = &route.spec().peek()["parentRefs"][0]["name"];
+    let is_parent = |backend: &Value| {
+        backend["kind"] == "EgressNetwork"
+            && backend["name"] == *parent
+            && backend["filters"].is_null()
+            && backend["weight"] != 0
+    };
+    rule_fields(route).iter().all(|(key, field)| match *key {
+        "backendRefs" => field.items().iter().map(Field::peek).all(is_parent),
+        key => ["name", "matches"].contains(&key),
+    })
+}
+
+/// Whether a route sends all traffic for its hosts on to the network.
+fn passes_everything(route: &Source) -> bool {
+    let everything = json!([{"path": {"type": "PathPrefix", "value": "/"}}]);
+    only_forwards(route)
+        && rule_fields(route)
+            .iter()
+            .all(|(key, field)| *key != "matches" || *field.peek() == everything)
 }

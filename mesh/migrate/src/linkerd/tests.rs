@@ -209,6 +209,9 @@ fn egress_is_allowed_only_for_whole_hosts() {
         );
         let converted = convert(&(policy("EgressNetwork", "all", "trafficPolicy: Deny") + &route), None);
         assert_eq!(*converted.spec("EgressPolicy", "egress"), yaml(expected));
+        let open = convert(&(policy("EgressNetwork", "all", "trafficPolicy: Allow") + &route), None);
+        open.assert_no_errors();
+        assert!(open.migration.objects.is_empty());
     }
 }
 
