@@ -21,6 +21,8 @@ pub struct MigrateOptions {
     pub accounts: BTreeMap<String, AccountRef>,
     /// The regions behind the old mesh's datacenters, peers and clusters.
     pub regions: BTreeMap<String, String>,
+    /// Regular expressions that no policy can express, each with a value to allow in its place.
+    pub regex_values: Vec<(String, String)>,
 }
 
 /// What the old mesh does with a request that no policy covers.

@@ -1,6 +1,8 @@
 //! Translates regular expressions to the string matches of an AuthorizationPolicy. Deterministic, no I/O.
 
-use crate::source::Field;
+use regex::Regex;
+
+use crate::{input::Input, source::Field};
 
 /// Returns the string that `regex` spells out. An unescaped `.` counts as a dot.
 fn parse_literal(regex: &str) -> Option<PolicyPattern> {
@@ -32,15 +34,18 @@ pub(crate) struct PolicyPattern {
 
 impl PolicyPattern {
     /// Translates the expression in a field for an ALLOW rule, and reports what is lost.
-    pub(crate) fn read(field: &Field<'_>, translate: fn(&str) -> Option<Self>) -> Option<String> {
+    pub(crate) fn read(
+        input: &Input<'_>,
+        field: &Field<'_>,
+        translate: fn(&str) -> Option<Self>,
+    ) -> Option<Vec<String>> {
         let Some(pattern) = translate(field.text()?) else {
-            return field
-                .fail("allows nothing: a policy matches only a literal, a prefix, a suffix or whole path segments");
+            return read_given_values(input, field);
         };
         if !pattern.is_exact {
             field.note(format!("allows only {}", pattern.text));
         }
-        Some(pattern.text)
+        Some(vec![pattern.text])
     }
 
     /// Translates `literal`, `literal.*` and `.*literal`.
@@ -78,6 +83,31 @@ impl PolicyPattern {
         let text = segments.join("/") + end;
         Some(Self { text, is_exact })
     }
+}
+
+/// The values that the user lists for an expression. It must match each, so that they allow nothing new.
+fn read_given_values(input: &Input<'_>, field: &Field<'_>) -> Option<Vec<String>> {
+    let text = field.text()?;
+    let given = input.options.regex_values.iter().filter(|(regex, _)| regex == text);
+    let values: Vec<_> = given.map(|(_, value)| value.clone()).collect();
+    if values.is_empty() {
+        return field.fail(format!(
+            "allows nothing: a policy matches only a literal, a prefix, a suffix or whole path segments; pass \
+             --regex '{text}=VALUE' for each value that clients send"
+        ));
+    }
+    let Ok(regex) = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$"))) else {
+        return field.fail("is not a regular expression");
+    };
+    // Outside ASCII, the meshes' engines differ in their character classes.
+    let is_valid = |value: &str| value.is_ascii() && is_policy_literal(value) && regex.is_match(value);
+    if let Some(value) = values.iter().find(|value| !is_valid(value)) {
+        return field.fail(format!(
+            "allows nothing: {value:?} from --regex must match it, in ASCII and without *"
+        ));
+    }
+    field.note(format!("allows only {}", values.join(", ")));
+    Some(values)
 }
 
 /// Whether a policy matches this text literally.

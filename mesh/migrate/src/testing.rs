@@ -26,6 +26,9 @@ use crate::{DefaultPolicy, MigrateOptions, Migration, Severity, SourceDocument, 
 /// The region and trust domain in which the output is applied.
 const REGION: &str = "local";
 
+/// The `--regex` options of `convert`. The second value does not match its expression.
+const REGEX_VALUES: [(&str, &str); 2] = [("/a/[1b]", "/a/1"), ("/a/[0-9]", "/a/b")];
+
 pub(crate) struct Converted {
     pub(crate) migration: Migration,
     view: View,
@@ -63,6 +66,9 @@ pub(crate) fn convert(yaml: &str, default_policy: Option<DefaultPolicy>) -> Conv
         &MigrateOptions {
             namespace,
             region: Some(REGION.to_owned()),
+            regex_values: REGEX_VALUES
+                .map(|(regex, value)| (regex.to_owned(), value.to_owned()))
+                .into(),
             default_policy,
             ..MigrateOptions::default()
         },

@@ -76,6 +76,7 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
         services: args.services.into_iter().collect(),
         accounts: args.accounts.into_iter().collect(),
         regions: args.peers.into_iter().collect(),
+        regex_values: args.regex_values,
     };
     let migration = mesh_migrate::migrate(input.documents, &options);
     if migration.sources.is_empty() {

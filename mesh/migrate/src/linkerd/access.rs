@@ -26,7 +26,7 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
     let servers = read_servers(input, output);
     let routes: Vec<InboundRoute<'a>> = find_routes(input, "Server")
         .into_iter()
-        .map(InboundRoute::read)
+        .map(|source| InboundRoute::read(input, source))
         .collect();
     for parent in routes
         .iter()

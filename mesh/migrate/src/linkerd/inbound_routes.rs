@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::clients::read_kind;
 use crate::{
     detect::SourceMesh,
+    input::Input,
     pattern::{PolicyPattern, is_policy_literal},
     source::{Field, Source},
 };
@@ -37,7 +38,7 @@ pub(super) struct InboundMatch<'a> {
 }
 
 impl<'a> InboundRoute<'a> {
-    pub(super) fn read(source: &'a Source) -> Self {
+    pub(super) fn read(input: &Input<'_>, source: &'a Source) -> Self {
         source.attribute_to(SourceMesh::Linkerd);
         let (spec, mut servers, mut matches) = (source.spec(), Vec::new(), Vec::new());
         for parent in spec.get("parentRefs").items() {
@@ -54,7 +55,7 @@ impl<'a> InboundRoute<'a> {
             rule.get("name").ignore();
             for item in items_or_default(&rule.get("matches")) {
                 let problem = "is not converted: a policy can test a method, and a path or header for a literal, a prefix or a suffix";
-                matches.extend(InboundMatch::read(&item).or_else(|| item.fail(problem)));
+                matches.extend(InboundMatch::read(input, &item).or_else(|| item.fail(problem)));
             }
         }
         if !spec.is_clean() {
@@ -100,35 +101,39 @@ impl<'a> InboundMatch<'a> {
         this
     }
 
-    fn read(field: &Field<'a>) -> Option<Self> {
+    fn read(input: &Input<'_>, field: &Field<'a>) -> Option<Self> {
         let mut this = match field.source.kind() {
             "GRPCRoute" => Self::read_grpc(field)?,
-            _ => Self::read_http(field)?,
+            _ => Self::read_http(input, field)?,
         };
         for header in field.get("headers").items() {
             let (name, value) = (header.get("name").text()?, header.get("value"));
-            let value = match header.get("type").text().unwrap_or("Exact") {
-                "Exact" => value.text().filter(|text| is_policy_literal(text))?.to_owned(),
-                "RegularExpression" => PolicyPattern::read(&value, PolicyPattern::from_regex)?,
+            let values = match header.get("type").text().unwrap_or("Exact") {
+                "Exact" => vec![value.text().filter(|text| is_policy_literal(text))?.to_owned()],
+                "RegularExpression" => PolicyPattern::read(input, &value, PolicyPattern::from_regex)?,
                 _ => return None,
             };
             this.headers
-                .push(json!({"key": format!("request.headers[{name}]"), "values": [value]}));
+                .push(json!({"key": format!("request.headers[{name}]"), "values": values}));
         }
         (!this.stem.contains('*') && this.method.is_none_or(is_policy_literal)).then_some(this)
     }
 
-    fn read_http(field: &Field<'a>) -> Option<Self> {
+    fn read_http(input: &Input<'_>, field: &Field<'a>) -> Option<Self> {
         let value = field.get("path").get("value");
         let text = value.text().unwrap_or("/");
         let path = match field.get("path").get("type").text().unwrap_or("PathPrefix") {
             "Exact" => Self::new(field, PathKind::Exact, text),
             "PathPrefix" => Self::new(field, PathKind::Prefix, text.trim_end_matches('/')),
             "RegularExpression" => {
-                let path = PolicyPattern::read(&value, PolicyPattern::from_path_regex)?;
-                let stem = path.split(['.', '*', '{']).next()?;
+                let paths = PolicyPattern::read(input, &value, PolicyPattern::from_path_regex)?;
+                // Values from --regex do not tell what else the expression matches.
+                let pattern = PolicyPattern::from_path_regex(text)
+                    .map(|pattern| pattern.text)
+                    .unwrap_or_default();
+                let stem = pattern.split(['.', '*', '{']).next()?;
                 Self {
-                    paths: vec![path.clone()],
+                    paths,
                     ..Self::new(field, PathKind::Regex, stem)
                 }
             }

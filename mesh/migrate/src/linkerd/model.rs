@@ -55,13 +55,14 @@ const CLIENTS: [Condition; 6] = [
     ),
 ];
 /// A path match, and an expression whose group is the matched part. An exact path wins, then the longest part.
-const PATHS: [(&str, &str); 6] = [
+const PATHS: [(&str, &str); 7] = [
     ("value: /", "^(/)"),
     ("value: /a", "^(/a)(?:/|$)"),
     ("type: Exact, value: /a", "^(/a)$"),
     ("type: Exact, value: /a/b", "^(/a/b)$"),
     ("type: RegularExpression, value: '/a/[^/]+'", "^(/a/[^/]+)$"),
     ("type: RegularExpression, value: '/a/[0-9]'", "^(/a/[0-9])$"),
+    ("type: RegularExpression, value: '/a/[1b]'", "^(/a/[1b])$"),
 ];
 /// In order of rising precedence.
 const EXTRAS: [Condition; 4] = [

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::{
     read_account,
-    route_group::{GroupMatch, find_route, read_matches, read_ports},
+    route_group::{find_route, read_matches, read_ports},
     select_account,
 };
 use crate::{
@@ -77,6 +77,9 @@ fn read_rules(input: &Input<'_>, rules: &Field<'_>) -> (Option<Vec<Value>>, Port
             _ => rule.error("is not an HTTPRouteGroup or TCPRoute, so the target allows nothing"),
         }
     }
+    if http.as_ref().is_some_and(Vec::is_empty) {
+        rules.error("has no match that could be converted, so the target allows nothing");
+    }
     if tcp.is_empty() {
         return (http, None);
     }
@@ -101,7 +104,7 @@ fn read_http_rule(input: &Input<'_>, rule: &Field<'_>) -> Vec<Value> {
         match matches
             .iter()
             .rfind(|one| one.name == name)
-            .and_then(GroupMatch::to_policy_rule)
+            .and_then(|one| one.to_policy_rule(input))
         {
             Some(rule) => rules.push(rule),
             None => names.note(format!("{name} allows nothing, because it is missing or has an error")),

@@ -17,7 +17,7 @@ const PODS: [ModelPod; 3] = [
     ("old", "app: pay", &[("app", "pay")]),
 ];
 const CALLERS: [&str; 2] = ["shop", "ops"];
-const PATHS: [&str; 7] = [".*", "/a$", "/a.*", "/a/[^/]+$", ".*b$", "/a", "/a/[0-9]"];
+const PATHS: [&str; 8] = [".*", "/a$", "/a.*", "/a/[^/]+$", ".*b$", "/a", "/a/[0-9]", "/a/[1b]"];
 const METHODS: [&str; 3] = ["*", "GET", "POST"];
 const TCP_PORTS: [&str; 3] = ["", "9090", "8080"];
 

@@ -96,16 +96,16 @@ impl<'a> GroupMatch<'a> {
     }
 
     /// A policy rule without `from`. It always has paths, so that it matches no opaque connection.
-    pub(super) fn to_policy_rule(&self) -> Option<Value> {
-        let path = match self.path.nonempty_text() {
-            Some(_) => PolicyPattern::read(&self.path, PolicyPattern::from_path_regex)?,
-            None => "*".to_owned(),
+    pub(super) fn to_policy_rule(&self, input: &Input<'_>) -> Option<Value> {
+        let paths = match self.path.nonempty_text() {
+            Some(_) => PolicyPattern::read(input, &self.path, PolicyPattern::from_path_regex)?,
+            None => vec!["*".to_owned()],
         };
         let mut when = Vec::new();
         for (name, value) in &self.headers {
-            let value = PolicyPattern::read(value, PolicyPattern::from_regex)?;
-            when.push(json!({"key": format!("request.headers[{name}]"), "values": [value]}));
+            let values = PolicyPattern::read(input, value, PolicyPattern::from_regex)?;
+            when.push(json!({"key": format!("request.headers[{name}]"), "values": values}));
         }
-        Some(json!({"to": [{"operation": {"paths": [path], "methods": self.methods}}], "when": when}))
+        Some(json!({"to": [{"operation": {"paths": paths, "methods": self.methods}}], "when": when}))
     }
 }

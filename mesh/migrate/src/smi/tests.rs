@@ -134,3 +134,26 @@ fn route_and_global_limits_count_the_requests_that_they_name() {
     assert_eq!(limits("GET /a/1", &[("x-plan", "paid")]), [1, 4]);
     convert_osm("UpstreamTrafficSetting", spec, "").assert_finding("exactly one ConfigMap");
 }
+
+#[test]
+fn an_expression_without_an_equivalent_allows_only_the_given_values() {
+    for (regex, finding, is_allowed) in [
+        ("/a/[1b]", "allows only /a/1", true),
+        ("/a/[0-9]", "must match it", false),
+        ("/a/.?", "so the target allows nothing", false),
+    ] {
+        let group = object(
+            SPECS_GROUP,
+            "HTTPRouteGroup",
+            "a",
+            &format!("matches: [{{name: m, pathRegex: '{regex}'}}]"),
+        );
+        let target = target("pay", "shop", "pay", "{kind: HTTPRouteGroup, name: a, matches: [m]}");
+        let converted = convert(&(group + &target + &pay_deployment()), None);
+        converted.assert_finding(finding);
+        assert_eq!(
+            ["GET /a/1", "GET /a/b"].map(|request| converted.allows(Call { request, ..CALL })),
+            [is_allowed, false]
+        );
+    }
+}
