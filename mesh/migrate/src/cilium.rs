@@ -1,6 +1,6 @@
 //! Converts the global Services of Cilium Cluster Mesh. Cilium remains the cluster's network. Deterministic, no I/O.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     detect::SourceMesh,
@@ -23,11 +23,11 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
         }
     }
     for service in &input.services {
-        convert_service(output, service, &policies);
+        convert_service(input, output, service, &policies);
     }
 }
 
-fn convert_service(output: &mut Output, service: &Service<'_>, policies: &[&Source]) {
+fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>, policies: &[&Source]) {
     let (namespace, name, annotations) = (
         service.id.namespace.as_str(),
         &service.id.name,
@@ -74,7 +74,26 @@ fn convert_service(output: &mut Output, service: &Service<'_>, policies: &[&Sour
             name,
             json!({"service": name, "mode": "spread"}),
         ),
-        _ => affinity.error("is not converted; write a FailoverPolicy with `weights` for the other regions"),
+        "remote" if input.options.regions.is_empty() => {
+            affinity.error("needs the other regions; pass --peer CLUSTER=REGION for each")
+        }
+        "remote" => {
+            affinity.note("gives each region of --peer an equal share, whatever its number of endpoints");
+            let weights: Value = input
+                .options
+                .regions
+                .values()
+                .map(|region| (region.clone(), 1))
+                .collect();
+            output.merge(
+                &affinity,
+                "FailoverPolicy",
+                namespace,
+                name,
+                json!({"service": name, "weights": weights}),
+            );
+        }
+        _ => affinity.error("is not local, remote or none"),
     }
     let slices = annotations.get("service.cilium.io/global-sync-endpoint-slices");
     slices.note_if_present("is left out; use the EndpointSlices of the ServiceImport");

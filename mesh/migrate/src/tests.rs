@@ -1,4 +1,7 @@
-use crate::testing::{convert, deployment, object, pay_service};
+use crate::{
+    MigrateOptions,
+    testing::{convert, convert_with, deployment, object, pay_service, yaml},
+};
 
 fn server(name: &str, more: &str) -> String {
     object(
@@ -47,6 +50,20 @@ fn a_global_service_is_exported_only_if_it_is_shared_and_unguarded() {
         let found: Vec<_> = objects.iter().filter_map(|object| object["kind"].as_str()).collect();
         assert_eq!(found.join(" "), kinds);
     }
+}
+
+#[test]
+fn remote_affinity_prefers_the_given_peers() {
+    let service = pay_service("annotations: {service.cilium.io/global: 'true', service.cilium.io/affinity: remote}");
+    convert(&service, None).assert_finding("pass --peer");
+    let options = MigrateOptions {
+        regions: [("east".to_owned(), "us".to_owned())].into(),
+        ..MigrateOptions::default()
+    };
+    assert_eq!(
+        convert_with(&service, &options).spec("FailoverPolicy", "pay")["weights"],
+        yaml("us: 1")
+    );
 }
 
 #[test]
