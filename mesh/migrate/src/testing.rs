@@ -270,6 +270,14 @@ pub(crate) fn sample_calls(labels: &'static [(&'static str, &'static str)]) -> V
     calls
 }
 
+/// Findings that excuse no difference from a model.
+const EXACT_FINDINGS: [&str; 4] = [
+    "has no effect, as in Linkerd",
+    "meshTLS.identity: needs a service account",
+    "becomes a policy for each matching workload",
+    "must match the whole path, as in OSM",
+];
+
 /// Checks generated cases, each of which gives its conversion and the model's verdicts. The output must never allow
 /// more, and must allow the same if there is no finding. Enough cases must be of that kind, with both verdicts.
 pub(crate) fn compare_with_model<S: Strategy>(
@@ -283,7 +291,11 @@ pub(crate) fn compare_with_model<S: Strategy>(
     let (total, exact) = (config.cases, Cell::new(0_u32));
     let result = TestRunner::new(config).run(cases, |case| {
         let (converted, verdicts) = run(&case);
-        let findings = converted.findings();
+        let all = converted.findings();
+        let findings: String = all
+            .split_inclusive('\n')
+            .filter(|line| !EXACT_FINDINGS.iter().any(|text| line.contains(text)))
+            .collect();
         for (call, expected) in &verdicts {
             let is_allowed = converted.allows(*call);
             let is_correct = is_allowed == *expected || (*expected && !findings.is_empty());
