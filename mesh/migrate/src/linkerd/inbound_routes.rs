@@ -148,8 +148,9 @@ impl<'a> InboundMatch<'a> {
     fn read_grpc(field: &Field<'a>) -> Option<Self> {
         let [kind, service, method] = ["type", "service", "method"].map(|key| field.get("method").get(key).text());
         let path = match (kind.unwrap_or("Exact"), service, method) {
+            // Linkerd ignores further segments.
             ("Exact", Some(service), Some(method)) => {
-                Self::new(field, PathKind::Exact, &format!("/{service}/{method}"))
+                Self::new(field, PathKind::Prefix, &format!("/{service}/{method}"))
             }
             ("Exact", Some(service), None) => Self::new(field, PathKind::Prefix, &format!("/{service}")),
             ("Exact", None, None) => Self::new(field, PathKind::Prefix, ""),
@@ -177,16 +178,15 @@ impl<'a> InboundMatch<'a> {
             && self.method.zip(other.method).is_none_or(|(one, other)| one == other)
     }
 
-    /// Whether this match certainly wins a request that both match.
+    /// Whether this match wins a request that both match in every version of Linkerd. Some prefer an exact path, and
+    /// others compare only the matched lengths.
     fn outranks(&self, other: &Self) -> bool {
-        if (self.kind == PathKind::Exact) != (other.kind == PathKind::Exact) {
-            return self.kind == PathKind::Exact;
-        }
         let is_plain = |one: &Self| one.method.is_none() && one.headers.is_empty();
-        let has_same_path = self.kind == other.kind && self.stem == other.stem;
+        let is_as_long = self.kind == PathKind::Exact
+            || (self.kind == PathKind::Prefix && other.kind == PathKind::Prefix && self.stem == other.stem);
         // The empty stem stands for `/`.
-        let is_longer = self.stem.len() > other.stem.len().max(1);
-        other.kind != PathKind::Regex && (is_longer || (has_same_path && is_plain(other) && !is_plain(self)))
+        let is_longer = other.kind == PathKind::Prefix && self.stem.len() > other.stem.len().max(1);
+        is_longer || (is_as_long && is_plain(other) && !is_plain(self))
     }
 
     /// The policy rule for `client`, without the requests that one of `others` could take.

@@ -54,7 +54,8 @@ const CLIENTS: [Condition; 6] = [
         |_| false,
     ),
 ];
-/// A path match, and an expression whose group is the matched part. An exact path wins, then the longest part.
+/// A path match, and an expression whose group is the matched part. The longest part wins, in some versions only
+/// after exact paths.
 const PATHS: [(&str, &str); 7] = [
     ("value: /", "^(/)"),
     ("value: /a", "^(/a)(?:/|$)"),
@@ -132,11 +133,12 @@ impl ModelServer {
         yaml
     }
 
-    fn allows(&self, call: &Call<'_>, paths: &[regex::Regex]) -> bool {
+    fn allows(&self, call: &Call<'_>, paths: &[regex::Regex], prefers_exact: bool) -> bool {
         let is_common = DEFAULTS[self.access].1(call) || self.clients.iter().any(|client| CLIENTS[*client].1(call));
         let ranked = self.routes.iter().filter_map(|(path, extra, client)| {
             let length = paths[*path].captures(call.request.split_once(' ')?.1)?[1].len();
-            EXTRAS[*extra].1(call).then_some(((PATHS[*path].0.contains("Exact"), length, *extra), *client))
+            let is_exact = prefers_exact && PATHS[*path].0.contains("Exact");
+            EXTRAS[*extra].1(call).then_some(((is_exact, length, *extra), *client))
         });
         match ranked.max_by_key(|(rank, _)| *rank) {
             Some((_, client)) => is_common || CLIENTS[client].1(call),
@@ -195,7 +197,12 @@ fn policies_allow_no_more_than_linkerd() {
                     .filter(|one| one.is_for_machines == (at == MACHINE))
                     .find(|one| SELECTORS[one.selector].1(&call) && PORTS[one.port].1 == call.port);
                 let by_default = own.unwrap_or(DEFAULTS[*default]).1(&call);
-                verdicts.push((call, server.map_or(by_default, |server| server.allows(&call, &paths))));
+                verdicts.push((
+                    call,
+                    server.map_or(by_default, |server| {
+                        server.allows(&call, &paths, true) && server.allows(&call, &paths, false)
+                    }),
+                ));
             }
         }
         (convert(&yaml, DEFAULTS[*default].0.parse().ok()), verdicts)

@@ -282,3 +282,31 @@ fn a_server_for_machines_does_not_open_pods() {
     converted.assert_finding("shop/vm, a [[service]] for each of [\"pay.shop\"]");
     assert!(converted.allows(Call { labels, ..CALL }) && !converted.allows(CALL));
 }
+
+#[test]
+fn a_route_does_not_allow_what_another_takes_in_some_version() {
+    let input = |own: &str, other: &str| {
+        [
+            server(),
+            route("own", "pay", own),
+            route("other", "pay", other),
+            authorize("HTTPRoute", "own", WEB),
+        ]
+        .concat()
+    };
+    let http = input("path: {type: Exact, value: /a}", "path: {value: /a}, method: POST");
+    let grpc = input("", "method: {service: a, method: B}")
+        .replace("port: 8080", "port: 8080, proxyProtocol: gRPC")
+        .replace(
+            "policy.linkerd.io/v1\nkind: HTTP",
+            "gateway.networking.k8s.io/v1\nkind: GRPC",
+        )
+        .replace("policy.linkerd.io, kind: HTTP", "gateway.networking.k8s.io, kind: GRPC");
+    for (input, requests) in [(http, ["GET /a", "POST /a"]), (grpc, ["POST /a/C", "POST /a/B/"])] {
+        let converted = convert(&input, ALLOW);
+        assert_eq!(
+            requests.map(|request| converted.allows(Call { request, ..CALL })),
+            [true, false]
+        );
+    }
+}
