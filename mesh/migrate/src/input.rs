@@ -39,13 +39,23 @@ pub(crate) struct Workload<'a> {
     pub(crate) replicas: u64,
 }
 
-/// Labels that change with each rollout or run, so that a selector must not use them.
-const GENERATED_LABELS: [&str; 4] = [
+/// Beginnings of the labels that change with each rollout or run, or that the old mesh injects.
+const GENERATED_LABELS: [&str; 9] = [
     "pod-template-hash",
     "controller-revision-hash",
     "controller-uid",
     "batch.kubernetes.io/controller-uid",
+    "linkerd.io/proxy-",
+    "linkerd.io/workload-ns",
+    "linkerd.io/control-plane-ns",
+    "osm-proxy-uuid",
+    "consul.hashicorp.com/connect-inject-",
 ];
+
+/// Whether pods lose this label when they move, so that a selector must not use it.
+pub(crate) fn is_generated_label(key: &str) -> bool {
+    GENERATED_LABELS.iter().any(|start| key.starts_with(start))
+}
 
 impl<'a> Input<'a> {
     pub(crate) fn new(sources: &'a [Source], options: &'a MigrateOptions) -> Self {
@@ -143,12 +153,15 @@ impl<'a> Workload<'a> {
             | ("", "ReplicationController")
             | ("batch", "Job")
             | ("argoproj.io", "Rollout") => source.spec().get("template").present()?,
+            _ if source.root().peek()["spec"]["template"]["spec"]["containers"].is_array() => {
+                source.spec().get("template")
+            }
             _ => return None,
         };
         let spec = &pod.peek()["spec"];
         let account = spec["serviceAccountName"].as_str().or(spec["serviceAccount"].as_str());
         let mut labels = peek_labels(&pod.peek()["metadata"]["labels"]);
-        labels.retain(|key, _| !GENERATED_LABELS.contains(&key.as_str()));
+        labels.retain(|key, _| !is_generated_label(key));
         Some(Self {
             source,
             namespace: source.namespace(),

@@ -12,13 +12,16 @@ use super::{
 use crate::{
     detect::SourceMesh,
     input::{Input, Workload},
-    names::{LabelMap, selects},
+    names::{LabelMap, MESH_PRINCIPALS, selects},
     options::DefaultPolicy,
-    output::Output,
+    output::{Output, match_labels},
     source::Field,
 };
 
 const ANNOTATION: &str = "config.linkerd.io/default-inbound-policy";
+
+/// A policy must list each port of a range.
+const PORTS_MAX: usize = 256;
 
 /// Whom a policy allows, and the ports that it leaves to Servers.
 #[derive(PartialEq)]
@@ -55,10 +58,21 @@ pub(super) fn convert_defaults(input: &Input<'_>, output: &mut Output, servers: 
     let annotations = namespaces.iter().map(|source| source.annotations());
     let mut annotations = annotations.chain(input.workloads.iter().map(Workload::annotations));
     let has_policies = !servers.is_empty() || annotations.any(|map| map.get(ANNOTATION).is_some());
-    let first = input.find_mention(SourceMesh::Linkerd);
-    let Some(first) = first.filter(|_| has_policies || input.options.default_policy.is_some()) else {
+    let Some(first) = input.find_mention(SourceMesh::Linkerd) else {
         return;
     };
+    for source in &namespaces {
+        require_identity(output, &source.annotations(), source.name(), &LabelMap::new());
+    }
+    for workload in &input.workloads {
+        require_identity(output, &workload.annotations(), workload.namespace, &workload.labels);
+    }
+    if !has_policies && input.options.default_policy.is_none() {
+        return first.root().note(
+            "no default policy is written, so every client is allowed; pass --default-policy with Linkerd's \
+             proxy.defaultInboundPolicy",
+        );
+    }
     for namespace in input.namespaces() {
         let servers: Vec<_> = servers
             .iter()
@@ -80,6 +94,43 @@ pub(super) fn convert_defaults(input: &Input<'_>, output: &mut Output, servers: 
             });
         convert_namespace(input, output, &origin, namespace, policy, &servers);
     }
+}
+
+fn require_identity(output: &mut Output, annotations: &Field<'_>, namespace: &str, selector: &LabelMap) {
+    let Some(field) = annotations
+        .get("config.linkerd.io/proxy-require-identity-inbound-ports")
+        .nonzero()
+    else {
+        return;
+    };
+    let Some(ports) = field.text().and_then(parse_ports) else {
+        return output.withhold(&field, &format!("is not a list of up to {PORTS_MAX} ports; correct it"));
+    };
+    field.note("also applies to ports with a Server, and to other pods with these labels");
+    let rule =
+        json!({"from": [{"source": {"notPrincipals": [MESH_PRINCIPALS]}}], "to": [{"operation": {"ports": ports}}]});
+    let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": [rule]});
+    output.add(
+        &field,
+        "AuthorizationPolicy",
+        namespace,
+        &format!("{}-identity", field.source.name()),
+        spec,
+    );
+}
+
+/// Parses a list such as `80,8080-8082`.
+fn parse_ports(list: &str) -> Option<Vec<String>> {
+    let mut ports = Vec::new();
+    for item in list.split(',') {
+        let (first, last) = item.split_once('-').unwrap_or((item, item));
+        let range = first.trim().parse::<u16>().ok()?..=last.trim().parse().ok()?;
+        if range.is_empty() || ports.len() + range.len() > PORTS_MAX {
+            return None;
+        }
+        ports.extend(range.map(|port| port.to_string()));
+    }
+    Some(ports)
 }
 
 /// Writes a policy for the namespace, then for each Server and workload whose pods may be allowed more. Each policy

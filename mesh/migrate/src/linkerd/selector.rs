@@ -1,6 +1,7 @@
 //! Kubernetes label selectors with expressions. Deterministic, no I/O.
 
 use crate::{
+    input::is_generated_label,
     names::{LabelMap, selects},
     source::Field,
 };
@@ -23,6 +24,16 @@ impl<'a> LabelSelector<'a> {
                 item.get("operator").error("is not In, NotIn, Exists or DoesNotExist");
             }
             expressions.push((item.get("key").required().text()?, operator, item.get("values").texts()));
+        }
+        let mut keys = labels
+            .keys()
+            .map(String::as_str)
+            .chain(expressions.iter().map(|(key, ..)| *key));
+        if let Some(key) = keys.find(|key| field.source.kind() == "Server" && is_generated_label(key)) {
+            field.error(format!(
+                "uses {key}, which pods lose when they move, so the port is closed in the whole namespace; use a \
+                 label of your own"
+            ));
         }
         field.is_clean().then_some(Self { labels, expressions })
     }

@@ -1,7 +1,7 @@
 use super::{GATEWAY_GROUP, POLICY_GROUP};
 use crate::{
     DefaultPolicy, MigrateOptions,
-    testing::{CALL, Call, convert, convert_with, object, pay_deployment, pay_service, yaml},
+    testing::{CALL, Call, convert, convert_with, deployment, object, pay_deployment, pay_service, yaml},
 };
 
 const ALLOW: Option<DefaultPolicy> = Some(DefaultPolicy::Allow);
@@ -309,4 +309,24 @@ fn a_route_does_not_allow_what_another_takes_in_some_version() {
             [true, false]
         );
     }
+}
+
+#[test]
+fn restrictions_in_pod_metadata_survive_the_move() {
+    let annotated = |text: &str| deployment("pay", "pay", &format!("annotations: {{config.linkerd.io/{text}}}"));
+    for (input, allows_meshed) in [
+        (annotated("proxy-require-identity-inbound-ports: '1, 8079-8081'"), true),
+        (
+            annotated("default-inbound-policy: deny").replace("Deployment", "CloneSet"),
+            false,
+        ),
+        (server().replace("app:", "linkerd.io/proxy-deployment:"), false),
+    ] {
+        let converted = convert(&input, ALLOW);
+        assert_eq!(
+            [CALL, Call { from: "", ..CALL }].map(|call| converted.allows(call)),
+            [allows_meshed, false]
+        );
+    }
+    convert(&annotated("proxy-log-level: warn"), None).assert_finding("pass --default-policy");
 }
