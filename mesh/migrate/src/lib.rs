@@ -50,12 +50,12 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
         .collect();
     let (input, mut output) = (Input::new(&sources, options), Output::default());
     reject_unrecognized(&input, &mut output);
-    reject_redefinitions(&input, &mut output);
     app_mesh::convert(&input, &mut output);
     consul::convert(&input, &mut output);
     smi::convert(&input, &mut output);
     linkerd::convert(&input, &mut output);
     cilium::convert(&input, &mut output);
+    reject_redefinitions(&input, &mut output);
     istio::report(&input);
     annotations::report(&input);
     Migration {
@@ -64,11 +64,13 @@ pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migr
     }
 }
 
-/// A cluster has only one version of an object. Converting two would add up what they allow.
+/// A cluster has only one version of an object. Converting two would add up what they allow. Runs after the
+/// converters, which tell whose a Gateway API route is.
 fn reject_redefinitions(input: &Input<'_>, output: &mut Output) {
     let mut seen = BTreeMap::new();
     for source in input.sources {
-        if source.mesh().is_none_or(|mesh| mesh == SourceMesh::Istio) || source.group().is_empty() {
+        let is_rule = SourceMesh::from_key(source.group()).is_some() || source.group() == "gateway.networking.k8s.io";
+        if source.mesh().is_none_or(|mesh| mesh == SourceMesh::Istio) || !is_rule {
             continue;
         }
         let key = (source.group(), source.kind(), source.namespace(), source.name());

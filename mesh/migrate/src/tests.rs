@@ -19,7 +19,14 @@ fn an_unread_field_is_an_error_with_its_line() {
 
 #[test]
 fn nothing_is_printed_if_no_safe_policy_exists() {
+    let route = object(
+        "gateway.networking.k8s.io",
+        "HTTPRoute",
+        "a",
+        "parentRefs: [{group: policy.linkerd.io, kind: Server, name: pay}]",
+    );
     for (more, finding) in [
+        (route.replace("}]", "}], rules: [{}]") + &route, "defined twice"),
         (server("pay", "accessPolicy: audit"), "defined twice"),
         (server("db", "").replace("linkerd", "linkred"), "not recognized"),
         ("---\n[{Kind: service-intentions}]".to_owned(), "is an array"),
