@@ -10,7 +10,7 @@ use crate::{
 };
 
 pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
-    let mut policies = Vec::new();
+    let mut policies = input.of_kind("networking.k8s.io", "NetworkPolicy");
     for source in input.of_mesh(SourceMesh::Cilium) {
         if source.kind().ends_with("NetworkPolicy") {
             source.root().error(
@@ -47,7 +47,10 @@ fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>
         .any(|policy| policy.kind().contains("Clusterwide") || policy.namespace() == namespace);
     let is_global = global.boolean() == Some(true);
     if is_global && is_guarded {
-        global.error("stays local, because a network policy may restrict its traffic between clusters");
+        global.error(
+            "stays local, because a network policy may restrict its traffic between clusters; write an \
+             AuthorizationPolicy, then leave the network policy out of the input",
+        );
     }
     if !is_global || is_guarded {
         return output.merge(

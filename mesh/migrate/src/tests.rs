@@ -43,12 +43,14 @@ fn nothing_is_printed_if_no_safe_policy_exists() {
 #[test]
 fn a_global_service_is_exported_only_if_it_is_shared_and_unguarded() {
     let guard = object("cilium.io", "CiliumNetworkPolicy", "pay", "");
+    let standard = object("networking.k8s.io", "NetworkPolicy", "pay", "");
     for (annotation, more, kinds) in [
         ("", "", "FailoverPolicy ServiceExport"),
         ("service.cilium.io/affinity: local", "", "ServiceExport"),
         ("service.cilium.io/shared: 'false'", "", "FailoverPolicy"),
         ("io.cilium/shared-service: maybe", "", "FailoverPolicy"),
         ("", guard.as_str(), "FailoverPolicy"),
+        ("", standard.as_str(), "FailoverPolicy"),
     ] {
         let service = pay_service(&format!(
             "annotations: {{service.cilium.io/global: 'true', {annotation}}}"

@@ -10,7 +10,8 @@ use crate::{
     yaml::to_yaml_string,
 };
 
-const CORE_RESOURCES: &str = "namespaces services deployments statefulsets daemonsets cronjobs jobs replicasets pods";
+const CORE_RESOURCES: &str = "namespaces services deployments statefulsets daemonsets cronjobs jobs replicasets pods \
+                              networkpolicies.networking.k8s.io";
 
 /// What these kinds own is described by their templates.
 const OWNER_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job", "ReplicaSet"];
