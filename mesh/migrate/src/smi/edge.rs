@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::read_account;
 use crate::{
-    input::Input,
+    input::{Input, Service, peek_items},
     names::{AccountRef, LabelMap, MESH_PRINCIPALS, ServiceRef},
     output::{Output, non_empty},
     source::Field,
@@ -73,10 +73,14 @@ pub(super) fn convert_ingress_backend(input: &Input<'_>, output: &mut Output, sp
             .get("skipClientCertValidation")
             .note_if_nonzero("is left out: callers are always verified");
         let source = json!({"ipBlocks": non_empty(ranges.clone()), "principals": non_empty(principals)});
-        let ports = Vec::from_iter(port.get("number").required().port().map(|number| number.to_string()));
+        let number = port.get("number").required().port();
+        let ports = Vec::from_iter(number.map(|number| number.to_string()));
         let rule = json!({"from": [{"source": source}], "to": [{"operation": {"ports": ports}}]});
         let service = input.service(&ServiceRef::new(namespace, name.text().unwrap_or_default()));
         match service.filter(|service| !service.selector.is_empty()) {
+            Some(service) if !number.is_some_and(|number| targets_port(input, service, number)) => port.error(
+                "is not a targetPort of the Service, so OSM ignores it; correct it, or add the Service's workloads",
+            ),
             Some(service) => policies.push((&service.selector, rule)),
             None => name.error("is not a Service with a selector in the input; add it"),
         }
@@ -84,4 +88,17 @@ pub(super) fn convert_ingress_backend(input: &Input<'_>, output: &mut Output, sp
     for (selector, rule) in policies.into_iter().filter(|_| spec.is_clean()) {
         output.allow(spec, namespace, spec.source.name(), selector, vec![rule]);
     }
+}
+
+fn targets_port(input: &Input<'_>, service: &Service<'_>, number: u16) -> bool {
+    let workloads = input.select_workloads(&service.id.namespace, &service.selector);
+    peek_items(&service.source.spec().peek()["ports"]).iter().any(|port| {
+        let target = port.get("targetPort").unwrap_or(&port["port"]);
+        let is_named = |name| {
+            workloads
+                .iter()
+                .any(|workload| workload.named_ports(name).contains(&number))
+        };
+        *target == number || target.as_str().is_some_and(is_named)
+    })
 }

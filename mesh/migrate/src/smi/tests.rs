@@ -81,6 +81,7 @@ fn an_ingress_backend_admits_only_its_sources() {
                 ..CALL
             })
     );
+    assert!(!convert_osm("IngressBackend", &spec.replace("8080", "80"), "").allows(Call { port: 80, ..CALL }));
     assert!(!convert_osm("IngressBackend", &spec.replace("IPRange", "Service"), "").allows(CALL));
 }
 
