@@ -14,6 +14,7 @@ from differential.kubernetes.scenarios import (
     guardrails,
     headless,
     membership,
+    migration,
     new_routes,
     operations,
     personal_data,
@@ -46,6 +47,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
     "affinity": routing.keep_affinity,
     "large-objects": routing.exceed_limits,
     "udp": routing.send_datagrams,
+    "migrate": migration.read_cluster,
     "viewer": operations.act_as_viewer,
     "invalid-rule": admission.apply_rules,
 }
