@@ -116,7 +116,7 @@ fn report_object(source: &Source) {
         return source
             .root()
             .get("kind")
-            .error(format!("is not supported; {alternative}"));
+            .error(format!("{} is not supported; {alternative}", source.kind()));
     }
     if object["metadata"].is_object() {
         object["metadata"]["namespace"] = source.namespace().into();

@@ -87,7 +87,7 @@ fn istio_gets_a_report_and_no_objects() {
         ),
         (
             object("extensions.istio.io", "WasmPlugin", "pay", ""),
-            "error: kind: is not supported",
+            "error: kind: WasmPlugin is not supported",
         ),
         (config, "error: data.mesh.outboundTrafficPolicy"),
         (
