@@ -38,7 +38,9 @@ impl ApiError {
     }
 
     pub(super) fn registry_unreachable() -> Self {
-        Self::Unavailable("the registry did not respond; retry, and check `isthmus status`".to_owned())
+        Self::Unavailable(
+            "the registry is unreachable or refuses this proxy's certificate; see the proxy's log".to_owned(),
+        )
     }
 
     pub(super) fn status(&self) -> StatusCode {
