@@ -4,7 +4,7 @@ import argparse
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
-from differential.consul_api import behavior, figures, programs
+from differential.consul_api import behavior, figures, programs, reference
 from differential.consul_api.lab import Lab
 from differential.mesh import Mesh, SetupError
 
@@ -24,6 +24,7 @@ GROUPS = {
         "declared": behavior.check_declared_service,
     },
     "spring": {"spring": programs.check_spring},
+    "reference": {"reference": reference.check_reference},
     "figures": {
         "latency": figures.measure_latency,
         "watchers": figures.measure_watchers,
