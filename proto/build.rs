@@ -1,7 +1,9 @@
 //! Compiles the protobuf files in pure Rust: no protoc needed.
 
-use std::{env, error::Error, fs, path::Path};
+use std::{collections::BTreeSet, env, error::Error, fs, path::Path};
 
+#[path = "build/default_methods.rs"]
+mod default_methods;
 #[path = "build/samples.rs"]
 mod samples;
 
@@ -67,7 +69,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for file in FILES {
         println!("cargo:rerun-if-changed={}", Path::new(file).display());
     }
-    println!("cargo:rerun-if-changed=build/samples.rs");
+    println!("cargo:rerun-if-changed=build");
     let files = protox::compile(FILES, ["."])?;
     let mut methods = Vec::new();
     for file in &files.file {
@@ -87,10 +89,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     config.extern_path(".isthmus.admin.v1.TenantRow", "crate::admin::v1::TenantRow");
     configure_json(&mut config);
     let has_grpc = env::var_os("CARGO_FEATURE_GRPC").is_some();
+    let packages: BTreeSet<_> = files.file.iter().map(|file| file.package().to_owned()).collect();
     tonic_prost_build::configure()
         .build_client(has_grpc)
         .build_server(has_grpc)
         .codec_path("crate::codec::Codec")
         .compile_fds_with_config(files, config)?;
+    for package in packages {
+        let path = Path::new(&out_dir).join(format!("{package}.rs"));
+        fs::write(&path, default_methods::add(&fs::read_to_string(&path)?))?;
+    }
     Ok(())
 }

@@ -2,6 +2,9 @@
 //!
 //! The code is generated from this crate's `.proto` files, whose comments are the reference. The parsed and validated
 //! types are in `mesh::model`.
+//!
+//! Later releases add fields, variants and methods. Build messages with `..Default::default()`, and match with a `_`
+//! arm. A method that a server leaves out returns `UNIMPLEMENTED`.
 
 #[cfg(feature = "grpc")]
 mod codec;
@@ -69,4 +72,24 @@ pub mod samples {
     }
 
     include!(concat!(env!("OUT_DIR"), "/samples.rs"));
+}
+
+#[cfg(all(test, feature = "grpc"))]
+mod tests {
+    use std::task::{Context, Poll, Waker};
+
+    use crate::admin::v1::{SnapshotChunk, admin_server::Admin};
+
+    struct OlderServer;
+
+    impl Admin for OlderServer {
+        type SaveSnapshotStream = tonic::Streaming<SnapshotChunk>;
+    }
+
+    #[test]
+    fn method_that_a_server_leaves_out_is_unimplemented() {
+        let mut call = OlderServer.list_trust_domains(tonic::Request::new(Default::default()));
+        let response = call.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(matches!(response, Poll::Ready(Err(status)) if status.code() == tonic::Code::Unimplemented));
+    }
 }
