@@ -440,7 +440,16 @@ mod tests {
         let mut helm = Command::new("helm");
         helm.args(["template", "isthmus", CHART, "--namespace", NAMESPACE]);
         helm.args(["--kube-version=1.33.0", "--set=region=eu"]);
-        let absent = ["cni", "ingress", "sidecar", "networkPolicy", "rbac", "nodeSelector"];
+        let absent = [
+            "cni",
+            "ingress",
+            "sidecar",
+            "networkPolicy",
+            "rbac",
+            "nodeSelector",
+            "signer",
+            "certificates",
+        ];
         helm.args(absent.map(|key| format!("--set={key}=null")));
         let output = helm.output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -458,6 +467,11 @@ mod tests {
             (ChartValues::highly_available(), &[], &["--values", &ha]),
             (ChartValues::default(), &NODE_PORTS, &[]),
             (ChartValues::default(), &HARDENED, &[]),
+            (
+                ChartValues::default(),
+                &["certificates.publishWait=1m", "signer.vault.address=https://vault"],
+                &[],
+            ),
             (
                 ChartValues::default(),
                 &["cni.enabled=true", "ingress.enabled=true"],

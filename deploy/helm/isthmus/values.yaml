@@ -33,6 +33,12 @@ registry:
   resources:
     requests: {cpu: 100m, memory: 128Mi}
 
+# The registry's certificates.lifetime, rotation.publish_wait and rotation.withdraw_wait, such as 1h. Empty keeps the default.
+certificates:
+  lifetime: ""
+  publishWait: ""
+  withdrawWait: ""
+
 # An external CA that signs and renews the region's issuing certificate. Set certManager.issuer or vault.address.
 signer:
   lifetime: 8760h

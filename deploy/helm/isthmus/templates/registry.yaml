@@ -5,6 +5,9 @@
 {{- fail "federation.service.nodePort needs type NodePort or LoadBalancer; set it to 0 or change the type" }}
 {{- end }}
 {{- if .Values.signer }}
+{{- if not (and .Values.signer.certManager .Values.signer.vault) }}
+{{- fail "the defaults of signer are missing; upgrade with --reset-then-reuse-values instead of --reuse-values" }}
+{{- end }}
 {{- if and .Values.signer.certManager.issuer .Values.signer.vault.address }}
 {{- fail "signer.certManager.issuer and signer.vault.address are both set; choose one" }}
 {{- end }}
@@ -147,6 +150,17 @@ spec:
 {{- end }}
             # Kubernetes does not limit the Services that select a pod.
             - --set=limits.workload_services=256
+{{- if .Values.certificates }}
+{{- if .Values.certificates.lifetime }}
+            - {{ printf "--set=certificates.lifetime=%s" .Values.certificates.lifetime | quote }}
+{{- end }}
+{{- if .Values.certificates.publishWait }}
+            - {{ printf "--set=rotation.publish_wait=%s" .Values.certificates.publishWait | quote }}
+{{- end }}
+{{- if .Values.certificates.withdrawWait }}
+            - {{ printf "--set=rotation.withdraw_wait=%s" .Values.certificates.withdrawWait | quote }}
+{{- end }}
+{{- end }}
 {{- if .Values.signer }}
 {{- if .Values.signer.certManager.issuer }}
             - {{ printf "--set=signer.lifetime=%s" .Values.signer.lifetime | quote }}
