@@ -41,6 +41,10 @@ def check_loosening(shop: Shop) -> None:
     ]
     mesh = shop.mesh
     mesh.apply("eu", loosening)
+    unmarked = build_guardrails()
+    mesh.apply("eu", unmarked)
+    unmarked[0]["metadata"]["annotations"] = {}
+    expect_text(mesh.apply("eu", unmarked), "no longer mark a guardrail")
     expect_text(mesh.apply("eu", build_guardrails()), "overrides EgressPolicy shop/loose")
     expect_text(mesh.apply("eu", loosening), "is overridden by the guardrail PeerAuthentication isthmus-system/base")
     wait_until("the guardrails are enforced", lambda: fetch_statuses(shop) == ENFORCED)

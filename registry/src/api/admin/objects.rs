@@ -80,6 +80,7 @@ impl AdminHandler {
             legacy_gaps::legacy_proxy_warning(parts).as_deref(),
         );
         self.warn_about_older_proxies(&preview, &mut steps);
+        preview.warn_about_lifted_guardrails(&mut steps);
         let is_refused = steps.iter().any(|step| step.outcome.change == "refused");
         // First, because the request may also have a Gateway of the Gateway API with that ID.
         let replaced = list_replaced_gateways(&state, &steps).into_iter();

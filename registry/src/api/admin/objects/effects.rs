@@ -33,6 +33,19 @@ impl ChangePreview {
         self
     }
 
+    /// Applying an older copy of a guardrail's file turns it into an ordinary policy.
+    pub(super) fn warn_about_lifted_guardrails(&self, steps: &mut [ApplyStep]) {
+        for step in steps {
+            let Some(object) = &step.object else { continue };
+            let is_guardrail = |view: &View| view.object(&object.id).is_some_and(|it| it.guardrail().is_some());
+            if is_guardrail(&self.before) && !is_guardrail(&self.after) {
+                let text =
+                    "no longer mark a guardrail, so namespaces can override it; to keep it, add isthmus.dev/guardrail";
+                step.warn("metadata.annotations", text);
+            }
+        }
+    }
+
     /// `view` may lag behind `state`, so objects and the services that they reference are refreshed from `state`.
     pub(super) fn new(region: &RegionId, view: &View, state: &CatalogState, steps: &[ApplyStep]) -> Self {
         let update = |upserts, removed| CatalogUpdate {
