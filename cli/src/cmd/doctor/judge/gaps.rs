@@ -10,12 +10,12 @@ pub(super) fn check_unenforced_rules(case: &DiagnosisContext<'_>, findings: &mut
     for gap in case.reports.iter().flat_map(|report| &report.facts.enforcement_gaps) {
         gaps.entry((gap.protects, &gap.what)).or_default().insert(&gap.who);
     }
-    let next = format!("upgrade it to {}", case.inputs.version);
+    let next = "upgrade it to the release that the registry runs";
     for ((protects, what), who) in gaps.into_iter().rev() {
         let seen = format!("{}: runs an older release, and {what}", abbreviate_names(&who));
         match protects {
-            true => findings.add_fault("policy-not-enforced", &seen, &next),
-            false => findings.add_warning("rule-not-applied", &seen, &next),
+            true => findings.add_fault("policy-not-enforced", &seen, next),
+            false => findings.add_warning("rule-not-applied", &seen, next),
         }
     }
 }

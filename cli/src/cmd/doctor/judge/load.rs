@@ -145,7 +145,7 @@ pub(super) fn check_catalog(case: &DiagnosisContext<'_>, findings: &mut DoctorCh
         findings.add_fault("no-endpoint", &text, next);
     }
     for seen in &facts.stalled {
-        let next = "apply what is missing, or undo the change with isthmus rollback KIND NAME";
+        let next = "correct the object or apply what it needs, or undo the change with isthmus rollback KIND NAME";
         findings.add_warning("rule-stalled", seen, next);
     }
     if !facts.overruled.is_empty() {
