@@ -25,13 +25,14 @@ use mesh::{
 };
 use proto::{
     admin::v1::{
-        ListEndpointsRequest, ListObjectsRequest, ObjectRow, ReadOptions, ServiceRow, TrafficRequest, TrustDomainStatus,
+        ListEndpointsRequest, ListObjectsRequest, ObjectRow, ReadOptions, ServiceRow, StatusRequest, TrafficRequest,
+        TrustDomainStatus,
     },
     registry::v1::Endpoint,
 };
 
 use super::{
-    CommandContext,
+    CommandContext, doctor,
     drill::none_if_unimplemented,
     objects::{build_catalog_view, config_object_from_row, parse_listed_object_spec},
     services,
@@ -47,6 +48,8 @@ use crate::{
 /// Pause between the per-service calls that a registry older than 0.3.0 needs. Uses half of its default limit of 1,000
 /// calls a second.
 const CALL_INTERVAL: Duration = Duration::from_millis(2);
+/// The first feature level whose registry reports the proxies that ignore guardrails.
+const GUARDRAILS_LEVEL: u32 = 10;
 
 pub(super) async fn run(context: &CommandContext, command: AccessCommand) -> CliResult {
     match command {
@@ -119,7 +122,21 @@ async fn fetch_access_report(context: &CommandContext, last: Duration) -> CliRes
     let mut report = report::build_access_report(&view, &changed, &listed, &traffic, clock::wall());
     report.personal_data = personal_data::list_tagged_services(&view, &objects.objects, &listed);
     trust_domains::add_to_services(&mut report.services, &fetch_trust_domains(&client).await?);
+    if !report.guardrails.is_empty() {
+        report.not_enforced = Box::pin(fetch_enforcement_gaps(context, &client)).await?;
+    }
     Ok((report, view))
+}
+
+/// Names the proxies that ignore policies.
+async fn fetch_enforcement_gaps(context: &CommandContext, client: &RegistryAdminClient) -> CliResult<Vec<String>> {
+    let read = client.read_options();
+    if rpc!(client.get_status(StatusRequest { read })).await?.level < GUARDRAILS_LEVEL {
+        return Ok(vec![
+            "the registry predates guardrails, and so may the proxies; upgrade them".to_owned(),
+        ]);
+    }
+    doctor::list_unenforced_policies(context).await
 }
 
 /// An older registry has no foreign trust domains, or does not list them for a tenant's operator.

@@ -8,6 +8,8 @@ mod judge;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+
 use proto::admin::v1::Certificate;
 use serde::Serialize;
 
@@ -28,6 +30,25 @@ pub(crate) struct DoctorResults {
     pub(crate) findings: Vec<DoctorFinding>,
     /// Each certificate, with the ID of the node that reported it.
     pub(crate) certificates: Vec<(u64, Certificate)>,
+}
+
+/// Describes each proxy that ignores a policy, and each node whose proxies could not be checked.
+pub(crate) async fn list_unenforced_policies(context: &CommandContext) -> CliResult<Vec<String>> {
+    let global = context.resolved_options().await?;
+    let (_, identity) = gather::load_own_credentials(&global);
+    let mut lines = BTreeSet::new();
+    for probe in gather::probe_region(&global, identity.as_ref()).await? {
+        if let Some(facts) = probe.facts() {
+            let gaps = facts.enforcement_gaps.iter().filter(|gap| gap.protects);
+            lines.extend(gaps.map(|gap| format!("{} {}", gap.who, gap.what)));
+        } else {
+            let node = &probe.address;
+            lines.insert(format!(
+                "unknown for the proxies of node {node}; a region's operator can run `isthmus doctor`"
+            ));
+        }
+    }
+    Ok(lines.into_iter().collect())
 }
 
 pub(crate) async fn diagnose_region(context: &CommandContext) -> CliResult<DoctorResults> {

@@ -61,6 +61,7 @@ def check_older_proxy(shop: Shop, previous: Path) -> None:
     mesh.isthmus = current
     expect_text(mesh.apply("eu", build_guardrails()), "earlier releases: proxy/eu-old;")
     expect_text(shop.run_failing("eu", "doctor"), "lets namespaces override the guardrail")
+    expect_text(" ".join(shop.report("eu")["not_enforced"]), "proxy/eu-old")
 
 
 def grant_exception(shop: Shop, tunnel: http.client.HTTPConnection) -> int:

@@ -56,6 +56,8 @@ pub(super) struct AccessReport {
     /// Access policies that select no running workload. A mistyped selector leaves its service unprotected.
     pub(super) without_effect: Vec<String>,
     pub(super) guardrails: Vec<GuardrailReport>,
+    /// The processes that ignore policies. Checked only if there are guardrails.
+    pub(super) not_enforced: Vec<String>,
     pub(super) personal_data: Vec<PersonalDataReport>,
 }
 
@@ -63,10 +65,15 @@ impl AccessReport {
     /// The sections that appear only if they have rows, with their titles.
     pub(super) fn build_optional_tables(&self) -> Vec<(&'static str, TextTable)> {
         let [guardrails, exceptions] = guardrails::build_tables(&self.guardrails);
+        let mut not_enforced = TextTable::new("NOT ENFORCED");
+        for gap in &self.not_enforced {
+            not_enforced.add_row(&[gap]);
+        }
         let tables = [
             ("Foreign trust domains", trust_domains::build_table(&self.services)),
             ("Guardrails", guardrails),
             ("Guardrail exceptions", exceptions),
+            ("Not enforced", not_enforced),
             ("Personal data", personal_data::build_table(&self.personal_data)),
         ];
         tables.into_iter().filter(|(_, it)| !it.rows().is_empty()).collect()
@@ -206,7 +213,7 @@ pub(super) fn build_access_report(
         unanswered: traffic.unanswered.clone(),
         without_effect: list_unused_policies(view, &used),
         guardrails: guardrails::list_guardrails(view),
-        personal_data: Vec::new(),
+        ..AccessReport::default()
     }
 }
 

@@ -87,13 +87,16 @@ pub(super) enum NodeProbeOutcome {
     Open,
 }
 
-pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<DoctorInputs> {
+/// Probes the configured addresses, and the other nodes that they list.
+pub(super) async fn probe_region(
+    global: &GlobalOptions,
+    identity: Option<&LocalIdentity>,
+) -> CliResult<Vec<NodeProbe>> {
     let given = find_registry_addresses(&global.registry, &global.credentials)?;
     let fallbacks = load_fallback_addresses(&global.registry, &global.credentials, &given);
-    let (credentials, identity) = load_own_credentials(global);
     let ask = async |addresses: Vec<String>| {
         let addresses = addresses.into_iter().map(|address| (None, address));
-        probe_all_nodes(addresses, identity.as_ref(), global).await
+        probe_all_nodes(addresses, identity, global).await
     };
     let mut probes = ask(given).await;
     if probes.iter().all(|probe| probe.facts().is_none()) {
@@ -106,9 +109,15 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
     };
     let others = list_member_nodes(&probes).filter(|node| !is_probed(node));
     let others: BTreeSet<_> = others.map(|node| (Some(node.id), node.api_address.clone())).collect();
-    let more = probe_all_nodes(others.into_iter(), identity.as_ref(), global).await;
+    let more = probe_all_nodes(others.into_iter(), identity, global).await;
     probes.extend(more);
     assign_node_ids(&mut probes);
+    Ok(probes)
+}
+
+pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<DoctorInputs> {
+    let (credentials, identity) = load_own_credentials(global);
+    let probes = probe_region(global, identity.as_ref()).await?;
     let mut inputs = DoctorInputs {
         now: clock::wall(),
         version: env!("CARGO_PKG_VERSION"),
@@ -177,7 +186,7 @@ fn assign_node_ids(probes: &mut [NodeProbe]) {
     }
 }
 
-fn load_own_credentials(global: &GlobalOptions) -> (CredentialStatus, Option<LocalIdentity>) {
+pub(super) fn load_own_credentials(global: &GlobalOptions) -> (CredentialStatus, Option<LocalIdentity>) {
     let missing = |text| (CredentialStatus::Missing(text), None);
     let dir = global.credentials.display();
     let svid = match Svid::load(&global.credentials) {
