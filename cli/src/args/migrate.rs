@@ -47,6 +47,9 @@ pub(crate) struct MigrateArgs {
     /// A path or header value to allow in place of a regular expression of Linkerd or SMI that matches it; repeatable
     #[arg(long = "regex", value_name = "REGEX=VALUE", value_parser = parse_mapping::<String>)]
     pub(crate) regex_values: Vec<(String, String)>,
+    /// The value of a parameter or import in CloudFormation templates; repeatable
+    #[arg(long = "parameter", value_name = "NAME=VALUE", value_parser = parse_parameter)]
+    pub(crate) parameters: Vec<(String, String)>,
 }
 
 fn parse_network(text: &str) -> Result<String, &'static str> {
@@ -56,6 +59,12 @@ fn parse_network(text: &str) -> Result<String, &'static str> {
 fn parse_mapping<T: FromStr<Err: Display>>(text: &str) -> Result<(String, T), String> {
     let (name, value) = text.rsplit_once('=').ok_or("write NAME=VALUE")?;
     Ok((name.to_owned(), value.parse::<T>().map_err(|error| error.to_string())?))
+}
+
+/// Unlike in the other mappings, the value may contain `=`.
+fn parse_parameter(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 fn parse_peer(text: &str) -> Result<(String, String), String> {

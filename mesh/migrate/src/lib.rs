@@ -44,9 +44,10 @@ use self::{
 #[must_use]
 pub fn migrate(documents: Vec<SourceDocument>, options: &MigrateOptions) -> Migration {
     let namespace = options.namespace.as_deref().unwrap_or("default");
-    let documents = documents.into_iter().enumerate();
+    let values = cloud_formation::resolve_templates(documents.iter().map(|it| &it.document), &options.parameters);
+    let documents = documents.into_iter().zip(values).enumerate();
     let sources: Vec<_> = documents
-        .map(|(index, document)| Source::new(index, document, namespace))
+        .map(|(index, (document, value))| Source::new(index, document, value, namespace))
         .collect();
     let (input, mut output) = (Input::new(&sources, options), Output::default());
     reject_unrecognized(&input, &mut output);

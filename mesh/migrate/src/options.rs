@@ -23,6 +23,8 @@ pub struct MigrateOptions {
     pub regions: BTreeMap<String, String>,
     /// Regular expressions that no policy can express, each with a value to allow in its place.
     pub regex_values: Vec<(String, String)>,
+    /// The values of CloudFormation's parameters, attributes and imports.
+    pub parameters: BTreeMap<String, String>,
 }
 
 /// What the old mesh does with a request that no policy covers.

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 pub(crate) use self::field::Field;
 use crate::{
-    cloud_formation::resolve_references,
     detect::SourceMesh,
     report::{MigrationFinding, Severity, SourceReport},
 };
@@ -41,8 +40,8 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    pub(crate) fn new(index: usize, origin: SourceDocument, default_namespace: &str) -> Self {
-        let value = Box::new(resolve_references(origin.document.value()));
+    pub(crate) fn new(index: usize, origin: SourceDocument, value: Value, default_namespace: &str) -> Self {
+        let value = Box::new(value);
         Self {
             index,
             mesh: Cell::new(SourceMesh::detect(&value)),

@@ -77,6 +77,7 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
         accounts: args.accounts.into_iter().collect(),
         regions: args.peers.into_iter().collect(),
         regex_values: args.regex_values,
+        parameters: args.parameters.into_iter().collect(),
     };
     let migration = mesh_migrate::migrate(input.documents, &options);
     if migration.sources.is_empty() {

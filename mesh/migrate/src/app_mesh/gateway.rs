@@ -135,6 +135,9 @@ fn read_route(resources: &MeshResources<'_>, services: &VirtualServices, spec: &
     let (target, rewrite) = (route.get("action").get("target"), route.get("action").get("rewrite"));
     let (conditions, port) = (read_http_match(&route.get("match")), target.get("port").port());
     let paths = read_paths(&route, &conditions["uri"]);
+    if rewrite.peek().to_string().contains("${") {
+        rewrite.error("has a parameter without a value; pass --parameter");
+    }
     let keeps_host = rewrite.get("hostname").get("defaultTargetHostname").text() == Some("DISABLED");
     let service = services.get(&resources.follow(&target.get("virtualService"), "virtualService")?.index)?;
     let Some(id) = service

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::{
-    cloud_formation::TYPE_PREFIX,
+    cloud_formation::{TYPE_PREFIX, UNRESOLVED_KEY},
     detect::{APP_MESH_KINDS, SourceMesh},
     input::Input,
     output::Output,
@@ -46,7 +46,17 @@ fn find_kind(name: &str) -> Option<&'static str> {
 impl<'a> MeshResources<'a> {
     pub(super) fn read(input: &Input<'a>, output: &mut Output) -> Self {
         let (mut all, mut seen) = (Vec::new(), BTreeMap::new());
-        for (kind, name, body) in input.of_mesh(SourceMesh::AppMesh).into_iter().flat_map(list_resources) {
+        let mut sources = input.of_mesh(SourceMesh::AppMesh);
+        for function in sources
+            .iter()
+            .flat_map(|it| find_unresolved(it.root().get("Resources")))
+            .collect::<Vec<_>>()
+        {
+            output.withhold(&function, function.peek()[UNRESOLVED_KEY].as_str().unwrap_or_default());
+            // Other errors would only follow from this one.
+            sources.drain(..).for_each(|source| source.root().ignore());
+        }
+        for (kind, name, body) in sources.into_iter().flat_map(list_resources) {
             let (spec, namespace) = (body.get("spec"), body.source.namespace());
             body.ignore_keys(&["meshName", "meshOwner", "tags", "clientToken", "metadata", "status"]);
             spec.ignore_keys(&["meshName", "meshRef", "meshOwner"]);
@@ -116,6 +126,20 @@ impl<'a> MeshResources<'a> {
     }
 }
 
+/// The functions of a template that have no value.
+fn find_unresolved(field: Field<'_>) -> Vec<Field<'_>> {
+    match field.peek() {
+        Value::Object(fields) if fields.contains_key(UNRESOLVED_KEY) => vec![field],
+        Value::Object(_) => field
+            .entries()
+            .into_iter()
+            .flat_map(|(_, it)| find_unresolved(it))
+            .collect(),
+        Value::Array(_) => field.items().into_iter().flat_map(find_unresolved).collect(),
+        _ => Vec::new(),
+    }
+}
+
 /// The kind, name and body of each resource in a document.
 fn list_resources(source: &Source) -> Vec<(&'static str, String, Field<'_>)> {
     let root = source.root();
@@ -146,6 +170,8 @@ fn list_template_resources<'a>(root: &Field<'a>) -> Vec<(&'static str, String, F
             section.ignore();
         }
     }
+    root.get("Parameters")
+        .note_if_nonzero("have their defaults, unless --parameter gives what the stack was deployed with");
     let mut resources = Vec::new();
     for (id, resource) in root.get("Resources").entries() {
         let kind = resource.peek()["Type"]
@@ -155,11 +181,14 @@ fn list_template_resources<'a>(root: &Field<'a>) -> Vec<(&'static str, String, F
             resource.ignore();
             continue;
         };
-        if resource.get("Condition").is_some() {
-            resource.error("has a Condition, which is not evaluated; remove the Condition or the resource");
-            continue;
-        }
-        resource.ignore_keys(&["Type", "DependsOn", "Metadata", "DeletionPolicy", "UpdateReplacePolicy"]);
+        resource.ignore_keys(&[
+            "Type",
+            "Condition",
+            "DependsOn",
+            "Metadata",
+            "DeletionPolicy",
+            "UpdateReplacePolicy",
+        ]);
         let body = resource.get("Properties");
         // References to a generated name were left in this form.
         let generated = || format!("${{{id}.{}{}Name}}", kind[..1].to_uppercase(), &kind[1..]);

@@ -126,7 +126,7 @@ pub(super) fn read_http_match(field: &Field<'_>) -> Value {
         add_query_match(&mut conditions, &parameter, read_string_match(&parameter.get("match")));
     }
     if conditions.to_string().contains("${") {
-        field.error("has a parameter without a value; give it one");
+        field.error("has a parameter without a value; pass --parameter");
     }
     conditions
 }

@@ -183,7 +183,7 @@ Resources:
         converted.spec("DestinationRule", "db")["subsets"][0]["labels"],
         yaml("role: main")
     );
-    convert(&template.replace("{Name: db}", "{Name: !GetAtt Record.Name}"), None).assert_finding("is not a service");
+    convert(&template.replace("{Name: db}", "{Name: !GetAtt Record.Name}"), None).assert_finding("leads into a loop");
 }
 
 #[test]
