@@ -262,7 +262,7 @@ fn sanitize_name(name: &str) -> String {
     name.trim_matches(['-', '.']).to_owned()
 }
 
-fn remove_nulls(value: &mut Value) {
+pub(crate) fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, value| !value.is_null());

@@ -1,5 +1,7 @@
 //! Runs a migration and evaluates its output with the parser and authorizer that proxies use.
 
+mod edge;
+
 use std::{cell::Cell, net::SocketAddr};
 
 use http::{HeaderMap, HeaderName};
@@ -21,6 +23,7 @@ use proptest::{
 };
 use serde_json::Value;
 
+pub(crate) use self::edge::IngressRequest;
 use crate::{DefaultPolicy, MigrateOptions, Migration, Severity, SourceDocument, migrate};
 
 /// The region and trust domain in which the output is applied.

@@ -1,69 +1,124 @@
 //! Converts the Gateways and routes of Consul's API gateway in Kubernetes, replacing their references to Consul's own
 //! kinds. Deterministic, no I/O.
 
+mod auth;
+mod scope;
+
+use mesh_core::rules::parse_object;
 use serde_json::{Value, json};
 
-use super::{defaults::has_denying_extension, entries::ConfigEntries, resolver::read_duration};
+use self::auth::{GatewayAuth, read_filter, read_policy_target};
+use super::{
+    entries::{CONSUL_GROUP, ConfigEntries, GATEWAY_API},
+    resolver::read_duration,
+};
 use crate::{
     detect::SourceMesh,
     input::peek_items,
     matching::read_attempts,
-    names::{LabelMap, ServiceRef},
-    output::{Output, non_empty},
+    names::ServiceRef,
+    output::{Output, non_empty, remove_nulls},
     source::{Field, Source},
 };
 
-const GATEWAY_API: &str = "gateway.networking.k8s.io";
-const CONSUL_GROUP: &str = "consul.hashicorp.com";
-
 pub(super) fn convert(entries: &ConfigEntries<'_>, output: &mut Output) {
-    let mut gateways = entries.input.of_kind(GATEWAY_API, "Gateway");
-    gateways.retain(|gateway| has_consul_class(entries, gateway));
-    for gateway in &gateways {
-        convert_gateway(entries, gateway, output);
-    }
+    let gateways = entries.api_gateways.iter();
+    let mut gateways: Vec<_> = gateways
+        .map(|(id, source)| GatewayAuth::read(entries, id, source))
+        .collect();
     for kind in ["HTTPRoute", "TCPRoute"] {
         for route in entries.input.of_kind(GATEWAY_API, kind) {
-            let is_attached = peek_items(&route.spec().peek()["parentRefs"]).iter().any(|parent| {
-                let namespace = parent["namespace"].as_str().unwrap_or(route.namespace());
-                parent["kind"] != "Service"
-                    && gateways
-                        .iter()
-                        .any(|it| parent["name"] == it.name() && it.namespace() == namespace)
-            });
-            if is_attached {
+            if gateways.iter().any(|it| find_parents(route, it.id).next().is_some()) {
                 route.attribute_to(SourceMesh::Consul);
                 let mut spec = route.spec().raw().clone();
-                spec["rules"] = route
-                    .spec()
-                    .get("rules")
-                    .items()
-                    .iter()
-                    .map(|it| convert_rule(entries, it))
-                    .collect();
-                output.add(&route.spec(), kind, route.namespace(), route.name(), spec);
+                let rules = route.spec().get("rules").items();
+                spec["rules"] = rules.iter().map(|it| convert_rule(entries, it)).collect();
+                let object = output.add(&route.spec(), kind, route.namespace(), route.name(), spec);
+                attach_route(&mut gateways, route, object);
             }
+        }
+    }
+    for auth in gateways {
+        let gateway = auth.gateway;
+        gateway.attribute_to(SourceMesh::Consul);
+        if auth.write(output).is_some() {
+            convert_gateway(gateway, output);
         }
     }
 }
 
-fn has_consul_class(entries: &ConfigEntries<'_>, gateway: &Source) -> bool {
-    let name = &gateway.spec().peek()["gatewayClassName"];
-    let classes = entries.input.of_kind(GATEWAY_API, "GatewayClass");
-    let class = classes.iter().find(|class| *name == class.name());
-    let controller = class.and_then(|class| class.spec().peek()["controllerName"].as_str());
-    controller.map_or(*name == "consul", |it| it.starts_with(CONSUL_GROUP))
+pub(super) fn check_policy_target(entries: &ConfigEntries<'_>, body: &Field<'_>) {
+    if let Some(id) = read_policy_target(body).filter(|id| !entries.api_gateways.contains_key(id)) {
+        body.error(format!(
+            "the Gateway {id} is not in the input; add it with its GatewayClass"
+        ));
+    }
 }
 
-fn convert_gateway(entries: &ConfigEntries<'_>, gateway: &Source, output: &mut Output) {
-    gateway.attribute_to(SourceMesh::Consul);
-    let (origin, namespace, name) = (gateway.spec(), gateway.namespace(), gateway.name());
-    let mut policies = entries.all.iter().filter(|it| it.kind == "gatewaypolicy");
-    if policies.any(|it| it.body.peek()["targetRef"]["name"] == name)
-        || has_denying_extension(entries, &ServiceRef::new(namespace, name))
-    {
-        return origin.error("is left out, because its GatewayPolicy or Envoy extension is not converted");
+fn find_parents<'a>(route: &'a Source, gateway: &ServiceRef) -> impl Iterator<Item = &'a Value> {
+    peek_items(&route.spec().peek()["parentRefs"]).iter().filter(|parent| {
+        let namespace = parent["namespace"].as_str().unwrap_or(route.namespace());
+        parent["kind"] != "Service" && parent["name"] == gateway.name && namespace == gateway.namespace
+    })
+}
+
+/// The listeners that the route asks for, and whether each surely accepts it.
+fn find_listeners<'a>(gateway: &GatewayAuth<'a>, route: &Source) -> Vec<(Field<'a>, bool)> {
+    let mut found = Vec::new();
+    for parent in find_parents(route, gateway.id) {
+        for listener in gateway.listeners(parent["sectionName"].as_str()) {
+            let (spec, allowed) = (listener.peek(), &listener.peek()["allowedRoutes"]);
+            let has_namespace = match allowed["namespaces"]["from"].as_str() {
+                None | Some("Same") => route.namespace() == gateway.id.namespace,
+                from => from == Some("All"),
+            };
+            let has_kind = peek_items(&allowed["kinds"])
+                .iter()
+                .all(|it| it["kind"] == route.kind());
+            let is_gateway = parent.get("kind").is_none_or(|it| it == "Gateway")
+                && parent.get("group").is_none_or(|it| it == GATEWAY_API);
+            if (spec["protocol"] == "TCP") == (route.kind() == "TCPRoute")
+                && parent.get("port").is_none_or(|it| *it == spec["port"])
+            {
+                found.push((listener, has_namespace && has_kind && is_gateway));
+            }
+        }
     }
+    found
+}
+
+/// Tells the gateways about the route's rules, and adds their `ExternalAuth` filters to the converted `object`.
+fn attach_route<'a>(gateways: &mut [GatewayAuth<'a>], route: &'a Source, object: &mut Value) {
+    // A route that is left out exempts no request from the checks of other routes.
+    let is_valid = parse_object(object).0.is_some();
+    for (at, rule) in route.spec().get("rules").items().iter().enumerate() {
+        let mut needed = Vec::new();
+        for gateway in &mut *gateways {
+            for (listener, is_accepted) in find_listeners(gateway, route) {
+                needed.push(gateway.add_rule(&listener, rule, is_valid && is_accepted));
+            }
+        }
+        needed.dedup();
+        if needed.len() > 1 {
+            rule.error("gets the external authorization of all its Gateways; write a route for each");
+        }
+        let converted = &mut object["spec"]["rules"][at];
+        for mut filter in needed.into_iter().flatten() {
+            remove_nulls(&mut filter);
+            converted["filters"] = json!([&[filter], peek_items(&converted["filters"])].concat());
+        }
+    }
+    let is_lost = parse_object(object).0.is_none();
+    for gateway in gateways
+        .iter_mut()
+        .filter(|it| is_lost && find_parents(route, it.id).next().is_some())
+    {
+        gateway.lose_route();
+    }
+}
+
+fn convert_gateway(gateway: &Source, output: &mut Output) {
+    let (origin, namespace, name) = (gateway.spec(), gateway.namespace(), gateway.name());
     origin.note(format!(
         "does not apply its backends' routers and splitters; for intentions, pass --account {name}={namespace}/{name}-isthmus"
     ));
@@ -73,14 +128,6 @@ fn convert_gateway(entries: &ConfigEntries<'_>, gateway: &Source, output: &mut O
     let mut spec = origin.raw().clone();
     spec["gatewayClassName"] = json!("isthmus");
     output.add(&origin, "Gateway", namespace, name, spec);
-    let selector = LabelMap::from([(format!("{GATEWAY_API}/gateway-name"), name.to_owned())]);
-    output.allow(
-        &origin,
-        namespace,
-        &format!("{name}-ingress"),
-        &selector,
-        vec![json!({})],
-    );
 }
 
 /// A rule with an error keeps only its matches, so that its requests fail and do not reach another rule.
@@ -115,6 +162,9 @@ fn replace_references(entries: &ConfigEntries<'_>, field: &Field<'_>) -> Option<
                 fields["port"] = backend["port"].take();
             }
             overwrite_fields(backend, &fields);
+        } else if let Some(name) = backend["name"].as_str() {
+            let namespace = backend["namespace"].as_str().unwrap_or(field.source.namespace());
+            entries.require_meshed(field, &ServiceRef::new(namespace, name))?;
         }
     }
     Some(rule)
@@ -131,11 +181,14 @@ pub(super) fn read_referenced(entries: &ConfigEntries<'_>, body: &Field<'_>) -> 
     let fields = match body.source.kind() {
         "MeshService" => {
             let id = entries.resolve(&body.get("name"), None, body.source.namespace())?;
-            let port = entries
-                .input
-                .service(&id)
-                .map(|it| &it.source.spec().peek()["ports"][0]["port"]);
+            entries.require_meshed(body, &id)?;
+            let port = entries.first_port(&id);
             json!({"group": "", "kind": "Service", "name": id.name, "namespace": id.namespace, "port": port})
+        }
+        "RouteAuthFilter" => {
+            // Read for its findings. It becomes a policy, and no field of the rule.
+            read_filter(entries, body, &mut Vec::new());
+            json!({})
         }
         "RouteTimeoutFilter" => {
             body.get("idleTimeout")

@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 
 use super::{
     entries::{ConfigEntries, format_option_key, read_namespace},
+    instances::{ServiceInstances, find_namesakes},
     regions::read_regions,
 };
 use crate::{
-    names::{AccountRef, ServiceRef, is_dns_label, selects},
+    names::{AccountRef, ServiceRef, is_dns_label},
     source::Field,
 };
 
@@ -129,6 +130,14 @@ impl Callers {
                 callers.possible = vec![format!("*/sa/{}", account.name)];
             }
         }
+        for other in find_namesakes(entries, &service).iter().filter(|_| written.is_none()) {
+            name.note(describe_namesake(other));
+            let accounts = find_accounts(entries, other)
+                .0
+                .into_iter()
+                .chain(AccountRef::new(&other.namespace, &other.name));
+            callers.possible.extend(accounts.map(|it| it.principal()));
+        }
         Some(callers)
     }
 }
@@ -138,25 +147,19 @@ pub(super) fn describe_wildcard(own: &str) -> String {
     format!("allows only in the namespace {own}, and denies in all; add namespace: \"*\" to allow in all")
 }
 
+pub(super) fn describe_namesake(other: &ServiceRef) -> String {
+    format!("also stands for {other} where it denies; add a namespace if that is another service")
+}
+
 /// The accounts of the service's workloads, and those of the other workloads in its namespace.
 fn find_accounts(entries: &ConfigEntries<'_>, service: &ServiceRef) -> (BTreeSet<AccountRef>, BTreeSet<AccountRef>) {
-    let (mut own, mut others) = (BTreeSet::new(), BTreeSet::new());
-    for workload in entries
-        .input
-        .workloads
-        .iter()
-        .filter(|it| it.namespace == service.namespace)
-    {
-        let annotated = workload.annotations().peek()["consul.hashicorp.com/connect-service"].as_str();
-        let is_own = match (annotated, entries.known_selector(service)) {
-            (Some(names), _) => names.split(',').any(|name| name.trim() == service.name),
-            (None, Some(selector)) => selects(selector, &workload.labels),
-            (None, None) => workload.source.name() == service.name || workload.account == service.name,
-        };
-        let accounts = if is_own { &mut own } else { &mut others };
-        accounts.extend(AccountRef::new(workload.namespace, workload.account));
-    }
-    (own, others)
+    let instances = ServiceInstances::find(entries, service);
+    let accounts = [instances.own, instances.others].map(|all| {
+        all.iter()
+            .filter_map(|it| AccountRef::new(it.namespace, it.account))
+            .collect()
+    });
+    accounts.into()
 }
 
 /// Repeats local principals for each trust domain.

@@ -43,6 +43,9 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, output: &mut Output) {
         }
     }
     for (service, (origin, is_http)) in services {
+        if entries.require_meshed(origin, service).is_none() {
+            continue;
+        }
         let rules = build_rules(entries, origin, service);
         if let Some(last) = rules.last() {
             let mut destinations = rules.iter().flat_map(|rule| peek_items(&rule["route"]));
@@ -157,6 +160,7 @@ impl ChainWalk<'_> {
             }
             subset = redirected.or(subset).or(default);
         }
+        entries.require_meshed(origin, service)?;
         let weight = ((share * WEIGHT_TOTAL).round() as u64).max(u64::from(share > 0.0));
         self.destinations
             .push(json!({"destination": {"host": service.host(), "subset": subset}, "weight": weight}));

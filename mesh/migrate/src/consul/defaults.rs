@@ -4,10 +4,12 @@ use serde_json::{Value, json};
 
 use super::{
     entries::{ConfigEntries, ConfigEntry, read_namespace},
+    extensions::{self, find_denying_extensions},
+    rate_limits,
     resolver::read_duration,
 };
 use crate::{
-    names::{ROOT_NAMESPACE, ServiceRef},
+    names::ROOT_NAMESPACE,
     output::{Output, match_labels},
     source::Field,
 };
@@ -41,31 +43,13 @@ const PROXY_SETTINGS: [(&str, &str); 10] = [
     ("prioritizeByLocality", "is always on"),
 ];
 const PROTOCOL_NOTE: &str = "must be declared on each port, by a Service's appProtocol or in [[service]]";
-/// Extensions that cannot deny a request.
-const PASSIVE_EXTENSIONS: [&str; 2] = ["builtin/aws/lambda", "builtin/otel-access-logging"];
-
-pub(super) fn find_denying_extension<'a>(body: &Field<'a>) -> Option<Field<'a>> {
-    let mut extensions = body.get("envoyExtensions").items().into_iter();
-    extensions.find(|it| {
-        it.get("name")
-            .text()
-            .is_none_or(|name| !PASSIVE_EXTENSIONS.contains(&name))
-    })
-}
-
-pub(super) fn has_denying_extension(entries: &ConfigEntries<'_>, service: &ServiceRef) -> bool {
-    let defaults = entries.find("servicedefaults", service);
-    defaults.is_some_and(|it| find_denying_extension(&it.body).is_some())
-}
 
 /// Reads what both kinds of defaults have. Returns the mode for a PeerAuthentication.
 fn read_shared_fields(body: &Field<'_>) -> Option<String> {
     for (key, text) in PROXY_SETTINGS {
         body.get(key).note_if_nonzero(text);
     }
-    for extension in body.get("envoyExtensions").items() {
-        extension.error("has no equivalent: the proxy is not Envoy");
-    }
+
     let field = body.get("mutualTLSMode");
     let mode = field.nonempty_text()?;
     if mode == "permissive" {
@@ -75,7 +59,7 @@ fn read_shared_fields(body: &Field<'_>) -> Option<String> {
 }
 
 pub(super) fn convert_proxy(body: &Field<'_>, output: &mut Output) {
-    if let Some(extension) = find_denying_extension(body) {
+    for extension in find_denying_extensions(body) {
         output.withhold(
             &extension,
             "may deny requests; replace it with an ExternalAuthorization",
@@ -110,9 +94,20 @@ pub(super) fn convert_proxy(body: &Field<'_>, output: &mut Output) {
     }
 }
 
+fn find_egress_restriction<'a>(mesh: &Field<'a>) -> Option<Field<'a>> {
+    let only_mesh = mesh.get("transparentProxy").get("meshDestinationsOnly");
+    only_mesh.present().filter(|it| it.boolean() != Some(false))
+}
+
+pub(super) fn restricts_egress(entries: &ConfigEntries<'_>) -> bool {
+    entries
+        .all
+        .iter()
+        .any(|it| it.kind == "mesh" && find_egress_restriction(&it.body).is_some())
+}
+
 pub(super) fn convert_mesh(body: &Field<'_>, output: &mut Output) {
-    let only_mesh = body.get("transparentProxy").get("meshDestinationsOnly");
-    if only_mesh.is_some() && only_mesh.boolean() != Some(false) {
+    if let Some(only_mesh) = find_egress_restriction(body) {
         output.add(
             &only_mesh,
             "EgressPolicy",
@@ -140,12 +135,10 @@ pub(super) fn convert_service(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'
         output.add(body, "PeerAuthentication", &service.namespace, &service.name, spec);
     }
     body.get("protocol").note_if_nonzero(PROTOCOL_NOTE);
-    for field in ["destination", "externalSNI"]
-        .into_iter()
-        .filter_map(|key| body.get(key).nonzero())
-    {
-        field.error("is not converted: a ServiceEntry opens a host to whole namespaces, whatever the intentions; write one if that is acceptable");
+    if let Some(field) = body.get("externalSNI").nonzero() {
+        field.error("is not converted; write a ServiceEntry, and a DestinationRule with tls");
     }
+    extensions::convert(entries, body, service, output);
     let upstreams = body.get("upstreamConfig");
     let defaults = upstreams.get("defaults");
     defaults.note_if_nonzero("applies only to the upstreams in overrides; write a DestinationRule for each other one");
@@ -154,13 +147,17 @@ pub(super) fn convert_service(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'
         read_upstream(&defaults, &mut policy);
         read_upstream(&upstream, &mut policy);
         let target = entries.resolve(&upstream.get("name"), read_namespace(&upstream), entry.namespace);
-        if let Some(target) = target.filter(|_| !policy.is_null()) {
+        if let Some(target) = target.filter(|_| !policy.is_null())
+            && entries.require_meshed(&upstream, &target).is_some()
+        {
             upstream.note(format!("applies to every caller of {target}"));
             output.destination_rule(&upstream, &target, json!({"trafficPolicy": policy}));
         }
     }
-    if let Some(limits) = body.get("rateLimits").get("instanceLevel").nonzero() {
-        convert_rate_limits(entries, service, &limits, output);
+    if let Some(limits) = body.get("rateLimits").get("instanceLevel").nonzero()
+        && entries.require_meshed(&limits, service).is_some()
+    {
+        rate_limits::convert(entries, service, &limits, output);
     }
 }
 
@@ -189,34 +186,5 @@ fn read_upstream(upstream: &Field<'_>, policy: &mut Value) {
             "baseEjectionTime": read_duration(&check.get("baseEjectionTime")),
             "maxEjectionPercent": check.get("maxEjectionPercent").integer(),
         });
-    }
-}
-
-fn convert_rate_limits(entries: &ConfigEntries<'_>, service: &ServiceRef, limits: &Field<'_>, output: &mut Output) {
-    let selector = entries.selector(limits, service);
-    let workloads = entries.input.select_workloads(&service.namespace, &selector);
-    let replicas = workloads
-        .iter()
-        .map(|it| it.replicas)
-        .fold(0, u64::saturating_add)
-        .max(1);
-    limits.note(format!(
-        "is multiplied by {replicas}, because all replicas share the limit"
-    ));
-    let read_limit = |field: &Field<'_>| {
-        let read = |key: &str| Some(field.get(key).nonzero()?.integer()?.saturating_mul(replicas));
-        let (rate, burst) = (read("requestsPerSecond")?, read("requestsMaxBurst"));
-        Some(json!({"unit": "second", "requests_per_unit": rate, "burst": burst}))
-    };
-    let mut descriptors = Vec::from_iter(read_limit(limits).map(|it| json!({"key": "generic_key", "rate_limit": it})));
-    for route in limits.get("routes").items() {
-        match route.get("pathExact").nonempty_text() {
-            Some(path) => descriptors.push(json!({"key": "path", "value": path, "rate_limit": read_limit(&route)})),
-            None => route.error("is not converted: a RequestLimit counts each path separately; use pathExact"),
-        }
-    }
-    if !descriptors.is_empty() {
-        let spec = json!({"selector": match_labels(&selector), "descriptors": descriptors});
-        output.add(limits, "RequestLimit", &service.namespace, &service.name, spec);
     }
 }

@@ -10,6 +10,9 @@ use crate::{
     source::{Field, Source},
 };
 
+pub(super) const GATEWAY_API: &str = "gateway.networking.k8s.io";
+pub(super) const CONSUL_GROUP: &str = "consul.hashicorp.com";
+
 pub(super) struct ConfigEntry<'a> {
     /// In lower case and without dashes, which is the same for a CRD and for JSON.
     pub(super) kind: String,
@@ -25,6 +28,10 @@ pub(super) struct ConfigEntry<'a> {
 pub(super) struct ConfigEntries<'a> {
     pub(super) input: &'a Input<'a>,
     pub(super) all: Vec<ConfigEntry<'a>>,
+    /// The Registrations or the `destination` of each service that has no sidecars.
+    pub(super) external: BTreeMap<ServiceRef, Vec<Field<'a>>>,
+    /// The Gateways of Consul's class.
+    pub(super) api_gateways: BTreeMap<ServiceRef, &'a Source>,
 }
 
 pub(super) fn is_crd(field: &Field<'_>) -> bool {
@@ -39,9 +46,30 @@ pub(super) fn read_namespace<'a>(parent: &Field<'a>) -> Option<&'a str> {
     }
 }
 
+fn has_consul_class(input: &Input<'_>, gateway: &Source) -> bool {
+    let name = &gateway.spec().peek()["gatewayClassName"];
+    let classes = input.of_kind(GATEWAY_API, "GatewayClass");
+    let class = classes.iter().find(|class| *name == class.name());
+    let controller = class.and_then(|class| class.spec().peek()["controllerName"].as_str());
+    controller.map_or(*name == "consul", |it| it.starts_with(CONSUL_GROUP))
+}
+
 impl<'a> ConfigEntries<'a> {
     pub(super) fn read(input: &'a Input<'a>, output: &mut Output) -> Self {
-        let (mut entries, mut seen) = (Self { input, all: Vec::new() }, BTreeMap::new());
+        let gateways = input
+            .of_kind(GATEWAY_API, "Gateway")
+            .into_iter()
+            .filter(|it| has_consul_class(input, it));
+        let api_gateways = gateways
+            .map(|it| (ServiceRef::new(it.namespace(), it.name()), it))
+            .collect();
+        let mut entries = Self {
+            input,
+            all: Vec::new(),
+            external: BTreeMap::new(),
+            api_gateways,
+        };
+        let mut seen = BTreeMap::new();
         for source in input.of_mesh(SourceMesh::Consul) {
             let entry = entries.read_entry(source);
             let id = entry
@@ -49,12 +77,43 @@ impl<'a> ConfigEntries<'a> {
                 .clone()
                 .unwrap_or_else(|| ServiceRef::new(entry.namespace, source.name()));
             match seen.insert((entry.kind.clone(), id), entry.body.peek()) {
-                None => entries.all.push(entry),
+                None => entries.add(entry),
                 Some(earlier) if earlier == entry.body.raw() => {}
                 Some(_) => output.withhold(&entry.name, "is defined twice with different specs; remove one"),
             }
         }
         entries
+    }
+
+    fn add(&mut self, entry: ConfigEntry<'a>) {
+        let body = &entry.body;
+        let external = match entry.kind.as_str() {
+            "servicedefaults" => entry.service.clone().zip(body.get("destination").nonzero()),
+            "registration" => {
+                let service = body.get("service");
+                self.resolve(&service.get("name"), read_namespace(&service), entry.namespace)
+                    .zip(body.present())
+            }
+            _ => None,
+        };
+        if let Some((service, definition)) = external {
+            self.external.entry(service).or_default().push(definition);
+        }
+        self.all.push(entry);
+    }
+
+    /// Reports a field that needs the service to be in the mesh if it is not.
+    pub(super) fn require_meshed(&self, origin: &Field<'_>, service: &ServiceRef) -> Option<()> {
+        if self.external.contains_key(service) {
+            return origin.fail(format!(
+                "is not converted, because {service} becomes an external host; run a proxy beside it instead"
+            ));
+        }
+        Some(())
+    }
+
+    pub(super) fn first_port(&self, service: &ServiceRef) -> Option<u64> {
+        self.input.service(service)?.source.spec().peek()["ports"][0]["port"].as_u64()
     }
 
     fn read_entry(&self, source: &'a Source) -> ConfigEntry<'a> {

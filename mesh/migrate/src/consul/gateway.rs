@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::{
     chain::build_rules,
-    defaults::has_denying_extension,
     entries::{ConfigEntries, ConfigEntry, read_namespace},
+    extensions::ExtensionCheck,
     regions::{read_other_partition, read_regions},
 };
 use crate::{
@@ -20,7 +20,7 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'_>, outp
     let Some(id) = &entry.service else {
         return body.ignore();
     };
-    if has_denying_extension(entries, id) {
+    if !matches!(ExtensionCheck::read(entries, id), ExtensionCheck::None) {
         return body.error("is left out, because its Envoy extension is not converted");
     }
     let read_tls = |parent: &Field<'_>| {

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
-    callers::{Callers, describe_wildcard, may_overlap},
-    defaults::find_denying_extension,
+    callers::{Callers, describe_namesake, describe_wildcard, may_overlap},
     entries::{ConfigEntries, ConfigEntry, is_crd, read_namespace},
+    extensions::{ExtensionCheck, find_denying_extensions},
+    instances::{ServiceInstances, find_namesakes},
     jwt::require_token,
     permissions::{self, Action, Permission, RULES_MAX},
 };
@@ -47,6 +48,8 @@ struct IntentionList<'a> {
     origin: Field<'a>,
     intentions: Vec<Intention>,
     jwt_rules: Vec<Value>,
+    /// Whether the destination names its namespace.
+    is_qualified: bool,
 }
 
 impl<'a> IntentionList<'a> {
@@ -55,20 +58,94 @@ impl<'a> IntentionList<'a> {
             origin: origin.clone(),
             intentions: Vec::new(),
             jwt_rules: Vec::new(),
+            is_qualified: false,
+        }
+    }
+
+    fn write_grants(&self, namespace: &str, name: &str, selector: &LabelMap, rules: Vec<Value>, output: &mut Output) {
+        output.allow(&self.origin, namespace, name, selector, rules);
+        if !self.jwt_rules.is_empty() {
+            let spec = json!({"selector": match_labels(selector), "jwtRules": self.jwt_rules});
+            output.add(&self.origin, "RequestAuthentication", namespace, name, spec);
         }
     }
 }
 
-pub(super) fn convert(entries: &ConfigEntries<'_>, output: &mut Output) {
+/// Which requests a caller may send.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    All,
+    Part,
+    Nothing,
+}
+
+/// All intentions, with the default.
+#[derive(Default)]
+pub(super) struct Intentions<'a>(BTreeMap<Destination, IntentionList<'a>>);
+
+impl Intentions<'_> {
+    pub(super) fn has_default(&self) -> bool {
+        self.0.contains_key(&Destination::Region)
+    }
+
+    pub(super) fn names_destination(&self, service: &ServiceRef) -> bool {
+        self.0.contains_key(&Destination::Service(service.clone()))
+    }
+
+    pub(super) fn principals(&self) -> impl Iterator<Item = &String> {
+        self.0
+            .values()
+            .flat_map(|list| &list.intentions)
+            .flat_map(|it| &it.callers.certain)
+    }
+
+    /// Decides as the policies would. `principal` may end in a wildcard.
+    pub(super) fn decide(&self, service: &ServiceRef, principal: &str) -> Verdict {
+        let own = [
+            Destination::Service(service.clone()),
+            Destination::Namespace(service.namespace.clone()),
+        ];
+        let own = own.iter().filter_map(|it| Some((self.0.get(it)?, true)));
+        let wider = self.0.iter().filter(|(it, _)| !matches!(it, Destination::Service(_)));
+        let namesakes = self.0.iter().filter(|(it, list)| {
+            !list.is_qualified && matches!(it, Destination::Service(id) if id.name == service.name && id != service)
+        });
+        let covers = |pattern: &String| {
+            pattern == principal || pattern.strip_suffix('*').is_some_and(|it| principal.starts_with(it))
+        };
+        let lists = namesakes
+            .map(|(_, list)| (list, false))
+            .chain(own)
+            .chain(wider.map(|(it, list)| (list, *it == Destination::Region)));
+        for (list, may_allow) in lists {
+            for intention in &list.intentions {
+                if list_restricted(intention).iter().any(|it| may_overlap(it, principal)) {
+                    return if intention.allowed.is_empty() {
+                        Verdict::Nothing
+                    } else {
+                        Verdict::Part
+                    };
+                } else if may_allow && intention.callers.certain.iter().any(covers) {
+                    return Verdict::All;
+                }
+            }
+        }
+        Verdict::Nothing
+    }
+}
+
+pub(super) fn convert<'a>(entries: &ConfigEntries<'a>, output: &mut Output) -> Intentions<'a> {
     let own: Vec<_> = entries.all.iter().filter(|it| it.kind == "serviceintentions").collect();
     let Some(first) = own.first().copied().or(entries.all.first()) else {
-        return;
+        return Intentions::default();
     };
+    let unconverted = find_unconverted_extensions(entries);
     let (default, text) = match entries.input.options.default_policy {
-        None if own.is_empty() => {
-            return first.body.note(
+        None if own.is_empty() && unconverted.is_empty() => {
+            first.body.note(
                 "no access policy is written, because the input has no intentions; add them, or pass --default-policy",
             );
+            return Intentions::default();
         }
         None => (
             Action::Deny,
@@ -107,21 +184,31 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, output: &mut Output) {
             denied: Some(Vec::new()),
         });
     }
-    close_extended_services(entries, &mut lists, output);
+    close_extended_services(unconverted, &mut lists, output);
     write_policies(entries, &lists, output);
+    Intentions(lists)
+}
+
+fn find_unconverted_extensions<'a>(entries: &ConfigEntries<'a>) -> Vec<(Option<ServiceRef>, Field<'a>)> {
+    let mut found = Vec::new();
+    for entry in entries.all.iter().filter(|it| it.kind == "servicedefaults") {
+        let check = entry.service.as_ref().map(|it| ExtensionCheck::read(entries, it));
+        if matches!(check, None | Some(ExtensionCheck::Unconverted)) {
+            let first = find_denying_extensions(&entry.body).into_iter().next();
+            found.extend(first.map(|it| (entry.service.clone(), it)));
+        }
+    }
+    found
 }
 
 /// Denies all calls to a service whose Envoy extension may deny some.
 fn close_extended_services<'a>(
-    entries: &ConfigEntries<'a>,
+    extensions: Vec<(Option<ServiceRef>, Field<'a>)>,
     lists: &mut BTreeMap<Destination, IntentionList<'a>>,
     output: &mut Output,
 ) {
-    for entry in entries.all.iter().filter(|it| it.kind == "servicedefaults") {
-        let Some(extension) = find_denying_extension(&entry.body) else {
-            continue;
-        };
-        let Some(service) = entry.service.clone() else {
+    for (service, extension) in extensions {
+        let Some(service) = service else {
             output.withhold(&extension, "may deny requests to a service that is unknown");
             continue;
         };
@@ -172,6 +259,7 @@ fn read_list<'a>(
     let (sources, jwt) = (body.get("sources").items(), body.get("jwt"));
     body.get("sources").ignore();
     let mut list = IntentionList::new(&name);
+    list.is_qualified = written.is_some();
     require_token(entries, &jwt, Vec::new(), &mut list.jwt_rules);
     if !body.is_clean() {
         return None;
@@ -242,35 +330,65 @@ fn read_permissions(
 fn write_policies(entries: &ConfigEntries<'_>, lists: &BTreeMap<Destination, IntentionList<'_>>, output: &mut Output) {
     let (mut restricted, mut open_namespaces) = (Vec::new(), BTreeSet::new());
     for (destination, list) in lists {
-        let origin = &list.origin;
-        let (namespace, name, selector, excluded) = match destination {
+        let (namespace, name, excluded) = match destination {
             Destination::Namespace(namespace) => {
                 restricted.extend(list.intentions.iter().flat_map(list_restricted).cloned());
-                (namespace.as_str(), "consul.namespace", LabelMap::new(), Vec::new())
+                (namespace.as_str(), "consul.namespace", Vec::new())
             }
-            Destination::Region => (ROOT_NAMESPACE, "consul", LabelMap::new(), restricted.clone()),
-            Destination::Service(id) => (
-                id.namespace.as_str(),
-                id.name.as_str(),
-                entries.selector(origin, id),
-                Vec::new(),
-            ),
+            Destination::Region => (ROOT_NAMESPACE, "consul", restricted.clone()),
+            Destination::Service(service) => {
+                write_service_grants(entries, service, list, output);
+                let mut others = find_namesakes(entries, service);
+                others.retain(|it| !list.is_qualified && !lists.contains_key(&Destination::Service(it.clone())));
+                others.iter().for_each(|it| list.origin.note(describe_namesake(it)));
+                for service in others.iter().chain([service]) {
+                    if open_namespaces.contains(service.namespace.as_str()) || open_namespaces.contains(ROOT_NAMESPACE)
+                    {
+                        write_denials(entries, service, list, output);
+                    }
+                }
+                continue;
+            }
         };
         let rules = build_allow_rules(&list.intentions, excluded);
-        if selector.is_empty() && !rules.is_empty() {
+        if !rules.is_empty() {
             open_namespaces.insert(namespace);
         }
-        output.allow(origin, namespace, name, &selector, rules);
-        if !list.jwt_rules.is_empty() {
-            let spec = json!({"selector": match_labels(&selector), "jwtRules": list.jwt_rules});
-            output.add(origin, "RequestAuthentication", namespace, name, spec);
-        }
-        if let Destination::Service(service) = destination
-            && (open_namespaces.contains(namespace) || open_namespaces.contains(ROOT_NAMESPACE))
-        {
-            write_denials(entries, service, list, output);
-        }
+        list.write_grants(namespace, name, &LabelMap::new(), rules, output);
     }
+}
+
+fn write_service_grants(
+    entries: &ConfigEntries<'_>,
+    service: &ServiceRef,
+    list: &IntentionList<'_>,
+    output: &mut Output,
+) {
+    let instances = ServiceInstances::find(entries, service);
+    if entries.external.contains_key(service) && instances.covering_selectors().is_empty() {
+        return;
+    }
+    for selector in instances.exclusive_selectors(&list.origin) {
+        let mut rules = build_allow_rules(&list.intentions, Vec::new());
+        if let Some(ports) = instances.ports(&selector) {
+            if ports.is_empty() {
+                list.origin
+                    .error("allows nothing, because its pods have no port in common; set connect-service-port");
+            }
+            set_ports(&mut rules, "ports", &ports);
+        }
+        list.write_grants(&service.namespace, &service.name, &selector, rules, output);
+    }
+}
+
+/// Sets `ports` or `notPorts` in rules that have at most one operation.
+fn set_ports(rules: &mut Vec<Value>, key: &str, ports: &BTreeSet<String>) {
+    rules.retain_mut(|rule| {
+        let mut to = rule["to"][0].clone();
+        to["operation"][key] = json!(ports);
+        rule["to"] = json!([to]);
+        simplify_rule(rule)
+    });
 }
 
 /// The callers that a less specific intention must not allow.
@@ -306,20 +424,26 @@ fn write_denials(entries: &ConfigEntries<'_>, service: &ServiceRef, list: &Inten
     if rules.is_empty() {
         return;
     }
-    let Some(selector) = entries.known_selector(service) else {
+    let instances = ServiceInstances::find(entries, service);
+    let selectors = instances.covering_selectors();
+    if selectors.is_empty() && !entries.external.contains_key(service) {
         return output.withhold(
             &list.origin,
             &format!("needs a DENY, but its labels are unknown; add a Service {service} with a selector"),
         );
-    };
-    let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": rules});
-    output.add(
-        &list.origin,
-        "AuthorizationPolicy",
-        &service.namespace,
-        &format!("{}-deny", service.name),
-        spec,
-    );
+    }
+    for selector in &selectors {
+        let mut rules = rules.clone();
+        set_ports(&mut rules, "notPorts", &instances.foreign_ports(selector));
+        let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": rules});
+        output.add(
+            &list.origin,
+            "AuthorizationPolicy",
+            &service.namespace,
+            &format!("{}-deny", service.name),
+            spec,
+        );
+    }
 }
 
 fn add_callers(rules: &[Value], principals: &[String], excluded: &[String]) -> Vec<Value> {

@@ -64,6 +64,23 @@ pub(super) fn read_provider(body: &Field<'_>) -> Option<Value> {
     body.is_clean().then_some(rule)
 }
 
+/// The claims of each kind of token that is accepted.
+pub(super) type AcceptedTokens = Vec<Vec<Condition>>;
+
+/// Returns `None` if `jwt` requires no token, and accepts none if it has an error. Adds its providers to `rules`.
+pub(super) fn read_accepted_tokens(
+    entries: &ConfigEntries<'_>,
+    jwt: &Field<'_>,
+    rules: &mut Vec<Value>,
+) -> Option<AcceptedTokens> {
+    let providers = jwt.nonzero()?.get("providers").items();
+    let tokens = providers
+        .iter()
+        .filter_map(|it| read_requirement(entries, it, rules))
+        .collect();
+    Some(if jwt.is_clean() { tokens } else { Vec::new() })
+}
+
 /// Makes each allowing permission deny unless the request has a token of one of the providers in `jwt`. Adds those
 /// providers to `rules`.
 pub(super) fn require_token(
@@ -72,17 +89,12 @@ pub(super) fn require_token(
     permissions: Vec<Permission>,
     rules: &mut Vec<Value>,
 ) -> Vec<Permission> {
-    if jwt.nonzero().is_none() {
+    let Some(tokens) = read_accepted_tokens(entries, jwt, rules) else {
         return permissions;
-    }
-    let providers = jwt.get("providers").items();
-    let tokens: Vec<_> = providers
-        .iter()
-        .filter_map(|it| read_requirement(entries, it, rules))
-        .collect();
-    let (is_clean, mut required) = (jwt.is_clean(), Vec::new());
+    };
+    let mut required = Vec::new();
     for Permission { action, conditions } in permissions {
-        for token in tokens.iter().filter(|_| is_clean && action == Action::Allow) {
+        for token in tokens.iter().filter(|_| action == Action::Allow) {
             let conditions = conditions.iter().chain(token).cloned().collect();
             required.push(Permission { action, conditions });
         }
@@ -95,7 +107,10 @@ pub(super) fn require_token(
 }
 
 fn read_requirement(entries: &ConfigEntries<'_>, field: &Field<'_>, rules: &mut Vec<Value>) -> Option<Vec<Condition>> {
-    let provider = entries.follow("jwtprovider", &field.get("name"))?;
+    let Some(provider) = entries.follow("jwtprovider", &field.get("name")) else {
+        field.ignore();
+        return None;
+    };
     let rule = read_provider(provider).or_else(|| field.fail("names a provider with errors, so it denies"))?;
     // A policy tells providers apart only by their issuer.
     if !rules.contains(&rule) {

@@ -31,7 +31,7 @@ impl Action {
     }
 }
 
-/// A test of `paths`, `methods`, or a key of a policy's `when`.
+/// A test of `ports`, `hosts`, `paths`, `methods`, or a key of a policy's `when`.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Condition {
     key: String,
@@ -192,7 +192,7 @@ fn subtract(case: &[Condition], other: &[Condition]) -> Vec<Vec<Condition>> {
         .collect()
 }
 
-/// Only negated paths and methods can occur more than once, so joining their values is exact.
+/// Only negated hosts, paths and methods can occur more than once, so joining their values is exact.
 fn build_rule(conditions: &[Condition]) -> Value {
     let (mut operation, mut when) = (json!({}), Vec::new());
     for Condition {
@@ -202,7 +202,8 @@ fn build_rule(conditions: &[Condition]) -> Value {
     } in conditions
     {
         let list = match (key.as_str(), *is_negated) {
-            ("paths" | "methods", false) => key.as_str(),
+            ("ports" | "hosts" | "paths" | "methods", false) => key.as_str(),
+            ("hosts", true) => "notHosts",
             ("paths", true) => "notPaths",
             ("methods", true) => "notMethods",
             _ => {

@@ -112,7 +112,7 @@ pub(super) fn convert_exports(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'
         regions.dedup();
         // An export without regions would reach every peer.
         if item.is_clean() && !regions.is_empty() {
-            for service in services {
+            for service in services.iter().filter(|it| entries.require_meshed(&name, it).is_some()) {
                 output.merge(
                     &item,
                     "ServiceExport",

@@ -14,7 +14,11 @@ use crate::{
 
 pub(super) fn convert(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'_>, output: &mut Output) {
     let body = &entry.body;
-    let Some(service) = &entry.service else {
+    let Some(service) = entry
+        .service
+        .as_ref()
+        .filter(|it| entries.require_meshed(body, it).is_some())
+    else {
         return body.ignore();
     };
     let subsets = body.get("subsets").entries();

@@ -1,3 +1,6 @@
+mod external;
+mod gateway_model;
+mod instances;
 mod model;
 
 use crate::{
@@ -14,6 +17,15 @@ fn build_crd(kind: &str, name: &str, spec: &str) -> String {
 fn build_service(namespace: &str, name: &str) -> String {
     let metadata = format!("{{name: {name}, namespace: {namespace}}}");
     format!("---\n{{apiVersion: v1, kind: Service, metadata: {metadata}, spec: {{selector: {{app: {name}}}}}}}\n")
+}
+
+fn build_ext_authz(service: &str, proxy: &str, target: &str) -> String {
+    let arguments = format!("{{proxyType: {proxy}, config: {{grpcService: {{target: {target}}}}}}}");
+    build_crd(
+        "ServiceDefaults",
+        service,
+        &format!("{{envoyExtensions: [{{name: builtin/ext-authz, arguments: {arguments}}}]}}"),
+    )
 }
 
 fn convert_sources(sources: &str, more: &str, default: DefaultPolicy) -> Converted {
@@ -199,6 +211,7 @@ fn extension_that_may_deny_closes_only_its_service() {
         "{envoyExtensions: [{name: builtin/ext-authz}]}",
     );
     let more = [defaults, build_service("shop", "pay")].concat();
+    assert!(!convert(&more, None).allows(CALL));
     for default in [DefaultPolicy::Allow, DefaultPolicy::Deny] {
         let converted = convert_sources("[{name: web, action: allow}]", &more, default);
         assert!(!converted.allows(CALL));
@@ -207,6 +220,21 @@ fn extension_that_may_deny_closes_only_its_service() {
             default == DefaultPolicy::Allow
         );
     }
+}
+
+#[test]
+fn ext_authz_of_a_sidecar_becomes_a_custom_policy() {
+    let input =
+        build_ext_authz("pay", "connect-proxy", "{uri: 'localhost:9191', timeout: 2s}") + &build_service("shop", "pay");
+    let converted = convert(&input, None);
+    converted.assert_no_errors();
+    let provider = "{address: 'localhost:9191', timeout: 2s, protocol: GRPC, grpc: {}}";
+    assert_eq!(
+        *converted.spec("ExternalAuthorization", "pay-ext-authz"),
+        yaml(provider)
+    );
+    let policy = "{selector: {matchLabels: {app: pay}}, action: CUSTOM, provider: {name: pay-ext-authz}, rules: [{}]}";
+    assert_eq!(*converted.spec("AuthorizationPolicy", "pay-ext-authz"), yaml(policy));
 }
 
 #[test]
@@ -242,9 +270,29 @@ rules:
 - matches: [{path: {value: /admin}}]";
     assert_eq!(converted.spec("HTTPRoute", "pay")["rules"], yaml(expected)["rules"]);
     assert_eq!(converted.spec("Gateway", "edge")["gatewayClassName"], "isthmus");
+    let registration = build_crd("Registration", "alias", "{service: {name: alias}}");
+    convert(
+        &(input.replace("kind: MeshService, name", "name") + &registration),
+        None,
+    )
+    .assert_finding("spec.rules[0]: is not converted, because alias.shop");
     let guarded = convert(
-        &[input, build_crd("GatewayPolicy", "sso", "{targetRef: {name: edge}}")].concat(),
+        &[
+            input,
+            build_crd("GatewayPolicy", "sso", "{targetRef: {name: edge}, unknown: 1}"),
+        ]
+        .concat(),
         None,
     );
     assert!(guarded.migration.objects.iter().all(|it| it["kind"] != "Gateway"));
+}
+
+#[test]
+fn only_the_first_matching_rate_limit_counts_a_request() {
+    let spec = "{rateLimits: {instanceLevel: {requestsPerSecond: 2, routes: [{pathExact: /a, requestsPerSecond: 3}, \
+                {pathPrefix: /a, requestsPerSecond: 1, requestsMaxBurst: 4}, {pathRegex: /.b, requestsPerSecond: 5}]}}}";
+    let converted = convert(&build_crd("ServiceDefaults", "pay", spec), None);
+    converted.assert_no_errors();
+    let bursts = ["GET /", "GET /a", "GET /ab", "GET /bb"].map(|request| converted.limits(Call { request, ..CALL }));
+    assert_eq!(bursts, [[2], [3], [4], [5]]);
 }

@@ -9,10 +9,10 @@ use proptest::{
 };
 use serde_json::{Value, json};
 
-use super::{build_crd, build_service};
+use super::{build_crd, build_service, external::build_terminated};
 use crate::{
     DefaultPolicy,
-    testing::{CALL, Call, convert, yaml},
+    testing::{CALL, Call, convert, deployment, yaml},
 };
 
 /// A namespace and a service, either of which may be `*`.
@@ -174,7 +174,55 @@ fn compare(all: &Intentions, default: bool, is_exact: bool) {
     }
 }
 
+/// `shop/pay` is behind a terminating gateway, and the other services call it.
+fn compare_external(all: &Intentions, default: DefaultPolicy, is_exact: bool) {
+    let mut text = write_manifests(all)
+        + &build_terminated(
+            "{name: pay}",
+            "Registration",
+            "{address: 192.0.2.1, service: {name: pay, port: 80}}",
+        );
+    let callers = [&SERVICES[1..], &[("blog", "cart")]].concat();
+    for (namespace, name) in &callers {
+        text += &deployment(
+            &format!("{name}, namespace: {namespace}"),
+            name,
+            &format!("labels: {{app: {name}}}"),
+        );
+    }
+    let converted = convert(&text, Some(default));
+    for caller in callers {
+        let ours = converted.route_egress(caller, "pay.shop.external", 80).is_some();
+        let theirs = REQUESTS.iter().all(|it| {
+            consul_allows(
+                all,
+                default == DefaultPolicy::Allow,
+                ("local", caller),
+                SERVICES[0],
+                *it,
+            )
+        });
+        let is_reported = converted
+            .findings()
+            .contains(&format!("cannot be called from {}", caller.0));
+        assert!(
+            ours == theirs || (theirs && (is_reported || !is_exact)),
+            "{caller:?} is allowed: {ours}\n{text}"
+        );
+    }
+}
+
 proptest! {
+    #[test]
+    fn external_service_never_has_more_callers(
+        any in generate_intentions(&NAMES, &MATCHERS),
+        expressible in generate_intentions(&NAMES[..4], &MATCHERS[..EXACT_MATCHERS]),
+        default in select(vec![DefaultPolicy::Allow, DefaultPolicy::Deny]),
+    ) {
+        compare_external(&any, default, false);
+        compare_external(&expressible, default, true);
+    }
+
     #[test]
     fn intentions_never_allow_more(all in generate_intentions(&NAMES, &MATCHERS), default in any::<bool>()) {
         compare(&all, default, false);
