@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
+    egress::NamespaceEgress,
     nodes::{VirtualNode, VirtualNodes},
     resources::{MeshResource, MeshResources, to_label},
+    routes::RouteTarget,
     services::VirtualServices,
 };
 use crate::{
@@ -22,8 +24,9 @@ use crate::{
 pub(super) struct MeshCaller<'a> {
     pub(super) resource: &'a MeshResource<'a>,
     pub(super) node: Option<&'a VirtualNode<'a>>,
-    /// The indexes of the nodes that it may call.
-    pub(super) targets: BTreeSet<usize>,
+    /// The indexes of the virtual services that a node may call.
+    pub(super) backends: Vec<usize>,
+    pub(super) targets: BTreeSet<RouteTarget>,
 }
 
 pub(super) fn convert<'a>(
@@ -47,12 +50,13 @@ pub(super) fn convert<'a>(
         callers.push(MeshCaller {
             resource: node.resource,
             node: Some(node),
-            targets: targets.copied().collect(),
+            targets: targets.cloned().collect(),
+            backends,
         });
     }
     let mut namespaces = BTreeMap::new();
     for caller in &callers {
-        caller.note_client_policies(nodes);
+        caller.note_client_policies(nodes, services);
         if is_root_namespace(caller.namespace()) {
             output.withhold(
                 &caller.resource.spec,
@@ -64,17 +68,31 @@ pub(super) fn convert<'a>(
             namespaces.entry(node.namespace()).or_insert(&node.resource.spec);
         }
     }
-    for (namespace, origin) in namespaces.into_iter().filter(|_| !is_open) {
-        close_namespace(origin, namespace, output);
-        let spec = json!({"default": "deny", "allow": list_external_hosts(nodes, &callers, namespace)});
-        output.add(origin, "EgressPolicy", namespace, "app-mesh", spec);
+    for (namespace, origin) in namespaces {
+        let local = callers
+            .iter()
+            .filter(|it| it.node.is_some() && it.namespace() == namespace);
+        let egress = NamespaceEgress {
+            origin,
+            namespace,
+            callers: local.collect(),
+        };
+        egress.write_routed_hosts(nodes, services, is_open, output);
+        if !is_open {
+            close_namespace(origin, namespace, output);
+            egress.restrict(nodes, output);
+        }
     }
 }
 
 /// Whether the egress filter lets callers reach more than their backends.
 fn allows_all(input: &Input<'_>, resources: &MeshResources<'_>) -> bool {
     let (meshes, default) = (resources.of_kind("mesh"), input.options.default_policy);
-    let mut is_open = !meshes.is_empty() || default == Some(DefaultPolicy::Allow);
+    let stray = resources.all.iter().find(|resource| {
+        let name = resource.mesh_name();
+        !meshes.iter().any(|mesh| name.is_none_or(|it| it == mesh.name))
+    });
+    let mut is_open = stray.is_none() || default == Some(DefaultPolicy::Allow);
     for mesh in &meshes {
         mesh.spec.ignore_keys(&[
             "cloudMapNamespaceName",
@@ -87,7 +105,7 @@ fn allows_all(input: &Input<'_>, resources: &MeshResources<'_>) -> bool {
             .note_if_present("is left out; label these namespaces isthmus.dev/inject");
         is_open &= mesh.spec.get("egressFilter").get("type").text() == Some("ALLOW_ALL");
     }
-    if let Some(first) = resources.all.first().filter(|_| meshes.is_empty() && default.is_none()) {
+    if let Some(first) = stray.filter(|_| default.is_none()) {
         first
             .spec
             .note("the mesh is not in the input, so DROP_ALL is assumed; add it, or pass --default-policy allow");
@@ -175,7 +193,15 @@ fn write_inbound_policies(
             "verifies clients, but its labels are unknown; add its Service with a selector",
         );
     }
-    let mut rules: Vec<Value> = Vec::new();
+    let rules = build_rules(input, node, callers);
+    if is_open || !rules.is_empty() {
+        output.allow(origin, namespace, &node.name(), &node.selector(), rules);
+    }
+}
+
+/// Allows each caller what the routes of its backends send to the node.
+fn build_rules(input: &Input<'_>, node: &VirtualNode<'_>, callers: &[MeshCaller<'_>]) -> Vec<Value> {
+    let mut grants: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     for listener in &node.listeners {
         let tls = listener.field.get("tls");
         let validation = tls.get("validation");
@@ -184,47 +210,29 @@ fn write_inbound_policies(
             .get("match")
             .get("exact")
             .texts();
-        let mut principals: BTreeSet<String> = BTreeSet::new();
-        for caller in callers.iter().filter(|it| it.targets.contains(&node.resource.index)) {
+        let targets = callers
+            .iter()
+            .flat_map(|caller| caller.targets.iter().map(move |it| (caller, it)));
+        for (caller, target) in
+            targets.filter(|(_, it)| it.node == node.resource.index && it.port.is_none_or(|port| port == listener.port))
+        {
             if validation.is_some() && !caller.has_certificate(&names) {
                 validation.note(format!(
                     "{} is not allowed: the input does not show that it has an accepted certificate",
                     caller.resource.name
                 ));
             } else if tls.is_clean() {
+                let principals = grants.entry((listener.port, &target.path, &target.method)).or_default();
                 principals.extend(caller.find_principals(input, callers));
             }
         }
-        if !principals.is_empty() {
-            let ports = [listener.port.to_string()];
-            rules.push(
-                json!({"from": [{"source": {"principals": principals}}], "to": [{"operation": {"ports": ports}}]}),
-            );
-        }
     }
-    if is_open || !rules.is_empty() {
-        output.allow(origin, namespace, &node.name(), &node.selector(), rules);
-    }
-}
-
-/// An EgressPolicy is for a whole namespace, so it gets only the hosts that all nodes there may call.
-fn list_external_hosts(nodes: &VirtualNodes<'_>, callers: &[MeshCaller<'_>], namespace: &str) -> Vec<String> {
-    let mut hosts = vec!["*.amazonaws.com:443".to_owned()];
-    let local: Vec<_> = callers
-        .iter()
-        .filter(|it| it.node.is_some() && it.namespace() == namespace)
-        .collect();
-    for (index, node) in nodes.all.iter().filter(|(_, node)| node.is_external) {
-        let count = local.iter().filter(|it| it.targets.contains(index)).count();
-        if count == local.len() {
-            hosts.extend(node.listeners.iter().map(|it| format!("{}:{}", node.host, it.port)));
-        } else if count > 0 {
-            node.resource.spec.get("serviceDiscovery").error(format!(
-                "is blocked, because only some nodes in {namespace} may call it; add it to the EgressPolicy if all may"
-            ));
-        }
-    }
-    hosts
+    let rules = grants.into_iter().map(|((port, path, method), principals)| {
+        let [paths, methods] = [path, method].map(|it| it.as_ref().map(|text| [text]));
+        let operation = json!({"ports": [port.to_string()], "paths": paths, "methods": methods});
+        json!({"from": [{"source": {"principals": principals}}], "to": [{"operation": operation}]})
+    });
+    rules.collect()
 }
 
 impl<'a> MeshCaller<'a> {
@@ -245,12 +253,13 @@ impl<'a> MeshCaller<'a> {
             .collect()
     }
 
-    fn note_client_policies(&self, nodes: &VirtualNodes<'_>) {
+    fn note_client_policies(&self, nodes: &VirtualNodes<'_>, services: &VirtualServices) {
         let calls_outside = self
             .targets
             .iter()
-            .filter_map(|it| nodes.all.get(it))
-            .any(|it| it.is_external);
+            .filter_map(|it| nodes.all.get(&it.node))
+            .any(|it| it.is_external)
+            || self.backends.iter().any(|it| services[it].external.is_some());
         for policy in self.client_policies() {
             if calls_outside {
                 policy.error("is not converted for hosts outside the mesh; write a DestinationRule with tls");

@@ -9,7 +9,7 @@ use super::{
     access::MeshCaller,
     nodes::read_listener,
     resources::{MeshResource, MeshResources, to_label},
-    routes::{RouteRule, find_protocol_route, read_http_match, sort_routes},
+    routes::{RouteRule, RouteTarget, find_protocol_route, read_http_match, sort_routes},
     services::VirtualServices,
 };
 use crate::{
@@ -53,7 +53,8 @@ pub(super) fn convert<'a>(
             .flatten()
         {
             rules.push(route.rule);
-            targets.extend(route.targets);
+            // An ingress sends only what its routes match.
+            targets.extend(route.targets.iter().map(|it| RouteTarget::new(it.node, it.port)));
         }
         if !servers.is_empty() {
             add_gateway(output, spec, &id, &servers);
@@ -64,6 +65,7 @@ pub(super) fn convert<'a>(
         callers.push(MeshCaller {
             resource,
             node: None,
+            backends: Vec::new(),
             targets,
         });
     }

@@ -28,6 +28,15 @@ pub(super) struct MeshResource<'a> {
 }
 
 impl MeshResource<'_> {
+    pub(super) fn mesh_name(&self) -> Option<&str> {
+        let fields = [
+            self.body.get("meshName"),
+            self.spec.get("meshName"),
+            self.spec.get("meshRef").get("name"),
+        ];
+        fields.iter().find_map(|it| it.peek().as_str())
+    }
+
     pub(super) fn is_crd(&self) -> bool {
         !self.body.source.group().is_empty()
     }

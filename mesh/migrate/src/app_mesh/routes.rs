@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     matching::{add_header_match, add_query_match, read_attempts, read_string_match},
+    pattern::{PolicyPattern, is_policy_literal},
     source::Field,
 };
 
@@ -21,8 +22,45 @@ pub(super) struct RouteRule {
     /// Has exactly one match, except that a TCP rule may have none.
     pub(super) rule: Value,
     pub(super) is_http: bool,
-    /// The indexes of the nodes that get requests.
-    pub(super) targets: Vec<usize>,
+    pub(super) targets: Vec<RouteTarget>,
+}
+
+/// A node, and the requests that a route sends to it. `None` stands for all.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RouteTarget {
+    /// The index of the resource.
+    pub(super) node: usize,
+    pub(super) port: Option<u16>,
+    /// As a policy matches it.
+    pub(super) path: Option<String>,
+    pub(super) method: Option<String>,
+}
+
+impl RouteTarget {
+    pub(super) fn new(node: usize, port: Option<u16>) -> Self {
+        Self {
+            node,
+            port,
+            ..Self::default()
+        }
+    }
+
+    fn with_match(self, conditions: &Value) -> Self {
+        let literal = |kind: &str| conditions["uri"][kind].as_str().filter(|it| is_policy_literal(it));
+        let prefix = literal("prefix").filter(|it| *it != "/").map(|it| format!("{it}*"));
+        let pattern = conditions["uri"]["regex"]
+            .as_str()
+            .and_then(PolicyPattern::from_path_regex);
+        let path = literal("exact")
+            .map(str::to_owned)
+            .or(prefix)
+            .or(pattern.filter(|it| it.is_exact).map(|it| it.text));
+        Self {
+            path,
+            method: conditions["method"]["exact"].as_str().map(str::to_owned),
+            ..self
+        }
+    }
 }
 
 /// Finds the route of whichever protocol, and whether that is HTTP. The short keys are those of `v1beta1`.
@@ -72,7 +110,9 @@ pub(super) fn read_route(nodes: &VirtualNodes<'_>, spec: &Field<'_>) -> Option<R
         let (weight, port) = (target.get("weight").required().integer(), target.get("port").port());
         if let Some(node) = nodes.follow(&target) {
             destinations.push(json!({"destination": node.destination(&target, port), "weight": weight}));
-            targets.extend((weight != Some(0)).then_some(node.resource.index));
+            targets.extend(
+                (weight != Some(0)).then(|| RouteTarget::new(node.resource.index, port).with_match(&conditions)),
+            );
         }
     }
     let rule = if is_http {

@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
+    egress::read_external_router,
     hosts::HostNames,
     nodes::{VirtualNode, VirtualNodes},
     resources::{MeshResource, MeshResources},
-    routes::{RouteRule, read_route, sort_routes},
+    routes::{RouteRule, RouteTarget, read_route, sort_routes},
 };
 use crate::{
     names::ServiceRef,
@@ -16,13 +17,15 @@ use crate::{
     source::Field,
 };
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct VirtualService {
     /// `None` for a host outside the mesh.
     pub(super) id: Option<ServiceRef>,
     pub(super) rules: Vec<RouteRule>,
-    /// The indexes of the nodes that its callers reach.
-    pub(super) targets: BTreeSet<usize>,
+    /// The spec of a ServiceEntry without its hosts, if its router leads outside the mesh.
+    pub(super) external: Option<Value>,
+    /// What its callers reach.
+    pub(super) targets: BTreeSet<RouteTarget>,
 }
 
 /// By the index of the resource.
@@ -41,7 +44,7 @@ pub(super) fn convert(
         let provider = spec.get("provider");
         if let Some(field) = provider.get("virtualNode").present() {
             let Some(node) = nodes.follow(&field) else { continue };
-            service.targets.insert(node.resource.index);
+            service.targets.insert(RouteTarget::new(node.resource.index, None));
             if node.is_external {
                 spec.note(format!(
                     "is outside the mesh: callers must use {}, and get no timeout",
@@ -55,13 +58,18 @@ pub(super) fn convert(
                 continue;
             };
             unused.remove(&router.index);
-            service.rules = routers.get(&router.index).cloned().unwrap_or_default();
+            *service = routers.get(&router.index).cloned().unwrap_or_default();
+            if service.external.is_some() {
+                continue;
+            }
         } else {
             // `v1beta1` has the router inside the service.
             spec.get("virtualRouter").ignore();
             service.rules = read_routes(nodes, spec.get("routes").items());
         }
-        service.targets.extend(service.rules.iter().flat_map(|it| &it.targets));
+        service
+            .targets
+            .extend(service.rules.iter().flat_map(|it| it.targets.clone()));
         service.id = hosts.resolve(spec, resource.kind, &resource.aws_name);
         write_service(resource, service, nodes, output);
     }
@@ -83,6 +91,16 @@ fn write_service(resource: &MeshResource<'_>, service: &VirtualService, nodes: &
     if !nodes.all.values().any(|node| node.service == service.id) {
         origin.note(format!("applies only once {id} has workloads; give its Service a selector for those of its nodes, or list it in their [[service]]"));
     }
+    let is_conditional = |it: &RouteRule| {
+        it.rule["match"][0].as_object().is_some_and(|tests| {
+            tests
+                .iter()
+                .any(|(key, test)| key != "port" && *test != json!({"prefix": "/"}))
+        })
+    };
+    if service.rules.iter().any(is_conditional) {
+        origin.note("its callers can also call its nodes by their own names, where only the ports, methods and literal paths of its routes restrict them");
+    }
     let [http, tcp] = [true, false].map(|is_http| {
         let rules = service.rules.iter().filter(|it| it.is_http == is_http);
         non_empty(rules.map(|it| &it.rule).collect::<Vec<&Value>>())
@@ -90,7 +108,8 @@ fn write_service(resource: &MeshResource<'_>, service: &VirtualService, nodes: &
     output.virtual_service(origin, id, json!({"http": http, "tcp": tcp}));
 }
 
-fn read_routers(resources: &MeshResources<'_>, nodes: &VirtualNodes<'_>) -> BTreeMap<usize, Vec<RouteRule>> {
+/// The virtual service that each router provides, without a name.
+fn read_routers(resources: &MeshResources<'_>, nodes: &VirtualNodes<'_>) -> VirtualServices {
     let mut routes = BTreeMap::new();
     for router in resources.of_kind("virtualRouter") {
         // The service's ports take their place.
@@ -105,7 +124,22 @@ fn read_routers(resources: &MeshResources<'_>, nodes: &VirtualNodes<'_>) -> BTre
     }
     routes
         .into_iter()
-        .map(|(index, specs)| (index, read_routes(nodes, specs)))
+        .map(|(index, specs)| {
+            let external = read_external_router(nodes, &resources.all[index], &specs);
+            let rules = if external.is_some() {
+                Vec::new()
+            } else {
+                read_routes(nodes, specs)
+            };
+            (
+                index,
+                VirtualService {
+                    external,
+                    rules,
+                    ..VirtualService::default()
+                },
+            )
+        })
         .collect()
 }
 
@@ -125,7 +159,7 @@ fn build_node_rules(node: &VirtualNode<'_>, origin: &Field<'_>) -> Vec<RouteRule
         Some(RouteRule {
             rule,
             is_http: listener.is_http,
-            targets: vec![node.resource.index],
+            targets: vec![RouteTarget::new(node.resource.index, Some(listener.port))],
         })
     });
     rules.collect()

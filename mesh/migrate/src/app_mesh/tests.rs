@@ -131,28 +131,96 @@ fn only_callers_with_the_backend_are_allowed() {
 }
 
 #[test]
-fn external_host_is_allowed_only_if_the_whole_namespace_may_call_it() {
-    let input = "
+fn backend_grants_only_what_its_routes_send() {
+    let converted = convert_shop(&[
+        ("{prefix: /}", "{prefix: /public, method: GET}"),
+        ("weight: 1", "weight: 1, port: 8080"),
+        ("tls: null}", "}, {portMapping: {port: 9090, protocol: http}}"),
+    ]);
+    let calls = [
+        (8080, "GET /public/a"),
+        (9090, "GET /public"),
+        (8080, "GET /admin"),
+        (8080, "PUT /public"),
+    ];
+    assert_eq!(
+        calls.map(|(port, request)| converted.allows(Call { port, request, ..CALL })),
+        [true, false, false, false]
+    );
+}
+
+#[test]
+fn egress_filter_of_another_mesh_opens_nothing() {
+    let converted = convert_shop(&[
+        ("DROP_ALL", "ALLOW_ALL"),
+        ("backends:", "meshRef: {name: live}\nbackends:"),
+    ]);
+    converted.assert_finding("DROP_ALL is assumed");
+    assert!(!converted.allows(Call {
+        from: "shop/cart",
+        ..CALL
+    }));
+}
+
+const EXTERNAL_HOSTS: &str = "
 virtualNode:
   meshName: shop
-  virtualNodeName: bank
+  virtualNodeName: a
   status: {status: ACTIVE}
-  spec: {serviceDiscovery: {dns: {hostname: example.com}}, listeners: [{portMapping: {port: 443, protocol: tcp}}]}
+  spec: {serviceDiscovery: {dns: {hostname: a.example}}, listeners: [{portMapping: {port: 443, protocol: tcp}}]}
 ---
-{virtualServiceName: example.com, spec: {provider: {virtualNode: {virtualNodeName: bank}}}}
+virtualNodeName: b
+spec: {serviceDiscovery: {dns: {hostname: b.example}}, listeners: [{portMapping: {port: 443, protocol: tcp}}]}
 ---
-{virtualNodeName: web, spec: {backends: [{virtualService: {virtualServiceName: example.com}}]}}
+{virtualServiceName: a.example, spec: {provider: {virtualNode: {virtualNodeName: a}}}}
+---
+{virtualServiceName: b.example, spec: {provider: {virtualNode: {virtualNodeName: b}}}}
+---
+{virtualServiceName: c.example, spec: {provider: {virtualRouter: {virtualRouterName: c}}}}
+---
+{virtualRouterName: c, spec: {listeners: [{portMapping: {port: 444, protocol: tcp}}]}}
+---
+{routeName: c, virtualRouterName: c, spec: {tcpRoute: {action: {weightedTargets: [{virtualNode: a, weight: 1}]}}}}
 ";
-    assert_eq!(
-        convert(input, None).spec("EgressPolicy", "app-mesh")["allow"][1],
-        "example.com:443"
-    );
-    let converted = convert(&format!("{input}---\n{{virtualNodeName: cart, spec: {{}}}}"), None);
-    converted.assert_finding("only some nodes in shop");
-    assert_eq!(
-        converted.spec("EgressPolicy", "app-mesh")["allow"],
-        json!(["*.amazonaws.com:443"])
-    );
+
+#[test]
+fn external_host_is_reached_only_by_nodes_with_that_backend() {
+    let hosts = [
+        ("a.example", 443, "a.example"),
+        ("b.example", 443, "b.example"),
+        ("c.example", 444, "a.example"),
+    ];
+    let mut exact = 0;
+    for case in 0..64 {
+        let nodes =
+            [("web", case % 8), ("cart", case / 8)].map(|(name, bits)| (name, [1, 2, 4].map(|bit| bits & bit != 0)));
+        let mut input = EXTERNAL_HOSTS.to_owned();
+        for (name, has_backends) in nodes {
+            let backends = hosts.iter().zip(has_backends).filter(|(_, has)| *has);
+            let backends: Value = backends
+                .map(|(host, _)| json!({"virtualService": {"virtualServiceName": host.0}}))
+                .collect();
+            input += &format!("---\n{{virtualNodeName: {name}, spec: {{backends: {backends}}}}}\n");
+        }
+        let converted = convert(&input, None);
+        let has_error = converted.findings().contains("error:");
+        exact += u32::from(!has_error);
+        for (name, has_backends) in nodes {
+            assert!(
+                converted
+                    .route_egress(("shop", name), "s3.amazonaws.com", 443)
+                    .is_some()
+            );
+            for ((host, port, address), has) in hosts.into_iter().zip(has_backends) {
+                match converted.route_egress(("shop", name), host, port) {
+                    Some(route) => assert!(has && route.endpoints == [(address.to_owned(), 443)], "{name}: {input}"),
+                    None => assert!(!has || has_error, "{name}: {input}"),
+                }
+            }
+        }
+    }
+    // All but those where the nodes differ in the router, or each has a host of its own.
+    assert_eq!(exact, 28);
 }
 
 #[test]

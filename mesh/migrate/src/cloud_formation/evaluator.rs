@@ -12,7 +12,8 @@ const EXPANSION_BYTES_MAX: usize = 64 << 20;
 /// What a value takes in memory besides its text.
 const VALUE_BYTES: usize = 64;
 /// Properties whose values do not reach the output, and so need not be known.
-const UNUSED_PROPERTIES: [&str; 6] = ["Enforce",
+const UNUSED_PROPERTIES: [&str; 6] = [
+    "Enforce",
     "MeshName",
     "MeshOwner",
     "Tags",
