@@ -1,5 +1,7 @@
 //! Reads PEM files and validates the path from the issuing certificate to the external root. Deterministic, no I/O.
 
+use std::collections::BTreeSet;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use mesh::{
     identity::{TrustDomain, verify_signature},
@@ -12,6 +14,8 @@ use crate::authority::certificate::validity_period;
 
 /// Every handshake carries the path.
 const PATH_MAX: usize = 8;
+/// Cross-certificates can form exponentially many paths.
+const SEARCH_STEPS_MAX: usize = 64;
 /// Enough for a system's whole trust store.
 const CERTIFICATES_MAX: usize = 512;
 
@@ -45,13 +49,31 @@ pub(crate) fn build_path(
     domain: &TrustDomain,
     now: Timestamp,
 ) -> Result<(Vec<Vec<u8>>, Timestamp), ChainError> {
-    let mut path: Vec<Vec<u8>> = chain.iter().take(1).cloned().collect();
-    while path.len() <= PATH_MAX {
-        let Some(issuer) = find_next_issuer(&path, chain, roots, now) else {
-            break;
-        };
-        path.push(issuer);
+    let mut pending = vec![vec![chain.first().ok_or(ChainError::NoCertificate("chain"))?]];
+    let mut first_error = None;
+    for _ in 0..SEARCH_STEPS_MAX {
+        let Some(path) = pending.pop() else { break };
+        let issuers = list_issuers(&path, chain, roots);
+        if issuers.is_empty() || path.len() > PATH_MAX {
+            let path: Vec<Vec<u8>> = path.into_iter().cloned().collect();
+            match check_path(&path, roots, domain, now) {
+                Ok(found) => return Ok(found),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        } else {
+            pending.extend(issuers.into_iter().map(|issuer| [path.clone(), vec![issuer]].concat()));
+        }
     }
+    Err(first_error.unwrap_or(ChainError::TooMany("chain", PATH_MAX)))
+}
+
+/// The signatures along `path` are already verified.
+fn check_path(
+    path: &[Vec<u8>],
+    roots: &[Vec<u8>],
+    domain: &TrustDomain,
+    now: Timestamp,
+) -> Result<(Vec<Vec<u8>>, Timestamp), ChainError> {
     if path.len() > PATH_MAX {
         return Err(ChainError::TooMany("chain", PATH_MAX));
     }
@@ -69,21 +91,21 @@ pub(crate) fn build_path(
     Ok((path[..length].to_vec(), not_after))
 }
 
-/// A CA can have several certificates, renewed or cross-signed. Prefers an unexpired one, then one of `roots`, then the
-/// latest expiry, and visits no CA twice.
-fn find_next_issuer(path: &[Vec<u8>], chain: &[Vec<u8>], roots: &[Vec<u8>], now: Timestamp) -> Option<Vec<u8>> {
+/// The certificates that extend `path` by another CA, which can have several: renewed or cross-signed. The best is last:
+/// one of `roots`, self-issued, with the latest expiry.
+fn list_issuers<'a>(path: &[&Vec<u8>], chain: &'a [Vec<u8>], roots: &'a [Vec<u8>]) -> Vec<&'a Vec<u8>> {
     let visited: Vec<_> = path.iter().filter_map(|der| parse(der).ok()).collect();
-    let last = visited.last()?;
     let issuers = roots.iter().chain(chain).filter_map(|der| {
         let issuer = parse(der).ok()?;
         let is_visited = visited
             .iter()
             .any(|it| it.subject().as_raw() == issuer.subject().as_raw() && public_key(it) == public_key(&issuer));
         let end = validity_period(&issuer).not_after;
-        (!is_visited && is_signed_by(last, &issuer)).then(|| (end > now, roots.contains(der), end, der))
+        (!is_visited && is_signed_by(visited.last()?, &issuer))
+            .then(|| (roots.contains(der), is_self_issued(&issuer), end, der))
     });
-    let best = issuers.max();
-    best.map(|(.., der)| der.clone())
+    let ranked: BTreeSet<_> = issuers.collect();
+    ranked.into_iter().map(|(.., der)| der).collect()
 }
 
 pub(super) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
@@ -98,8 +120,8 @@ fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>)
 
 fn missing_issuer_error(certificate: &X509Certificate<'_>) -> ChainError {
     let problem = format!(
-        "does not lead to the root: its issuer {:?} is missing, has another key, or signed with SHA-1 or a weak key; \
-         give every intermediate and the right root",
+        "does not lead to the root: its issuer {:?} is missing, has another key, or signed with SHA-1, a weak key \
+         or an unsupported algorithm; give every intermediate and the right root",
         certificate.issuer().to_string()
     );
     ChainError::in_certificate(certificate, problem)

@@ -49,6 +49,14 @@ impl CompanyCa {
         }
     }
 
+    /// Another certificate for this CA, which is named `name`.
+    pub(crate) fn cross_sign(&self, name: &str, parent: &Self) -> String {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.signed_by(self.issuer.key(), &parent.issuer).unwrap().pem()
+    }
+
     pub(crate) fn pem(&self) -> String {
         encode_pem("CERTIFICATE", &self.der)
     }

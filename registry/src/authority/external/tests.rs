@@ -245,3 +245,13 @@ fn chain_may_have_a_rollover_certificate_and_exclude_other_dns_domains() {
         })
         .unwrap();
 }
+
+#[test]
+fn cross_certificate_under_an_expired_root_is_passed_over() {
+    let mut region = ExternalCaRegion::new("eu");
+    let (root, expired) = (CompanyCa::root(|_| ()), CompanyCa::root(|it| set_validity(it, -2, -1)));
+    let middle = CompanyCa::new("middle", Some(&root), |it| set_validity(it, 0, 100));
+    let mut signed = middle.sign(&region.request(), |_| ());
+    signed.roots += &[middle.cross_sign("middle", &expired), expired.pem(), root.pem()].concat();
+    region.import(&signed).unwrap();
+}
