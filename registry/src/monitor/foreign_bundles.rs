@@ -4,8 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use mesh::{
-    identity::{ALPN_NONE, BootstrapTrust, ExpectedPeer, TrustBundle, TrustDomain},
+    identity::{ALPN_NONE, BootstrapTrust, BundleError, ExpectedPeer, TrustBundle, TrustDomain},
     limits,
+    model::Timestamp,
     net::{fetch::fetch_document_with_tls, roots::client_config_builder_for},
     ops::format_error_chain,
 };
@@ -13,6 +14,7 @@ use proto::registry::v1 as pb;
 use tracing::{info, warn};
 
 use crate::{
+    authority::parse_validity_period,
     catalog::{BundleEndpoint, CatalogCommand, TrustDomainRecord},
     context::NodeContext,
     machine::delayed_interval,
@@ -43,7 +45,11 @@ pub(crate) async fn poll_foreign_bundles(parts: Arc<NodeContext>) {
 async fn poll_endpoint(parts: &NodeContext, record: Arc<TrustDomainRecord>) {
     let name = record.domain.name();
     let fetched = fetch_bundle(parts, name, &record.endpoint, None).await;
-    let next = record.after_poll(fetched, parts.now());
+    let mut next = record.after_poll(fetched, parts.now());
+    // Stored roots also expire while the endpoint is down.
+    if let Ok(kept) = remove_expired_roots(&next.domain.bundle, parts.now()) {
+        next.domain.bundle = kept;
+    }
     if !next.error.is_empty() {
         warn!(trust_domain = %name, error = ?next.error, "cannot refresh a foreign bundle; keeping the last one");
     }
@@ -86,6 +92,7 @@ pub(crate) async fn fetch_bundle(
         .check(document.len())
         .map_err(|error| error.to_string())?;
     let bundle = TrustBundle::parse_json(name.clone(), region.clone(), &String::from_utf8_lossy(&document));
+    let bundle = bundle.and_then(|bundle| remove_expired_roots(&bundle, parts.now()));
     let bundle = bundle.map_err(|error| format_error_chain(&error))?;
     // A bundle that proxies cannot decode would stop all their updates.
     TrustBundle::try_from(pb::TrustBundle::from(bundle.clone())).map_err(|error| error.to_string())?;
@@ -94,7 +101,42 @@ pub(crate) async fn fetch_bundle(
     Ok(bundle)
 }
 
+/// Path validation ignores an anchor's expiry, and SPIRE publishes expired roots for another day.
+fn remove_expired_roots(bundle: &TrustBundle, now: Timestamp) -> Result<TrustBundle, BundleError> {
+    let mut roots: Vec<Vec<u8>> = bundle.anchors().map(|der| der.to_vec()).collect();
+    roots.retain(|der| parse_validity_period(der).is_some_and(|validity| validity.not_after > now));
+    let kept = TrustBundle::new(
+        bundle.trust_domain().clone(),
+        bundle.region().clone(),
+        bundle.sequence(),
+        roots,
+    )?;
+    Ok(kept.with_refresh_hint(bundle.refresh_hint()))
+}
+
 fn find_stored_bundle(parts: &NodeContext, domain: &TrustDomain) -> Option<TrustBundle> {
     let of_region = parts.identity.bundle(domain).map(Arc::unwrap_or_clone);
     of_region.or_else(|| Some(parts.replica.state().foreign_domain(domain)?.domain.bundle.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        authority::external::testing::{CompanyCa, DAY, set_validity},
+        catalog::testing::parse_id,
+    };
+
+    #[test]
+    fn only_expired_roots_are_removed() {
+        let (valid, expired) = (CompanyCa::root(|_| ()), CompanyCa::root(|it| set_validity(it, -2, -1)));
+        let [fetched, expected] = [vec![expired.der, valid.der.clone()], vec![valid.der]].map(|roots| {
+            let bundle = TrustBundle::new(parse_id("partner.test"), parse_id("eu"), 7, roots);
+            bundle.unwrap().with_refresh_hint(DAY)
+        });
+        assert_eq!(
+            remove_expired_roots(&fetched, mesh::runtime::clock::wall()).unwrap(),
+            expected
+        );
+    }
 }

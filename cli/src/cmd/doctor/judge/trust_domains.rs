@@ -20,7 +20,7 @@ pub(super) fn check_foreign_bundles(case: &DiagnosisContext<'_>) -> DoctorCheckF
             let next = format!("check {} from the registry nodes", domain.url);
             findings.add_warning("foreign-bundle-stale", &seen, &next);
         } else if domain.roots == 0 {
-            let seen = format!("{seen} and has no X.509 roots, so all its clients are refused");
+            let seen = format!("{seen} and has no unexpired X.509 roots, so all its clients are refused");
             findings.add_warning(
                 "foreign-bundle-empty",
                 &seen,
