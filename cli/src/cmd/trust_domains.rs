@@ -72,5 +72,9 @@ fn render_list(list: &TrustDomainList) -> String {
 fn render_added(added: &TrustDomainStatus) -> String {
     let (roots, services) = (pluralize(added.roots, "root"), added.may_call.join(", "));
     let services = non_empty_or(&services, "nothing; list services with --may-call");
-    format!("{} is trusted with {roots}, and may call {services}", added.name)
+    let mut text = format!("{} is trusted with {roots}, and may call {services}", added.name);
+    if !added.error.is_empty() {
+        text += &format!("\nwarning: {}", added.error);
+    }
+    text
 }

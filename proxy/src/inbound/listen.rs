@@ -75,6 +75,9 @@ pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>
                         info!(%peer, %fault, "connection refused");
                     }
                     Err(fault @ InboundConnectionError::Injected) => info!(%peer, %fault, "connection refused"),
+                    Err(InboundConnectionError::Tls(error)) if find_certificate_error(&error).is_some() => {
+                        info!(%peer, fault = find_certificate_error(&error), "connection refused");
+                    }
                     Err(fault) => debug!(%peer, %fault, "connection ended"),
                 }
             }
@@ -83,6 +86,12 @@ pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>
     drop(acceptor);
     // This is a critical task, so it must not exit before the process does.
     shared.tasks.shutdown().triggered().await;
+}
+
+/// Why the client's certificate was rejected. The client gets only an alert.
+fn find_certificate_error(error: &std::io::Error) -> Option<String> {
+    let tls = error.get_ref()?.downcast_ref::<rustls::Error>()?;
+    identity::CertVerifyError::from_tls_error(tls).map(ToString::to_string)
 }
 
 /// An admitted client, with the data needed to recheck it later.

@@ -23,6 +23,7 @@ use self::chain::is_self_issued;
 pub(crate) use self::{
     anchor::{describe_shared_anchor, find_own_anchor},
     chain::{build_path, read_certificates},
+    constraints::has_uri_constraint,
     error::ChainError,
 };
 use super::{AuthorityError, IssuingCa, SignedChain, certificate, parse_validity_period, rotate::ValidityPeriod};

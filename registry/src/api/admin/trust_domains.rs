@@ -11,6 +11,7 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use super::{AdminHandler, lookup};
 use crate::{
     api::fields::{invalid_field, parse_optional, parse_set, to_strings},
+    authority::external::has_uri_constraint,
     catalog::{BundleEndpoint, CatalogCommand, CatalogState, TrustDomainRecord},
     context::ApiResult,
     error::check_parsed_field,
@@ -142,6 +143,10 @@ fn parse_certificates(field: &'static str, pem: &str) -> ApiResult<Vec<Vec<u8>>>
 
 fn build_status(record: &TrustDomainRecord, now: Timestamp) -> pb::TrustDomainStatus {
     let (domain, id) = (&record.domain, record.endpoint.spiffe_id.as_ref());
+    let mut error = record.error.as_str();
+    if error.is_empty() && !domain.may_call.is_empty() && domain.bundle.anchors().any(|der| has_uri_constraint(&der)) {
+        error = "a root has a URI name constraint, which proxies cannot check, so they refuse its clients";
+    }
     pb::TrustDomainStatus {
         name: domain.name().to_string(),
         url: record.endpoint.url.clone(),
@@ -151,7 +156,7 @@ fn build_status(record: &TrustDomainRecord, now: Timestamp) -> pb::TrustDomainSt
         sequence: domain.bundle.sequence(),
         roots: domain.bundle.anchors().len() as u64,
         fetched_at_ms: record.fetched_at.0,
-        error: record.error.clone(),
+        error: error.to_owned(),
         stale: record.is_stale(now),
     }
 }

@@ -95,6 +95,22 @@ fn check_name_constraints(constraints: &NameConstraints<'_>, domain: &TrustDomai
     Ok(())
 }
 
+/// Whether a certificate constrains URI names. TLS handshakes cannot verify a path through such a CA.
+pub(crate) fn has_uri_constraint(der: &[u8]) -> bool {
+    let Ok(certificate) = super::parse(der) else {
+        return false;
+    };
+    let Ok(Some(found)) = certificate.name_constraints() else {
+        return false;
+    };
+    let lists = found
+        .value
+        .permitted_subtrees
+        .iter()
+        .chain(&found.value.excluded_subtrees);
+    lists.flatten().any(|it| matches!(it.base, GeneralName::URI(_)))
+}
+
 /// The DNS names that the region issues have a single label, except the controller's.
 fn is_unused_dns_domain(base: &GeneralName<'_>) -> bool {
     matches!(base, GeneralName::DNSName(name) if name.contains('.') && !system::CONTROLLER_HOST.ends_with(&name.to_ascii_lowercase()))

@@ -255,3 +255,11 @@ fn cross_certificate_under_an_expired_root_is_passed_over() {
     signed.roots += &[middle.cross_sign("middle", &expired), expired.pem(), root.pem()].concat();
     region.import(&signed).unwrap();
 }
+
+#[test]
+fn uri_constraints_are_told_from_others() {
+    for (subtrees, kind) in [(PERMITTED, URI), (EXCLUDED, URI), (PERMITTED, DNS)] {
+        let root = CompanyCa::root(|it| constrain(it, subtrees, kind, "eu.test"));
+        assert_eq!(super::has_uri_constraint(&root.der), kind == URI);
+    }
+}
