@@ -11,6 +11,7 @@ use crate::{
     args::CaCommand,
     connect::rpc,
     failure::{CliError, CliResult, OrFail},
+    render::print_stderr,
 };
 
 pub(super) async fn run(context: &CommandContext, command: CaCommand) -> CliResult {
@@ -26,7 +27,16 @@ pub(super) async fn run(context: &CommandContext, command: CaCommand) -> CliResu
             context.print_output(&done, |_| "signing request canceled".to_owned())
         }
         CaCommand::Request { new_key, .. } => {
+            let before = rpc!(client.get_authority(client.read_options().unwrap_or_default())).await?;
             let request = rpc!(client.request_authority(RequestAuthorityRequest { new_key })).await?;
+            if before.requested_ms != 0 && !new_key {
+                print_stderr("note: this request was already pending, perhaps for a new key; --cancel discards it");
+            }
+            if !before.signer.is_empty() {
+                print_stderr(
+                    "note: not signed yet; the leader asks the signer, and `isthmus ca status` shows the result",
+                );
+            }
             context.print_output(&request, |request| request.csr.trim_end().to_owned())
         }
         CaCommand::Import { chain, root } => {

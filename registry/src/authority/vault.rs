@@ -144,6 +144,11 @@ impl VaultSigner {
         if status.is_success() {
             return Ok(body);
         }
+        if status.is_redirection() {
+            return Err(format!(
+                "POST {url} returned {status}; set signer.vault.address to the active node"
+            ));
+        }
         let errors = body["errors"]
             .as_array()
             .into_iter()

@@ -8,6 +8,7 @@ use super::CatalogState;
 
 /// The feature level that introduced signing requests for an external CA.
 pub(crate) const EXTERNAL_CA_LEVEL: u32 = 10;
+const CANCEL_LEVEL: u32 = 11;
 
 /// The stage that a root rotation has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +117,7 @@ impl RotateStep {
         match self {
             Self::Order | Self::Make(_) | Self::Publish | Self::Sign | Self::Withdraw => 2,
             Self::Request { .. } | Self::Import(_) | Self::Fail(_) => EXTERNAL_CA_LEVEL,
-            Self::Cancel => 11,
+            Self::Cancel => CANCEL_LEVEL,
         }
     }
 }

@@ -12,7 +12,10 @@ from differential.mesh import SetupError, require_tools
 
 def check_files(site: Site) -> None:
     site.start_region("eu", registry_toml=FAST_ROTATION)
+    canceled = site.cli("eu", "ca", "request")
+    site.cli("eu", "ca", "request", "--cancel")
     request = site.cli("eu", "ca", "request")
+    assert request != canceled
     site.restart_registry("eu")
     assert site.cli("eu", "ca", "request") == request
     expect_error("is not a CA", lambda: site.import_chain("eu", site.ca.sign(request, "")))
