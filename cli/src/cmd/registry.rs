@@ -125,7 +125,8 @@ async fn restore_snapshot(context: &CommandContext, file: &Path, path: &Path) ->
     })?;
     let (region, file, path) = (&config.region, file.display(), path.display());
     let next = format!("isthmus registry --config {path}, then join its other nodes again");
-    let note = "revocations made after the snapshot are lost; repeat them with `isthmus revoke`";
+    let note = "revocations made after the snapshot are lost; repeat them with `isthmus revoke`, \
+                and remove peers and trust domains that have returned";
     let text = format!("region {region} restored from {file}\nnote: {note}\nnext: {next}");
     context.print_output(&InitializedRegion::from(&config), |_| text)
 }

@@ -47,6 +47,10 @@ pub(super) async fn run(context: &CommandContext, command: RevokeCommand) -> Cli
         let reply = rpc!(client.undo_revocation(UndoRevocationRequest { kind, name })).await?;
         return context.print_output(&reply, |reply| render_reply(reply, "is no longer revoked"));
     }
+    let hint = match name.starts_with("ep-") {
+        true => "an endpoint's ID works only in its region, while it is registered; see `isthmus revoke list`",
+        false => "check the name and the region; if it is offline or predates this release, add --force",
+    };
     let request = RevokeRequest {
         kind,
         name,
@@ -55,9 +59,7 @@ pub(super) async fn run(context: &CommandContext, command: RevokeCommand) -> Cli
         keep_added,
     };
     let reply = rpc!(client.revoke(request)).await.map_err(|error| match error.exit {
-        CliExitCode::NotFound => {
-            error.with_hint("check the name and the region; if it is offline or predates this release, add --force")
-        }
+        CliExitCode::NotFound => error.with_hint(hint),
         _ => error,
     })?;
     let gaps = wait_for_confirmation(&client, context.global.timeout).await;

@@ -83,7 +83,8 @@ impl AdminHandler {
             let own = state
                 .revocations()
                 .filter(|(it, _)| it.belongs_to(&self.parts.trust_domain) && it.kind() == id.kind());
-            let hint = "`isthmus revoke list` shows them, and only the region that made one can undo it";
+            let hint = "`isthmus revoke list` shows them, and only the region that made one can undo it; \
+                        if a restore lost it, revoke it again first";
             return Err(not_found_error(
                 "revocation of",
                 id.name(),
@@ -279,9 +280,12 @@ impl AdminHandler {
     /// What the holder of the revoked credentials may still have. `state` precedes the revocation.
     fn describe_remaining_access(&self, state: &CatalogState, id: &RevocationId) -> Option<String> {
         if is_shared_admin(id) && state.revocation(id).is_none() {
-            let note = "all unused tokens are deleted, and <data_dir>/operator is renewed within seconds; a stolen disk \
-                        or snapshot still has the issuing key, see docs/guides/stolen-credentials.md";
-            return Some(note.to_owned());
+            return Some(format!(
+                "all unused tokens are deleted, and <data_dir>/operator is renewed within seconds; with those \
+                 credentials, `isthmus revoke {}` also revokes the added operators; snapshots and tokens that were \
+                 already used stay valid, see docs/guides/stolen-credentials.md",
+                id.subject()
+            ));
         }
         if id.kind() == RevocationKind::Operator {
             let note =
