@@ -11,6 +11,8 @@ pub struct MigrateOptions {
     pub namespace: Option<String>,
     /// The region in which the output will be applied.
     pub region: Option<String>,
+    /// Whether the input is all that a cluster has, so that a missing object was not merely left out.
+    pub is_whole_cluster: bool,
     /// If this is unknown, converters of access policies assume `Deny` and say so.
     pub default_policy: Option<DefaultPolicy>,
     /// Linkerd's `clusterNetworks`, as CIDR blocks.

@@ -69,6 +69,7 @@ pub(crate) fn convert(yaml: &str, default_policy: Option<DefaultPolicy>) -> Conv
         &MigrateOptions {
             namespace,
             region: Some(REGION.to_owned()),
+            is_whole_cluster: true,
             regex_values: REGEX_VALUES
                 .map(|(regex, value)| (regex.to_owned(), value.to_owned()))
                 .into(),

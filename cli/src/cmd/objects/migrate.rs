@@ -71,6 +71,7 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
     let options = MigrateOptions {
         namespace: Some(args.namespace.to_string()),
         region: args.region.as_ref().map(ToString::to_string),
+        is_whole_cluster: args.files.is_empty(),
         default_policy: args.default_policy,
         cluster_networks: args.cluster_networks,
         services: args.services.into_iter().collect(),

@@ -83,7 +83,7 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
     }
 }
 
-/// Linkerd ignores a reference to nothing. If the reference or `-n` is mistaken, the target may restrict access.
+/// Linkerd ignores a reference to nothing. But a target that was forgotten or misnamed may restrict access.
 fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Field<'_>) {
     let (own, kind) = (reference.source, reference.peek()["kind"].as_str().unwrap_or("Server"));
     let names_namespace = |source: &Source| source.root().peek()["metadata"]["namespace"].is_string();
@@ -95,6 +95,12 @@ fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Fie
     };
     let is_misplaced =
         |other: &Source| other.namespace() != own.namespace() && names_namespace(other) != names_namespace(own);
+    let has_servers = input
+        .of_kind(POLICY_GROUP, "Server")
+        .iter()
+        .any(|server| server.namespace() == own.namespace());
+    let could_close = kind != "Namespace"
+        && (!clients::denies_by_default(input, own.namespace()) || (kind != "Server" && has_servers));
     if !reference.is_clean() || !["Server", "HTTPRoute", "GRPCRoute", "Namespace"].contains(&kind) {
         output.withhold(reference, "does not name a Server, route or Namespace; correct it");
     } else if named().any(|other| other.namespace() == own.namespace() && other.mesh().is_none()) {
@@ -107,11 +113,13 @@ fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Fie
             reference,
             "names an object in another namespace, because one of the two has none; pass -n",
         );
-    } else {
-        reference.note(
-            "has no effect, as in Linkerd, because the input has no such Server or route on a Server; if the cluster \
-             has one, add it, or what it closes stays open",
+    } else if could_close && !input.options.is_whole_cluster {
+        output.withhold(
+            reference,
+            "names a Server or route that is not in the input; add it, or remove this reference",
         );
+    } else {
+        reference.note("has no effect, as in Linkerd, because the input has no such Server or route on a Server");
     }
 }
 

@@ -6,12 +6,31 @@ use serde_json::{Value, json};
 
 use super::POLICY_GROUP;
 use crate::{
-    input::Input,
+    input::{Input, Workload},
     names::{AccountRef, MESH_PRINCIPALS, is_dns_label},
     options::DefaultPolicy,
     output::non_empty,
     source::{Field, Source},
 };
+
+pub(super) const DEFAULT_ANNOTATION: &str = "config.linkerd.io/default-inbound-policy";
+
+/// Whether every port without a Server is certainly closed in a namespace.
+pub(super) fn denies_by_default(input: &Input<'_>, namespace: &str) -> bool {
+    let own = input
+        .of_kind("", "Namespace")
+        .into_iter()
+        .filter(|source| source.name() == namespace);
+    let workloads = input
+        .workloads
+        .iter()
+        .filter(|workload| workload.namespace == namespace);
+    let annotations = own.map(Source::annotations).chain(workloads.map(Workload::annotations));
+    let policies = annotations.filter_map(|map| read_default_policy(&map.get(DEFAULT_ANNOTATION)));
+    policies
+        .chain(input.options.default_policy)
+        .all(|policy| policy == DefaultPolicy::Deny)
+}
 
 /// An invalid value counts as `deny`.
 pub(super) fn read_default_policy(field: &Field<'_>) -> Option<DefaultPolicy> {

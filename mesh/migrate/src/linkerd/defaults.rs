@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::{
-    clients::{default_clients, read_default_policy},
+    clients::{DEFAULT_ANNOTATION, default_clients, read_default_policy},
     server::{Server, ServerPort, may_overlap},
 };
 use crate::{
@@ -17,8 +17,6 @@ use crate::{
     output::{Output, match_labels},
     source::Field,
 };
-
-const ANNOTATION: &str = "config.linkerd.io/default-inbound-policy";
 
 /// A policy must list each port of a range.
 const PORTS_MAX: usize = 256;
@@ -57,7 +55,7 @@ pub(super) fn convert_defaults(input: &Input<'_>, output: &mut Output, servers: 
     let namespaces = input.of_kind("", "Namespace");
     let annotations = namespaces.iter().map(|source| source.annotations());
     let mut annotations = annotations.chain(input.workloads.iter().map(Workload::annotations));
-    let has_policies = !servers.is_empty() || annotations.any(|map| map.get(ANNOTATION).is_some());
+    let has_policies = !servers.is_empty() || annotations.any(|map| map.get(DEFAULT_ANNOTATION).is_some());
     let Some(first) = input.find_mention(SourceMesh::Linkerd) else {
         return;
     };
@@ -81,7 +79,7 @@ pub(super) fn convert_defaults(input: &Input<'_>, output: &mut Output, servers: 
         let origin = servers.first().map_or(first, |server| server.source).root();
         origin.source.attribute_to(SourceMesh::Linkerd);
         let own = namespaces.iter().filter(|source| source.name() == namespace);
-        let own = own.filter_map(|source| read_default_policy(&source.annotations().get(ANNOTATION)));
+        let own = own.filter_map(|source| read_default_policy(&source.annotations().get(DEFAULT_ANNOTATION)));
         let policy = own
             .reduce(intersect)
             .or(input.options.default_policy)
@@ -144,7 +142,8 @@ fn convert_namespace(
     servers: &[&Server<'_>],
 ) {
     let all = LabelMap::new();
-    let policy_of = |workload: &Workload<'_>| match read_default_policy(&workload.annotations().get(ANNOTATION)) {
+    let policy_of = |workload: &Workload<'_>| match read_default_policy(&workload.annotations().get(DEFAULT_ANNOTATION))
+    {
         Some(own) => own,
         // Linkerd's injector copies a Namespace's annotation to pods only.
         None if workload.is_machine() => input.options.default_policy.unwrap_or(DefaultPolicy::Deny),

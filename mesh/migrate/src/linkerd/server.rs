@@ -1,6 +1,10 @@
 //! Finds the pods and ports of each Server. Deterministic, no I/O.
 
-use super::{POLICY_GROUP, selector::LabelSelector};
+use super::{
+    POLICY_GROUP,
+    clients::{denies_by_default, read_default_policy},
+    selector::LabelSelector,
+};
 use crate::{
     input::{Input, Workload},
     names::{LabelMap, is_root_namespace, selects},
@@ -34,8 +38,7 @@ pub(super) fn read_servers<'a>(input: &Input<'a>, output: &mut Output) -> Vec<Se
         let server = Server {
             source,
             protocol: spec.get("proxyProtocol").text().unwrap_or("unknown"),
-            access_policy: super::clients::read_default_policy(&spec.get("accessPolicy"))
-                .unwrap_or(DefaultPolicy::Deny),
+            access_policy: read_default_policy(&spec.get("accessPolicy")).unwrap_or(DefaultPolicy::Deny),
             ports: read_ports(input, source),
         };
         for other in servers.iter().filter(|other| server.may_conflict(input, other)) {
@@ -172,11 +175,15 @@ fn find_workload_ports(
             });
         }
     }
-    if ports.is_empty() {
-        port.note(
-            "has no effect, as in Linkerd, because no selected workload has a port of this name; if an injected \
-             container has one, write its number",
-        );
+    if ports.is_empty() && denies_by_default(input, source.namespace()) {
+        port.note("has no effect, as in Linkerd, because no selected workload has a port of this name");
+    } else if ports.is_empty() {
+        // An injected container could have the port.
+        port.error("is not a port name of the selected workloads, so all their ports are closed; write its number");
+        ports.push(ServerPort {
+            selector: selector.labels.clone(),
+            number: None,
+        });
     }
     ports
 }

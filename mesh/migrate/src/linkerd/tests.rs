@@ -330,3 +330,20 @@ fn restrictions_in_pod_metadata_survive_the_move() {
     }
     convert(&annotated("proxy-log-level: warn"), None).assert_finding("pass --default-policy");
 }
+
+#[test]
+fn a_forgotten_file_opens_nothing() {
+    for (kind, default_policy, is_withheld) in [
+        ("Server", None, false),
+        ("Server", ALLOW, true),
+        ("HTTPRoute", None, true),
+    ] {
+        let options = MigrateOptions {
+            default_policy,
+            ..MigrateOptions::default()
+        };
+        let converted = convert_with(&(server() + &authorize(kind, "gone", WEB)), &options);
+        assert_eq!(converted.migration.objects.is_empty(), is_withheld, "{kind}");
+    }
+    assert!(!convert(&(server().replace("8080", "injected") + &pay_deployment()), ALLOW).allows(CALL));
+}
