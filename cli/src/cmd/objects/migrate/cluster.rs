@@ -10,8 +10,7 @@ use crate::{
     yaml::to_yaml_string,
 };
 
-const CORE_RESOURCES: &str = "namespaces services deployments statefulsets daemonsets cronjobs jobs replicasets pods \
-                              networkpolicies.networking.k8s.io";
+const CORE_RESOURCES: &str = "namespaces services deployments statefulsets daemonsets cronjobs jobs replicasets pods";
 
 /// What these kinds own is described by their templates.
 const OWNER_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job", "ReplicaSet"];
@@ -22,7 +21,10 @@ pub(super) async fn read_cluster(context: &str, input: &mut MigrationInput) -> C
         .lines()
         .filter_map(|line| line.split(' ').next())
         .filter(|name| is_mesh_resource(name));
-    let resources: Vec<&str> = CORE_RESOURCES.split(' ').chain(custom).chain(["configmaps"]).collect();
+    let mut resources: Vec<&str> = CORE_RESOURCES.split(' ').chain(custom).chain(["configmaps"]).collect();
+    if definitions.contains(".cilium.io") {
+        resources.push("networkpolicies.networking.k8s.io");
+    }
     // The ConfigMap of a rate limit service has no well-known label.
     let needs_rate_limits = resources.contains(&"upstreamtrafficsettings.policy.openservicemesh.io");
     for resource in resources {
