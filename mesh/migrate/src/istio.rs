@@ -13,8 +13,11 @@ use crate::{
     source::{Field, Source},
 };
 
+const TRUST_DOMAINS: &str =
+    "names regions as trust domains; cluster.local covers peers only after `isthmus peer same-mesh`";
+
 /// Supported fields that behave differently: the kind, the field's key, and the difference.
-const DIFFERENCES: [(&str, &str, &str); 13] = [
+const DIFFERENCES: [(&str, &str, &str); 16] = [
     (
         "VirtualService",
         "queryParams",
@@ -56,11 +59,10 @@ const DIFFERENCES: [(&str, &str, &str); 13] = [
         "provider",
         "needs an ExternalAuthorization of that name, or it denies",
     ),
-    (
-        "AuthorizationPolicy",
-        "principals",
-        "names regions as trust domains; cluster.local covers peers only after `isthmus peer same-mesh`",
-    ),
+    ("AuthorizationPolicy", "principals", TRUST_DOMAINS),
+    ("AuthorizationPolicy", "notPrincipals", TRUST_DOMAINS),
+    ("AuthorizationPolicy", "trustDomains", TRUST_DOMAINS),
+    ("AuthorizationPolicy", "notTrustDomains", TRUST_DOMAINS),
     (
         "RequestAuthentication",
         "audiences",
@@ -133,8 +135,14 @@ fn report_object(source: &Source) {
             );
         }
     }
-    let config = source.spec().get("meshConfig");
-    report_mesh_config(&config, config.peek());
+    let values = source.spec().get("values");
+    for config in [source.spec().get("meshConfig"), values.get("meshConfig")] {
+        report_mesh_config(&config, config.peek());
+    }
+    let root = values.get("global").get("istioNamespace");
+    if root.text().is_some_and(|name| name != "istio-system") {
+        root.error("has no effect; move the mesh-wide policies to isthmus-system");
+    }
     report_differences(&source.spec());
 }
 
@@ -152,6 +160,7 @@ fn report_differences(field: &Field<'_>) {
                 report_differences(&child);
             }
         }
+        Value::String(text) if text == "source.principal" || text == "source.trustDomain" => field.note(TRUST_DOMAINS),
         Value::String(text) if text.starts_with("request.auth.claims[") => {
             field.note("also matches a boolean or number by its text, so an ALLOW can admit more");
         }
@@ -174,10 +183,15 @@ fn report_mesh_config(origin: &Field<'_>, config: &Value) {
                 "write cluster.local in policies, or their DENY rules stop matching",
             ),
             "extensionProviders" | "defaultProviders" => (Note, "write an ExternalAuthorization or a Telemetry"),
-            "localityLbSetting" | "serviceSettings" => (Note, "write a FailoverPolicy"),
+            "serviceSettings" => (
+                Error,
+                "write a FailoverPolicy with `localOnly` for cluster-local services",
+            ),
+            "localityLbSetting" => (Note, "write a FailoverPolicy"),
             "defaultHttpRetryPolicy" => (Note, "set `retries` in each VirtualService"),
             "pathNormalization" => (Note, "a denial applies to every reading of an ambiguous path"),
-            key if key.ends_with("ExportTo") => (Note, "set `exportTo` in each object"),
+            key if key.ends_with("ExportTo") && value[0] == "*" => continue,
+            key if key.ends_with("ExportTo") => (Error, "set `exportTo` in each object"),
             key if key.starts_with("accessLog") || key == "enableTracing" => (Note, "write a Telemetry"),
             _ => (Note, "Isthmus is configured by its Helm values"),
         };

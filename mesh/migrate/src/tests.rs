@@ -91,6 +91,24 @@ fn istio_gets_a_report_and_no_objects() {
         ),
         (config, "error: data.mesh.outboundTrafficPolicy"),
         (
+            object(
+                "install.istio.io",
+                "IstioOperator",
+                "a",
+                "values: {meshConfig: {defaultServiceExportTo: [.]}}",
+            ),
+            "error: spec.values.meshConfig.defaultServiceExportTo",
+        ),
+        (
+            object(
+                "security.istio.io",
+                "AuthorizationPolicy",
+                "a",
+                "rules: [{when: [{key: source.principal, values: [a/*]}]}]",
+            ),
+            "key: names regions",
+        ),
+        (
             object("", "Namespace", "shop, labels: {istio-injection: enabled}", ""),
             "isthmus.dev/inject",
         ),
