@@ -66,6 +66,7 @@ pub(super) fn build_rules(entries: &ConfigEntries<'_>, origin: &Field<'_>, servi
         entries,
         start: service.clone(),
         steps: 0,
+        has_passed_start: false,
         destinations: Vec::new(),
         timeout: None,
     };
@@ -87,6 +88,8 @@ struct ChainWalk<'a> {
     entries: &'a ConfigEntries<'a>,
     start: ServiceRef,
     steps: usize,
+    /// Whether the way to the current destination leads through the resolver of `start`.
+    has_passed_start: bool,
     destinations: Vec<Value>,
     timeout: Option<String>,
 }
@@ -141,6 +144,7 @@ impl ChainWalk<'_> {
 
     fn resolve(&mut self, origin: &Field<'_>, service: &ServiceRef, subset: Option<&str>, share: f64) -> Option<()> {
         self.count_step(origin)?;
+        self.has_passed_start |= *service == self.start;
         let (entries, mut subset) = (self.entries, subset);
         if let Some(resolver) = entries.find("serviceresolver", service) {
             let redirect = resolver.body.get("redirect");
@@ -161,6 +165,15 @@ impl ChainWalk<'_> {
             subset = redirected.or(subset).or(default);
         }
         entries.require_meshed(origin, service)?;
+        if !std::mem::take(&mut self.has_passed_start)
+            && let Some(resolver) = entries.find("serviceresolver", &self.start)
+            && read_regions(entries, &resolver.body.get("redirect")).is_some()
+        {
+            origin.error(format!(
+                "also goes to the region that {} redirects to; let the callers name {service} instead",
+                self.start
+            ));
+        }
         let weight = ((share * WEIGHT_TOTAL).round() as u64).max(u64::from(share > 0.0));
         self.destinations
             .push(json!({"destination": {"host": service.host(), "subset": subset}, "weight": weight}));

@@ -296,3 +296,15 @@ fn only_the_first_matching_rate_limit_counts_a_request() {
     let bursts = ["GET /", "GET /a", "GET /ab", "GET /bb"].map(|request| converted.limits(Call { request, ..CALL }));
     assert_eq!(bursts, [[2], [3], [4], [5]]);
 }
+
+#[test]
+fn redirect_to_a_region_cannot_be_combined_with_a_local_destination() {
+    let redirect = build_crd("ServiceResolver", "pay", "{redirect: {service: far, peer: us}}");
+    convert(&redirect, None).assert_no_errors();
+    let splitter = build_crd(
+        "ServiceSplitter",
+        "pay",
+        "{splits: [{weight: 50}, {weight: 50, service: next}]}",
+    );
+    convert(&(redirect + &splitter), None).assert_finding("error: spec.splits[1]: also goes to the region");
+}
