@@ -3,10 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
+
 use super::entries::ConfigEntries;
 use crate::{
-    input::Workload,
+    input::{Input, Service, Workload},
     names::{LabelMap, ServiceRef, selects},
+    output::{Output, match_labels},
     source::Field,
 };
 
@@ -17,6 +20,12 @@ fn read_annotation<'a>(workload: &Workload<'a>, key: &str) -> Option<Vec<&'a str
 
 fn read_service_names<'a>(workload: &Workload<'a>) -> Option<Vec<&'a str>> {
     read_annotation(workload, "connect-service").or_else(|| read_annotation(workload, "kubernetes-service"))
+}
+
+/// Without the annotation, it depends on a Helm value that no manifest shows.
+fn may_have_sidecar(workload: &Workload<'_>) -> bool {
+    !["kube-system", "kube-public"].contains(&workload.namespace)
+        && read_annotation(workload, "connect-inject").is_none_or(|it| it != ["false"])
 }
 
 pub(super) struct ServiceInstances<'a> {
@@ -88,31 +97,57 @@ impl<'a> ServiceInstances<'a> {
     pub(super) fn foreign_ports(&self, selector: &LabelMap) -> BTreeSet<String> {
         let selected = self.own.iter().filter(|it| selects(selector, &it.labels));
         let foreign = selected.map(|workload| {
-            let all = resolve_ports(
-                workload,
-                &read_annotation(workload, "connect-service-port").unwrap_or_default(),
-            );
+            let all = read_mesh_ports(workload).unwrap_or_default();
             &all - &self.read_ports(workload).unwrap_or_default()
         });
         foreign.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
     fn read_ports(&self, workload: &Workload<'_>) -> Option<BTreeSet<String>> {
-        let (names, ports) = (
-            read_service_names(workload).unwrap_or_default(),
-            read_annotation(workload, "connect-service-port"),
-        );
+        let names = read_service_names(workload).unwrap_or_default();
         if names.len() > 1 {
             let own = names
                 .iter()
-                .zip(ports.unwrap_or_default())
+                .zip(read_annotation(workload, "connect-service-port").unwrap_or_default())
                 .find(|(name, _)| **name == self.service.name);
             return Some(resolve_ports(workload, own.map(|(_, port)| port).as_slice()));
         }
-        let first = workload.pod.peek()["spec"]["containers"][0]["ports"][0]["containerPort"].as_u64();
-        ports
-            .map(|it| resolve_ports(workload, &it))
-            .or(first.map(|port| [port.to_string()].into()))
+        read_mesh_ports(workload)
+    }
+}
+
+/// The ports of all services of a pod. The default is the first port of its first container.
+fn read_mesh_ports(workload: &Workload<'_>) -> Option<BTreeSet<String>> {
+    let first = workload.pod.peek()["spec"]["containers"][0]["ports"][0]["containerPort"].as_u64();
+    let annotated = read_annotation(workload, "connect-service-port").map(|it| resolve_ports(workload, &it));
+    annotated.or(first.map(|port| [port.to_string()].into()))
+}
+
+/// Denies the ports of a Service's pods to which no sidecar forwarded, since a wildcard would open them.
+pub(super) fn close_other_ports(input: &Input<'_>, service: &Service<'_>, origin: &Field<'_>, output: &mut Output) {
+    let ServiceRef { namespace, name } = &service.id;
+    let (mut ports, mut excluded) = (BTreeSet::new(), BTreeSet::new());
+    for workload in input
+        .select_workloads(namespace, &service.selector)
+        .into_iter()
+        .filter(|it| may_have_sidecar(it))
+    {
+        ports.extend(read_mesh_ports(workload).unwrap_or_default());
+        let bypassing = read_annotation(workload, "transparent-proxy-exclude-inbound-ports");
+        excluded.extend(resolve_ports(workload, &bypassing.unwrap_or_default()));
+    }
+    if !service.selector.is_empty() && !ports.is_empty() {
+        let ports = Vec::from_iter(&ports | &excluded);
+        origin.note(format!("{} accepts only port {}; annotate its pods with connect-service-port, or with connect-inject: \"false\" if they had no sidecar", service.id, ports.join(", ")));
+        let rule = json!({"to": [{"operation": {"notPorts": ports}}]});
+        let spec = json!({"selector": match_labels(&service.selector), "action": "DENY", "rules": [rule]});
+        output.add(
+            origin,
+            "AuthorizationPolicy",
+            namespace,
+            &format!("{name}-other-ports"),
+            spec,
+        );
     }
 }
 

@@ -10,7 +10,7 @@ use super::{
     callers::{Callers, describe_namesake, describe_wildcard, may_overlap},
     entries::{ConfigEntries, ConfigEntry, is_crd, read_namespace},
     extensions::{ExtensionCheck, find_denying_extensions},
-    instances::{ServiceInstances, find_namesakes},
+    instances::{ServiceInstances, close_other_ports, find_namesakes},
     jwt::require_token,
     permissions::{self, Action, Permission, RULES_MAX},
 };
@@ -353,6 +353,16 @@ fn write_policies(entries: &ConfigEntries<'_>, lists: &BTreeMap<Destination, Int
         let rules = build_allow_rules(&list.intentions, excluded);
         if !rules.is_empty() {
             open_namespaces.insert(namespace);
+            for service in entries
+                .input
+                .services
+                .iter()
+                .filter(|it| !is_root_namespace(&it.id.namespace))
+            {
+                if [ROOT_NAMESPACE, &service.id.namespace].contains(&namespace) {
+                    close_other_ports(entries.input, service, &list.origin, output);
+                }
+            }
         }
         list.write_grants(namespace, name, &LabelMap::new(), rules, output);
     }

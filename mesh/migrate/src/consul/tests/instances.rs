@@ -22,8 +22,21 @@ fn intention_covers_only_the_port_of_its_service() {
         "app: pay",
         &["connect-service: 'pay,admin'", "connect-service-port: 'http,9090'"],
     );
+    let [unmeshed, excluded] = [
+        "connect-inject: 'false'",
+        "transparent-proxy-exclude-inbound-ports: '9090'",
+    ]
+    .map(|it| build_annotated("app: pay", &[it]));
     for (sources, pods, default, expected) in [
+        (ALLOW, &unmeshed, DefaultPolicy::Allow, [true, true]),
+        (ALLOW, &excluded, DefaultPolicy::Allow, [true, true]),
         (ALLOW, &pay_deployment(), DefaultPolicy::Deny, [true, false]),
+        (
+            ALLOW,
+            &build_annotated("app: pay", &[]),
+            DefaultPolicy::Allow,
+            [true, false],
+        ),
         (ALLOW, &shared, DefaultPolicy::Deny, [true, false]),
         (DENY, &shared, DefaultPolicy::Allow, [false, true]),
     ] {
