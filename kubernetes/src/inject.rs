@@ -11,7 +11,7 @@ mod spiffe;
 
 use std::{fmt, net::IpAddr};
 
-use mesh::{identity::system, model::ServiceAccount};
+use mesh::{identity::system, model::ServiceAccount, rules::personal_data};
 use serde_json::Value;
 use thiserror::Error;
 
@@ -252,6 +252,11 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
     let mut patch = InjectionPatch::default();
     let annotations = ["metadata", "annotations"];
     patch.insert(pod, &annotations, INJECTED, env!("CARGO_PKG_VERSION").into());
+    // Only a label reaches the pod's endpoints.
+    let tag = annotations::get_annotation(pod, personal_data::KEY).and_then(Value::as_str);
+    if personal_data::is_tagged(tag) && pod["metadata"]["labels"][personal_data::KEY].is_null() {
+        patch.insert(pod, &["metadata", "labels"], personal_data::KEY, "true".into());
+    }
     // Set the default container, or `kubectl logs` and `exec` may pick the sidecar.
     let default = "kubectl.kubernetes.io/default-container";
     let main = iter_spec_list(pod, "containers")

@@ -481,3 +481,14 @@ fn json_objects_in_a_row_become_yaml_documents() {
         "{text}"
     );
 }
+
+#[test]
+fn personal_data_annotation_becomes_a_label() {
+    for (value, expected) in [("true", Some("true")), ("false", None)] {
+        let metadata = json!({"name": "pay", "annotations": {(personal_data::KEY): value}});
+        let pod = json!({"kind": "Pod", "metadata": metadata, "spec": {"containers": [{"name": "pay"}]}});
+        let injected = InjectedManifests::inject(&pod.to_string(), &test_injection_config()).unwrap();
+        let objects = parse_objects(&injected.text);
+        assert_eq!(objects[0]["metadata"]["labels"][personal_data::KEY].as_str(), expected);
+    }
+}
