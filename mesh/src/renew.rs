@@ -45,6 +45,8 @@ const LOG_TARGET: &str = "mesh::identity::renew";
 const REFUSALS_MAX: u32 = 4;
 /// How often to check the certificate's age, since the wall clock may jump (for example after a suspend).
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Spreads the renewals for a new root over half of the shortest `rotation.withdraw_wait`.
+const NEW_ROOT_JITTER: Duration = Duration::from_secs(30);
 /// Timeout of one RPC, including connecting.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff after a failed renewal.
@@ -280,7 +282,10 @@ impl SvidRenewer {
                 (Some(_), None) => Timestamp(0),
                 _ => svid.renew_at().plus(life.mul_f64(fastrand::f64() / 10.0)),
             };
-            self.wait_until(due.max(earliest)).await;
+            tokio::select! {
+                () = self.wait_until(due.max(earliest)) => {}
+                () = self.wait_for_new_root() => {}
+            }
             let mut backoff = ExponentialBackoff::new(RENEW_RETRY.0.min(life / 20), RENEW_RETRY.1.min(life / 10));
             while let Err(error) = self.renew().await {
                 self.failed.increment(1);
@@ -293,6 +298,18 @@ impl SvidRenewer {
             let left = self.identity.svid().not_after().since(now);
             earliest = now.plus((left / 3).max(Duration::from_millis(100)));
         }
+    }
+
+    /// A rotation keeps the old root for the current `certificates.lifetime`, and this certificate may date from a longer one.
+    async fn wait_for_new_root(&self) {
+        let domain = self.identity.trust_domain();
+        let count_roots = || self.identity.bundle(&domain).map_or(0, |bundle| bundle.anchors().len());
+        let mut known = count_roots();
+        while count_roots() <= known {
+            known = known.min(count_roots());
+            tokio::time::sleep(EXPIRY_CHECK_INTERVAL).await;
+        }
+        tokio::time::sleep(NEW_ROOT_JITTER.mul_f64(fastrand::f64())).await;
     }
 
     async fn wait_until(&self, due: Timestamp) {

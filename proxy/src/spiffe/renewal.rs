@@ -55,7 +55,8 @@ impl ApplicationSvidRenewer {
         let mut due = issued.borrow().as_ref().map_or(Timestamp(0), Svid::renew_at);
         loop {
             let current = issued.borrow().clone();
-            if clock::wall() >= due || self.verify(current).is_none() {
+            let is_outdated = current.as_ref().is_some_and(|svid| self.has_outdated_lifetime(svid));
+            if clock::wall() >= due || is_outdated || self.verify(current).is_none() {
                 let (svid, now) = (self.obtain().await, clock::wall());
                 // At about half of the remaining time, with jitter.
                 due = now.plus(svid.not_after().since(now).mul_f64(0.4 + fastrand::f64() / 10.0));
@@ -67,6 +68,12 @@ impl ApplicationSvidRenewer {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    /// After `certificates.lifetime` was lowered, `svid` could outlast its root. The proxy's newer certificate shows that.
+    fn has_outdated_lifetime(&self, svid: &Svid) -> bool {
+        let own = self.identity.svid();
+        svid.not_before() < own.not_before() && svid.not_after() > own.not_after()
     }
 
     async fn obtain(&self) -> Svid {

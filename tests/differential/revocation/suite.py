@@ -88,11 +88,12 @@ def check_operators(site: Site) -> None:
 def check_theft(site: Site) -> None:
     """Follows docs/guides/stolen-credentials.md."""
     mesh, run = site.mesh, partial(site.run, region="af")
-    timing = 'certificates.lifetime = "1m"\nrotation = {publish_wait = "10s", withdraw_wait = "1m"}'
-    node = mesh.start_region("af", registry_toml=timing).registry
+    node = mesh.start_region("af").registry
     mesh.peer("af", "us")
     site.start("us", "bank")
-    streams = open_streams(site.start("af", "teller", "bank"), "bank")
+    svid = mesh.directory / "teller-svid"
+    streams = open_streams(site.start("af", "teller", "bank", extra_toml=f'spiffe.directory = "{svid}"'), "bank")
+    first_svid = (svid / "svid.pem").read_text()
     own = mesh.directory / node.name / "operator"
 
     run("operators add rescue --role administer")
@@ -109,10 +110,16 @@ def check_theft(site: Site) -> None:
         wait_until("the node has new credentials", partial(has_working_credentials, mesh, "af"))
     run("revoke operator shared-admin-2", "friend-of-shared-admin-2 is revoked")
 
+    # The proxy still has a certificate for an hour.
+    timing = 'certificates.lifetime = "1m"\nrotation = {publish_wait = "10s", withdraw_wait = "1m"}'
+    node.config.write_text(node.config.read_text() + timing)
+    site.restart(node)
     # `rescue` now stands for any certificate that the old key signed.
     run("ca rotate")
     wait_until("the new root signs", lambda: "SignWithNew" in node.log.read_text())
     both_roots = (own / "bundle.pem").read_text()
+    wait_until("the application's certificate is renewed", lambda: (svid / "svid.pem").read_text() != first_svid)
+    assert "Withdraw" not in node.log.read_text()
     wait_until("the old root is withdrawn", lambda: (own / "bundle.pem").read_text().count("BEGIN") == 1)
     run("services", "replace bundle.pem", code=5, operator="rescue")
     (mesh.directory / "rescue/bundle.pem").write_text(both_roots)
