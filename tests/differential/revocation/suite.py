@@ -72,6 +72,7 @@ def check_operators(site: Site) -> None:
     site.run("revoke operator alice", code=4, operator="carol")
     site.run("revoke operator operator --force", "name no operator", code=2)
     site.run("revoke account isthmus-system/operator --force", "locking", code=2)
+    site.run("revoke workload eu-gateway --force", "is a gateway", code=2)
     site.run("revoke account isthmus-system/gateway", "system account", code=4)
 
     site.run("revoke operator alice", "operator carol is revoked")

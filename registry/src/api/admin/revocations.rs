@@ -210,8 +210,15 @@ impl AdminHandler {
         id.is_ok_and(|id| system::parse_system_role(&id).is_some_and(SystemRole::is_operator))
     }
 
-    /// Rejects the names under which logs and Kubernetes show unnamed operators. No certificate carries them.
+    /// Rejects the names under which logs and Kubernetes show unnamed operators and gateways. No certificate carries them.
     fn check_certificates_can_match(&self, state: &CatalogState, id: &RevocationId) -> ApiResult<()> {
+        if id.kind() == RevocationKind::Workload
+            && find_lease(state, id).is_none()
+            && state.gateway_leases().any(|(gateway, _)| gateway.as_str() == id.name())
+        {
+            let problem = "is a gateway, whose certificate has no ID; see docs/guides/revocation.md";
+            return Err(invalid_field("name", format!("{:?} {problem}", id.name())));
+        }
         let is_unnamed = id.kind() == RevocationKind::Operator
             && (id.name() == system::VIEWER || self.is_operator_account(id.name()))
             && state.recorded_operators().all(|known| known != id);
