@@ -47,7 +47,7 @@ pub enum AuthorityError {
         domain: TrustDomain,
     },
     /// The CA certificate has expired.
-    #[error("issuing certificate of {domain} expired at {not_after:?}; rotate it")]
+    #[error("issuing certificate of {domain} expired at {}; see `isthmus ca status`", mesh::rules::expiry::format_time(*.not_after))]
     Expired { domain: TrustDomain, not_after: Timestamp },
     /// An operator-supplied file lacks the expected PEM block.
     #[error("{file} has no PEM block of type {label}")]

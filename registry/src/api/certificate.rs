@@ -18,7 +18,7 @@ use tracing::info;
 use crate::{
     api::fields::{invalid_field, parse_optional},
     authority::{
-        IssuingCa, OPERATOR_LIFETIME,
+        AuthorityError, IssuingCa, OPERATOR_LIFETIME,
         attest::{self, AttestationProof},
         pods::{PodAuthError, PodIdentity, is_pod_token},
     },
@@ -103,7 +103,7 @@ impl CertificateApi {
         Ok(build_issue_reply(&state, &id, issued))
     }
 
-    /// Refuses a revoked holder early, so that its retries do not use up the token. Signing checks again.
+    /// Fails early for a revoked holder or an expired CA, so that retries do not use up the token. Signing checks again.
     fn check_token_holder(&self, digest: TokenDigest, workload: Option<&WorkloadId>) -> ApiResult<()> {
         let state = self.0.replica.state();
         let grant = state
@@ -118,6 +118,9 @@ impl CertificateApi {
             return Ok(());
         };
         let id = self.0.trust_domain.workload_id(namespace, service_account);
+        load_issuing_ca(&state)?
+            .check_not_expired(&id, clock::wall())
+            .map_err(authority_error)?;
         check_token_usable(&state, &id, workload)
     }
 
@@ -356,16 +359,23 @@ pub(super) fn sign_csr_in_unit(
     now: Timestamp,
 ) -> ApiResult<IssuedChain> {
     check_not_revoked(state, id, name)?;
+    let authority = load_issuing_ca(state)?;
+    let chain = authority
+        .issue_in_unit(csr, (id, name), unit, lifetime, now)
+        .map_err(authority_error)?;
+    Ok((chain, now.plus(lifetime).min(authority.not_after_for(id))))
+}
+
+fn load_issuing_ca(state: &CatalogState) -> ApiResult<IssuingCa> {
     let (Some(record), Some(bundle)) = (state.authority(), state.own_bundle()) else {
         return Err(RegistryApiError::Empty);
     };
-    let failed = |error: crate::authority::AuthorityError| RegistryApiError::Authority(error.to_string());
-    let authority = IssuingCa::from_record(record, bundle.trust_domain()).map_err(failed)?;
-    let authority = authority.anchored_in(bundle);
-    let chain = authority
-        .issue_in_unit(csr, (id, name), unit, lifetime, now)
-        .map_err(failed)?;
-    Ok((chain, now.plus(lifetime).min(authority.not_after_for(id))))
+    let authority = IssuingCa::from_record(record, bundle.trust_domain()).map_err(authority_error)?;
+    Ok(authority.anchored_in(bundle))
+}
+
+fn authority_error(error: AuthorityError) -> RegistryApiError {
+    RegistryApiError::Authority(error.to_string())
 }
 
 /// All trust bundles, the local one first.

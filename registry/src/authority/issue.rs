@@ -70,6 +70,16 @@ impl IssuingCa {
         self.anchor_not_after.filter(|_| can_renew).unwrap_or(self.not_after)
     }
 
+    /// Returns [`Self::not_after_for`], unless that has passed.
+    pub(crate) fn check_not_expired(&self, id: &SpiffeId, now: Timestamp) -> Result<Timestamp, AuthorityError> {
+        let not_after = self.not_after_for(id);
+        if now >= not_after {
+            let domain = self.domain.clone();
+            return Err(AuthorityError::Expired { domain, not_after });
+        }
+        Ok(not_after)
+    }
+
     /// Loads an operator-supplied CA from PEM: the chain (issuing certificate first), key and root. Verifies it by
     /// issuing a test certificate, and also returns the trust bundle.
     ///
@@ -187,11 +197,7 @@ impl IssuingCa {
             let (id, domain) = (id.clone(), self.domain.clone());
             return Err(AuthorityError::ForeignId { id, domain });
         }
-        let not_after = self.not_after_for(id);
-        if now >= not_after {
-            let domain = self.domain.clone();
-            return Err(AuthorityError::Expired { domain, not_after });
-        }
+        let not_after = self.check_not_expired(id, now)?;
         if request_der.len() > REQUEST_BYTES_MAX {
             return Err(AuthorityError::Request);
         }

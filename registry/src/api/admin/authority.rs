@@ -136,6 +136,14 @@ impl AdminHandler {
             "" => signing.to_owned(),
             _ => format!("{next}\n{signing}"),
         };
+        let is_expired = state
+            .authority()
+            .is_some_and(|record| record.not_after <= self.parts.now());
+        let next = if is_expired {
+            format!("the issuing certificate has expired, so workloads get no certificates\n{next}")
+        } else {
+            next
+        };
         pb::AuthorityStatus {
             issuing_ends_ms: state.authority().map_or(0, |record| record.not_after.0),
             anchors: bundle.map_or(0, |bundle| u32::try_from(bundle.anchors().len()).unwrap_or(u32::MAX)),
