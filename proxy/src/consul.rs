@@ -129,6 +129,7 @@ impl ConsulServer {
                 () = tasks.shutdown().triggered() => {}
                 () = server.accept(listener, blocked_max, &tasks) => {}
                 () = api.agent.run() => {}
+                () = api.agent.retry_pending() => {}
                 () = api.watcher.run() => {}
             }
         });

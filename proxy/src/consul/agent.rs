@@ -34,6 +34,25 @@ const TICK: Duration = Duration::from_millis(250);
 /// Longer than a leader election.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// For registrations that got 503. The maximum is the registry's default for the services of a workload.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const PENDING_MAX: usize = 32;
+
+/// A call of `agent/service/register`.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct RegistrationRequest {
+    pub(super) registration: Registration,
+    pub(super) checks: Vec<CheckDefinition>,
+    pub(super) unlisted: UnlistedChecks,
+}
+
+impl RegistrationRequest {
+    fn replaces(&self, other: &Self) -> bool {
+        let (own, other) = (&self.registration, &other.registration);
+        own.name == other.name || own.metadata.id == other.metadata.id
+    }
+}
+
 /// The counterpart of a Consul agent's local state.
 pub(super) struct ConsulAgent {
     pub(super) live: Arc<LiveConfig>,
@@ -42,6 +61,10 @@ pub(super) struct ConsulAgent {
     table: Mutex<ServiceTable>,
     /// Held to change anything but the status of a check, and to save.
     writer: tokio::sync::Mutex<()>,
+    /// Registrations that got 503, since most applications do not try again. Locked before `in_flight`.
+    pending: Mutex<Vec<RegistrationRequest>>,
+    /// The service ID of each registration that has no response yet. A deregistration cancels it by removing it.
+    in_flight: Mutex<Vec<Arc<str>>>,
     has_unsaved_status: AtomicBool,
     proxy_ports: Vec<u16>,
     started: Instant,
@@ -60,6 +83,8 @@ impl ConsulAgent {
             tasks,
             table: Mutex::new(table),
             writer: tokio::sync::Mutex::new(()),
+            pending: Mutex::default(),
+            in_flight: Mutex::default(),
             has_unsaved_status: AtomicBool::new(false),
             proxy_ports,
             started: clock::now(),
@@ -99,18 +124,78 @@ impl ConsulAgent {
     }
 
     /// Not cancel-safe: a refused registration must be undone.
-    pub(super) async fn register(
-        &self,
-        mut registration: Registration,
-        mut checks: Vec<CheckDefinition>,
-        unlisted: UnlistedChecks,
-    ) -> ApiResult<()> {
-        let locked = timeout(REGISTRY_TIMEOUT, self.lock_when_ready(&mut registration, &mut checks)).await;
+    pub(super) async fn register(&self, mut request: RegistrationRequest) -> ApiResult<()> {
+        let id = Arc::<str>::from(request.registration.metadata.id.as_str());
+        self.in_flight.lock().push(Arc::clone(&id));
+        let is_wanted = || self.in_flight.lock().iter().any(|other| Arc::ptr_eq(other, &id));
+        let result = self.try_register(&mut request, is_wanted).await;
+        let mut pending = self.pending.lock();
+        if matches!(result, Err(ApiError::Unavailable(_))) && is_wanted() {
+            pending.retain(|other| !request.replaces(other));
+            if pending.len() < PENDING_MAX {
+                pending.push(request);
+            } else {
+                warn!(?id, "not retrying a Consul registration: {PENDING_MAX} are waiting");
+            }
+        }
+        self.in_flight.lock().retain(|other| !Arc::ptr_eq(other, &id));
+        result
+    }
+
+    pub(super) async fn deregister(&self, id: &str) -> ApiResult<()> {
+        self.edit(|table| {
+            let mut pending = self.pending.lock();
+            let mut in_flight = self.in_flight.lock();
+            let count = pending.len() + in_flight.len();
+            in_flight.retain(|other| &**other != id);
+            pending.retain(|request| request.registration.metadata.id != id);
+            match table.services.remove(id).is_some() || pending.len() + in_flight.len() < count {
+                true => Ok(()),
+                false => Err(ApiError::NotFound("service", id.to_owned())),
+            }
+        })
+        .await
+    }
+
+    /// Retries the registrations that got 503 while their application listens. Never returns.
+    pub(super) async fn retry_pending(&self) {
+        loop {
+            sleep(RETRY_INTERVAL.mul_f64(0.5 + fastrand::f64())).await;
+            let requests = self.pending.lock().clone();
+            for request in requests {
+                let mut attempt = request.clone();
+                let is_wanted = || self.pending.lock().contains(&request);
+                let result = match is_listening(request.registration.address.socket).await {
+                    true => Box::pin(self.try_register(&mut attempt, is_wanted)).await,
+                    false => Err(ApiError::invalid("Port", "accepts no connections")),
+                };
+                if let Err(error) = result
+                    && !matches!(error, ApiError::Unavailable(_))
+                {
+                    warn!(service = %request.registration.name, %error, "no longer retrying a Consul registration");
+                    self.pending.lock().retain(|other| *other != request);
+                }
+            }
+        }
+    }
+
+    /// Does nothing unless `is_wanted` holds once no other change can intervene.
+    async fn try_register(&self, request: &mut RegistrationRequest, is_wanted: impl FnOnce() -> bool) -> ApiResult<()> {
+        let locking = self.lock_when_ready(&mut request.registration, &mut request.checks);
+        let locked = timeout(REGISTRY_TIMEOUT, locking).await;
         let (_writer, is_new) =
             locked.map_err(|_| self.lease_error().unwrap_or_else(ApiError::registry_unreachable))??;
+        if !is_wanted() {
+            return Ok(());
+        }
         if let Some(error) = self.lease_error() {
             return Err(error);
         }
+        let RegistrationRequest {
+            registration,
+            checks,
+            unlisted,
+        } = request.clone();
         let (id, service) = (registration.metadata.id.clone(), registration.to_service());
         let replaced = self.submit(|table| Ok(table.insert(registration, checks, unlisted, self.now())))?;
         if is_new {
@@ -130,6 +215,7 @@ impl ConsulAgent {
             }
             info!(service = %service.name, ?id, "registered through the Consul API");
         }
+        self.pending.lock().retain(|other| !request.replaces(other));
         self.save().await;
         Ok(())
     }

@@ -10,9 +10,10 @@ use mesh::{
     subscribe::RegistryConnectivity,
 };
 use serde_json::{Value, json};
+use tracing::warn;
 
 use super::{
-    agent::ConsulAgent,
+    agent::{ConsulAgent, RegistrationRequest},
     blocking::{QueryResult, QueryWatcher},
     catalog::format_service,
     check::{CheckDefinition, parse_status},
@@ -169,23 +170,11 @@ impl ConsulApi {
         require_own_namespace(params.get("ns"), own)?;
         match route {
             WriteRoute::Register => {
-                let (registration, checks) = Registration::parse(body, own)?;
-                let name = registration.name.clone();
-                let unlisted = match params.flag("replace-existing-checks")? {
-                    Some(true) => UnlistedChecks::Remove,
-                    _ => UnlistedChecks::Keep,
-                };
-                agent.register(registration, checks, unlisted).await?;
-                // The registration stands even if the view is late.
-                let _ = tokio::time::timeout(VISIBILITY_WAIT, self.wait_until_visible(&name)).await;
-                Ok(())
+                let result = self.register(params, body).await;
+                // Some clients, such as Spring, do not report the error.
+                result.inspect_err(|error| warn!(error = ?error.to_string(), "Consul registration failed"))
             }
-            WriteRoute::Deregister(id) => {
-                let unknown = ApiError::NotFound("service", id.clone());
-                agent
-                    .edit(|table| table.services.remove(&id).map(drop).ok_or(unknown))
-                    .await
-            }
+            WriteRoute::Deregister(id) => agent.deregister(&id).await,
             WriteRoute::Maintenance(id) => {
                 let is_enabled = params
                     .flag("enable")?
@@ -218,6 +207,25 @@ impl ConsulApi {
                 agent.update_ttl(&id, status, &fields.take::<String>("Output")?.unwrap_or_default())
             }
         }
+    }
+
+    async fn register(&self, params: &QueryParams, body: &[u8]) -> ApiResult<()> {
+        let (registration, checks) = Registration::parse(body, &self.watcher.directory.namespace)?;
+        let name = registration.name.clone();
+        let unlisted = match params.flag("replace-existing-checks")? {
+            Some(true) => UnlistedChecks::Remove,
+            _ => UnlistedChecks::Keep,
+        };
+        self.agent
+            .register(RegistrationRequest {
+                registration,
+                checks,
+                unlisted,
+            })
+            .await?;
+        // The registration stands even if the view is late.
+        let _ = tokio::time::timeout(VISIBILITY_WAIT, self.wait_until_visible(&name)).await;
+        Ok(())
     }
 
     /// Lets a client find what it has just registered.

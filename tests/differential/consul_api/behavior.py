@@ -156,12 +156,15 @@ def check_allow_list(lab: Lab) -> None:
 def check_outage(lab: Lab) -> None:
     """The registry hangs, and the proxy restarts meanwhile."""
     registry = lab.mesh.start_region("ap").registry.process
-    pay, web = lab.start("pay", region="ap"), lab.start("web", region="ap")
+    pay, web, gone = (lab.start(name, region="ap") for name in ("pay", "web", "gone"))
     pay.register("pay", Check={"TTL": "1h", "Status": "passing"})
     web.wait_for("pay", "passing")
     eventually((lab.mesh.directory / pay.proxy.name / "view").exists, True)
     registry.send_signal(signal.SIGSTOP)
-    web.register("web", 503)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda workload: workload.register(workload.app.name, 503), (web, gone)))
+    gone.put("service/deregister/gone")
+    eventually(lambda: "Consul registration failed" in web.proxy.log.read_text(), True)
     lab.mesh.daemons = [daemon for daemon in lab.mesh.daemons if daemon.pid != pay.proxy.pid]
     pay.proxy.process.kill()
     pay.proxy.process.wait()
@@ -172,9 +175,15 @@ def check_outage(lab: Lab) -> None:
         with ThreadPoolExecutor() as pool:
             waiting = pool.submit(pay.register, "pay", Tags=["new"], Check={"TTL": "1h", "Status": "passing"})
             pay.put("check/warn/service:pay")
+            # The account may not serve `other`, so this gets 200 only if it is never submitted.
+            canceled = pool.submit(pay.register, "other")
+            eventually(lambda: pay.call("PUT", "agent/service/deregister/other").status, 200)
             for enable in (True, False):
                 pay.put(f"service/maintenance/pay?enable={enable}")
-            expect(waiting.done(), False)
+            expect(waiting.done() or canceled.done(), False)
             registry.send_signal(signal.SIGCONT)
+        canceled.result()
         web.wait_for("pay", "warning")
-        web.wait_for("web")
+        web.wait_for("web", "passing")
+        web.wait_for("gone")
+        expect(gone.get("agent/services"), {})
