@@ -17,6 +17,8 @@ const COUNTS_MAX: usize = 10_000;
 /// Maximum counters including those per client, since an ingress has any number of clients. Beyond it, new clients share
 /// one counter per configuration object and rate.
 const COUNTS_WITH_CLIENTS_MAX: usize = 50_000;
+/// Leaves room for the counters that are created between two scans.
+const COUNTS_NEARLY_FULL: usize = COUNTS_WITH_CLIENTS_MAX / 5 * 4;
 /// Maximum counters including those per rule and rate, since a descriptor can carry any rate. Beyond it, hits that need a
 /// new counter are rejected.
 const COUNTS_WITH_RULES_MAX: usize = 60_000;
@@ -329,10 +331,13 @@ impl RateLimitCounterTable {
     fn evict_idle(&mut self, now: Duration) {
         if now >= self.next_eviction_at {
             self.next_eviction_at = now + EVICTION_INTERVAL;
-            // A counter whose burst has fully refilled is equivalent to a new one.
+            // A counter that was idle for its whole period is equivalent to a new one. One that has refilled sooner may
+            // have unreported usage, so it goes only when space is short.
+            let is_short = self.counts.len() >= COUNTS_NEARLY_FULL;
             let is_used = |count: &LimitCounter| {
                 let quota = count.limit.quota();
                 now.saturating_sub(count.used_at).as_secs_f64() * quota.requests_per_second <= quota.burst
+                    && (!is_short || count.limiter.balance(now).0 < quota.burst - 0.001)
             };
             self.counts.retain(|_, count| is_used(count));
             self.created_by_client.clear();
@@ -486,6 +491,23 @@ mod tests {
         assert_eq!(admitted.count(), COUNTS_WITH_CLIENTS_MAX + 1);
         assert!(add(usize::MAX, Duration::ZERO).is_overflow);
         assert!(!add(usize::MAX, Duration::from_secs(61)).is_overflow);
+    }
+
+    #[test]
+    fn refilled_counters_make_room_before_their_period_ends() {
+        let counts = RequestLimitCounters::default();
+        let rate = RequestRate {
+            requests: 1_000,
+            seconds: 86_400,
+        };
+        let add = |name: &str, hits, at| counts.count_hits(("rule", name), rate, hits, Duration::from_secs(at)).0;
+        add("heavy", 1_000, 0);
+        for name in 0..COUNTS_NEARLY_FULL {
+            add(&name.to_string(), 1, 0);
+        }
+        add("late", 1, 100);
+        assert_eq!(counts.table.lock().counts.len(), 2);
+        assert_eq!(add("heavy", 1, 100).remaining, 0);
     }
 
     #[test]
