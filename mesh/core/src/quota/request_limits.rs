@@ -129,8 +129,9 @@ impl LimitCounter {
         let due = if admitted.is_ok() {
             self.used += hits;
             // Limits with a period over one second report rarely, so each of their reports can be sent immediately.
+            // So must those of a counter that rejects: what it has not reported is above the limit.
             let part = match rate.seconds {
-                0 | 1 => URGENT_FRACTION,
+                0 | 1 if self.refused == 0 => URGENT_FRACTION,
                 _ => REPORT_FRACTION,
             };
             let urgent = (limit * part).max(URGENT_PER_SECOND_MIN / f64::from(rate.seconds));
