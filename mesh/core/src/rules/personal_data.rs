@@ -31,6 +31,12 @@ pub fn is_tagged(value: Option<&str>) -> bool {
     value.is_some_and(|value| value != "false")
 }
 
+/// Whether this is a tagged Service that is only a DNS alias, and so has no endpoints to pass the tag to.
+pub(super) fn is_tagged_alias(object: &serde_json::Value) -> bool {
+    let has_tag = |place: &str| is_tagged(object["metadata"][place][KEY].as_str());
+    object["spec"]["type"] == "ExternalName" && (has_tag("labels") || has_tag("annotations"))
+}
+
 /// Tags a ServiceSelector, all rules of a route, or those that the value names.
 pub(super) fn tag_spec(object: &SpecField<'_>, metadata: &ObjectMetadata, spec: &mut Spec) {
     let (place, value) = match (metadata.annotations.get(KEY), metadata.labels.get(KEY)) {
@@ -87,11 +93,22 @@ mod tests {
     }
 
     #[test]
-    fn label_on_a_service_entry_gives_a_warning() {
-        let spec = json!({"hosts": ["api.example.com"]});
-        let mut object = build_test_object("networking.istio.io/v1", "ServiceEntry", &spec);
-        object["metadata"]["labels"] = json!({KEY: "true"});
-        assert!(format!("{:?}", collect_findings(&object)).contains("annotate a VirtualService"));
+    fn label_that_cannot_tag_an_external_host_gives_a_warning() {
+        for (version, kind, spec) in [
+            (
+                "networking.istio.io/v1",
+                "ServiceEntry",
+                json!({"hosts": ["api.example.com"]}),
+            ),
+            ("v1", "Service", json!({"type": "ExternalName"})),
+        ] {
+            let mut object = build_test_object(version, kind, &spec);
+            object["metadata"]["labels"] = json!({KEY: "true"});
+            assert!(
+                format!("{:?}", collect_findings(&object)).contains("annotate a VirtualService"),
+                "{kind}"
+            );
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::kinds::{KINDS, KindDefinition, ObjectKind};
 use crate::rules::{
-    access::envoy::has_descriptors, gateway_api::references::has_ca_certificates, isthmus::cluster_kinds,
+    access::envoy::has_descriptors, gateway_api::references::has_ca_certificates, isthmus::cluster_kinds, personal_data,
 };
 
 /// The system that an object belongs to.
@@ -29,6 +29,9 @@ impl ObjectOwner {
         };
         let group = parse_api_group(version);
         let skipped = |why: &str| Self::Other(format!("{kind} is left out: {why}"));
+        if (group, kind) == ("", "Service") && personal_data::is_tagged_alias(object) {
+            return skipped("the personal data tag has no effect on an ExternalName; annotate a VirtualService");
+        }
         let data = &object["data"];
         if (group, kind) == ("", "ConfigMap") && !has_descriptors(data) && !has_ca_certificates(data) {
             return skipped("it has no Envoy rate limit descriptors and no ca.crt; apply it with kubectl");
