@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::{
+    POLICY_GROUP,
     clients::{DEFAULT_ANNOTATION, default_clients, read_default_policy},
+    find_routes,
     server::{Server, ServerPort, may_overlap},
 };
 use crate::{
@@ -55,8 +57,16 @@ pub(super) fn convert_defaults(input: &Input<'_>, output: &mut Output, servers: 
     let namespaces = input.of_kind("", "Namespace");
     let annotations = namespaces.iter().map(|source| source.annotations());
     let mut annotations = annotations.chain(input.workloads.iter().map(Workload::annotations));
-    let has_policies = !servers.is_empty() || annotations.any(|map| map.get(DEFAULT_ANNOTATION).is_some());
-    let Some(first) = input.find_mention(SourceMesh::Linkerd) else {
+    let kinds = [
+        "Server",
+        "ServerAuthorization",
+        "AuthorizationPolicy",
+        "HTTPLocalRateLimitPolicy",
+    ];
+    let mut policies = kinds.map(|kind| input.of_kind(POLICY_GROUP, kind)).concat();
+    policies.extend(find_routes(input, "Server"));
+    let has_policies = !policies.is_empty() || annotations.any(|map| map.get(DEFAULT_ANNOTATION).is_some());
+    let Some(first) = input.find_mention(SourceMesh::Linkerd).or(policies.first().copied()) else {
         return;
     };
     for source in &namespaces {

@@ -345,5 +345,11 @@ fn a_forgotten_file_opens_nothing() {
         let converted = convert_with(&(server() + &authorize(kind, "gone", WEB)), &options);
         assert_eq!(converted.migration.objects.is_empty(), is_withheld, "{kind}");
     }
+    for alone in [
+        authorize("Server", "gone", WEB),
+        route("all", "gone", "").replacen(POLICY_GROUP, GATEWAY_GROUP, 1),
+    ] {
+        assert!(!convert(&alone, None).allows(CALL), "{alone}");
+    }
     assert!(!convert(&(server().replace("8080", "injected") + &pay_deployment()), ALLOW).allows(CALL));
 }
