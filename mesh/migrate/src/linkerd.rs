@@ -21,7 +21,6 @@ use serde_json::json;
 use crate::{
     detect::SourceMesh,
     input::{Input, Service, peek_items, peek_labels},
-    names::selects,
     output::Output,
     source::Source,
 };
@@ -82,13 +81,9 @@ fn report_machine(input: &Input<'_>, source: &Source) {
         ));
     };
     let labels = peek_labels(&source.root().peek()["metadata"]["labels"]);
-    let services = input.services.iter().filter(|service| {
-        service.id.namespace == namespace && !service.selector.is_empty() && selects(&service.selector, &labels)
-    });
-    let services: Vec<_> = services.map(|service| service.id.to_string()).collect();
     spec.note(format!(
-        "needs `isthmus proxy` on the machine, with a token for {namespace}/{}, a [[service]] for each of \
-         {services:?}, and the workload.labels {labels:?}, by which its policies select it",
+        "needs `isthmus proxy` on the machine, with a token for {namespace}/{}, a [[service]] for each Service that \
+         selects it, and the workload.labels {labels:?}, which its policies select",
         account.name
     ));
 }

@@ -267,7 +267,6 @@ fn a_server_for_machines_does_not_open_pods() {
     let input = [
         machine("labels: {app: pay, at: vm}"),
         pay_deployment(),
-        pay_service(""),
         policy("Server", "vm", "externalWorkloadSelector: {}, port: http"),
         authorize("Server", "vm", WEB),
     ]
@@ -279,7 +278,7 @@ fn a_server_for_machines_does_not_open_pods() {
     };
     let (converted, labels) = (convert_with(&input, &options), &[("app", "pay"), ("at", "vm")]);
     converted.assert_no_errors();
-    converted.assert_finding("shop/vm, a [[service]] for each of [\"pay.shop\"]");
+    converted.assert_finding("a token for shop/vm");
     assert!(converted.allows(Call { labels, ..CALL }) && !converted.allows(CALL));
 }
 
