@@ -173,7 +173,7 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, origin: &Field<'_>, service: 
             .filter(|it| entries.find("servicedefaults", it).is_none())
             .chain([service])
         {
-            for selector in ServiceInstances::find(entries, service).covering_selectors() {
+            for selector in ServiceInstances::find(entries, service).denying_selectors() {
                 let policy = json!({"selector": match_labels(&selector), "rules": [{}]});
                 write_provider(origin, service, &provider, policy, output);
             }

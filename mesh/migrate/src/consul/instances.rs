@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::entries::ConfigEntries;
 use crate::{
+    detect::SourceMesh,
     input::{Input, Service, Workload},
     names::{LabelMap, ServiceRef, selects},
     output::{Output, match_labels},
@@ -26,6 +27,22 @@ fn read_service_names<'a>(workload: &Workload<'a>) -> Option<Vec<&'a str>> {
 fn may_have_sidecar(workload: &Workload<'_>) -> bool {
     !["kube-system", "kube-public"].contains(&workload.namespace)
         && read_annotation(workload, "connect-inject").is_none_or(|it| it != ["false"])
+}
+
+/// Shows that Consul's default applies even to an input without config entries.
+pub(super) fn find_injected_workload<'a>(input: &Input<'a>) -> Option<Field<'a>> {
+    let mut workloads = input.workloads.iter();
+    let source = workloads
+        .find(|it| read_annotation(it, "connect-inject").is_some() && may_have_sidecar(it))?
+        .source;
+    source.attribute_to(SourceMesh::Consul);
+    Some(source.root())
+}
+
+/// Argo Rollouts adds the current revision to a Service's selector.
+fn remove_revision(mut selector: LabelMap) -> LabelMap {
+    selector.retain(|key, _| !key.ends_with("pod-template-hash"));
+    selector
 }
 
 pub(super) struct ServiceInstances<'a> {
@@ -63,6 +80,11 @@ impl<'a> ServiceInstances<'a> {
         rest.chain(shared).cloned().collect()
     }
 
+    /// Selectors that also cover the instances of later revisions.
+    pub(super) fn denying_selectors(&self) -> BTreeSet<LabelMap> {
+        self.covering_selectors().into_iter().map(remove_revision).collect()
+    }
+
     /// Selectors that match no workload of another service.
     pub(super) fn exclusive_selectors(&self, origin: &Field<'_>) -> BTreeSet<LabelMap> {
         let mut selectors = self.covering_selectors();
@@ -85,12 +107,12 @@ impl<'a> ServiceInstances<'a> {
         selectors
     }
 
-    /// The ports to which Consul's sidecars forward on all selected instances. `None` if none of them declares any.
+    /// The ports to which Consul's sidecars forward on all selected instances. `None` if none is in the input.
     pub(super) fn ports(&self, selector: &LabelMap) -> Option<BTreeSet<String>> {
-        let selected = self.own.iter().filter(|it| selects(selector, &it.labels));
-        selected
-            .filter_map(|it| self.read_ports(it))
-            .reduce(|one, other| &one & &other)
+        let mut selected = self.own.iter().filter(|it| selects(selector, &it.labels)).peekable();
+        selected.peek()?;
+        let declared = selected.filter_map(|it| self.read_ports(it));
+        Some(declared.reduce(|one, other| &one & &other).unwrap_or_default())
     }
 
     /// The ports on which the selected instances serve other services, and never this one.
@@ -126,9 +148,10 @@ fn read_mesh_ports(workload: &Workload<'_>) -> Option<BTreeSet<String>> {
 /// Denies the ports of a Service's pods to which no sidecar forwarded, since a wildcard would open them.
 pub(super) fn close_other_ports(input: &Input<'_>, service: &Service<'_>, origin: &Field<'_>, output: &mut Output) {
     let ServiceRef { namespace, name } = &service.id;
+    let selector = remove_revision(service.selector.clone());
     let (mut ports, mut excluded) = (BTreeSet::new(), BTreeSet::new());
     for workload in input
-        .select_workloads(namespace, &service.selector)
+        .select_workloads(namespace, &selector)
         .into_iter()
         .filter(|it| may_have_sidecar(it))
     {
@@ -136,11 +159,11 @@ pub(super) fn close_other_ports(input: &Input<'_>, service: &Service<'_>, origin
         let bypassing = read_annotation(workload, "transparent-proxy-exclude-inbound-ports");
         excluded.extend(resolve_ports(workload, &bypassing.unwrap_or_default()));
     }
-    if !service.selector.is_empty() && !ports.is_empty() {
+    if !selector.is_empty() && !ports.is_empty() {
         let ports = Vec::from_iter(&ports | &excluded);
         origin.note(format!("{} accepts only port {}; annotate its pods with connect-service-port, or with connect-inject: \"false\" if they had no sidecar", service.id, ports.join(", ")));
         let rule = json!({"to": [{"operation": {"notPorts": ports}}]});
-        let spec = json!({"selector": match_labels(&service.selector), "action": "DENY", "rules": [rule]});
+        let spec = json!({"selector": match_labels(&selector), "action": "DENY", "rules": [rule]});
         output.add(
             origin,
             "AuthorizationPolicy",

@@ -10,7 +10,7 @@ use super::{
     callers::{Callers, describe_namesake, describe_wildcard, may_overlap},
     entries::{ConfigEntries, ConfigEntry, is_crd, read_namespace},
     extensions::{ExtensionCheck, find_denying_extensions},
-    instances::{ServiceInstances, close_other_ports, find_namesakes},
+    instances::{ServiceInstances, close_other_ports, find_injected_workload, find_namesakes},
     jwt::require_token,
     permissions::{self, Action, Permission, RULES_MAX},
 };
@@ -136,13 +136,14 @@ impl Intentions<'_> {
 
 pub(super) fn convert<'a>(entries: &ConfigEntries<'a>, output: &mut Output) -> Intentions<'a> {
     let own: Vec<_> = entries.all.iter().filter(|it| it.kind == "serviceintentions").collect();
-    let Some(first) = own.first().copied().or(entries.all.first()) else {
+    let first = own.first().copied().or(entries.all.first()).map(|it| it.body.clone());
+    let Some(first) = first.or_else(|| find_injected_workload(entries.input)) else {
         return Intentions::default();
     };
     let unconverted = find_unconverted_extensions(entries);
     let (default, text) = match entries.input.options.default_policy {
         None if own.is_empty() && unconverted.is_empty() => {
-            first.body.note(
+            first.note(
                 "no access policy is written, because the input has no intentions; add them, or pass --default-policy",
             );
             return Intentions::default();
@@ -160,7 +161,7 @@ pub(super) fn convert<'a>(entries: &ConfigEntries<'a>, output: &mut Output) -> I
             "calls without an intention are allowed only from this region's workloads",
         ),
     };
-    first.body.note(text);
+    first.note(text);
     let mut lists = BTreeMap::new();
     for entry in own {
         let Some((destination, list)) = read_list(entries, entry, default) else {
@@ -176,7 +177,7 @@ pub(super) fn convert<'a>(entries: &ConfigEntries<'a>, output: &mut Output) -> I
     }
     let region = lists
         .entry(Destination::Region)
-        .or_insert_with(|| IntentionList::new(&first.body));
+        .or_insert_with(|| IntentionList::new(&first));
     if default == Action::Allow {
         region.intentions.push(Intention {
             callers: Callers::local(),
@@ -353,6 +354,7 @@ fn write_policies(entries: &ConfigEntries<'_>, lists: &BTreeMap<Destination, Int
         let rules = build_allow_rules(&list.intentions, excluded);
         if !rules.is_empty() {
             open_namespaces.insert(namespace);
+            list.origin.note("a wildcard or default allows all ports of pods that are not in the input with a Service and a port; add them");
             for service in entries
                 .input
                 .services
@@ -382,10 +384,15 @@ fn write_service_grants(
         let mut rules = build_allow_rules(&list.intentions, Vec::new());
         if let Some(ports) = instances.ports(&selector) {
             if ports.is_empty() {
-                list.origin
-                    .error("allows nothing, because its pods have no port in common; set connect-service-port");
+                list.origin.error(
+                    "allows nothing, because its pods declare no port, or none in common; set connect-service-port",
+                );
             }
             set_ports(&mut rules, "ports", &ports);
+        } else if !rules.is_empty() {
+            list.origin.note(format!(
+                "allows all ports of {service}, whereas Consul forwarded to one; add its pods to the input"
+            ));
         }
         list.write_grants(&service.namespace, &service.name, &selector, rules, output);
     }
@@ -435,7 +442,7 @@ fn write_denials(entries: &ConfigEntries<'_>, service: &ServiceRef, list: &Inten
         return;
     }
     let instances = ServiceInstances::find(entries, service);
-    let selectors = instances.covering_selectors();
+    let selectors = instances.denying_selectors();
     if selectors.is_empty() && !entries.external.contains_key(service) {
         return output.withhold(
             &list.origin,

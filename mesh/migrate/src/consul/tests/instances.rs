@@ -1,7 +1,7 @@
 use super::{build_crd, build_service, convert_sources};
 use crate::{
     DefaultPolicy,
-    testing::{CALL, Call, deployment, pay_deployment},
+    testing::{CALL, Call, convert, deployment, pay_deployment},
 };
 
 const ALLOW: &str = "[{name: web, action: allow}]";
@@ -101,4 +101,31 @@ fn nothing_is_printed_beside_intentions_that_are_not_read() {
                 .is_empty()
         );
     }
+}
+
+#[test]
+fn unknown_ports_are_closed_or_reported() {
+    let portless = pay_deployment().replace("{name: http, containerPort: 8080}", "");
+    let converted = convert_sources(ALLOW, &portless, DefaultPolicy::Deny);
+    converted.assert_finding("declare no port");
+    assert!(!converted.allows(CALL));
+    convert_sources(ALLOW, "", DefaultPolicy::Deny).assert_finding("allows all ports of pay.shop");
+    convert_sources(DENY, &portless, DefaultPolicy::Allow).assert_finding("default allows all ports");
+}
+
+#[test]
+fn default_applies_without_config_entries() {
+    let pods = build_annotated("app: pay", &["connect-inject: 'true'"]);
+    let converted = convert(&pods, Some(DefaultPolicy::Deny));
+    converted.assert_no_errors();
+    assert!(!converted.allows(CALL));
+    convert(&pods, None).assert_finding("no access policy is written");
+}
+
+#[test]
+fn denial_applies_to_later_revisions() {
+    let service = build_service("shop", "pay").replace("app: pay", "app: pay, rollouts-pod-template-hash: abc");
+    assert!(!convert_sources(DENY, &service, DefaultPolicy::Allow).allows(CALL));
+    let converted = convert_sources("[]", &(service + &pay_deployment()), DefaultPolicy::Allow);
+    assert!(converted.allows(CALL) && !converted.allows(Call { port: 9090, ..CALL }));
 }
