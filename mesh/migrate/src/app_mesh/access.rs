@@ -117,6 +117,9 @@ fn close_namespace(origin: &Field<'_>, namespace: &str, output: &mut Output) {
     origin.note(format!(
         "workloads in {namespace} accept only the callers that have them as a backend; allow others, such as a load balancer, in an AuthorizationPolicy"
     ));
+    origin.note(format!(
+        "workloads in {namespace} can call the services of namespaces without a virtual node; restrict those with an AuthorizationPolicy"
+    ));
     output.allow(origin, namespace, "app-mesh", &LabelMap::new(), Vec::new());
 }
 
@@ -222,15 +225,21 @@ fn build_rules(input: &Input<'_>, node: &VirtualNode<'_>, callers: &[MeshCaller<
                     caller.resource.name
                 ));
             } else if tls.is_clean() {
-                let principals = grants.entry((listener.port, &target.path, &target.method)).or_default();
+                let principals = grants
+                    .entry((listener.port, &target.path, &target.method, &target.headers))
+                    .or_default();
                 principals.extend(caller.find_principals(input, callers));
             }
         }
     }
-    let rules = grants.into_iter().map(|((port, path, method), principals)| {
+    let rules = grants.into_iter().map(|((port, path, method, headers), principals)| {
         let [paths, methods] = [path, method].map(|it| it.as_ref().map(|text| [text]));
         let operation = json!({"ports": [port.to_string()], "paths": paths, "methods": methods});
-        json!({"from": [{"source": {"principals": principals}}], "to": [{"operation": operation}]})
+        let when: Value = headers
+            .iter()
+            .map(|(name, value)| json!({"key": format!("request.headers[{name}]"), "values": [value]}))
+            .collect();
+        json!({"from": [{"source": {"principals": principals}}], "to": [{"operation": operation}], "when": when})
     });
     rules.collect()
 }

@@ -1,6 +1,6 @@
 //! Converts routes to the rules of a VirtualService. Deterministic, no I/O.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde_json::{Value, json};
 
@@ -25,6 +25,29 @@ pub(super) struct RouteRule {
     pub(super) targets: Vec<RouteTarget>,
 }
 
+impl RouteRule {
+    /// Whether it matches only some requests to its port.
+    pub(super) fn is_conditional(&self) -> bool {
+        let mut tests = self.rule["match"][0].as_object().into_iter().flatten();
+        tests.any(|(key, test)| key != "port" && *test != json!({"prefix": "/"}))
+    }
+
+    /// Whether it certainly takes all requests of a later rule.
+    pub(super) fn shadows(&self, later: &Self) -> bool {
+        let [own, other] = [self, later].map(|it| &it.rule["match"][0]);
+        let covers_port = own["port"].is_null() || own["port"] == other["port"];
+        self.is_http == later.is_http && (own == other || (covers_port && !self.is_conditional()))
+    }
+}
+
+/// A value of a policy for a string match, if one matches the same.
+fn to_literal_pattern(matcher: &Value) -> Option<String> {
+    let literal = |kind: &str| matcher[kind].as_str().filter(|it| is_policy_literal(it));
+    literal("exact")
+        .map(str::to_owned)
+        .or_else(|| Some(format!("{}*", literal("prefix")?)))
+}
+
 /// A node, and the requests that a route sends to it. `None` stands for all.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RouteTarget {
@@ -34,6 +57,8 @@ pub(super) struct RouteTarget {
     /// As a policy matches it.
     pub(super) path: Option<String>,
     pub(super) method: Option<String>,
+    /// By name, as a policy matches them.
+    pub(super) headers: BTreeMap<String, String>,
 }
 
 impl RouteTarget {
@@ -46,17 +71,20 @@ impl RouteTarget {
     }
 
     fn with_match(self, conditions: &Value) -> Self {
-        let literal = |kind: &str| conditions["uri"][kind].as_str().filter(|it| is_policy_literal(it));
-        let prefix = literal("prefix").filter(|it| *it != "/").map(|it| format!("{it}*"));
         let pattern = conditions["uri"]["regex"]
             .as_str()
             .and_then(PolicyPattern::from_path_regex);
-        let path = literal("exact")
-            .map(str::to_owned)
-            .or(prefix)
+        let path = to_literal_pattern(&conditions["uri"])
+            .filter(|it| it != "/*")
             .or(pattern.filter(|it| it.is_exact).map(|it| it.text));
+        let headers = conditions["headers"].as_object().into_iter().flatten();
+        // The destination may see other values for these than the caller's proxy did.
+        let headers = headers.filter(|(name, _)| ![":", "host", "x-forwarded-"].iter().any(|it| name.starts_with(it)));
         Self {
             path,
+            headers: headers
+                .filter_map(|(name, it)| Some((name.clone(), to_literal_pattern(it)?)))
+                .collect(),
             method: conditions["method"]["exact"].as_str().map(str::to_owned),
             ..self
         }

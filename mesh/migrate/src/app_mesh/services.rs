@@ -91,15 +91,8 @@ fn write_service(resource: &MeshResource<'_>, service: &VirtualService, nodes: &
     if !nodes.all.values().any(|node| node.service == service.id) {
         origin.note(format!("applies only once {id} has workloads; give its Service a selector for those of its nodes, or list it in their [[service]]"));
     }
-    let is_conditional = |it: &RouteRule| {
-        it.rule["match"][0].as_object().is_some_and(|tests| {
-            tests
-                .iter()
-                .any(|(key, test)| key != "port" && *test != json!({"prefix": "/"}))
-        })
-    };
-    if service.rules.iter().any(is_conditional) {
-        origin.note("its callers can also call its nodes by their own names, where only the ports, methods and literal paths of its routes restrict them");
+    if service.rules.iter().any(RouteRule::is_conditional) {
+        origin.note("its callers can also call its nodes by their own names, where only the ports, methods, literal paths and literal headers of its routes restrict them, in any order");
     }
     let [http, tcp] = [true, false].map(|is_http| {
         let rules = service.rules.iter().filter(|it| it.is_http == is_http);
@@ -145,7 +138,18 @@ fn read_routers(resources: &MeshResources<'_>, nodes: &VirtualNodes<'_>) -> Virt
 
 fn read_routes(nodes: &VirtualNodes<'_>, mut specs: Vec<Field<'_>>) -> Vec<RouteRule> {
     sort_routes(&mut specs);
-    specs.iter().filter_map(|spec| read_route(nodes, spec)).collect()
+    let mut rules: Vec<RouteRule> = Vec::new();
+    for spec in &specs {
+        let Some(mut rule) = read_route(nodes, spec) else {
+            continue;
+        };
+        if rules.iter().any(|earlier| earlier.shadows(&rule)) {
+            spec.note("allows no caller, because an earlier route takes all its requests");
+            rule.targets.clear();
+        }
+        rules.push(rule);
+    }
+    rules
 }
 
 fn build_node_rules(node: &VirtualNode<'_>, origin: &Field<'_>) -> Vec<RouteRule> {

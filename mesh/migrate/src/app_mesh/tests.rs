@@ -263,3 +263,34 @@ fn single_route_may_have_a_priority_and_a_qualified_target() {
     let target = ("virtualNodeRef: {name: pay-v1}", "virtualNodeName: pay-v1-shop");
     convert_shop(&[priority, target]).assert_no_errors();
 }
+
+#[test]
+fn direct_call_needs_the_headers_of_a_route() {
+    let converted = convert_shop(&[(
+        "{prefix: /}",
+        "{prefix: /, headers: [{name: Tier, match: {prefix: gold}}]}",
+    )]);
+    let allows = |headers| converted.allows(Call { headers, ..CALL });
+    assert!(allows(&[("tier", "golden")]));
+    assert!(!allows(&[("tier", "free")]) && !allows(&[]));
+    converted.assert_finding("namespaces without a virtual node");
+}
+
+#[test]
+fn shadowed_route_allows_no_caller() {
+    let converted = convert_shop(&[
+        ("name: rest", "name: rest\n  priority: 0"),
+        ("weight: 1", "weight: 1, port: 8080"),
+        (
+            "*action",
+            "{weightedTargets: [{virtualNodeRef: {name: pay-v1}, weight: 1, port: 9090}]}",
+        ),
+        ("tls: null}", "}, {portMapping: {port: 9090, protocol: http}}"),
+    ]);
+    converted.assert_no_errors();
+    let request = "GET /cards";
+    assert_eq!(
+        [8080, 9090].map(|port| converted.allows(Call { port, request, ..CALL })),
+        [true, false]
+    );
+}
