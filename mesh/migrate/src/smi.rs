@@ -39,10 +39,21 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     let is_egress_open = setting("enableEgress") == Some(true);
     let find = |kinds: &[&str]| sources.iter().copied().find(|source| kinds.contains(&source.kind()));
     // Linkerd also reads TrafficSplits, and the option then describes Linkerd.
-    let is_described = given.is_some() && input.find_mention(SourceMesh::Linkerd).is_none();
-    let described = input.find_mention(SourceMesh::Smi).filter(|_| is_described);
+    let mention = input
+        .find_mention(SourceMesh::Smi)
+        .filter(|_| input.find_mention(SourceMesh::Linkerd).is_none());
+    let described = mention.filter(|_| given.is_some());
     if let Some(origin) = find(&["MeshConfig", "TrafficTarget", "IngressBackend"]).or(described) {
         convert_default_policy(input, output, origin, is_permissive);
+        if find(&["MeshConfig", "Egress"]).is_none() {
+            origin
+                .root()
+                .note("all external hosts are allowed; if OSM denied them, add the MeshConfig");
+        }
+    } else if let Some(origin) = mention {
+        origin
+            .root()
+            .note("no policy is written, so every client and external host is allowed; for OSM, add the MeshConfig");
     }
     if let Some(origin) = find(&["MeshConfig", "Egress"]).filter(|_| !is_egress_open) {
         for namespace in input.namespaces() {
@@ -115,6 +126,10 @@ fn convert_default_policy(input: &Input<'_>, output: &mut Output, origin: &Sourc
         origin.root().note(
             "all other requests are denied; for permissive mode, add the MeshConfig or pass --default-policy allow",
         );
+    } else if is_permissive == Some(true) {
+        origin
+            .root()
+            .note("permissive mode allows all ports, whereas OSM opened only those of Services");
     }
     let meshed =
         (is_permissive == Some(true)).then(|| json!({"from": [{"source": {"principals": [MESH_PRINCIPALS]}}]}));

@@ -275,7 +275,9 @@ pub(crate) fn sample_calls(labels: &'static [(&'static str, &'static str)]) -> V
 }
 
 /// Findings that excuse no difference from a model.
-const EXACT_FINDINGS: [&str; 4] = [
+const EXACT_FINDINGS: [&str; 6] = [
+    "all external hosts are allowed",
+    "permissive mode allows all ports",
     "has no effect, as in Linkerd",
     "meshTLS.identity: needs a service account",
     "becomes a policy for each matching workload",

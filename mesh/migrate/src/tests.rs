@@ -1,5 +1,5 @@
 use crate::{
-    MigrateOptions,
+    DefaultPolicy, MigrateOptions,
     testing::{convert, convert_with, deployment, object, pay_service, yaml},
 };
 
@@ -125,5 +125,21 @@ fn istio_gets_a_report_and_no_objects() {
     assert!(converted.migration.objects.is_empty());
     for (_, finding) in cases {
         converted.assert_finding(finding);
+    }
+}
+
+#[test]
+fn what_osm_may_have_denied_by_default_is_reported() {
+    let pods = deployment(
+        "pay",
+        "pay",
+        "annotations: {openservicemesh.io/sidecar-injection: enabled}",
+    );
+    for (default, finding) in [
+        (None, "no policy is written"),
+        (Some(DefaultPolicy::Deny), "all external hosts are allowed"),
+        (Some(DefaultPolicy::Allow), "allows all ports"),
+    ] {
+        convert(&pods, default).assert_finding(finding);
     }
 }
