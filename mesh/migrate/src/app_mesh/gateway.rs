@@ -171,7 +171,23 @@ fn read_route(resources: &MeshResources<'_>, services: &VirtualServices, spec: &
             rules.push(combined);
         }
     }
+    reject_unmatched(&mut rules, &conditions, paths);
     spec.is_clean().then_some(rules)
+}
+
+/// A request that matches no route of the virtual service gets 404, instead of trying the next gateway route.
+fn reject_unmatched(rules: &mut Vec<RouteRule>, conditions: &Value, paths: Vec<RewrittenPath>) {
+    for path in paths {
+        let mut rest = RouteRule {
+            rule: json!({"match": [conditions], "directResponse": {"status": 404}}),
+            is_http: true,
+            targets: Vec::new(),
+        };
+        rest.rule["match"][0]["uri"] = path.uri;
+        if !rules.iter().any(|rule| rule.shadows(&rest)) {
+            rules.push(rest);
+        }
+    }
 }
 
 /// A path match, and the text that replaces what it matched.

@@ -98,6 +98,17 @@ fn gateway_routes_are_combined_with_the_routes_of_the_rewritten_path() {
 }
 
 #[test]
+fn gateway_route_keeps_the_requests_that_its_service_does_not_route() {
+    let converted = convert_shop(&[("{prefix: /}", "{prefix: /public}")]);
+    converted.assert_no_errors();
+    let expected = "
+- {match: [{uri: {exact: /pay}}], directResponse: {status: 404}}
+- {match: [{uri: {prefix: /pay/}}], directResponse: {status: 404}}";
+    let rules = peek_items(&converted.spec("VirtualService", "edge.ingress")["http"]);
+    assert_eq!(json!(rules[2..]), yaml(expected));
+}
+
+#[test]
 fn only_callers_with_the_backend_are_allowed() {
     let (open, mutual) = (
         ("DROP_ALL", "ALLOW_ALL"),
