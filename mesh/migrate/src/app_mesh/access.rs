@@ -27,6 +27,8 @@ pub(super) struct MeshCaller<'a> {
     /// The indexes of the virtual services that a node may call.
     pub(super) backends: Vec<usize>,
     pub(super) targets: BTreeSet<RouteTarget>,
+    /// The client policies that replace its default one.
+    pub(super) backend_policies: BTreeMap<RouteTarget, Field<'a>>,
 }
 
 pub(super) fn convert<'a>(
@@ -52,6 +54,7 @@ pub(super) fn convert<'a>(
             node: Some(node),
             targets: targets.cloned().collect(),
             backends,
+            backend_policies: read_backend_policies(resources, services, &node.resource.spec),
         });
     }
     let mut namespaces = BTreeMap::new();
@@ -146,6 +149,24 @@ fn read_backends(resources: &MeshResources<'_>, spec: &Field<'_>) -> Vec<usize> 
     services.into_iter().map(|it| it.index).collect()
 }
 
+fn read_backend_policies<'a>(
+    resources: &MeshResources<'_>,
+    services: &VirtualServices,
+    spec: &Field<'a>,
+) -> BTreeMap<RouteTarget, Field<'a>> {
+    let mut policies = BTreeMap::new();
+    for backend in spec.get("backends").items().iter().map(|it| it.get("virtualService")) {
+        let service = resources
+            .follow(&backend, "virtualService")
+            .and_then(|it| services.get(&it.index));
+        let policy = backend.get("clientPolicy");
+        if let Some(service) = service.filter(|_| policy.get("tls").is_some()) {
+            policies.extend(service.targets.iter().map(|it| (it.clone(), policy.clone())));
+        }
+    }
+    policies
+}
+
 fn write_inbound_policies(
     input: &Input<'_>,
     node: &VirtualNode<'_>,
@@ -219,7 +240,7 @@ fn build_rules(input: &Input<'_>, node: &VirtualNode<'_>, callers: &[MeshCaller<
         for (caller, target) in
             targets.filter(|(_, it)| it.node == node.resource.index && it.port.is_none_or(|port| port == listener.port))
         {
-            if validation.is_some() && !caller.has_certificate(&names) {
+            if validation.is_some() && !caller.has_certificate(target, listener.port, &names) {
                 validation.note(format!(
                     "{} is not allowed: the input does not show that it has an accepted certificate",
                     caller.resource.name
@@ -247,6 +268,11 @@ fn build_rules(input: &Input<'_>, node: &VirtualNode<'_>, callers: &[MeshCaller<
 impl<'a> MeshCaller<'a> {
     fn namespace(&self) -> &str {
         self.node.map_or(self.resource.namespace, |node| node.namespace())
+    }
+
+    fn selects(&self, labels: &LabelMap) -> bool {
+        let selector = self.node.and_then(|node| node.known_selector.as_ref());
+        selector.is_some_and(|it| selects(it, labels))
     }
 
     fn client_policies(&self) -> Vec<Field<'a>> {
@@ -278,39 +304,34 @@ impl<'a> MeshCaller<'a> {
         }
     }
 
-    /// Whether it presents a certificate, which has one of `names` as far as its host or SDS secret shows.
-    fn has_certificate(&self, names: &[&str]) -> bool {
-        let mut certificates = self
-            .client_policies()
-            .into_iter()
-            .filter_map(|it| it.get("tls").get("certificate").present());
-        certificates.any(|certificate| {
-            let name = certificate
-                .get("sds")
-                .get("secretName")
-                .text()
-                .or(self.node.map(|node| node.host.as_str()));
-            names.is_empty() || name.is_some_and(|name| names.contains(&name))
-        })
+    /// Whether it presents a certificate to the target's port, with one of `names` as far as its host or SDS secret shows.
+    fn has_certificate(&self, target: &RouteTarget, port: u16, names: &[&str]) -> bool {
+        let default = self.resource.spec.get("backendDefaults").get("clientPolicy");
+        let tls = self.backend_policies.get(target).unwrap_or(&default).get("tls");
+        let (ports, certificate) = (tls.get("ports").items(), tls.get("certificate"));
+        let is_enforced = tls.get("enforce").boolean() != Some(false)
+            && (ports.is_empty() || ports.iter().any(|it| it.port() == Some(port)));
+        let name = certificate.get("sds").get("secretName").text();
+        let name = name.or(self.node.map(|node| node.host.as_str()));
+        is_enforced && certificate.is_some() && (names.is_empty() || name.is_some_and(|name| names.contains(&name)))
     }
 
-    /// Its pods' service accounts if no other workload has them, or else a new one with its name.
+    /// Its pods' service accounts if no other workload or node has them, or else a new one with its name.
     fn find_principals(&self, input: &Input<'_>, callers: &[MeshCaller<'_>]) -> Vec<String> {
         let (name, namespace, origin) = (&self.resource.name, self.namespace(), &self.resource.spec);
         if let Some(account) = input.options.accounts.get(name) {
             return vec![account.principal()];
         }
-        let selector = self.node.and_then(|node| node.known_selector.as_ref());
+        let others = callers
+            .iter()
+            .filter(|it| it.resource.index != self.resource.index && it.namespace() == namespace);
         let (mut own, mut taken) = (BTreeSet::new(), BTreeSet::from(["default".to_owned()]));
         for workload in input.workloads.iter().filter(|it| it.namespace == namespace) {
-            let is_own = selector.is_some_and(|it| selects(it, &workload.labels));
+            let is_own = self.selects(&workload.labels) && !others.clone().any(|it| it.selects(&workload.labels));
             let accounts = if is_own { &mut own } else { &mut taken };
             accounts.insert(workload.account.to_owned());
         }
         if own.is_empty() || !own.is_disjoint(&taken) {
-            let others = callers
-                .iter()
-                .filter(|it| it.resource.index != self.resource.index && it.namespace() == namespace);
             taken.extend(others.map(|it| to_label(&it.resource.name)));
             let mut account = to_label(name);
             while taken.contains(&account) {

@@ -66,6 +66,7 @@ pub(super) fn convert<'a>(
             resource,
             node: None,
             backends: Vec::new(),
+            backend_policies: BTreeMap::new(),
             targets,
         });
     }

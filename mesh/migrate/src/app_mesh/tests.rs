@@ -2,7 +2,7 @@ use serde_json::{Value, json};
 
 use crate::{
     input::peek_items,
-    testing::{CALL, Call, Converted, convert, yaml},
+    testing::{CALL, Call, Converted, convert, deployment, yaml},
 };
 
 /// The kind, name and spec of CRDs.
@@ -55,6 +55,10 @@ routes:
 ];
 
 fn convert_shop(replacements: &[(&str, &str)]) -> Converted {
+    convert(&build_shop(replacements), None)
+}
+
+fn build_shop(replacements: &[(&str, &str)]) -> String {
     let documents = SHOP.map(|(kind, name, spec)| {
         let spec = yaml(
             &replacements
@@ -64,7 +68,7 @@ fn convert_shop(replacements: &[(&str, &str)]) -> Converted {
         json!({"apiVersion": "appmesh.k8s.aws/v1beta2", "kind": kind, "metadata": {"name": name}, "spec": spec})
             .to_string()
     });
-    convert(&documents.join("\n---\n"), None)
+    documents.join("\n---\n") + "\n"
 }
 
 #[test]
@@ -124,6 +128,35 @@ fn only_callers_with_the_backend_are_allowed() {
         (vec![open], [true; 4]),
         (vec![open, mutual, certified], [true, false, false, false]),
         (vec![mutual, certified, named], [false; 4]),
+        (
+            vec![mutual, certified, ("{certificate:", "{enforce: false, certificate:")],
+            [false; 4],
+        ),
+        (
+            vec![mutual, certified, ("{certificate:", "{ports: [9090], certificate:")],
+            [false; 4],
+        ),
+        (
+            vec![
+                mutual,
+                certified,
+                (
+                    "[{virtualService: {",
+                    "[{virtualService: {clientPolicy: {tls: {enforce: true}}, ",
+                ),
+            ],
+            [false; 4],
+        ),
+        (
+            vec![
+                mutual,
+                (
+                    "[{virtualService: {",
+                    "[{virtualService: {clientPolicy: {tls: {certificate: {sds: {secretName: web}}}}, ",
+                ),
+            ],
+            [true, false, false, false],
+        ),
     ] {
         let converted = convert_shop(&replacements);
         let allowed =
@@ -139,6 +172,21 @@ fn only_callers_with_the_backend_are_allowed() {
         "matchExpressions: [{key: app, operator: Exists}]",
     );
     assert!(convert_shop(&[expressions]).migration.objects.is_empty());
+}
+
+#[test]
+fn pods_that_two_nodes_select_get_the_backends_of_neither() {
+    let pods = deployment("web", "front", "labels: {app: web}");
+    for (cart, expected) in [("{app: cart}", true), ("{app: web}", false)] {
+        let converted = convert(&(build_shop(&[("{app: cart}", cart)]) + &pods), None);
+        assert_eq!(
+            converted.allows(Call {
+                from: "shop/front",
+                ..CALL
+            }),
+            expected
+        );
+    }
 }
 
 #[test]
