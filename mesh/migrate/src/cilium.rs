@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::{
     detect::SourceMesh,
-    input::{Input, Service},
+    input::{Input, Service, peek_items},
     output::Output,
     source::Source,
 };
@@ -27,6 +27,15 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     }
 }
 
+/// Such a policy may keep the callers in its namespace from any Service's endpoints in other clusters.
+fn restricts_egress(policy: &Source) -> bool {
+    let body = policy.root().peek();
+    peek_items(&body["specs"]).iter().chain([&body["spec"]]).any(|spec| {
+        ["egress", "egressDeny"].iter().any(|key| !spec[key].is_null())
+            || peek_items(&spec["policyTypes"]).contains(&json!("Egress"))
+    })
+}
+
 fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>, policies: &[&Source]) {
     let (namespace, name, annotations) = (
         service.id.namespace.as_str(),
@@ -42,9 +51,9 @@ fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>
     };
     let (shared, affinity) = (get("shared", "shared-service"), get("affinity", "service-affinity"));
     service.source.attribute_to(SourceMesh::Cilium);
-    let is_guarded = policies
-        .iter()
-        .any(|policy| policy.kind().contains("Clusterwide") || policy.namespace() == namespace);
+    let is_guarded = policies.iter().any(|policy| {
+        policy.kind().contains("Clusterwide") || policy.namespace() == namespace || restricts_egress(policy)
+    });
     let is_global = global.boolean() == Some(true);
     if is_global && is_guarded {
         global.error(

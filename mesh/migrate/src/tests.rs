@@ -44,6 +44,8 @@ fn nothing_is_printed_if_no_safe_policy_exists() {
 fn a_global_service_is_exported_only_if_it_is_shared_and_unguarded() {
     let guard = object("cilium.io", "CiliumNetworkPolicy", "pay", "");
     let standard = object("networking.k8s.io", "NetworkPolicy", "pay", "");
+    let [inbound, outbound] = ["ingress: [{}]", "egress: [{}]"]
+        .map(|spec| object("networking.k8s.io", "NetworkPolicy", "web, namespace: ops", spec));
     for (annotation, more, kinds) in [
         ("", "", "FailoverPolicy ServiceExport"),
         ("service.cilium.io/affinity: local", "", "ServiceExport"),
@@ -51,6 +53,8 @@ fn a_global_service_is_exported_only_if_it_is_shared_and_unguarded() {
         ("io.cilium/shared-service: maybe", "", "FailoverPolicy"),
         ("", guard.as_str(), "FailoverPolicy"),
         ("", standard.as_str(), "FailoverPolicy"),
+        ("", inbound.as_str(), "FailoverPolicy ServiceExport"),
+        ("", outbound.as_str(), "FailoverPolicy"),
     ] {
         let service = pay_service(&format!(
             "annotations: {{service.cilium.io/global: 'true', {annotation}}}"
