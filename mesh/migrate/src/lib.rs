@@ -1,6 +1,6 @@
 //! Converts the manifests of other meshes to Isthmus objects. Each field is converted, converted with a note that says
-//! what differs, or an error. The output never allows a request that the input denies.
-//! Deterministic, no I/O.
+//! what differs, or an error. What cannot be converted exactly is denied. `docs/guides/migrate.md` lists the
+//! exceptions, each of which has a finding. Deterministic, no I/O.
 
 mod annotations;
 mod app_mesh;

@@ -34,7 +34,10 @@ pub(super) fn read_provider(body: &Field<'_>) -> Option<Value> {
             .note_if_nonzero("is left out: the proxy's defaults apply");
     }
     body.get("cacheConfig").ignore();
-    body.get("clockSkewSeconds").note_if_nonzero("is always 60");
+    let skew = body.get("clockSkewSeconds");
+    if skew.integer() != Some(60) {
+        skew.note("is always 60; Consul's default is 30");
+    }
     let forwarding = body.get("forwarding");
     forwarding
         .get("padForwardPayloadHeader")
