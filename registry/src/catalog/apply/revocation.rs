@@ -116,7 +116,7 @@ impl BatchTransaction<'_> {
         }
     }
 
-    /// Whoever has read a node's disk can create tokens under any name, and a token outlasts a root rotation.
+    /// The key on a stolen disk can be used to create tokens under any name, and a token outlasts a root rotation.
     fn remove_all_tokens(&mut self) {
         let digests: Vec<_> = self.state.tokens().map(|token| token.digest).collect();
         for digest in digests {
