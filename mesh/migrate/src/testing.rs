@@ -275,8 +275,7 @@ pub(crate) fn sample_calls(labels: &'static [(&'static str, &'static str)]) -> V
 }
 
 /// Findings that excuse no difference from a model.
-const EXACT_FINDINGS: [&str; 7] = [
-    "clockSkewSeconds: is always 60",
+const EXACT_FINDINGS: [&str; 6] = [
     "all external hosts are allowed",
     "permissive mode allows all ports",
     "has no effect, as in Linkerd",

@@ -191,6 +191,7 @@ fn required_token_becomes_a_condition() {
                    jwt: {providers: [{name: sso, verifyClaims: [{path: [a, b], value: admin}]}]}}]}]";
     let converted = convert_sources(sources, &provider, DefaultPolicy::Deny);
     converted.assert_no_errors();
+    converted.assert_finding("clockSkewSeconds: is always 60");
     assert!(!converted.allows(CALL));
     assert_eq!(
         converted.spec("RequestAuthentication", "pay")["jwtRules"][0]["issuer"],
