@@ -4,7 +4,10 @@
 use super::precedence::find_effective_objects;
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
-    rules::{ParsedObject, RouteAction, RouteBackend, RouteMatch, RouteRule, Spec, TrafficKind, rollout::RolloutSplit},
+    rules::{
+        ParsedObject, RouteAction, RouteBackend, RouteMatch, RouteRule, Spec, TrafficKind,
+        rollout::{RolloutSplit, rollout_subset},
+    },
     view::ServiceEntry,
 };
 
@@ -77,7 +80,7 @@ fn split_backend(
     let part = |version: Option<&str>, percent: u32| {
         let mut part = backend.clone();
         part.weight *= percent;
-        part.to.subset = version.map(Box::from).or(part.to.subset);
+        part.to.subset = version.map(rollout_subset).or(part.to.subset);
         part
     };
     let Some(split) = split else {

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     ClientAttributes, EndpointPath, FailoverPlan, HealthObservations, PlanAvailability, RankReason, RouteDecision,
-    RouteEntry, RouteQuery, RouteSource, RouteTable, RouteTarget, TierKey, build_plan, find_subset,
+    RouteEntry, RouteQuery, RouteSource, RouteTable, RouteTarget, TierKey, build_plan, find_subset, plan::is_stand_in,
 };
 use crate::{
     model::{ClusterId, Endpoint, EndpointId, EndpointState, RegionId, ServiceName, Timestamp, Zone},
@@ -160,7 +160,9 @@ pub fn explain_rule<E: HealthObservations>(
 }
 
 /// Returns the backends with a nonzero weight and their traffic share (0 to 1).
-fn compute_backend_shares(entry: &RouteEntry) -> impl Iterator<Item = (f64, &RouteBackend, Option<&RouteTarget>)> {
+pub(super) fn compute_backend_shares(
+    entry: &RouteEntry,
+) -> impl Iterator<Item = (f64, &RouteBackend, Option<&RouteTarget>)> {
     let backends = entry.rule.action.backends();
     let sum = entry.rule.action.total_weight();
     let used = std::iter::zip(backends, &entry.targets).filter(|(backend, _)| backend.weight > 0);
@@ -168,7 +170,11 @@ fn compute_backend_shares(entry: &RouteEntry) -> impl Iterator<Item = (f64, &Rou
 }
 
 /// Returns the target service with only the endpoints of the target's subset.
-fn service_with_subset_endpoints(view: &View, target: &RouteTarget, client: &ClientAttributes) -> Option<ServiceEntry> {
+pub(super) fn service_with_subset_endpoints(
+    view: &View,
+    target: &RouteTarget,
+    client: &ClientAttributes,
+) -> Option<ServiceEntry> {
     let (_, entry) = view.service(&target.service)?;
     match target.subset.as_deref() {
         Some(name) => {
@@ -199,12 +205,16 @@ impl RuleExplanation {
     ) -> String {
         let plan = build_plan(query, evidence);
         self.level = self.level.max(plan.level);
-        self.rows.extend(plan.candidates().map(|candidate| ExplanationRow {
-            tier: Some(candidate.tier.clone()),
-            via: Some(candidate.via.clone()),
-            percent: candidate.percent * share,
-            ..build_unused_endpoint_row(to, &candidate.endpoint, &candidate.reason)
-        }));
+        for candidate in plan.candidates() {
+            let mut row = build_unused_endpoint_row(to, &candidate.endpoint, &candidate.reason);
+            (row.tier, row.via) = (Some(candidate.tier.clone()), Some(candidate.via.clone()));
+            row.percent = candidate.percent * share;
+            if is_stand_in(query, &candidate.endpoint) {
+                let version = candidate.endpoint.labels.get("version").unwrap_or("unknown");
+                row.reason += &format!("; stands in with version {version}");
+            }
+            self.rows.push(row);
+        }
         let excluded = plan
             .excluded
             .iter()

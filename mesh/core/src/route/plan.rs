@@ -8,6 +8,7 @@ mod groups;
 mod reasons;
 mod sessions;
 mod tiers;
+mod versions;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -15,7 +16,11 @@ use serde::{Serialize, Serializer};
 
 pub use self::drills::{reachable_gateways, scope_contains};
 pub use self::groups::EndpointGroup;
-use self::tiers::{TierBuilder, TierId, TierWeight};
+pub(super) use self::versions::is_stand_in;
+use self::{
+    tiers::{TierBuilder, TierId, TierWeight},
+    versions::RolloutDestination,
+};
 use super::{
     ClientAttributes, EvidenceKinds, HealthObservations, HealthState, TierKey, TierSteering, eject::FailureKind,
     failover::FailoverSettings,
@@ -47,7 +52,7 @@ pub struct RouteQuery<'a> {
     pub entry: &'a ServiceEntry,
     /// The destination port of the service.
     pub port: u16,
-    /// The DestinationRule subset that `entry` is restricted to.
+    /// The subset that `entry` is restricted to. If a rollout chose it, the plan adds other regions' versions from `view`.
     pub subset: Option<&'a str>,
     /// Another service whose route rule led here. The regions that are excluded for it are excluded here too.
     pub routed_from: Option<&'a ServiceName>,
@@ -240,26 +245,12 @@ impl FailoverPlan {
 #[must_use]
 pub fn build_plan(query: &RouteQuery<'_>, evidence: &dyn HealthObservations) -> FailoverPlan {
     let settings = FailoverSettings::resolve(query);
-    let mut classified = ClassifiedEndpoints {
-        merges_zones: settings.is_hashed && drills::evacuates_part_of_local_region(query),
-        ..ClassifiedEndpoints::default()
-    };
-    let mut duplicates = fronted::find_duplicates(query);
-    for endpoint in query.entry.endpoints.values() {
-        match duplicates
-            .remove(&endpoint.id)
-            .map(|reason| (Arc::clone(endpoint), reason))
-        {
-            Some((endpoint, reason)) => classified.excluded.push(ExcludedEndpoint { endpoint, reason }),
-            None => classified.classify(query, &settings, evidence, endpoint),
-        }
-    }
     let ClassifiedEndpoints {
         candidates,
         excluded,
         weights,
         ..
-    } = classified;
+    } = ClassifiedEndpoints::collect(query, &settings, evidence);
     let best = candidates.iter().map(|(_, candidate)| candidate.rank).min();
     let level = match best {
         None => PlanAvailability::Nobody,
@@ -319,6 +310,25 @@ struct ClassifiedEndpoints {
 }
 
 impl ClassifiedEndpoints {
+    fn collect(query: &RouteQuery<'_>, settings: &FailoverSettings<'_>, evidence: &dyn HealthObservations) -> Self {
+        let mut all = Self {
+            merges_zones: settings.is_hashed && drills::evacuates_part_of_local_region(query),
+            ..Self::default()
+        };
+        let (mut duplicates, rollout) = (fronted::find_duplicates(query), RolloutDestination::find(query));
+        let endpoints = rollout.as_ref().map(RolloutDestination::list_endpoints);
+        for endpoint in endpoints.unwrap_or_else(|| query.entry.endpoints.values().collect()) {
+            match duplicates.remove(&endpoint.id).map(|it| (Arc::clone(endpoint), it)) {
+                Some((endpoint, reason)) => all.excluded.push(ExcludedEndpoint { endpoint, reason }),
+                None => all.classify(query, settings, evidence, endpoint),
+            }
+        }
+        if rollout.is_some_and(|rollout| all.candidates.iter().any(|(_, it)| rollout.is_under_analysis(it))) {
+            all.candidates.retain(|(_, it)| !is_stand_in(query, &it.endpoint));
+        }
+        all
+    }
+
     fn classify(
         &mut self,
         query: &RouteQuery<'_>,
@@ -332,7 +342,7 @@ impl ClassifiedEndpoints {
                 TierKey::Zone if self.merges_zones => TierKey::Region,
                 tier => tier.clone(),
             },
-            EndpointGroup::for_endpoint(endpoint, query.source, &settings.distribution),
+            EndpointGroup::for_endpoint(endpoint, query, &settings.distribution),
         );
         let full = f64::from(endpoint.weight.max(1));
         let (rank, reason) = match rank_endpoint(query, settings, evidence, endpoint) {

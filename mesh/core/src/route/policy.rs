@@ -9,7 +9,7 @@ use crate::{
     model::{Namespace, RegionId, ServiceName},
     rules::{
         ConsistentHashKey, DestinationRuleSpec, EndpointSubset, LbAlgorithm, ServiceSelectorSpec, Spec, TrafficPolicy,
-        access::ROOT_NAMESPACES,
+        access::ROOT_NAMESPACES, rollout::rollout_version,
     },
     view::ServiceEntry,
 };
@@ -102,6 +102,7 @@ pub fn find_subset<'a>(
     client: &ClientAttributes,
     name: &str,
 ) -> Option<&'a EndpointSubset> {
+    let name = rollout_version(name).unwrap_or(name);
     let defined = ApplicableDestinationRules::new(entry, own, service, client).subset(name);
     // A rollout implicitly defines subsets for versions that no DestinationRule defines.
     let splits = entry.rulings.values().filter_map(|parsed| match &parsed.rule {
@@ -140,6 +141,7 @@ impl<'a> ApplicableDestinationRules<'a> {
     }
 
     fn subset(&self, name: &str) -> Option<&'a EndpointSubset> {
+        let name = rollout_version(name).unwrap_or(name);
         let rules = self.first.iter().chain(&self.service);
         rules
             .flat_map(|rule| &rule.subsets)

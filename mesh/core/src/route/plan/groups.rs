@@ -1,11 +1,14 @@
 //! Groups endpoints by the traffic distribution that applies to them. Deterministic, no I/O.
 
-use super::RouteSource;
+use super::{RouteQuery, RouteSource, is_stand_in};
 use crate::{
     model::{ClusterId, Endpoint, Labels, Locality},
     route::TierKey,
     rules::{PriorityCriterion, PriorityKey, TrafficDistribution},
 };
+
+/// Added to the priority of the versions that stand in for a rollout's, so that they follow every other group.
+const STAND_IN_PRIORITY: usize = usize::MAX / 2;
 
 /// Endpoints that a locality setting treats alike. Without a setting, all endpoints are in one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,7 +20,19 @@ pub struct EndpointGroup {
 }
 
 impl EndpointGroup {
-    pub(super) fn for_endpoint(endpoint: &Endpoint, source: &RouteSource, distribution: &TrafficDistribution) -> Self {
+    pub(super) fn for_endpoint(
+        endpoint: &Endpoint,
+        query: &RouteQuery<'_>,
+        distribution: &TrafficDistribution,
+    ) -> Self {
+        let mut group = Self::by_locality(endpoint, query.source, distribution);
+        if is_stand_in(query, endpoint) {
+            group.priority += STAND_IN_PRIORITY;
+        }
+        group
+    }
+
+    fn by_locality(endpoint: &Endpoint, source: &RouteSource, distribution: &TrafficDistribution) -> Self {
         match distribution {
             TrafficDistribution::Nearest | TrafficDistribution::Spread => Self::default(),
             TrafficDistribution::Weighted(weights) => {

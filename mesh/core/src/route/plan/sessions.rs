@@ -35,7 +35,7 @@ impl FailoverPlan {
             let in_region = self.reserve.iter().filter(|it| it.tier.is_in_region_of(&tier.key));
             in_region
                 .map(|candidate| &*candidate.endpoint)
-                .filter(|endpoint| EndpointGroup::for_endpoint(endpoint, query.source, &distribution) == tier.group)
+                .filter(|endpoint| EndpointGroup::for_endpoint(endpoint, query, &distribution) == tier.group)
                 .collect()
         };
         self.tiers.iter().map(owners).collect()

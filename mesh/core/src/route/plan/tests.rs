@@ -1,6 +1,7 @@
 mod drills;
 mod effects;
 mod pod_readiness;
+mod rollouts;
 
 use std::time::Duration;
 

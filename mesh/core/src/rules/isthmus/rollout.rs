@@ -18,6 +18,7 @@ pub use analysis::{LatencyObjective, ObjectiveResult, RolloutObjectives};
 pub(super) use analysis::{read_latency, read_percent};
 pub(in crate::rules) use progress::read_rollout_state as read_state;
 pub use progress::{RolloutPhase, RolloutProgress, RolloutSplit};
+pub(crate) use progress::{rollout_subset, rollout_version};
 
 #[doc(hidden)]
 pub use crate::compat::rules_isthmus_rollout::*;

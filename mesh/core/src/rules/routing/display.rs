@@ -10,7 +10,7 @@ use super::routes::{
 };
 use crate::{
     input::one_line,
-    rules::{MatchScope, RouteMatch},
+    rules::{MatchScope, RouteMatch, rollout::rollout_version},
 };
 
 /// Formats as `GET, path /pay*, header x-test = yes`.
@@ -54,7 +54,11 @@ impl fmt::Display for RouteDestination {
         if let Some(port) = self.port {
             write!(f, ":{port}")?;
         }
-        self.subset.iter().try_for_each(|subset| write!(f, " {subset}"))
+        let mut names = self
+            .subset
+            .iter()
+            .map(|subset| rollout_version(subset).unwrap_or(subset));
+        names.try_for_each(|name| write!(f, " {name}"))
     }
 }
 

@@ -16,6 +16,20 @@ use crate::{
     },
 };
 
+/// Follows the version in the subset of a destination that a rollout has chosen. Unlike a subset that a route names, it
+/// fails over to the versions of other regions. No DestinationRule can define such a name.
+const ROLLOUT_SUFFIX: &str = " (rollout)";
+
+/// Returns the subset through which a rollout sends requests to a version.
+pub(crate) fn rollout_subset(version: &str) -> Box<str> {
+    format!("{version}{ROLLOUT_SUFFIX}").into()
+}
+
+/// The inverse of [`rollout_subset`]. `None` for any other subset.
+pub(crate) fn rollout_version(subset: &str) -> Option<&str> {
+    subset.strip_suffix(ROLLOUT_SUFFIX)
+}
+
 /// The phase of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RolloutPhase {
@@ -167,7 +181,7 @@ fn build_routes(progress: &RolloutProgress, headers: Vec<(http::HeaderName, supe
         to: RouteDestination {
             host: host(),
             port: None,
-            subset: Some(version.into()),
+            subset: Some(rollout_subset(version)),
         },
         headers: HeaderPolicy::default(),
         header_order: HeaderOrder::Together,
