@@ -1,9 +1,19 @@
 //! Outlier ejections reported in proxy heartbeats, for `isthmus why`. Each node keeps those of its own proxies in
 //! memory for a minute and queries the other nodes on demand. They do not affect routing.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use mesh::{model::WorkloadId, runtime::clock};
+use mesh::{
+    model::{EndpointId, WorkloadId},
+    route::{
+        eject::FailureKind,
+        report::{EndpointCondition, decode_health_report, encode_health_report},
+    },
+    runtime::clock,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -20,6 +30,21 @@ pub(crate) struct ProxyEjections {
     pub proxy: WorkloadId,
     /// The entries of its report; see [`mesh::route::report`].
     pub ids: Vec<String>,
+}
+
+impl ProxyEjections {
+    /// Removes what the proxy concluded from requests, for the endpoints that it no longer calls. Without requests it
+    /// cannot see them recover, and repeats its last conclusion. It does keep testing connections.
+    pub(crate) fn remove_outdated(&mut self, called: &BTreeSet<&EndpointId>) {
+        let mut report = decode_health_report(std::mem::take(&mut self.ids));
+        report.retain(|id, condition| {
+            matches!(
+                condition,
+                None | Some(EndpointCondition::Ejected(FailureKind::Connect | FailureKind::Lost))
+            ) || EndpointId::parse(id).is_ok_and(|id| called.contains(&id))
+        });
+        self.ids = encode_health_report(&report).collect();
+    }
 }
 
 /// When a proxy reported, and the ejected IDs.
@@ -55,6 +80,21 @@ impl EjectionTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn conclusions_about_endpoints_that_are_no_longer_called_are_removed() {
+        let entries = "busy idle refused gateway busy=diverted-stalled idle=diverted-stalled refused=ejected-connect \
+                       slow=degraded-slow";
+        let mut report = ProxyEjections {
+            proxy: WorkloadId::parse("web-1").unwrap(),
+            ids: entries.split(' ').map(str::to_owned).collect(),
+        };
+        report.remove_outdated(&[&EndpointId::parse("busy").unwrap()].into());
+        assert_eq!(
+            report.ids.join(" "),
+            "busy gateway refused busy=diverted-stalled refused=ejected-connect"
+        );
+    }
 
     #[tokio::test(start_paused = true)]
     async fn latest_report_per_proxy_is_kept_for_a_minute() {

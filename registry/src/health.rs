@@ -12,8 +12,8 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-pub(crate) use self::monitor::start_health_monitor;
 use self::{evidence::EvidenceSource, measure::measure_region};
+pub(crate) use self::{measure::summarize_node, monitor::start_health_monitor};
 use crate::{
     cluster_rpc::NodeClients,
     context::NodeContext,

@@ -1,6 +1,6 @@
 //! Collects the recent requests and endpoint conditions from all nodes of the region.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mesh::{
     health::RegionEvidence,
@@ -11,9 +11,9 @@ use mesh::{
 use proto::{admin::v1 as pb, registry::v1::Traffic};
 
 use crate::{
-    cluster_rpc::NodeClients,
+    cluster_rpc::{NodeClients, node_loads},
     context::NodeContext,
-    observe::{health_cache::HealthMeasurements, traffic::HEALTH_WINDOW},
+    observe::{health_cache::HealthMeasurements, load::keep_current_reports, traffic::HEALTH_WINDOW},
 };
 
 /// Measurements are reused for this long.
@@ -42,7 +42,7 @@ pub(super) async fn measure_region(parts: &NodeContext, nodes: &mut NodeClients)
         unanswered: nodes.unresponsive.iter().cloned().collect(),
         ..HealthMeasurements::default()
     };
-    add_node_report(&mut measurements, parts.traffic.summarize_recent());
+    add_node_report(&mut measurements, summarize_node(parts));
     for reply in replies {
         let legacy = pb::RecentTraffic {
             local: reply.traffic,
@@ -53,6 +53,21 @@ pub(super) async fn measure_region(parts: &NodeContext, nodes: &mut NodeClients)
     let measurements = Arc::new(measurements);
     *cache = Some((clock::now(), Arc::clone(&measurements)));
     measurements
+}
+
+/// This node's recent requests and endpoint conditions, without the conditions that only idle proxies repeat.
+pub(crate) fn summarize_node(parts: &NodeContext) -> pb::RecentTraffic {
+    let (mut recent, mut reports) = (parts.traffic.summarize_recent(), parts.replica.ejections().list());
+    if !reports.is_empty() {
+        let mut outdated: BTreeSet<_> = reports.iter().flat_map(|report| report.ids.clone()).collect();
+        let loads = node_loads(parts, &pb::EndpointLoadRequest { clients: true });
+        keep_current_reports(&parts.replica.state(), &loads.clients, &mut reports);
+        for entry in reports.iter().flat_map(|report| &report.ids) {
+            outdated.remove(entry);
+        }
+        recent.conditions.retain(|entry| !outdated.contains(entry));
+    }
+    recent
 }
 
 pub(super) fn add_node_report(measurements: &mut HealthMeasurements, report: pb::RecentTraffic) {

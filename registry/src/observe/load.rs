@@ -17,7 +17,10 @@ use proto::{admin::v1 as admin_pb, registry::v1 as pb};
 
 use self::window::RateWindow;
 use super::traffic::REPORT_EDGES_MAX;
-use crate::catalog::{CatalogState, WorkloadLease};
+use crate::{
+    catalog::{CatalogState, WorkloadLease},
+    ejections::ProxyEjections,
+};
 
 /// Maximum pairs of a client and a service. Inbound rates need no limit of their own: there is one per endpoint.
 const CLIENT_LOADS_MAX: usize = 50_000;
@@ -111,6 +114,25 @@ impl LoadStore {
                 .overflowed_at
                 .is_some_and(|at| now.duration_since(at) < SWEEP_INTERVAL),
         }
+    }
+}
+
+/// Keeps what registered proxies report about the services that they still call, according to `clients`.
+pub(crate) fn keep_current_reports(
+    state: &CatalogState,
+    clients: &[admin_pb::ClientLoad],
+    reports: &mut Vec<ProxyEjections>,
+) {
+    let mut services: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for load in clients {
+        services.entry(&load.workload).or_default().push(&load.service);
+    }
+    reports.retain(|report| state.workload(&report.proxy).is_some());
+    for report in reports {
+        let names = services.get(report.proxy.as_str()).into_iter().flatten();
+        let names: Vec<_> = names.filter_map(|name| ServiceName::parse(name).ok()).collect();
+        let endpoints = names.iter().flat_map(|name| state.endpoints(name));
+        report.remove_outdated(&endpoints.map(|endpoint| &endpoint.id).collect());
     }
 }
 

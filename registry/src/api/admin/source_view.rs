@@ -16,9 +16,14 @@ use mesh::{
         report::{EndpointCondition, decode_health_report},
     },
 };
+use proto::admin::v1::EndpointLoadRequest;
 
 use super::AdminHandler;
-use crate::catalog::CatalogState;
+use crate::{
+    catalog::CatalogState,
+    cluster_rpc::{NodeClients, region_loads},
+    observe::load::keep_current_reports,
+};
 
 /// What proxies report about each endpoint or gateway, by ID: one condition per proxy.
 #[derive(Debug, Default)]
@@ -178,13 +183,17 @@ impl AdminHandler {
     /// Ejections by the proxy `source` or, if that is not a workload, by all proxies in this region.
     pub(super) async fn collect_ejections(&self, state: &CatalogState, source: &str) -> EjectionCounts {
         let named = WorkloadId::parse(source).ok().filter(|id| state.workload(id).is_some());
-        let mut ejected = EjectionCounts::default();
-        for one in self.parts.replica.region_ejections().await {
-            // Ignore reports from proxies that are no longer registered.
-            if named.as_ref().is_none_or(|id| *id == one.proxy) && state.workload(&one.proxy).is_some() {
-                ejected.add(one.ids);
-            }
+        let mut reports = self.parts.replica.region_ejections().await;
+        if let Some(id) = named {
+            // However old its conclusions are, they decide where its next request goes.
+            reports.retain(|report| report.proxy == id);
+        } else if !reports.is_empty() {
+            let (mut nodes, request) = (NodeClients::default(), EndpointLoadRequest { clients: true });
+            let loads = Box::pin(region_loads(&self.parts, &mut nodes, request)).await;
+            keep_current_reports(state, &loads.clients, &mut reports);
         }
+        let mut ejected = EjectionCounts::default();
+        reports.into_iter().for_each(|report| ejected.add(report.ids));
         ejected
     }
 }

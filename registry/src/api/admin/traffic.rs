@@ -19,6 +19,7 @@ use crate::{
     cluster_rpc::NodeClients,
     context::ApiResult,
     error::check_parsed_field,
+    health::summarize_node,
 };
 
 /// Used when the request specifies no time window.
@@ -48,7 +49,7 @@ impl AdminHandler {
         }
         let traffic = &self.parts.traffic;
         if request.recent_only {
-            reply.recent = Some(traffic.summarize_recent());
+            reply.recent = Some(summarize_node(&self.parts));
             return Ok(reply);
         }
         if request.course {
