@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mesh::{
+    health::ProblemCause,
     model::{ConfigObject, ObjectId, OverrideId, Timestamp},
     rules::{Spec, drill::DrillScheduleSpec, parse_stored_object},
 };
@@ -127,7 +128,12 @@ pub(super) fn find_incident(
     services.iter().find_map(|health| {
         // A service without clients, such as one that is scaled to zero, must not block every drill.
         let is_called = health.outcomes.is_some_and(|it| it != pb::RequestOutcomes::default());
-        let has_failed_over = is_called && health.problems.iter().any(|problem| !problem.affects_clients);
+        let rejections = [ProblemCause::RateLimited, ProblemCause::Denied].map(ProblemCause::as_str);
+        let has_failed_over = is_called
+            && health
+                .problems
+                .iter()
+                .any(|it| !rejections.contains(&it.cause.as_str()));
         let what = match health.state.as_str() {
             "failing" => "is failing",
             _ if has_failed_over => "has failed over",

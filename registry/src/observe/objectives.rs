@@ -89,9 +89,12 @@ impl SloTracker {
             let new = traffic.counts_since(&objective.service, &mut record.counted_to);
             let (mut requests, mut missed) = (0, 0);
             for (age, counts) in new {
-                let bad = counts.slo_misses(target.limit);
-                record.add(now.minus(age), counts.requests(), bad);
-                (requests, missed) = (requests + counts.requests(), missed + bad);
+                // A limit that rejects the excess does what it is meant to do. It makes no request slow.
+                let limited = target.limit.map_or(counts.outcomes().rate_limited, |_| 0);
+                let [all, bad] =
+                    [counts.requests(), counts.slo_misses(target.limit)].map(|it| it.saturating_sub(limited));
+                record.add(now.minus(age), all, bad);
+                (requests, missed) = (requests + all, missed + bad);
             }
             let (name, limit) = (
                 format!("{}/{}", id.namespace(), id.name()),

@@ -6,7 +6,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     Mitigation, ProblemCause, RegionEvidence, ServiceEvidence,
-    findings::{Finding, RegionFindings, format_share, is_significant},
+    findings::{Finding, RegionFindings, count_admitted, format_share, is_significant},
     state,
 };
 use crate::traffic::RequestStats;
@@ -91,7 +91,7 @@ impl<'a> ServiceAssessment<'a> {
             }
             let found = findings.entry(name).or_default();
             found.add_spills(&stats);
-            found.add_failed_requests(region, &stats);
+            found.add_failed_requests(region, &stats, self.are_denials_intended(name));
             found.add_slowdown(region, &stats);
         }
         let each = findings.iter().flat_map(|(name, found)| {
@@ -100,7 +100,7 @@ impl<'a> ServiceAssessment<'a> {
         });
         let failed: u64 = each.clone().map(|(.., finding)| finding.failed).sum();
         let largest = each.clone().map(|(.., finding)| finding.failed).max();
-        let total = self.total.slo_total(None);
+        let total = count_admitted(&self.total);
         // Without any endpoint, one failed request is no stray.
         let is_unserved = self.named_regions().all(|(_, region)| region.ready == 0) && unrouted.failures() > 0;
         let affects_clients = |cause: ProblemCause, finding: &Finding| {
@@ -128,6 +128,14 @@ impl<'a> ServiceAssessment<'a> {
                 mitigation: finding.mitigation.map_or("", Mitigation::as_str).to_owned(),
             })
             .collect()
+    }
+
+    /// Whether a region's policies seem to reject the clients that they are meant to. They do not if no client is served
+    /// at all, or if the clients were rejected on failing over from their own region.
+    fn are_denials_intended(&self, name: &str) -> bool {
+        let own = &self.evidence.own_region;
+        let is_failover = name != own && self.evidence.regions.get(own).is_some_and(|it| it.is_origin);
+        !is_failover && self.total.outcomes().succeeded > 0
     }
 
     /// Finds the problems that the catalog and the proxies' reports show.

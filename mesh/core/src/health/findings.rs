@@ -27,7 +27,7 @@ const SLOW_ROUND_TRIPS: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct Finding {
     pub(super) evidence: Vec<String>,
-    /// The requests that failed because of it.
+    /// The requests that failed because of it, without those that a rule rejects on purpose.
     pub(super) failed: u64,
     pub(super) mitigation: Option<Mitigation>,
 }
@@ -145,8 +145,22 @@ impl RegionFindings {
     }
 
     /// Adds the causes of failed requests: the largest one, and each that is significant by itself.
-    pub(super) fn add_failed_requests(&mut self, region: &RegionEvidence, stats: &RequestStats) {
-        let total = stats.slo_total(None);
+    pub(super) fn add_failed_requests(
+        &mut self,
+        region: &RegionEvidence,
+        stats: &RequestStats,
+        are_denials_intended: bool,
+    ) {
+        // A flood that a limit rejects must not dilute the failures of the admitted requests.
+        let (all, admitted) = (stats.slo_total(None), count_admitted(stats));
+        let total_for = |cause| {
+            if cause == ProblemCause::RateLimited {
+                all
+            } else {
+                admitted
+            }
+        };
+        let injected = stats.failed.get("fault-injected").map_or(0, |count| u64::from(*count));
         let mut failures = count_failures_by_cause(stats, reaches_percent);
         let mut move_count = |from, to| {
             if let Some(count) = failures.remove(&from) {
@@ -157,15 +171,16 @@ impl RegionFindings {
             move_count(ProblemCause::Unreachable, ProblemCause::NoEndpoints);
         } else if region.ready > 0 && region.without_gateway >= region.ready {
             move_count(ProblemCause::Hanging, ProblemCause::Unreachable);
-        } else if self.0.contains_key(&ProblemCause::Overloaded) && stats.slo_misses(None) * 2 < total {
+        } else if self.0.contains_key(&ProblemCause::Overloaded) && stats.slo_misses(None) * 2 < all {
             // Most requests get a response, so the others are in a queue.
             move_count(ProblemCause::Hanging, ProblemCause::Overloaded);
         }
-        if !is_significant(failures.values().sum(), total) {
+        if !is_significant(failures.values().sum(), admitted) {
             return;
         }
         let largest = failures.values().copied().max().unwrap_or_default();
         for (cause, count) in failures {
+            let total = total_for(cause);
             if count == largest || is_significant(count, total) {
                 let result = match cause {
                     ProblemCause::Hanging => "got no response in time",
@@ -175,10 +190,20 @@ impl RegionFindings {
                 };
                 let percent = format_share(count, total);
                 let finding = self.0.entry(cause).or_default();
-                finding.failed = count;
+                finding.failed = match cause {
+                    ProblemCause::RateLimited => 0,
+                    ProblemCause::Denied if are_denials_intended => 0,
+                    ProblemCause::Errors => count.saturating_sub(injected),
+                    _ => count,
+                };
                 finding
                     .evidence
                     .push(format!("{count} of {total} requests ({percent}) {result}"));
+                if cause == ProblemCause::Errors && injected > 0 {
+                    finding
+                        .evidence
+                        .push(format!("{injected} of them by a route's fault injection"));
+                }
             }
         }
     }
@@ -207,6 +232,11 @@ impl RegionFindings {
             self.add(ProblemCause::Slow, text, None);
         }
     }
+}
+
+/// The requests that no rate limit rejected.
+pub(super) fn count_admitted(stats: &RequestStats) -> u64 {
+    stats.slo_total(None).saturating_sub(stats.outcomes().rate_limited)
 }
 
 /// The cause of an ejection; `None` for other conditions.

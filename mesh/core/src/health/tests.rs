@@ -126,7 +126,6 @@ fn each_fault_is_named_with_its_region_and_cause() {
             "degraded, unreachable in us failover"),
         ("flapping", &[("eu", NeverDefined), ("us", NoGateway), ("ap", REMOTE)], "degraded, unreachable in us failover"),
         ("same-mesh", &[("eu", GONE), ("us", REMOTE), ("us", Failed(50, "denied"))], "failing, denied in us, no-endpoints in eu failover"),
-        ("quota", &[("eu", Served(470, 20)), ("", Failed(530, "over-quota"))], "failing, rate-limited in eu"),
         ("drill", &[("eu", Evacuated), ("us", REMOTE)], "degraded, evacuated in eu failover"),
         ("peers' clients fail", &[("eu", FailedForPeers(100))], "failing, errors in eu"),
         ("only replica stopped", &[("eu", GONE), ("us", NeverDefined), ("ap", NeverDefined)], "degraded, no-endpoints in eu"),
@@ -137,6 +136,22 @@ fn each_fault_is_named_with_its_region_and_cause() {
         ("the reserve is needed", &[("eu", Reported(3, CONNECT)), ("us", NoGateway), ("ap", REMOTE)], "degraded, unreachable in eu failover, unreachable in us ejection"),
         ("a region with traffic loses its gateway", &[("eu", ALL), ("us", REMOTE), ("us", NoGateway)], "degraded, unreachable in us ejection"),
         ("quiet service fails", &[("eu", Failed(1, "500")), ("eu", FailedEarlier(4))], "failing, errors in eu"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn rejections_that_a_rule_asks_for_are_no_failure() {
+    check_scenarios(&[
+        ("quota", &[("eu", Served(470, 20)), ("", Failed(530, "over-quota"))], "degraded, rate-limited in eu"),
+        ("exhausted limit", &[("eu", Failed(500, "over-limit"))], "degraded, rate-limited in eu"),
+        ("limit and a stray error", &[("eu", ALL), ("eu", Failed(500, "over-limit")), ("eu", Failed(2, "500"))], "degraded, rate-limited in eu"),
+        ("limit and errors", &[("eu", Served(50, 20)), ("eu", Failed(5_000, "over-limit")), ("eu", Failed(50, "500"))], "failing, errors in eu, rate-limited in eu"),
+        ("one client is denied", &[("eu", ALL), ("eu", Failed(500, "denied"))], "degraded, denied in eu"),
+        ("denied by its only region", &[("eu", NeverDefined), ("us", REMOTE), ("us", Failed(500, "denied"))], "degraded, denied in us"),
+        ("all clients are denied", &[("eu", Failed(500, "denied"))], "failing, denied in eu"),
+        ("a route injects errors", &[("eu", ALL), ("", Failed(500, "fault-injected"))], "degraded, errors in eu"),
+        ("injected and real errors", &[("eu", ALL), ("", Failed(500, "fault-injected")), ("eu", Failed(100, "500"))], "failing, errors in eu"),
     ]);
 }
 
