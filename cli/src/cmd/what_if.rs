@@ -219,6 +219,7 @@ mod tests {
             region: "us".to_owned(),
             text: "details".to_owned(),
             blocks,
+            ..pb::PredictedProblem::default()
         });
         let service = pb::ServicePrediction {
             service: "pay.shop".to_owned(),

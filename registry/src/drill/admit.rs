@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use mesh::model::{EndpointState, ServiceName};
+use futures_util::future::join3;
+use mesh::{
+    model::{EndpointState, ServiceName},
+    route::what_if::is_caused_by_rule,
+};
 use proto::admin::v1 as pb;
 
 use super::{
@@ -19,7 +23,8 @@ use crate::{
 /// Maximum number of services listed in an error.
 const NAMED_MAX: usize = 20;
 
-/// Runs every check that precedes a drill, and shortens its reason. Returns the prediction for an evacuation.
+/// Runs every check that precedes a drill, and shortens its reason. Returns the prediction for an evacuation, and
+/// for a fault whose target a rule keeps from failing over.
 pub(crate) async fn check_drill(
     parts: &NodeContext,
     state: &CatalogState,
@@ -40,24 +45,48 @@ pub(crate) async fn check_drill(
         reject_blocked_services(&request.scope.unwrap_or_default().region, &prediction.services)?;
         return Ok(Some(prediction));
     }
+    let own = parts.config.region.as_str();
+    if let Some(fault) = &spec.fault {
+        // Clients leave failing endpoints as they leave evacuated ones. A fault may also be meant to reach them, so
+        // nothing blocks it.
+        let prediction = predict_region(parts, own, &fault.service, 100).await.ok();
+        let has_rule = |service: &pb::ServicePrediction| service.problems.iter().any(is_caused_by_rule);
+        return Ok(prediction.filter(|it| it.services.iter().any(has_rule)));
+    }
     let problem = match (&spec.gateway, &spec.cut_link) {
         _ if spec.force => None,
         (Some(outage), _) => find_gateway_problem(state, &outage.id),
         (_, Some(link)) if link.data => {
-            let health = health::assess_services(parts, None).await;
-            match find_link_problem(state, &link.peer, &health.services) {
-                // For the peer's clients, the cut is an outage of this region.
-                None => {
-                    let mut outage = pb::WhatIfRequest::default();
-                    outage.scope.get_or_insert_default().region = parts.config.region.to_string();
-                    find_peer_problem(&link.peer, &what_if::predict(parts, &outage).await?.services)
-                }
-                problem => problem,
-            }
+            // For the clients on each side, the cut is an outage of the other side.
+            let (health, here, there) = Box::pin(join3(
+                health::assess_services(parts, None),
+                predict_region(parts, own, "", 0),
+                predict_region(parts, &link.peer, "", 0),
+            ))
+            .await;
+            let (here, mut there) = (here?.services, there?.services);
+            there.retain(|it| it.affected_requests_per_second > 0.0);
+            find_link_problem(state, &link.peer, &health.services)
+                .or_else(|| find_lost_services(&link.peer, "this region", &here))
+                .or_else(|| find_lost_services(own, &link.peer, &there))
         }
         _ => None,
     };
     problem.map_or(Ok(None), |text| Err(CommandRejection::Conflict(text).into()))
+}
+
+pub(super) async fn predict_region(
+    parts: &NodeContext,
+    region: &str,
+    service: &str,
+    percent: u32,
+) -> ApiResult<pb::Prediction> {
+    let scope = Some(pb::EndpointScope {
+        region: region.to_owned(),
+        service: service.to_owned(),
+        ..pb::EndpointScope::default()
+    });
+    what_if::predict(parts, &pb::WhatIfRequest { scope, percent }).await
 }
 
 /// Fails if any of the services has a blocking problem.
@@ -108,15 +137,15 @@ pub(super) fn find_link_problem(state: &CatalogState, peer: &str, services: &[pb
     (!lost.is_empty()).then(|| format!("only {peer} has ready endpoints of {lost}; add some elsewhere, or use --force"))
 }
 
-/// Names the services that the peer's clients would lose, given the prediction for an outage of this region.
-pub(super) fn find_peer_problem(peer: &str, services: &[pb::ServicePrediction]) -> Option<String> {
+/// Names the services that the clients in one region would lose, given the prediction for an outage of `server`.
+pub(super) fn find_lost_services(clients: &str, server: &str, services: &[pb::ServicePrediction]) -> Option<String> {
     // The region of these two causes is that of the clients.
     let is_lost = |it: &pb::PredictedProblem| {
-        it.blocks && it.region == peer && matches!(it.cause.as_str(), "no-endpoint" | "residency")
+        it.blocks && it.region == clients && matches!(it.cause.as_str(), "no-endpoint" | "residency")
     };
     let lost = services.iter().filter(|it| it.problems.iter().any(is_lost));
     let lost = shorten_list(lost.map(|it| it.service.clone()).collect()).join(", ");
     (!lost.is_empty()).then(|| {
-        format!("the clients in {peer} can use only this region for {lost}; add endpoints elsewhere, or use --force")
+        format!("the clients in {clients} can use only {server} for {lost}; add endpoints elsewhere, or use --force")
     })
 }

@@ -8,7 +8,7 @@ use proto::admin::v1 as pb;
 use tracing::info;
 
 use super::{
-    admit::reject_blocked_services,
+    admit::{predict_region, reject_blocked_services},
     commands::build_override,
     control::{build_interruption, commit_with_retries, generate_drill_id, log_interruption},
     list::{describe_order, describe_override, describe_own_override},
@@ -19,7 +19,6 @@ use crate::{
     catalog::{CatalogCommand, CatalogState, CommandRejection, FailoverDrill},
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
-    what_if,
 };
 
 const HOLD_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -98,15 +97,7 @@ async fn check_takeover(parts: &NodeContext, state: &CatalogState, region: &Regi
     if state.region_statuses().any(|it| it.region == *region && !it.connected) {
         return Ok(());
     }
-    let scope = pb::EndpointScope {
-        region: region.to_string(),
-        ..pb::EndpointScope::default()
-    };
-    let request = pb::WhatIfRequest {
-        scope: Some(scope),
-        percent: 100,
-    };
-    let mut services = what_if::predict(parts, &request).await?.services;
+    let mut services = predict_region(parts, region.as_str(), "", 100).await?.services;
     services.retain(|predicted| is_served_in(state, region, predicted));
     reject_blocked_services(region.as_str(), &services)
 }

@@ -424,7 +424,9 @@ fn incident_blocks_a_scheduled_drill() {
     degraded.problems.push(pb::HealthProblem::default());
     assert_eq!(incident(&world, degraded.clone()), "", "nobody calls it");
     degraded.outcomes.get_or_insert_default().succeeded = 10;
-    assert!(incident(&world, degraded).contains("has failed over"));
+    assert!(incident(&world, degraded.clone()).contains("has failed over"));
+    degraded.problems[0].cause = "rate-limited".to_owned();
+    assert_eq!(incident(&world, degraded), "", "a limit does what it is meant to do");
     world.apply_command(set_connected(false));
     assert_eq!(incident(&world, healthy()), "peer us is disconnected");
     evacuate(&mut world, "us");

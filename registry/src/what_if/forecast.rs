@@ -16,7 +16,7 @@ use proto::{
     federation::v1::{CallerAccess, Question, RegionForecast, WhatIfAnswer, WhatIfQuery},
 };
 
-use super::inputs::collect_inputs;
+use super::inputs::{collect_inputs, compile_ingresses};
 use crate::{
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
@@ -34,9 +34,10 @@ pub(super) async fn forecast_own_region(
     peer: Option<RegionId>,
 ) -> ApiResult<RegionForecast> {
     let (inputs, missing) = Box::pin(collect_inputs(parts, Scenario::from_request(request))).await;
+    let state = parts.replica.state();
     let (mut forecast, checks) = run_blocking(move || {
         let is_included = |name: &ServiceName| peer.as_ref().is_none_or(|peer| is_shared(&inputs.view, name, peer));
-        what_if::forecast_region(&inputs, is_included)
+        what_if::forecast_with_ingresses(&inputs, &compile_ingresses(&state, &inputs.view), is_included)
     })
     .await?;
     forecast.missing.extend(missing);

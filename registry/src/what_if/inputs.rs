@@ -4,11 +4,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::future::{join_all, join4};
 use mesh::{
-    model::{ClusterId, EndpointId, EndpointState, GatewayId, Locality, ServiceName, WorkloadId},
+    edge::{CompiledGateway, GatewaySelector},
+    model::{ClusterId, EndpointId, EndpointState, GatewayId, Locality, ServiceName, View, WorkloadId},
     net::grpc,
     route::{
         ClientAttributes, RouteSource,
-        what_if::{ClientDemand, ForecastInputs, ObservedFaults, Scenario},
+        what_if::{ClientDemand, ForecastInputs, IngressRoutes, ObservedFaults, Scenario},
     },
     traffic::count_total,
 };
@@ -20,6 +21,7 @@ use crate::{
     cluster_rpc::{NodeClients, node_loads, region_loads},
     context::NodeContext,
     health::assess_services,
+    observe::load::keep_current_reports,
 };
 
 /// Slightly longer than the timeout for connecting to another node.
@@ -35,7 +37,7 @@ pub(super) async fn collect_inputs(parts: &NodeContext, scenario: Scenario) -> (
     let (state, own) = (parts.replica.state(), &parts.config.region);
     let service = ServiceName::parse(&scenario.scope.service).ok();
     let (mut nodes, request) = (NodeClients::default(), pb::EndpointLoadRequest { clients: true });
-    let (loads, health, ejections, unreachable) = join4(
+    let (loads, health, mut ejections, unreachable) = join4(
         timeout(COLLECT_TIMEOUT, Box::pin(region_loads(parts, &mut nodes, request))),
         timeout(COLLECT_TIMEOUT, Box::pin(assess_services(parts, service.as_ref()))),
         parts.replica.region_ejections(),
@@ -56,7 +58,8 @@ pub(super) async fn collect_inputs(parts: &NodeContext, scenario: Scenario) -> (
         ));
     }
     let mut faults = ObservedFaults::default();
-    for report in ejections.into_iter().filter(|it| state.workload(&it.proxy).is_some()) {
+    keep_current_reports(&state, &loads.clients, &mut ejections);
+    for report in ejections {
         faults.add_report(report.ids);
     }
     for id in &unreachable {
@@ -129,11 +132,28 @@ fn build_route_source(parts: &NodeContext, lease: &WorkloadLease) -> RouteSource
             zone: lease.zone.clone(),
         },
         cluster: lease.cluster.clone(),
-        client: ClientAttributes {
-            namespace: Some(lease.namespace.clone()),
-            labels: lease.labels.clone(),
-        },
+        client: read_client_attributes(lease),
     }
+}
+
+fn read_client_attributes(lease: &WorkloadLease) -> ClientAttributes {
+    ClientAttributes {
+        namespace: Some(lease.namespace.clone()),
+        labels: lease.labels.clone(),
+    }
+}
+
+/// Compiles the routing table of each running ingress.
+pub(super) fn compile_ingresses(state: &CatalogState, view: &View) -> Vec<IngressRoutes> {
+    let compile = |lease: &WorkloadLease| {
+        let selector = GatewaySelector::from_registration(&lease.namespace, &lease.labels)?;
+        let gateway = CompiledGateway::new(selector).with_view(view);
+        Some(IngressRoutes {
+            client: read_client_attributes(lease),
+            rules: gateway.rules().map(|rule| rule.entry.clone()).collect(),
+        })
+    };
+    state.workloads().filter_map(|(_, it)| compile(&it.lease)).collect()
 }
 
 /// A client next to any workload, or in a cluster without endpoints if the region has no workload.

@@ -123,6 +123,7 @@ fn sanitize_forecast(
         let problems = service.problems.iter_mut().chain(&mut service.spill_problems);
         for problem in problems.chain(&mut service.idle_problems) {
             problem.text = sanitize_to_string(&problem.text);
+            problem.rule = sanitize_to_string(&problem.rule);
         }
     }
     RegionForecast { missing, ..forecast }

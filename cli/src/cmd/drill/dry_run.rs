@@ -7,7 +7,7 @@ use proto::admin::v1 as pb;
 use serde::Serialize;
 use tonic::{Code, Response};
 
-use super::build_outdated_registry_error;
+use super::{build_outdated_registry_error, start::list_warnings};
 use crate::{
     cmd::{
         CommandContext,
@@ -28,7 +28,7 @@ struct DryRunReport {
     exported_only: bool,
     /// Registry nodes that did not respond. Their proxies' requests are missing.
     unanswered: Vec<String>,
-    /// Only evacuations have one.
+    /// Evacuations have one, and faults whose target a rule keeps from failing over.
     prediction: Option<pb::Prediction>,
 }
 
@@ -48,8 +48,14 @@ pub(super) async fn predict_drill(
     let reject = |error: CliError| error.context("the drill would be rejected");
     let checked = check_with_registry(client, &spec).await;
     let Some(evacuation) = spec.evacuate else {
-        checked?.map_err(reject)?;
-        return context.print_output(&DryRunReport::default(), |_| format!("the drill would start: {what}"));
+        let prediction = checked?.map_err(reject)?.prediction;
+        let mut lines = prediction.as_ref().map(list_warnings).unwrap_or_default();
+        lines.push(format!("the drill would start: {what}"));
+        let report = DryRunReport {
+            prediction,
+            ..DryRunReport::default()
+        };
+        return context.print_output(&report, |_| lines.join("\n"));
     };
     let request = pb::WhatIfRequest {
         percent: evacuation.steps.last().copied().unwrap_or(100),

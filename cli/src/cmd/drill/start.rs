@@ -88,7 +88,7 @@ fn print_start(run: &pb::DrillRun, note: &str) {
 }
 
 /// The predicted problems that did not keep the drill from starting, and the gaps in the prediction.
-fn list_warnings(prediction: &pb::Prediction) -> Vec<String> {
+pub(super) fn list_warnings(prediction: &pb::Prediction) -> Vec<String> {
     let problems = prediction.services.iter().flat_map(|one| {
         let problems = one.problems.iter();
         problems.map(|problem| format!("! predicted for {}: {}", one.service, problem.text))

@@ -185,6 +185,12 @@ impl CompiledGateway {
         Arc::ptr_eq(&self.frontend, &other.frontend)
     }
 
+    /// Iterates over the rules of all attached routes. One that serves several hosts or listeners can appear repeatedly.
+    pub fn rules(&self) -> impl Iterator<Item = &Arc<EdgeRule>> {
+        let placements = self.routes.values().flat_map(|route| &route.placements);
+        placements.flat_map(|placement| placement.rules.iter())
+    }
+
     fn listeners(&self) -> impl Iterator<Item = &Arc<EdgeListener>> {
         self.ports().flat_map(EdgePort::listeners)
     }

@@ -10,6 +10,7 @@ mod combine;
 mod faults;
 mod forecast;
 mod placement;
+mod routes;
 mod spillover;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,8 @@ pub use self::{
     access::{AccessCheck, add_denials, evaluate_access},
     combine::combine_forecasts,
     faults::ObservedFaults,
-    forecast::{ClientDemand, ForecastInputs, forecast_region},
+    forecast::{ClientDemand, ForecastInputs, forecast_region, forecast_with_ingresses},
+    routes::IngressRoutes,
 };
 use super::scope_contains;
 use crate::model::Endpoint;
@@ -107,6 +109,12 @@ pub fn is_already_unserved(service: &ServicePrediction) -> bool {
     })
 }
 
+/// Whether a rule or a policy keeps some requests from failing over, although other endpoints exist.
+#[must_use]
+pub fn is_caused_by_rule(problem: &PredictedProblem) -> bool {
+    !problem.rule.is_empty() || problem.cause == "denied" && problem.blocks
+}
+
 /// The names of the services for which [`is_pinned`] holds.
 #[must_use]
 pub fn list_pinned(prediction: Option<&Prediction>) -> Vec<&str> {
@@ -120,14 +128,16 @@ fn build_problem(cause: &str, region: &str, text: String, blocks: bool) -> Predi
         region: region.to_owned(),
         text,
         blocks,
+        rule: String::new(),
     }
 }
 
-/// Keeps one problem of each cause and region, preferring one that blocks.
+/// Keeps one problem of each cause and region, preferring one that blocks, and then one that names a rule.
 fn add_problem(problems: &mut Vec<PredictedProblem>, new: PredictedProblem) {
     let is_same = |known: &&mut PredictedProblem| known.cause == new.cause && known.region == new.region;
+    let rank = |it: &PredictedProblem| (it.blocks, !it.rule.is_empty());
     match problems.iter_mut().find(is_same) {
-        Some(known) if new.blocks && !known.blocks => *known = new,
+        Some(known) if rank(&new) > rank(known) => *known = new,
         Some(_) => {}
         None => problems.push(new),
     }

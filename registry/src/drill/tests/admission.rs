@@ -3,7 +3,7 @@
 use mesh::route::what_if::list_pinned;
 
 use super::{
-    super::{admit::find_peer_problem, evacuation::end_all_drills, find_unknown_target},
+    super::{admit::find_lost_services, evacuation::end_all_drills, find_unknown_target},
     *,
 };
 
@@ -15,6 +15,7 @@ fn build_prediction(service: &str, cause: &str, region: &str, blocks: bool) -> p
             region: region.to_owned(),
             text: "x".repeat(100),
             blocks,
+            ..pb::PredictedProblem::default()
         }],
         ..pb::ServicePrediction::default()
     }
@@ -22,7 +23,13 @@ fn build_prediction(service: &str, cause: &str, region: &str, blocks: bool) -> p
 
 #[test]
 fn data_cut_is_rejected_if_the_peers_clients_need_this_region() {
-    let find = |cause, region| find_peer_problem("us", &[build_prediction("pay.shop", cause, region, true)]);
+    let find = |cause, region| {
+        find_lost_services(
+            "us",
+            "this region",
+            &[build_prediction("pay.shop", cause, region, true)],
+        )
+    };
     assert!(find("no-endpoint", "us").unwrap().contains("for pay.shop;"));
     assert_eq!([find("no-endpoint", "eu"), find("not-exported", "us")], [None, None]);
 }

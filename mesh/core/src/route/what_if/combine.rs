@@ -16,7 +16,7 @@ use crate::model::RegionId;
 /// Without a known capacity, a load of more than this multiple of the highest measured one is reported.
 const UNPROVEN_FACTOR: f64 = 1.5;
 /// An excess below this fraction of the capacity is within the error of the measured rates.
-const EXCESS_FRACTION_MIN: f64 = 0.02;
+pub(super) const EXCESS_FRACTION_MIN: f64 = 0.02;
 /// Inbound and outbound rates cover slightly different periods, so a smaller difference is no unreported load.
 const UNREPORTED_FRACTION_MIN: f64 = 0.25;
 /// Clients count a stream when it ends and servers when it begins, so at low rates they differ by about this much.
@@ -202,7 +202,7 @@ impl<'a> ServiceForecasts<'a> {
         };
         let mut capacities = self.capacities.iter();
         let hidden = capacities.find(|(region, it)| it.has_endpoints && !is_visible(region));
-        match hidden.filter(|_| problem.cause == "no-endpoint") {
+        match hidden.filter(|_| problem.cause == "no-endpoint" && problem.rule.is_empty()) {
             Some((region, _)) => {
                 let text =
                     format!("{region} has endpoints, but they are not exported to {client} or not imported there");

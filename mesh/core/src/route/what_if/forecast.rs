@@ -8,9 +8,11 @@ use proto::{
 };
 
 use super::{
-    AccessCheck, ObservedFaults, Scenario, TOLERANCE, add_problem,
+    AccessCheck, ObservedFaults, Scenario, TOLERANCE, add_problem, build_problem,
     capacity::list_capacities,
+    combine::EXCESS_FRACTION_MIN,
     placement::{Placement, ScenarioPlanner},
+    routes::{IngressRoutes, RouteIndex},
 };
 use crate::{
     model::{EndpointId, EndpointState, RegionId, ServiceName, Timestamp},
@@ -42,16 +44,28 @@ pub struct ForecastInputs {
     pub now: Timestamp,
 }
 
-/// Forecasts the services that `is_included` selects. Also returns the callers that their destinations must admit, for
-/// [`super::add_denials`]. Route rules are not applied.
+/// Like [`forecast_with_ingresses`], for a region that has none.
 #[must_use]
 pub fn forecast_region(
     inputs: &ForecastInputs,
     is_included: impl Fn(&ServiceName) -> bool,
 ) -> (RegionForecast, BTreeSet<AccessCheck>) {
+    forecast_with_ingresses(inputs, &[], is_included)
+}
+
+/// Forecasts the services that `is_included` selects. Also returns the callers that their destinations must admit, for
+/// [`super::add_denials`].
+#[must_use]
+pub fn forecast_with_ingresses(
+    inputs: &ForecastInputs,
+    ingresses: &[IngressRoutes],
+    is_included: impl Fn(&ServiceName) -> bool,
+) -> (RegionForecast, BTreeSet<AccessCheck>) {
+    let routes = &RouteIndex::new(&inputs.view, ingresses);
     let mut forecaster = RegionForecaster {
         inputs,
-        planner: ScenarioPlanner::new(&inputs.view, &inputs.scenario, &inputs.faults, inputs.now),
+        routes,
+        planner: ScenarioPlanner::new(&inputs.view, &inputs.scenario, &inputs.faults, routes, inputs.now),
         checks: BTreeSet::new(),
     };
     let only = &inputs.scenario.scope.service;
@@ -68,6 +82,7 @@ pub fn forecast_region(
 
 struct RegionForecaster<'a> {
     inputs: &'a ForecastInputs,
+    routes: &'a RouteIndex<'a>,
     planner: ScenarioPlanner<'a>,
     checks: BTreeSet<AccessCheck>,
 }
@@ -85,24 +100,58 @@ impl RegionForecaster<'_> {
         };
         let clients = inputs.clients.get(name).map_or(&[][..], Vec::as_slice);
         // Most clients share a plan: their attributes matter only to the service's rules.
-        let mut placements = BTreeMap::new();
+        let has_rules = !entry.rulings.is_empty() || !self.routes.sample_clients(name).is_empty();
+        let (mut planned, mut subset_loads) = (BTreeMap::new(), BTreeMap::new());
         for client in clients {
             let source = &client.source;
-            let caller = (!entry.rulings.is_empty()).then(|| format!("{:?}", source.client));
-            let placement = placements
+            let caller = has_rules.then(|| format!("{:?}", source.client));
+            let placements: &Vec<_> = planned
                 .entry((&source.locality, &source.cluster, caller))
                 .or_insert_with(|| self.planner.place(name, entry, source));
             let to_region = client.current_rps.get(&scenario.scope.region).copied();
-            let scope_fraction = placement.scope_fraction;
-            let scope_fraction = scope_fraction.unwrap_or_else(|| count_scope_fraction(scenario, entry));
+            let scope_fraction =
+                find_scope_fraction(placements).unwrap_or_else(|| count_scope_fraction(scenario, entry));
             forecast.affected_rps += to_region.unwrap_or(0.0) * scope_fraction;
-            add_client(&mut forecast, client, placement);
-            self.add_access_checks(name, client, placement);
+            for (region, rps) in &client.current_rps {
+                *forecast.current_rps.entry(region.clone()).or_default() += rps;
+            }
+            for placement in placements {
+                let rps = client.current_rps.values().sum::<f64>() * placement.weight;
+                add_placement(&mut forecast, &source.locality.region, rps, placement);
+                self.add_access_checks(name, client, placement);
+                if let (Some((subset, capacity)), Some(region)) = (&placement.subset_capacity, placement.order.first())
+                {
+                    subset_loads
+                        .entry(subset.clone())
+                        .or_insert((0.0, *capacity, region.clone()))
+                        .0 += rps;
+                }
+            }
+        }
+        // The capacity of a region includes the endpoints that a subset leaves out.
+        for (subset, (rps, capacity, region)) in subset_loads {
+            if rps - capacity > capacity * EXCESS_FRACTION_MIN {
+                let text =
+                    format!("{subset} would get {rps:.0}/s, but its remaining endpoints can serve {capacity:.0}/s");
+                add_problem(
+                    &mut forecast.problems,
+                    build_problem("overloaded", region.as_str(), text, true),
+                );
+            }
         }
         if clients.is_empty() && forecast.is_in_scope {
-            for source in self.list_idle_clients(entry) {
-                if let Some(problem) = self.planner.place(name, entry, &source).problem {
-                    add_problem(&mut forecast.idle_problems, problem);
+            for mut source in self.list_idle_clients(entry) {
+                for client in [&ClientAttributes::default()]
+                    .into_iter()
+                    .chain(self.routes.sample_clients(name))
+                {
+                    source.client.clone_from(client);
+                    let problems = self
+                        .planner
+                        .place(name, entry, &source)
+                        .into_iter()
+                        .filter_map(|it| it.problem);
+                    problems.for_each(|problem| add_problem(&mut forecast.idle_problems, problem));
                 }
             }
         }
@@ -143,6 +192,13 @@ impl RegionForecaster<'_> {
     }
 }
 
+/// The scope's fraction of a client's requests to the scope's region, if its routes send any there.
+fn find_scope_fraction(placements: &[Placement]) -> Option<f64> {
+    let sum = |served: fn(&Placement) -> f64| placements.iter().map(|it| it.weight * served(it)).sum::<f64>();
+    let (of_scope, of_region) = (sum(|it| it.served_by_scope), sum(|it| it.served_by_region));
+    (of_region > TOLERANCE).then(|| of_scope / of_region)
+}
+
 /// The scope's fraction of the ready endpoints in its region.
 fn count_scope_fraction(scenario: &Scenario, entry: &ServiceEntry) -> f64 {
     let ready = entry.endpoints.values().filter(|it| it.state == EndpointState::Ready);
@@ -152,14 +208,11 @@ fn count_scope_fraction(scenario: &Scenario, entry: &ServiceEntry) -> f64 {
     in_scope as f64 / in_region.len().max(1) as f64
 }
 
-fn add_client(forecast: &mut ServiceForecast, client: &ClientDemand, placement: &Placement) {
-    for (region, rps) in &client.current_rps {
-        *forecast.current_rps.entry(region.clone()).or_default() += rps;
-    }
+/// Adds the `rps` requests per second that a client in the region `own` sends to one destination.
+fn add_placement(forecast: &mut ServiceForecast, own: &RegionId, rps: f64, placement: &Placement) {
     if let Some(problem) = &placement.problem {
         add_problem(&mut forecast.problems, problem.clone());
     }
-    let (rps, own) = (client.current_rps.values().sum::<f64>(), &client.source.locality.region);
     if placement.shares.is_empty() {
         let lost = ClientFlow::default();
         add_flow(&mut forecast.flows, ClientFlow { rps, ..lost });

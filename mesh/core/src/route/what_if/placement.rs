@@ -1,26 +1,32 @@
 //! Where one client's requests to a service would go, by the routing code of live traffic. Deterministic, no I/O.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use proto::admin::v1::{EndpointScope, PredictedProblem};
 
 use super::{
     EXISTING_PREFIX, ObservedFaults, Scenario, TOLERANCE, build_problem, describe_scope,
     faults::{health_state, is_connection_fault},
+    routes::{Destination, RouteIndex},
 };
 use crate::{
-    model::{CatalogUpdate, EndpointId, EndpointState, GatewayId, RegionId, ResourceKey, ServiceName, Timestamp},
+    model::{
+        CatalogUpdate, EndpointId, EndpointState, GatewayId, ObjectId, RegionId, ResourceKey, ServiceName, Timestamp,
+    },
     route::{
         CandidateRank, EGRESS_GATEWAY_PORT, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate,
-        RouteQuery, RouteSource, build_plan, eject::FailureKind, failover::FailoverPolicies, policy::policy_for_port,
+        RouteQuery, RouteSource, build_plan, eject::FailureKind, explain::service_with_subset_endpoints,
+        failover::FailoverPolicies, policy::policy_for_port,
     },
-    rules::{LbAlgorithm, Spec},
+    rules::{LbAlgorithm, Spec, rollout::rollout_version},
     view::{ServiceEntry, View},
 };
 
-/// The result of the scenario for one client.
+/// The result of the scenario for one destination of a client.
 #[derive(Debug, Default)]
 pub(super) struct Placement {
+    /// The destination's fraction of the client's requests to the service.
+    pub(super) weight: f64,
     /// The fraction of its requests that each region would get. Empty if no endpoint would serve them.
     pub(super) shares: BTreeMap<RegionId, f64>,
     /// The regions that accept spillover, in order of preference.
@@ -28,8 +34,11 @@ pub(super) struct Placement {
     /// The fraction of its requests that may leave its region.
     pub(super) leave_max: f64,
     pub(super) uses_learned_capacity: bool,
-    /// The fraction of its requests to the scope's region that the scope serves without the scenario, if it sends any.
-    pub(super) scope_fraction: Option<f64>,
+    /// The fractions of its requests that the scope and the scope's region serve without the scenario.
+    pub(super) served_by_scope: f64,
+    pub(super) served_by_region: f64,
+    /// For a subset that the scope serves, its name and the declared capacity that would remain in all regions.
+    pub(super) subset_capacity: Option<(String, f64)>,
     pub(super) problem: Option<PredictedProblem>,
 }
 
@@ -37,6 +46,7 @@ pub(super) struct Placement {
 pub(super) struct ScenarioPlanner<'a> {
     scenario: &'a Scenario,
     faults: &'a ObservedFaults,
+    routes: &'a RouteIndex<'a>,
     /// The view without any drill, since a drill's percentage applies to the shares that it gives.
     baseline: View,
     during: View,
@@ -63,10 +73,17 @@ impl HealthObservations for ScopeDown<'_> {
 }
 
 impl<'a> ScenarioPlanner<'a> {
-    pub(super) fn new(view: &View, scenario: &'a Scenario, faults: &'a ObservedFaults, now: Timestamp) -> Self {
+    pub(super) fn new(
+        view: &View,
+        scenario: &'a Scenario,
+        faults: &'a ObservedFaults,
+        routes: &'a RouteIndex<'a>,
+        now: Timestamp,
+    ) -> Self {
         Self {
             scenario,
             faults,
+            routes,
             baseline: remove_drills(view, now),
             during: match scenario.evacuated_percent {
                 Some(percent) => view.with_evacuation(&scenario.scope, percent, now),
@@ -76,8 +93,9 @@ impl<'a> ScenarioPlanner<'a> {
         }
     }
 
-    /// Returns the worst result among the ports of the scope's endpoints, since load is not counted by port.
-    pub(super) fn place(&self, name: &ServiceName, entry: &ServiceEntry, source: &RouteSource) -> Placement {
+    /// Places each of the client's destinations in a service. Load is not counted by port or by the name that was called,
+    /// so all of it goes to the route table with the worst result.
+    pub(super) fn place(&self, name: &ServiceName, entry: &ServiceEntry, source: &RouteSource) -> Vec<Placement> {
         let in_scope = entry.endpoints.values().filter(|it| self.scenario.contains(it));
         let mut ports: Vec<u16> = in_scope.flat_map(|endpoint| endpoint.ports.iter().copied()).collect();
         let is_in_scope = !ports.is_empty();
@@ -86,35 +104,56 @@ impl<'a> ScenarioPlanner<'a> {
         }
         ports.sort_unstable();
         ports.dedup();
-        let place_port = |port| {
-            let query = RouteQuery {
-                view: &self.during,
-                entry,
-                port,
-                subset: None,
-                routed_from: None,
-                region: None,
-                source,
-                prefer: &[],
-                now: self.now,
-            };
-            self.place_port(name, query, is_in_scope)
+        let tables = self.routes.list_tables(name, &ports, &source.client);
+        let place = |to: &Destination| self.place_destination(entry, to, source, is_in_scope);
+        let mut tables = Vec::from_iter(tables.iter().map(|it| Vec::from_iter(it.iter().filter_map(place))));
+        let severity = |table: &[Placement]| {
+            let problems = table.iter().filter(|it| it.weight > 0.0);
+            let problems = problems.map(|it| it.problem.as_ref().filter(|_| it.served_by_scope >= TOLERANCE));
+            problems.map(|problem| problem.map(|it| it.blocks)).max()
         };
-        let placements = ports.into_iter().map(place_port);
-        let worst = placements.max_by_key(|placement| placement.problem.as_ref().map(|problem| problem.blocks));
-        worst.unwrap_or_default()
+        let worst = (0..tables.len()).min_by_key(|at| Reverse(severity(&tables[*at])));
+        for (_, table) in tables.iter_mut().enumerate().filter(|(at, _)| Some(*at) != worst) {
+            table.iter_mut().for_each(|it| it.weight = 0.0);
+        }
+        let mut placements = Vec::from_iter(tables.into_iter().flatten());
+        // A rule without known load matters only if the scenario changes where it leads.
+        placements.retain(|it| it.weight > 0.0 || it.served_by_scope >= TOLERANCE);
+        placements
     }
 
-    fn place_port(&self, name: &ServiceName, query: RouteQuery<'_>, is_in_scope: bool) -> Placement {
-        let (planner, entry) = (self, query.entry);
+    fn place_destination(
+        &self,
+        entry: &ServiceEntry,
+        to: &Destination,
+        source: &RouteSource,
+        is_in_scope: bool,
+    ) -> Option<Placement> {
+        let (planner, target) = (self, &to.target);
+        let subset = match target.subset {
+            Some(_) => Some(service_with_subset_endpoints(&self.during, target, &source.client)?),
+            None => None,
+        };
+        let query = RouteQuery {
+            view: &self.during,
+            entry: subset.as_ref().unwrap_or(entry),
+            port: target.port,
+            subset: target.subset.as_deref(),
+            routed_from: target.routed_from.as_ref(),
+            region: target.region.as_ref(),
+            source,
+            prefer: &[],
+            now: self.now,
+        };
         let during = match self.scenario.evacuated_percent {
             Some(_) => build_plan(&query, self.faults),
             None => build_plan(&query, &ScopeDown { planner, entry }),
         };
-        let target = (name, query.port, None);
+        let target = (&target.service, query.port, query.subset);
         let balance = policy_for_port(entry, query.view.region(), target, &query.source.client).balance;
         let is_sticky = balance.is_some_and(|balance| matches!(balance.choice, LbAlgorithm::Hash(_)));
         let mut placement = Placement {
+            weight: to.share,
             leave_max: during.leave_max,
             uses_learned_capacity: during.evidence.capacity && !is_sticky,
             ..Placement::default()
@@ -134,11 +173,31 @@ impl<'a> ScenarioPlanner<'a> {
             let view = &self.baseline;
             let baseline = build_plan(&RouteQuery { view, ..query }, self.faults);
             let in_region = |it: &RouteCandidate| it.endpoint.locality.region.as_str() == self.scenario.scope.region;
-            let (of_scope, of_region) = (self.scope_share(&baseline), sum_shares(&baseline, in_region));
-            placement.scope_fraction = (of_region > TOLERANCE).then(|| of_scope / of_region);
-            placement.problem = self.find_problem(name, of_scope, &during, &query.source.locality.region);
+            let served = self.scope_share(&baseline);
+            (placement.served_by_scope, placement.served_by_region) = (served, sum_shares(&baseline, in_region));
+            placement.problem = self.find_problem(to, served, &during, &source.locality.region);
+            if subset.is_some() && served >= TOLERANCE {
+                placement.subset_capacity = self.sum_declared_capacity(&during).map(|it| (describe_target(to), it));
+            }
         }
-        placement
+        Some(placement)
+    }
+
+    /// `None` unless endpoints would remain, and all of them declare a capacity.
+    fn sum_declared_capacity(&self, plan: &FailoverPlan) -> Option<f64> {
+        let remaining = plan
+            .candidates()
+            .filter(|it| it.rank < CandidateRank::Ejected && !self.scenario.removes(&it.endpoint));
+        let declared = remaining.map(|it| Some(f64::from(it.endpoint.capacity_rps)).filter(|rps| *rps > 0.0));
+        declared.sum::<Option<f64>>().filter(|rps| *rps > 0.0)
+    }
+
+    /// Returns the destination's rule if it passes over a ready endpoint outside the scope.
+    fn find_limiting_rule<'d>(&self, to: &'d Destination) -> Option<&'d str> {
+        let entries = to.passed_over.iter().filter_map(|name| self.during.entry_of(name));
+        let mut endpoints = entries.flat_map(|entry| entry.endpoints.values());
+        let has_other = endpoints.any(|it| it.state == EndpointState::Ready && !self.scenario.contains(it));
+        to.rule.as_deref().filter(|_| has_other)
     }
 
     fn is_survivor(&self, candidate: &RouteCandidate) -> bool {
@@ -152,14 +211,14 @@ impl<'a> ScenarioPlanner<'a> {
     /// `served` is the fraction of the client's requests that the scope serves without the scenario.
     fn find_problem(
         &self,
-        name: &ServiceName,
+        to: &Destination,
         served: f64,
         during: &FailoverPlan,
         client: &RegionId,
     ) -> Option<PredictedProblem> {
         let has_survivor = during.candidates().any(|candidate| self.is_survivor(candidate));
         if !has_survivor {
-            let mut problem = self.explain_no_survivor(name, during, client);
+            let mut problem = self.explain_no_survivor(to, during, client);
             // In a drill the endpoints keep serving, as the policy intends.
             problem.blocks = problem.cause != "residency" || self.scenario.evacuated_percent.is_none();
             if served < TOLERANCE {
@@ -174,59 +233,60 @@ impl<'a> ScenarioPlanner<'a> {
             return None;
         }
         let remote = sum_shares(during, |candidate| candidate.tier.is_remote());
-        let text = match during.leave_max < 1.0 && remote + TOLERANCE >= during.leave_max {
-            true => {
-                let percent = during.leave_max * 100.0;
-                format!("a FailoverPolicy lets at most {percent:.0} % leave while {client} has a healthy endpoint")
-            }
-            false => "the other endpoints are being evacuated or are not ready".to_owned(),
-        };
-        Some(build_problem(
-            "partial",
-            client.as_str(),
-            text,
-            served - kept < TOLERANCE,
-        ))
+        let mut problem = build_problem("partial", client.as_str(), String::new(), served - kept < TOLERANCE);
+        if during.leave_max < 1.0 && remote + TOLERANCE >= during.leave_max {
+            let percent = during.leave_max * 100.0;
+            problem.text =
+                format!("a FailoverPolicy lets at most {percent:.0} % leave while {client} has a healthy endpoint");
+            "FailoverPolicy".clone_into(&mut problem.rule);
+        } else {
+            "the other endpoints are being evacuated or are not ready".clone_into(&mut problem.text);
+        }
+        Some(problem)
     }
 
-    fn explain_no_survivor(&self, name: &ServiceName, plan: &FailoverPlan, client: &RegionId) -> PredictedProblem {
+    /// Explains why the plan has no ready endpoint outside the scope, not even an unusable one.
+    fn explain_no_alternative(&self, to: &Destination, plan: &FailoverPlan, client: &RegionId) -> PredictedProblem {
+        let place = describe_scope(&EndpointScope {
+            service: String::new(),
+            ..self.scenario.scope.clone()
+        });
+        let ready = plan.candidates().find(|it| it.endpoint.state == EndpointState::Ready);
+        let policies = FailoverPolicies::for_service(&self.during, &to.target.service);
+        let (mut cause, rule) = ("no-endpoint", self.find_limiting_rule(to));
+        let text = match (ready.map(|it| policies.pinned_by(&it.endpoint.locality.region)), rule) {
+            (None, None) => format!("the clients in {client} have no ready endpoint"),
+            (None, Some(rule)) => format!("{rule}: {} has no ready endpoint", describe_target(to)),
+            (Some(Some(policy)), _) => return explain_residency(policy, client),
+            (_, Some(rule)) => format!("{rule}: only {place} has ready endpoints of {}", describe_target(to)),
+            _ if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => {
+                cause = "residency";
+                format!("an egress gateway serves only the clients in {client}")
+            }
+            _ if self.scenario.evacuated_percent.is_some() => {
+                format!("only {place} has ready endpoints; if it must stay, a FailoverPolicy can declare it local")
+            }
+            _ => format!("only {place} has ready endpoints"),
+        };
+        PredictedProblem {
+            rule: rule.unwrap_or_default().to_owned(),
+            ..build_problem(cause, client.as_str(), text, true)
+        }
+    }
+
+    fn explain_no_survivor(&self, to: &Destination, plan: &FailoverPlan, client: &RegionId) -> PredictedProblem {
         let candidates = plan.candidates().map(|it| (&it.endpoint, &it.reason));
         let all = candidates.chain(plan.excluded.iter().map(|it| (&it.endpoint, &it.reason)));
+        let all = all.filter(|(_, reason)| !matches!(reason, RankReason::OtherRegion(_)));
         let others = all.filter(|(it, _)| it.state == EndpointState::Ready && !self.scenario.contains(it));
         // A policy is the cause only if it excludes all of them.
         let other = others.min_by_key(|(_, reason)| matches!(reason, RankReason::RegionExcluded(..)));
         let Some((endpoint, reason)) = other else {
-            let place = describe_scope(&EndpointScope {
-                service: String::new(),
-                ..self.scenario.scope.clone()
-            });
-            let ready = plan.candidates().find(|it| it.endpoint.state == EndpointState::Ready);
-            let policies = FailoverPolicies::for_service(&self.during, name);
-            let (cause, text) = match ready.map(|it| policies.pinned_by(&it.endpoint.locality.region)) {
-                None => ("no-endpoint", format!("the clients in {client} have no ready endpoint")),
-                Some(Some(policy)) => (
-                    "residency",
-                    format!("{policy} excludes the other regions for the clients in {client}"),
-                ),
-                Some(None) if ready.is_some_and(|it| it.endpoint.ports[..] == [EGRESS_GATEWAY_PORT]) => (
-                    "residency",
-                    format!("an egress gateway serves only the clients in {client}"),
-                ),
-                Some(None) if self.scenario.evacuated_percent.is_some() => (
-                    "no-endpoint",
-                    format!("only {place} has ready endpoints; if it must stay, a FailoverPolicy can declare it local"),
-                ),
-                Some(None) => ("no-endpoint", format!("only {place} has ready endpoints")),
-            };
-            return build_problem(cause, client.as_str(), text, true);
+            return self.explain_no_alternative(to, plan, client);
         };
         let region = &endpoint.locality.region;
         let (cause, region, text) = match reason {
-            RankReason::RegionExcluded(_, policy) => (
-                "residency",
-                client,
-                format!("{policy} excludes the other regions for the clients in {client}"),
-            ),
+            RankReason::RegionExcluded(_, policy) => return explain_residency(policy, client),
             RankReason::Ejected(fault, _) if !is_connection_fault(*fault) => {
                 ("failing", region, format!("{region} fails requests or hangs"))
             }
@@ -248,6 +308,22 @@ impl<'a> ScenarioPlanner<'a> {
             _ => ("no-endpoint", client, format!("cannot use region {region}: {reason}")),
         };
         build_problem(cause, region.as_str(), text, true)
+    }
+}
+
+fn explain_residency(policy: &ObjectId, client: &RegionId) -> PredictedProblem {
+    let text = format!("{policy} excludes the other regions for the clients in {client}");
+    PredictedProblem {
+        rule: policy.to_string(),
+        ..build_problem("residency", client.as_str(), text, true)
+    }
+}
+
+/// Formats as `pay.shop v2`.
+fn describe_target(to: &Destination) -> String {
+    match to.target.subset.as_deref() {
+        Some(subset) => format!("{} {}", to.target.service, rollout_version(subset).unwrap_or(subset)),
+        None => to.target.service.to_string(),
     }
 }
 

@@ -1,3 +1,5 @@
+mod rules;
+
 use std::collections::BTreeMap;
 
 use proto::{
@@ -29,6 +31,7 @@ struct TestWorld {
     /// The first region does not see the endpoints of the second.
     hidden: Option<(&'static str, &'static str)>,
     silent: Option<&'static str>,
+    ingresses: Vec<IngressRoutes>,
 }
 
 fn world(endpoints: &str) -> TestWorld {
@@ -45,6 +48,7 @@ fn world(endpoints: &str) -> TestWorld {
         reports: Vec::new(),
         hidden: None,
         silent: None,
+        ingresses: Vec::new(),
     }
 }
 
@@ -126,7 +130,7 @@ impl TestWorld {
             idle_client: source,
             now: Timestamp(0),
         };
-        let (mut forecast, checks) = forecast_region(&inputs, |_| true);
+        let (mut forecast, checks) = forecast_with_ingresses(&inputs, &self.ingresses, |_| true);
         let answers = REGIONS.into_iter().filter(|it| Some(*it) != self.silent).map(|it| {
             let domain = TrustDomain::parse(region).unwrap();
             let verdicts = evaluate_access(&self.view(it), scenario, &domain, &[ask("shop/web")], |_| true);
