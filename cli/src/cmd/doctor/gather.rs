@@ -11,12 +11,13 @@ use mesh::{
     runtime::clock,
 };
 use proto::admin::v1::{
-    DiagnoseRequest, DrillRunList, Event, ListDrillRunsRequest, Node, NodeFacts, ServiceHealthList, StatusRequest,
+    DiagnoseRequest, DrillRunList, EndpointScope, Event, ListDrillRunsRequest, Node, NodeFacts, Prediction,
+    ServiceHealthList, StatusRequest, WhatIfRequest,
 };
 
 use crate::{
     args::GlobalOptions,
-    cmd::{events::fetch_events, health::fetch_health_if_supported},
+    cmd::{events::fetch_events, health::fetch_health_if_supported, what_if::fetch_prediction},
     connect::{RegistryAdminClient, find_registry_addresses, load_credentials, load_fallback_addresses, rpc},
     failure::CliResult,
 };
@@ -45,6 +46,8 @@ pub(super) struct DoctorInputs {
     pub(super) drills: Option<DrillRunList>,
     /// The warnings of `isthmus status`. Empty without a quorum.
     pub(super) status_warnings: Vec<String>,
+    /// What would happen if this region's endpoints were down. `None` without peers or a quorum.
+    pub(super) outage: Option<Prediction>,
 }
 
 #[derive(Debug)]
@@ -127,6 +130,7 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         events: Vec::new(),
         drills: None,
         status_warnings: Vec::new(),
+        outage: None,
     };
     if let Some(identity) = identity {
         Box::pin(add_region_reports(&mut inputs, &identity, global.timeout)).await;
@@ -149,8 +153,19 @@ async fn add_region_reports(inputs: &mut DoctorInputs, identity: &LocalIdentity,
             }
             if has_quorum && health.is_some() {
                 inputs.drills = rpc!(client.list_drill_runs(ListDrillRunsRequest::default())).await.ok();
-                let status = rpc!(client.get_status(StatusRequest::default())).await;
-                inputs.status_warnings = status.map(|it| it.warnings).unwrap_or_default();
+                let status = rpc!(client.get_status(StatusRequest::default()))
+                    .await
+                    .unwrap_or_default();
+                inputs.status_warnings = status.warnings;
+                if let Some(position) = status.position.filter(|_| !status.peers.is_empty()) {
+                    let scope = Some(EndpointScope {
+                        region: position.region,
+                        ..EndpointScope::default()
+                    });
+                    inputs.outage = fetch_prediction(&client, WhatIfRequest { scope, percent: 0 })
+                        .await
+                        .ok();
+                }
             }
             CliResult::Ok(health)
         };

@@ -3,6 +3,7 @@
 
 mod certificates;
 mod clocks;
+mod failover;
 mod gaps;
 mod load;
 mod nodes;
@@ -67,6 +68,7 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
             run("drills", services::check_drills, "no region to evacuate");
         }
     }
+    all.extend(failover::check_failover(inputs.outage.as_ref()).list);
     all.extend(trust_domains::check_foreign_bundles(&diagnosis).list);
     all.extend(gaps::check_revocations(&diagnosis).list);
     all.extend(check_ingress(&inputs.status_warnings).list);

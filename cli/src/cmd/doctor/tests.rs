@@ -1,3 +1,4 @@
+mod advice;
 mod services;
 
 use mesh::{
@@ -102,6 +103,7 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
         status_warnings: Vec::new(),
         events: Vec::new(),
         drills: None,
+        outage: None,
     }
 }
 

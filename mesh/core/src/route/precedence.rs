@@ -40,11 +40,12 @@ pub(super) fn keep_effective_region<'a, T>(
     found
 }
 
-/// Whether this region's rules for a service differ from those of the region that defined it first.
+/// Whether this region's rules for an imported service replace different ones of the region that defined it first. A
+/// region that defines the service too never uses another's rules, so it overrides nothing.
 #[must_use]
 pub fn has_local_override(view: &View, entry: &ServiceEntry) -> bool {
-    let owner = entry.service.as_ref().and_then(|service| service.origins.first());
-    let (Some(own), Some(owner)) = (view.region(), owner) else {
+    let origins = entry.service.as_ref().map_or(&[][..], |service| &service.origins);
+    let (Some(own), Some(owner)) = (view.region().filter(|own| !origins.contains(own)), origins.first()) else {
         return false;
     };
     // SLOs do not affect routing, and each region has its own rollouts, failover policies and selectors.
@@ -66,6 +67,6 @@ pub fn has_local_override(view: &View, entry: &ServiceEntry) -> bool {
     let kinds: HashSet<_> = ours.iter().map(|rule| discriminant(*rule)).collect();
     kinds.into_iter().any(|kind| {
         let is_like = |other: &&&Spec| discriminant(**other) == kind;
-        !ours.iter().filter(is_like).eq(theirs.iter().filter(is_like))
+        theirs.iter().any(|it| is_like(&it)) && !ours.iter().filter(is_like).eq(theirs.iter().filter(is_like))
     })
 }

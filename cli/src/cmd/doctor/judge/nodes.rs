@@ -23,10 +23,11 @@ pub(super) fn check_reachability(case: &DiagnosisContext<'_>, findings: &mut Doc
     }
     for node in &case.down {
         let text = format!("node {node} is unreachable from this machine and the other nodes");
-        let next = format!(
-            "start it (isthmus registry --config FILE), or replace it: isthmus registry remove-node {node}, then \
-             join a new one"
-        );
+        let mut next = "start it (isthmus registry --config FILE)".to_owned();
+        // Removing a node takes a quorum.
+        if case.has_quorum {
+            next += &format!(", or replace it: isthmus registry remove-node {node}, then join a new one");
+        }
         findings.add_fault("node-down", &text, &next);
     }
     if findings.is_empty() && case.reports.is_empty() {

@@ -93,8 +93,13 @@ pub(super) fn check_peer_links(case: &DiagnosisContext<'_>, findings: &mut Docto
         };
         let (region, error) = (&peer.region, &peer.last_error);
         let colon = if error.is_empty() { "" } else { ": " };
-        let next = format!("run isthmus doctor in {region} too; the addresses are in isthmus peer list");
-        findings.add_fault("peer-link-down", &format!("region {region} {age}{colon}{error}"), &next);
+        let seen = format!("region {region} {age}{colon}{error}");
+        if error.contains("link cut by drill") {
+            findings.add_warning("peer-link-down", &seen, "wait until the drill ends; isthmus drill list");
+        } else {
+            let next = format!("run isthmus doctor in {region} too; the addresses are in isthmus peer list");
+            findings.add_fault("peer-link-down", &seen, &next);
+        }
     }
     if down.is_empty() {
         findings.add_ok(&format!("{} connected", up.len()));
@@ -113,8 +118,14 @@ pub(super) fn check_replica_divergence(case: &DiagnosisContext<'_>, findings: &m
         let text = format!("the copy of region {region} differs from the original: {divergence}");
         findings.add_fault("divergence", &text, &format!("isthmus peer repair {region}"));
     }
-    for id in best.facts.nodes.iter().filter(|node| node.diverged).map(|node| node.id) {
-        let text = format!("the catalog of node {id} differs from the leader's");
+    let nodes = || best.facts.nodes.iter();
+    let is_leader_wrong = nodes().filter(|it| it.diverged).count() > nodes().filter(|it| it.voter).count() / 2;
+    let reference = if is_leader_wrong { "most nodes'" } else { "the leader's" };
+    for id in nodes()
+        .filter(|it| if is_leader_wrong { it.leader } else { it.diverged })
+        .map(|it| it.id)
+    {
+        let text = format!("the catalog of node {id} differs from {reference}");
         let next = format!("isthmus registry remove-node {id}, then join a new one with an empty data directory");
         findings.add_fault("divergence", &text, &next);
     }

@@ -91,7 +91,9 @@ fn check_removed_services(case: &DiagnosisContext<'_>, services: &[ServiceHealth
     for (name, at_ms) in removals {
         let age = format_millis(case.now().0.abs_diff(at_ms));
         let seen = format!("{name} was removed {age} ago while its clients failed; they are no longer measured");
-        let next = format!("start it, or stop its clients; `isthmus events {name} --last 2h` shows what happened");
+        let next = format!(
+            "start it, or stop its clients and the warning ends within an hour; `isthmus events {name} --last 2h` shows what happened"
+        );
         findings.add_warning("service-removed", &seen, &next);
     }
 }
@@ -107,12 +109,23 @@ fn suggest_next_step(service: &ServiceHealth, problem: &HealthProblem) -> String
         format!(
             "start it; if it was retired or scaled to zero on purpose, run in {region}: isthmus services remove {name}"
         )
-    } else if is(ProblemCause::NoEndpoints) || is(ProblemCause::Unreachable) {
-        format!("`isthmus endpoints {name}` shows their state; check their proxies, and the network to {region}")
+    } else if is(ProblemCause::NoEndpoints) {
+        format!("`isthmus endpoints {name}` shows their state; the log of each proxy shows which health check fails")
+    } else if is(ProblemCause::Unreachable) {
+        format!(
+            "`isthmus why {region} {name}` shows the endpoints that its routes allow; check their proxies, and the network to {region}"
+        )
     } else if is(ProblemCause::Evacuated) {
         "isthmus drill list".to_owned()
     } else if is(ProblemCause::Overloaded) {
-        format!("add replicas in {region}; `isthmus top {name} --edges` shows who sends the load")
+        format!(
+            "add replicas in {region}, or raise the connectionPool limits if a DestinationRule sets some; \
+             `isthmus top {name} --edges` shows who sends the load"
+        )
+    } else if is(ProblemCause::RateLimited) {
+        format!("nothing, if the limit is intended; `isthmus top {name} --edges` shows who exceeds it")
+    } else if is(ProblemCause::Denied) {
+        format!("nothing, if the policy is intended; `isthmus access report` in {region} shows whom it rejects")
     } else if is(ProblemCause::Slow) || is(ProblemCause::Hanging) {
         format!("isthmus tap {name} --slower 300ms --last 10m")
     } else {

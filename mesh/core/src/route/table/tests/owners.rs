@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{
     RoutingFixture, build_backend_refs, build_catch_all, build_destination, build_gateway_route, decide_request,
 };
-use crate::route::matcher::may_be_external;
+use crate::route::{has_local_override, matcher::may_be_external};
 
 #[test]
 fn oldest_virtual_service_wins() {
@@ -120,5 +120,24 @@ fn rules_for_external_host_do_not_create_a_namespace() {
     let own = "shop".parse().unwrap();
     for host in ["httpbin.org", "example.org:443"] {
         assert!(may_be_external(host, &world.view(), &own), "{host}");
+    }
+}
+
+#[test]
+fn only_rules_that_replace_those_of_an_imported_service_are_an_override() {
+    let routes = |host: &str, timeout: &str| json!({"hosts": [host], "http": [{"timeout": timeout, "route": build_destination(host)}]});
+    for (host, theirs, expected) in [
+        ("abroad", Some("2s"), true),
+        ("abroad", Some("1s"), false),
+        ("abroad", None, false),
+        ("pay", Some("2s"), false),
+    ] {
+        let mut world = RoutingFixture::default().with_object("VirtualService", host, routes(host, "1s"));
+        if let Some(timeout) = theirs {
+            world = world.with_peer_object("us", "VirtualService", host, routes(host, timeout));
+        }
+        let view = world.view();
+        let entry = view.entry_of(&format!("{host}.shop").parse().unwrap()).unwrap();
+        assert_eq!(has_local_override(&view, entry), expected, "{host} {theirs:?}");
     }
 }
