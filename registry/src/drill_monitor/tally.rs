@@ -10,7 +10,7 @@ use mesh::{
     route::what_if::list_pinned,
     traffic::{
         RequestStats,
-        guard::{BASELINE_WINDOWS, DrillStats, RECENT_WINDOW, REQUESTS_MIN, StatsByService},
+        guard::{BASELINE_WINDOWS, DrillStats, FaultTargetStats, RECENT_WINDOW, REQUESTS_MIN, StatsByService},
         verdict::{EvacuationStep, StreamEvidence, TRANSITION},
     },
 };
@@ -65,6 +65,8 @@ pub(super) struct DrillTally {
     pub(super) step_counts: Option<(usize, u64, CalleeCounts)>,
     /// What each report of the last seconds added, with its arrival.
     recent: VecDeque<(u64, CalleeCounts, PlacementByService)>,
+    /// The requests to the target of a fault since this node began to measure.
+    fault: FaultTargetStats,
     // The remaining fields are sums of the above; see `summarize`.
     pub(super) baseline: Vec<StatsByService>,
     pub(super) totals: CalleeCounts,
@@ -206,6 +208,22 @@ impl DrillTally {
                 self.leaked += count_crossed(name, &new.traffic, is_cut);
             }
         }
+        if let Some(fault) = run
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.fault.as_ref())
+            .filter(|_| is_current)
+        {
+            // A fault has a prediction only if a rule keeps clients from leaving.
+            let place = (run.origin.as_str(), run.prediction.is_none());
+            let time = [earliest_ms, since_start(run, run.ends_at_ms)].map(Duration::from_millis);
+            let counts = new
+                .traffic
+                .iter()
+                .filter(|(it, _)| it.service.to_string() == fault.service);
+            self.fault
+                .record(place, time.into(), counts.map(|(it, counts)| (&*it.region, counts)));
+        }
         if is_current {
             if let Some((_, _, counts)) = &mut self.step_counts {
                 merge_counts(counts, &new.traffic);
@@ -267,7 +285,9 @@ impl DrillTally {
         let counted_at_ms = now_ms.saturating_sub(REPORT_INTERVAL_MS / 2).min(horizon_ms);
         self.series
             .record_gauges(counted_at_ms, sum.waiting.overdue.into(), p99_ms(&sum));
-        (self.whole, self.latest) = (group_by_service(run, &totals), group_by_service(run, &latest));
+        (self.whole, self.latest) = [&totals, &latest]
+            .map(|it| group_by_service(run, it, &self.fault))
+            .into();
         (self.totals, self.baseline) = (totals, baseline);
         self.evacuation = self.build_steps(run);
     }
@@ -365,8 +385,9 @@ impl RegionTally {
     }
 }
 
-fn group_by_service(run: &pb::DrillRun, counts: &CalleeCounts) -> DrillStats {
+fn group_by_service(run: &pb::DrillRun, counts: &CalleeCounts, fault: &FaultTargetStats) -> DrillStats {
     let mut stats = run.spec.as_ref().map(DrillStats::for_drill).unwrap_or_default();
+    stats.fault = fault.clone();
     for (callee, counts) in counts {
         let service = callee.service.to_string();
         if service != UNLISTED {

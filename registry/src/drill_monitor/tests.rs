@@ -1,3 +1,5 @@
+mod faults;
+
 use mesh::traffic::{bucket_index, count_total};
 use prost::Message;
 use proto::{

@@ -1,11 +1,15 @@
 //! Abort conditions for failover drills. Each service is evaluated like a rollout's canary. A service that was already
 //! failing counts only if it gets much worse. Deterministic, no I/O.
 
+mod fault;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use proto::admin::v1::{self as pb, Objective};
 use serde::Serialize;
 
+pub use self::fault::FaultTargetStats;
+pub(super) use self::fault::TargetResult;
 use super::{RequestStats, TrafficEdge, budget::MISSED_MIN};
 use crate::rules::{
     SloTarget,
@@ -32,6 +36,8 @@ const DEGRADATION_FACTOR: f64 = 2.0;
 pub const RECENT_WINDOW: Duration = Duration::from_secs(2);
 /// The miss rate that [`GuardWindow::Recent`] tolerates under any guard. A few seconds say nothing about lower rates.
 const RECENT_MISS_RATE_MIN: f64 = 0.01;
+/// Fewer misses are strays, even if they are all of a service's requests.
+const MAJORITY_MISSES_MIN: u64 = 3;
 
 /// Request statistics by service name.
 pub type StatsByService = BTreeMap<String, RequestStats>;
@@ -92,8 +98,9 @@ pub struct DrillStats {
     /// region would hide failures elsewhere.
     outside: StatsByService,
     evacuated: Option<String>,
-    /// The target of a fault. It cannot end the drill, and is judged by [`DrillGuard::check_fault_target`].
+    /// The target of a fault. It cannot end the drill, and is judged by `fault`.
     exempt: Option<String>,
+    pub fault: FaultTargetStats,
 }
 
 impl DrillStats {
@@ -110,6 +117,9 @@ impl DrillStats {
     /// Adds the requests that `region` served; an empty one means that no endpoint was found.
     pub fn add(&mut self, service: &str, region: &str, counts: &RequestStats) {
         self.all.entry(service.to_owned()).or_default().merge(counts);
+        if !self.is_guarded(service) {
+            self.fault.add_latest(region, counts);
+        }
         if !region.is_empty() && self.evacuated.as_ref().is_some_and(|evacuated| evacuated != region) {
             self.outside.entry(service.to_owned()).or_default().merge(counts);
         }
@@ -224,7 +234,7 @@ impl DrillGuard {
         let services = self.guarded_services(&stats.all);
         let services = services.filter(|(service, _)| stats.is_guarded(service));
         services.filter_map(move |(service, counts)| {
-            let breach = self.check_service(service, before, counts, window);
+            let breach = self.check_service(service, before, &stats.fault.excuse_probes(counts), window);
             let breach = breach.or_else(|| self.check_stall(service, before, counts, window));
             let mut breach = breach.or_else(|| {
                 let (evacuated, counts) = (stats.evacuated.as_ref()?, stats.outside.get(service)?);
@@ -241,12 +251,11 @@ impl DrillGuard {
         })
     }
 
-    /// Checks the last requests to the target of a fault. Its baseline is no excuse, and every miss counts.
-    pub(super) fn check_fault_target(&self, latest: &DrillStats) -> Option<GuardBreach> {
-        let mut services = self.guarded_services(&latest.all);
-        let (service, counts) = services.find(|(service, _)| !latest.is_guarded(service))?;
-        let measured = self.describe_violation(counts, self.promise.part)?;
-        Some(self.build_breach(service, describe_recent(&measured)))
+    /// Judges the target of a fault, if this guard applies to it.
+    pub(super) fn check_fault_target(&self, latest: &DrillStats) -> Option<TargetResult> {
+        let target = latest.exempt.as_ref()?;
+        let applies = self.service.as_ref().is_none_or(|service| service == target);
+        applies.then(|| latest.fault.check(self, target))
     }
 
     /// Describes the service with the highest miss rate, or returns `None` if no guarded service had requests.
@@ -320,7 +329,7 @@ impl DrillGuard {
         let SloTarget { part, limit } = self.promise;
         let (misses, total) = (counts.slo_misses(limit), counts.slo_total(limit));
         let is_final = window == GuardWindow::Final;
-        if misses < MISSED_MIN && !(is_final && misses * 2 > total) {
+        if misses < MISSED_MIN && !(is_final && is_conclusive(counts, limit)) {
             return None;
         }
         let missed = self.baseline_miss_ratio(service, before, is_final.then_some(total));
@@ -359,6 +368,13 @@ impl DrillGuard {
             limit_ms: self.promise.limit.map(|limit| limit.as_millis()),
         }
     }
+}
+
+/// Whether a finished drill has enough misses to be judged by them. A few are enough if they are most of the requests,
+/// and so is one that hangs, since its client may send no other.
+fn is_conclusive(counts: &RequestStats, limit: Option<Duration>) -> bool {
+    let (misses, total) = (counts.slo_misses(limit), counts.slo_total(limit));
+    misses >= MISSED_MIN || misses * 2 > total && (misses >= MAJORITY_MISSES_MIN || total > counts.requests())
 }
 
 fn describe_recent(measured: &str) -> String {

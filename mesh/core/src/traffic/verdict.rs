@@ -16,7 +16,7 @@ use super::{
     RequestStats,
     budget::MISSED_MIN,
     count_failed, count_total,
-    guard::{DrillGuard, DrillStats, GuardBreach, GuardWindow, REQUESTS_MIN, StatsByService},
+    guard::{DrillGuard, DrillStats, GuardBreach, GuardWindow, REQUESTS_MIN, StatsByService, TargetResult},
 };
 
 pub const SUCCEEDED: &str = "SUCCEEDED";
@@ -115,7 +115,7 @@ fn judge_evidence(evidence: &DrillEvidence<'_>) -> DrillJudgment {
         EffectEvidence::Evacuation(steps) => evidence.streams.or_reopened(judge_evacuation(steps, stats), stats),
         EffectEvidence::GatewayOutage { crossed } => judge_gateway_outage(*crossed, stats),
         EffectEvidence::LinkCut { peer, was_cut, leaked } => judge_link_cut(peer, *was_cut, *leaked, stats),
-        EffectEvidence::Fault { service, injected } => judge_fault(service, *injected, stats, &evidence.latest.all),
+        EffectEvidence::Fault { service, injected } => judge_fault(service, *injected, evidence),
     };
     match &evidence.unmeasured {
         Some(unmeasured) if judgment.0 != FAILED => {
@@ -136,10 +136,12 @@ pub fn find_unserved(
     let find_breaches = |guard: &DrillGuard, window| -> Vec<GuardBreach> {
         let whole = guard.find_breaches(baseline, stats, window);
         let at_end = guard.find_breaches(baseline, latest, GuardWindow::Recent);
-        whole.chain(at_end).chain(guard.check_fault_target(latest)).collect()
+        let of_target = guard.check_fault_target(latest).and_then(|result| match result {
+            TargetResult::Missed(breach) => Some(breach),
+            TargetResult::Met | TargetResult::Unsure => None,
+        });
+        whole.chain(at_end).chain(of_target).collect()
     };
-    let default = DrillGuard::for_all_services(String::new(), SUCCESS_PERCENT_DEFAULT, None);
-    let is_lenient = |guard: &DrillGuard| guard.promise.limit.is_none() && guard.promise.part <= default.promise.part;
     let mut unserved = BTreeMap::new();
     for guard in guards {
         // Under a stricter guard or a latency limit, a few misses are noise. The default rate still applies.
@@ -151,13 +153,26 @@ pub fn find_unserved(
             unserved.entry(breach.service.clone()).or_insert(breach);
         }
     }
-    for breach in find_breaches(&default, GuardWindow::Final) {
-        let applies = |guard: &DrillGuard| guard.service.as_ref().is_none_or(|service| *service == breach.service);
-        if !guards.iter().any(|guard| is_lenient(guard) && applies(guard)) {
+    for breach in find_breaches(&build_default_guard(), GuardWindow::Final) {
+        if has_default_guard(guards, &breach.service) {
             unserved.entry(breach.service.clone()).or_insert(breach);
         }
     }
     unserved
+}
+
+fn build_default_guard() -> DrillGuard {
+    DrillGuard::for_all_services(String::new(), SUCCESS_PERCENT_DEFAULT, None)
+}
+
+fn is_lenient(guard: &DrillGuard) -> bool {
+    guard.promise.limit.is_none() && guard.promise.part <= SUCCESS_PERCENT_DEFAULT / 100.0
+}
+
+/// Whether the default success rate applies to a service.
+fn has_default_guard(guards: &[DrillGuard], service: &str) -> bool {
+    let applies = |guard: &DrillGuard| guard.service.as_ref().is_none_or(|name| name == service);
+    !guards.iter().any(|guard| is_lenient(guard) && applies(guard))
 }
 
 fn describe_others(services: usize) -> String {
@@ -255,7 +270,8 @@ fn judge_link_cut(peer: &str, was_cut: bool, leaked: u64, stats: &StatsByService
 }
 
 /// Requires that [`find_unserved`] found nothing.
-fn judge_fault(target: &str, injected: u64, stats: &StatsByService, latest: &StatsByService) -> DrillJudgment {
+fn judge_fault(target: &str, injected: u64, evidence: &DrillEvidence<'_>) -> DrillJudgment {
+    let (stats, latest) = (&evidence.stats.all, evidence.latest);
     if injected == 0 {
         let text =
             format!("no fault was injected: {target} got no requests in this region, or its proxies are too old");
@@ -265,9 +281,16 @@ fn judge_fault(target: &str, injected: u64, stats: &StatsByService, latest: &Sta
     if requests < REQUESTS_MIN {
         return build_too_few(requests, &format!("requests to {target} were measured"));
     }
-    if latest.get(target).map_or(0, count_succeeded) < MISSED_MIN {
-        let text =
-            format!("too few requests to tell whether {target} was served at the end; repeat the drill under load");
+    let default = has_default_guard(evidence.guards, target).then(build_default_guard);
+    let mut results = evidence
+        .guards
+        .iter()
+        .chain(&default)
+        .filter_map(|it| it.check_fault_target(latest));
+    if latest.fault.count_succeeded() < MISSED_MIN || results.any(|it| matches!(it, TargetResult::Unsure)) {
+        let text = format!(
+            "too few requests to tell whether {target} was served at the end; repeat the drill for longer or under more load"
+        );
         return build_judgment(INCONCLUSIVE, "no-traffic", text);
     }
     let mut text = format!(

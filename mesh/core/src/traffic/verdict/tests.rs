@@ -113,6 +113,7 @@ fn drill_fails_unless_its_requests_were_served() {
         ("more failed", 0.0, 0, errors(7), NOT_SERVED),
         ("a few of few failed", 0.0, 0, build_counts(30, 3, "500"), PASSED),
         ("most of few failed", 0.0, 0, build_counts(4, 3, "500"), NOT_SERVED),
+        ("the only request failed", 0.0, 0, build_counts(1, 1, "500"), NO_TRAFFIC),
         ("T1: all hang", 99.0, 0, build_hanging(0, 300), NOT_SERVED),
         ("T1 without guards", 0.0, 0, build_hanging(0, 2), NOT_SERVED),
         ("overdue at the end", 0.0, 0, build_hanging(600, 30), NOT_SERVED),
@@ -257,7 +258,8 @@ fn fault_succeeds_only_if_the_targets_clients_were_served_at_the_end() {
     for (what, injected, guards, at_end, other_failed, expected) in [
         ("failover", 50, (0.0, 0), errors(0), 0, PASSED),
         ("only others are served", 50, (0.0, 0), errors(100), 0, NOT_SERVED),
-        ("below the default", 50, (0.0, 0), errors(3), 0, NOT_SERVED),
+        ("below the default", 50, (0.0, 0), errors(5), 0, NOT_SERVED),
+        ("too few misses to tell", 50, (0.0, 0), errors(3), 0, NO_TRAFFIC),
         ("within a lenient guard", 50, (90.0, 0), errors(3), 0, PASSED),
         ("spread", 50, (0.0, 0), errors(0), 40, NOT_SERVED),
         ("tolerated delay", 50, (0.0, 0), delayed.clone(), 0, PASSED),
