@@ -12,6 +12,7 @@ mod stories {
     mod config_faults;
     mod dashboard;
     mod data_path;
+    mod diagnostics;
     mod diversion;
     mod dns;
     mod doctor;
