@@ -9,6 +9,7 @@ mod diversions;
 mod interest;
 mod interest_tracker;
 mod lease_holder;
+mod outcomes;
 mod persist;
 mod publish;
 mod session;
@@ -23,6 +24,8 @@ pub use contact::RegistryConnectivity;
 pub use demand::EndpointLoader;
 pub use interest::WatchInterest;
 pub use lease_holder::LeaseHolder;
+#[doc(hidden)]
+pub use outcomes::{OUTCOME_PORTS_MAX, OutcomeExchange};
 pub use publish::{ViewPublisher, ViewReader};
 pub use session::{Subscription, SubscriptionConfig};
 pub use tap_channel::TapChannel;

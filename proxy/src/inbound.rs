@@ -17,6 +17,7 @@ mod plain;
 mod pod_port;
 mod settings;
 mod tunnel;
+mod validate;
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -328,8 +328,8 @@ fn endpoint_status(member: &RouteEndpoint) -> Value {
         "endpoint": upstream.endpoint.id,
         "region": upstream.endpoint.locality.region,
         "ejected": upstream.stats.is_ejected(),
-        "in_flight": upstream.stats.in_flight(),
-        "latency_us": upstream.stats.latency_us().round(),
+        "in_flight": upstream.stats.load.in_flight(),
+        "latency_us": upstream.stats.load.latency_us().round(),
         "connections": connections,
         "streams": requests,
     })

@@ -2,6 +2,7 @@
 //! logs, traces and taps. By default a request costs a few atomic additions.
 
 mod buckets;
+mod chain;
 mod context;
 mod edge;
 mod export;
@@ -60,7 +61,8 @@ use self::{
     tally::TrafficReportKey, taps::TapRecorder, trace::RequestTracer,
 };
 use crate::http::{
-    call::ProxyRequest,
+    body::ResponseWriter,
+    call::{ProxyRequest, request_kind},
     headers::{PERSONAL_DATA, REQUEST_ID, find_header},
 };
 
@@ -73,6 +75,7 @@ pub struct ProxyTelemetry {
     edges: Arc<TrafficMetricsTable>,
     waiting: Arc<WaitingMonitor>,
     load: InboundLoadTable,
+    guest: chain::GuestMark,
     plan: Arc<ArcSwap<TelemetryPolicy>>,
     log: Arc<TelemetryBuffer>,
     /// The metrics for requests whose destination is unknown.
@@ -124,6 +127,7 @@ impl ProxyTelemetry {
         Arc::new(Self {
             taps,
             tapped,
+            guest: chain::GuestMark::default(),
             unknown_edge: to("unknown", Protocol::Http),
             local_replies: OnceLock::new(),
             outside: to("PassthroughCluster", Protocol::Http),
@@ -187,6 +191,13 @@ impl ProxyTelemetry {
         edge: &EdgeMetrics,
     ) -> WaitingGuard<'_> {
         self.waiting.table.begin(worker, arrival.at, call, edge)
+    }
+
+    /// Observes the response to one of the application's own requests.
+    pub(crate) fn observe_outbound<'a, R: ResponseWriter>(&'a self, respond: &'a mut R) -> ObservedResponder<'a, R> {
+        let mut observed = ObservedResponder::new(respond);
+        observed.failures = Some(&self.waiting.table);
+        observed
     }
 
     /// Takes the traffic counts since the last call and adds the requests that are waiting now, for the registry.
@@ -336,9 +347,12 @@ impl ProxyTelemetry {
             } else {
                 self.record_long_request(request, failure, duration);
             }
-            if outcome.grpc == Some(0) {
+            let is_whole_http = response.is_unsized_http() && response.is_success() && request.aborted_by.is_none();
+            if side == ReporterSide::Client && failure.is_some() {
+                self.waiting.table.record_failure();
+            } else if outcome.grpc == Some(0) || is_whole_http {
                 let began = self.waiting.table.time_of(request.began.at);
-                edge.usual.record_grpc_success(request.head.uri.path(), began, duration);
+                edge.usual.record_success(request_kind(request.head), began, duration);
             }
             if plan.objects.side(side).has_enabled_metrics() {
                 edge.record_request(outcome, duration_us, (received, response.bytes));
@@ -377,8 +391,8 @@ impl ProxyTelemetry {
     /// Counts a request that may be a stream in the report for the registry.
     #[cold]
     fn record_long_request(&self, request: &CompletedRequest<'_>, failure: Option<&str>, duration: Duration) {
-        let (edge, path) = (request.edge, request.head.uri.path());
-        let is_unary = request.is_grpc && edge.usual.is_prompt_method(path, self.waiting.table.now());
+        let (edge, kind) = (request.edge, request_kind(request.head));
+        let is_unary = request.is_grpc && edge.usual.is_prompt(kind, self.waiting.table.now());
         if let Some(latency) = request.response.latency(request.began.at, duration, is_unary) {
             edge.record_for_registry(failure, u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
         }
@@ -449,7 +463,7 @@ impl CompletedRequest<'_> {
 
     /// Why the request did not succeed, or `None` if it did.
     fn failure(&self, outcome: RequestOutcome) -> Option<&'static str> {
-        tally::classify_failure(outcome, self.response.reason(self.aborted_by))
+        self.response.failure_name(outcome.grpc, self.aborted_by)
     }
 }
 
@@ -472,6 +486,8 @@ pub(crate) struct RequestDetails<'a> {
     pub(crate) rule: Option<&'a str>,
     pub(crate) has_personal_data: bool,
     pub(crate) attempts: usize,
+    /// How many times more than once an application may have run the request.
+    pub(crate) repeats: usize,
     /// Why the last failed attempt failed.
     pub(crate) last_error: Option<&'a str>,
 }

@@ -1,5 +1,5 @@
-//! The endpoints that proxies of this region have moved their traffic away from, so that proxies with little traffic can
-//! follow. Kept in memory on every node, and never sent to other regions.
+//! The endpoints that proxies of this region have moved their traffic away from, so that quiet proxies of earlier releases,
+//! which do not pool their outcomes, can follow. Kept in memory on every node, and never sent to other regions.
 
 use std::{collections::BTreeMap, time::Duration};
 

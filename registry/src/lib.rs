@@ -32,6 +32,7 @@ mod metrics;
 mod monitor;
 mod node;
 mod observe;
+mod outcomes;
 pub mod pod_directory;
 pub mod quota;
 pub mod raft;

@@ -79,11 +79,26 @@ pub(crate) mod route_matcher {
 pub(crate) mod route_pick {
     #[deprecated]
     pub use {
-        crate::route::pick::AliasTable as Draw, crate::route::pick::endpoint_cost as cost,
-        crate::route::pick::pick_weighted as by_weight, crate::route::pick::power_of_two_choices as two_choices,
-        crate::route::pick::update_peak_ewma as peak_ewma,
+        crate::route::pick::AliasTable as Draw, crate::route::pick::pick_weighted as by_weight,
+        crate::route::pick::power_of_two_choices as two_choices, endpoint_cost as cost, update_peak_ewma as peak_ewma,
     };
+
+    #[deprecated = "use `EndpointLoad`"]
+    pub const LATENCY_UNKNOWN_US: f64 = 1_000.0;
+
+    #[deprecated = "use `EndpointLoad`"]
+    pub fn update_peak_ewma(previous_us: f64, since_previous: std::time::Duration, sample_us: f64) -> f64 {
+        let keep = (-since_previous.as_secs_f64() / 10.0).exp();
+        sample_us.max(previous_us * keep + sample_us * (1.0 - keep))
+    }
+
+    #[deprecated = "use `EndpointLoad`"]
+    pub fn endpoint_cost(latency_us: f64, in_flight: u32, weight: f64) -> f64 {
+        latency_us.max(1.0) * (f64::from(in_flight) + 1.0) / weight.max(1e-6)
+    }
 }
+
+pub(crate) mod route_outcome;
 
 pub(crate) mod route_rendezvous {
     #[deprecated]

@@ -2,8 +2,10 @@
 
 pub mod adaptive;
 mod concurrency;
+pub mod gate;
 mod gcra;
 mod limiter;
+mod rejection;
 mod request_limits;
 
 pub use concurrency::ConcurrencyLimiter;

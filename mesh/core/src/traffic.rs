@@ -6,6 +6,7 @@ pub mod guard;
 mod judge;
 mod outcomes;
 mod overdue;
+mod result;
 pub mod sight;
 mod times;
 pub mod verdict;
@@ -22,6 +23,7 @@ use crate::{
 
 pub use outcomes::{FailureClass, WaitingRequests, count_failed, count_total, success_percent};
 pub use overdue::{ABANDONED_MIN, LatencyHistory, ResponseStartHistory};
+pub use result::{AttemptOutcome, Reason, RequestResult};
 pub use times::{BUCKET_COUNT, LatencyHistogram, bucket_index};
 pub use wire::{decode_report, encode_report};
 

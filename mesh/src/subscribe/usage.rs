@@ -1,9 +1,12 @@
-//! State carried by lease heartbeats: rate limit usage and ejected endpoints go to the registry, and rate caps and
-//! the diversions of other proxies come back. Does not enforce tenant quotas itself.
+//! State carried by lease heartbeats: rate limit usage, ejected endpoints and outcomes go to the registry, and rate caps
+//! and the outcomes of other proxies come back. Does not enforce tenant quotas itself.
 
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -14,7 +17,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::diversions::DiversionExchange;
+use super::{diversions::DiversionExchange, outcomes::OutcomeExchange};
 use crate::{
     model::EndpointId,
     quota::{self, HitsOutcome, ReportUrgency, RequestLimitCounters},
@@ -41,7 +44,7 @@ pub struct UsageReporter {
     refused: AtomicU64,
     /// Count of admitted or rejected requests that triggers an early report; 0 disables reports.
     report_at: AtomicU64,
-    due: Notify,
+    due: Arc<Notify>,
     /// When the last heartbeat was built. Never locked on the request path.
     reported_at: Mutex<Instant>,
     cap: watch::Sender<Option<f64>>,
@@ -57,16 +60,19 @@ pub struct UsageReporter {
     /// Whether `ejected` has changed since the last heartbeat.
     is_ejected_unsent: AtomicBool,
     diversions: DiversionExchange,
+    outcomes: OutcomeExchange,
     unreadable: Mutex<Vec<pb::UnreadableObject>>,
 }
 
 impl Default for UsageReporter {
     fn default() -> Self {
+        let due = Arc::new(Notify::new());
         Self {
             used: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             report_at: AtomicU64::new(0),
-            due: Notify::new(),
+            outcomes: OutcomeExchange::new(Arc::clone(&due)),
+            due,
             reported_at: Mutex::new(clock::now()),
             cap: watch::Sender::new(None),
             limits: RequestLimitCounters::default(),
@@ -176,7 +182,13 @@ impl UsageReporter {
         }
     }
 
-    /// Sets what the next heartbeats tell and ask the other proxies of the region.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn outcomes(&self) -> &OutcomeExchange {
+        &self.outcomes
+    }
+
+    /// Sets what the next heartbeats tell and ask the proxies of earlier releases, which do not pool their outcomes.
     pub fn set_diversions(&self, report: DiversionReport) {
         if self.diversions.set_report(report) {
             self.due.notify_one();
@@ -211,7 +223,9 @@ impl UsageReporter {
                 .filter_map(RequestLimitCounters::report_urgency)
                 .max();
             let usage = self.tenant_report_urgency().max(limits);
-            let has_unsent = self.diversions.has_unsent() || self.is_ejected_unsent.load(Ordering::Relaxed);
+            let has_unsent = self.diversions.has_unsent()
+                || self.outcomes.is_urgent()
+                || self.is_ejected_unsent.load(Ordering::Relaxed);
             let Some(due) = usage.max(has_unsent.then_some(ReportUrgency::Soon)) else {
                 counted.await;
                 continue;
@@ -258,12 +272,14 @@ impl UsageReporter {
             unreadable: self.unreadable.lock().clone(),
             over_ms: u32::try_from(now.saturating_duration_since(told_at).as_millis()).unwrap_or(u32::MAX),
             limits,
+            outcomes: self.outcomes.take_report(),
             ..self.diversions.take_heartbeat()
         }
     }
 
-    /// Applies a heartbeat response: its rate caps, and the diversions of other proxies.
+    /// Applies a heartbeat response: its rate caps, and what other proxies have observed.
     pub fn apply_caps(&self, response: &pb::Heartbeat) {
+        self.outcomes.apply_response(response);
         self.diversions.apply_response(response);
         let read = |cap: f64| (cap > 0.0).then_some(cap);
         self.cap.send_replace(read(response.cap));

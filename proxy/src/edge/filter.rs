@@ -17,6 +17,7 @@ use mesh::{
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
     runtime::TaskSupervisor,
     subscribe::UsageReporter,
+    traffic::Reason,
 };
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -239,7 +240,7 @@ impl EdgeFilter {
             BufferError::MemoryExhausted => {
                 self.bodies_refused.increment(1);
                 let text = "isthmus: too many request bodies are waiting for authorization\n".to_owned();
-                DenialResponse::new(StatusCode::SERVICE_UNAVAILABLE, 14, "overflow", text).into()
+                DenialResponse::new(StatusCode::SERVICE_UNAVAILABLE, 14, Reason::Overflow, text).into()
             }
             BufferError::ClientDisconnected => disconnected(),
         })

@@ -16,6 +16,7 @@ use mesh::{
     model::Protocol,
     rules::access::IngressClient,
     runtime::Shutdown,
+    traffic::Reason,
 };
 
 use self::response::{ProviderBody, PublicResponder};
@@ -273,7 +274,7 @@ fn no_rule(status: StatusCode, grpc_status: u16) -> EdgeError {
     DenialResponse::new(
         status,
         grpc_status,
-        "no-rule",
+        Reason::NoRule,
         "isthmus: no rule matches the request\n".to_owned(),
     )
     .into()

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use mesh::{
     edge::{CompiledGateway, EdgeRule, ListenerProtocol},
     route::RouteTarget,
+    traffic::Reason,
 };
 use tracing::debug;
 
@@ -36,13 +37,13 @@ pub(super) async fn serve_tcp_connection(
         .ok_or(NoRouteError)?;
     let (_, unrouted) = state.telemetry.unrouted();
     let Some(revoked) = state.filter.admit_connection(connection).await else {
-        unrouted.record_connect_result(Err("access-denied"), Duration::ZERO);
+        unrouted.record_connect_result(Err(Reason::AccessDenied), Duration::ZERO);
         return Ok(());
     };
     let local = state.outbound.worker(worker);
     let relayed = async {
         let route = pick_backend_route(local, &rule.entry).await;
-        let route = route.inspect_err(|_| unrouted.record_connect_result(Err("no-backend"), Duration::ZERO))?;
+        let route = route.inspect_err(|_| unrouted.record_connect_result(Err(Reason::NoBackend), Duration::ZERO))?;
         tokio::select! {
             ended = connect_and_relay(&local.shared, client, &route) => ended,
             () = wait_until_unrouted(state, connection, &route.target) => Ok(()),

@@ -2,6 +2,7 @@
 
 use h2::ext::Protocol;
 use http::{HeaderValue, Method, Version, request};
+use mesh::route::outcome::RequestKind;
 
 use super::{
     body::{BodyError, ReadBody, ResponseWriter},
@@ -25,6 +26,13 @@ pub(crate) struct ProxyRequest {
     pub(crate) is_grpc: bool,
 }
 
+pub(crate) fn request_kind(head: &request::Parts) -> RequestKind {
+    RequestKind::new(
+        head.method.as_str(),
+        head.uri.path_and_query().map_or("/", |it| it.as_str()),
+    )
+}
+
 impl ProxyRequest {
     pub(crate) fn new(head: request::Parts, upgrade: Option<HeaderValue>) -> Self {
         // Without trailers, a gRPC status would be dropped and a truncated response would look complete.
@@ -34,6 +42,10 @@ impl ProxyRequest {
             head,
             upgrade,
         }
+    }
+
+    pub(crate) fn kind(&self) -> RequestKind {
+        request_kind(&self.head)
     }
 
     /// Converts an HTTP/2 request, where extended CONNECT (RFC 8441) may name an upgrade protocol.

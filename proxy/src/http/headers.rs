@@ -7,7 +7,11 @@ use http::{
         AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, COOKIE,
         EXPECT, HOST, SET_COOKIE, TRAILER, TRANSFER_ENCODING, UPGRADE,
     },
+    response,
 };
+use mesh::traffic::{Reason, RequestResult};
+
+use super::grpc::parse_grpc_status;
 
 /// The client's identity. Only the server-side proxy sets it.
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
@@ -19,12 +23,14 @@ pub(crate) const HOPS: HeaderName = HeaderName::from_static("x-isthmus-hops");
 pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 /// The client's proxy will send this request elsewhere if the server's proxy returns it unprocessed.
 pub(crate) const SPILLOVER: HeaderName = HeaderName::from_static("x-isthmus-spillover");
+/// The request is made for a client in another region, so it yields to those of this one.
+pub(crate) const GUEST: HeaderName = HeaderName::from_static("x-isthmus-guest");
 /// The request matched a route with personal data. Tells the server's proxy, which does not match routes.
 pub(crate) const PERSONAL_DATA: HeaderName = HeaderName::from_static("x-isthmus-personal-data");
 /// Why a proxy generated the response itself. Stripped from application responses.
 pub(crate) const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason");
-/// The [`REASON`] for a response that was malformed or too large. Its request was processed, and is never retried.
-pub(crate) const BAD_RESPONSE: &str = "bad-response";
+/// An error response whose cause lies further down a chain of services, where a proxy has already given up retrying.
+pub(crate) const GAVE_UP: HeaderName = HeaderName::from_static("x-isthmus-gave-up");
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
@@ -54,6 +60,21 @@ pub(crate) fn find_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Opti
 #[inline]
 pub(crate) fn remove_rare_header(headers: &mut HeaderMap, name: &HeaderName) -> bool {
     headers.keys().any(|other| other == name) && headers.remove(name).is_some()
+}
+
+/// The value of the [`REASON`] header.
+pub(crate) fn reason_value(reason: Reason) -> HeaderValue {
+    HeaderValue::from_static(reason.code())
+}
+
+/// Classifies a response by its headers. The gRPC status of one that has messages follows in its trailers.
+#[inline]
+pub(crate) fn read_result(head: &response::Parts, is_grpc: bool) -> RequestResult {
+    RequestResult {
+        status: head.status.as_u16(),
+        grpc: is_grpc.then(|| parse_grpc_status(&head.headers)).flatten(),
+        reason: find_header(&head.headers, &REASON).map(|code| Reason::from_code(code.as_bytes())),
+    }
 }
 
 /// Whether an application could read `name` as starting with `other`. CGI, WSGI and PHP treat all non-alphanumeric

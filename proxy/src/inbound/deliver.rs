@@ -9,14 +9,11 @@ use std::{
 };
 
 use futures_util::TryFutureExt;
-use http::{
-    HeaderValue, Method, StatusCode, Version,
-    header::{HOST, RETRY_AFTER, UPGRADE},
-    response,
-};
+use http::{HeaderValue, Method, StatusCode, header::RETRY_AFTER, response};
 use mesh::{
     model::{Protocol, ServiceName},
     rules::access::{JwtClaims, PriorityClass},
+    traffic::{AttemptOutcome, Reason},
 };
 
 use super::{
@@ -27,13 +24,14 @@ use super::{
     concurrency::{CallerClass, ConcurrencyPermit, GateEntry, QueuedRequest},
     delivery_error::DeliveryError,
     fault,
+    validate::validate_request,
 };
 use crate::http::{
     body::{BodyError, BodyTransfer, EmptyBody, ReadBody, ResponseWriter},
     call::{ProxyRequest, RequestHandler, ResponseOutcome},
     connection_auth::may_be_authenticated,
     exchange::{self, ExchangeError},
-    headers::{self, REASON, SPILLOVER},
+    headers::{self, GAVE_UP, GUEST, REASON, SPILLOVER},
     http1,
     multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
     relay::end_relay,
@@ -60,6 +58,12 @@ pub(crate) struct InboundHandler {
     pub(crate) load: Arc<InboundLoadCounter>,
 }
 
+/// A request on its way to the application.
+struct Delivery<'a> {
+    arrival: RequestArrival,
+    slot: Option<ConcurrencyPermit<'a>>,
+}
+
 /// A `stop` callback that never fires: request timeouts are enforced by the client's proxy.
 fn poll_no_timeout<B>(_: &mut std::task::Context<'_>, _: &B, _: bool) -> Poll<Infallible> {
     Poll::Pending
@@ -82,11 +86,11 @@ impl InboundHandler {
     async fn authorize_and_deliver(
         &self,
         call: &mut ProxyRequest,
-        can_spill: bool,
+        (arrival, caller): (RequestArrival, CallerClass),
         mut body: impl ReadBody,
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
-        self.validate_request(call)?;
+        validate_request(call, self.client_cert.as_ref())?;
         let shared = &self.local.shared;
         let authorized = shared.authorizer.authorize_request(&self.origin, &mut call.head, None);
         let token = authorized.await.map_err(|it| DeliveryError::Refused(Box::new(it)))?;
@@ -98,16 +102,19 @@ impl InboundHandler {
         let rank = shared
             .authorizer
             .request_priority(&self.origin, &call.head, token.as_ref());
-        let slot = match self.enter_gate(call, rank.as_ref(), can_spill) {
+        let slot = match self.enter_gate(call, rank.as_ref(), caller) {
             None => None,
             Some(GateEntry::Admitted(slot)) => Some(slot),
             Some(GateEntry::Queued(queued)) => Some(Box::pin(wait_in_queue(queued, &mut body, respond)).await?),
             Some(GateEntry::Shed) => return Err(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded)),
         };
+        shared
+            .telemetry
+            .set_serves_guest(slot.as_ref().is_some_and(ConcurrencyPermit::is_guest));
         // The capacity permit is held until the response ends.
         let _permit = self.acquire_capacity(call, rank, token.as_ref())?;
         let call = &*call;
-        let delivered = self.deliver(call, token.as_ref(), slot, body, respond);
+        let delivered = self.deliver(call, token.as_ref(), Delivery { arrival, slot }, body, respond);
         if !call.is_grpc || !shared.authorizer.has_policies() && self.origin.caller.is_some() {
             return delivered.await;
         }
@@ -118,17 +125,27 @@ impl InboundHandler {
         }
     }
 
+    /// Takes the headers with which the client's proxy describes the request.
+    fn classify_caller(&self, call: &mut ProxyRequest) -> CallerClass {
+        let (caller, region) = (self.origin.caller.as_ref(), self.local.shared.identity.trust_domain());
+        let is_guest = headers::remove_rare_header(&mut call.head.headers, &GUEST);
+        CallerClass {
+            is_local: !is_guest && caller.is_none_or(|caller| caller.trust_domain() == region),
+            can_spill: headers::remove_rare_header(&mut call.head.headers, &SPILLOVER),
+        }
+    }
+
     /// Applies the adaptive concurrency limit. Returns `None` if there is none for this request.
-    fn enter_gate(&self, call: &ProxyRequest, rank: Option<&PriorityClass>, can_spill: bool) -> Option<GateEntry<'_>> {
+    fn enter_gate(
+        &self,
+        call: &ProxyRequest,
+        rank: Option<&PriorityClass>,
+        caller: CallerClass,
+    ) -> Option<GateEntry<'_>> {
         let shared = &self.local.shared;
-        let classify = || {
-            let caller = self.origin.caller.as_ref();
-            let is_local = caller.is_none_or(|caller| caller.trust_domain() == shared.identity.trust_domain());
-            CallerClass { is_local, can_spill }
-        };
         let is_declared = shared.capacity.is_declared() || rank.is_some_and(|rank| rank.concurrency_limit().is_some());
         let applies = shared.settings.adaptive_concurrency && !is_declared && call.upgrade.is_none();
-        applies.then(|| self.application.gate.enter(classify))
+        applies.then(|| self.application.gate.enter(caller))
     }
 
     /// Applies load shedding and rate limits. A request rejected by one does not count against the other.
@@ -152,74 +169,59 @@ impl InboundHandler {
         &self,
         call: &ProxyRequest,
         token: Option<&JwtClaims>,
-        slot: Option<ConcurrencyPermit<'_>>,
+        delivery: Delivery<'_>,
         body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), DeliveryError> {
         match (call.upgrade.is_some(), self.application.protocol) {
-            (true, Protocol::Http) => Box::pin(self.deliver_upgrade(call, token, body, respond)).await,
+            (true, Protocol::Http) => Box::pin(self.deliver_upgrade(call, token, delivery, body, respond)).await,
             (true, _) => {
                 let text = "this application speaks HTTP/2, which has no protocol upgrades";
                 Err(DeliveryError::NoUpgrade(StatusCode::NOT_IMPLEMENTED, text))
             }
-            (false, Protocol::Http) => self.deliver_http1(call, slot, body, respond).await,
-            (false, _) => self.deliver_http2(call, slot, body, respond).await,
+            (false, Protocol::Http) => self.deliver_http1(call, delivery, body, respond).await,
+            (false, _) => self.deliver_http2(call, delivery, body, respond).await,
         }
-    }
-
-    /// Validates the request and sets the client identity header.
-    fn validate_request(&self, call: &mut ProxyRequest) -> Result<(), DeliveryError> {
-        if call.is_tunnel() {
-            return Err(DeliveryError::BadRequest("CONNECT is not allowed on an HTTP port"));
-        }
-        if let Some(offered) = &call.upgrade {
-            // A client that bypasses the outbound proxy can offer any protocol.
-            let text = "upgrading to this protocol is not allowed";
-            let protocol = headers::select_upgrade_protocol(offered)
-                .ok_or(DeliveryError::NoUpgrade(StatusCode::NOT_IMPLEMENTED, text))?;
-            // Restore the `Upgrade` header so that policies and external authorization providers see it. The HTTP/1
-            // writer emits its own.
-            call.head.headers.insert(UPGRADE, protocol.clone());
-            call.upgrade = Some(protocol);
-            // HTTP/2 asks for an upgrade with CONNECT, and no client upgrades with HEAD.
-            if matches!(call.head.method, Method::CONNECT | Method::HEAD) {
-                call.head.method = Method::GET;
-            }
-        }
-        let head = &mut call.head;
-        let mut hosts = head.headers.get_all(HOST).iter();
-        let host = hosts.next();
-        let has_host = host.is_some();
-        if hosts.next().is_some() || !has_host && head.version == Version::HTTP_11 {
-            return Err(DeliveryError::BadRequest("a request needs exactly one Host header"));
-        }
-        // Policies and the application must see the same host.
-        let host = host.map_or(&b""[..], HeaderValue::as_bytes);
-        let host = head.uri.authority().map_or(host, |named| named.as_str().as_bytes());
-        if !headers::is_valid_host(host) {
-            return Err(DeliveryError::BadRequest("malformed host; write name or name:port"));
-        }
-        headers::set_client_cert(&mut head.headers, self.client_cert.as_ref());
-        match (head.uri.authority(), has_host) {
-            (Some(_), true) => head.headers.remove(HOST),
-            (None, false) => head.headers.insert(HOST, HeaderValue::from_static("")),
-            _ => None,
-        };
-        Ok(())
     }
 
     /// Strips proxy-only headers from a response, applies provider edits and counts it.
-    fn finalize_response(&self, call: &ProxyRequest, mut head: response::Parts) -> response::Parts {
+    fn finalize_response(
+        &self,
+        call: &ProxyRequest,
+        delivery: Delivery<'_>,
+        mut head: response::Parts,
+    ) -> response::Parts {
         headers::remove_rare_header(&mut head.headers, &REASON);
+        let mut outcome = headers::read_result(&head, call.is_grpc).outcome();
+        if outcome != AttemptOutcome::Succeeded && self.mark_if_given_up(delivery.arrival, &mut head) {
+            // It passes on another service's error, which says nothing about its own capacity.
+            outcome = AttemptOutcome::Failed;
+        }
+        if let Some(slot) = delivery.slot {
+            if slot.is_guest() {
+                self.local.shared.telemetry.set_serves_guest(false);
+            }
+            slot.finish(outcome);
+        }
         apply_response_headers(&call.head, &mut head.headers);
         self.local.shared.metrics.classes.count(head.status);
         head
     }
 
+    /// Marks an error response as not worth retrying if a request of the application has failed meanwhile: this proxy
+    /// has then retried that one as far as it helps. Going by time needs no header that the application would have to pass on.
+    fn mark_if_given_up(&self, arrival: RequestArrival, head: &mut response::Parts) -> bool {
+        let has_given_up = self.local.shared.telemetry.has_outbound_trouble_since(arrival);
+        if has_given_up && head.status.is_server_error() {
+            head.headers.insert(GAVE_UP, HeaderValue::from_static("1"));
+        }
+        has_given_up
+    }
+
     async fn deliver_http1(
         &self,
         call: &ProxyRequest,
-        slot: Option<ConcurrencyPermit<'_>>,
+        delivery: Delivery<'_>,
         mut body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), DeliveryError> {
@@ -249,11 +251,15 @@ impl InboundHandler {
                 let text = "the application switched protocols without an upgrade request";
                 return Err(DeliveryError::NoUpgrade(StatusCode::BAD_GATEWAY, text));
             }
-            slot.into_iter().for_each(ConcurrencyPermit::record_response);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
             let end_of_stream = response_body.is_end_stream();
-            exchange::start_response(respond, &body, self.finalize_response(call, head), end_of_stream)
-                .map_err(DeliveryError::from_unsent_response)?;
+            exchange::start_response(
+                respond,
+                &body,
+                self.finalize_response(call, delivery, head),
+                end_of_stream,
+            )
+            .map_err(DeliveryError::from_unsent_response)?;
             exchange::forward_response(&mut upload, &mut body, to, &mut response_body, respond).await?;
             if keep_alive && response_body.is_end_stream() && upload.is_done() {
                 self.application.return_connection(connection);
@@ -265,7 +271,7 @@ impl InboundHandler {
     async fn deliver_http2(
         &self,
         call: &ProxyRequest,
-        slot: Option<ConcurrencyPermit<'_>>,
+        delivery: Delivery<'_>,
         mut body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), DeliveryError> {
@@ -279,10 +285,14 @@ impl InboundHandler {
         let mut upload = BodyTransfer::for_body(&body);
         let (head, mut response_body) =
             exchange::await_response(&mut upload, &mut body, &mut to, &mut response, respond, poll_no_timeout).await?;
-        slot.into_iter().for_each(ConcurrencyPermit::record_response);
         let end_of_stream = response_body.is_end_stream();
-        exchange::start_response(respond, &body, self.finalize_response(call, head), end_of_stream)
-            .map_err(DeliveryError::from_unsent_response)?;
+        exchange::start_response(
+            respond,
+            &body,
+            self.finalize_response(call, delivery, head),
+            end_of_stream,
+        )
+        .map_err(DeliveryError::from_unsent_response)?;
         exchange::forward_response(&mut upload, &mut body, &mut to, &mut response_body, respond).await?;
         Ok(())
     }
@@ -292,6 +302,7 @@ impl InboundHandler {
         &self,
         call: &ProxyRequest,
         token: Option<&JwtClaims>,
+        delivery: Delivery<'_>,
         mut body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), DeliveryError> {
@@ -316,7 +327,7 @@ impl InboundHandler {
         )
         .await?;
         let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
-        let head = self.finalize_response(call, head);
+        let head = self.finalize_response(call, delivery, head);
         let sent = respond.send_head(head, !switches && upstream_body.is_end_stream());
         sent.map_err(DeliveryError::from_unsent_response)?;
         if switches {
@@ -350,7 +361,7 @@ impl RequestHandler for InboundHandler {
         if let Some(trace) = &mut trace {
             trace.start_span(&mut call.head.headers);
         }
-        let (handled, aborted_by) = self.deliver_or_reply(&mut call, &mut body, &mut respond).await;
+        let (handled, aborted_by) = self.deliver_or_reply(&mut call, began, &mut body, &mut respond).await;
         let completed = CompletedRequest {
             side: ReporterSide::Server,
             began,
@@ -369,6 +380,7 @@ impl RequestHandler for InboundHandler {
             rule: None,
             has_personal_data: telemetry.serves_personal_data(&call.head.headers),
             attempts: 1,
+            repeats: 0,
             last_error: None,
         });
         handled
@@ -379,6 +391,7 @@ impl InboundHandler {
     async fn deliver_or_reply(
         &self,
         call: &mut ProxyRequest,
+        arrival: RequestArrival,
         body: &mut impl ReadBody,
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> (ResponseOutcome, Option<AbortingPeer>) {
@@ -390,8 +403,11 @@ impl InboundHandler {
         if self.client_cert.is_none() {
             self.load.add_plaintext(1);
         }
-        let can_spill = headers::remove_rare_header(&mut call.head.headers, &SPILLOVER);
-        let Err(error) = self.authorize_and_deliver(call, can_spill, &mut *body, respond).await else {
+        let caller = self.classify_caller(call);
+        let Err(error) = self
+            .authorize_and_deliver(call, (arrival, caller), &mut *body, respond)
+            .await
+        else {
             return (ResponseOutcome::Complete, None);
         };
         let error = match error {
@@ -407,13 +423,16 @@ impl InboundHandler {
         let (mut head, mut text) = match (error.local_reply(), error) {
             (_, DeliveryError::Refused(refused)) => refused.into_response(is_grpc),
             (_, DeliveryError::Injected(status)) => fault::build_error_response(status, is_grpc),
-            (Some((status, reason_code, text)), error) => {
+            (Some((status, reason, text)), error) => {
                 let mut head = exchange::new_response_head(status);
-                head.headers.insert(REASON, HeaderValue::from_static(reason_code));
+                head.headers.insert(REASON, headers::reason_value(reason));
+                if reason == Reason::ApplicationBrokeOff {
+                    self.mark_if_given_up(arrival, &mut head);
+                }
                 if let DeliveryError::Overloaded(full) = &error {
                     head.headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
                     self.local.shared.authorizer.record_shed_request(full);
-                    if can_spill && !matches!(full, OverloadError::PriorityShed(_)) {
+                    if caller.can_spill && !matches!(full, OverloadError::PriorityShed(_)) {
                         head.headers.insert(SPILLOVER, HeaderValue::from_static("1"));
                     }
                 }

@@ -3,13 +3,12 @@
 use std::convert::Infallible;
 
 use http::StatusCode;
-use mesh::net::dial::DialError;
+use mesh::{net::dial::DialError, traffic::Reason};
 
 use super::{access::DenialResponse, application::ApplicationConnectError, capacity::OverloadError};
 use crate::http::{
     body::{BodyError, TransferError},
     exchange::ExchangeError,
-    headers::BAD_RESPONSE,
     http2::Http2SendError,
 };
 
@@ -55,36 +54,36 @@ impl DeliveryError {
         )
     }
 
-    /// The status, `x-isthmus-reason` code and message of the local reply, if this error has one.
-    pub(crate) fn local_reply(&self) -> Option<(StatusCode, &'static str, String)> {
+    /// The status, reason and message of the local reply, if this error has one.
+    pub(crate) fn local_reply(&self) -> Option<(StatusCode, Reason, String)> {
         let unavailable = |code, text| (StatusCode::SERVICE_UNAVAILABLE, code, text);
         Some(match self {
-            Self::BadRequest(text) => (StatusCode::BAD_REQUEST, "bad-request", (*text).to_owned()),
+            Self::BadRequest(text) => (StatusCode::BAD_REQUEST, Reason::BadRequest, (*text).to_owned()),
             Self::HeadersTooLarge => {
                 let text = "request headers are too large for the application; send fewer or shorter headers";
                 (
                     StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-                    "bad-request",
+                    Reason::BadRequest,
                     text.to_owned(),
                 )
             }
-            Self::NoUpgrade(status, text) => (*status, "no-upgrade", (*text).to_owned()),
+            Self::NoUpgrade(status, text) => (*status, Reason::NoUpgrade, (*text).to_owned()),
             Self::ConnectFailed(error) => {
                 let text = format!("cannot connect to the application: {error}");
-                unavailable("application-down", text)
+                unavailable(Reason::ApplicationDown, text)
             }
-            Self::Overloaded(full) => unavailable("over-capacity", full.to_string()),
+            Self::Overloaded(full) => unavailable(Reason::OverCapacity, full.to_string()),
             Self::Unprocessed(error) => {
                 let text = format!("the application closed the connection before it read the request: {error}");
-                unavailable("application-closing", text)
+                unavailable(Reason::ApplicationClosing, text)
             }
             Self::NoResponse(error) => {
                 let text = format!("the application did not respond: {error}");
-                (StatusCode::BAD_GATEWAY, "application-broke-off", text)
+                (StatusCode::BAD_GATEWAY, Reason::ApplicationBrokeOff, text)
             }
             Self::BadResponse(error) => {
                 let text = format!("cannot forward the application's response: {error}");
-                (StatusCode::BAD_GATEWAY, BAD_RESPONSE, text)
+                (StatusCode::BAD_GATEWAY, Reason::BadResponse, text)
             }
             Self::Refused(_) | Self::Injected(_) | Self::ResponseTruncated | Self::ClientDisconnected => return None,
         })

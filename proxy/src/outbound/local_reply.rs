@@ -4,13 +4,16 @@
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, StatusCode, header, response};
-use mesh::{model::Locality, ops::format_error_chain, rules::InjectedError, subscribe::demand::EndpointsNotLoaded};
+use mesh::{
+    model::Locality, ops::format_error_chain, rules::InjectedError, subscribe::demand::EndpointsNotLoaded,
+    traffic::Reason,
+};
 use thiserror::Error;
 
 use crate::http::{
     body::TransferError,
     exchange, grpc,
-    headers::{BAD_RESPONSE, REASON},
+    headers::{REASON, reason_value},
 };
 
 /// The gRPC status code UNAVAILABLE, which clients may retry.
@@ -113,32 +116,31 @@ impl OutboundError {
         Self::FaultInjected { status, grpc, rule }
     }
 
-    /// The HTTP status, reason code and gRPC status.
-    fn status_codes(&self) -> (StatusCode, &'static str, u8) {
+    /// The HTTP status, reason and gRPC status.
+    fn status_codes(&self) -> (StatusCode, Reason, u8) {
         match self {
-            Self::BadRequest(_) => (StatusCode::BAD_REQUEST, "bad-request", 3),
-            Self::HeadersTooLarge(_) => (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "bad-request", 8),
-            Self::UnknownService(_) => (StatusCode::NOT_FOUND, "unknown-service", 5),
-            Self::NoRule(_) | Self::NoRuleForName { .. } => (StatusCode::NOT_FOUND, "no-rule", 5),
-            Self::NoBackend { status, .. } => (*status, "no-backend", 14),
-            Self::FaultInjected { status, grpc, .. } => (*status, "fault-injected", *grpc),
-            Self::EndpointsUnknown(_) => (StatusCode::SERVICE_UNAVAILABLE, "endpoints-unknown", 14),
-            Self::WrongProtocol(_) => (StatusCode::BAD_REQUEST, "wrong-protocol", 3),
-            Self::Loop => (StatusCode::LOOP_DETECTED, "loop", 13),
-            Self::OverQuota { .. } => (StatusCode::TOO_MANY_REQUESTS, "over-quota", 8),
-            Self::EgressDenied { .. } => (StatusCode::FORBIDDEN, "egress-denied", 7),
-            Self::ExternalFailed { .. } => (StatusCode::BAD_GATEWAY, "outside", 14),
-            Self::ExternalTimedOut { .. } => (StatusCode::GATEWAY_TIMEOUT, "timed-out", 4),
-            Self::Overflow { .. } => (StatusCode::SERVICE_UNAVAILABLE, "overflow", 14),
-            Self::Unreachable { .. } => (StatusCode::SERVICE_UNAVAILABLE, "unreachable", 14),
-            Self::UpstreamReset { .. } => (StatusCode::BAD_GATEWAY, "broken-off", 14),
-            Self::BadResponse { .. } => (StatusCode::BAD_GATEWAY, BAD_RESPONSE, 13),
-            Self::TimedOut { .. } => (StatusCode::GATEWAY_TIMEOUT, "timed-out", 4),
+            Self::BadRequest(_) => (StatusCode::BAD_REQUEST, Reason::BadRequest, 3),
+            Self::HeadersTooLarge(_) => (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Reason::BadRequest, 8),
+            Self::UnknownService(_) => (StatusCode::NOT_FOUND, Reason::UnknownService, 5),
+            Self::NoRule(_) | Self::NoRuleForName { .. } => (StatusCode::NOT_FOUND, Reason::NoRule, 5),
+            Self::NoBackend { status, .. } => (*status, Reason::NoBackend, 14),
+            Self::FaultInjected { status, grpc, .. } => (*status, Reason::FaultInjected, *grpc),
+            Self::EndpointsUnknown(_) => (StatusCode::SERVICE_UNAVAILABLE, Reason::EndpointsUnknown, 14),
+            Self::WrongProtocol(_) => (StatusCode::BAD_REQUEST, Reason::WrongProtocol, 3),
+            Self::Loop => (StatusCode::LOOP_DETECTED, Reason::Loop, 13),
+            Self::OverQuota { .. } => (StatusCode::TOO_MANY_REQUESTS, Reason::OverQuota, 8),
+            Self::EgressDenied { .. } => (StatusCode::FORBIDDEN, Reason::EgressDenied, 7),
+            Self::ExternalFailed { .. } => (StatusCode::BAD_GATEWAY, Reason::ExternalFailed, 14),
+            Self::ExternalTimedOut { .. } => (StatusCode::GATEWAY_TIMEOUT, Reason::TimedOut, 4),
+            Self::Overflow { .. } => (StatusCode::SERVICE_UNAVAILABLE, Reason::Overflow, 14),
+            Self::Unreachable { .. } => (StatusCode::SERVICE_UNAVAILABLE, Reason::Unreachable, 14),
+            Self::UpstreamReset { .. } => (StatusCode::BAD_GATEWAY, Reason::BrokenOff, 14),
+            Self::BadResponse { .. } => (StatusCode::BAD_GATEWAY, Reason::BadResponse, 13),
+            Self::TimedOut { .. } => (StatusCode::GATEWAY_TIMEOUT, Reason::TimedOut, 4),
         }
     }
 
-    /// The `x-isthmus-reason` value, also used as a metric label.
-    pub(crate) fn reason_code(&self) -> &'static str {
+    pub(crate) fn reason(&self) -> Reason {
         self.status_codes().1
     }
 
@@ -179,10 +181,10 @@ impl OutboundError {
 
     /// Returns the response headers. For gRPC, they include `text` as the status message.
     pub(crate) fn response_head(&self, is_grpc: bool, text: &str) -> response::Parts {
-        let (status, reason_code, grpc_status) = self.status_codes();
+        let (status, reason, grpc_status) = self.status_codes();
         let mut head = exchange::new_response_head(if is_grpc { StatusCode::OK } else { status });
         let headers = &mut head.headers;
-        headers.insert(REASON, HeaderValue::from_static(reason_code));
+        headers.insert(REASON, reason_value(reason));
         if let Self::OverQuota { after, .. } = self {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(retry_after_seconds(*after)));
         }

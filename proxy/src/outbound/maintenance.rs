@@ -98,7 +98,6 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
                 maintain_pools(&shared, &mut standby, &used);
                 // `openUntil` passes without a new view.
                 egress.close_denied_connections(&shared.views.load());
-                shared.routes.add_unused_time(CLEANUP_INTERVAL);
                 let routed = used.iter().map(|route| route.target.service.clone());
                 shared.demand.refresh_usage(routed.chain(egress.members.take_used_services()));
             }
@@ -152,7 +151,9 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
     let now = shared.health.started.elapsed();
     for route in shared.routes.all_route_handles().iter().map(|slot| slot.load()) {
         let tiers = &route.balancer.tiers;
+        // The degraded endpoints end with their last failure, also on a route that has become idle.
         if route.keeps_retries_in_region
+            && !route.degraded_endpoints.is_empty()
             && let Some(serving) = tiers.iter().find(|tier| tier.diverted.is_none())
         {
             for member in &serving.members {

@@ -12,6 +12,7 @@ pub(crate) mod outlier_detection;
 pub(crate) mod pool;
 pub(crate) mod replay;
 pub(crate) mod request;
+mod response_body;
 pub(crate) mod sampler;
 pub(crate) mod stall;
 pub(crate) mod timeout;

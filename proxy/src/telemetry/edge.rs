@@ -15,7 +15,7 @@ use mesh::{
     model::{Protocol, ServiceName},
     ops::MetricsRegistry,
     rules::telemetry::{IstioMetric, ReporterSide, TelemetrySpec},
-    traffic::{RequestStats, TrafficCallee},
+    traffic::{Reason, RequestStats, TrafficCallee},
 };
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use super::{
     buckets::{FixedHistogram, HistogramUnit},
     outcome::RequestOutcome,
     party::{MetricReporter, UNKNOWN, WorkloadLabels, format_traffic_labels},
-    tally::{self, TrafficReportCounters, TrafficReportKey},
+    tally::{TrafficReportCounters, TrafficReportKey},
     usual::UsualResponses,
     waiting::EDGE_IDS,
 };
@@ -135,7 +135,7 @@ impl EdgeMetrics {
 
     /// Whether a request ended with `reason` only because its client lost interest, as in a type-ahead search.
     pub(super) fn is_early_cancellation(&self, reason: &str, waited: Duration) -> bool {
-        reason == "caller-left" && !self.usual.is_abandoned(waited)
+        reason == Reason::ClientLeft.failure_name() && !self.usual.is_abandoned(waited)
     }
 
     /// Counts a request in the report for the registry. An early cancellation is neither a success nor a failure.
@@ -148,10 +148,9 @@ impl EdgeMetrics {
         }
     }
 
-    /// Counts a TCP connection as a request in the report for the registry, once it is established or has failed with
-    /// this reason code.
-    pub(crate) fn record_connect_result(&self, result: Result<(), &str>, duration: Duration) {
-        let failure = result.err().map(|reason| tally::classify_reason_code(reason, 0));
+    /// Counts a TCP connection as a request in the report for the registry, once it is established or has failed.
+    pub(crate) fn record_connect_result(&self, result: Result<(), Reason>, duration: Duration) {
+        let failure = result.err().map(Reason::failure_name);
         self.record_for_registry(failure, u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 

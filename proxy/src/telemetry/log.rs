@@ -124,7 +124,7 @@ impl AccessLogEntry<'_> {
             "response_code": write_json_value(Some(outcome.code)),
             "grpc_status": write_json_value(outcome.grpc),
             "response_flags": write_plain_string(Some(outcome.flags)),
-            "response_code_details": write_plain_string(Some(request.response.details(request.aborted_by)).filter(|word| !word.is_empty())),
+            "response_code_details": write_plain_string(request.response.details(request.aborted_by)),
             "upstream_transport_failure_reason": write_escaped_string(details.last_error),
             "bytes_received": write_json_value(Some(request.received)),
             "bytes_sent": write_json_value(Some(request.response.bytes)),
@@ -141,6 +141,7 @@ impl AccessLogEntry<'_> {
             "route_name": write_escaped_string(details.rule),
             "personal_data": write_json_value(details.has_personal_data.then_some(true)),
             "tries": write_json_value(Some(details.attempts)),
+            "repeats": write_json_value(Some(details.repeats).filter(|repeats| *repeats > 0)),
         }
         line.extend_from_slice(b"}\n");
     }

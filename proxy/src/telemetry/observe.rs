@@ -5,15 +5,16 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderMap, header::CONTENT_LENGTH, response};
+use http::{header::CONTENT_LENGTH, response};
+use mesh::traffic::{Reason, RequestResult};
 use tokio::time::Instant;
 
-use super::{AbortingPeer, outcome::RequestOutcome};
+use super::{AbortingPeer, outcome::RequestOutcome, waiting::WaitingTable};
 use crate::http::{
     body::{BodyError, BodyFrame, BodyObserver, ObservedBody, ReadBody, ResponseWriter, WriteBody},
     error::ResetCode,
     grpc,
-    headers::{REASON, find_header},
+    headers::read_result,
 };
 
 /// The gRPC status recorded when a response ends without one.
@@ -40,13 +41,15 @@ impl BodyObserver for ByteCounter {
 pub(crate) struct ResponseSummary {
     code: u16,
     grpc: Option<u8>,
-    /// For a proxy-generated response, its reason code and Envoy response flags.
-    reason: Option<(&'static str, &'static str)>,
+    /// Set for a proxy-generated response.
+    reason: Option<Reason>,
     injected: Option<InjectedFault>,
     pub(super) bytes: u64,
     /// The request is known not to be gRPC.
     pub(crate) is_plain_http: bool,
     has_length: bool,
+    /// The client left after the endpoint had been silent in the middle of the response for unusually long.
+    pub(crate) is_body_abandoned: bool,
     /// When the headers arrived, as an origin and an offset. Only the client's proxy knows it.
     pub(crate) headers_at: Option<(Instant, Duration)>,
     pub(super) closed_by: Option<DrillClose>,
@@ -70,12 +73,12 @@ impl ResponseSummary {
     /// Attributes a broken response to a drill. A drain that left a request without any response has still failed it.
     pub(crate) fn mark_closed_by(&mut self, cause: DrillClose) {
         let has_begun = self.code != 0 && self.reason.is_none();
-        let code = match cause {
-            DrillClose::Drained if has_begun => "drained",
-            DrillClose::LinkCut if has_begun || matches!(self.reason, Some(("broken-off", _))) => "link-cut",
+        let reason = match cause {
+            DrillClose::Drained if has_begun => Reason::Drained,
+            DrillClose::LinkCut if has_begun || self.reason == Some(Reason::BrokenOff) => Reason::LinkCut,
             _ => return,
         };
-        (self.reason, self.closed_by) = (Some((code, "UC")), Some(cause));
+        (self.reason, self.closed_by) = (Some(reason), Some(cause));
     }
 
     /// The latency for traffic reports, which for a stream is the time to its headers. `None` if the request does not count.
@@ -83,7 +86,7 @@ impl ResponseSummary {
         let start = self
             .headers_at
             .map(|(origin, at)| (origin + at).saturating_duration_since(began));
-        let may_be_stream = !self.has_length && !is_unary && (101..300).contains(&self.code);
+        let may_be_stream = !self.has_length && !is_unary && !self.is_body_abandoned && (101..300).contains(&self.code);
         match self.closed_by {
             Some(DrillClose::Drained) => None,
             Some(DrillClose::LinkCut) => Some(start.unwrap_or_default()),
@@ -117,27 +120,34 @@ impl ResponseSummary {
         RequestOutcome {
             code: self.code,
             grpc: is_grpc.then(|| self.grpc.unwrap_or(missing)),
-            flags: self.reason.map_or(flags, |(_, flags)| flags),
+            flags: self.reason.map_or(flags, Reason::response_flags),
         }
     }
 
-    /// The reason code if the application did not complete the response, or else an empty string.
-    pub(super) fn reason(&self, aborted_by: Option<AbortingPeer>) -> &'static str {
-        match (self.reason, aborted_by) {
-            (Some((code, _)), _) => code,
-            (None, Some(AbortingPeer::Client)) => "caller-left",
-            (None, Some(AbortingPeer::Upstream)) => "broken-off",
-            (None, None) => "",
-        }
+    /// Why the application did not complete the response, if it did not.
+    pub(super) fn reason(&self, aborted_by: Option<AbortingPeer>) -> Option<Reason> {
+        self.reason.or(aborted_by.map(|peer| match peer {
+            AbortingPeer::Client => Reason::ClientLeft,
+            AbortingPeer::Upstream => Reason::BrokenOff,
+        }))
     }
 
-    /// Like [`Self::reason`], but also names what a drill injected.
-    pub(super) fn details(&self, aborted_by: Option<AbortingPeer>) -> &'static str {
+    /// The code of [`Self::reason`], or what a drill injected.
+    pub(super) fn details(&self, aborted_by: Option<AbortingPeer>) -> Option<&'static str> {
         match (self.reason, self.injected) {
-            (None, Some(InjectedFault::Error)) => "fault-injected",
-            (None, Some(InjectedFault::Delay)) => "delay-injected",
-            _ => self.reason(aborted_by),
+            (None, Some(InjectedFault::Error)) => Some(Reason::FaultInjected.code()),
+            (None, Some(InjectedFault::Delay)) => Some("delay-injected"),
+            _ => self.reason(aborted_by).map(Reason::code),
         }
+    }
+
+    /// The name of the failure in traffic reports, or `None` if the request did not fail.
+    pub(super) fn failure_name(&self, grpc: Option<u8>, aborted_by: Option<AbortingPeer>) -> Option<&'static str> {
+        let reason = self.reason(aborted_by);
+        // Without its body, the response is of no use.
+        let is_incomplete = self.is_body_abandoned && reason == Some(Reason::ClientLeft);
+        let status = if is_incomplete { 0 } else { self.code };
+        RequestResult { status, grpc, reason }.failure_name()
     }
 
     /// Whether the status is 2xx.
@@ -145,54 +155,36 @@ impl ResponseSummary {
         self.code / 100 == 2
     }
 
-    fn record_grpc_status(&mut self, headers: &HeaderMap) {
-        self.grpc = grpc::parse_grpc_status(headers).or(self.grpc);
+    /// Whether the response is one of unknown length that is not gRPC.
+    pub(super) fn is_unsized_http(&self) -> bool {
+        self.is_plain_http && !self.has_length
     }
 }
-
-/// Maps `x-isthmus-reason` codes to the Envoy response flags that operators search for.
-pub(super) const RESPONSE_FLAGS: [(&str, &str); 29] = [
-    ("unreachable", "UH"),
-    ("over-capacity", "UO"),
-    ("overflow", "UO"),
-    ("outside", "UF"),
-    ("application-down", "UF"),
-    ("broken-off", "UC"),
-    ("application-broke-off", "UC"),
-    ("application-closing", "UC"),
-    ("bad-response", "UPE"),
-    ("timed-out", "UT"),
-    ("unknown-service", "NR"),
-    ("no-rule", "NR"),
-    ("egress-denied", "NR"),
-    ("endpoints-unknown", "NC"),
-    ("no-backend", "NC"),
-    ("fault-injected", "FI"),
-    ("over-quota", "RL"),
-    ("over-limit", "RL"),
-    ("refused-by-provider", "UAEX"),
-    ("provider-down", "UAEX"),
-    ("bad-request", "DPE"),
-    ("wrong-protocol", "DPE"),
-    ("no-upgrade", "DPE"),
-    ("loop", "DPE"),
-    ("access-denied", "-"),
-    ("bad-token", "-"),
-    ("not-served", "-"),
-    ("not-allowed", "-"),
-    ("not-exported", "-"),
-];
 
 /// Wraps a `ResponseWriter` and records a `ResponseSummary`.
 pub(crate) struct ObservedResponder<'a, R> {
     respond: &'a mut R,
     pub(crate) summary: ResponseSummary,
+    /// At a sidecar's outbound side, where failures are noted before the application can react to them.
+    pub(super) failures: Option<&'a WaitingTable>,
 }
 
 impl<'a, R: ResponseWriter> ObservedResponder<'a, R> {
     pub(crate) fn new(respond: &'a mut R) -> Self {
         let summary = ResponseSummary::default();
-        Self { respond, summary }
+        Self {
+            respond,
+            summary,
+            failures: None,
+        }
+    }
+
+    fn note_failure(&self) {
+        if let Some(table) = self.failures
+            && self.summary.failure_name(self.summary.grpc, None).is_some()
+        {
+            table.record_failure();
+        }
     }
 
     pub(crate) fn inner_mut(&mut self) -> &mut R {
@@ -206,16 +198,10 @@ impl<R: ResponseWriter> ResponseWriter for ObservedResponder<'_, R> {
     }
 
     fn send_head(&mut self, head: response::Parts, end_of_stream: bool) -> Result<(), BodyError> {
-        self.summary.code = head.status.as_u16();
-        self.summary.reason = find_header(&head.headers, &REASON).map(|reason| {
-            let known = RESPONSE_FLAGS.iter().find(|(code, _)| reason == code);
-            known.copied().unwrap_or(("refused", "-"))
-        });
-        if self.summary.is_plain_http {
-            self.summary.has_length = head.headers.contains_key(CONTENT_LENGTH);
-        } else {
-            self.summary.record_grpc_status(&head.headers);
-        }
+        let result = read_result(&head, !self.summary.is_plain_http);
+        (self.summary.code, self.summary.grpc, self.summary.reason) = (result.status, result.grpc, result.reason);
+        self.summary.has_length = self.summary.is_plain_http && head.headers.contains_key(CONTENT_LENGTH);
+        self.note_failure();
         let sent = self.respond.send_head(head, end_of_stream);
         if sent.is_err() {
             // The client left before the response.
@@ -248,7 +234,8 @@ impl<R: ResponseWriter> WriteBody for ObservedResponder<'_, R> {
 
     fn write_frame(&mut self, frame: BodyFrame, last: bool) -> Result<(), BodyError> {
         if let BodyFrame::Trailers(trailers) = &frame {
-            self.summary.record_grpc_status(trailers);
+            self.summary.grpc = grpc::parse_grpc_status(trailers).or(self.summary.grpc);
+            self.note_failure();
         }
         self.summary.bytes += frame.data_len() as u64;
         self.respond.write_frame(frame, last)
@@ -266,16 +253,15 @@ impl<R: ResponseWriter> WriteBody for ObservedResponder<'_, R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::tally::classify_failure;
 
     #[test]
     fn injected_fault_is_logged_but_counts_as_the_applications_response() {
         let mut summary = ResponseSummary::default();
         let describe = |it: &ResponseSummary| (it.outcome(false, None).flags, it.details(None), it.reason(None));
         summary.mark_injected_delay();
-        assert_eq!(describe(&summary), ("DI", "delay-injected", ""));
+        assert_eq!(describe(&summary), ("DI", Some("delay-injected"), None));
         summary.mark_injected_error();
-        assert_eq!(describe(&summary), ("FI", "fault-injected", ""));
+        assert_eq!(describe(&summary), ("FI", Some("fault-injected"), None));
     }
 
     #[test]
@@ -302,13 +288,13 @@ mod tests {
         let close = |cause| {
             let (mut summary, aborted_by) = (stream, Some(AbortingPeer::Upstream));
             summary.mark_closed_by(cause);
-            let failure = classify_failure(summary.outcome(false, aborted_by), summary.reason(aborted_by));
+            let failure = summary.failure_name(None, aborted_by);
             (summary.details(aborted_by), failure, summary.latency(began, age, false))
         };
-        assert_eq!(close(DrillClose::Drained), ("drained", None, None));
+        assert_eq!(close(DrillClose::Drained), (Some("drained"), None, None));
         assert_eq!(
             close(DrillClose::LinkCut),
-            ("link-cut", Some("unreachable"), Some(start))
+            (Some("link-cut"), Some("unreachable"), Some(start))
         );
     }
 }

@@ -10,8 +10,6 @@ use mesh::traffic::{
     BUCKET_COUNT, LatencyHistogram, REASONS_MAX, RequestStats, TrafficCallee, TrafficCaller, bucket_index,
 };
 
-use super::outcome::RequestOutcome;
-
 /// The failure reasons, each counted separately for every client-destination pair.
 const FAILURE_REASONS: [&str; 26] = [
     "unreachable",
@@ -42,63 +40,6 @@ const FAILURE_REASONS: [&str; 26] = [
     "other",
 ];
 const _: () = assert!(FAILURE_REASONS.len() < REASONS_MAX);
-
-/// Why a request counts as failed, or `None` if it does not. `reason` is the `x-isthmus-reason` code, which only a proxy
-/// can set, or says who aborted the request. An application's own 4xx responses are not failures.
-pub(super) fn classify_failure(outcome: RequestOutcome, reason: &str) -> Option<&'static str> {
-    let RequestOutcome { code, grpc, flags } = outcome;
-    let grpc_failure = match grpc {
-        Some(2) => Some("grpc-unknown"),
-        Some(4) => Some("grpc-deadline-exceeded"),
-        Some(12) => Some("grpc-unimplemented"),
-        Some(13) => Some("grpc-internal"),
-        Some(14) => Some("grpc-unavailable"),
-        Some(15) => Some("grpc-data-loss"),
-        _ => None,
-    };
-    // A response that was cut off (`UC`) may have a success status.
-    let is_failed = code == 0 || code >= 500 || flags == "UC" || grpc_failure.is_some();
-    if reason.is_empty() {
-        return is_failed.then(|| match code {
-            0 => "no-answer",
-            500 => "500",
-            502 => "502",
-            503 => "503",
-            504 => "504",
-            501 | 505.. => "5xx",
-            _ => grpc_failure.unwrap_or("other"),
-        });
-    }
-    if reason == "drained" {
-        return None;
-    }
-    let word = classify_reason_code(reason, code);
-    // An authorization provider may redirect to a login page, which is no failure.
-    let is_rejected = matches!(word, "denied" | "over-quota" | "over-limit") && (code >= 400 || grpc.is_some());
-    (is_failed || is_rejected).then_some(word)
-}
-
-/// Maps a reason code to a failure reason. The status decides for a code that a later release has added.
-pub(super) fn classify_reason_code(reason: &str, code: u16) -> &'static str {
-    match (reason, code) {
-        ("access-denied" | "bad-token" | "refused-by-provider" | "provider-down", _) => "denied",
-        ("egress-denied" | "not-allowed" | "not-exported", _) => "denied",
-        ("over-quota", _) => "over-quota",
-        ("over-limit", _) => "over-limit",
-        ("over-capacity" | "overflow", _) => "over-capacity",
-        ("application-down" | "application-closing" | "outside", _) => "application-down",
-        ("broken-off" | "application-broke-off" | "bad-response", _) => "broken-off",
-        ("timed-out", _) => "timed-out",
-        ("unknown-service" | "no-rule", _) => "unknown-service",
-        ("no-backend" | "endpoints-unknown", _) => "no-backend",
-        ("fault-injected", _) => "fault-injected",
-        ("bad-request" | "wrong-protocol" | "no-upgrade" | "loop", _) => "bad-request",
-        ("caller-left", _) => "caller-left",
-        (_, 401 | 403) => "denied",
-        (_, 429) => "over-limit",
-        _ => "unreachable",
-    }
-}
 
 /// Identifies reported traffic: the destination, and the client if it is not this proxy's workload.
 pub(super) type TrafficReportKey = (TrafficCallee, Option<TrafficCaller>);
@@ -182,14 +123,13 @@ impl TrafficReportCounters {
 
 #[cfg(test)]
 mod tests {
-    use mesh::traffic::FailureClass;
+    use mesh::traffic::{FailureClass, Reason, RequestResult};
 
     use super::*;
-    use crate::telemetry::observe::RESPONSE_FLAGS;
 
     #[test]
     fn server_errors_and_the_meshs_own_rejections_count_as_failures() {
-        for (code, grpc, flags, reason, expected) in [
+        for (status, grpc, flags, reason, expected) in [
             (200, None, "-", "", None),
             (403, None, "-", "", None),
             (429, None, "-", "", None),
@@ -214,8 +154,10 @@ mod tests {
             (200, Some(13), "-", "", Some("grpc-internal")),
             (200, Some(14), "UH", "unreachable", Some("unreachable")),
         ] {
-            let found = classify_failure(RequestOutcome { code, grpc, flags }, reason);
-            assert_eq!(found, expected, "{code} {grpc:?} {reason}");
+            let reason = (!reason.is_empty()).then(|| Reason::from_code(reason.as_bytes()));
+            let found = RequestResult { status, grpc, reason }.failure_name();
+            assert_eq!(found, expected, "{status} {grpc:?} {reason:?}");
+            assert_eq!(reason.map_or("-", Reason::response_flags), flags);
             assert!(
                 found.is_none_or(|reason| FAILURE_REASONS.contains(&reason)),
                 "{found:?} has no counter"
@@ -225,8 +167,10 @@ mod tests {
 
     #[test]
     fn every_reason_code_has_a_counter_and_the_right_class() {
-        for (reason, _) in RESPONSE_FLAGS.into_iter().chain([("refused", "-")]) {
-            let expected = match reason {
+        for reason in Reason::all().filter(|reason| *reason != Reason::Drained) {
+            assert_eq!(Reason::from_code(reason.code().as_bytes()), reason);
+            let expected = match reason.code() {
+                "caller-left" => FailureClass::Abandoned,
                 "access-denied"
                 | "bad-token"
                 | "refused-by-provider"
@@ -239,8 +183,8 @@ mod tests {
                 "broken-off" | "application-broke-off" | "bad-response" | "fault-injected" => FailureClass::Error,
                 _ => FailureClass::Unavailable,
             };
-            let word = classify_reason_code(reason, 503);
-            assert_eq!(FailureClass::from_reason(word), expected, "{reason}");
+            let word = reason.failure_name();
+            assert_eq!(FailureClass::from_reason(word), expected, "{reason:?}");
             assert!(FAILURE_REASONS.contains(&word), "{word} has no counter");
         }
     }

@@ -16,7 +16,10 @@ use mesh::{
     quota::GcraLimiter,
     runtime::{ExitPolicy, TaskSupervisor, clock},
     subscribe::TapChannel,
-    traffic::sight::{self, sanitize_to_string},
+    traffic::{
+        Reason,
+        sight::{self, sanitize_to_string},
+    },
 };
 use proto::registry::v1 as pb;
 use tokio::{
@@ -152,7 +155,11 @@ impl TapRecorder {
             path: sanitize_to_string(request.head.uri.path()),
             status: outcome.code.into(),
             grpc_status: outcome.grpc.map(Into::into),
-            reason: request.response.reason(request.aborted_by).to_owned(),
+            reason: request
+                .response
+                .reason(request.aborted_by)
+                .map_or("", Reason::code)
+                .to_owned(),
             fault: sanitized(details.last_error),
             endpoint: upstream.map(|endpoint| endpoint.id.to_string()).unwrap_or_default(),
             region: upstream.map_or_else(String::new, |endpoint| endpoint.locality.region.to_string()),

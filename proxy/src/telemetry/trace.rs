@@ -259,6 +259,9 @@ impl RequestTrace {
             attributes.add_string("rpc.system.name", "grpc");
             attributes.add_int("rpc.grpc.status_code", status.into());
         }
+        if details.repeats > 0 {
+            attributes.add_int("isthmus.repeats", details.repeats as i64);
+        }
         if outcome.flags != "-" {
             attributes.add_string("isthmus.response_flags", outcome.flags);
         }

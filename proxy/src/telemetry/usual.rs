@@ -1,4 +1,4 @@
-//! What is usual for the responses of one service: which gRPC methods complete promptly, and how long a client has to
+//! What is usual for the responses of one service: which kinds of requests complete promptly, and how long a client has to
 //! wait before its cancellation is a failure. Requests use only atomics.
 
 use std::{
@@ -6,22 +6,25 @@ use std::{
     time::Duration,
 };
 
-use mesh::traffic::{ABANDONED_MIN, LatencyHistory, RequestStats};
+use mesh::{
+    route::outcome::RequestKind,
+    traffic::{ABANDONED_MIN, LatencyHistory, RequestStats},
+};
 use parking_lot::Mutex;
 
-const METHOD_SLOTS: usize = 64;
-/// A method may be in this many slots. If all are taken, it replaces the one that expires first.
-const METHOD_PROBES: usize = 8;
+const KIND_SLOTS: usize = 64;
+/// A kind may be in this many slots. If all are taken, it replaces the one that expires first.
+const KIND_PROBES: usize = 8;
 /// A call that takes longer may be a stream.
 const PROMPT_MAX: Duration = Duration::from_millis(1_500);
-const METHOD_RETENTION: Duration = Duration::from_secs(600);
+const KIND_RETENTION: Duration = Duration::from_secs(600);
 const EXPIRY_MASK: u64 = u32::MAX as u64;
 
 /// Shared by all outbound edges of a service, or by all inbound ones.
 #[derive(Debug)]
 pub(super) struct UsualResponses {
-    /// Each slot holds the hash of a path in its upper half, and the second at which it expires in its lower half.
-    prompt_methods: [AtomicU64; METHOD_SLOTS],
+    /// Each slot holds the hash of a kind in its upper half, and the second at which it expires in its lower half.
+    prompt_kinds: [AtomicU64; KIND_SLOTS],
     /// Locked only by reports.
     latencies: Mutex<LatencyHistory>,
     abandoned_after_ms: AtomicU64,
@@ -31,7 +34,7 @@ pub(super) struct UsualResponses {
 impl Default for UsualResponses {
     fn default() -> Self {
         Self {
-            prompt_methods: std::array::from_fn(|_| AtomicU64::new(0)),
+            prompt_kinds: std::array::from_fn(|_| AtomicU64::new(0)),
             latencies: Mutex::default(),
             abandoned_after_ms: AtomicU64::new(ABANDONED_MIN.as_millis() as u64),
             overdue_after_ms: AtomicU64::new(u64::MAX),
@@ -39,27 +42,21 @@ impl Default for UsualResponses {
     }
 }
 
-/// FNV-1a, in the upper half.
-fn hash_path(path: &str) -> u64 {
-    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    u64::from(path.bytes().fold(0x811c_9dc5, step)) << 32
-}
-
 impl UsualResponses {
-    /// The slots in which a method may be, with their values.
+    /// The slots in which a kind may be, with their values.
     fn probe(&self, hash: u64) -> impl Iterator<Item = (&AtomicU64, u64)> {
         let first = (hash >> 48) as usize;
-        let slots = (first..first + METHOD_PROBES).map(|at| &self.prompt_methods[at % METHOD_SLOTS]);
+        let slots = (first..first + KIND_PROBES).map(|at| &self.prompt_kinds[at % KIND_SLOTS]);
         slots.map(|slot| (slot, slot.load(Ordering::Relaxed)))
     }
 
-    /// Records a gRPC call that succeeded. If two threads take the same slot, a later call repairs the loss.
-    pub(super) fn record_grpc_success(&self, path: &str, began: Duration, duration: Duration) {
+    /// Records a complete response of unknown length. If two threads take the same slot, a later call repairs the loss.
+    pub(super) fn record_success(&self, kind: RequestKind, began: Duration, duration: Duration) {
         if duration > PROMPT_MAX {
             return;
         }
-        let hash = hash_path(path);
-        let entry = hash | ((began + METHOD_RETENTION).as_secs() & EXPIRY_MASK);
+        let hash = kind.to_bits() & !EXPIRY_MASK;
+        let entry = hash | ((began + KIND_RETENTION).as_secs() & EXPIRY_MASK);
         let known = self.probe(hash).find(|(_, value)| value & !EXPIRY_MASK == hash);
         let chosen = known.or_else(|| self.probe(hash).min_by_key(|(_, value)| value & EXPIRY_MASK));
         if let Some((slot, _)) = chosen.filter(|(_, value)| *value != entry) {
@@ -67,9 +64,9 @@ impl UsualResponses {
         }
     }
 
-    /// Whether a call of this gRPC method has recently completed promptly.
-    pub(super) fn is_prompt_method(&self, path: &str, now: Duration) -> bool {
-        let hash = hash_path(path);
+    /// Whether a request of this kind has recently completed promptly.
+    pub(super) fn is_prompt(&self, kind: RequestKind, now: Duration) -> bool {
+        let hash = kind.to_bits() & !EXPIRY_MASK;
         self.probe(hash)
             .any(|(_, value)| value & !EXPIRY_MASK == hash && value & EXPIRY_MASK > now.as_secs())
     }
@@ -101,14 +98,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn method_is_prompt_for_a_while_after_a_fast_success() {
+    fn kind_is_prompt_for_a_while_after_a_fast_success() {
         let (usual, now) = (UsualResponses::default(), Duration::ZERO);
-        usual.record_grpc_success("/pay.Pay/Watch", now, PROMPT_MAX * 2);
-        assert!(!usual.is_prompt_method("/pay.Pay/Watch", now));
-        for path in (0..1_000).map(|at| format!("/pay.Pay/Get{at}")) {
-            usual.record_grpc_success(&path, now, PROMPT_MAX);
-            assert!(usual.is_prompt_method(&path, now), "{path}");
+        let kind = |path: &str| RequestKind::new("POST", path);
+        usual.record_success(kind("/pay.Pay/Watch"), now, PROMPT_MAX * 2);
+        assert!(!usual.is_prompt(kind("/pay.Pay/Watch"), now));
+        for path in (1..=300).map(|at| format!("/pay.Pay/{}", "x".repeat(at))) {
+            usual.record_success(kind(&path), now, PROMPT_MAX);
+            assert!(usual.is_prompt(kind(&path), now), "{path}");
         }
-        assert!(!usual.is_prompt_method("/pay.Pay/Get999", METHOD_RETENTION));
+        assert!(!usual.is_prompt(kind(&format!("/pay.Pay/{}", "x".repeat(300))), KIND_RETENTION));
     }
 }

@@ -1,4 +1,4 @@
-//! Tracks the outbound requests that have no response headers yet. Each holds one atomic slot with its start and its
+//! Tracks the outbound requests that wait for their response or its body. Each holds one atomic slot with its start and its
 //! destination, which costs one compare-and-swap and plain stores. Reports and scrapes scan the slots.
 
 use std::{
@@ -31,8 +31,8 @@ const START_MASK: u64 = (1 << 40) - 1;
 const IN_USE: u64 = 1 << 40;
 /// The proxy is waiting for more of the request body, so the delay is the client's.
 const AWAITS_CLIENT: u64 = 1 << 41;
-/// A gRPC call without a deadline, of a method that is not known to complete promptly. A server stream sends its
-/// headers with its first message, and until then looks like a unary call that hangs.
+/// A gRPC call without a deadline, or a response of unknown length, whose kind is not known to complete promptly. A
+/// server stream sends its headers with its first message, and until then looks like a unary call that hangs.
 const MAY_BE_STREAM: u64 = 1 << 42;
 const EDGE_SHIFT: u32 = 43;
 /// Edge IDs wrap around at this value.
@@ -47,6 +47,8 @@ type SlotLevels = [OnceLock<Box<[AtomicU64]>>; LEVEL_SLOTS.len()];
 pub(super) struct WaitingTable {
     origin: Instant,
     shards: [SlotLevels; SHARDS],
+    /// When a request last failed, in microseconds.
+    failed_at: AtomicU64,
 }
 
 impl WaitingTable {
@@ -54,6 +56,7 @@ impl WaitingTable {
         Self {
             origin: clock::now(),
             shards: Default::default(),
+            failed_at: AtomicU64::new(0),
         }
     }
 
@@ -79,13 +82,28 @@ impl WaitingTable {
         let start_ms = start.as_millis() as u64 & START_MASK;
         let may_be_stream = call.is_grpc
             && !call.head.headers.contains_key("grpc-timeout")
-            && !edge.usual.is_prompt_method(call.head.uri.path(), start);
+            && !edge.usual.is_prompt(call.kind(), start);
         let flags = if may_be_stream { IN_USE | MAY_BE_STREAM } else { IN_USE };
         WaitingGuard {
             slot: self.claim_slot(worker, start_ms | flags | (u64::from(edge.id) << EDGE_SHIFT)),
+            origin: Some(self.origin),
             is_finished: AtomicBool::new(false),
+            is_body_abandoned: AtomicBool::new(false),
             is_upgrade: call.upgrade.is_some(),
         }
+    }
+
+    pub(super) fn record_failure(&self) {
+        self.failed_at.store(self.now().as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Whether a request has failed since `then`, or one that began since then is still waiting.
+    pub(super) fn has_trouble_since(&self, then: Instant) -> bool {
+        let (then, now) = (self.time_of(then), self.now());
+        // The slots have whole milliseconds.
+        let age_max = now.saturating_sub(then) + Duration::from_millis(1);
+        Duration::from_micros(self.failed_at.load(Ordering::Relaxed)) > then
+            || age_max > AGE_MIN && self.scan(now).any(|(_, age)| age <= age_max)
     }
 
     fn claim_slot(&self, worker: usize, value: u64) -> Option<&AtomicU64> {
@@ -121,8 +139,10 @@ impl WaitingTable {
 pub(crate) struct WaitingGuard<'a> {
     /// Only this guard writes to the slot while it holds it.
     slot: Option<&'a AtomicU64>,
+    origin: Option<Instant>,
     /// Atomic only so that the request's future can share the guard with its body.
     is_finished: AtomicBool,
+    is_body_abandoned: AtomicBool,
     /// The client of an upgrade sends nothing until it has the response.
     is_upgrade: bool,
 }
@@ -134,13 +154,53 @@ impl WaitingGuard<'_> {
             let may_be_stream = value & MAY_BE_STREAM != 0
                 && !edge
                     .usual
-                    .is_prompt_method(call.head.uri.path(), Duration::from_millis(value & START_MASK));
+                    .is_prompt(call.kind(), Duration::from_millis(value & START_MASK));
             let flags = if may_be_stream { IN_USE | MAY_BE_STREAM } else { IN_USE };
             (value & START_MASK) | flags | (u64::from(edge.id) << EDGE_SHIFT)
         });
     }
 
-    /// Ends the wait, because the response headers have arrived.
+    /// Pauses the wait, because the response headers have arrived.
+    pub(crate) fn begin_body(&self, has_length: bool) {
+        self.update(|value| {
+            value & !MAY_BE_STREAM
+                | if has_length {
+                    AWAITS_CLIENT
+                } else {
+                    AWAITS_CLIENT | MAY_BE_STREAM
+                }
+        });
+    }
+
+    /// Starts a wait for the next part of the response. A stream may pause for any time, so a body of unknown length
+    /// counts only if its kind usually ends promptly.
+    pub(crate) fn await_body(&self, edge: &EdgeMetrics, call: &ProxyRequest, now: Instant) {
+        let start = self
+            .origin
+            .map(|origin| now.saturating_duration_since(origin))
+            .unwrap_or_default();
+        self.update(|value| value & !START_MASK | start.as_millis() as u64 & START_MASK);
+        self.set_edge(edge, call);
+    }
+
+    /// Ends the wait for a part of the response.
+    pub(crate) fn pause(&self) {
+        self.update(|value| value | AWAITS_CLIENT);
+    }
+
+    /// Records that the client has left after it had waited this long for the next part of the response.
+    pub(crate) fn record_abandoned_body(&self, edge: &EdgeMetrics, waited: Duration) {
+        self.update(|value| {
+            let is_abandoned = value & MAY_BE_STREAM == 0 && edge.usual.is_abandoned(waited);
+            self.is_body_abandoned.store(is_abandoned, Ordering::Relaxed);
+            value
+        });
+    }
+
+    pub(crate) fn is_body_abandoned(&self) -> bool {
+        self.is_body_abandoned.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn finish(&self) {
         self.update(|_| 0);
         self.is_finished.store(true, Ordering::Relaxed);
@@ -269,7 +329,7 @@ mod tests {
         let (known, unknown) = (build_edge(1), build_edge(2));
         known
             .usual
-            .record_grpc_success(call.head.uri.path(), table.now(), Duration::from_millis(5));
+            .record_success(call.kind(), table.now(), Duration::from_millis(5));
         let guards = [&known, &unknown].map(|edge| table.begin(0, clock::now(), &call, edge));
         let hour = Duration::from_secs(3_600);
         assert_eq!(Vec::from_iter(table.scan(hour)), [(1, hour)]);

@@ -65,6 +65,12 @@ pub(super) fn spawn_background_tasks(
     tasks.spawn("quotas", StopProcess, quotas);
     let pending = ready.hold("a leader, a vote and the region's catalogue");
     let first_read = wait_until_serving(node()).map(move |()| drop(pending));
+    let sharing = node();
+    spawn(
+        "outcomes",
+        StopProcess,
+        async move { sharing.replica.broadcast_outcomes().await }.boxed(),
+    );
     spawn("first-read", Ignore, first_read.boxed());
     spawn("visits", StopProcess, peer_traffic::send_peer_reports(node()).boxed());
     let listening = peer_messages::handle_peer_messages(node(), words);

@@ -2,6 +2,7 @@
 //! this node, and a stream whose lease was taken over gets an error. Leases are expired in `expire`, never here.
 
 mod detach;
+mod failover;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -107,6 +108,7 @@ impl AgentStreams {
             nodes: Vec::new(),
             taps: None,
             pod: None,
+            access: failover::AccessCache::default(),
         };
         let stream = session.run(inbound, permit);
         self.parts.tasks.spawn("agent", ExitPolicy::Ignore, stream);
@@ -193,6 +195,7 @@ struct AgentSession {
     taps: Option<watch::Receiver<pb::Taps>>,
     /// `None` unless the proxy has named its pod.
     pod: Option<PodReporter>,
+    access: failover::AccessCache,
 }
 
 impl AgentSession {
@@ -315,6 +318,7 @@ impl AgentSession {
                 Ok(agent_reply::Kind::Heartbeat(pb::Heartbeat {
                     nodes: self.changed_node_addresses(),
                     diverted: self.exchange_diversions(&heartbeat),
+                    outcomes: self.exchange_outcomes(&heartbeat),
                     ..self.record_usage(heartbeat)
                 }))
             }
@@ -456,18 +460,6 @@ impl AgentSession {
         let (traffic, ttl) = (&self.agents.parts.traffic, self.agents.parts.config.lease.ttl);
         traffic.record_conditions(&heartbeat.ejected, ttl);
         replica.quota_coordinator().handle_heartbeat(&state, id, heartbeat)
-    }
-
-    /// Records a proxy's diversions, and returns those of its suspected endpoints that others have diverted.
-    fn exchange_diversions(&self, heartbeat: &pb::Heartbeat) -> Vec<String> {
-        let parts = &self.agents.parts;
-        let renewed = parts.replica.diversions().record(&heartbeat.diverted);
-        if !renewed.is_empty() {
-            let node = Arc::clone(parts);
-            let broadcast = async move { node.replica.broadcast_diversions(&renewed).await };
-            parts.tasks.spawn("diversions", ExitPolicy::Ignore, broadcast);
-        }
-        parts.replica.diversions().filter_diverted(&heartbeat.suspected)
     }
 
     fn require_lease(&self) -> ApiResult<&LeaseEpoch> {

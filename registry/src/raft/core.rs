@@ -28,7 +28,10 @@ use super::{
     propose::{PendingProposal, ProposalFailure, ProposalReceiver, ProposeError, RequestOrigin},
     type_config::{Membership, Raft, RaftMetrics},
 };
-use crate::{catalog::CatalogCommand, diversions::DiversionTable, ejections::EjectionTable, quota::QuotaCoordinator};
+use crate::{
+    catalog::CatalogCommand, diversions::DiversionTable, ejections::EjectionTable, outcomes::OutcomeTable,
+    quota::QuotaCoordinator,
+};
 
 /// State shared by all tasks of one Raft replica.
 pub(crate) struct ReplicaCore {
@@ -59,6 +62,7 @@ pub(crate) struct ReplicaCore {
     pub(crate) ejected: EjectionTable,
     /// Diversions reported by the proxies of all nodes.
     pub(crate) diverted: DiversionTable,
+    pub(crate) outcomes: OutcomeTable,
 }
 
 /// The current leader, as far as this node knows.

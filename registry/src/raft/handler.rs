@@ -141,6 +141,10 @@ impl ReplicaCore {
                 NodeResponse::Charged(self.quotas.charge(&self.applied.load().state, reports))
             }
             NodeRequest::Ejected => NodeResponse::Ejected(self.ejected.list()),
+            NodeRequest::Outcomes(reports) => {
+                self.outcomes.record_forwarded(&reports);
+                NodeResponse::Recorded
+            }
             NodeRequest::Diverted(ids) => {
                 self.diverted.record(&ids);
                 NodeResponse::Recorded

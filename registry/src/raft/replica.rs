@@ -46,6 +46,7 @@ use crate::{
     catalog::{CatalogCommand, CatalogPublisher, CatalogState},
     diversions::DiversionTable,
     ejections::EjectionTable,
+    outcomes::OutcomeTable,
     quota::QuotaCoordinator,
 };
 
@@ -118,6 +119,7 @@ impl RaftReplica {
             quotas: QuotaCoordinator::new(metrics),
             ejected: EjectionTable::default(),
             diverted: DiversionTable::default(),
+            outcomes: OutcomeTable::default(),
         });
         let stop = || tasks.shutdown().clone();
         let batcher = ProposalBatcher::new(Arc::clone(&core), proposal_queue, metrics);

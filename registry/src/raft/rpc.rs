@@ -8,7 +8,7 @@ use super::{
     core::LeaderState,
     wire::{NodeRequestRef, NodeResponse},
 };
-use crate::{diversions::DiversionTable, ejections::EjectionTable, quota::QuotaCoordinator};
+use crate::{diversions::DiversionTable, ejections::EjectionTable, outcomes::OutcomeTable, quota::QuotaCoordinator};
 
 impl RaftReplica {
     #[must_use]
@@ -24,6 +24,11 @@ impl RaftReplica {
     /// The endpoints that the proxies of this region have moved their traffic away from.
     pub(crate) fn diversions(&self) -> &DiversionTable {
         &self.core.diverted
+    }
+
+    /// The outcomes that the proxies of this region pool.
+    pub(crate) fn outcomes(&self) -> &OutcomeTable {
+        &self.core.outcomes
     }
 
     /// The current leader, as far as this node knows.

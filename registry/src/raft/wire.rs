@@ -13,6 +13,7 @@ use super::{
 use crate::{
     catalog::CatalogCommand,
     ejections::ProxyEjections,
+    outcomes::ForwardedOutcomes,
     quota::coordinator::{QuotaGrant, QuotaUsageReport},
     tags::tags,
 };
@@ -56,6 +57,8 @@ pub(crate) enum NodeRequest {
     Ejected,
     /// The endpoints that the sender's proxies have moved their traffic away from.
     Diverted(Vec<String>),
+    /// The outcomes that the sender's proxies have reported.
+    Outcomes(Vec<ForwardedOutcomes>),
 }
 
 /// Borrowed form of [`NodeRequest`], with the same encoding.
@@ -71,6 +74,7 @@ pub(crate) enum NodeRequestRef<'a> {
     Charge(&'a [QuotaUsageReport]),
     Ejected,
     Diverted(&'a [String]),
+    Outcomes(&'a [ForwardedOutcomes]),
 }
 
 #[derive(Debug)]
@@ -107,6 +111,7 @@ tags!(NodeRequest {
     4 => Charge(reports),
     5 => Ejected,
     6 => Diverted(ids),
+    7 => Outcomes(reports),
 });
 
 tags!(NodeResponse {
@@ -148,6 +153,7 @@ mod tests {
             (NodeRequestRef::Level, NodeRequest::Level),
             (NodeRequestRef::Ejected, NodeRequest::Ejected),
             (NodeRequestRef::Diverted(&[]), NodeRequest::Diverted(Vec::new())),
+            (NodeRequestRef::Outcomes(&[]), NodeRequest::Outcomes(Vec::new())),
         ] {
             assert_eq!(
                 encode_with_version("ask", &borrowed).expect("encodes"),

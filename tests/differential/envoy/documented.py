@@ -52,7 +52,7 @@ def _is_error_response(comparison: Comparison, mismatch: Mismatch) -> bool:
 
 
 def _is_proxy_header(comparison: Comparison, mismatch: Mismatch) -> bool:
-    is_added = mismatch.name == "grpc-timeout" or str(mismatch) == "mirrored header x-forwarded-for"
+    is_added = str(mismatch) == "mirrored header x-forwarded-for"
     return is_added and mismatch.isthmus is None and not comparison.request.header_values(mismatch.name)
 
 

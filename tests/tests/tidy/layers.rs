@@ -20,7 +20,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "registry/src",
-        "codec tags metrics authz diversions ejections catalog direct authority legacy quota registration raft watch config \
+        "codec tags metrics authz diversions outcomes ejections catalog direct authority legacy quota registration raft watch config \
          federation error fuzz pod_directory machine observe context lookup tenant_scope cluster_rpc ingest node health what_if drill_monitor drill monitor rollout api app",
     ),
     (

@@ -36,6 +36,8 @@ const LIMIT_RETENTION: Duration = Duration::from_secs(60);
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// However many requests clients have abandoned, they count against the limit for at most this long.
 const BACKLOG_TIME_MAX: Duration = Duration::from_secs(10);
+/// Before there is a limit, other regions may cause a queue of this many seconds, or of one usual latency.
+const GUEST_DELAY: f64 = 0.2;
 /// Throughput raises the learned capacity only if it lasts this long, because single windows vary too much.
 const SUSTAINED_TIME: Duration = Duration::from_secs(5);
 
@@ -162,6 +164,7 @@ pub struct AdaptiveLimit {
 impl AdaptiveLimit {
     /// Returns how many requests may be in flight, or `None` for any number.
     pub fn current(&mut self, in_flight: u32, now: Duration) -> Option<u32> {
+        let stall_time = self.active.map(|_| self.stall_time())?;
         let active = self.active.as_mut()?;
         if in_flight == 0 {
             self.last_response = now;
@@ -170,14 +173,29 @@ impl AdaptiveLimit {
         if in_flight + backlog >= active.requests * 3 / 4 {
             active.reached_at = now;
         }
-        let usual = self.baseline.map_or(0.0, |baseline| baseline.mean_latency);
-        let due = self.last_response.max(active.backlog_until);
-        let is_stalled = now > due + STALL_TIME_MIN.max(Duration::from_secs_f64(usual * 10.0));
+        let is_stalled = now > self.last_response.max(active.backlog_until) + stall_time;
         if is_stalled || now > active.reached_at + LIMIT_RETENTION {
             self.active = None;
         }
         // One request always passes. Its response ends the backlog if the application cancels abandoned requests.
         self.active.map(|active| active.requests.saturating_sub(backlog).max(1))
+    }
+
+    /// How many requests may be in flight for one from another region to be admitted, while there is no limit. It grows
+    /// with the throughput, so a failover causes only a short queue even before that has shown the capacity.
+    pub(super) fn guest_limit(&self, now: Duration) -> u32 {
+        // An application that hangs must not look full.
+        let Some(baseline) = self.baseline.filter(|_| now <= self.last_response + self.stall_time()) else {
+            return u32::MAX;
+        };
+        let latency = baseline.mean_latency + baseline.mean_latency.max(GUEST_DELAY);
+        round_up(baseline.throughput * latency) + 4
+    }
+
+    /// How long a working application may go without a response.
+    fn stall_time(&self) -> Duration {
+        let usual = self.baseline.map_or(0.0, |baseline| baseline.mean_latency);
+        STALL_TIME_MIN.max(Duration::from_secs_f64(usual * 10.0))
     }
 
     /// The mean time between two responses at the limit, or `None` without a limit.

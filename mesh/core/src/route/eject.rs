@@ -9,6 +9,9 @@ use super::{HealthState, RampConfig, RecoveryState};
 #[doc(hidden)]
 pub use crate::compat::route_eject::*;
 
+/// A shorter silence of an endpoint is a pause, as for garbage collection.
+pub const STALL_TIME_MIN: Duration = Duration::from_millis(700);
+
 /// Outlier detection thresholds and ejection times.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct EjectionConfig {
@@ -154,13 +157,16 @@ impl OutlierDetector {
     }
 
     /// Ends the ejection without a hold period, because a request sent to the ejected endpoint as a last resort
-    /// succeeded.
+    /// succeeded, or one of those that it had stalled.
     pub fn record_last_resort_success(&mut self, now: MonotonicTime, began: MonotonicTime, pace: &RampConfig) {
-        if let EjectionPhase::Ejected { since, .. } = self.phase
-            && began > since
-        {
+        let EjectionPhase::Ejected { since, fault, .. } = self.phase else {
+            return;
+        };
+        if began > since {
             let since = now.checked_sub(pace.hold).unwrap_or_default();
             self.phase = EjectionPhase::Recovering(RecoveryState { since });
+        } else if fault == FailureKind::Stalled && began + STALL_TIME_MIN < since {
+            self.phase = EjectionPhase::Up;
         }
     }
 

@@ -1,30 +1,124 @@
-//! Load balancing primitives: weighted selection, peak EWMA and power of two choices. Random numbers are passed in.
+//! Load balancing primitives: weighted selection and power of two choices. Random numbers are passed in.
 //! Deterministic, no I/O.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
 #[doc(hidden)]
 pub use crate::compat::route_pick::*;
 
-/// Time constant of the latency EWMA (a half-life of about 7 s).
-const DECAY: Duration = Duration::from_secs(10);
-/// Assumed latency of an unused endpoint: low enough to be tried, but not so low that it attracts all traffic.
-pub const LATENCY_UNKNOWN_US: f64 = 1_000.0;
+/// An endpoint is slow if even its fastest responses take this many times as long as another's, plus the margin.
+const SLOW_FACTOR: f64 = 2.5;
+const SLOW_MARGIN_US: f64 = 1_000.0;
+/// One response raises the latency by at most this factor, so only several slow ones in a row make an endpoint slow.
+const LATENCY_RISE_MAX: f64 = 2.0;
+const INITIAL_LATENCY_US: u32 = 1_000;
+/// A slow endpoint is measured again after it has lost this many comparisons for each time that it is slower.
+const RETEST_LOSSES: f64 = 5.0;
+const RETEST_LOSSES_MAX: f64 = 300.0;
+/// An endpoint gets a request once it has lost this many comparisons for each one in its queue. Only a later request
+/// shows that a waiting one is merely slow.
+const OVERTAKING_LOSSES: f64 = 4.0;
 
-/// Updates a peak EWMA. A slower sample replaces the value immediately; a faster one is blended in over time.
-#[must_use]
-pub fn update_peak_ewma(previous_us: f64, since_previous: Duration, sample_us: f64) -> f64 {
-    if sample_us >= previous_us {
-        return sample_us;
-    }
-    let keep = (-since_previous.as_secs_f64() / DECAY.as_secs_f64()).exp();
-    previous_us * keep + sample_us * (1.0 - keep)
+/// How busy and how fast an endpoint is. A slow request says nothing about either once a later one has overtaken it.
+/// Concurrent updates may lose a sample, which is harmless.
+#[derive(Debug)]
+pub struct EndpointLoad {
+    in_flight: AtomicU32,
+    /// The numbers of the latest request that has begun, and of the latest that has completed.
+    begun: AtomicU64,
+    completed: AtomicU64,
+    latency_us: AtomicU32,
+    /// The comparisons that it has lost since its last request.
+    losses: AtomicU32,
 }
 
-/// Returns the load balancing cost of sending one more request to an endpoint. Lower is better.
-#[must_use]
-pub fn endpoint_cost(latency_us: f64, in_flight: u32, weight: f64) -> f64 {
-    latency_us.max(1.0) * (f64::from(in_flight) + 1.0) / weight.max(1e-6)
+impl Default for EndpointLoad {
+    fn default() -> Self {
+        Self {
+            in_flight: AtomicU32::new(0),
+            begun: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
+            latency_us: AtomicU32::new(INITIAL_LATENCY_US),
+            losses: AtomicU32::new(0),
+        }
+    }
+}
+
+impl EndpointLoad {
+    /// Counts a request as in flight until [`Self::end`], and returns its number.
+    pub fn begin(&self) -> u64 {
+        self.in_flight.fetch_add(1, Relaxed);
+        self.losses.store(0, Relaxed);
+        let number = self.begun.load(Relaxed) + 1;
+        self.begun.store(number, Relaxed);
+        number
+    }
+
+    pub fn end(&self) {
+        self.in_flight.fetch_sub(1, Relaxed);
+    }
+
+    /// Records how long request `number` has waited for its response to begin.
+    pub fn record_latency(&self, number: u64, latency: Duration) {
+        if number > self.completed.load(Relaxed) {
+            let limit = self.latency_us().max(INITIAL_LATENCY_US.into()) * LATENCY_RISE_MAX;
+            let latency_us = (latency.as_secs_f64() * 1e6).min(limit);
+            self.latency_us.store(latency_us as u32, Relaxed);
+        }
+    }
+
+    /// Records that request `number` has got its whole response.
+    pub fn record_completion(&self, number: u64) {
+        if number > self.completed.load(Relaxed) {
+            self.completed.store(number, Relaxed);
+        }
+    }
+
+    #[must_use]
+    pub fn in_flight(&self) -> u32 {
+        self.in_flight.load(Relaxed)
+    }
+
+    /// About the latency of its fastest recent responses.
+    #[must_use]
+    pub fn latency_us(&self) -> f64 {
+        self.latency_us.load(Relaxed).into()
+    }
+
+    /// The requests in flight that no later one has overtaken.
+    fn queue(&self) -> f64 {
+        let unanswered = self.begun.load(Relaxed).saturating_sub(self.completed.load(Relaxed));
+        unanswered.min(self.in_flight().into()) as f64
+    }
+
+    /// Whether the second of two endpoints that were drawn by weight should get the request.
+    #[must_use]
+    pub fn prefers_second(pair: [(&Self, f64); 2]) -> bool {
+        let latencies = pair.map(|(load, _)| load.latency_us().max(1.0));
+        let (slow, fast) = (latencies[0].max(latencies[1]), latencies[0].min(latencies[1]));
+        let is_slow = slow >= fast * SLOW_FACTOR + SLOW_MARGIN_US;
+        let [first, second] = [0, 1].map(|at| {
+            let queue = pair[at].0.queue() / pair[at].1;
+            if is_slow {
+                latencies[at] * (queue * pair[0].1 + 1.0)
+            } else {
+                queue
+            }
+        });
+        if first == second {
+            return false;
+        }
+        let loser = usize::from(second > first);
+        let patience = match is_slow && latencies[loser] > fast {
+            true => (slow / fast * RETEST_LOSSES).min(RETEST_LOSSES_MAX),
+            false => pair[loser].0.queue() * OVERTAKING_LOSSES,
+        };
+        let is_due = f64::from(pair[loser].0.losses.fetch_add(1, Relaxed)) >= patience;
+        is_due == (loser == 1)
+    }
 }
 
 /// Picks an index by weight, using `random` in `[0, 1)`. Returns `None` if all weights are 0.
@@ -112,14 +206,48 @@ pub fn power_of_two_choices(
 mod tests {
     use super::*;
 
+    /// Sends 1,000 requests one after the other to the better of two endpoints, and returns how many the second got.
+    fn count_second(loads: &[EndpointLoad; 2], latencies_ms: [u64; 2]) -> usize {
+        let random = &mut fastrand::Rng::with_seed(1);
+        let send = |_: &usize| {
+            let order = if random.bool() { [0, 1] } else { [1, 0] };
+            let at = order[usize::from(EndpointLoad::prefers_second(order.map(|at| (&loads[at], 1.0))))];
+            respond(&loads[at], latencies_ms[at]);
+            at == 1
+        };
+        (0..1_000).filter(send).count()
+    }
+
+    fn respond(load: &EndpointLoad, latency_ms: u64) {
+        let number = load.begin();
+        load.record_latency(number, Duration::from_millis(latency_ms));
+        load.record_completion(number);
+        load.end();
+    }
+
     #[test]
-    fn peak_applies_immediately_and_decays() {
-        let peak = update_peak_ewma(1_000.0, Duration::from_millis(1), 9_000.0);
-        assert!((peak - 9_000.0).abs() < 1e-9);
-        let soon = update_peak_ewma(peak, Duration::from_millis(10), 1_000.0);
-        assert!(soon > 8_900.0, "{soon}");
-        let later = update_peak_ewma(peak, Duration::from_secs(60), 1_000.0);
-        assert!(later < 1_100.0, "{later}");
+    fn equal_endpoints_get_equal_shares_after_one_slow_request() {
+        for latency_ms in [1, 40] {
+            let loads = [EndpointLoad::default(), EndpointLoad::default()];
+            respond(&loads[1], 3_000);
+            let second = count_second(&loads, [latency_ms; 2]);
+            assert!((440..560).contains(&second), "{second} at {latency_ms} ms");
+        }
+    }
+
+    #[test]
+    fn request_that_later_ones_overtake_is_no_queue() {
+        let loads = [EndpointLoad::default(), EndpointLoad::default()];
+        (0..30).for_each(|_| _ = loads[1].begin());
+        respond(&loads[1], 2);
+        assert!((440..560).contains(&count_second(&loads, [2, 2])));
+    }
+
+    #[test]
+    fn slow_endpoint_gets_few_requests_until_it_recovers() {
+        let loads = [EndpointLoad::default(), EndpointLoad::default()];
+        assert!(count_second(&loads, [2, 200]) < 20);
+        assert!(count_second(&loads, [2, 2]) > 300);
     }
 
     #[test]
@@ -169,8 +297,13 @@ mod tests {
     }
 
     #[test]
-    fn load_and_weight_change_the_cost() {
-        assert!(endpoint_cost(1_000.0, 4, 100.0) > endpoint_cost(1_000.0, 0, 100.0));
-        assert!(endpoint_cost(1_000.0, 0, 10.0) > endpoint_cost(1_000.0, 0, 100.0));
+    fn shorter_queue_for_its_weight_wins() {
+        let loads = [4, 1].map(|requests| {
+            let load = EndpointLoad::default();
+            (0..requests).for_each(|_| _ = load.begin());
+            load
+        });
+        assert!(EndpointLoad::prefers_second([(&loads[0], 1.0), (&loads[1], 1.0)]));
+        assert!(!EndpointLoad::prefers_second([(&loads[0], 10.0), (&loads[1], 1.0)]));
     }
 }

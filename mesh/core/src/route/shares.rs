@@ -6,7 +6,7 @@ use super::{
 };
 
 /// Trial requests together never take more than this share.
-const TRIAL_SHARE_MAX: f64 = 0.6;
+const TRIAL_SHARE_MAX: f64 = 0.95;
 
 /// What is known about one tier.
 #[derive(Clone, Copy, Debug)]

@@ -1,6 +1,6 @@
 //! A seeded simulation of 10 regions and 1,000 client proxies in virtual time. It runs the real [`super::build_plan`],
 //! outcome controller and outlier detection. The network, the servers and the proxy's request path are models.
-//! Each proxy decides alone, as it does without a registry to share diversions through.
+//! Each proxy decides alone, as it does without a registry to pool outcomes through.
 //!
 //! | Variable | Effect |
 //! |---|---|

@@ -18,7 +18,7 @@ mod tests;
 use proto::admin::v1::{EndpointScope, PredictedProblem, Prediction, ServicePrediction, WhatIfRequest};
 
 pub use self::{
-    access::{AccessCheck, add_denials, evaluate_access},
+    access::{AccessCheck, add_denials, evaluate_access, may_call},
     combine::combine_forecasts,
     faults::ObservedFaults,
     forecast::{ClientDemand, ForecastInputs, forecast_region, forecast_with_ingresses},

@@ -8,9 +8,12 @@ use http::{
     header::{RETRY_AFTER, WWW_AUTHENTICATE},
     response,
 };
-use mesh::rules::access::DecisionReason;
+use mesh::{rules::access::DecisionReason, traffic::Reason};
 
-use crate::http::{exchange, grpc, headers::REASON};
+use crate::http::{
+    exchange, grpc,
+    headers::{REASON, reason_value},
+};
 
 /// The response to send for a denied request.
 #[derive(Debug)]
@@ -18,7 +21,7 @@ pub(crate) struct DenialResponse {
     status: StatusCode,
     grpc_status: u16,
     /// The machine-readable `x-isthmus-reason` value.
-    reason_code: &'static str,
+    reason: Reason,
     text: String,
     headers: Box<HeaderMap>,
     /// The text is a provider's own, which is meant for the client.
@@ -26,11 +29,11 @@ pub(crate) struct DenialResponse {
 }
 
 impl DenialResponse {
-    pub(crate) fn new(status: StatusCode, grpc_status: u16, reason_code: &'static str, text: String) -> Self {
+    pub(crate) fn new(status: StatusCode, grpc_status: u16, reason: Reason, text: String) -> Self {
         Self {
             status,
             grpc_status,
-            reason_code,
+            reason,
             text,
             headers: Box::default(),
             has_provider_text: false,
@@ -39,11 +42,16 @@ impl DenialResponse {
 
     pub(crate) fn denied_by_policy(reason: &DecisionReason) -> Self {
         let text = format!("RBAC: access denied\nisthmus: {reason}\n");
-        Self::new(StatusCode::FORBIDDEN, 7, "access-denied", text)
+        Self::new(StatusCode::FORBIDDEN, 7, Reason::AccessDenied, text)
     }
 
     pub(super) fn invalid_token(error: &str) -> Self {
-        let mut refused = Self::new(StatusCode::UNAUTHORIZED, 16, "bad-token", format!("isthmus: {error}\n"));
+        let mut refused = Self::new(
+            StatusCode::UNAUTHORIZED,
+            16,
+            Reason::BadToken,
+            format!("isthmus: {error}\n"),
+        );
         let challenge = HeaderValue::from_static("Bearer error=\"invalid_token\"");
         refused.headers.insert(WWW_AUTHENTICATE, challenge);
         refused
@@ -63,21 +71,21 @@ impl DenialResponse {
         Self {
             headers: headers.into(),
             has_provider_text,
-            ..Self::new(status, grpc, "refused-by-provider", text)
+            ..Self::new(status, grpc, Reason::RefusedByProvider, text)
         }
     }
 
     /// A provider is missing or failed to respond.
     pub(crate) fn provider_failed(reason: &dyn Display, error: &str) -> Self {
         let text = format!("RBAC: access denied\nisthmus: the provider of {reason} did not decide: {error}\n");
-        Self::new(StatusCode::FORBIDDEN, 7, "provider-down", text)
+        Self::new(StatusCode::FORBIDDEN, 7, Reason::ProviderDown, text)
     }
 
     /// A rate limit was exceeded. `headers` are those configured on the limit.
     pub(super) fn rate_limited(object: &str, headers: &HeaderMap, wait: Duration) -> Self {
         let seconds = wait.as_millis().div_ceil(1000).clamp(1, 86_400) as u64;
         let text = format!("isthmus: over the limit of {object}; try again in {seconds} s\n");
-        let mut refused = Self::new(StatusCode::TOO_MANY_REQUESTS, 8, "over-limit", text);
+        let mut refused = Self::new(StatusCode::TOO_MANY_REQUESTS, 8, Reason::OverLimit, text);
         refused.headers = headers.clone().into();
         refused.headers.insert(RETRY_AFTER, HeaderValue::from(seconds));
         // Clients written for Envoy check this header.
@@ -88,20 +96,20 @@ impl DenialResponse {
 
     pub(crate) fn body_too_large(bytes_max: u64) -> Self {
         let text = format!("isthmus: the request body is larger than {bytes_max} bytes\n");
-        Self::new(StatusCode::PAYLOAD_TOO_LARGE, 8, "bad-request", text)
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, 8, Reason::BadRequest, text)
     }
 
     /// The normalized path is not a valid URI.
     pub(crate) fn malformed_path() -> Self {
         let text = "isthmus: malformed path\n".to_owned();
-        Self::new(StatusCode::BAD_REQUEST, 3, "bad-request", text)
+        Self::new(StatusCode::BAD_REQUEST, 3, Reason::BadRequest, text)
     }
 
     /// Returns the response headers and body.
     pub(crate) fn into_response(self, is_grpc: bool) -> (response::Parts, String) {
         let mut head = exchange::new_response_head(if is_grpc { StatusCode::OK } else { self.status });
         head.headers = *self.headers;
-        head.headers.insert(REASON, HeaderValue::from_static(self.reason_code));
+        head.headers.insert(REASON, reason_value(self.reason));
         if !is_grpc {
             return (head, self.text);
         }

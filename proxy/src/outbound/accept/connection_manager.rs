@@ -37,7 +37,7 @@ use crate::{
             request_target, tunnel,
         },
     },
-    telemetry::{CountingBody, ObservedResponder, RequestArrival},
+    telemetry::{CountingBody, RequestArrival},
 };
 
 /// Maximum concurrent requests on one connection from the application.
@@ -104,7 +104,11 @@ impl RequestHandler for OutboundHandler {
         respond: &mut impl ResponseWriter,
     ) -> ResponseOutcome {
         let (began, is_tunnel) = (RequestArrival::record_now(&call.head), call.is_tunnel());
-        let (body, respond) = (&mut CountingBody::new(body), &mut ObservedResponder::new(respond));
+        let shared = &self.worker.local.shared;
+        let (body, respond) = (
+            &mut CountingBody::new(body),
+            &mut shared.telemetry.observe_outbound(respond),
+        );
         respond.summary.is_plain_http = !call.is_grpc;
         let mut context = RequestContext {
             arrival: Some(began),
@@ -113,7 +117,6 @@ impl RequestHandler for OutboundHandler {
             ..RequestContext::default()
         };
         let result = self.route_and_send(&mut call, &mut *body, respond, &mut context).await;
-        let shared = &self.worker.local.shared;
         let is_failed = result.is_err();
         let handled = forward::finish_request(shared, result, &call, body, respond, &mut context).await;
         if context.is_unpacked {

@@ -52,7 +52,7 @@ pub(crate) async fn serve_tcp(local: &OutboundWorker, mut client: TcpStream, rou
 fn record_refusal(route: &OutboundRoute, refusal: &OutboundError) {
     route
         .no_endpoint_edge
-        .record_connect_result(Err(refusal.reason_code()), Duration::ZERO);
+        .record_connect_result(Err(refusal.reason()), Duration::ZERO);
 }
 
 /// Opens a tunnel to one of the route's endpoints and relays until either side closes. After an error, the caller must
@@ -67,7 +67,7 @@ pub(crate) async fn connect_and_relay(
     let mut connector =
         TunnelConnector::new(shared, route, &mut tried).inspect_err(|full| record_refusal(route, full))?;
     let dialed = connector.dial_next().await;
-    let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason_code())))?;
+    let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
     let Some(mut tunnel) = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await? else {
         return Ok(());
     };

@@ -15,6 +15,7 @@ use crate::{
         outcome::{self, AttemptError},
         replay::ReplayBody,
         request::{self, UpstreamClient, UpstreamResponse},
+        sampler::Sampling,
         timeout::RequestDeadline,
     },
 };
@@ -43,7 +44,7 @@ pub(crate) async fn send_hedged(
         let timeouts = (&mut unlimited, per_try);
         request::send_attempt(
             client,
-            member,
+            (member, Sampling::Hedged),
             call,
             &mut empty_body,
             timeouts,
@@ -84,10 +85,7 @@ pub(crate) async fn send_hedged(
         failed = &mut aborted => return HedgeOutcome { member: Arc::clone(&first), result: Err(failed), other: Some(Arc::clone(&other)) },
     };
     // Neither an error nor a request that was returned unprocessed wins the race.
-    if !result
-        .as_ref()
-        .is_ok_and(|response| !outcome::is_unprocessed(&response.head))
-    {
+    if !result.as_ref().is_ok_and(|response| !response.result.is_unprocessed()) {
         if let Err(failed) = &result {
             outcome::record_failed_attempt(client.health(), if is_first { &first } else { &other }, failed);
         }
@@ -104,7 +102,8 @@ pub(crate) async fn send_hedged(
         // picked first.
         let head_start = if is_first { after } else { Duration::ZERO };
         let waited = began.elapsed().saturating_sub(head_start);
-        loser.upstream.stats.record_canceled_wait(waited);
+        let load = &loser.upstream.stats.load;
+        load.record_latency(u64::MAX, waited.max(Duration::from_micros(load.latency_us() as u64)));
     }
     HedgeOutcome {
         member: Arc::clone(winner),

@@ -7,6 +7,7 @@ use mesh::{
     ops::MetricsRegistry,
     route::{PlanAvailability, eject::MonotonicTime},
     rules::RouteRetryPolicy,
+    traffic::{AttemptOutcome, RequestResult},
 };
 use metrics::Counter;
 use tokio::time::Instant;
@@ -20,16 +21,17 @@ use crate::{
     http::{
         body::ResponseWriter,
         call::ProxyRequest,
-        headers::{SPILLOVER, get_header_str},
+        headers::{GAVE_UP, SPILLOVER, find_header, get_header_str, read_result},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
         upstream::{
             endpoint::RouteEndpoint,
             load_balancer::{LoadBalancer, RetryEndpointExclusion},
-            outcome::{self, AttemptError},
+            outcome::AttemptError,
             replay::REPLAY_BYTES_MAX,
             request::UpstreamResponse,
+            sampler::Sampling,
             timeout::RequestDeadline,
         },
     },
@@ -59,6 +61,10 @@ impl RetryDecision {
 pub(crate) trait AttemptResponse {
     fn head(&self) -> &response::Parts;
 
+    fn result(&self) -> RequestResult {
+        read_result(self.head(), false)
+    }
+
     /// Stops reading the request body, so that the next attempt can use it.
     fn release_request_body(self) -> Self;
 }
@@ -66,6 +72,10 @@ pub(crate) trait AttemptResponse {
 impl AttemptResponse for UpstreamResponse {
     fn head(&self) -> &response::Parts {
         &self.head
+    }
+
+    fn result(&self) -> RequestResult {
+        self.result
     }
 
     fn release_request_body(self) -> Self {
@@ -185,8 +195,9 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
         began: MonotonicTime,
         can_replay: bool,
     ) -> Result<RetryDecision, OutboundRequestError> {
-        let is_returned = |head: &response::Parts| outcome::is_shed(head) && head.headers.contains_key(SPILLOVER);
-        self.was_shed = self.offers_spillover && tried.as_ref().is_ok_and(|response| is_returned(response.head()));
+        let is_returned =
+            |it: &R| it.result().outcome() == AttemptOutcome::Shed && it.head().headers.contains_key(SPILLOVER);
+        self.was_shed = self.offers_spillover && tried.as_ref().is_ok_and(is_returned);
         self.shed += usize::from(self.was_shed);
         if self.was_shed && self.last_resort.is_none() {
             self.last_resort = self.tried.last().cloned();
@@ -197,9 +208,9 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
         (self.expired_per_try, self.injected) = (None, None);
         let next = match tried {
             Ok(response) => {
-                let unprocessed = outcome::is_unprocessed(response.head());
+                let unprocessed = response.result().is_unprocessed();
                 self.maybe_processed |= !unprocessed;
-                if !can_retry || !self.is_retriable_response(response.head(), unprocessed) {
+                if !can_retry || !self.is_retriable_response(response.head(), response.result()) {
                     self.last_response = Some(response);
                     return Ok(RetryDecision::Stop);
                 }
@@ -213,7 +224,8 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
                 }
             }
             Err(AttemptError::Injected(refusal)) => {
-                let is_retriable = self.is_retriable_response(&refusal.response_head(self.is_grpc, ""), false);
+                let head = refusal.response_head(self.is_grpc, "");
+                let is_retriable = self.is_retriable_response(&head, head.result());
                 (*self.reason, self.maybe_processed) = (Some("fault injected".to_owned()), true);
                 self.injected = Some(refusal);
                 if is_retriable {
@@ -252,12 +264,14 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
         Ok(if can_retry { next } else { RetryDecision::Stop })
     }
 
-    fn is_retriable_response(&self, head: &response::Parts, is_unprocessed: bool) -> bool {
+    fn is_retriable_response(&self, head: &response::Parts, result: RequestResult) -> bool {
         match self.retry {
             // The request has had its effect, and would get the same response again.
-            _ if outcome::is_bad_response(head) => false,
-            Some(retry) => is_unprocessed || route_policy::should_retry_response(retry, head),
-            None => outcome::is_transient_failure(head.status) && (is_unprocessed || self.is_repeatable),
+            _ if result.is_bad_response() => false,
+            Some(retry) => result.is_unprocessed() || route_policy::should_retry_response(retry, head),
+            None if !result.is_gateway_error() => false,
+            // Each proxy of a chain that repeated a request would multiply the work at its end.
+            None => result.is_unprocessed() || self.is_repeatable && find_header(&head.headers, &GAVE_UP).is_none(),
         }
     }
 
@@ -304,6 +318,15 @@ impl RetryState<'_> {
         let other = balancer.pick(self.key, &tried, avoid);
         self.alternative = other.filter(|other| balancer.is_in_use(other)).cloned();
         self.alternative.is_some()
+    }
+
+    /// How much the next attempt says about its endpoint.
+    pub(crate) fn sampling(&self) -> Sampling {
+        if self.shed > 0 && !self.offers_spillover {
+            Sampling::Queued
+        } else {
+            Sampling::Full
+        }
     }
 
     pub(crate) fn was_shed(&self) -> bool {
@@ -356,7 +379,7 @@ impl RetryState<'_> {
             avoid => avoid,
         };
         let avoid = self.avoidance(balancer, &first, preference);
-        if self.last_resort.is_some() && !self.maybe_processed {
+        if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed) {
             let other = balancer
                 .pick_spillover(self.key, self.tried, avoid)
                 .filter(|_| left > 0 && self.shed < SHED_MAX);

@@ -6,7 +6,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use http::{HeaderMap, HeaderValue, StatusCode, request, response};
 use mesh::rules::{CorsPolicy, ExchangeInfo, FaultInjection, RetryOn, RouteBackend, RouteRetryPolicy, RouteRule};
 
-use crate::{http::grpc, outbound::upstream::outcome};
+use crate::http::grpc;
 
 /// The backoff is capped at this multiple of its base.
 const BACKOFF_FACTOR_MAX: u32 = 10;
@@ -99,7 +99,7 @@ pub(crate) fn should_retry_response(retry: &RouteRetryPolicy, head: &response::P
     let status = head.status;
     retry.on.iter().any(|condition| match condition {
         RetryOn::Server => status.is_server_error(),
-        RetryOn::Gateway => outcome::is_transient_failure(status),
+        RetryOn::Gateway => matches!(status.as_u16(), 502..=504),
         RetryOn::Conflict => status == StatusCode::CONFLICT,
         RetryOn::Status(wanted) => status == *wanted,
         RetryOn::Grpc(wanted) => grpc == Some(*wanted),

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, vec::IntoIter};
 
 use mesh::{
-    model::{ClusterId, EndpointId, Locality, Namespace, RegionId, ServiceEntry, ServiceName, View},
+    model::{ClusterId, Locality, Namespace, RegionId, ServiceEntry, ServiceName, View},
     ops::MetricsRegistry,
     route::{
         self, ClientAttributes, EndpointArrival, EndpointPath, FailoverPlan, LiveClient, RankReason, RouteCandidate,
@@ -151,14 +151,20 @@ impl RouteBuilder {
         let is_time_dependent = recovering || is_ignored || has_drill || plan_is_time_dependent(&plan);
         let steering = cache.steering.entry(target.clone()).or_default();
         steering.set_plan(&plan, view, is_hashed);
-        let keeps_retries_in_region = steering.has_errors_everywhere();
+        let keeps_retries_in_region = steering.controller.has_errors_everywhere();
         let degraded_endpoints = steering.degraded_endpoints(&plan);
         if is_hashed {
             plan.merge_zone_into_region();
         }
+        let diverted_tiers = steering.diverted_tiers(&plan);
+        let ranks: Vec<_> = plan
+            .tiers
+            .iter()
+            .map(|it| steering.controller.overflow_rank(&it.key))
+            .collect();
         let mut balancer = self.build_balancer(
             &query,
-            &plan,
+            (&plan, &ranks),
             algorithm,
             self.endpoint_factory(cache, &query, &target, &plan, (policy, outliers)),
         );
@@ -188,7 +194,7 @@ impl RouteBuilder {
             can_spill: plan.evidence.capacity && plan.candidates().nth(1).is_some(),
             can_take_drained_clients: plan.can_take_drained_clients(),
             keeps_retries_in_region,
-            diverted_tiers: plan.tiers.iter().filter_map(describe_diverted_tier).collect(),
+            diverted_tiers,
             degraded_endpoints,
             no_endpoint_edge: self.telemetry.outbound_metrics(&target.service, target.protocol, None),
             is_time_dependent,
@@ -199,7 +205,7 @@ impl RouteBuilder {
     fn build_balancer(
         &self,
         query: &RouteQuery<'_>,
-        plan: &FailoverPlan,
+        (plan, overflow_ranks): (&FailoverPlan, &[Option<u8>]),
         algorithm: Option<&LbAlgorithm>,
         mut member: impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint>,
     ) -> LoadBalancer {
@@ -211,9 +217,15 @@ impl RouteBuilder {
         let absent = is_hashed.then(|| plan.absent_session_owners(query));
         let mut absent = absent.into_iter().flatten();
         let mut tiers = Vec::new();
-        for tier in &plan.tiers {
+        for (tier, rank) in plan.tiers.iter().zip(overflow_ranks) {
             let absent = absent.next().into_iter().flatten();
-            tiers.push(RouteTier::new(tier, members(&tier.candidates), absent, algorithm));
+            tiers.push(RouteTier::new(
+                tier,
+                members(&tier.candidates),
+                absent,
+                algorithm,
+                *rank,
+            ));
         }
         LoadBalancer::new(plan, tiers, reserve)
     }
@@ -306,9 +318,15 @@ impl RouteBuilder {
                 edge: self
                     .telemetry
                     .outbound_metrics(service, target.protocol, Some(endpoint)),
+                tier: tier.clone(),
                 weight: candidate.weight,
                 sampler: target.protocol.is_http().then(|| steering.sampler(id)),
-                ejects_for_errors: uses_errors && !steering.has_errors_everywhere(),
+                ejects_for_errors: uses_errors && !steering.controller.has_shared_errors(tier),
+                takes_overflow: outliers.is_none()
+                    && matches!(
+                        candidate.reason,
+                        RankReason::Ejected(eject::FailureKind::ErrorRate, _) | RankReason::Held(_)
+                    ),
             })
         }
     }
@@ -320,11 +338,6 @@ fn hash_endpoint_id(seed: u64, id: &str) -> u64 {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
     (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
-}
-
-fn describe_diverted_tier(tier: &route::LocalityTier) -> Option<(route::DegradedCause, Vec<EndpointId>)> {
-    let ids = tier.candidates.iter().map(|candidate| candidate.endpoint.id.clone());
-    Some((tier.steering.diverted?, ids.collect()))
 }
 
 fn plan_is_time_dependent(plan: &FailoverPlan) -> bool {

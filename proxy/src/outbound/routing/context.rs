@@ -43,6 +43,10 @@ pub(crate) struct RequestContext {
     pub(crate) tried: Vec<Arc<RouteEndpoint>>,
     /// A bit for each of the first entries of `tried`, set if that endpoint had no capacity for the request.
     pub(crate) shed_attempts: u32,
+    /// How many of them did not reach an application.
+    pub(crate) unprocessed_attempts: usize,
+    /// The client left while the endpoint was silent in the middle of its response.
+    pub(crate) is_body_abandoned: bool,
     /// When the headers of the last response arrived.
     pub(crate) headers_at: Option<MonotonicTime>,
     /// Why the last failed attempt failed.
@@ -118,6 +122,7 @@ impl RequestContext {
             has_personal_data: self.rule_has_personal_data
                 || self.route.as_ref().is_some_and(|it| it.has_personal_data),
             attempts: self.tried.len(),
+            repeats: self.tried.len().saturating_sub(self.unprocessed_attempts + 1),
             last_error: self.last_error.as_deref(),
         });
     }

@@ -80,6 +80,7 @@ pub(crate) async fn forward_to_service(
         waiting: &waiting,
     };
     let result = router.deliver(call, body, respond, context).await;
+    context.is_body_abandoned = waiting.is_body_abandoned();
     if let (Err(OutboundRequestError::Refused(_)), Some(backend)) = (&result, backend) {
         context.reply_changes = Some(backend.reply_changes());
     }
@@ -175,6 +176,7 @@ pub(crate) fn report_request(
 ) {
     let (connections, started) = (&shared.pool.connections, shared.health.started);
     response.headers_at = context.headers_at.map(|at| (started, at));
+    response.is_body_abandoned = context.is_body_abandoned;
     if is_failed
         && let Some(member) = context.tried.last()
         && let Some(cause) = connections.find_close(&member.upstream.endpoint.id, started.elapsed())

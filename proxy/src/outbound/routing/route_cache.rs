@@ -122,7 +122,7 @@ impl HealthObservations for LocalHealthObservations<'_> {
 
     fn steering(&self, tier: &TierKey) -> TierSteering {
         self.steering
-            .map(|steering| steering.for_tier(tier))
+            .map(|steering| steering.controller.steering(tier))
             .unwrap_or_default()
     }
 

@@ -1,7 +1,7 @@
 //! Builds and caches a route for each target in use. Routes are rebuilt when the view or endpoint health changes, never
 //! per request, and are keyed by resolved target, not by authority text.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc};
 
 use arc_swap::ArcSwap;
 use mesh::{
@@ -164,29 +164,26 @@ impl RouteManager {
         }
     }
 
-    /// Evaluates the outcomes of all routes that have traffic, and exchanges diversions with other proxies through `reporter`.
+    /// Evaluates the outcomes of all routes that have traffic, and pools them with other proxies through `reporter`.
     pub(crate) fn update_steering(&self, reporter: &UsageReporter) -> SteeringActivity {
-        let (shared, mut report) = (reporter.diverted_by_others(), DiversionReport::default());
         let RouteCache { slots, steering, .. } = &mut *self.cache.lock();
         let (health, metrics) = (&self.builder.health, &self.builder.metrics);
-        let mut activity = SteeringActivity::Idle;
-        for (target, steering) in steering {
-            let is_active = slots.get(target).is_some_and(|slot| {
-                steering.update(
-                    &slot.load(),
-                    slot.total_requests(),
-                    health,
-                    metrics,
-                    (&shared, &mut report),
-                )
-            });
+        let (mut activity, mut diversions) = (SteeringActivity::Idle, DiversionReport::default());
+        for (slot, steering) in steering
+            .iter_mut()
+            .filter_map(|(target, it)| Some((slots.get(target)?, it)))
+        {
+            let route = slot.load();
+            let is_active = steering.update(&route, slot.total_requests(), health, metrics, reporter.outcomes());
             activity = activity.max(match is_active {
-                true if steering.is_changed => SteeringActivity::Changed,
+                _ if steering.is_changed => SteeringActivity::Changed,
                 true => SteeringActivity::Unchanged,
                 false => SteeringActivity::Idle,
             });
+            let diverted = route.diverted_tiers.iter().flat_map(|(_, ids)| ids);
+            diversions.diverted.extend(diverted.cloned());
         }
-        reporter.set_diversions(report);
+        reporter.set_diversions(diversions);
         activity
     }
 
@@ -252,14 +249,6 @@ impl RouteManager {
             Some(TrackedGateway { gateway, stats, usage })
         };
         view.gateways().filter_map(with_state).collect()
-    }
-
-    /// Adds `interval` to each endpoint's time without requests.
-    pub(crate) fn add_unused_time(&self, interval: Duration) {
-        let cache = self.cache.lock();
-        for stats in cache.endpoints.values() {
-            stats.add_unused_time(interval);
-        }
     }
 
     /// All connection pools, across threads.

@@ -2,11 +2,11 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use http::{HeaderValue, header::SET_COOKIE, response};
+use http::{HeaderValue, header::SET_COOKIE};
 use mesh::{
     route::{eject::MonotonicTime, outcome::AttemptOutcome},
     rules::LbAlgorithm,
-    runtime::clock,
+    traffic::RequestResult,
 };
 use metrics::Counter;
 
@@ -15,7 +15,7 @@ use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
-        headers::REASON,
+        headers::GUEST,
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -76,22 +76,30 @@ impl Router<'_> {
         let now = self.local.shared.health.started.elapsed();
         let mut active = ActiveRequest::new(self, call, body, deadline, hash, now, context);
         active.attempt_with_retries(call, now, respond).await?;
-        self.waiting.finish();
         let response = active.take_response(call, cookie)?;
-        request::forward_to_client(&self.local.upstream, call, response, &mut active.body, respond).await
+        let Some(member) = active.tries.tried.last() else {
+            return Err(active.build_error(None).into());
+        };
+        let (client, watchers) = (&self.local.upstream, (&**member, self.waiting));
+        request::forward_to_client(client, watchers, call, response, &mut active.body, respond).await
     }
 
     /// Waits until the application behind `member` turns out to hang, and the request can go elsewhere.
     async fn wait_for_stall(
         &self,
         member: &Arc<RouteEndpoint>,
+        call: &ProxyRequest,
         began: MonotonicTime,
         tries: &mut RetryState<'_>,
     ) -> Option<AttemptError> {
         let stall = &member.sampler.as_ref()?.stall;
-        stall.timed_out(self.local.shared.health.started + began).await;
-        while !tries.choose_alternative(&self.route.balancer, member, began) {
-            stall.timed_out(clock::now()).await;
+        loop {
+            stall
+                .timed_out(|| call.kind(), self.local.shared.health.started + began)
+                .await;
+            if tries.choose_alternative(&self.route.balancer, member, began) {
+                break;
+            }
         }
         let reason = format!("endpoint {}: application does not respond", member.upstream.endpoint.id);
         Some(AttemptError::Unresponsive(reason))
@@ -124,6 +132,7 @@ struct ActiveRequest<'a, B> {
     rule_name: Option<&'a Arc<str>>,
     /// See [`RequestContext::shed_attempts`].
     shed_attempts: &'a mut u32,
+    unprocessed_attempts: &'a mut usize,
     headers_at: &'a mut Option<MonotonicTime>,
 }
 
@@ -153,6 +162,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             body: ReplayBody::new(body),
             rule_name: context.rule.as_ref(),
             shed_attempts: &mut context.shed_attempts,
+            unprocessed_attempts: &mut context.unprocessed_attempts,
             headers_at: &mut context.headers_at,
         }
     }
@@ -167,11 +177,15 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if self.router.route.can_spill {
             self.tries.offer_spillover(call, self.body.is_end_stream());
         }
+        if self.router.local.shared.telemetry.serves_guest() {
+            call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
+        }
         let mut next = self.tries.next_endpoint(&self.router.route.balancer, call);
         while let Some(mut member) = next {
             let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
             self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
             self.router.waiting.set_edge(&member.edge, call);
+            self.announce_deadline(call);
             let result = self.attempt(&mut member, call, began, respond).await;
             let Some(retries) = self.on_result(member, result, began)? else {
                 break;
@@ -192,6 +206,17 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         Ok(())
     }
 
+    /// Only a rule's timeout becomes a gRPC deadline, which also ends a stream. `outbound.request_timeout` does not.
+    fn announce_deadline(&self, call: &mut ProxyRequest) {
+        let policy = &self.router.policy;
+        let per_try = policy.retry().and_then(|retry| retry.per_try);
+        let has_rule = per_try.is_some() || policy.timeout().is_some_and(|timeout| !timeout.is_zero());
+        if has_rule || self.deadline.has_limit() {
+            self.deadline
+                .announce(per_try, call.is_grpc && has_rule, &mut call.head.headers);
+        }
+    }
+
     /// Makes one attempt, with fault injection and hedging. If a hedge wins, its endpoint replaces `member`.
     async fn attempt(
         &mut self,
@@ -209,11 +234,12 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Box::pin(self.attempt_hedged(member, delay, per_try, call, respond)).await;
         }
         let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try));
+        let sampling = self.tries.sampling();
         let may_leave = self.body.is_end_stream() && self.tries.may_leave_stalled(call);
         tokio::select! {
             biased; // A response wins over a stall.
-            result = request::send_attempt(client, member, call, &mut self.body, timeouts, respond) => result,
-            Some(error) = self.router.wait_for_stall(member, began, &mut self.tries), if may_leave => Err(error),
+            result = request::send_attempt(client, (member, sampling), call, &mut self.body, timeouts, respond) => result,
+            Some(error) = self.router.wait_for_stall(member, call, began, &mut self.tries), if may_leave => Err(error),
         }
     }
 
@@ -264,17 +290,17 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                     state.record_latency(shared.health.started.elapsed().saturating_sub(began));
                 }
                 self.tracer.on_response(response);
-                self.record_response_head(&member, &response.head, began);
+                self.record_response_head(&member, response.result, began);
             }
             Err(failed) => outcome::record_failed_attempt(&shared.health, &member, failed),
         }
         let status = result.as_ref().ok().map(|response| response.head.status);
         let retries = shared.metrics.retries.for_error(result.as_ref().err());
-        if route.keeps_retries_in_region
-            && result
-                .as_ref()
-                .is_ok_and(|response| !outcome::is_unprocessed(&response.head))
-        {
+        let is_unprocessed = result
+            .as_ref()
+            .map_or_else(AttemptError::is_unprocessed, |it| it.result.is_unprocessed());
+        *self.unprocessed_attempts += usize::from(is_unprocessed);
+        if route.keeps_retries_in_region && result.is_ok() && !is_unprocessed {
             self.tries.stay_in_region();
         }
         self.tries.tried.push(member);
@@ -288,15 +314,15 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     }
 
     /// Records how long the response took to start, or that the endpoint had no capacity.
-    fn record_response_head(&mut self, member: &RouteEndpoint, head: &response::Parts, began: MonotonicTime) {
-        if outcome::is_shed(head) {
+    fn record_response_head(&mut self, member: &RouteEndpoint, result: RequestResult, began: MonotonicTime) {
+        if result.outcome() == AttemptOutcome::Shed {
             let at = u32::try_from(self.tries.tried.len()).unwrap_or(u32::MAX);
             *self.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
         }
         // A successful response has just set this time, which saves reading the clock.
         let headers_at = *self.headers_at.insert(member.upstream.stats.last_response_at());
         let waited = headers_at.saturating_sub(began);
-        let is_success = || matches!(outcome::classify_outcome(head), None | Some(AttemptOutcome::Succeeded));
+        let is_success = || result.outcome() == AttemptOutcome::Succeeded;
         member.edge.record_response_start(waited, is_success);
     }
 
@@ -310,7 +336,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Err(self.build_error(None));
         };
         if let Some(reason) = proxy_refusal_reason(&response, call) {
-            if outcome::is_bad_response(&response.head) {
+            if response.result.is_bad_response() {
                 let target = self.router.route.label.to_string();
                 return Err(OutboundError::BadResponse { target, reason });
             }
@@ -339,11 +365,10 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
 /// For a gRPC request, returns the reason if the upstream proxy sent an HTTP error that must be converted to a gRPC
 /// status.
 fn proxy_refusal_reason(response: &UpstreamResponse, call: &ProxyRequest) -> Option<String> {
-    let headers = &response.head.headers;
     // Authorization denials already carry a gRPC status.
-    if !call.is_grpc || headers.contains_key("grpc-status") {
-        return None;
-    }
-    let reason = headers.get(REASON)?.to_str().unwrap_or("something else");
-    Some(format!("its proxy returned {reason}"))
+    let reason = response
+        .result
+        .reason
+        .filter(|_| call.is_grpc && response.result.grpc.is_none())?;
+    Some(format!("its proxy returned {}", reason.code()))
 }

@@ -66,7 +66,7 @@ impl OutboundMetrics {
 
     /// Refused requests are rare, so the counter is looked up each time instead of being cached.
     pub(crate) fn record_refusal(&self, refusal: &OutboundError) {
-        let label = [("reason", refusal.reason_code())];
+        let label = [("reason", refusal.reason().code())];
         let name = "isthmus_outbound_refused_total";
         let help = "requests that the proxy refused or could not forward";
         self.metrics.counter(name, help, &label).increment(1);

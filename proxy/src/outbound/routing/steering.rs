@@ -1,20 +1,17 @@
 //! Feeds a route's sampled outcomes to its [`OutcomeController`] and carries out the decisions: ejections, logs and
 //! metrics. The shares take effect when the route is rebuilt.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mesh::{
     model::{EndpointId, View},
     ops::MetricsRegistry,
     route::{
-        DegradedCause, EvidenceKinds, FailoverPlan, HealthState, RankReason, RouteCandidate, TierKey, TierSteering,
+        DegradedCause, FailoverPlan, HealthState, LocalityTier, RouteCandidate, TierKey, TierSteering,
         eject::{FailureKind, MonotonicTime},
-        outcome::{DiversionReport, OutcomeConfig, OutcomeController, OutcomeEvent, TierEvidence},
+        outcome::{OutcomeController, OutcomeEvent},
     },
+    subscribe::OutcomeExchange,
 };
 use tracing::{info, warn};
 
@@ -23,27 +20,29 @@ use crate::outbound::upstream::{health::HealthTracker, load_balancer::LoadBalanc
 
 /// A route is evaluated for this long after its last request, since requests in flight can still become late.
 const ACTIVE_TIME: Duration = Duration::from_secs(10);
-/// A diverted route pauses after this long without requests.
-const IDLE_TIME: Duration = Duration::from_secs(120);
+/// Its diversions are reported for this long after its last request. Without requests, a recovery would go unnoticed.
+const REPORT_TIME: Duration = Duration::from_secs(60);
+/// It follows the other clients of the region for this long after its last request, and then forgets all outcomes.
+const IDLE_TIME: Duration = Duration::from_secs(300);
 /// The request rate is averaged over about this long, or over the time since the previous request if that is longer.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
-/// After a fault drill, other proxies take up to this long to withdraw the diversions that it caused.
-const WITHDRAWAL_TIME: Duration = Duration::from_secs(10);
+/// How often the outcomes of a route without trouble are prepared for the next heartbeat.
+const SHARING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What a route is built from: for each tier its steering, problem, overflow rank and whether its errors are shared.
+type TierDecisions = (TierSteering, Option<DegradedCause>, Option<u8>, bool);
 
 /// The outcome-based failover state of one route. It outlives rebuilds of the route.
 #[derive(Default)]
 pub(crate) struct RouteSteering {
-    controller: OutcomeController,
-    evidence: EvidenceKinds,
-    is_hashed: bool,
+    pub(crate) controller: OutcomeController,
     samplers: HashMap<EndpointId, Arc<OutcomeSampler>>,
-    /// The route's tiers as last planned, in order of preference and without samples.
-    tiers: Vec<TierEvidence>,
+    tiers: Vec<TierKey>,
     /// The route's request count when it last changed, and when that was.
     requests: (u64, MonotonicTime),
     requests_per_second: f64,
-    /// The diversions of other proxies are ignored until then.
-    ignores_shared_until: MonotonicTime,
+    is_in_use: bool,
+    next_sharing: MonotonicTime,
     /// The route must be rebuilt.
     pub(crate) is_changed: bool,
 }
@@ -53,70 +52,34 @@ impl RouteSteering {
         Arc::clone(self.samplers.entry(id.clone()).or_default())
     }
 
-    pub(crate) fn for_tier(&self, tier: &TierKey) -> TierSteering {
-        self.controller.steering(steered_tier(tier, self.is_hashed))
-    }
-
-    pub(crate) fn has_errors_everywhere(&self) -> bool {
-        self.controller.has_errors_everywhere()
-    }
-
-    /// The endpoints of `plan` whose tier has a confirmed symptom but keeps its traffic.
+    /// The endpoints of `plan` whose tier has a confirmed problem but keeps its traffic.
     pub(crate) fn degraded_endpoints(&self, plan: &FailoverPlan) -> Vec<(EndpointId, DegradedCause)> {
-        let describe = |candidate: &RouteCandidate| {
-            let cause = self
-                .controller
-                .degraded_cause(steered_tier(&candidate.tier, self.is_hashed))?;
-            Some((candidate.endpoint.id.clone(), cause))
-        };
+        let describe = |it: &RouteCandidate| Some((it.endpoint.id.clone(), self.controller.degraded_cause(&it.tier)?));
         plan.candidates().filter_map(describe).collect()
+    }
+
+    /// The cause and the endpoints of each diverted tier of `plan` that would otherwise get requests.
+    pub(crate) fn diverted_tiers(&self, plan: &FailoverPlan) -> Vec<(DegradedCause, Vec<EndpointId>)> {
+        let describe = |tier: &LocalityTier| {
+            let is_current = self.is_in_use && (tier.share > 0.0 || self.controller.has_recent_loss(&tier.key));
+            let ids = tier.candidates.iter().map(|candidate| candidate.endpoint.id.clone());
+            Some((tier.steering.diverted.filter(|_| is_current)?, ids.collect()))
+        };
+        plan.tiers.iter().filter_map(describe).collect()
     }
 
     /// Records the tiers of the rebuilt route.
     pub(crate) fn set_plan(&mut self, plan: &FailoverPlan, view: &View, is_hashed: bool) {
-        let mut keys: Vec<_> = plan.order.iter().map(|key| steered_tier(key, is_hashed)).collect();
-        keys.dedup();
-        let describe = |key: &TierKey| {
-            let mut planned = plan
-                .tiers
-                .iter()
-                .filter(|tier| steered_tier(&tier.key, is_hashed) == key);
-            let is_member = |candidate: &&RouteCandidate| steered_tier(&candidate.tier, is_hashed) == key;
-            // Whether errors are local to a tier is for the comparison to decide, even if they have ejected all of it.
-            let has_errors =
-                |candidate: &RouteCandidate| matches!(candidate.reason, RankReason::Ejected(FailureKind::Errors, _));
-            let round_trip = match key {
-                TierKey::Peer(region) => view.region_status(region).and_then(|status| status.round_trip),
-                TierKey::Zone | TierKey::Region => None,
-            };
-            let is_planned = planned.clone().any(|tier| tier.keep > 0.0);
-            let is_ejected = !is_planned && plan.reserve.iter().filter(is_member).any(has_errors);
-            let members = plan.candidates().filter(is_member);
-            TierEvidence {
-                key: key.clone(),
-                round_trip: round_trip.unwrap_or_default(),
-                is_available: is_planned || is_ejected,
-                has_share: is_ejected || planned.any(|tier| tier.planned_share > 0.0),
-                endpoints: members
-                    .map(|candidate| (candidate.endpoint.id.clone(), Vec::new()))
-                    .collect(),
-            }
-        };
-        self.tiers = keys.into_iter().map(describe).collect();
-        if self.evidence != plan.evidence || self.is_hashed != is_hashed {
-            self.controller = OutcomeController::default();
-        }
-        (self.evidence, self.is_hashed, self.is_changed) = (plan.evidence, is_hashed, false);
+        self.controller.set_plan(plan, view, is_hashed);
+        self.tiers.clone_from(&plan.order);
+        self.is_changed = false;
     }
 
-    /// Forgets all samples and diversions, because a drill's fault has ended.
+    /// Forgets all outcomes and diversions.
     pub(crate) fn reset(&mut self, now: MonotonicTime) {
-        self.controller = OutcomeController::default();
-        for sampler in self.samplers.values() {
-            sampler.window.lock().clear();
-            sampler.stall.set_timeout(None);
-        }
-        (self.ignores_shared_until, self.is_changed) = (now + WITHDRAWAL_TIME, true);
+        self.controller.reset(now);
+        self.samplers.values().for_each(|it| it.stall.set_timeouts(None));
+        self.is_changed = true;
     }
 
     /// Forgets the endpoints that the rebuilt route does not use.
@@ -125,87 +88,94 @@ impl RouteSteering {
         self.samplers = sampled
             .filter_map(|member| self.samplers.remove_entry(&member.upstream.endpoint.id))
             .collect();
-        for tier in &mut self.tiers {
-            tier.endpoints.retain(|(id, _)| self.samplers.contains_key(id));
-        }
     }
 
-    /// Evaluates the samples and the endpoints that other proxies have diverted, and adds the route to `report`.
-    /// `requests` is the route's request count. Returns `false` if the route is idle.
+    /// Evaluates the outcomes of this proxy and of the region's other clients. `requests` is the route's request count.
+    /// Returns `false` if the route is idle.
     pub(crate) fn update(
         &mut self,
         route: &OutboundRoute,
         requests: u64,
         health: &HealthTracker,
         metrics: &MetricsRegistry,
-        (shared, report): (&BTreeSet<EndpointId>, &mut DiversionReport),
+        exchange: &OutcomeExchange,
     ) -> bool {
         let now = health.started.elapsed();
         self.update_rate(requests, now);
-        if self.samplers.is_empty()
-            || now > self.requests.1 + ACTIVE_TIME && self.controller.is_settled()
-            || now > self.requests.1 + IDLE_TIME
-        {
+        let (idle, is_settled) = (now.saturating_sub(self.requests.1), self.controller.is_settled());
+        if self.samplers.is_empty() || idle > IDLE_TIME {
+            if !is_settled {
+                self.reset(now);
+            }
             return false;
         }
-        let mut tiers = self.tiers.clone();
-        for (id, samples) in tiers.iter_mut().flat_map(|tier| &mut tier.endpoints) {
-            *samples = self
-                .samplers
-                .get(id)
-                .map(|sampler| sampler.window.lock().snapshot())
-                .unwrap_or_default();
+        let pool = exchange.pooled(&route.target);
+        if idle > ACTIVE_TIME && is_settled && pool.is_none() {
+            return true;
         }
-        let decisions = |controller: &OutcomeController| {
-            let decide = |tier: &TierEvidence| (controller.steering(&tier.key), controller.degraded_cause(&tier.key));
-            let steering: Vec<_> = tiers.iter().map(decide).collect();
-            (steering, controller.has_errors_everywhere())
-        };
-        let before = decisions(&self.controller);
-        let config = OutcomeConfig {
-            evidence: self.evidence,
-            pace: health.pace,
-        };
+        let before = self.decisions();
+        self.is_in_use = idle < REPORT_TIME;
+        for (id, sampler) in &self.samplers {
+            self.controller.observe(id, &mut sampler.window.lock(), now);
+        }
         let rate = self.requests_per_second;
-        let mut events = self.controller.update(&tiers, rate, &config, now);
-        let none = BTreeSet::new();
-        let shared = if now < self.ignores_shared_until { &none } else { shared };
-        events.extend(self.controller.share_diversions(&tiers, rate, shared, &config, report));
-        // Other proxies use other subsets of a large tier, so report all of it.
-        for (_, ids) in &route.diverted_tiers {
-            if ids.iter().any(|id| report.diverted.contains(id)) {
-                report.diverted.extend(ids.iter().cloned());
-            }
+        for event in self
+            .controller
+            .decide(&pool.unwrap_or_default(), rate, &health.pace, now)
+        {
+            apply_event(&event, route, health, metrics);
         }
-        for event in events {
-            self.apply_event(&event, route, health, metrics);
+        self.is_changed |= self.decisions() != before;
+        self.update_endpoints(route, health, now);
+        let is_troubled = self.controller.is_troubled();
+        if is_troubled || now >= self.next_sharing {
+            self.next_sharing = now + SHARING_INTERVAL;
+            exchange.share(
+                &route.target,
+                self.controller.report(rate),
+                is_troubled && self.is_in_use,
+            );
         }
-        self.is_changed |= decisions(&self.controller) != before;
-        self.signal_stalls(route, health, now);
         true
     }
 
-    /// Tells waiting requests which endpoints are diverted or ejected because they do not respond.
-    fn signal_stalls(&self, route: &OutboundRoute, health: &HealthTracker, now: MonotonicTime) {
-        let upstreams = route.balancer.all_endpoints().map(|member| &member.upstream);
-        let ejected: Vec<_> = upstreams
-            .filter(|upstream| {
-                let state = upstream.stats.health_state(now, &health.pace);
-                matches!(state, HealthState::Out { fault, .. } if fault == FailureKind::Stalled)
-            })
-            .map(|upstream| &upstream.endpoint.id)
-            .collect();
-        let timeout = self.controller.stall_timeout(&self.tiers);
-        for tier in &self.tiers {
-            let is_diverted = self.controller.steering(&tier.key).diverted == Some(DegradedCause::Stalled);
-            for (id, sampler) in tier
-                .endpoints
-                .iter()
-                .filter_map(|(id, _)| self.samplers.get_key_value(id))
-            {
-                let is_stalled = is_diverted || ejected.contains(&id);
-                sampler.stall.set_timeout(is_stalled.then_some(timeout));
+    fn decisions(&self) -> (Vec<TierDecisions>, bool) {
+        let controller = &self.controller;
+        let decide = |tier| {
+            let (cause, has_shared_errors) = (controller.degraded_cause(tier), controller.has_shared_errors(tier));
+            (
+                controller.steering(tier),
+                cause,
+                controller.overflow_rank(tier),
+                has_shared_errors,
+            )
+        };
+        (
+            self.tiers.iter().map(decide).collect(),
+            controller.has_errors_everywhere(),
+        )
+    }
+
+    /// Ends the ejections for errors that a whole tier has, and tells waiting requests which endpoints do not respond.
+    fn update_endpoints(&mut self, route: &OutboundRoute, health: &HealthTracker, now: MonotonicTime) {
+        for member in route.balancer.all_endpoints() {
+            let (upstream, stats) = (&member.upstream, &member.upstream.stats);
+            let ejection = match stats.is_ejected().then(|| stats.health_state(now, &health.pace)) {
+                Some(HealthState::Out { fault, .. }) => Some(fault),
+                _ => None,
+            };
+            let is_default_ejection = ejection == Some(FailureKind::Errors) && upstream.outliers.is_none();
+            if is_default_ejection && self.controller.has_shared_errors(&member.tier) {
+                stats.uneject();
+                self.is_changed = true;
             }
+            let is_left =
+                ejection == Some(FailureKind::Stalled) || self.controller.steering(&member.tier).diverted.is_some();
+            let timeouts = self
+                .controller
+                .stall_timeouts(&upstream.endpoint.id)
+                .filter(|_| is_left);
+            member.sampler.iter().for_each(|it| it.stall.set_timeouts(timeouts));
         }
     }
 
@@ -219,69 +189,40 @@ impl RouteSteering {
             self.requests = (requests, now);
         }
     }
+}
 
-    fn apply_event(
-        &self,
-        event: &OutcomeEvent,
-        route: &OutboundRoute,
-        health: &HealthTracker,
-        metrics: &MetricsRegistry,
-    ) {
-        let service = &route.label;
-        match event {
-            OutcomeEvent::Diverted(tier, cause) => {
-                warn!(service, %tier, cause = cause.as_str(), "traffic diverted: another tier does better");
-                count_diversion(metrics, route, tier, *cause);
-            }
-            OutcomeEvent::Restored(tier) => info!(service, %tier, "traffic ramps back"),
-            OutcomeEvent::NoBetterTier(tier, cause) => {
-                info!(service, %tier, cause = cause.as_str(), "traffic stays: no other tier does better");
-                if self.has_errors_everywhere() {
-                    let members = route
-                        .balancer
-                        .all_endpoints()
-                        .filter(|member| member.upstream.outliers.is_none());
-                    members.for_each(|member| member.upstream.stats.uneject_after_errors());
-                }
-            }
-            OutcomeEvent::Outlier(id, cause) => {
-                let Some(member) = route
-                    .balancer
-                    .all_endpoints()
-                    .find(|member| member.upstream.endpoint.id == *id)
-                else {
-                    return;
-                };
-                let failure = match cause {
-                    DegradedCause::Errors => FailureKind::ErrorRate,
-                    DegradedCause::Slow | DegradedCause::Stalled => FailureKind::Stalled,
-                };
-                info!(service, endpoint = %id, cause = cause.as_str(), "endpoint does worse than the rest of its tier");
-                match &member.upstream.outliers {
-                    None => health.record_failure(&member.upstream.stats, failure, true),
-                    // A DestinationRule sets its own threshold for errors, and limits how many endpoints are ejected.
-                    Some(_) if failure == FailureKind::ErrorRate => {}
-                    Some(outliers) => outliers.record_failure(health, &member.upstream.stats, failure),
-                }
-                member.sampler.iter().for_each(|sampler| sampler.window.lock().clear());
+fn apply_event(event: &OutcomeEvent, route: &OutboundRoute, health: &HealthTracker, metrics: &MetricsRegistry) {
+    let service = &route.label;
+    match event {
+        OutcomeEvent::Diverted(tier, cause) => {
+            warn!(service, %tier, cause = cause.as_str(), "traffic diverted: another tier does better");
+            let (service, tier) = (route.target.service.to_string(), tier.to_string());
+            let labels = [("service", &*service), ("tier", &*tier), ("cause", cause.as_str())];
+            let help = "times that traffic was moved away from a tier because another one did better";
+            metrics
+                .counter("isthmus_outbound_diversions_total", help, &labels)
+                .increment(1);
+        }
+        OutcomeEvent::Restored(tier) => info!(service, %tier, "traffic ramps back"),
+        OutcomeEvent::NoBetterTier(tier, cause) => {
+            info!(service, %tier, cause = cause.as_str(), "traffic stays: no other tier does better");
+        }
+        OutcomeEvent::Outlier(id, cause) => {
+            let mut upstreams = route.balancer.all_endpoints().map(|member| &member.upstream);
+            let Some(upstream) = upstreams.find(|upstream| upstream.endpoint.id == *id) else {
+                return;
+            };
+            let failure = match cause {
+                DegradedCause::Errors => FailureKind::ErrorRate,
+                DegradedCause::Slow | DegradedCause::Stalled => FailureKind::Stalled,
+            };
+            info!(service, endpoint = %id, cause = cause.as_str(), "endpoint does worse than the rest of its tier");
+            match &upstream.outliers {
+                None => health.record_failure(&upstream.stats, failure, true),
+                // A DestinationRule sets its own threshold for errors, and limits how many endpoints are ejected.
+                Some(_) if failure == FailureKind::ErrorRate => {}
+                Some(outliers) => outliers.record_failure(health, &upstream.stats, failure),
             }
         }
     }
-}
-
-/// With consistent hashing, the zones of the client's region form one tier.
-fn steered_tier(tier: &TierKey, is_hashed: bool) -> &TierKey {
-    match tier {
-        TierKey::Zone if is_hashed => &TierKey::Region,
-        _ => tier,
-    }
-}
-
-fn count_diversion(metrics: &MetricsRegistry, route: &OutboundRoute, tier: &TierKey, cause: DegradedCause) {
-    let (service, tier) = (route.target.service.to_string(), tier.to_string());
-    let labels = [("service", &*service), ("tier", &*tier), ("cause", cause.as_str())];
-    let help = "times that traffic was moved away from a tier because another one did better";
-    metrics
-        .counter("isthmus_outbound_diversions_total", help, &labels)
-        .increment(1);
 }

@@ -8,7 +8,10 @@ use mesh::{
     traffic::{RequestStats, decode_report},
 };
 use serde_json::json;
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::TcpStream,
+};
 
 use crate::{
     outbound::{OutboundProxy, UpstreamListenerConfig},
@@ -123,4 +126,25 @@ async fn tcp_connections_count_when_they_are_established_or_fail() {
         assert_eq!(counts.outcomes().unavailable, failures);
         world.tasks.shutdown().trigger();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn response_whose_body_hangs_is_no_success() {
+    let mut world = ProxyTestMesh::new();
+    let stuck = world
+        .start_scripted_application("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npart", 1)
+        .await;
+    let _workload = world.start_workload("ep-1", "pay.shop", "eu", stuck);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let mut stream = TcpStream::connect(client.address()).await.unwrap();
+    stream
+        .write_all(b"GET / HTTP/1.1\r\nHost: pay.shop\r\n\r\n")
+        .await
+        .unwrap();
+    assert_eq!(stream.read_u8().await.unwrap(), b'H');
+    collect_reports(&client, "eu", |counts| counts.waiting.ages.count() == 1).await;
+    drop(stream);
+    let counts = collect_reports(&client, "eu", |counts| counts.requests() == 1).await;
+    assert_eq!(counts.failed, BTreeMap::from([("caller-left".into(), 1)]));
+    world.tasks.shutdown().trigger();
 }

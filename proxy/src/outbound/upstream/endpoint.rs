@@ -52,22 +52,21 @@ pub(crate) struct RouteEndpoint {
     pub(crate) metrics: Arc<LocalityTierMetrics>,
     /// Telemetry for traffic from this workload to this endpoint's workload.
     pub(crate) edge: Arc<EdgeMetrics>,
+    pub(crate) tier: TierKey,
     /// The endpoint's load balancing weight, relative to the others in its locality tier.
     pub(crate) weight: f64,
     /// `None` for a TCP port.
     pub(crate) sampler: Option<Arc<OutcomeSampler>>,
-    /// Whether consecutive errors eject it. Not while all tiers are known to fail alike.
+    /// Whether consecutive errors eject it. Not while the rest of its tier fails too.
     pub(crate) ejects_for_errors: bool,
+    /// It is out of use, but serves requests. One that no other endpoint has room for may go to it.
+    pub(crate) takes_overflow: bool,
 }
 
 impl RouteEndpoint {
-    pub(super) fn cost(&self) -> f64 {
-        self.upstream.stats.cost(self.weight)
-    }
-
     /// Whether it is ejected or diverted because it does not respond. Stays current after the route is rebuilt.
     pub(crate) fn is_stalled(&self) -> bool {
-        self.sampler.as_ref().is_some_and(|it| it.stall.timeout().is_some())
+        self.sampler.as_ref().is_some_and(|it| it.stall.is_stalled())
     }
 
     pub(crate) fn is_in_region_of(&self, other: &Self) -> bool {

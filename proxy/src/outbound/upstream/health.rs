@@ -4,7 +4,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -14,15 +14,12 @@ use mesh::{
     route::{
         HealthState, RampConfig,
         eject::{self, EjectionConfig, FailureKind, MonotonicTime},
-        pick,
+        pick::EndpointLoad,
     },
 };
 use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
-
-/// After this long without a request, an endpoint's latency is measured again.
-const LATENCY_STALE_SECONDS: u64 = 30;
 
 /// Applies the ejection limits and signals health changes.
 pub(crate) struct HealthTracker {
@@ -60,17 +57,22 @@ impl HealthTracker {
 
     /// Records a successful response to a request that started at `began`.
     pub(crate) fn record_success(&self, stats: &EndpointStats, began: MonotonicTime) {
+        stats.record_activity(self.started.elapsed());
+        self.clear_errors(stats, began);
+    }
+
+    /// Ends a run of errors, and the ejection that a success of this request disproves.
+    #[inline]
+    pub(crate) fn clear_errors(&self, stats: &EndpointStats, began: MonotonicTime) {
         let was_ejected = stats.is_ejected();
-        let now = self.started.elapsed();
-        stats.record_response(began, now);
-        if !stats.clean.load(Ordering::Relaxed) || stats.is_ejected() {
+        if !stats.clean.load(Ordering::Relaxed) || was_ejected {
             stats.update_health(|health| {
                 health.record_success();
-                health.record_last_resort_success(now, began, &self.pace);
+                health.record_last_resort_success(self.started.elapsed(), began, &self.pace);
             });
-        }
-        if was_ejected && !stats.is_ejected() {
-            self.wake.notify_one();
+            if was_ejected && !stats.is_ejected() {
+                self.wake.notify_one();
+            }
         }
     }
 
@@ -84,13 +86,9 @@ impl HealthTracker {
 /// Health, latency and load of one endpoint or gateway. The atomics are independent, so all use relaxed ordering.
 #[derive(Debug)]
 pub(crate) struct EndpointStats {
-    /// Peak EWMA latency in microseconds, as `f64` bits.
-    latency_us: AtomicU64,
+    pub(crate) load: EndpointLoad,
     /// Time of the last response, in microseconds since the proxy started.
-    latency_at: AtomicU64,
-    in_flight: AtomicU32,
-    /// About how long the endpoint has had no request, in seconds.
-    unused_seconds: AtomicU64,
+    responded_at: AtomicU64,
     /// Whether the endpoint is ejected. Like `clean` (no errors recorded), a copy of the state in `health` for
     /// lock-free reads on the request path.
     ejected: AtomicBool,
@@ -112,10 +110,8 @@ impl Default for EndpointStats {
 impl EndpointStats {
     pub(crate) fn new(health: eject::OutlierDetector) -> Self {
         Self {
-            latency_us: AtomicU64::new(pick::LATENCY_UNKNOWN_US.to_bits()),
-            latency_at: AtomicU64::new(0),
-            in_flight: AtomicU32::new(0),
-            unused_seconds: AtomicU64::new(0),
+            load: EndpointLoad::default(),
+            responded_at: AtomicU64::new(0),
             ejected: AtomicBool::new(health.is_ejected()),
             clean: AtomicBool::new(health.has_no_errors()),
             probing: AtomicBool::new(false),
@@ -152,49 +148,10 @@ impl EndpointStats {
 
     /// Counts a request as in flight until the guard is dropped.
     pub(crate) fn begin_request(self: &Arc<Self>) -> InFlightGuard {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        self.unused_seconds.store(0, Ordering::Relaxed);
-        InFlightGuard(Arc::clone(self))
-    }
-
-    /// Adds `interval` to the time without requests, unless one is in flight.
-    pub(crate) fn add_unused_time(&self, interval: Duration) {
-        if self.in_flight() == 0 {
-            self.unused_seconds.fetch_add(interval.as_secs(), Ordering::Relaxed);
+        InFlightGuard {
+            number: self.load.begin(),
+            stats: Arc::clone(self),
         }
-    }
-
-    /// The load balancing cost of one more request. Only a response lowers the latency, and the endpoint with the highest
-    /// cost loses every comparison, so one that has been unused for long wins the next.
-    pub(crate) fn cost(&self, weight: f64) -> f64 {
-        if self.unused_seconds.load(Ordering::Relaxed) >= LATENCY_STALE_SECONDS {
-            return 0.0;
-        }
-        pick::endpoint_cost(self.latency_us(), self.in_flight(), weight)
-    }
-
-    pub(crate) fn in_flight(&self) -> u32 {
-        self.in_flight.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn latency_us(&self) -> f64 {
-        f64::from_bits(self.latency_us.load(Ordering::Relaxed))
-    }
-
-    /// Records the latency of any response to a request that started at `began`.
-    pub(crate) fn record_response(&self, began: MonotonicTime, now: MonotonicTime) {
-        let sample = now.saturating_sub(began).as_secs_f64() * 1e6;
-        let now_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-        let since = now_us.saturating_sub(self.latency_at.swap(now_us, Ordering::Relaxed));
-        // Concurrent updates may lose a sample, which is harmless.
-        let next = pick::update_peak_ewma(self.latency_us(), Duration::from_micros(since), sample);
-        self.latency_us.store(next.to_bits(), Ordering::Relaxed);
-    }
-
-    /// Raises the latency to `waited` for a request canceled before its response. Does not count as a sign of life.
-    pub(crate) fn record_canceled_wait(&self, waited: Duration) {
-        let waited_us = (waited.as_secs_f64() * 1e6).max(self.latency_us());
-        self.latency_us.store(waited_us.to_bits(), Ordering::Relaxed);
     }
 
     /// Whether a requested probe is still outstanding.
@@ -203,36 +160,22 @@ impl EndpointStats {
     }
 
     pub(crate) fn last_response_at(&self) -> MonotonicTime {
-        Duration::from_micros(self.latency_at.load(Ordering::Relaxed))
+        Duration::from_micros(self.responded_at.load(Ordering::Relaxed))
     }
 
     pub(crate) fn has_responded_since(&self, then: MonotonicTime) -> bool {
         self.last_response_at() > then
     }
 
-    /// Records a sign of life without a latency sample.
+    /// Records a sign of life.
     pub(crate) fn record_activity(&self, now: MonotonicTime) {
-        self.latency_at
+        self.responded_at
             .store(u64::try_from(now.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Restores an endpoint that was ejected because of its gateway's failure.
+    /// Restores an endpoint that was ejected for a failure that was not its own.
     pub(crate) fn uneject(&self) {
         self.update_health(|health| *health = eject::OutlierDetector::default());
-    }
-
-    /// Restores an endpoint that was ejected for consecutive errors.
-    pub(crate) fn uneject_after_errors(&self) {
-        self.update_health(|health| {
-            let state = health.health_state(MonotonicTime::ZERO, &RampConfig::default());
-            if let HealthState::Out {
-                fault: FailureKind::Errors,
-                ..
-            } = state
-            {
-                *health = eject::OutlierDetector::default();
-            }
-        });
     }
 
     /// Forgets errors and slowness, but not that the endpoint is unreachable.
@@ -272,11 +215,24 @@ impl EndpointStats {
 
 /// Counts a request as in flight until this guard is dropped.
 #[derive(Debug)]
-pub(crate) struct InFlightGuard(Arc<EndpointStats>);
+pub(crate) struct InFlightGuard {
+    stats: Arc<EndpointStats>,
+    number: u64,
+}
+
+impl InFlightGuard {
+    pub(crate) fn record_latency(&self, latency: Duration) {
+        self.stats.load.record_latency(self.number, latency);
+    }
+
+    pub(crate) fn record_completion(&self) {
+        self.stats.load.record_completion(self.number);
+    }
+}
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        self.stats.load.end();
     }
 }
 
@@ -298,26 +254,5 @@ impl EjectionCounters {
             FailureKind::Errors | FailureKind::Unavailable | FailureKind::ErrorRate => errors,
             FailureKind::Stalled => stalled,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn endpoint_with_one_slow_response_gets_requests_again() {
-        let (fast, slow) = (EndpointStats::default(), Arc::new(EndpointStats::default()));
-        let wins = || slow.cost(1.0) < fast.cost(1.0);
-        slow.record_response(Duration::ZERO, Duration::from_secs(1));
-        slow.add_unused_time(Duration::from_secs(25));
-        assert!(!wins());
-        slow.add_unused_time(Duration::from_secs(5));
-        assert!(wins());
-
-        // It gets one request, and no other while that one hangs.
-        let _request = slow.begin_request();
-        slow.add_unused_time(Duration::from_secs(60));
-        assert!(!wins());
     }
 }

@@ -1,4 +1,4 @@
-//! Load balancing: picks a locality tier, then an endpoint in it. The default is power of two choices by cost; a DestinationRule can
+//! Load balancing: picks a locality tier, then an endpoint in it. The default is power of two choices by load; a DestinationRule can
 //! select round robin, random or consistent hashing instead.
 
 mod session_timer;
@@ -13,7 +13,12 @@ use std::{
 
 use mesh::{
     model::Endpoint,
-    route::{DegradedCause, FailoverPlan, LocalityTier, TierKey, eject::MonotonicTime, pick::AliasTable, rendezvous},
+    route::{
+        DegradedCause, FailoverPlan, LocalityTier, TierKey,
+        eject::MonotonicTime,
+        pick::{AliasTable, EndpointLoad},
+        rendezvous,
+    },
     rules::LbAlgorithm,
 };
 
@@ -245,7 +250,8 @@ impl LoadBalancer {
         (!is_inherited && is_ramped).then_some(owner)
     }
 
-    /// Picks an endpoint for a request that was shed: in the nearest tier that is not full, diverted or evacuated.
+    /// Picks an endpoint for a request that was shed: in the nearest tier that is not full, diverted or evacuated, or
+    /// else where the fewest requests are lost. A degraded endpoint beats waiting at a full one.
     pub(crate) fn pick_spillover(
         &self,
         key: Option<u64>,
@@ -256,14 +262,20 @@ impl LoadBalancer {
         let usable =
             |member: &RouteEndpoint| !member.upstream.is_ejected() && !was_tried(member) && avoid.allows(member, tried);
         let has_room = |tier: &&RouteTier| {
-            tier.diverted.is_none()
-                && !tier.is_evacuated
+            !tier.is_evacuated
                 && tier.members.iter().filter(|member| was_tried(member)).count() < SPILLOVER_ATTEMPTS_PER_TIER
         };
-        self.tiers
-            .iter()
-            .filter(has_room)
-            .find_map(|tier| tier.choose(key, usable))
+        // A diverted tier that has no share of its own gets its probes here.
+        let rank = |tier: &RouteTier| match tier.diverted {
+            Some(_) if fastrand::f64() >= tier.keep => tier.overflow_rank.map(Some),
+            _ => Some(None),
+        };
+        let open = self.tiers.iter().filter(has_room);
+        let mut ranked: Vec<_> = open.filter_map(|tier| Some((rank(tier)?, tier))).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let is_degraded = |it: &&Arc<RouteEndpoint>| it.takes_overflow && !was_tried(it) && avoid.allows(it, tried);
+        let found = ranked.iter().find_map(|(_, tier)| tier.choose(key, usable));
+        found.or_else(|| self.reserve.iter().find(is_degraded))
     }
 
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.
@@ -312,6 +324,9 @@ pub(crate) struct RouteTier {
     is_local: bool,
     /// Set if outcomes have moved its traffic elsewhere, so that it gets only probes.
     pub(crate) diverted: Option<DegradedCause>,
+    /// While it is diverted: the share that it keeps, and its rank for requests that others have no room for.
+    keep: f64,
+    overflow_rank: Option<u8>,
     /// A failover drill moves its traffic elsewhere.
     pub(crate) is_evacuated: bool,
     /// The share of all requests that it gets as probes or trial requests.
@@ -326,6 +341,7 @@ impl RouteTier {
         members: Vec<Arc<RouteEndpoint>>,
         absent: impl Iterator<Item = &'a Endpoint>,
         choice: Option<&LbAlgorithm>,
+        overflow_rank: Option<u8>,
     ) -> Self {
         let is_diverted = tier.steering.diverted.is_some();
         let weights: Vec<_> = members.iter().map(|endpoint| endpoint.weight).collect();
@@ -335,6 +351,8 @@ impl RouteTier {
             members,
             is_local: !matches!(tier.key, TierKey::Peer(_)),
             diverted: tier.steering.diverted,
+            keep: tier.steering.keep,
+            overflow_rank,
             is_evacuated: tier.keep < 1.0,
             test_share: if is_diverted {
                 tier.share
@@ -358,8 +376,9 @@ impl RouteTier {
             }
             match first {
                 Some(first) if !Arc::ptr_eq(first, endpoint) => {
-                    let is_cheaper = endpoint.cost() < first.cost();
-                    return Some(if is_cheaper { endpoint } else { first });
+                    let pair = [first, endpoint].map(|it| (&it.upstream.stats.load, it.weight));
+                    let is_better = EndpointLoad::prefers_second(pair);
+                    return Some(if is_better { endpoint } else { first });
                 }
                 _ => first = Some(endpoint),
             }

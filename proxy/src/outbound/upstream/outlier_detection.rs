@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::response;
 use mesh::{
     route::{
         FailoverPlan, RankReason, RouteCandidate,
@@ -13,10 +12,6 @@ use mesh::{
 };
 
 use super::health::{EndpointStats, HealthTracker};
-use crate::http::{
-    body::{BodyFrame, BodyObserver, ReadBody},
-    grpc, headers,
-};
 
 /// Maximum ejection time, as in Envoy.
 const EJECTION_TIME_MAX: Duration = Duration::from_secs(300);
@@ -37,15 +32,6 @@ pub(crate) fn is_below_panic_threshold(rule: &OutlierDetectionSettings, plan: &F
     let (all, ejected) = (plan.candidates().count(), plan.candidates().filter(is_out).count());
     rule.left_min
         .is_some_and(|least| ejected > 0 && (all - ejected) * 10_000 < all * least.0 as usize)
-}
-
-/// How a response counts toward its endpoint's health.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ResponseClass {
-    Success,
-    Failure(FailureKind),
-    /// Depends on the gRPC status in the trailers.
-    AwaitingTrailers,
 }
 
 impl OutlierDetector {
@@ -82,46 +68,8 @@ fn may_eject(ejected: usize, all: usize, share_max: Option<BasisPoints>) -> bool
     }
 }
 
-/// Classifies a response by its headers.
-pub(crate) fn classify_response(head: &response::Parts) -> ResponseClass {
-    match head.status.as_u16() {
-        // The application did respond, so this counts like a 500.
-        502 if super::outcome::is_bad_response(head) => ResponseClass::Failure(FailureKind::Errors),
-        502..=504 => ResponseClass::Failure(FailureKind::Unavailable),
-        500..=599 => ResponseClass::Failure(FailureKind::Errors),
-        _ if !headers::is_grpc(&head.headers) => ResponseClass::Success,
-        _ => match grpc::parse_grpc_status(&head.headers) {
-            Some(status) => classify_grpc_status(status).map_or(ResponseClass::Success, ResponseClass::Failure),
-            None => ResponseClass::AwaitingTrailers,
-        },
-    }
-}
-
-/// Classifies a gRPC status like its HTTP equivalent, except that UNIMPLEMENTED counts as a client error.
-pub(crate) fn classify_grpc_status(status: u8) -> Option<FailureKind> {
-    match status {
-        4 | 14 => Some(FailureKind::Unavailable),
-        2 | 13 | 15 => Some(FailureKind::Errors),
-        _ => None,
-    }
-}
-
-/// Captures the gRPC status from the trailers of a response.
-#[derive(Default)]
-pub(crate) struct GrpcStatusObserver(pub(crate) Option<u8>);
-
-impl BodyObserver for GrpcStatusObserver {
-    fn on_frame(&mut self, frame: Option<&BodyFrame>, _: &impl ReadBody) {
-        if let Some(BodyFrame::Trailers(trailers)) = frame {
-            self.0 = grpc::parse_grpc_status(trailers);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use http::{HeaderValue, Response, StatusCode};
-
     use super::*;
 
     #[test]
@@ -145,30 +93,6 @@ mod tests {
                 expected,
                 "{share:?} % of {all}"
             );
-        }
-    }
-
-    #[test]
-    fn responses_are_classified_by_http_and_grpc_status() {
-        for (status, grpc, expected) in [
-            (200, None, ResponseClass::Success),
-            (404, None, ResponseClass::Success),
-            (500, None, ResponseClass::Failure(FailureKind::Errors)),
-            (503, None, ResponseClass::Failure(FailureKind::Unavailable)),
-            (200, Some("14"), ResponseClass::Failure(FailureKind::Unavailable)),
-            (200, Some("13"), ResponseClass::Failure(FailureKind::Errors)),
-            (200, Some("5"), ResponseClass::Success),
-            (200, Some("12"), ResponseClass::Success),
-            (200, Some(""), ResponseClass::AwaitingTrailers),
-        ] {
-            let mut head = Response::new(()).into_parts().0;
-            head.status = StatusCode::from_u16(status).unwrap();
-            if let Some(grpc) = grpc {
-                head.headers
-                    .insert("content-type", HeaderValue::from_static("application/grpc"));
-                head.headers.insert("grpc-status", HeaderValue::from_static(grpc));
-            }
-            assert_eq!(classify_response(&head), expected, "{status} {grpc:?}");
         }
     }
 }

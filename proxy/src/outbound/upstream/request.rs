@@ -8,31 +8,34 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use http::{HeaderMap, StatusCode, response};
+use http::{HeaderMap, StatusCode, header::CONTENT_LENGTH, response};
 use mesh::{
     ops::format_error_chain,
-    route::{eject::MonotonicTime, outcome::AttemptOutcome},
+    route::{eject::MonotonicTime, outcome::AttemptPhase},
+    traffic::{AttemptOutcome, Reason, RequestResult},
 };
 
 use super::{
     endpoint::RouteEndpoint,
     health::{HealthTracker, InFlightGuard},
     outcome::{self, AttemptError},
-    outlier_detection::{GrpcStatusObserver, classify_grpc_status},
     pool::{ConnectionLease, ConnectionPoolContext},
     replay::ReplayBody,
-    sampler::SampledAttempt,
+    response_body::WatchedResponseBody,
+    sampler::{SampledAttempt, Sampling},
     timeout::RequestDeadline,
 };
 use crate::{
     http::{
-        body::{BodyError, BodyTransfer, ObservedBody, ReadBody, ResponseWriter},
+        body::{BodyError, BodyTransfer, ReadBody, ResponseWriter, TransferError},
         call::ProxyRequest,
         exchange::{self, ExchangeError},
+        headers,
         multiplexed::{MultiplexedRecvBody, MultiplexedSendBody},
         mux,
     },
     outbound::{local_reply::OutboundRequestError, settings::OutboundConfig},
+    telemetry::WaitingGuard,
 };
 
 /// How often to check whether a new connection supports upgrades.
@@ -55,14 +58,15 @@ impl UpstreamClient {
 /// Response headers from an endpoint, with the state needed to finish the exchange.
 pub(crate) struct UpstreamResponse {
     pub(crate) head: response::Parts,
+    /// According to the headers.
+    pub(crate) result: RequestResult,
     body: MultiplexedRecvBody,
     upload: BodyTransfer,
     to: MultiplexedSendBody,
     guards: (ConnectionLease, InFlightGuard),
-    /// The endpoint and the attempt's start time, if the outcome must be recorded from the gRPC trailers.
-    pending_outcome: Option<(Arc<RouteEndpoint>, MonotonicTime)>,
-    /// The attempt's sample, if the gRPC trailers can still change its outcome.
-    pending_sample: Option<Box<SampledAttempt>>,
+    /// The attempt's start and its sample, unless its result has been recorded.
+    began: Option<MonotonicTime>,
+    sample: Option<Box<SampledAttempt>>,
 }
 
 impl UpstreamResponse {
@@ -71,9 +75,32 @@ impl UpstreamResponse {
         Some(self.guards.0.gateway()?.gateway.id.as_str())
     }
 
+    /// Records the response headers. They end the attempt unless they begin a successful response.
+    fn record_headers(&mut self, health: &HealthTracker, member: &RouteEndpoint, began: MonotonicTime) {
+        member.metrics.classes.count(self.head.status);
+        if let Some(gateway) = self.guards.0.gateway() {
+            health.record_success(&gateway.stats, began);
+        }
+        let outcome = self.result.outcome();
+        if outcome == AttemptOutcome::Succeeded {
+            let now = health.started.elapsed();
+            member.upstream.stats.record_activity(now);
+            self.guards.1.record_latency(now.saturating_sub(began));
+        }
+        if outcome != AttemptOutcome::Succeeded || self.head.status == StatusCode::SWITCHING_PROTOCOLS {
+            SampledAttempt::finish(&mut self.sample, outcome);
+            outcome::record_result(health, member, self.result, began);
+            self.began = None;
+        }
+        self.sample
+            .iter_mut()
+            .for_each(|it| it.record_progress(AttemptPhase::Client));
+    }
+
     /// Stops uploading the request body on this stream, so that a retry can use it.
     pub(crate) fn without_upload(mut self) -> Self {
-        self.upload = BodyTransfer::Done;
+        (self.upload, self.began) = (BodyTransfer::Done, None);
+        SampledAttempt::finish(&mut self.sample, self.result.outcome());
         self
     }
 }
@@ -81,7 +108,7 @@ impl UpstreamResponse {
 /// Sends a request to one endpoint.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
-    member: &Arc<RouteEndpoint>,
+    (member, sampling): (&RouteEndpoint, Sampling),
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
     (deadline, per_try): (&mut RequestDeadline, Option<Duration>),
@@ -119,7 +146,7 @@ pub(crate) async fn send_attempt(
     let mut sample = member
         .sampler
         .as_ref()
-        .and_then(|sampler| sampler.begin(client.health(), began));
+        .and_then(|sampler| sampler.begin(client.health(), call, sampling, began));
     let mut upload = match call.upgrade {
         Some(_) if !is_upgrade => BodyTransfer::Flushing,
         _ => BodyTransfer::for_body(request),
@@ -128,6 +155,7 @@ pub(crate) async fn send_attempt(
     let can_fail_over = call.head.method.is_idempotent() && call.upgrade.is_none();
     let result = {
         let transport = lease.transport();
+        let mut is_uploading = !request.is_end_stream() && sampling != Sampling::Queued;
         let mut unresponsive = std::pin::pin!(transport.wait_unresponsive());
         let stop = |cx: &mut Context<'_>, request: &ReplayBody<_>, is_uploaded| {
             let has_changed = can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
@@ -135,6 +163,13 @@ pub(crate) async fn send_attempt(
                 return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
             }
             let is_uploaded = is_uploaded || call.upgrade.is_some();
+            // During an upload, each wake-up means that a part has moved.
+            if is_uploading {
+                is_uploading = !is_uploaded;
+                sample
+                    .iter_mut()
+                    .for_each(|it| it.record_progress(AttemptPhase::Response));
+            }
             if let Some(Poll::Ready(limit)) = per_try_deadline.as_mut().map(|deadline| deadline.poll(cx, is_uploaded)) {
                 return Poll::Ready(AttemptError::PerTryTimeout(limit));
             }
@@ -149,30 +184,24 @@ pub(crate) async fn send_attempt(
         ExchangeError::Upstream(error) if call.is_rejected_as_too_large(&error) => AttemptError::HeadersTooLarge,
         ExchangeError::Upstream(error) => classify_stream_error(&error, reason(&format_error_chain(&error))),
     });
-    let (head, body) =
-        result.inspect_err(|error| sample.iter_mut().for_each(|sample| sample.finish(error.outcome())))?;
-    let pending_sample = sample.and_then(|sample| sample_response(sample, &head));
+    let (head, body) = result.inspect_err(|error| SampledAttempt::finish(&mut sample, error.outcome()))?;
     if head.status == StatusCode::SWITCHING_PROTOCOLS && !is_upgrade {
+        SampledAttempt::finish(&mut sample, AttemptOutcome::Failed);
         let reason = reason("switched protocols without an upgrade request");
         return Err(AttemptError::BadResponse(reason));
     }
-    let awaits_trailers = outcome::record_response(client.health(), member, &lease, &head, began);
-    Ok(UpstreamResponse {
+    let mut response = UpstreamResponse {
+        result: headers::read_result(&head, call.is_grpc),
         head,
         body,
         upload,
         to,
         guards: (lease, in_flight),
-        pending_outcome: awaits_trailers.then(|| (Arc::clone(member), began)),
-        pending_sample,
-    })
-}
-
-/// Records the response headers in the sample. Returns the sample if the gRPC trailers can still change its outcome.
-fn sample_response(mut sample: SampledAttempt, head: &response::Parts) -> Option<Box<SampledAttempt>> {
-    let outcome = outcome::classify_outcome(head);
-    sample.finish(outcome.unwrap_or(AttemptOutcome::Succeeded));
-    outcome.is_none().then(|| Box::new(sample))
+        began: Some(began),
+        sample,
+    };
+    response.record_headers(client.health(), member, began);
+    Ok(response)
 }
 
 /// Classifies a stream error by whether the request may have been processed.
@@ -196,50 +225,60 @@ async fn wait_for_upgrade_support(lease: &ConnectionLease, timeout: Duration) ->
     lease.transport().supports_upgrades() || tokio::time::timeout(timeout, polling).await.is_ok()
 }
 
-/// Forwards a complete response to the application.
+/// Forwards a complete response of `member` to the application, and records how it ends.
 pub(crate) async fn forward_to_client(
     client: &UpstreamClient,
+    (member, waiting): (&RouteEndpoint, &WaitingGuard<'_>),
     call: &ProxyRequest,
-    result: UpstreamResponse,
+    mut response: UpstreamResponse,
     request: &mut ReplayBody<impl ReadBody>,
     respond: &mut impl ResponseWriter,
 ) -> Result<(), OutboundRequestError> {
-    let UpstreamResponse {
-        head,
-        mut body,
-        mut upload,
-        mut to,
-        guards: _guards,
-        pending_outcome,
-        pending_sample,
-    } = result;
-    let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
-    let end_of_stream = body.is_end_stream() && !switches;
+    let switches = response.head.status == StatusCode::SWITCHING_PROTOCOLS;
+    let end_of_stream = response.body.is_end_stream() && !switches;
+    let has_length = end_of_stream || response.head.headers.contains_key(CONTENT_LENGTH);
     if call.upgrade.is_some() {
         // After an upgrade request, further bytes belong to the new protocol, not to a body.
-        upload = BodyTransfer::Done;
+        response.upload = BodyTransfer::Done;
     }
-    exchange::start_response(respond, request, head, end_of_stream)
+    waiting.begin_body(has_length);
+    let (upload, to) = (&mut response.upload, &mut response.to);
+    exchange::start_response(respond, request, response.head, end_of_stream)
         .map_err(|_| OutboundRequestError::ClientDisconnected)?;
-    let done = if switches {
+    if switches {
+        waiting.finish();
         let idle = client.settings.load().tunnel_idle;
-        Box::pin(exchange::relay_tunnel(request, &mut to, &mut body, respond, idle)).await
-    } else if pending_outcome.is_some() || pending_sample.is_some() {
-        let body = &mut ObservedBody::<_, GrpcStatusObserver>::new(body);
-        let done = Box::pin(exchange::forward_response(&mut upload, request, &mut to, body, respond)).await;
-        if let Some(mut sample) = pending_sample
-            && body.observer.0.and_then(classify_grpc_status).is_some()
-        {
-            sample.finish(AttemptOutcome::Failed);
-        }
-        if let Some((member, began)) = pending_outcome
-            && let Some(outliers) = &member.upstream.outliers
-        {
-            outcome::record_grpc_status(client.health(), &member, outliers, body.observer.0, began);
-        }
-        done
-    } else {
-        exchange::forward_response(&mut upload, request, &mut to, &mut body, respond).await
+        return Ok(Box::pin(exchange::relay_tunnel(request, to, &mut response.body, respond, idle)).await?);
+    }
+    let mut body = WatchedResponseBody {
+        body: response.body,
+        sample: response.sample,
+        waiting,
+        request: (&member.edge, call),
+        phase: if has_length {
+            AttemptPhase::Response
+        } else {
+            AttemptPhase::Stream
+        },
+        pending_since: None,
+        grpc_status: None,
     };
+    let done = exchange::forward_response(upload, request, to, &mut body, respond).await;
+    let Some(began) = response.began else { return Ok(done?) };
+    let mut result = response.result;
+    result.grpc = result.grpc.or(body.grpc_status);
+    result.reason = match &done {
+        Ok(()) => None,
+        Err(TransferError::Read(_)) => Some(Reason::BrokenOff),
+        Err(TransferError::Write(_)) => Some(Reason::ClientLeft),
+    };
+    let outcome = result.outcome();
+    SampledAttempt::finish(&mut body.sample, outcome);
+    outcome::record_result(client.health(), member, result, began);
+    if outcome == AttemptOutcome::Succeeded {
+        response.guards.1.record_completion();
+    } else if let Some(since) = body.pending_since {
+        waiting.record_abandoned_body(&member.edge, since.elapsed());
+    }
     Ok(done?)
 }

@@ -11,17 +11,28 @@ use std::{
 
 use mesh::route::{
     eject::MonotonicTime,
-    outcome::{AttemptOutcome, OutcomeWindow, SampleId},
+    outcome::{AttemptOutcome, AttemptPhase, OutcomeWindow, SampleId},
 };
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{health::HealthTracker, stall::StallSignal};
+use crate::http::call::ProxyRequest;
 
 /// 50 samples per second, so that a full window still spans several seconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-/// Allows bursts of ten samples.
-const BURST: Duration = Duration::from_millis(200);
+/// Allows bursts of five samples.
+const BURST: Duration = Duration::from_millis(80);
+
+/// How much an attempt says about its endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sampling {
+    Full,
+    /// It is canceled if another one wins, which does not mean that its client has given up.
+    Hedged,
+    /// It waits at an endpoint that is known to be full.
+    Queued,
+}
 
 /// The outcome window of one endpoint of one route.
 #[derive(Debug, Default)]
@@ -35,7 +46,13 @@ pub(crate) struct OutcomeSampler {
 
 impl OutcomeSampler {
     /// Starts a sample, unless the attempt that began at `began` is above the sampling rate.
-    pub(crate) fn begin(self: &Arc<Self>, health: &HealthTracker, began: MonotonicTime) -> Option<SampledAttempt> {
+    pub(crate) fn begin(
+        self: &Arc<Self>,
+        health: &HealthTracker,
+        call: &ProxyRequest,
+        sampling: Sampling,
+        began: MonotonicTime,
+    ) -> Option<Box<SampledAttempt>> {
         let due = Duration::from_micros(self.due_us.load(Ordering::Relaxed));
         if began < due {
             return None;
@@ -44,40 +61,50 @@ impl OutcomeSampler {
         self.due_us
             .store(u64::try_from(next.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
         health.sampled.notify_one();
-        // Reading the clock under the lock keeps the samples in order, and leaves out the time spent connecting.
-        let id = self.window.lock().begin(health.started.elapsed());
-        Some(SampledAttempt {
+        // Reading the clock again leaves out the time spent connecting.
+        let (kind, now) = (call.kind(), health.started.elapsed());
+        let mut sample = Box::new(SampledAttempt {
+            id: self.window.lock().begin_kind(kind, now),
             sampler: Arc::clone(self),
             origin: health.started,
-            id,
-            is_finished: false,
-        })
+            outcome: match sampling {
+                Sampling::Hedged => AttemptOutcome::Ignored,
+                Sampling::Full | Sampling::Queued => AttemptOutcome::Abandoned,
+            },
+        });
+        if sampling == Sampling::Queued {
+            sample.record_progress(AttemptPhase::Queue);
+        }
+        Some(sample)
     }
 }
 
-/// An attempt whose outcome is being recorded. It counts as abandoned if it is dropped without one.
+/// An attempt whose outcome is recorded when this is dropped.
 #[derive(Debug)]
 pub(crate) struct SampledAttempt {
     sampler: Arc<OutcomeSampler>,
     origin: Instant,
     id: SampleId,
-    is_finished: bool,
+    outcome: AttemptOutcome,
 }
 
 impl SampledAttempt {
-    pub(crate) fn finish(&mut self, outcome: AttemptOutcome) {
-        self.is_finished = true;
-        self.sampler
-            .window
-            .lock()
-            .finish(self.id, outcome, self.origin.elapsed());
+    pub(crate) fn record_progress(&mut self, phase: AttemptPhase) {
+        let now = self.origin.elapsed();
+        self.sampler.window.lock().record_progress(&mut self.id, phase, now);
+    }
+
+    /// Ends the attempt, if it is sampled.
+    pub(crate) fn finish(sample: &mut Option<Box<Self>>, outcome: AttemptOutcome) {
+        if let Some(mut sample) = sample.take() {
+            sample.outcome = outcome;
+        }
     }
 }
 
 impl Drop for SampledAttempt {
     fn drop(&mut self) {
-        if !self.is_finished {
-            self.finish(AttemptOutcome::Abandoned);
-        }
+        let now = self.origin.elapsed();
+        self.sampler.window.lock().finish(self.id, self.outcome, now);
     }
 }

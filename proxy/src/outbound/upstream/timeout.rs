@@ -7,17 +7,20 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderMap, HeaderName};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use mesh::runtime::clock;
 use tokio::time::{Instant, Sleep};
 
 use crate::http::headers::find_header;
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+static EXPECTED_TIMEOUT: HeaderName = HeaderName::from_static("x-envoy-expected-rq-timeout-ms");
 
 /// The deadline of one request. Allocates no timer if there is no timeout.
 #[derive(Debug, Default)]
 pub(crate) struct RequestDeadline {
+    has_limit: bool,
+    /// Until it starts to run.
     limit: Option<Duration>,
     deadline: Option<(Instant, Duration)>,
     timer: Option<Pin<Box<Sleep>>>,
@@ -29,9 +32,32 @@ impl RequestDeadline {
         let own = find_header(headers, &GRPC_TIMEOUT);
         let own = own.and_then(|text| parse_grpc_timeout(text.as_bytes()));
         Self {
+            has_limit: !limit.is_zero(),
             limit: Some(limit).filter(|limit| !limit.is_zero()),
             deadline: own.map(|own| (clock::now() + own, own)),
             timer: None,
+        }
+    }
+
+    /// Whether there is a timeout besides the client's own.
+    pub(crate) fn has_limit(&self) -> bool {
+        self.has_limit
+    }
+
+    /// Tells the application how long the next attempt may take, so that it can stop work that nobody will wait for.
+    pub(crate) fn announce(&self, per_try: Option<Duration>, is_grpc: bool, headers: &mut HeaderMap) {
+        let running = self.deadline.map(|(at, _)| at.saturating_duration_since(clock::now()));
+        let Some(left) = [self.limit, running, per_try].into_iter().flatten().min() else {
+            return;
+        };
+        // 0 would mean no timeout, and a gRPC timeout has at most eight digits.
+        let left_ms = left.as_micros().div_ceil(1_000).clamp(1, 99_999_999) as u32;
+        headers.insert(&EXPECTED_TIMEOUT, left_ms.into());
+        if let Some(value) = is_grpc
+            .then(|| HeaderValue::try_from(format!("{left_ms}m")).ok())
+            .flatten()
+        {
+            headers.insert(&GRPC_TIMEOUT, value);
         }
     }
 

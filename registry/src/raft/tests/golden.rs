@@ -212,6 +212,7 @@ fn add_request_samples(book: &mut GoldenFile) {
         Charge => NodeRequest::Charge(vec![sample_usage_report()]),
         Ejected => NodeRequest::Ejected,
         Diverted => NodeRequest::Diverted(vec!["ep-1".to_owned()]),
+        Outcomes => NodeRequest::Outcomes(vec![("web-1".parse().unwrap(), b"\n\x08pay.shop\x10P".to_vec())]),
     });
     for (name, one) in node_requests {
         add_request_sample(book, name, one);

@@ -405,3 +405,17 @@ async fn diversion_reaches_the_other_nodes_while_one_is_down() {
     let shared = || world.replica(3).diversions().filter_diverted(&ids);
     eventually("node 3 knows", || (shared() == ["ep-1"]).then_some(())).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outcomes_reach_the_other_nodes_while_one_is_down() {
+    use crate::outcomes::tests::report;
+    let mut world = RaftTestCluster::start_three_nodes().await;
+    world.stop(2).await;
+    let (first, third) = (world.replica(1), world.replica(3));
+    report(first.outcomes(), "web-1", 4.0, true);
+    let is_pooled = || (report(third.outcomes(), "web-2", 4.0, true) == Some(8.0)).then_some(());
+    tokio::select! {
+        () = first.broadcast_outcomes() => panic!("the broadcast has ended"),
+        () = eventually("node 3 has both reports", is_pooled) => {}
+    }
+}

@@ -2,111 +2,122 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::route::eject::MonotonicTime;
+use super::kind::RequestKind;
+use crate::{route::eject::MonotonicTime, traffic::AttemptOutcome};
 
 const SAMPLES_MAX: usize = 512;
-/// Older samples are dropped, except for the newest [`SAMPLES_MIN`], which a client with little traffic needs.
-const RETENTION: Duration = Duration::from_secs(30);
-const SAMPLES_MIN: usize = 64;
 
-/// What the client got for one attempt.
+/// What an attempt in flight waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AttemptOutcome {
-    /// No response yet.
-    InFlight,
-    /// Any response but a server error.
-    Succeeded,
-    /// A server error in HTTP or gRPC, or a reset.
-    Failed,
-    /// The client disconnected or a timeout expired before the response.
-    Abandoned,
-    /// The server's proxy was at capacity and returned the request unprocessed.
-    Shed,
-    /// The attempt says nothing about the application, as when a policy denies it.
-    Ignored,
+pub enum AttemptPhase {
+    /// The response, or the rest of a body of known length.
+    Response,
+    /// More of a body that may be a stream.
+    Stream,
+    /// The client, which has not taken the last part yet.
+    Client,
+    /// Its turn at an endpoint that is known to be full. That wait says nothing about the application.
+    Queue,
 }
 
-/// One sampled attempt.
+/// One sampled attempt. It is timed by how long the endpoint is silent, so a large body is not slow while it flows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AttemptSample {
-    pub started: MonotonicTime,
-    /// Time until the response headers or the end of the wait. Zero while in flight.
-    pub latency: Duration,
-    pub outcome: AttemptOutcome,
+pub(crate) struct Sample {
+    pub(crate) kind: RequestKind,
+    pub(crate) outcome: AttemptOutcome,
+    /// The last progress while it is in flight; afterwards its end.
+    pub(crate) updated: MonotonicTime,
+    /// The longest wait for the endpoint that has ended.
+    pub(crate) wait: Duration,
+    pub(crate) phase: AttemptPhase,
+    /// Its kind's usual latency has learned from it, or must not.
+    pub(crate) is_learned: bool,
 }
 
-/// Identifies a sample in its [`OutcomeWindow`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SampleId(u64);
+impl Sample {
+    /// When its wait began, and how long that has lasted.
+    pub(crate) fn waiting(&self, now: MonotonicTime) -> (MonotonicTime, Duration) {
+        match self.outcome {
+            AttemptOutcome::InFlight if matches!(self.phase, AttemptPhase::Client | AttemptPhase::Queue) => {
+                (now, Duration::ZERO)
+            }
+            AttemptOutcome::InFlight => (self.updated, now.saturating_sub(self.updated)),
+            _ => (self.updated.saturating_sub(self.wait), self.wait),
+        }
+    }
+}
 
-/// Recent attempts in the order in which they started. Selecting by start time keeps slow requests from being
-/// overrepresented because they pile up, or underrepresented because they have not finished.
+/// Identifies a sample in its [`OutcomeWindow`]. It holds a copy, because an attempt can outlast the window.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SampleId {
+    position: u64,
+    sample: Sample,
+}
+
+impl SampleId {
+    fn end_wait(&mut self, now: MonotonicTime) {
+        let sample = &mut self.sample;
+        (sample.wait, sample.updated) = (sample.wait.max(sample.waiting(now).1), now);
+    }
+}
+
+/// The latest attempts to one endpoint.
 #[derive(Clone, Debug, Default)]
 pub struct OutcomeWindow {
-    samples: VecDeque<AttemptSample>,
+    pub(crate) samples: VecDeque<Sample>,
     /// How many samples have been dropped from the front.
-    dropped: u64,
+    pub(crate) dropped: u64,
 }
 
 impl OutcomeWindow {
     /// Adds an attempt that is now in flight.
-    pub fn begin(&mut self, now: MonotonicTime) -> SampleId {
-        while let Some(oldest) = self.samples.front()
-            && self.samples.len()
-                >= if oldest.started + RETENTION < now {
-                    SAMPLES_MIN
-                } else {
-                    SAMPLES_MAX
-                }
-        {
+    pub fn begin_kind(&mut self, kind: RequestKind, now: MonotonicTime) -> SampleId {
+        self.push(Sample {
+            kind,
+            outcome: AttemptOutcome::InFlight,
+            updated: now,
+            wait: Duration::ZERO,
+            phase: AttemptPhase::Response,
+            is_learned: false,
+        })
+    }
+
+    /// Records that a part of the request or the response has moved, which starts a new wait.
+    pub fn record_progress(&mut self, id: &mut SampleId, phase: AttemptPhase, now: MonotonicTime) {
+        id.end_wait(now);
+        id.sample.phase = phase;
+        id.sample.is_learned |= phase == AttemptPhase::Queue;
+        if let Some(sample) = self.find(id) {
+            *sample = id.sample;
+        }
+    }
+
+    /// Ends an attempt.
+    pub fn finish(&mut self, mut id: SampleId, outcome: AttemptOutcome, now: MonotonicTime) {
+        if outcome == AttemptOutcome::Abandoned {
+            // The client gave up on the last wait, however long an earlier one was.
+            id.sample.wait = Duration::ZERO;
+        }
+        id.end_wait(now);
+        id.sample.outcome = outcome;
+        match self.find(&id) {
+            Some(sample) => *sample = id.sample,
+            None => drop(self.push(id.sample)),
+        }
+    }
+
+    fn push(&mut self, sample: Sample) -> SampleId {
+        if self.samples.len() >= SAMPLES_MAX {
             self.samples.pop_front();
             self.dropped += 1;
         }
-        self.samples.push_back(AttemptSample {
-            started: now,
-            latency: Duration::ZERO,
-            outcome: AttemptOutcome::InFlight,
-        });
-        SampleId(self.dropped + self.samples.len() as u64 - 1)
+        let position = self.dropped + self.samples.len() as u64;
+        self.samples.push_back(sample);
+        SampleId { position, sample }
     }
 
-    /// Sets an attempt's outcome. A second call, as for gRPC trailers, keeps the latency of the first.
-    pub fn finish(&mut self, id: SampleId, outcome: AttemptOutcome, now: MonotonicTime) {
-        let index =
-            id.0.checked_sub(self.dropped)
-                .and_then(|index| usize::try_from(index).ok());
-        if let Some(sample) = index.and_then(|index| self.samples.get_mut(index)) {
-            if sample.outcome == AttemptOutcome::InFlight {
-                sample.latency = now.saturating_sub(sample.started);
-            }
-            sample.outcome = outcome;
-        }
+    fn find(&mut self, id: &SampleId) -> Option<&mut Sample> {
+        let index = id.position.checked_sub(self.dropped)?;
+        self.samples.get_mut(usize::try_from(index).ok()?)
     }
-
-    /// Forgets all samples, so that an ejected endpoint is judged anew when it returns.
-    pub fn clear(&mut self) {
-        self.dropped += self.samples.len() as u64;
-        self.samples.clear();
-    }
-
-    /// Copies the samples, oldest first.
-    #[must_use]
-    pub fn snapshot(&self) -> Vec<AttemptSample> {
-        self.samples.iter().copied().collect()
-    }
-}
-
-/// Returns the samples that started at or after `since`. `samples` must be ordered by start time.
-pub(super) fn samples_since(samples: &[AttemptSample], since: MonotonicTime) -> &[AttemptSample] {
-    &samples[samples.partition_point(|sample| sample.started < since)..]
-}
-
-/// Returns a latency quantile of the successful samples, or `None` if there are none.
-pub(super) fn success_latency(samples: &[AttemptSample], percent: usize) -> Option<Duration> {
-    let succeeded = samples
-        .iter()
-        .filter(|sample| sample.outcome == AttemptOutcome::Succeeded);
-    let mut latencies: Vec<_> = succeeded.map(|sample| sample.latency).collect();
-    let rank = latencies.len().checked_sub(1)? * percent / 100;
-    Some(*latencies.select_nth_unstable(rank).1)
 }

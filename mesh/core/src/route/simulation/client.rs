@@ -9,11 +9,11 @@ use super::scenario::{Fault, REGIONS, REPLICAS, endpoint_index, region_id};
 use crate::{
     model::{EndpointId, Locality, Timestamp},
     route::{
-        ClientAttributes, DegradedCause, EvidenceKinds, FailoverPlan, HealthObservations, HealthState, RampConfig,
-        RankReason, RouteCandidate, RouteQuery, RouteSource, TierKey, TierSteering, build_plan,
+        ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteCandidate, RouteQuery,
+        RouteSource, TierKey, TierSteering, build_plan,
         eject::{EjectionConfig, FailureKind, MonotonicTime, OutlierDetector},
         outcome::{
-            AttemptOutcome, OutcomeConfig, OutcomeController, OutcomeEvent, OutcomeWindow, SampleId, TierEvidence,
+            AttemptOutcome, EndpointHistories, OutcomeController, OutcomeEvent, OutcomeWindow, RequestKind, SampleId,
         },
     },
     view::View,
@@ -60,17 +60,15 @@ pub(super) struct ClientProxy {
     controller: OutcomeController,
     /// By endpoint index, like `detectors` and `health`.
     windows: Vec<OutcomeWindow>,
-    /// A bit for each window that has changed since it was copied to `evidence`.
-    changed_windows: u32,
     detectors: Vec<OutlierDetector>,
     /// Empty while all endpoints are up.
     health: Vec<HealthState>,
     tiers: Vec<PlannedTier>,
     reserve: Vec<usize>,
-    evidence: Vec<TierEvidence>,
-    evidence_kinds: EvidenceKinds,
-    /// The steering of each tier of `evidence` when the plan was built.
-    planned_steering: Vec<TierSteering>,
+    /// The endpoints of the plan, with their tiers.
+    candidates: Vec<(EndpointId, TierKey)>,
+    /// The steering of each tier when the plan was built.
+    planned_steering: Vec<(TierKey, TierSteering)>,
     pub(super) is_plan_stale: bool,
     /// Requests since the rate was last updated, and when that was.
     new_requests: u32,
@@ -135,8 +133,7 @@ impl ClientProxy {
 
     /// Samples every attempt, since the simulated rates are below the proxy's sampling rate.
     pub(super) fn begin_attempt(&mut self, endpoint: usize, now: MonotonicTime) -> SampleId {
-        self.changed_windows |= 1 << endpoint;
-        self.windows[endpoint].begin(now)
+        self.windows[endpoint].begin_kind(RequestKind::default(), now)
     }
 
     pub(super) fn finish_attempt(
@@ -152,7 +149,7 @@ impl ClientProxy {
                 AttemptOutcome::Succeeded
             }
             AttemptResult::ServerError => {
-                if !self.controller.has_errors_everywhere() {
+                if !self.has_shared_errors(endpoint) {
                     self.record_failure(endpoint, FailureKind::Errors, now);
                 }
                 AttemptOutcome::Failed
@@ -166,7 +163,6 @@ impl ClientProxy {
             AttemptResult::Shed => AttemptOutcome::Shed,
             AttemptResult::TimedOut => AttemptOutcome::Abandoned,
         };
-        self.changed_windows |= 1 << endpoint;
         self.windows[endpoint].finish(sample, outcome, now);
     }
 
@@ -177,21 +173,19 @@ impl ClientProxy {
         }
         self.update_rate(now);
         let idle = now - self.rate_updated_at;
-        if self.evidence.is_empty() || idle > IDLE_TIME || idle > ACTIVE_TIME && self.controller.is_settled() {
+        if self.candidates.is_empty() || idle > IDLE_TIME || idle > ACTIVE_TIME && self.controller.is_settled() {
             return Vec::new();
         }
         self.refresh_plan(view);
-        self.copy_changed_windows();
-        let config = OutcomeConfig {
-            evidence: self.evidence_kinds,
-            pace: RampConfig::default(),
-        };
-        let events = self
-            .controller
-            .update(&self.evidence, self.requests_per_second, &config, now);
+        for (id, _) in &self.candidates {
+            self.controller.observe(id, &mut self.windows[endpoint_index(id)], now);
+        }
+        let (pool, pace) = (EndpointHistories::default(), RampConfig::default());
+        let events = self.controller.decide(&pool, self.requests_per_second, &pace, now);
         events.iter().for_each(|event| self.apply_event(event, now));
-        let mut tiers = self.evidence.iter().zip(&self.planned_steering);
-        self.is_plan_stale |= tiers.any(|(tier, planned)| self.controller.steering(&tier.key) != *planned);
+        self.restore_endpoints_with_shared_errors(now);
+        let mut tiers = self.planned_steering.iter();
+        self.is_plan_stale |= tiers.any(|(key, planned)| self.controller.steering(key) != *planned);
         events
     }
 
@@ -228,20 +222,35 @@ impl ClientProxy {
         });
         self.tiers = tiers.collect();
         self.reserve = plan.reserve.iter().map(index).collect();
-        self.evidence = plan.order.iter().map(|key| describe_tier(key, &plan, view)).collect();
-        self.planned_steering = plan.order.iter().map(|key| self.controller.steering(key)).collect();
-        (self.evidence_kinds, self.changed_windows) = (plan.evidence, u32::MAX);
+        self.controller.set_plan(&plan, view, false);
+        self.candidates = plan
+            .candidates()
+            .map(|it| (it.endpoint.id.clone(), it.tier.clone()))
+            .collect();
+        self.planned_steering = plan
+            .order
+            .iter()
+            .map(|key| (key.clone(), self.controller.steering(key)))
+            .collect();
     }
 
-    fn copy_changed_windows(&mut self) {
-        let changed = std::mem::take(&mut self.changed_windows);
-        if changed == 0 {
-            return;
-        }
-        for (id, samples) in self.evidence.iter_mut().flat_map(|tier| &mut tier.endpoints) {
-            let endpoint = endpoint_index(id);
-            if changed & (1 << endpoint) != 0 {
-                *samples = self.windows[endpoint].snapshot();
+    fn has_shared_errors(&self, endpoint: usize) -> bool {
+        let mut candidates = self.candidates.iter();
+        candidates.any(|(id, tier)| endpoint_index(id) == endpoint && self.controller.has_shared_errors(tier))
+    }
+
+    fn restore_endpoints_with_shared_errors(&mut self, now: MonotonicTime) {
+        for endpoint in 0..self.health.len() {
+            let is_ejected = matches!(
+                self.health.get(endpoint),
+                Some(HealthState::Out {
+                    fault: FailureKind::Errors,
+                    ..
+                })
+            );
+            if is_ejected && self.has_shared_errors(endpoint) {
+                self.detectors[endpoint] = OutlierDetector::default();
+                self.refresh_health(now);
             }
         }
     }
@@ -256,26 +265,12 @@ impl ClientProxy {
     }
 
     fn apply_event(&mut self, event: &OutcomeEvent, now: MonotonicTime) {
-        match event {
-            OutcomeEvent::NoBetterTier(..) if self.controller.has_errors_everywhere() => {
-                for (detector, health) in self.detectors.iter_mut().zip(&self.health) {
-                    if matches!(health, HealthState::Out { fault, .. } if *fault == FailureKind::Errors) {
-                        *detector = OutlierDetector::default();
-                    }
-                }
-                self.refresh_health(now);
-            }
-            OutcomeEvent::Outlier(id, cause) => {
-                let failure = match cause {
-                    DegradedCause::Errors => FailureKind::ErrorRate,
-                    DegradedCause::Slow | DegradedCause::Stalled => FailureKind::Stalled,
-                };
-                let endpoint = endpoint_index(id);
-                self.record_failure(endpoint, failure, now);
-                self.windows[endpoint].clear();
-                self.changed_windows |= 1 << endpoint;
-            }
-            OutcomeEvent::NoBetterTier(..) | OutcomeEvent::Diverted(..) | OutcomeEvent::Restored(_) => {}
+        if let OutcomeEvent::Outlier(id, cause) = event {
+            let failure = match cause {
+                DegradedCause::Errors => FailureKind::ErrorRate,
+                DegradedCause::Slow | DegradedCause::Stalled => FailureKind::Stalled,
+            };
+            self.record_failure(endpoint_index(id), failure, now);
         }
     }
 
@@ -311,26 +306,5 @@ impl ClientProxy {
         }
         self.is_plan_stale |= health != self.health;
         self.health = health;
-    }
-}
-
-/// Mirrors the proxy's `RouteSteering::set_plan`.
-fn describe_tier(key: &TierKey, plan: &FailoverPlan, view: &View) -> TierEvidence {
-    let planned = plan.tiers.iter().find(|tier| tier.key == *key);
-    let reserve = plan.reserve.iter().filter(|candidate| candidate.tier == *key);
-    let has_errors = |one: &RouteCandidate| matches!(one.reason, RankReason::Ejected(FailureKind::Errors, _));
-    let is_planned = planned.is_some_and(|tier| tier.keep > 0.0);
-    let is_ejected = !is_planned && reserve.clone().any(has_errors);
-    let round_trip = match key {
-        TierKey::Peer(region) => view.region_status(region).and_then(|status| status.round_trip),
-        TierKey::Zone | TierKey::Region => None,
-    };
-    let members = planned.into_iter().flat_map(|tier| &tier.candidates).chain(reserve);
-    TierEvidence {
-        key: key.clone(),
-        round_trip: round_trip.unwrap_or_default(),
-        is_available: is_planned || is_ejected,
-        has_share: is_ejected || planned.is_some_and(|tier| tier.planned_share > 0.0),
-        endpoints: members.map(|one| (one.endpoint.id.clone(), Vec::new())).collect(),
     }
 }

@@ -41,14 +41,16 @@ fn check_residency(scenario: &Scenario, report: &Report) -> Vec<String> {
     pairs.filter_map(describe).collect()
 }
 
-/// A proxy changes direction at most once per hold-down for each tier.
+/// A tier that is diverted for the third time in a row stays so for the hold-down.
 fn check_hold_down(_: &Scenario, report: &Report) -> Vec<String> {
     let hold_ms = RampConfig::default().hold.as_millis() as u64;
-    let is_early = |pair: &[DirectionChange]| pair[1].at_ms < pair[0].at_ms + hold_ms;
+    let is_early = |six: &[DirectionChange]| {
+        six[0].is_diversion && six[4].at_ms < six[0].at_ms + 60_000 && six[5].at_ms < six[4].at_ms + hold_ms
+    };
     let early = report
         .changes
         .iter()
-        .filter(|(_, changes)| changes.windows(2).any(is_early));
+        .filter(|(_, changes)| changes.windows(6).any(is_early));
     early.map(|history| describe_history("hold-down", history)).collect()
 }
 

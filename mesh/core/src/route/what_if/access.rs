@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
 };
 
 use http::HeaderMap;
@@ -16,7 +17,7 @@ use crate::{
     access::{
         AccessDecision, AccessPrediction, Authorizer, PolicyWorkload, find_application_address, group_by_workload,
     },
-    model::{EndpointState, RegionId, ServiceName},
+    model::{Endpoint, EndpointState, RegionId, Service, ServiceName},
     rules::access::{AccessRequest, HttpAttributes, NormalizedPath, UnspecifiedMode},
     spiffe::{SpiffeId, TrustDomain},
     traffic::TrafficCaller,
@@ -95,6 +96,23 @@ pub fn evaluate_access(
     verdicts
 }
 
+/// Whether the policies of the view's region may admit `caller` to some endpoint of a service. If the region has none of
+/// its own, they stand in for those of its peers, which it does not know.
+#[doc(hidden)]
+#[must_use]
+pub fn may_call(view: &View, caller: &SpiffeId, name: &ServiceName) -> bool {
+    let Some((service, entry)) = view.service(name) else {
+        return false;
+    };
+    let is_own = |endpoint: &&Arc<Endpoint>| Some(&endpoint.locality.region) == view.region();
+    let has_own = entry.endpoints.values().any(|endpoint| is_own(&endpoint));
+    let endpoints = entry.endpoints.values().filter(|endpoint| is_own(endpoint) == has_own);
+    let workloads = compile_policies(view, service, endpoints, &caller.trust_domain());
+    workloads
+        .iter()
+        .any(|it| it.evaluate_ports(&it.current, caller) != AccessVerdict::Denied)
+}
+
 /// The policies of endpoints with the same labels.
 struct WorkloadPolicies {
     current: Authorizer,
@@ -114,9 +132,18 @@ fn compile_workloads(
     let own = entry.endpoints.values();
     let own = own.filter(|it| Some(&it.locality.region) == view.region());
     let remaining = own.filter(|it| it.state == EndpointState::Ready && !scenario.contains(it));
+    Some(compile_policies(view, service, remaining, domain))
+}
+
+fn compile_policies<'a>(
+    view: &View,
+    service: &Service,
+    endpoints: impl Iterator<Item = &'a Arc<Endpoint>>,
+    domain: &TrustDomain,
+) -> Vec<WorkloadPolicies> {
     let mut workloads = Vec::new();
-    for (mut workload, endpoints) in group_by_workload(remaining, |it| PolicyWorkload::from_endpoint(it)) {
-        let endpoint = endpoints.first()?;
+    for (mut workload, endpoints) in group_by_workload(endpoints, |it| PolicyWorkload::from_endpoint(it)) {
+        let Some(endpoint) = endpoints.first() else { continue };
         let current = Authorizer::compile(view, &workload);
         workload.mesh.push(domain.clone());
         let ports = service.ports.iter().filter(|it| endpoint.ports.contains(&it.number));
@@ -132,7 +159,7 @@ fn compile_workloads(
             ports: ports.collect(),
         });
     }
-    Some(workloads)
+    workloads
 }
 
 impl WorkloadPolicies {

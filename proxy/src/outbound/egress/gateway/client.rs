@@ -62,7 +62,7 @@ async fn open_tunnel(local: &OutboundWorker, gateway: &ServiceName) -> Result<Di
     let (route, mut tried) = (slot.load(), Vec::new());
     let mut connector = TunnelConnector::new(&local.shared, &route, &mut tried)?;
     let dialed = connector.dial_next().await;
-    let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason_code())))?;
+    let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
     let tunnel = connector.confirm_tunnel(tunnel, &mut SilentClient).await?;
     let tunnel = tunnel.expect("a silent client does not disconnect");
     let (stream, in_flight) = tunnel.into_stream();

@@ -7,6 +7,7 @@ use http::StatusCode;
 use mesh::{
     model::Protocol,
     route::eject::{FailureKind, MonotonicTime},
+    traffic::Reason,
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -138,15 +139,15 @@ impl<'a> TunnelConnector<'a> {
         let confirmed = self.wait_until_accepted(tunnel, client).await;
         self.record_result(match &confirmed {
             Ok(Some(_)) => Ok(()),
-            Ok(None) => Err("caller-left"),
-            Err(_) if self.is_denied => Err("access-denied"),
-            Err(error) => Err(error.reason_code()),
+            Ok(None) => Err(Reason::ClientLeft),
+            Err(_) if self.is_denied => Err(Reason::AccessDenied),
+            Err(error) => Err(error.reason()),
         });
         confirmed
     }
 
-    /// Counts the connection in the traffic report, for the endpoint that was tried last. An error is a reason code.
-    pub(crate) fn record_result(&self, result: Result<(), &str>) {
+    /// Counts the connection in the traffic report, for the endpoint that was tried last.
+    pub(crate) fn record_result(&self, result: Result<(), Reason>) {
         let edge = self
             .tried
             .last()
@@ -169,6 +170,8 @@ impl<'a> TunnelConnector<'a> {
             let (reason, may_retry) = match status {
                 Ok(TunnelStatus::Accepted) => {
                     health.record_success(&upstream.stats, tunnel.began);
+                    let latency = upstream.stats.last_response_at().saturating_sub(tunnel.began);
+                    tunnel.in_flight.record_latency(latency);
                     tunnel.endpoint.metrics.classes.count(StatusCode::OK);
                     tunnel.early_bytes = early.byte_count();
                     return Ok(Some(tunnel));

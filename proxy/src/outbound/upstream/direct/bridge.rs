@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderValue, Method, StatusCode, Uri, response, uri::Scheme};
+use http::{Method, StatusCode, Uri, response, uri::Scheme};
 use mesh::{
     model::Protocol,
     net::{dial::DialError, silence::SilenceLimit},
@@ -30,7 +30,7 @@ use crate::{
         call::ProxyRequest,
         connection_auth::may_be_authenticated,
         exchange,
-        headers::{HOPS, REASON, SPILLOVER},
+        headers::{GUEST, HOPS, REASON, SPILLOVER, reason_value},
         http1::{Http1Reader, Http1ResponseFuture, Http1Writer},
         http2::{self, Http2Connection, Http2ConnectionPool, Http2SendError},
         memory::FlowControlWindows,
@@ -150,7 +150,7 @@ impl DirectBridge {
             return respond.abort();
         };
         let mut head = exchange::new_response_head(status);
-        head.headers.insert(REASON, HeaderValue::from_static(reason));
+        head.headers.insert(REASON, reason_value(reason));
         let has_body = !call.is_grpc && call.head.method != Method::HEAD;
         let text = if has_body {
             format!("isthmus: {text}\n")
@@ -166,6 +166,7 @@ impl DirectBridge {
     fn prepare_request(&self, call: &mut ProxyRequest) {
         let head = &mut call.head;
         head.headers.remove(HOPS);
+        head.headers.remove(GUEST);
         head.headers.remove(SPILLOVER);
         // HTTP/2 asks for an upgrade with CONNECT, and no client upgrades with HEAD.
         if call.upgrade.is_some() && matches!(head.method, Method::CONNECT | Method::HEAD) {

@@ -1,0 +1,198 @@
+//! Learns the capacity of an application that sheds load by itself, with 503 or `RESOURCE_EXHAUSTED`. Deterministic,
+//! no I/O.
+//!
+//! Such an application never shows a queue. When it rejects requests, the limit passes only as many as it has just
+//! served, both at once and per second. If the rejections go on regardless, they are errors, and the limit is lifted.
+
+use std::time::Duration;
+
+use super::adaptive::AdmittedCall;
+
+/// Rejections are counted for at least this long, and at most for that.
+const MEASURE_TIME_MIN: Duration = Duration::from_millis(300);
+const MEASURE_TIME_MAX: Duration = Duration::from_secs(5);
+/// A limit needs this many rejected and this many served requests, and this share of rejections.
+const RESPONSES_MIN: f64 = 4.0;
+const REJECTED_SHARE_MIN: f64 = 0.015;
+/// A limit has helped once it has avoided this many rejections.
+const AVOIDED_MIN: f64 = 6.0;
+/// It is lifted after this many rejections in quick succession, before and after it has helped.
+const STRIKES_MAX: [f64; 2] = [1.5, 6.0];
+/// After a limit that did not help, there is none for this long.
+const WRONG_LIMIT_PAUSE: Duration = Duration::from_secs(20);
+/// The factor by which the rate changes in one step.
+const RATE_STEP: f64 = 1.04;
+/// A limit that is reached is raised after this many served requests: soon at first, and rarely once that has caused a
+/// rejection.
+const RAISE_AFTER: [u32; 2] = [10, 300];
+/// A limit that has not been reached for this long is forgotten.
+const LIMIT_RETENTION: Duration = Duration::from_secs(60);
+
+/// The responses since a first rejection.
+#[derive(Clone, Copy, Debug)]
+struct Measurement {
+    began: Duration,
+    served: f64,
+    rejected: f64,
+}
+
+/// One of the two limits, which is raised until the application rejects a request.
+#[derive(Clone, Copy, Debug, Default)]
+struct Ceiling {
+    value: f64,
+    is_reached: bool,
+    has_overshot: bool,
+    served: u32,
+}
+
+impl Ceiling {
+    fn record_served(&mut self, raised: f64) {
+        self.served += 1;
+        if self.served >= RAISE_AFTER[usize::from(self.has_overshot)] && std::mem::take(&mut self.is_reached) {
+            (self.value, self.served) = (raised, 0);
+        }
+    }
+
+    fn lower(&mut self, value: f64) {
+        (self.value, self.served, self.has_overshot) = (value, 0, true);
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ActiveLimit {
+    concurrency: Ceiling,
+    rate: Ceiling,
+    tokens: f64,
+    refilled_at: Duration,
+    reached_at: Duration,
+    lowered_at: Duration,
+    /// The share of requests that were rejected without the limit.
+    rejected_share: f64,
+    avoided: f64,
+    strikes: f64,
+}
+
+/// The limit of one application port. All times are relative to one origin.
+#[derive(Clone, Debug, Default)]
+pub(super) struct RejectionLimit {
+    /// The most requests that the application has lately served at once.
+    served_concurrency: f64,
+    measurement: Option<Measurement>,
+    active: Option<ActiveLimit>,
+    paused_until: Duration,
+}
+
+impl RejectionLimit {
+    /// Whether the application would serve one more request. One that `yields` leaves some room for the others.
+    pub(super) fn has_room(&mut self, in_flight: u32, yields: bool, now: Duration) -> bool {
+        self.active.take_if(|active| now > active.reached_at + LIMIT_RETENTION);
+        let Some(active) = &mut self.active else { return true };
+        let burst = (active.rate.value / 10.0).max(3.0);
+        let refill = now.saturating_sub(active.refilled_at).as_secs_f64() * active.rate.value;
+        (active.tokens, active.refilled_at) = (burst.min(active.tokens + refill), now);
+        let (share, tokens) = if yields { (0.75, burst * 0.75) } else { (1.0, 1.0) };
+        let is_busy = f64::from(in_flight) >= (active.concurrency.value * share).ceil();
+        active.concurrency.is_reached |= is_busy;
+        active.rate.is_reached |= active.tokens < tokens;
+        let has_room = !is_busy && active.tokens >= tokens;
+        if !has_room {
+            active.reached_at = now;
+        }
+        has_room
+    }
+
+    /// Counts a request that is passed to the application.
+    pub(super) fn charge(&mut self) {
+        if let Some(active) = &mut self.active {
+            active.tokens = (active.tokens - 1.0).max(0.0);
+        }
+    }
+
+    /// The requests per second that the application serves, once the limit has helped.
+    pub(super) fn learned_capacity(&self) -> Option<f64> {
+        let active = self.active.filter(|active| active.avoided >= AVOIDED_MIN)?;
+        Some(active.rate.value).filter(|_| active.rate.has_overshot)
+    }
+
+    /// Records the response to a request that was within the limit.
+    pub(super) fn record(&mut self, call: AdmittedCall, is_rejected: bool, now: Duration) {
+        if !is_rejected {
+            self.served_concurrency = (self.served_concurrency * 0.999).max(call.concurrency.into());
+        }
+        let Some(active) = &mut self.active else {
+            return self.measure(call.started, is_rejected, now);
+        };
+        if call.started <= active.lowered_at {
+            return;
+        }
+        if !is_rejected {
+            active.avoided += active.rejected_share;
+            active.strikes = (active.strikes - active.rejected_share / 3.0).max(0.0);
+            if active.avoided >= AVOIDED_MIN {
+                active
+                    .concurrency
+                    .record_served(active.concurrency.value.min(self.served_concurrency.ceil()) + 1.0);
+                active.rate.record_served(active.rate.value * RATE_STEP);
+            }
+            return;
+        }
+        let has_helped = active.avoided >= AVOIDED_MIN;
+        (active.strikes, active.lowered_at) = (active.strikes + 1.0, now);
+        if active.strikes >= STRIKES_MAX[usize::from(has_helped)] {
+            // If it has helped before, the capacity has changed, and is measured again at once.
+            self.paused_until = if has_helped { now } else { now + WRONG_LIMIT_PAUSE };
+            self.active = None;
+        } else if f64::from(call.concurrency) >= active.concurrency.value.max(2.0) {
+            active.concurrency.lower(active.concurrency.value.max(2.0) - 1.0);
+        } else {
+            active.rate.lower(active.rate.value / RATE_STEP.powi(2));
+            active.tokens = 0.0;
+        }
+    }
+
+    fn measure(&mut self, started: Duration, is_rejected: bool, now: Duration) {
+        self.measurement.take_if(|it| now > it.began + MEASURE_TIME_MAX);
+        if is_rejected && self.measurement.is_none() && now >= self.paused_until {
+            let (began, served, rejected) = (started, 0.0, 0.0);
+            self.measurement = Some(Measurement {
+                began,
+                served,
+                rejected,
+            });
+        }
+        // Earlier requests may have used up a burst allowance of the application.
+        let Some(counts) = self.measurement.as_mut().filter(|it| started >= it.began) else {
+            return;
+        };
+        *(if is_rejected {
+            &mut counts.rejected
+        } else {
+            &mut counts.served
+        }) += 1.0;
+        let rejected_share = counts.rejected / (counts.rejected + counts.served);
+        let elapsed = started - counts.began;
+        if is_rejected
+            || elapsed < MEASURE_TIME_MIN
+            || counts.rejected.min(counts.served) < RESPONSES_MIN
+            || rejected_share < REJECTED_SHARE_MIN
+        {
+            return;
+        }
+        let ceiling = |value| Ceiling {
+            value,
+            ..Ceiling::default()
+        };
+        self.active = Some(ActiveLimit {
+            concurrency: ceiling(self.served_concurrency.ceil()),
+            rate: ceiling(counts.served / elapsed.as_secs_f64() / RATE_STEP.powi(3)),
+            tokens: 0.0,
+            refilled_at: now,
+            reached_at: now,
+            lowered_at: now,
+            rejected_share,
+            avoided: 0.0,
+            strikes: 0.0,
+        });
+        self.measurement = None;
+    }
+}

@@ -1,0 +1,164 @@
+//! Turns the histories of a route's endpoints into an estimate for each tier. Deterministic, no I/O.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{Incident, OutcomeController, OutcomeEvent};
+use crate::{
+    model::EndpointId,
+    route::{
+        TierKey,
+        eject::{FailureKind, MonotonicTime},
+        outcome::{
+            estimate::{CommonCause, TierEstimate},
+            history::{EndpointHistories, OutcomeCounts, OutcomeHistory, period_of},
+            outlier::detect_outlier,
+            pool::contradicts,
+            tier::{PlannedTier, TierState},
+        },
+    },
+};
+
+/// How often a tier's health is assumed to change: per request of the route, and at least per second. About one
+/// request in 300 then probes a tier that is down.
+const CHANGES_PER_REQUEST: f64 = 3e-5;
+const CHANGES_PER_SECOND_MIN: f64 = 2e-4;
+/// Most failures are short. This, divided by the cube of a diversion's age in seconds, is added.
+const EARLY_RECOVERY: f64 = 0.7;
+/// The more the tiers in use lose, the more a better one is worth. This, times the square of their loss rate, is added.
+const SEARCH_FOR_BETTER: f64 = 0.05;
+/// An incident is noticed about this long after its cause.
+const DETECTION_TIME: Duration = Duration::from_secs(1);
+
+type Histories = BTreeMap<EndpointId, OutcomeHistory>;
+
+impl OutcomeController {
+    /// Returns each endpoint's history, with the outcomes of other clients unless this one's differ from them.
+    pub(super) fn merge_pool(&mut self, pool: &EndpointHistories, now: MonotonicTime) -> Histories {
+        let EndpointHistories(mut histories) = self.own_histories();
+        let disagrees = |(tier, _): &(PlannedTier, _)| {
+            let sum = |all: &Histories| OutcomeHistory::sum(tier.endpoints.iter().filter_map(|it| all.get(&it.0)));
+            contradicts(&sum(&histories), &sum(&pool.0))
+        };
+        self.is_pooled = !pool.0.is_empty() && !self.tiers.iter().any(disagrees);
+        for (id, pooled) in pool.0.iter().filter(|_| self.is_pooled) {
+            let history = histories.entry(id.clone()).or_default();
+            // The pool includes this client's outcomes, except for the latest.
+            for (own, pooled) in history.0.iter_mut().zip(pooled.0) {
+                *own = own.combine(pooled, f32::max);
+            }
+        }
+        for (id, history) in &mut histories {
+            if let Some(at) = self.cleared_at.max(self.endpoints.get(id).and_then(|it| it.cleared_at)) {
+                let cleared = history.0.iter_mut().skip(period_of(now.saturating_sub(at)));
+                cleared.for_each(|counts| *counts = OutcomeCounts::default());
+            }
+        }
+        histories
+    }
+
+    /// Sums the histories of a tier's endpoints, without those that are or should be ejected.
+    pub(super) fn sum_tier(
+        &mut self,
+        at: usize,
+        histories: &Histories,
+        now: MonotonicTime,
+        events: &mut Vec<OutcomeEvent>,
+    ) {
+        let (tier, state) = &mut self.tiers[at];
+        let members = |ejection| {
+            let ids = tier.endpoints.iter().filter(move |it| it.1 == ejection);
+            ids.filter_map(|(id, _)| histories.get_key_value(id))
+        };
+        let all = OutcomeHistory::sum(members(None).map(|(_, history)| history));
+        let (size, mut in_use) = (members(None).count(), Vec::new());
+        for (id, history) in members(None) {
+            match detect_outlier(history, &all, size) {
+                Some(cause) => {
+                    self.endpoints.entry(id.clone()).or_default().cleared_at = Some(now);
+                    events.push(OutcomeEvent::Outlier(id.clone(), cause));
+                }
+                None => in_use.push(history),
+            }
+        }
+        let usable = tier.endpoints.iter().filter(|it| it.1.is_none()).count();
+        let ejected: Vec<_> = members(Some(FailureKind::Errors)).map(|(_, it)| it).collect();
+        let failing = in_use.iter().filter(|history| has_errors(history)).count();
+        state.has_shared_errors = failing * 2 > usable || !ejected.is_empty() && failing * 2 >= usable;
+        in_use.extend(ejected.into_iter().filter(|_| state.has_shared_errors));
+        state.history = OutcomeHistory::sum(in_use);
+        state.is_remote = matches!(tier.key, TierKey::Peer(_));
+        let shed = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
+        let (shed, attempts) = shed.fold((0, 0), |sum, it| (sum.0 + it.shed.0, sum.1 + it.shed.1));
+        state.shed_rate = f64::from(shed) / f64::from(attempts.max(1));
+    }
+
+    pub(super) fn estimate_tiers(&mut self, rate: f64, (elapsed, now): (Duration, MonotonicTime)) {
+        let is_flawless = |state: &TierState| state.history.0.iter().all(|it| it.lost() + it.late <= 0.0);
+        if self.is_settled() && self.tiers.iter().all(|(_, state)| is_flawless(state)) {
+            self.incident = None;
+            return self
+                .tiers
+                .iter_mut()
+                .for_each(|(_, state)| state.set_estimate(TierEstimate::default(), now));
+        }
+        let loss = |(tier, it): &(PlannedTier, TierState)| tier.share * (it.estimate.loss.mean() + it.shed_rate / 2.0);
+        let search = SEARCH_FOR_BETTER * self.tiers.iter().map(loss).sum::<f64>().powi(2);
+        let estimate = |state: &TierState, cause: Option<&CommonCause>| {
+            let change_rate = |age| {
+                let diverted = state.diversion_age(now.saturating_sub(age));
+                let early = diverted.map_or(0.0, |age| EARLY_RECOVERY / age.as_secs_f64().max(1.5).powi(3));
+                (rate * CHANGES_PER_REQUEST).max(CHANGES_PER_SECOND_MIN) + search + early
+            };
+            TierEstimate::new(&state.history, change_rate, cause)
+        };
+        let mut failing = Vec::new();
+        for (at, (tier, state)) in self.tiers.iter_mut().enumerate() {
+            let had_problem = state.problem_since(now.saturating_sub(elapsed)).is_some();
+            state.set_estimate(estimate(state, None), now);
+            let is_in_use = (tier.share > 0.0 || state.has_shared_errors) && state.steering.diverted.is_none();
+            failing.extend((is_in_use && state.problem_since(now).is_some()).then_some((at, had_problem)));
+        }
+        if let Some((key, cause)) = self.track_incident(&failing, now) {
+            for (_, state) in self.tiers.iter_mut().filter(|(tier, _)| tier.key != key) {
+                state.estimate = estimate(state, Some(&cause));
+            }
+        }
+    }
+
+    /// `failing` has the tiers in use that have a problem, and whether they had it before. Returns the incident's tier.
+    fn track_incident(&mut self, failing: &[(usize, bool)], now: MonotonicTime) -> Option<(TierKey, CommonCause)> {
+        for (at, had_problem) in failing {
+            let (tier, state) = &self.tiers[*at];
+            // A trial that finds the same problem is no new incident.
+            if !had_problem && (state.steering.trial_share <= tier.share || tier.share > 0.5) {
+                self.incident = Some(Incident {
+                    tier: tier.key.clone(),
+                    began: now,
+                    spared: 1.0,
+                });
+            }
+        }
+        let Incident { tier, began, .. } = self.incident.take()?;
+        let failing = self.state(&tier).filter(|it| it.problem_since(now).is_some())?;
+        // A large failure is more often a regional one, and a wrong guess then costs little.
+        let spared = (failing.estimate.loss.mean() * 1.2).clamp(if failing.is_slow(now) { 0.2 } else { 0.06 }, 0.5);
+        let cause = CommonCause {
+            age: now.saturating_sub(began) + DETECTION_TIME,
+            failing: failing.estimate,
+            spared,
+        };
+        self.incident = Some(Incident {
+            tier: tier.clone(),
+            began,
+            spared,
+        });
+        Some((tier, cause))
+    }
+}
+
+/// Whether more than one of an endpoint's last ten attempts was an error.
+fn has_errors(history: &OutcomeHistory) -> bool {
+    let latest = history.cumulative().find(|sum| sum.total() >= 10.0);
+    let latest = latest.unwrap_or_else(|| history.within(Duration::from_secs(30)));
+    latest.failed + latest.rejected > latest.total() / 10.0
+}

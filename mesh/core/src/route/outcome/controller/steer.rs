@@ -1,0 +1,137 @@
+//! Turns the estimates of a route's tiers into their shares. Deterministic, no I/O.
+
+use std::time::Duration;
+
+use super::{OutcomeController, OutcomeEvent};
+use crate::route::{RampConfig, eject::MonotonicTime, outcome::tier::PlannedTier};
+
+/// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
+const TRIAL_RATE_MAX: f64 = 20.0;
+/// A smaller share of trial requests is none.
+const TRIAL_SHARE_MIN: f64 = 1e-4;
+/// Requests per second that find out how long a kind takes that has never succeeded, and their largest share.
+const DISCOVERY_RATE: f64 = 4.0;
+const DISCOVERY_SHARE_MAX: f64 = 0.25;
+/// An alternative is compared once it is less likely than this to be better.
+const COMPARED_PROBABILITY: f64 = 0.1;
+/// The fraction of attempts that a full refuge should return. It is then busy, and few requests travel in vain.
+const SHED_RATE_TARGET: f64 = 0.4;
+
+impl OutcomeController {
+    pub(super) fn steer(
+        &mut self,
+        rate: f64,
+        pace: &RampConfig,
+        (elapsed, now): (Duration, MonotonicTime),
+        events: &mut Vec<OutcomeEvent>,
+    ) {
+        let spared = self.incident.as_ref().map_or(0.5, |incident| incident.spared);
+        let mut trials = vec![0.0; self.tiers.len()];
+        for at in 0..self.tiers.len() {
+            let state = &mut self.tiers[at].1;
+            let has_problem = state.problem_since(now).is_some();
+            if !has_problem && state.steering.keep >= 1.0 {
+                state.has_no_alternative = false;
+                continue;
+            }
+            let (chances, is_needed) = (self.compare_alternatives(at, now), self.is_needed(at, now));
+            let worse = chances.iter().map(|(_, chance)| *chance).fold(0.0, f64::max);
+            let (tier, state) = &mut self.tiers[at];
+            if let Some(cause) = state.try_divert(worse, pace, now) {
+                events.push(OutcomeEvent::Diverted(tier.key.clone(), cause));
+            }
+            if state.adjust_share(worse, is_needed, pace, (elapsed, now)) {
+                events.push(OutcomeEvent::Restored(tier.key.clone()));
+            }
+            let is_kept = has_problem && state.steering.diverted.is_none() && tier.share > 0.0;
+            let is_compared = worse < COMPARED_PROBABILITY || state.has_no_alternative && worse < 0.5;
+            if !std::mem::replace(&mut state.has_no_alternative, is_kept && is_compared) && state.has_no_alternative {
+                events.push(OutcomeEvent::NoBetterTier(tier.key.clone(), state.cause()));
+            }
+            // Each further alternative is tried less, since the nearest one usually decides. So is one that has turned
+            // out less promising than an unknown tier.
+            let mut left = tier.share;
+            for (position, chance) in chances.into_iter().filter(|_| is_kept) {
+                let share = (left * chance * (chance / spared).min(1.0)).min(TRIAL_RATE_MAX / rate);
+                trials[position] += share;
+                left = (left - share) * (1.0 - chance / 2.0);
+            }
+        }
+        for ((tier, state), trial) in self.tiers.iter_mut().zip(trials) {
+            state.steering.trial_share = if trial > TRIAL_SHARE_MIN {
+                tier.share + trial
+            } else {
+                0.0
+            };
+        }
+        self.keep_overflow(elapsed);
+    }
+
+    /// The position of each alternative to the tier at `at`, and the probability that it is the better place.
+    fn compare_alternatives(&self, at: usize, now: MonotonicTime) -> Vec<(usize, f64)> {
+        let state = &self.tiers[at].1;
+        let counts_latency = state.is_slow(now) || state.steering.diverted.is_some();
+        let compare = |other: usize| {
+            (
+                other,
+                state.estimate.worse_than(&self.tiers[other].1.estimate, counts_latency),
+            )
+        };
+        self.alternative_positions(at).map(compare).collect()
+    }
+
+    /// Whether every other tier in use has a problem, and loses at least as much as the one at `at`.
+    fn is_needed(&self, at: usize, now: MonotonicTime) -> bool {
+        let loss = self.tiers[at].1.estimate.loss.mean();
+        let mut in_use = self.alternatives(at).filter(|(tier, _)| tier.share > 0.0);
+        in_use.all(|(_, other)| other.problem_since(now).is_some() && other.estimate.loss.mean() >= loss)
+    }
+
+    /// Lets the best diverted tier keep the requests that the tiers in use would return.
+    fn keep_overflow(&mut self, elapsed: Duration) {
+        let available = self.tiers.iter().filter(|(tier, _)| tier.is_available);
+        let refuges = available.clone().filter(|(_, it)| it.steering.diverted.is_none());
+        let shed_rate = refuges.map(|(_, state)| state.shed_rate).fold(1.0, f64::min);
+        let diverted = available.filter(|(_, it)| it.steering.diverted.is_some());
+        let best = diverted.filter_map(|(tier, _)| Some((self.overflow_rank(&tier.key)?, tier.key.clone())));
+        let best = best.min_by_key(|(rank, _)| *rank).map(|(_, key)| key);
+        let change = (shed_rate - SHED_RATE_TARGET) * elapsed.as_secs_f64().min(1.0) * (1.0 - self.overflow) / 2.0;
+        self.overflow = best.as_ref().map_or(0.0, |_| (self.overflow + change).max(0.0));
+        for (_, state) in self
+            .tiers
+            .iter_mut()
+            .filter(|(tier, _)| Some(&tier.key) == best.as_ref())
+        {
+            state.steering.keep = state.steering.keep.max(self.overflow);
+        }
+    }
+
+    /// Sends trial requests while a kind that has never succeeded keeps waiting, until one of them is of that kind.
+    /// Only its response shows whether the kind hangs here, or is slow everywhere.
+    pub(super) fn discover_unknown_kinds(&mut self, rate: f64) {
+        let unknown_kinds = |tier: &PlannedTier| {
+            let endpoints = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
+            endpoints
+                .flat_map(|it| it.judgment.unknown_kinds.clone())
+                .collect::<Vec<_>>()
+        };
+        let Some(at) = self.tiers.iter().position(|(tier, _)| tier.share > 0.0) else {
+            return;
+        };
+        let mut suspects = unknown_kinds(&self.tiers[at].0);
+        suspects.retain(|(_, keeps_coming)| *keeps_coming);
+        let Some(other) = self.alternative_positions(at).next().filter(|_| !suspects.is_empty()) else {
+            return;
+        };
+        let tried = unknown_kinds(&self.tiers[other].0);
+        if suspects
+            .iter()
+            .any(|(kind, _)| tried.iter().all(|(known, _)| known != kind))
+        {
+            let steering = &mut self.tiers[other].1.steering;
+            steering.trial_share = steering
+                .trial_share
+                .max((DISCOVERY_RATE / rate).min(DISCOVERY_SHARE_MAX));
+        }
+    }
+}

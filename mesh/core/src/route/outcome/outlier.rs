@@ -1,0 +1,69 @@
+//! Finds an endpoint that loses more requests than the rest of its tier. Deterministic, no I/O.
+
+use std::time::Duration;
+
+use super::history::{OutcomeCounts, OutcomeHistory, period_of};
+use crate::route::DegradedCause;
+
+/// Equal endpoints reach this log-likelihood ratio about once in 100,000 comparisons.
+const SIGNIFICANCE: f64 = 10.0;
+/// It is higher while the others lose requests too, since there are then many more chances.
+const SIGNIFICANCE_AMID_LOSS: f64 = 13.0;
+/// Spans with more attempts for each endpoint are not compared, because a full window has dropped some of them.
+const SPAN_ATTEMPTS_MAX: f32 = 450.0;
+const LOST_MIN: f32 = 4.0;
+/// The rest of the tier may lose at most this fraction of what the endpoint loses.
+const REST_LOSS_MAX: f32 = 0.6;
+/// A lower loss rate is not worth the endpoint's capacity.
+const LOSS_MIN: f32 = 0.03;
+/// A stalled attempt counts seconds after the successes that began with it, and an endpoint's traffic comes in bursts.
+/// So its stalls are compared over at least this time, unless it has been silent for [`SILENT_TIME`].
+const STALL_SPAN_MIN: Duration = Duration::from_secs(5);
+const SILENT_TIME: Duration = Duration::from_millis(900);
+
+/// Compares the latest attempts to an endpoint with those in the same time to its `tier`, which has `size` endpoints.
+pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, size: usize) -> Option<DegradedCause> {
+    let is_worse = |(own, all): &(OutcomeCounts, OutcomeCounts)| {
+        let rest = all.combine(*own, |all, own| all - own);
+        let loss = |counts: &OutcomeCounts| counts.lost() / counts.total();
+        let significance = if rest.lost() > 0.0 {
+            SIGNIFICANCE_AMID_LOSS
+        } else {
+            SIGNIFICANCE
+        };
+        own.lost() >= LOST_MIN
+            && loss(own) >= LOSS_MIN
+            && loss(&rest) <= loss(own) * REST_LOSS_MAX
+            && log_likelihood_ratio(own, loss(all)) + log_likelihood_ratio(&rest, loss(all)) >= significance
+    };
+    let is_silent = endpoint.within(SILENT_TIME).succeeded == 0.0;
+    let spans = endpoint.cumulative().zip(tier.cumulative());
+    let is_whole =
+        |(own, all): &(OutcomeCounts, OutcomeCounts)| own.total().max(all.total() / size as f32) <= SPAN_ATTEMPTS_MAX;
+    let spans = spans.take_while(is_whole).enumerate();
+    let mut causes = spans
+        .filter(|(_, sums)| is_worse(sums))
+        .map(|(period, (own, _))| (period, own.cause()));
+    let found = causes
+        .find(|(period, cause)| *cause != DegradedCause::Stalled || is_silent || *period >= period_of(STALL_SPAN_MIN));
+    found.map(|(_, cause)| cause)
+}
+
+/// How unlikely these counts are at the `expected` loss rate. A value of `x` arises by chance about once in `e^x` times.
+pub(super) fn log_likelihood_ratio(counts: &OutcomeCounts, expected: f32) -> f64 {
+    let term = |count: f32, probability: f32| match count > 0.0 {
+        true => f64::from(count * (count / counts.total() / probability).ln()),
+        false => 0.0,
+    };
+    term(counts.lost(), expected) + term(counts.succeeded, 1.0 - expected)
+}
+
+impl OutcomeCounts {
+    /// How most of the lost requests were lost.
+    pub(super) fn cause(&self) -> DegradedCause {
+        match self.stalled * 2.0 > self.lost() {
+            true => DegradedCause::Stalled,
+            false => DegradedCause::Errors,
+        }
+    }
+}

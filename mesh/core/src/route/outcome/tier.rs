@@ -1,0 +1,223 @@
+//! What a client knows about one tier of a route, and how much of its traffic the tier keeps. Deterministic, no I/O.
+
+use std::time::Duration;
+
+use super::{estimate::TierEstimate, history::OutcomeHistory};
+use crate::{
+    model::EndpointId,
+    route::{
+        DegradedCause, FailoverPlan, RampConfig, RankReason, RouteCandidate, TierKey, TierSteering,
+        eject::{FailureKind, MonotonicTime},
+    },
+    view::View,
+};
+
+/// A tier is diverted once another is this likely to be better, and restored once none is likelier than that.
+const DIVERT_PROBABILITY: f64 = 0.99;
+const RESTORE_PROBABILITY: f64 = 0.1;
+/// Slow responses and rejections may be overload. They move nothing for this long, in which the servers' proxies
+/// begin to return the excess. That keeps the tier's capacity in use.
+const OVERLOAD_PATIENCE: Duration = Duration::from_millis(2_500);
+/// For this long after a request was returned, a tier's latency is left to the servers' proxies.
+const SHEDDING_TIME: Duration = Duration::from_secs(5);
+/// While a tier returns this fraction of the attempts, the timeouts of the others are put down to overload.
+const BACKLOG_SHED_RATE: f64 = 0.2;
+/// A tier that loses this much is down, not overloaded.
+const OUTAGE_LOSS: f64 = 0.8;
+/// A problem is reported once it has lasted this long, and until this long after its last bad request.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+pub(super) const REPORT_TIME: Duration = Duration::from_secs(15);
+/// A diversion this soon after the end of the last one continues it.
+const RELAPSE_TIME: Duration = Duration::from_secs(60);
+const HOLD_MAX: Duration = Duration::from_secs(300);
+const RAMP_MIN: Duration = Duration::from_secs(1);
+
+/// A tier as the plan has it.
+#[derive(Clone, Debug)]
+pub(crate) struct PlannedTier {
+    pub(crate) key: TierKey,
+    /// Zero within the region.
+    pub(crate) round_trip: Duration,
+    /// Whether it could take more traffic: it has a usable endpoint, and no drill evacuates it.
+    pub(crate) is_available: bool,
+    /// Its share without trial requests.
+    pub(crate) share: f64,
+    /// Its endpoints, each with the cause of its ejection.
+    pub(crate) endpoints: Vec<(EndpointId, Option<FailureKind>)>,
+}
+
+impl PlannedTier {
+    /// Describes the tiers of `plan`, in order of preference. `steered` maps tiers that are steered together to one key.
+    pub(super) fn from_plan(plan: &FailoverPlan, view: &View, steered: impl Fn(&TierKey) -> &TierKey) -> Vec<Self> {
+        let mut keys: Vec<_> = plan.order.iter().map(&steered).collect();
+        keys.dedup();
+        let describe = |key: &TierKey| {
+            let planned = || plan.tiers.iter().filter(|tier| steered(&tier.key) == key);
+            let describe_endpoint = |candidate: &RouteCandidate| match candidate.reason {
+                RankReason::Ejected(failure, _) => (candidate.endpoint.id.clone(), Some(failure)),
+                _ => (candidate.endpoint.id.clone(), None),
+            };
+            let members = plan.candidates().filter(|candidate| steered(&candidate.tier) == key);
+            let endpoints: Vec<_> = members.map(describe_endpoint).collect();
+            // Consecutive errors can eject a whole tier before its outcomes have been compared.
+            let is_ejected = planned().next().is_none() && endpoints.iter().any(|it| it.1 == Some(FailureKind::Errors));
+            let status = match key {
+                TierKey::Peer(region) => view.region_status(region),
+                TierKey::Zone | TierKey::Region => None,
+            };
+            Self {
+                key: key.clone(),
+                round_trip: status.and_then(|status| status.round_trip).unwrap_or_default(),
+                is_available: is_ejected || planned().any(|tier| tier.keep > 0.0),
+                share: planned().map(|tier| tier.planned_share).sum(),
+                endpoints,
+            }
+        };
+        keys.into_iter().map(describe).collect()
+    }
+}
+
+/// The time in which a tier was diverted, with its relapses.
+#[derive(Clone, Copy, Debug)]
+struct Diversion {
+    began: MonotonicTime,
+    /// When it was last clearly worse than another tier.
+    confirmed: MonotonicTime,
+    relapses: u32,
+    held_until: MonotonicTime,
+}
+
+/// What a client has observed of a tier, and concluded from it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TierState {
+    pub(super) steering: TierSteering,
+    pub(super) is_remote: bool,
+    pub(super) history: OutcomeHistory,
+    pub(super) estimate: TierEstimate,
+    /// Several of its endpoints fail requests, or its only one does. Ejecting them would only move the errors.
+    pub(super) has_shared_errors: bool,
+    /// The latest success of any of its endpoints.
+    pub(super) responded_at: MonotonicTime,
+    pub(super) shed_at: Option<MonotonicTime>,
+    /// The fraction of the latest attempts that it returned for lack of capacity.
+    pub(super) shed_rate: f64,
+    /// Since when it has lost requests, and since when it has been slow.
+    failing_since: Option<MonotonicTime>,
+    slow_since: Option<MonotonicTime>,
+    /// Its problem has been compared with the alternatives, and keeps its traffic.
+    pub(super) has_no_alternative: bool,
+    diversion: Option<Diversion>,
+}
+
+impl TierState {
+    /// Takes the estimate from the tier's own outcomes, and notes when a problem begins or ends.
+    pub(super) fn set_estimate(&mut self, estimate: TierEstimate, now: MonotonicTime) {
+        self.estimate = estimate;
+        let track = |since: Option<MonotonicTime>, probability: f64| match since {
+            Some(_) => since.filter(|_| probability > RESTORE_PROBABILITY),
+            None => (probability > 0.5).then_some(now),
+        };
+        self.failing_since = track(self.failing_since, estimate.failing());
+        let is_shedding = self.shed_at.is_some_and(|at| now < at + SHEDDING_TIME);
+        let is_down = estimate.loss.mean() > OUTAGE_LOSS;
+        self.slow_since = track(self.slow_since, estimate.slow()).filter(|_| !is_shedding && !is_down);
+    }
+
+    /// Whether it has been slow for too long to be overloaded.
+    pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
+        self.slow_since.is_some_and(|since| now >= since + OVERLOAD_PATIENCE)
+    }
+
+    /// When its problem began, if it has one that justifies moving traffic.
+    pub(super) fn problem_since(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        let failing = self.failing_since.filter(|since| {
+            let recent = self.history.within(now.saturating_sub(*since) + OVERLOAD_PATIENCE);
+            let may_be_overloaded = recent.rejected * 2.0 > recent.lost() && self.estimate.loss.mean() < OUTAGE_LOSS;
+            // The application is working off requests that clients have abandoned. If it hangs, its proxy stops shedding.
+            // Requests from other regions cause no such queue.
+            let has_backlog =
+                !self.is_remote && self.shed_rate >= BACKLOG_SHED_RATE && recent.cause() == DegradedCause::Stalled;
+            (!may_be_overloaded || now >= *since + OVERLOAD_PATIENCE) && !has_backlog
+        });
+        failing.or(self.slow_since.filter(|_| self.is_slow(now)))
+    }
+
+    /// What is wrong with the tier, according to its latest bad requests.
+    pub(super) fn cause(&self) -> DegradedCause {
+        let mut sums = self.history.cumulative();
+        let latest = sums.find(|sum| sum.lost() >= 5.0);
+        match self.failing_since {
+            Some(_) => latest.unwrap_or_else(|| self.history.within(Duration::MAX / 2)).cause(),
+            None => DegradedCause::Slow,
+        }
+    }
+
+    /// The cause of a lasting problem that does not move its traffic.
+    pub(super) fn degraded_cause(&self, now: MonotonicTime) -> Option<DegradedCause> {
+        let is_lasting = self.problem_since(now).is_some_and(|since| now >= since + REPORT_DELAY);
+        let (recent, cause) = (self.history.within(REPORT_TIME), self.cause());
+        let is_current = match cause {
+            DegradedCause::Errors => recent.lost() > 0.0,
+            // A few requests without a response may be long polls.
+            DegradedCause::Stalled => recent.stalled > 0.0 && self.estimate.loss.mean() > 0.3,
+            DegradedCause::Slow => recent.late > 0.0,
+        };
+        (is_lasting && is_current && self.has_no_alternative).then_some(cause)
+    }
+
+    /// How long before `time` its diversion began, if it had.
+    pub(super) fn diversion_age(&self, time: MonotonicTime) -> Option<Duration> {
+        let diversion = self.diversion.filter(|_| self.steering.keep < 1.0)?;
+        time.checked_sub(diversion.began)
+    }
+
+    /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
+    pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
+        let since = self.problem_since(now).filter(|_| worse >= DIVERT_PROBABILITY)?;
+        if self.steering.diverted.is_some() {
+            self.diversion
+                .iter_mut()
+                .for_each(|diversion| diversion.confirmed = now);
+            self.steering.diverted = Some(self.cause());
+            return None;
+        }
+        let earlier = self
+            .diversion
+            .filter(|it| now < it.confirmed.max(it.held_until) + RELAPSE_TIME);
+        let relapses = earlier.map_or(0, |earlier| earlier.relapses + 1);
+        // The hold-down starts with the second relapse, and doubles with each further one.
+        let hold = pace.hold.saturating_mul((1 << relapses.min(16)) / 4 * 2);
+        self.diversion = Some(Diversion {
+            began: earlier.map_or(since, |earlier| earlier.began),
+            confirmed: now,
+            relapses,
+            held_until: now + hold.min(HOLD_MAX.max(pace.hold)),
+        });
+        (self.steering.keep, self.steering.diverted) = (0.0, Some(self.cause()));
+        self.steering.diverted
+    }
+
+    /// Gives a diverted tier the share of requests for which it is the best place. The share rises gradually, unless
+    /// the tiers in use do no better. Returns `true` when the diversion ends.
+    pub(super) fn adjust_share(
+        &mut self,
+        worse: f64,
+        is_needed: bool,
+        pace: &RampConfig,
+        (elapsed, now): (Duration, MonotonicTime),
+    ) -> bool {
+        let Some(diversion) = self.diversion.filter(|_| self.steering.keep < 1.0) else {
+            return false;
+        };
+        let is_held = now < diversion.held_until && !is_needed;
+        let has_recovered = worse < RESTORE_PROBABILITY && !is_held;
+        let ramp = (diversion.confirmed - diversion.began).max(RAMP_MIN).min(pace.ramp);
+        let reachable = match is_needed || ramp.is_zero() {
+            true => 1.0,
+            false if is_held => 1.0 - DIVERT_PROBABILITY,
+            false => self.steering.keep.max(1.0 - DIVERT_PROBABILITY) + elapsed.div_duration_f64(ramp),
+        };
+        self.steering.keep = reachable.min(if has_recovered { 1.0 } else { 1.0 - worse });
+        has_recovered && self.steering.diverted.take().is_some()
+    }
+}

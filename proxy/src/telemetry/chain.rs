@@ -1,0 +1,29 @@
+//! Relates the application's own requests to those that it serves. Both go by time, so the application has no header
+//! to pass on. With concurrent requests, a mark can land on the wrong one.
+
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use super::{ProxyTelemetry, RequestArrival};
+
+/// Whether the request that the application got last is a guest: one from another region that yields to local clients.
+#[derive(Default)]
+pub(super) struct GuestMark(AtomicBool);
+
+impl ProxyTelemetry {
+    /// Whether one of the application's own requests has failed or hangs since an inbound one arrived.
+    pub(crate) fn has_outbound_trouble_since(&self, arrival: RequestArrival) -> bool {
+        self.waiting.table.has_trouble_since(arrival.at)
+    }
+
+    /// Whether the application's next request is probably made for a guest.
+    pub(crate) fn serves_guest(&self) -> bool {
+        self.guest.0.load(Relaxed)
+    }
+
+    pub(crate) fn set_serves_guest(&self, is_guest: bool) {
+        // A write would take the cache line from the other threads.
+        if self.serves_guest() != is_guest {
+            self.guest.0.store(is_guest, Relaxed);
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! Exchanges what a proxy has observed of its destinations for what the region's other proxies have.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mesh::{
+    model::ServiceName,
+    route::what_if::may_call,
+    runtime::{ExitPolicy, clock},
+    subscribe::OUTCOME_PORTS_MAX,
+};
+use proto::registry::v1 as pb;
+use tokio::time::Instant;
+
+use super::AgentSession;
+
+/// How long the verdict of the access policies is reused.
+const ACCESS_RETENTION: Duration = Duration::from_secs(10);
+
+/// Whether the agent may call each service, and since when that is known.
+pub(super) type AccessCache = BTreeMap<ServiceName, (Instant, bool)>;
+
+impl AgentSession {
+    /// Pools the outcomes of a workload for the services that it may call, and returns those pools.
+    pub(super) fn exchange_outcomes(&mut self, heartbeat: &pb::Heartbeat) -> Vec<pb::PortOutcomes> {
+        let Some((client, caller)) = self.workload_id().cloned().zip(self.caller.as_ref()) else {
+            return Vec::new();
+        };
+        let (context, access) = (&self.agents.parts, &mut self.access);
+        access.retain(|_, (since, _)| since.elapsed() < ACCESS_RETENTION);
+        let mut is_allowed = |service: &ServiceName| {
+            let view = context.views.load();
+            let evaluate = || (clock::now(), may_call(&view, caller, service));
+            view.service(service).is_some() && access.entry(service.clone()).or_insert_with(evaluate).1
+        };
+        let reports = heartbeat.outcomes.iter().take(OUTCOME_PORTS_MAX);
+        let pools = reports.filter_map(|report| context.replica.outcomes().exchange(&client, report, &mut is_allowed));
+        pools.collect()
+    }
+
+    /// Records a proxy's diversions, and returns those of its suspected endpoints that others have diverted.
+    pub(super) fn exchange_diversions(&self, heartbeat: &pb::Heartbeat) -> Vec<String> {
+        let parts = &self.agents.parts;
+        let renewed = parts.replica.diversions().record(&heartbeat.diverted);
+        if !renewed.is_empty() {
+            let node = Arc::clone(parts);
+            let broadcast = async move { node.replica.broadcast_diversions(&renewed).await };
+            parts.tasks.spawn("diversions", ExitPolicy::Ignore, broadcast);
+        }
+        parts.replica.diversions().filter_diverted(&heartbeat.suspected)
+    }
+}
