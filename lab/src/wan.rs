@@ -2,29 +2,36 @@
 //! clients experience during a failure. Needs root; never changes the network of the host.
 
 mod application;
+mod behavior;
 mod catalog;
 mod check;
 mod client;
 mod envoy;
+mod generate;
 mod isthmus;
 mod link;
+mod load;
 mod manifests;
 mod namespace;
 mod network;
 mod operator;
 mod processes;
 mod recording;
+mod reference;
 pub mod report;
 mod run;
 mod scenario;
+mod simulation;
 mod topology;
 mod versions;
 
 pub use catalog::{drill_scenarios, scenarios, with_tool_checks};
 pub use check::{Bar, Check, Metric};
+pub use generate::{generate_scenario, shrink_scenario};
 pub use operator::{OutputMetric, Tool};
 pub use recording::Recording;
 pub use run::{ProxyUnderTest, run_scenario};
 pub use scenario::Scenario;
+pub use simulation::simulate_scenario;
 pub use topology::Region;
 pub use versions::{MixedVersions, PreviousRuns};

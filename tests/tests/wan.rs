@@ -4,13 +4,13 @@
 use lab::wan::{
     Check,
     Metric::{
-        AddedFailures, Amplification, CapacityUsed, FailedPercent, FailedRequests, Output, PercentOutside, ReceivedIn,
-        ReceivedOutside, SessionsMoved,
+        AddedFailures, Amplification, CapacityUsed, Executions, FailedPercent, FailedRequests, Imbalance, Output,
+        PercentOutside, ReceivedIn, ReceivedOutside, SessionsMoved,
     },
     OutputMetric::{ExitCode, ReportError, SecondsToName},
     ProxyUnderTest,
     Region::{Ap, Eu, Us},
-    Scenario, drill_scenarios, report, run_scenario, scenarios, with_tool_checks,
+    Scenario, drill_scenarios, generate_scenario, report, run_scenario, scenarios, simulate_scenario, with_tool_checks,
 };
 use parking_lot::Mutex;
 use test_support::require;
@@ -144,6 +144,77 @@ fn quiet_client_follows_a_busy_one_out_of_a_hung_region() {
     // By itself, the client would lose most of these eight requests.
     let checks = [FailedRequests.at_most(2.0).after(10).of_client(1)];
     assert_scenario("hang-quiet-client", 18, &checks);
+}
+
+#[test]
+fn failover_takes_only_the_room_that_the_refuge_has() {
+    require!(NetworkNamespace, Tool("ip"));
+    let checks = [
+        FailedPercent.at_most(20.0).after(8),
+        FailedPercent.at_most(1.0).of_client(1),
+    ];
+    assert_scenario("busy-errors", 16, &checks);
+}
+
+#[test]
+fn traffic_leaves_a_region_whose_bodies_hang() {
+    require!(NetworkNamespace, Tool("ip"));
+    assert_scenario("body-hangs", 10, &[FailedPercent.at_most(5.0).after(5)]);
+}
+
+#[test]
+fn failure_at_the_end_of_a_chain_is_retried_at_one_hop_only() {
+    require!(NetworkNamespace, Tool("ip"));
+    assert_scenario("chain-5", 6, &[Executions.at_most(3.0)]);
+}
+
+#[test]
+fn slow_request_starves_no_replica() {
+    require!(NetworkNamespace, Tool("ip"));
+    assert_scenario(
+        "one-slow-request",
+        12,
+        &[Imbalance(Eu, 2).at_most(2.0), Executions.at_most(1.0)],
+    );
+}
+
+#[test]
+fn quiet_clients_leave_a_hung_region_together() {
+    require!(NetworkNamespace, Tool("ip"));
+    // By themselves, they would lose most of these 20 requests.
+    assert_scenario(
+        "quiet-fleet",
+        22,
+        &[FailedRequests.at_most(5.0).after(12).of_all_clients()],
+    );
+}
+
+/// Fails unless a scenario meets the scoreboard's own bars in virtual time.
+#[track_caller]
+fn assert_simulated(scenario: &Scenario) {
+    let recording = simulate_scenario(scenario).expect("the scenario can be simulated");
+    let misses = report::explain_misses(&scenario.checks, &recording);
+    assert!(
+        misses.is_empty(),
+        "{}: {misses:#?}\n{}",
+        scenario.name,
+        report::timeline(&recording)
+    );
+}
+
+#[test]
+fn real_applications_meet_their_bars_in_the_simulation() {
+    let names = "busy-errors hang-moves short-outage short-pause body-hangs-grpc body-cut route-hangs route-hangs-at-start \
+        errors-3 chain-3 slow-reports serial-client quiet-fleet-bad-client shedding-workers shedding-rate";
+    names.split(' ').for_each(|name| assert_simulated(&find_scenario(name)));
+}
+
+#[test]
+fn generated_scenarios_meet_their_references_in_the_simulation() {
+    // Among them are chains whose guests once hurt the refuge's clients, and a refuge that hung while it looked full.
+    for seed in [1, 2, 3, 4, 5, 201, 258, 277] {
+        assert_simulated(&generate_scenario(seed).expect("the references can be computed"));
+    }
 }
 
 #[test]

@@ -17,9 +17,9 @@ use std::{
 use anyhow::{Context, ensure};
 use clap::Parser;
 use lab::wan::{
-    MixedVersions, PreviousRuns, ProxyUnderTest, Recording, Scenario, drill_scenarios,
+    MixedVersions, PreviousRuns, ProxyUnderTest, Recording, Scenario, drill_scenarios, generate_scenario,
     report::{self, Scoreboard},
-    run_scenario, scenarios, with_tool_checks,
+    run_scenario, scenarios, shrink_scenario, simulate_scenario, with_tool_checks,
 };
 use parking_lot::Mutex;
 
@@ -57,6 +57,18 @@ struct ScoreboardArgs {
     /// Run the scenarios with drills and predictions instead of the failures
     #[arg(long, conflicts_with = "no_isthmus")]
     drills: bool,
+    /// Run this many generated scenarios instead of the catalog
+    #[arg(long, value_name = "N", conflicts_with_all = ["tools", "drills", "seconds"])]
+    generated: Option<u32>,
+    /// The seed of the first generated scenario
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u32,
+    /// Run the scenarios in the simulation, which needs neither root nor a binary. Leaves out those that it cannot run
+    #[arg(long, conflicts_with_all = ["tools", "drills", "previous", "keep"])]
+    simulate: bool,
+    /// With --simulate and --generated: print the simplest form of each scenario that still misses a bar
+    #[arg(long, requires_all = ["simulate", "generated"])]
+    shrink: bool,
     /// Run each scenario for this long. With --tools, an incident always lasts 15 s
     #[arg(long, value_name = "N")]
     seconds: Option<u32>,
@@ -92,6 +104,9 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         return Ok(ExitCode::SUCCESS);
     }
+    if args.simulate {
+        return simulate_all(&args, &selected);
+    }
     let proxies = find_proxies(&args)?;
     let board = run_all(&args, &selected, &proxies);
     let names: Vec<&'static str> = proxies.iter().map(ProxyUnderTest::name).collect();
@@ -113,7 +128,14 @@ fn select_scenarios(args: &ScoreboardArgs) -> anyhow::Result<Vec<Scenario>> {
         Some(prefix) => scenario.name.starts_with(prefix),
         None => scenario.name == pattern,
     };
-    let mut all = if args.drills { drill_scenarios() } else { scenarios() };
+    let mut all = match args.generated {
+        Some(count) => (args.seed..args.seed + count)
+            .map(generate_scenario)
+            .collect::<Result<_, _>>()?,
+        None if args.drills => drill_scenarios(),
+        None => scenarios(),
+    };
+    all.retain(|scenario| !args.simulate || scenario.can_be_simulated());
     for pattern in patterns {
         let exists = all.iter().any(|scenario| matches(pattern, scenario));
         ensure!(exists, "scenario {pattern} not found; see --list");
@@ -126,6 +148,28 @@ fn select_scenarios(args: &ScoreboardArgs) -> anyhow::Result<Vec<Scenario>> {
         all = all.into_iter().map(with_tool_checks).collect();
     }
     Ok(all)
+}
+
+fn simulate_all(args: &ScoreboardArgs, selected: &[Scenario]) -> anyhow::Result<ExitCode> {
+    let mut board = Scoreboard::default();
+    for scenario in selected {
+        // The bars of a generated scenario hold for its own seed.
+        for run in 0..if args.generated.is_some() { 1 } else { args.runs } {
+            let recording = simulate_scenario(&scenario.clone().reseeded(run))?;
+            eprintln!("{}", describe_run(args, scenario, &recording, scenario.name));
+            board.add(scenario, "Simulation", Some(&recording));
+        }
+        if args.shrink && !board.passes(scenario, "Simulation") {
+            eprintln!("{:#?}", shrink_scenario(scenario.clone())?);
+        }
+    }
+    if args.json {
+        println!("{:#}", board.to_json(selected, &["Simulation"]));
+    } else {
+        print!("{}", board.to_markdown(selected, &["Simulation"]));
+    }
+    let passes = selected.iter().all(|scenario| board.passes(scenario, "Simulation"));
+    Ok(if passes { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn find_proxies(args: &ScoreboardArgs) -> anyhow::Result<Vec<ProxyUnderTest>> {

@@ -1,11 +1,12 @@
 //! The application behind the proxies: HTTP/1, gRPC or TCP echo, with a behavior that can change while it runs. Its health check
 //! passes as long as it listens.
 
-use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Empty, Full, StreamBody, combinators::BoxBody};
+use futures_util::{StreamExt, stream};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, response};
+use http_body_util::{BodyExt, Empty, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     body::{Frame, Incoming},
     server::conn::{http1, http2},
@@ -22,46 +23,19 @@ use tokio::{
 };
 
 use super::{
+    behavior::{Behavior, Execution, FAILING_PATH, Hang, MAIN_PATH, REPORT_PATH, Reply, Workers},
+    client::{CALL_HEADER, EMPTY_GRPC_MESSAGE, LoadClient, REPLICA_HEADER},
+    load::PlannedCall,
     namespace::NetworkNamespace,
     topology::{Protocol, Replica},
 };
 
-/// The response header that names the replica.
-pub(super) const REPLICA_HEADER: &str = "x-replica";
 pub(super) const HEALTH_PATH: &str = "/healthz";
-/// Requests for this path fail in every replica.
-pub(super) const FAILING_PATH: &str = "/fail";
-/// A gRPC message without fields.
-pub(super) const EMPTY_GRPC_MESSAGE: &[u8] = &[0; 5];
-const LONG_POLL: Duration = Duration::from_secs(8);
 
-/// How an application treats requests.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Behavior {
-    pub(super) delay_ms: u64,
-    pub(super) error_share: f64,
-    /// The status of an HTTP error.
-    pub(super) http_status: u16,
-    /// The status of a gRPC error.
-    pub(super) grpc_status: u16,
-    /// Requests wait until this is switched off.
-    pub(super) hangs: bool,
-    pub(super) long_poll_share: f64,
-    /// Each request occupies a worker for the delay, in order of arrival, even if its client has left. `None` is no limit.
-    pub(super) workers: Option<usize>,
-}
+type ResponseBody = UnsyncBoxBody<Bytes, io::Error>;
 
-impl Behavior {
-    pub(super) const HEALTHY: Self = Self {
-        delay_ms: 20,
-        error_share: 0.0,
-        http_status: 500,
-        grpc_status: 14,
-        hangs: false,
-        long_poll_share: 0.0,
-        workers: None,
-    };
-}
+/// How often each request has reached an application of `pay`. Guards the table only.
+pub(super) type ExecutionCounts = Arc<Mutex<HashMap<u64, u8>>>;
 
 /// One replica's application.
 pub(super) struct Application {
@@ -70,6 +44,10 @@ pub(super) struct Application {
     protocol: Protocol,
     tasks: TaskSupervisor,
     behavior: watch::Sender<Behavior>,
+    executions: ExecutionCounts,
+    /// In a chain, the client with which it relays requests.
+    next_hop: Option<LoadClient>,
+    origin: Instant,
     /// Guards the state only.
     state: Mutex<ApplicationState>,
 }
@@ -78,18 +56,27 @@ pub(super) struct Application {
 struct ApplicationState {
     /// The listener and its connections.
     scope: TaskScope,
-    /// When each worker will have finished the requests that are queued for it.
-    workers_free_at: Vec<Instant>,
+    workers: Workers,
     arrivals: Vec<Instant>,
 }
 
 impl Application {
-    pub(super) fn new(replica: Replica, protocol: Protocol, behavior: Behavior, tasks: TaskSupervisor) -> Arc<Self> {
+    pub(super) fn new(
+        replica: Replica,
+        protocol: Protocol,
+        behavior: Behavior,
+        executions: ExecutionCounts,
+        next_hop: Option<LoadClient>,
+        tasks: TaskSupervisor,
+    ) -> Arc<Self> {
         Arc::new(Self {
             name: replica.to_string().into(),
             protocol,
             tasks,
             behavior: watch::Sender::new(behavior),
+            executions,
+            next_hop,
+            origin: clock::now(),
             state: Mutex::default(),
         })
     }
@@ -156,8 +143,7 @@ impl Application {
     async fn echo(&self, mut stream: TcpStream) -> io::Result<()> {
         loop {
             let byte = stream.read_u8().await?;
-            let behavior = self.process().await;
-            if fastrand::f64() < behavior.error_share {
+            if self.process(fastrand::u64(..), MAIN_PATH).await != Reply::Success {
                 return Ok(());
             }
             let mut reply = self.name.to_vec();
@@ -166,62 +152,100 @@ impl Application {
         }
     }
 
-    async fn respond(
-        self: Arc<Self>,
-        request: Request<Incoming>,
-    ) -> http::Result<Response<BoxBody<Bytes, Infallible>>> {
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> http::Result<Response<ResponseBody>> {
         let (head, body) = request.into_parts();
-        let name = HeaderValue::from_maybe_shared(self.name.clone())?;
-        let response = Response::builder().header(REPLICA_HEADER, name);
+        let response = |name| Response::builder().header(REPLICA_HEADER, name);
+        let own_name = HeaderValue::from_maybe_shared(self.name.clone())?;
         if head.uri.path() == HEALTH_PATH {
-            return response.body(BoxBody::new(Empty::new()));
+            return response(own_name).body(empty_body());
         }
         // The content does not matter.
         let _ = body.collect().await;
-        let behavior = self.process().await;
-        let fails = head.uri.path() == FAILING_PATH || fastrand::f64() < behavior.error_share;
-        if self.protocol == Protocol::Http {
-            let response = response.status(if fails { behavior.http_status } else { 200 });
-            return response.body(BoxBody::new(Full::new(Bytes::from_static(b"done\n"))));
-        }
-        let response = response.header("content-type", "application/grpc");
-        if fails {
-            let response = response.header("grpc-status", behavior.grpc_status.to_string());
-            return response.body(BoxBody::new(Empty::new()));
-        }
+        let id = head
+            .headers
+            .get(CALL_HEADER)
+            .and_then(|id| id.to_str().ok()?.parse().ok());
+        let known_path = [REPORT_PATH, FAILING_PATH]
+            .into_iter()
+            .find(|it| *it == head.uri.path());
+        let (id, path) = (id.unwrap_or_default(), known_path.unwrap_or(MAIN_PATH));
+        let Some(next_hop) = &self.next_hop else {
+            let reply = self.process(id, path).await;
+            return self.build_response(response(own_name), reply);
+        };
+        // Like most applications, it passes on no header of a response that it does not know.
+        let call = PlannedCall {
+            id,
+            due: 0.0,
+            is_get: head.method == Method::GET,
+            path,
+            session: None,
+        };
+        let outcome = next_hop.call(&call).await;
+        let reply = outcome.failure.map_or(Reply::Success, |_| Reply::Error {
+            http_status: 503,
+            grpc_status: 14,
+        });
+        let name = outcome.replica.map(|name| name.to_string()).unwrap_or_default();
+        self.build_response(response(name.parse()?), reply)
+    }
+
+    fn build_response(&self, response: response::Builder, reply: Reply) -> http::Result<Response<ResponseBody>> {
+        let is_http = self.protocol == Protocol::Http;
+        let response = match is_http {
+            true => response.header("content-length", "5"),
+            false => response.header("content-type", "application/grpc"),
+        };
+        let done = || Full::new(Bytes::from_static(b"done\n")).map_err(io::Error::other);
         let mut trailers = HeaderMap::new();
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
-        let frames: [Result<Frame<Bytes>, Infallible>; 2] = [
-            Ok(Frame::data(Bytes::from_static(EMPTY_GRPC_MESSAGE))),
-            Ok(Frame::trailers(trailers)),
-        ];
-        response.body(BoxBody::new(StreamBody::new(futures_util::stream::iter(frames))))
+        let (first, last) = match reply {
+            Reply::Error { http_status, .. } if is_http => {
+                return response.status(http_status).body(done().boxed_unsync());
+            }
+            Reply::Error { grpc_status, .. } => return response.header("grpc-status", grpc_status).body(empty_body()),
+            _ if is_http => (&b"do"[..], Frame::data(Bytes::from_static(b"ne\n"))),
+            _ => (EMPTY_GRPC_MESSAGE, Frame::trailers(trailers)),
+        };
+        let mut changes = self.behavior.subscribe();
+        let end = async move {
+            if reply == Reply::CutOff {
+                // The headers must leave first.
+                sleep(Duration::from_millis(2)).await;
+                return Err(io::ErrorKind::ConnectionReset.into());
+            }
+            // If the application is gone, so is the connection.
+            let _ = changes.wait_for(|behavior| behavior.hang != Hang::Body).await;
+            Ok(last)
+        };
+        let frames = stream::iter([Ok(Frame::data(Bytes::from_static(first)))]).chain(stream::once(end));
+        response.body(StreamBody::new(frames).boxed_unsync())
     }
 
-    /// Counts a request, takes as long as the behavior says, and returns that behavior.
-    async fn process(&self) -> Behavior {
+    /// Counts a request, and takes as long as the behavior says.
+    async fn process(&self, call: u64, path: &'static str) -> Reply {
         self.state.lock().arrivals.push(clock::now());
+        let number = *self
+            .executions
+            .lock()
+            .entry(call)
+            .and_modify(|it| *it = it.saturating_add(1))
+            .or_insert(1);
+        let execution = Execution { call, number, path };
         let mut changes = self.behavior.subscribe();
         // The sender lives as long as `self`.
-        let _ = changes.wait_for(|behavior| !behavior.hangs).await;
+        let _ = changes.wait_for(|behavior| !behavior.hangs(&execution)).await;
         let behavior = *self.behavior.borrow();
-        sleep_until(self.finish_time(behavior)).await;
-        behavior
+        let (end, reply) = self
+            .state
+            .lock()
+            .workers
+            .start(&behavior, &execution, self.origin.elapsed());
+        sleep_until(self.origin + end).await;
+        reply
     }
+}
 
-    fn finish_time(&self, behavior: Behavior) -> Instant {
-        let (now, delay) = (clock::now(), Duration::from_millis(behavior.delay_ms));
-        if fastrand::f64() < behavior.long_poll_share {
-            return now + LONG_POLL;
-        }
-        let mut state = self.state.lock();
-        state.workers_free_at.resize(behavior.workers.unwrap_or(0), now);
-        match state.workers_free_at.iter_mut().min() {
-            Some(free_at) => {
-                *free_at = now.max(*free_at) + delay;
-                *free_at
-            }
-            None => now + delay,
-        }
-    }
+fn empty_body() -> ResponseBody {
+    Empty::new().map_err(io::Error::other).boxed_unsync()
 }

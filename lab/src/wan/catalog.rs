@@ -1,5 +1,6 @@
 //! The scenarios of the scoreboard, with their bars.
 
+mod applications;
 mod drills;
 mod tools;
 
@@ -7,14 +8,14 @@ use std::time::Duration;
 
 pub use self::{drills::drill_scenarios, tools::with_tool_checks};
 use super::{
-    application::{Behavior, FAILING_PATH},
+    behavior::{Behavior, FAILING_PATH, Hang},
     check::Metric::{
         AddedFailures, Amplification, CapacityUsed, FailedGets, FailedPercent, FailedRequests, MedianRatio,
         PercentOutside, ReceivedIn, ReceivedOutside, SecondsToDisconnect, SecondsToRecover, SecondsToReturn,
         SessionsMoved, ShareError, Swings,
     },
-    client::ClientSpec,
     link::{Cut, Impairment},
+    load::ClientSpec,
     scenario::{
         Event::{Behave, Impair, ImpairOneWay, Kill, PowerOff, Rate, Replace, Restart, StopListening},
         Replicas::{All, First, In},
@@ -40,6 +41,7 @@ pub fn scenarios() -> Vec<Scenario> {
         connections_and_rules(),
         policies(),
         outages(),
+        applications::scenarios(),
     ];
     groups.concat()
 }
@@ -88,7 +90,7 @@ fn application_failures() -> Vec<Scenario> {
 /// The second client sends too little to find the failure soon by itself.
 fn quiet_clients() -> Vec<Scenario> {
     let quiet_client = ClientSpec {
-        rate: 1,
+        rate: 1.0,
         ..ClientSpec::DEFAULT
     };
     let follows = |name, summary, behavior| {
@@ -115,10 +117,10 @@ fn overload() -> Vec<Scenario> {
     };
     let limited = |name, summary, seconds| Scenario::new(name, summary, seconds).with(limit_capacity);
     let lost = limited("replicas-lost", "two of three machines in eu die", 30).at(0, PowerOff(First(2, Eu)));
-    let moderate = limited("overload-1.5x", "225/s arrive where eu handles 150/s", 20).at(0, Rate(225));
+    let moderate = limited("overload-1.5x", "225/s arrive where eu handles 150/s", 20).at(0, Rate(225.0));
     let heavy = limited("overload-3x", "450/s arrive; eu and us handle 150/s each, ap 300/s", 20)
         .with(|s| s.behaviors[Ap.index()].workers = Some(10))
-        .at(0, Rate(450));
+        .at(0, Rate(450.0));
     let broken_neighbor = limited(
         "overload-broken-neighbor",
         "eu overflows; us fails everything at once",
@@ -126,14 +128,14 @@ fn overload() -> Vec<Scenario> {
     )
     .with(|s| s.behaviors[Us.index()] = failing(1.0))
     .with(|s| s.behaviors[Us.index()].delay_ms = 0)
-    .at(0, Rate(225));
+    .at(0, Rate(225.0));
     let us_client = ClientSpec {
         region: Us,
         ..ClientSpec::DEFAULT
     };
     let cascade = limited("overload-cascade", "eu overflows by 120/s; us has 100/s of its own", 20)
         .with(|s| s.clients.push(us_client))
-        .at(0, Rate(270));
+        .at(0, Rate(270.0));
     vec![
         spills(50.0, lost),
         spills(150.0, moderate),
@@ -143,14 +145,14 @@ fn overload() -> Vec<Scenario> {
             .check(FailedPercent.at_most(1.0).of_client(1))
             .check(PercentOutside(Us).at_most(5.0).after(5).of_client(1)),
         limited("overload-zone", "100/s arrive in a zone that handles 50/s", 20)
-            .with(|s| (s.zones, s.clients[0].rate) = (3, 30))
-            .at(0, Rate(100))
+            .with(|s| (s.zones, s.clients[0].rate) = (3, 30.0))
+            .at(0, Rate(100.0))
             .check(FailedPercent.at_most(1.0).after(5))
             .check(PercentOutside(Eu).at_most(5.0).after(5)),
         Scenario::new("declared-full", "eu and us declare 30/s each; 200/s arrive", 15)
-            .with(|s| (s.declared_capacity, s.clients[0].rate) = ([10, 10, 0], 20))
+            .with(|s| (s.declared_capacity, s.clients[0].rate) = ([10, 10, 0], 20.0))
             .with(|s| s.applies_to_envoy = false)
-            .at(0, Rate(200))
+            .at(0, Rate(200.0))
             .check(FailedRequests.at_most(0.0)),
     ]
 }
@@ -167,13 +169,13 @@ fn sudden_overload() -> Vec<Scenario> {
     };
     vec![
         spills("overload-sudden", "160/s arrive where eu handles 40/s; timeout of 1 s")
-            .with(|s| s.clients[0].rate = 20)
-            .at(0, Rate(160)),
+            .with(|s| s.clients[0].rate = 20.0)
+            .at(0, Rate(160.0)),
         spills(
             "overload-at-start",
             "160/s from the start where eu handles 40/s; timeout of 1 s",
         )
-        .with(|s| (s.warm_up_seconds, s.clients[0].rate) = (0, 160)),
+        .with(|s| (s.warm_up_seconds, s.clients[0].rate) = (0, 160.0)),
     ]
 }
 
@@ -184,7 +186,7 @@ fn nothing_to_gain() -> Vec<Scenario> {
     };
     let bad_client = ClientSpec {
         path: FAILING_PATH,
-        rate: 50,
+        rate: 50.0,
         ..ClientSpec::DEFAULT
     };
     let scenarios = [
@@ -251,7 +253,7 @@ fn connections_and_rules() -> Vec<Scenario> {
             15,
         )
         // Each request opens a connection, which costs far more CPU than a request does.
-        .with(|s| (s.protocol, s.clients[0].rate) = (Protocol::Tcp, 20))
+        .with(|s| (s.protocol, s.clients[0].rate) = (Protocol::Tcp, 20.0))
         .at(0, StopListening(In(Eu)))
         .check(SecondsToRecover.at_most(1.0))
         .check(FailedRequests.at_most(0.0).after(1)),
@@ -272,7 +274,7 @@ fn connections_and_rules() -> Vec<Scenario> {
         .check(FailedPercent.at_most(1.0).after(3)),
         // Twice the usual rate keeps the error of random choice well below two points.
         Scenario::new("distribute", "a DestinationRule asks for 70 % in eu and 30 % in us", 25)
-            .with(|s| (s.rule, s.clients[0].rate) = (Some(RoutingRule::Distribute([70, 30, 0])), 200))
+            .with(|s| (s.rule, s.clients[0].rate) = (Some(RoutingRule::Distribute([70, 30, 0])), 200.0))
             .check(ShareError(Eu, 70.0).at_most(2.0))
             .check(ShareError(Us, 30.0).at_most(2.0))
             .check(FailedRequests.at_most(0.0)),
@@ -285,7 +287,7 @@ fn policies() -> Vec<Scenario> {
     // Shows that the policy is enforced, also after the failover.
     let denied_client = ClientSpec {
         service_account: "guest",
-        rate: 5,
+        rate: 5.0,
         ..ClientSpec::DEFAULT
     };
     vec![
@@ -316,7 +318,7 @@ fn policies() -> Vec<Scenario> {
             25,
         )
         .with(serve_from_us)
-        .with(|s| (s.rule, s.clients[0].rate) = (Some(RoutingRule::RegionWeights([0, 30, 70])), 200))
+        .with(|s| (s.rule, s.clients[0].rate) = (Some(RoutingRule::RegionWeights([0, 30, 70])), 200.0))
         .check(ShareError(Us, 30.0).at_most(2.0))
         .check(ShareError(Ap, 70.0).at_most(2.0))
         .check(FailedRequests.at_most(0.0)),
@@ -385,7 +387,7 @@ fn delayed(delay_ms: u64) -> Behavior {
 
 fn hanging() -> Behavior {
     Behavior {
-        hangs: true,
+        hang: Hang::Everything,
         ..Behavior::HEALTHY
     }
 }

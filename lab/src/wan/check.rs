@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, ops::Range};
 
 use super::{
     operator::OutputMetric,
-    recording::{Outcome, Recording, Sample, median},
+    recording::{ALL_CLIENTS, Outcome, Recording, Sample, median, percentile},
     topology::{Region, Replica},
 };
 
@@ -45,6 +45,14 @@ pub enum Metric {
     SessionsMoved(u8),
     /// The seconds until the last long-lived connection has ended.
     SecondsToDisconnect,
+    /// The most times that an application has run one request.
+    Executions,
+    /// The 99th percentile of the latency in milliseconds.
+    P99,
+    /// The same, divided by that of the client with this index.
+    P99Ratio(usize),
+    /// The responses of the busiest of a region's first replicas, divided by those of the least busy.
+    Imbalance(Region, u8),
     /// How true the output of a tool or command was.
     Output(OutputMetric),
 }
@@ -56,12 +64,13 @@ pub enum Bar {
     AtLeast(f64),
 }
 
-/// A metric of one client, from some second to the end of the run, and its bar.
+/// A metric of one client, from some second to the end of the run or an earlier one, and its bar.
 #[derive(Clone, Copy, Debug)]
 pub struct Check {
     pub metric: Metric,
     pub bar: Bar,
     pub from_second: u32,
+    pub until_second: Option<u32>,
     pub client: usize,
 }
 
@@ -81,6 +90,7 @@ impl Metric {
             metric: self,
             bar,
             from_second: 0,
+            until_second: None,
             client: 0,
         }
     }
@@ -97,6 +107,17 @@ impl Check {
         Self { client, ..self }
     }
 
+    #[must_use]
+    pub fn of_all_clients(self) -> Self {
+        self.of_client(ALL_CLIENTS)
+    }
+
+    #[must_use]
+    pub fn until(self, second: u32) -> Self {
+        let until_second = Some(second);
+        Self { until_second, ..self }
+    }
+
     /// NaN never passes.
     #[must_use]
     pub fn passes(&self, value: f64) -> bool {
@@ -107,11 +128,12 @@ impl Check {
     }
 
     pub(super) fn window(&self, recording: &Recording) -> Range<f64> {
+        let end = self.until_second.map_or(recording.end, f64::from);
         match self.metric {
             // Includes the requests that were in flight at the first event.
-            Metric::FailedRequests | Metric::FailedGets if self.from_second == 0 => -0.5..recording.end,
+            Metric::FailedRequests | Metric::FailedGets if self.from_second == 0 => -0.5..end,
             Metric::ReceivedIn(_) if self.from_second == 0 => f64::NEG_INFINITY..f64::INFINITY,
-            _ => f64::from(self.from_second)..recording.end,
+            _ => f64::from(self.from_second)..end,
         }
     }
 
@@ -147,10 +169,24 @@ impl Check {
                 count_swings(seconds.map(|at| share(&recording.samples(self.client, &(at..at + 1.0)), region)))
             }
             Metric::SessionsMoved(number) => {
-                let region = Region::Eu;
-                count_moved_sessions(&recording.clients[self.client], Replica { region, number })
+                count_moved_sessions(&recording.clients[self.client], Replica::of_pay(Region::Eu, number))
             }
             Metric::SecondsToDisconnect => seconds_to_disconnect(&recording.clients[self.client]),
+            Metric::Executions => samples
+                .iter()
+                .map(|it| f64::from(it.executions))
+                .fold(f64::NAN, f64::max),
+            Metric::P99 => 1_000.0 * p99(&samples),
+            Metric::P99Ratio(other) => p99(&samples) / p99(&recording.samples(other, &window)),
+            Metric::Imbalance(region, replicas) => {
+                let served = |number| {
+                    count(&samples, |it| {
+                        it.outcome.replica == Some(Replica::of_pay(region, number))
+                    })
+                };
+                let counts = || (1..=replicas).map(served);
+                counts().fold(0.0, f64::max) / counts().fold(f64::INFINITY, f64::min)
+            }
             Metric::Output(metric) => metric.measure(recording, window.start),
         }
     }
@@ -167,6 +203,10 @@ fn percent(samples: &[&Sample], matches: impl Fn(&Sample) -> bool) -> f64 {
 fn share(samples: &[&Sample], region: Region) -> f64 {
     let served = count(samples, |sample| sample.region() == Some(region));
     100.0 * served / count(samples, |sample| sample.region().is_some())
+}
+
+fn p99(samples: &[&Sample]) -> f64 {
+    percentile(samples.iter().map(|sample| sample.latency), 99)
 }
 
 fn median_ratio(samples: &[&Sample], region: Region) -> f64 {
@@ -249,22 +289,30 @@ impl fmt::Display for Check {
             Metric::Swings(region) => write!(f, "swings of the share of {region}"),
             Metric::SessionsMoved(_) => write!(f, "sessions moved off a healthy replica"),
             Metric::SecondsToDisconnect => write!(f, "seconds until open connections end"),
+            Metric::Executions => write!(f, "most executions of one request"),
+            Metric::P99 => write!(f, "p99 in ms"),
+            Metric::P99Ratio(_) => write!(f, "p99 relative to no mesh"),
+            Metric::Imbalance(..) => write!(f, "busiest replica relative to the least busy"),
             Metric::Output(metric) => write!(f, "{metric}"),
         }?;
         if self.from_second > 0 {
             write!(f, " after {} s", self.from_second)?;
         }
-        if self.client > 0 {
-            write!(f, ", client {}", self.client + 1)?;
+        if let Some(second) = self.until_second {
+            write!(f, " until {second} s")?;
         }
-        Ok(())
+        match self.client {
+            0 => Ok(()),
+            ALL_CLIENTS => write!(f, ", all clients"),
+            client => write!(f, ", client {}", client + 1),
+        }
     }
 }
 
 impl fmt::Display for Bar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::AtMost(limit) => write!(f, "≤ {limit}"),
+            Self::AtMost(limit) => write!(f, "≤ {}", (limit * 100.0).round() / 100.0),
             Self::AtLeast(limit) => write!(f, "≥ {limit}"),
         }
     }

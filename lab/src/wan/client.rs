@@ -1,13 +1,6 @@
 //! The open-loop client: it sends on schedule, however many requests are still in flight, and never retries.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, future::join_all, stream};
@@ -27,55 +20,33 @@ use tokio::{
 };
 
 use super::{
-    application::{EMPTY_GRPC_MESSAGE, REPLICA_HEADER},
+    load::{ClientSpec, PlannedCall},
     namespace::NetworkNamespace,
     recording::{Outcome, Sample, seconds_since},
-    topology::{Protocol, Region, Replica},
+    topology::{Protocol, Replica, service_name},
 };
 
 pub(super) const SESSION_HEADER: &str = "x-session";
+/// The request header that identifies a request, and the response header that names the replica.
+pub(super) const CALL_HEADER: &str = "x-call";
+pub(super) const REPLICA_HEADER: &str = "x-replica";
+/// A gRPC message without fields.
+pub(super) const EMPTY_GRPC_MESSAGE: &[u8] = &[0; 5];
 /// Above rate times timeout in every scenario, so that the loop stays open.
 const IN_FLIGHT_MAX: usize = 10_000;
 /// The pause between two messages on a long-lived connection.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a client sends. Each client has its own machine and proxy.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ClientSpec {
-    pub(super) region: Region,
-    pub(super) service_account: &'static str,
-    /// Requests, or new TCP connections, per second.
-    pub(super) rate: u32,
-    pub(super) timeout: Duration,
-    pub(super) path: &'static str,
-    /// How many values of the session header to use in turn.
-    pub(super) sessions: Option<u64>,
-    /// Instead of sending at a rate, keep this many TCP connections in use. Each gives one sample, when it ends.
-    pub(super) long_lived_connections: Option<usize>,
-}
-
-impl ClientSpec {
-    pub(super) const DEFAULT: Self = Self {
-        region: Region::Eu,
-        service_account: "web",
-        rate: 100,
-        timeout: Duration::from_secs(3),
-        path: "/pay.Pay/Charge",
-        sessions: None,
-        long_lived_connections: None,
-    };
-}
-
-/// A client of one proxy.
+/// A client of one proxy, or of the applications themselves.
 pub(super) struct LoadClient {
     spec: ClientSpec,
     protocol: Protocol,
-    proxy: SocketAddr,
+    /// The service that it calls.
+    host: String,
+    /// Used in turn. Each lock guards idle connections only.
+    targets: Vec<(SocketAddr, Mutex<Vec<http1::SendRequest<Full<Bytes>>>>)>,
     namespace: Arc<NetworkNamespace>,
     tasks: TaskSupervisor,
-    rate: AtomicU32,
-    /// Guards idle connections only.
-    idle_http1: Mutex<Vec<http1::SendRequest<Full<Bytes>>>>,
     /// Guards the handle of the shared connection only.
     shared_http2: Mutex<Option<http2::SendRequest<Full<Bytes>>>>,
 }
@@ -83,59 +54,51 @@ pub(super) struct LoadClient {
 impl LoadClient {
     pub(super) fn new(
         spec: ClientSpec,
-        protocol: Protocol,
-        proxy: SocketAddr,
+        (protocol, hop): (Protocol, u8),
+        targets: &[SocketAddr],
         namespace: Arc<NetworkNamespace>,
         tasks: TaskSupervisor,
     ) -> Self {
         Self {
             spec,
             protocol,
-            proxy,
+            host: format!("{}.shop", service_name(hop)),
+            targets: targets.iter().map(|target| (*target, Mutex::default())).collect(),
             namespace,
             tasks,
-            rate: AtomicU32::new(spec.rate),
-            idle_http1: Mutex::default(),
             shared_http2: Mutex::default(),
         }
     }
 
-    pub(super) fn set_rate(&self, rate: u32) {
-        self.rate.store(rate, Ordering::Relaxed);
-    }
-
-    /// Sends until `end` and waits for the last response. The samples count time from `origin`.
-    pub(super) async fn run(&self, origin: Instant, end: Instant) -> Vec<Sample> {
+    /// Sends `calls` and waits for the last response. Their times and those of the samples count from `origin`.
+    pub(super) async fn run(&self, calls: Vec<PlannedCall>, origin: Instant, end: Instant) -> Vec<Sample> {
         if let Some(count) = self.spec.long_lived_connections {
             return join_all((0..count).map(|_| self.hold_connection(origin, end))).await;
         }
-        let schedule = stream::unfold((0_u64, clock::now()), |(sequence, due)| async move {
-            sleep_until(due).await;
-            let next = due + Duration::from_secs(1) / self.rate.load(Ordering::Relaxed);
-            (due < end).then_some(((sequence, due), (sequence + 1, next)))
+        let due = |call: &PlannedCall| {
+            origin + Duration::from_secs_f64(call.due.max(0.0)) - Duration::from_secs_f64((-call.due).max(0.0))
+        };
+        let schedule = stream::iter(calls).then(|call| async move {
+            sleep_until(due(&call)).await;
+            call
         });
-        let calls = schedule.map(|(sequence, due)| async move {
-            let (begun, is_get) = (clock::now(), self.protocol == Protocol::Http && sequence % 2 == 0);
-            let session = self.spec.sessions.map(|sessions| sequence % sessions);
-            let outcome = self.call(if is_get { "GET" } else { "POST" }, session).await;
+        let samples = schedule.map(|call| async move {
+            let begun = clock::now();
+            let outcome = self.call(&call).await;
             Sample {
-                sent: seconds_since(origin, due),
-                lag: seconds_since(due, begun),
-                latency: seconds_since(begun, clock::now()),
-                is_get,
-                session,
-                outcome,
+                lag: seconds_since(due(&call), begun),
+                ..Sample::new(&call, seconds_since(begun, clock::now()), outcome)
             }
         });
-        calls.buffer_unordered(IN_FLIGHT_MAX).collect().await
+        samples.buffer_unordered(IN_FLIGHT_MAX).collect().await
     }
 
     /// Sends one request. A timeout closes its connection or resets its stream.
-    pub(super) async fn call(&self, method: &str, session: Option<u64>) -> Outcome {
+    pub(super) async fn call(&self, call: &PlannedCall) -> Outcome {
         let exchange = Box::pin(async {
             match self.protocol {
-                Protocol::Http => self.call_http(method, session).await,
-                Protocol::Grpc => self.call_grpc().await,
+                Protocol::Http => self.call_http(call).await,
+                Protocol::Grpc => self.call_grpc(call).await,
                 Protocol::Tcp => exchange_byte(&mut self.connect().await?).await,
             }
         });
@@ -147,36 +110,37 @@ impl LoadClient {
     }
 
     async fn connect(&self) -> anyhow::Result<TcpStream> {
-        Ok(self.namespace.tcp_socket()?.connect(self.proxy).await?)
+        Ok(self.namespace.tcp_socket()?.connect(self.targets[0].0).await?)
     }
 
-    async fn call_http(&self, method: &str, session: Option<u64>) -> anyhow::Result<Outcome> {
-        let mut request = Request::builder().method(method).uri(self.spec.path);
-        request = request.header("host", "pay.shop");
-        if let Some(session) = session {
+    async fn call_http(&self, call: &PlannedCall) -> anyhow::Result<Outcome> {
+        let (method, body) = if call.is_get { ("GET", "") } else { ("POST", "amount=1") };
+        let mut request = Request::builder().method(method).uri(call.path);
+        request = request.header("host", &self.host).header(CALL_HEADER, call.id);
+        if let Some(session) = call.session {
             request = request.header(SESSION_HEADER, session.to_string());
         }
-        let body: &'static [u8] = if method == "POST" { b"amount=1" } else { b"" };
-        let idle = std::iter::from_fn(|| self.idle_http1.lock().pop()).find(|sender| sender.is_ready());
-        let mut sender = match idle {
+        let (target, idle) = &self.targets[(call.id % self.targets.len() as u64) as usize];
+        let mut sender = match std::iter::from_fn(|| idle.lock().pop()).find(|sender| sender.is_ready()) {
             Some(sender) => sender,
-            None => open_http1(self.connect().await?, &self.tasks).await?,
+            None => open_http1(self.namespace.tcp_socket()?.connect(*target).await?, &self.tasks).await?,
         };
-        let request = request.body(Full::new(Bytes::from_static(body)))?;
+        let request = request.body(Full::new(Bytes::from(body)))?;
         let outcome = read_outcome(sender.send_request(request).await?).await?;
         if sender.ready().await.is_ok() {
-            self.idle_http1.lock().push(sender);
+            idle.lock().push(sender);
         }
         Ok(outcome)
     }
 
-    async fn call_grpc(&self) -> anyhow::Result<Outcome> {
+    async fn call_grpc(&self, call: &PlannedCall) -> anyhow::Result<Outcome> {
         let shared = self.shared_http2.lock().clone();
         let mut sender = match shared.filter(|sender| !sender.is_closed()) {
             Some(sender) => sender,
             None => self.open_http2().await?,
         };
-        let request = Request::post(format!("http://pay.shop{}", self.spec.path))
+        let request = Request::post(format!("http://{}{}", self.host, call.path))
+            .header(CALL_HEADER, call.id)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(Full::new(Bytes::from_static(EMPTY_GRPC_MESSAGE)))?;
@@ -214,14 +178,14 @@ impl LoadClient {
             Ok(Err(error)) => Outcome::failed(&error.root_cause().to_string()),
             Err(_) => Outcome::failed(Outcome::TIMEOUT),
         };
-        Sample {
-            sent: seconds_since(origin, sent),
-            lag: 0.0,
-            latency: seconds_since(sent, clock::now()),
+        let call = PlannedCall {
+            id: 0,
+            due: seconds_since(origin, sent),
             is_get: false,
+            path: self.spec.path,
             session: None,
-            outcome,
-        }
+        };
+        Sample::new(&call, seconds_since(sent, clock::now()), outcome)
     }
 }
 

@@ -19,7 +19,10 @@ use super::{
     network::WanNetwork,
     processes::ProcessSet,
     scenario::Scenario,
-    topology::{APPLICATION_PORT, FEDERATION_PORT, Machine, OUTBOUND_PORT, Protocol, Region, Replica, UPSTREAM_PORT},
+    topology::{
+        APPLICATION_PORT, FEDERATION_PORT, Machine, OUTBOUND_PORT, Protocol, Region, Replica, UPSTREAM_PORT,
+        service_name,
+    },
     versions::{MixedVersions, ProcessRole},
 };
 
@@ -65,8 +68,7 @@ impl IsthmusDeployment<'_> {
     /// Starts the proxy of a replica and waits until it is ready.
     pub(super) async fn start_replica(&self, replica: Replica) -> anyhow::Result<()> {
         let (machine, name) = (replica.machine(), replica.to_string());
-        let zone = ["a", "b", "c"][usize::from((replica.number - 1) % self.scenario.zones)];
-        let mut config = self.proxy_config(machine, &name, zone, "pay");
+        let mut config = self.proxy_config(machine, &name, self.scenario.zone_of(replica), "pay");
         let capacity = self.scenario.declared_capacity[replica.region.index()];
         if capacity > 0 {
             config += &format!("capacity_rps = {capacity}\n");
@@ -77,8 +79,9 @@ impl IsthmusDeployment<'_> {
             Protocol::Tcp => ("tcp", "kind = \"tcp\"".to_owned()),
         };
         config += &format!(
-            "[[service]]\nname = \"pay\"\nport = 80\nprotocol = \"{protocol}\"\napp = \"{}:{APPLICATION_PORT}\"\n\
+            "[[service]]\nname = \"{}\"\nport = 80\nprotocol = \"{protocol}\"\napp = \"{}:{APPLICATION_PORT}\"\n\
              [service.health]\n{health}\n",
+            service_name(replica.hop),
             machine.loopback()
         );
         self.start_daemon(replica.region, ProcessRole::ServerProxy, "proxy", &name, &config)?;
@@ -93,8 +96,9 @@ impl IsthmusDeployment<'_> {
             self.run_cli(joiner, &["peer", "join", &token]).await?;
         }
         for region in Region::ALL {
-            if !self.scenario.replicas(region).is_empty() {
-                self.run_cli(region, &["export", "pay.shop", "--to", "all"]).await?;
+            for hop in (0..=self.scenario.relays).filter(|_| !self.scenario.replicas(region).is_empty()) {
+                let service = format!("{}.shop", service_name(hop));
+                self.run_cli(region, &["export", &service, "--to", "all"]).await?;
             }
         }
         if let Some(rule) = self.scenario.rule {
@@ -132,9 +136,12 @@ impl IsthmusDeployment<'_> {
         let ready = endpoints.filter(|endpoint| endpoint["state"] == "ready").count();
         let gateways = view["gateways"].as_array().map_or(0, Vec::len);
         let counts = self.scenario.replica_counts;
-        let replicas = usize::from(counts.iter().sum::<u8>());
-        ensure!(ready >= replicas, "{ready} of {replicas} replicas are ready");
         let regions = counts.iter().filter(|count| **count > 0).count();
+        let replicas = match self.scenario.relays {
+            0 => usize::from(counts.iter().sum::<u8>()),
+            _ => regions,
+        };
+        ensure!(ready >= replicas, "{ready} of {replicas} replicas are ready");
         ensure!(gateways >= regions, "{gateways} of {regions} gateways are known");
         Ok(())
     }
@@ -199,7 +206,7 @@ impl IsthmusDeployment<'_> {
     async fn create_token(&self, region: Region, namespace: &str, account: &str) -> anyhow::Result<()> {
         let arguments = [
             "token",
-            "--uses=9",
+            "--uses=20",
             "--namespace",
             namespace,
             "--service-account",

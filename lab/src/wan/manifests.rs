@@ -2,11 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{
-    client::{ClientSpec, SESSION_HEADER},
-    scenario::RoutingRule,
-    topology::Region,
-};
+use super::{client::SESSION_HEADER, load::ClientSpec, scenario::RoutingRule, topology::Region};
 
 /// The DestinationRule or FailoverPolicy for the clients in `eu`.
 pub(super) fn routing_manifest(rule: RoutingRule) -> Value {

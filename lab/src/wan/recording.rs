@@ -5,13 +5,18 @@ use std::{ops::Range, time::Duration};
 use tokio::time::Instant;
 
 use super::{
+    load::PlannedCall,
     operator::OperationOutput,
     topology::{Region, Replica},
 };
 
+/// Stands for all clients together.
+pub(super) const ALL_CLIENTS: usize = usize::MAX;
+
 /// One request, as its client saw it.
 #[derive(Clone, Debug)]
 pub(super) struct Sample {
+    pub(super) call: u64,
     /// When the request was due.
     pub(super) sent: f64,
     /// How much later the lab sent it, which shows a lack of CPU.
@@ -20,6 +25,8 @@ pub(super) struct Sample {
     pub(super) is_get: bool,
     pub(super) session: Option<u64>,
     pub(super) outcome: Outcome,
+    /// How often an application of `pay` has run it.
+    pub(super) executions: u8,
 }
 
 /// The result of a request.
@@ -42,6 +49,19 @@ impl Outcome {
 }
 
 impl Sample {
+    pub(super) fn new(call: &PlannedCall, latency: f64, outcome: Outcome) -> Self {
+        Self {
+            call: call.id,
+            sent: call.due,
+            lag: 0.0,
+            latency,
+            is_get: call.is_get,
+            session: call.session,
+            outcome,
+            executions: 0,
+        }
+    }
+
     pub(super) fn failed(&self) -> bool {
         self.outcome.failure.is_some()
     }
@@ -76,7 +96,9 @@ impl Recording {
     }
 
     pub(super) fn samples(&self, client: usize, window: &Range<f64>) -> Vec<&Sample> {
-        let samples = self.clients[client].iter();
+        let clients = self.clients.iter().enumerate();
+        let selected = clients.filter(|(at, _)| client == *at || client == ALL_CLIENTS);
+        let samples = selected.flat_map(|(_, samples)| samples);
         samples.filter(|sample| window.contains(&sample.sent)).collect()
     }
 
@@ -92,7 +114,11 @@ pub(super) fn seconds_since(origin: Instant, time: Instant) -> f64 {
 
 /// Returns NaN if there are no values.
 pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
+    percentile(values, 50)
+}
+
+pub(super) fn percentile(values: impl Iterator<Item = f64>, percent: usize) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+    values.get(values.len() * percent / 100).copied().unwrap_or(f64::NAN)
 }

@@ -269,6 +269,8 @@ mod tests {
             lag: if index < late { 1.0 } else { 0.0 },
             latency: 0.02,
             is_get: true,
+            call: index.into(),
+            executions: 1,
             session: None,
             outcome: Outcome {
                 replica: None,

@@ -19,10 +19,11 @@ use rustix::process::{Resource, Signal, getrlimit, setrlimit};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
-    application::Application,
+    application::{Application, ExecutionCounts},
     client::LoadClient,
     envoy::start_envoy,
     isthmus::IsthmusDeployment,
+    load::{ClientSpec, PlannedCall},
     network::WanNetwork,
     operator::OperationOutput,
     processes::ProcessSet,
@@ -73,6 +74,7 @@ pub fn run_scenario(scenario: &Scenario, proxy: &ProxyUnderTest, dir: &Path) -> 
                 network: WanNetwork::create(&tasks).await?,
                 processes: ProcessSet::new(&dir),
                 applications: Mutex::default(),
+                executions: ExecutionCounts::default(),
                 tasks,
             };
             let clients = run.set_up().await?;
@@ -91,8 +93,12 @@ struct ScenarioRun<'a> {
     processes: ProcessSet,
     /// Guards the table only.
     applications: Mutex<BTreeMap<Replica, Arc<Application>>>,
+    executions: ExecutionCounts,
     tasks: TaskSupervisor,
 }
+
+/// A relay waits for longer than any client.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ScenarioRun<'_> {
     fn isthmus(&self) -> Option<IsthmusDeployment<'_>> {
@@ -128,7 +134,8 @@ impl ScenarioRun<'_> {
         if let Some(isthmus) = self.isthmus() {
             isthmus.start_region(region).await?;
         }
-        self.start_replicas(self.scenario.replicas(region)).await
+        let replicas = [self.scenario.replicas(region), self.scenario.relay_replicas(region)];
+        self.start_replicas(replicas.concat()).await
     }
 
     async fn start_replicas(&self, replicas: Vec<Replica>) -> anyhow::Result<()> {
@@ -140,7 +147,23 @@ impl ScenarioRun<'_> {
         let machine = replica.machine();
         self.network.connect(machine).await?;
         let behavior = self.scenario.behaviors[replica.region.index()];
-        let fresh = Application::new(replica, self.scenario.protocol, behavior, self.tasks.clone());
+        let (protocol, namespace) = (self.scenario.protocol, self.network.namespace(replica.region));
+        let next_hop = replica.hop.checked_sub(1).map(|hop| {
+            let spec = ClientSpec {
+                timeout: RELAY_TIMEOUT,
+                ..ClientSpec::DEFAULT
+            };
+            let proxy = SocketAddr::from((machine.loopback(), OUTBOUND_PORT));
+            LoadClient::new(
+                spec,
+                (protocol, hop),
+                &[proxy],
+                Arc::clone(namespace),
+                self.tasks.clone(),
+            )
+        });
+        let executions = Arc::clone(&self.executions);
+        let fresh = Application::new(replica, protocol, behavior, executions, next_hop, self.tasks.clone());
         // A restarted replica keeps its count of requests.
         let application = Arc::clone(self.applications.lock().entry(replica).or_insert(fresh));
         let address = match self.proxy {
@@ -148,7 +171,7 @@ impl ScenarioRun<'_> {
             ProxyUnderTest::Envoy(_) => machine.address(),
         };
         let address = SocketAddr::from((address, APPLICATION_PORT));
-        application.listen(self.network.namespace(replica.region), address)?;
+        application.listen(namespace, address)?;
         if let Some(isthmus) = self.isthmus() {
             isthmus.start_replica(replica).await?;
         }
@@ -169,17 +192,29 @@ impl ScenarioRun<'_> {
             Protocol::Tcp => UPSTREAM_PORT,
             Protocol::Http | Protocol::Grpc => OUTBOUND_PORT,
         };
-        let address = SocketAddr::from((machine.loopback(), port));
-        let client = LoadClient::new(spec, protocol, address, Arc::clone(namespace), self.tasks.clone());
+        let application = |replica: &Replica| SocketAddr::from((replica.machine().loopback(), APPLICATION_PORT));
+        let targets = match spec.is_direct {
+            true => self.scenario.replicas(spec.region).iter().map(application).collect(),
+            false => vec![SocketAddr::from((machine.loopback(), port))],
+        };
+        let service = (protocol, self.scenario.relays);
+        let client = LoadClient::new(spec, service, &targets, Arc::clone(namespace), self.tasks.clone());
+        let first = PlannedCall {
+            id: u64::MAX,
+            due: 0.0,
+            is_get: true,
+            path: spec.path,
+            session: None,
+        };
         let probe = async || {
-            let outcome = client.call("GET", None).await;
+            let outcome = client.call(&first).await;
             let failure = outcome.failure.unwrap_or_default();
             if self.scenario.denies(&spec) {
                 ensure!(failure.starts_with("403"), "expected status 403, got {failure:?}");
             } else {
                 ensure!(outcome.replica.is_some(), "{failure}");
             }
-            if let Some(isthmus) = self.isthmus() {
+            if let Some(isthmus) = self.isthmus().filter(|_| !spec.is_direct) {
                 isthmus.check_view(machine).await?;
             }
             anyhow::Ok(())
@@ -193,9 +228,13 @@ impl ScenarioRun<'_> {
         let origin = clock::now() + seconds(self.scenario.warm_up_seconds);
         let origin_ms = clock::wall().plus(seconds(self.scenario.warm_up_seconds)).0;
         let end = origin + seconds(self.scenario.seconds);
-        let load = async { anyhow::Ok(join_all(clients.iter().map(|client| client.run(origin, end))).await) };
-        let events = self.apply_events(origin, &clients[0]);
-        let (samples, (), outputs) = try_join3(load, events, self.operate(origin)).await?;
+        let runs = clients.iter().enumerate();
+        let runs = runs.map(|(at, client)| client.run(self.scenario.plan_calls(at), origin, end));
+        let load = async { anyhow::Ok(join_all(runs).await) };
+        let (mut samples, (), outputs) = try_join3(load, self.apply_events(origin), self.operate(origin)).await?;
+        for sample in samples.iter_mut().flatten() {
+            sample.executions = self.executions.lock().get(&sample.call).copied().unwrap_or(0);
+        }
         let lab_cpu = thread_cpu_time().zip(cpu_before).map(|(after, before)| after - before);
         self.processes.check_no_crashes()?;
         ensure!(!self.tasks.shutdown().is_triggered(), "the packet relay failed");
@@ -239,16 +278,16 @@ impl ScenarioRun<'_> {
         try_join_all(operations).await
     }
 
-    async fn apply_events(&self, origin: Instant, client: &LoadClient) -> anyhow::Result<()> {
+    async fn apply_events(&self, origin: Instant) -> anyhow::Result<()> {
         for &(second, event) in &self.scenario.events {
             sleep_until(origin + seconds(second)).await;
-            let applied = self.apply(event, client).await;
+            let applied = self.apply(event).await;
             applied.with_context(|| format!("{event:?} failed"))?;
         }
         Ok(())
     }
 
-    async fn apply(&self, event: Event, client: &LoadClient) -> anyhow::Result<()> {
+    async fn apply(&self, event: Event) -> anyhow::Result<()> {
         match event {
             Event::Behave(replicas, behavior) => {
                 for (_, application) in self.select(replicas) {
@@ -275,7 +314,8 @@ impl ScenarioRun<'_> {
                 try_join_all(replicas.map(|replica| self.power_off(replica))).await?;
             }
             Event::Replace(region) => self.replace_replicas(region).await?,
-            Event::Rate(rate) => client.set_rate(rate),
+            // It is part of the client's plan.
+            Event::Rate(_) => {}
             Event::Impair(one, other, impairment) => {
                 self.network.impair(one, other, impairment);
                 self.network.impair(other, one, impairment);
@@ -296,7 +336,7 @@ impl ScenarioRun<'_> {
             self.scenario.replicas(region),
             self.scenario.replica_counts[region.index()],
         );
-        let new = (count + 1..=2 * count).map(|number| Replica { region, number });
+        let new = (count + 1..=2 * count).map(|number| Replica::of_pay(region, number));
         self.start_replicas(new.collect()).await?;
         for replica in old {
             self.processes.signal(&replica.to_string(), Signal::TERM)?;

@@ -1,18 +1,18 @@
 //! The description of an experiment: its setup, its events and the checks that judge it.
 
 use super::{
-    application::Behavior,
+    behavior::Behavior,
     check::Check,
-    client::ClientSpec,
     link::Impairment,
+    load::{ClientSpec, PlannedCall},
     operator::Operation,
     topology::{Protocol, Region, Replica},
 };
 
 /// A scenario with more requests per second than this needs two cores for itself.
-const SHARED_CPU_RATE_MAX: u32 = 150;
+const SHARED_CPU_RATE_MAX: f64 = 150.0;
 
-/// Which replicas an event affects.
+/// Which replicas of `pay` an event affects.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Replicas {
     All,
@@ -24,6 +24,7 @@ pub(super) enum Replicas {
 impl Replicas {
     pub(super) fn contains(self, replica: Replica) -> bool {
         match self {
+            _ if replica.hop > 0 => false,
             Self::All => true,
             Self::In(region) => replica.region == region,
             Self::First(count, region) => replica.region == region && replica.number <= count,
@@ -46,7 +47,7 @@ pub(super) enum Event {
     /// Starts replicas with new ids and addresses, then stops the old ones gracefully.
     Replace(Region),
     /// Changes the rate of the first client.
-    Rate(u32),
+    Rate(f64),
     /// Impairs both directions of a link.
     Impair(Region, Region, Impairment),
     /// Impairs the direction from the first region to the second.
@@ -82,7 +83,11 @@ pub struct Scenario {
     pub(super) replica_counts: [u8; 3],
     /// The replicas of a region are spread over this many zones. Clients are in the first.
     pub(super) zones: u8,
+    /// Clients call `pay` through this many other services. Each has one replica in every region that runs `pay`.
+    pub(super) relays: u8,
     pub(super) behaviors: [Behavior; 3],
+    /// Decides when requests arrive and which of them fail.
+    pub(super) seed: u32,
     /// The `capacity_rps` of each replica, by region; 0 leaves it unset.
     pub(super) declared_capacity: [u32; 3],
     pub(super) rule: Option<RoutingRule>,
@@ -110,6 +115,8 @@ impl Scenario {
             protocol: Protocol::Http,
             replica_counts: [3; 3],
             zones: 1,
+            relays: 0,
+            seed: 0,
             behaviors: [Behavior::HEALTHY; 3],
             declared_capacity: [0; 3],
             rule: None,
@@ -141,6 +148,13 @@ impl Scenario {
         self
     }
 
+    /// Returns the scenario with other arrival times and failing requests. An `offset` of 0 keeps them.
+    #[must_use]
+    pub fn reseeded(self, offset: u32) -> Self {
+        let seed = self.seed + offset;
+        Self { seed, ..self }
+    }
+
     /// Whether the request rate is so high that other runs on the same cores would distort the result.
     #[must_use]
     pub fn has_high_rate(&self) -> bool {
@@ -148,9 +162,9 @@ impl Scenario {
             Event::Rate(rate) => Some(*rate),
             _ => None,
         });
-        let first = changes.fold(self.clients[0].rate, u32::max);
-        let others: u32 = self.clients[1..].iter().map(|client| client.rate).sum();
-        first + others > SHARED_CPU_RATE_MAX
+        let first = changes.fold(self.clients[0].rate, f64::max);
+        let others: f64 = self.clients[1..].iter().map(|client| client.rate).sum();
+        (first + others) * f64::from(self.relays + 1) > SHARED_CPU_RATE_MAX
     }
 
     /// Whether the scenario's AuthorizationPolicy denies this client.
@@ -161,7 +175,35 @@ impl Scenario {
     /// The replicas that a region starts with.
     pub(super) fn replicas(&self, region: Region) -> Vec<Replica> {
         let numbers = 1..=self.replica_counts[region.index()];
-        numbers.map(|number| Replica { region, number }).collect()
+        numbers.map(|number| Replica::of_pay(region, number)).collect()
+    }
+
+    pub(super) fn relay_replicas(&self, region: Region) -> Vec<Replica> {
+        let hops = (1..=self.relays).filter(|_| self.replica_counts[region.index()] > 0);
+        hops.map(|hop| Replica { region, number: 1, hop }).collect()
+    }
+
+    pub(super) fn zone_of(&self, replica: Replica) -> &'static str {
+        ["a", "b", "c"][usize::from((replica.number - 1) % self.zones)]
+    }
+
+    /// The requests per second of a client at a time.
+    pub(super) fn rate_at(&self, client: usize, time: f64) -> f64 {
+        let changes = self.events.iter().filter_map(|(second, event)| match event {
+            Event::Rate(rate) if client == 0 && f64::from(*second) <= time => Some(*rate),
+            _ => None,
+        });
+        changes.fold(self.clients[client].rate, |_, rate| rate)
+    }
+
+    pub(super) fn plan_calls(&self, client: usize) -> Vec<PlannedCall> {
+        let times = (-f64::from(self.warm_up_seconds), f64::from(self.seconds));
+        let seed = self.seed << 8 | client as u32;
+        let mut calls = self.clients[client].plan(seed, times, |time| self.rate_at(client, time));
+        calls
+            .iter_mut()
+            .for_each(|call| call.is_get &= self.protocol == Protocol::Http);
+        calls
     }
 }
 
@@ -173,7 +215,12 @@ mod tests {
     fn high_rate_counts_rate_changes_and_all_clients() {
         let plain = || Scenario::new("test", "", 10);
         assert!(!plain().has_high_rate());
-        assert!(plain().at(0, Event::Rate(200)).at(5, Event::Rate(10)).has_high_rate());
+        assert!(
+            plain()
+                .at(0, Event::Rate(200.0))
+                .at(5, Event::Rate(10.0))
+                .has_high_rate()
+        );
         assert!(plain().with(|s| s.clients.push(ClientSpec::DEFAULT)).has_high_rate());
     }
 }

@@ -85,31 +85,49 @@ pub(super) struct Replica {
     pub(super) region: Region,
     /// From 1 to 9, so that all names have the same length.
     pub(super) number: u8,
+    /// 0 for `pay`. In a chain, the service of each further hop relays requests to the one before.
+    pub(super) hop: u8,
+}
+
+/// The name of the service at a hop of the chain.
+pub(super) fn service_name(hop: u8) -> String {
+    match hop {
+        0 => "pay".to_owned(),
+        _ => format!("relay{hop}"),
+    }
 }
 
 impl Replica {
     /// The length of a name such as `eu-1`.
     pub(super) const NAME_BYTES: usize = 4;
 
+    pub(super) fn of_pay(region: Region, number: u8) -> Self {
+        Self { region, number, hop: 0 }
+    }
+
     pub(super) fn parse(name: &[u8]) -> Option<Self> {
         let (region, number) = std::str::from_utf8(name).ok()?.split_once('-')?;
         Some(Self {
             region: Region::ALL.into_iter().find(|known| known.name() == region)?,
             number: number.parse().ok()?,
+            hop: 0,
         })
     }
 
     pub(super) fn machine(self) -> Machine {
         Machine {
             region: self.region,
-            host: 10 + self.number,
+            host: 10 + 10 * self.hop + self.number,
         }
     }
 }
 
 impl fmt::Display for Replica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.region, self.number)
+        match self.hop {
+            0 => write!(f, "{}-{}", self.region, self.number),
+            hop => write!(f, "{}-{}", self.region, service_name(hop)),
+        }
     }
 }
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::{delayed, failing, hanging, limit_capacity};
 use crate::wan::{
-    application::Behavior,
+    behavior::Behavior,
     check::Metric::{FailedPercent, Output, PercentOutside, SecondsToReturn},
-    client::ClientSpec,
+    load::ClientSpec,
     operator::{
         Operation::Run,
         OutputMetric::{ExitCode, Predicted, PredictionError, ReportError, SecondsToAbort},
@@ -21,7 +21,7 @@ use crate::wan::{
 
 const US_CLIENT: ClientSpec = ClientSpec {
     region: Us,
-    rate: 50,
+    rate: 50.0,
     ..ClientSpec::DEFAULT
 };
 
@@ -137,14 +137,17 @@ fn predictions() -> Vec<Scenario> {
     .with(|s| s.behaviors[Ap.index()] = Behavior::HEALTHY)
     .with(|s| {
         s.clients = vec![
-            ClientSpec { rate: 80, ..US_CLIENT },
             ClientSpec {
-                rate: 70,
+                rate: 80.0,
+                ..US_CLIENT
+            },
+            ClientSpec {
+                rate: 70.0,
                 ..ClientSpec::DEFAULT
             },
         ]
     });
-    learned.events.insert(0, (3, Rate(20)));
+    learned.events.insert(0, (3, Rate(20.0)));
     vec![
         shares(predicts("what-if-nearest", "eu dies; us has clients too").with(|s| s.clients.push(US_CLIENT))),
         shares(
@@ -161,7 +164,7 @@ fn predictions() -> Vec<Scenario> {
             "overloaded",
             predicts("what-if-overload", "eu dies with 150/s; the others handle 50/s each")
                 .with(only_survivors_limited)
-                .with(|s| (s.declared_capacity, s.clients[0].rate) = ([0, 50, 50], 150)),
+                .with(|s| (s.declared_capacity, s.clients[0].rate) = ([0, 50, 50], 150.0)),
         ),
         fails(
             "denied",

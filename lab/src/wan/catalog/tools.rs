@@ -29,6 +29,10 @@ const IMPAIRED_LINK: [&str; 3] = ["packet-loss", "registry-stall", "stale-endpoi
 fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static str])> {
     Some(match scenario.name {
         "hang" | "hang-zones" | "hang-quiet-client" | "residency" => (Eu, &["hanging"]),
+        "busy-hang" | "busy-shedding" | "hang-moves" | "quiet-fleet" => (Eu, &["hanging"]),
+        name if name.starts_with("body-hangs") || name.starts_with("route-hangs") => (Eu, &["hanging", "errors"]),
+        "body-cut" | "chain-3" | "chain-5" | "quiet-fleet-bad-client" => (Eu, &["errors"]),
+        name if name.starts_with("shedding") => (Eu, &["overloaded"]),
         name if name.contains("errors") => (Eu, &["errors"]),
         "grpc-unavailable" | "everywhere-broken" | "bad-client" => (Eu, &["errors"]),
         "slow" | "everywhere-slow" => (Eu, &["slow"]),

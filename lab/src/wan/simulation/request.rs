@@ -1,0 +1,279 @@
+//! The client's side of a simulated request: its attempts, retries and end. Mirrors the proxy's `RetryState`.
+
+use std::time::Duration;
+
+use mesh::{
+    quota::gate::Admission,
+    route::outcome::{AttemptOutcome, AttemptPhase, RequestKind},
+    traffic::{Reason, RequestResult},
+};
+
+use super::{Routing, Step, World, proxy::AttemptTicket};
+use crate::wan::{
+    behavior::Reply,
+    load::PlannedCall,
+    recording::{Outcome, Sample},
+    topology::{Protocol, Replica},
+};
+
+/// The proxy's limits for one request.
+const ATTEMPTS_MAX: usize = 3;
+const SHED_MAX: usize = 16;
+
+/// What a client's proxy gets for one attempt.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Response {
+    pub(super) result: RequestResult,
+    /// The replica of `pay` that responded.
+    pub(super) replica: Option<Replica>,
+    /// A proxy further down the chain has given up.
+    pub(super) is_final: bool,
+}
+
+/// One request of a client or a relay.
+pub(super) struct Call {
+    pub(super) proxy: usize,
+    pub(super) planned: PlannedCall,
+    began: Duration,
+    /// The attempt that a relay serves with it.
+    parent: Option<usize>,
+    /// That attempt is a guest.
+    pub(super) is_guest: bool,
+    tried: Vec<usize>,
+    /// The attempts that were returned, and the first endpoint that did so.
+    shed: (usize, Option<usize>),
+    /// The latest response of an application.
+    response: Option<Response>,
+    /// `None` once it has ended.
+    attempt: Option<usize>,
+}
+
+/// Where an attempt is at its server.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Stage {
+    Sent,
+    Queued,
+    /// The application has it. A relay has made a call for it.
+    Admitted(Admission, Option<usize>),
+    /// The server's proxy is done with it.
+    Ended,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Attempt {
+    pub(super) call: usize,
+    pub(super) server: usize,
+    /// Half the round trip.
+    pub(super) delay: Duration,
+    pub(super) can_spill: bool,
+    pub(super) began: Duration,
+    pub(super) stage: Stage,
+    ticket: AttemptTicket,
+}
+
+fn kind_of(call: &PlannedCall) -> RequestKind {
+    RequestKind::new(if call.is_get { "GET" } else { "POST" }, call.path)
+}
+
+impl World<'_> {
+    pub(super) fn start_call(&mut self, proxy: usize, planned: PlannedCall, parent: Option<usize>) -> usize {
+        let call = self.calls.len();
+        self.calls.push(Call {
+            proxy,
+            planned,
+            began: self.now,
+            parent,
+            is_guest: parent
+                .is_some_and(|it| matches!(self.attempts[it].stage, Stage::Admitted(it, _) if it.is_guest())),
+            tried: Vec::new(),
+            shed: (0, None),
+            response: None,
+            attempt: None,
+        });
+        self.proxies[proxy].count_request();
+        self.continue_call(call, false);
+        call
+    }
+
+    /// Makes the next attempt, or ends the call if there is none.
+    fn continue_call(&mut self, index: usize, was_shed: bool) {
+        let call = &mut self.calls[index];
+        let (proxy, random) = (&mut self.proxies[call.proxy], &mut self.random);
+        let left = (ATTEMPTS_MAX + call.shed.0).saturating_sub(call.tried.len());
+        let next = match self.routing {
+            _ if left == 0 || call.shed.0 >= SHED_MAX => None,
+            Routing::Isthmus => {
+                proxy.refresh_plan(&self.views[proxy.region.index()]);
+                let stays = proxy.keeps_retries_in_region() && call.response.is_some();
+                match was_shed {
+                    true => proxy.pick_spillover(&call.tried, random),
+                    false => proxy.pick(&call.tried, left == 1, stays, random),
+                }
+            }
+            Routing::Fixed(splits) => {
+                let seconds = self.now.as_secs_f64() + self.recording.start;
+                let split = splits.iter().rfind(|it| f64::from(it.0) <= seconds).or(splits.first());
+                let weights = split.map_or(&[][..], |(_, weights)| &weights[proxy.region.index()]);
+                let weight = |replica: Replica| match proxy.hop {
+                    hop if hop != replica.hop => None,
+                    0 => weights.iter().find(|it| it.0 == replica).map(|it| it.1),
+                    _ => (replica.region == proxy.region).then_some(1.0),
+                };
+                let servers = self.servers.iter().enumerate();
+                let members: Vec<_> = servers.filter_map(|(at, it)| Some((at, weight(it.replica)?))).collect();
+                let region = |at: usize| self.servers[at].replica.region;
+                // The weights decide the region, and load balancing the replica.
+                let untried = |at: usize| !call.tried.contains(&at);
+                let weights = members.iter().map(|(at, weight)| weight * f64::from(untried(*at)));
+                let drawn = mesh::route::pick::pick_weighted(weights, random.f64()).map(|it| region(members[it].0));
+                proxy.choose(&members, |at| untried(at) && Some(region(at)) == drawn, random)
+            }
+        };
+        let reused = call
+            .tried
+            .first()
+            .copied()
+            .filter(|_| left > 0 && !was_shed && call.response.is_some());
+        let last_resort = call.shed.1.filter(|_| was_shed || call.response.is_none());
+        match (next.or(reused), last_resort) {
+            (Some(server), _) => self.start_attempt(index, server, matches!(self.routing, Routing::Isthmus)),
+            (None, Some(server)) => {
+                call.shed.1 = None;
+                self.start_attempt(index, server, false);
+            }
+            (None, None) => self.end_call(index),
+        }
+    }
+
+    fn start_attempt(&mut self, call: usize, server: usize, can_spill: bool) {
+        let (attempt, Call { proxy, planned, .. }) = (self.attempts.len(), &self.calls[call]);
+        let proxy = &mut self.proxies[*proxy];
+        let delay = proxy.region.round_trip(self.servers[server].replica.region) / 2 + Duration::from_micros(200);
+        self.attempts.push(Attempt {
+            call,
+            server,
+            delay,
+            can_spill,
+            began: self.now,
+            stage: Stage::Sent,
+            ticket: proxy.begin_attempt(server, kind_of(planned), !can_spill, self.now),
+        });
+        self.waiting_reads.extend(planned.is_get.then_some(attempt));
+        self.calls[call].tried.push(server);
+        self.calls[call].attempt = Some(attempt);
+        self.schedule(delay, Step::Arrive { attempt });
+    }
+
+    fn is_current(&self, attempt: usize) -> bool {
+        self.calls[self.attempts[attempt].call].attempt == Some(attempt)
+    }
+
+    pub(super) fn receive_headers(&mut self, index: usize) {
+        if self.is_current(index) {
+            let attempt = &mut self.attempts[index];
+            let proxy = &mut self.proxies[self.calls[attempt.call].proxy];
+            let is_grpc = self.scenario.protocol == Protocol::Grpc;
+            let phase = if is_grpc {
+                AttemptPhase::Stream
+            } else {
+                AttemptPhase::Response
+            };
+            proxy.record_headers(attempt.server, &mut attempt.ticket, phase, self.now);
+            self.waiting_reads.retain(|waiting| *waiting != index);
+        }
+    }
+
+    pub(super) fn receive_response(&mut self, index: usize, response: Response) {
+        if !self.is_current(index) {
+            return;
+        }
+        let (attempt, result) = (self.attempts[index], response.result);
+        let is_refused = result.reason == Some(Reason::ApplicationDown);
+        self.end_attempt(
+            index,
+            if is_refused {
+                AttemptOutcome::InFlight
+            } else {
+                result.outcome()
+            },
+        );
+        let call = &mut self.calls[attempt.call];
+        let was_shed = attempt.can_spill && result.outcome() == AttemptOutcome::Shed;
+        if was_shed {
+            call.shed = (call.shed.0 + 1, call.shed.1.or(Some(attempt.server)));
+        } else if !result.is_unprocessed() {
+            call.response = Some(response);
+        }
+        let is_retriable = call.planned.is_get && result.is_gateway_error() && !response.is_final;
+        match result.is_unprocessed() || is_retriable {
+            true => self.continue_call(attempt.call, was_shed),
+            false => self.end_call(attempt.call),
+        }
+    }
+
+    fn end_attempt(&mut self, index: usize, outcome: AttemptOutcome) {
+        let attempt = &self.attempts[index];
+        let call = &mut self.calls[attempt.call];
+        call.attempt = None;
+        self.proxies[call.proxy].finish_attempt(attempt.server, &attempt.ticket, outcome, self.now);
+    }
+
+    fn cancel_attempt(&mut self, attempt: usize) {
+        self.end_attempt(attempt, AttemptOutcome::Abandoned);
+        self.schedule(self.attempts[attempt].delay, Step::Cancel { attempt });
+    }
+
+    pub(super) fn abandon_call(&mut self, call: usize) {
+        if let Some(attempt) = self.calls[call].attempt {
+            self.cancel_attempt(attempt);
+            self.record_sample(call, Outcome::failed(Outcome::TIMEOUT));
+        }
+    }
+
+    /// Sends the reads of a proxy elsewhere that wait for an endpoint that has stopped responding.
+    pub(super) fn move_stalled_reads(&mut self, proxy: usize) {
+        let mut waiting = std::mem::take(&mut self.waiting_reads);
+        waiting.retain(|attempt| self.is_current(*attempt));
+        for index in &waiting {
+            let (attempt, call) = (self.attempts[*index], &self.calls[self.attempts[*index].call]);
+            if call.proxy == proxy
+                && call.tried.len() < ATTEMPTS_MAX + call.shed.0
+                && let kind = kind_of(&call.planned)
+                && let Some(other) =
+                    self.proxies[proxy].leave_stalled(&call.tried, kind, &attempt.ticket, &mut self.random)
+            {
+                self.cancel_attempt(*index);
+                self.start_attempt(attempt.call, other, true);
+            }
+        }
+        self.waiting_reads.append(&mut waiting);
+    }
+
+    fn end_call(&mut self, index: usize) {
+        let call = &self.calls[index];
+        let replica = call.response.and_then(|response| response.replica);
+        let failure = match call.response.map(|response| response.result) {
+            Some(result) if result.outcome() == AttemptOutcome::Succeeded => None,
+            Some(result) => Some(result.failure_name().unwrap_or("rejected")),
+            None => Some("no capacity"),
+        };
+        if let Some(parent) = call.parent {
+            let error = Reply::Error {
+                http_status: 503,
+                grpc_status: 14,
+            };
+            self.servers[self.attempts[parent].server].relayed = replica;
+            self.reply(parent, failure.map_or(Reply::Success, |_| error), failure.is_some());
+        }
+        let failure = failure.map(|name| format!("{name} from {}", replica.map_or("a proxy", |it| it.region.name())));
+        self.record_sample(index, Outcome { replica, failure });
+    }
+
+    fn record_sample(&mut self, call: usize, outcome: Outcome) {
+        let call = &self.calls[call];
+        if call.parent.is_none() {
+            let latency = (self.now - call.began).as_secs_f64();
+            self.recording.clients[call.proxy].push(Sample::new(&call.planned, latency, outcome));
+        }
+    }
+}

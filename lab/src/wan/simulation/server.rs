@@ -1,0 +1,233 @@
+//! The server's side of a simulated request: the proxy's real gate in front of an application or a relay.
+
+use mesh::{
+    quota::gate::{Admission, AdmissionGate, CallerClass, GateDecision, HOLD_MAX},
+    route::outcome::AttemptOutcome,
+    traffic::{Reason, RequestResult},
+};
+
+use super::{
+    Step, World,
+    request::{Response, Stage},
+};
+use crate::wan::{
+    behavior::{Behavior, Execution, Hang, Reply, Workers},
+    scenario::Event,
+    topology::{Protocol, Replica},
+};
+
+pub(super) struct Server {
+    pub(super) replica: Replica,
+    pub(super) is_listening: bool,
+    behavior: Behavior,
+    gate: AdmissionGate<usize>,
+    workers: Workers,
+    /// The attempts that wait for the behavior to change, before and after their response headers.
+    hung: Vec<(usize, Execution)>,
+    hung_bodies: Vec<(usize, Response)>,
+    /// For a relay: its proxy, and the replica of `pay` whose response it passes on.
+    relay_proxy: Option<usize>,
+    pub(super) relayed: Option<Replica>,
+}
+
+impl Server {
+    pub(super) fn new(replica: Replica, behavior: Behavior, relay_proxy: Option<usize>) -> Self {
+        Self {
+            replica,
+            is_listening: true,
+            behavior: if relay_proxy.is_some() {
+                Behavior::HEALTHY
+            } else {
+                behavior
+            },
+            gate: AdmissionGate::default(),
+            workers: Workers::default(),
+            hung: Vec::new(),
+            hung_bodies: Vec::new(),
+            relay_proxy,
+            relayed: None,
+        }
+    }
+}
+
+impl World<'_> {
+    pub(super) fn apply_event(&mut self, event: Event) {
+        for at in 0..self.servers.len() {
+            let server = &mut self.servers[at];
+            match event {
+                Event::StopListening(replicas) if replicas.contains(server.replica) => server.is_listening = false,
+                Event::Behave(replicas, behavior) if replicas.contains(server.replica) => {
+                    server.behavior = behavior;
+                    let (hung, bodies) = (
+                        std::mem::take(&mut server.hung),
+                        std::mem::take(&mut server.hung_bodies),
+                    );
+                    hung.into_iter()
+                        .for_each(|(attempt, execution)| self.process(attempt, execution));
+                    bodies
+                        .into_iter()
+                        .for_each(|(attempt, response)| self.send_body(attempt, response));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn arrive(&mut self, index: usize) {
+        let attempt = self.attempts[index];
+        let server = &mut self.servers[attempt.server];
+        if !server.is_listening {
+            return self.return_unprocessed(index, Reason::ApplicationDown);
+        }
+        let call = &self.calls[attempt.call];
+        let caller = CallerClass {
+            is_local: self.proxies[call.proxy].region == server.replica.region && !call.is_guest,
+            can_spill: attempt.can_spill,
+        };
+        let has_left = |waiter: &usize| !matches!(self.attempts[*waiter].stage, Stage::Queued);
+        match server.gate.enter(caller, (|| index, has_left), self.now) {
+            GateDecision::Admitted(admission) => self.admit(index, admission),
+            GateDecision::Shed => self.return_unprocessed(index, Reason::OverCapacity),
+            GateDecision::Queued(hold) => {
+                self.attempts[index].stage = Stage::Queued;
+                self.schedule(hold.unwrap_or(HOLD_MAX), Step::QueueTimeout { attempt: index });
+            }
+        }
+    }
+
+    pub(super) fn check_queued(&mut self, index: usize) {
+        match self.attempts[index] {
+            attempt if !matches!(attempt.stage, Stage::Queued) => {}
+            attempt if attempt.can_spill => self.return_unprocessed(index, Reason::OverCapacity),
+            attempt => {
+                self.admit_waiting(attempt.server);
+                self.schedule(HOLD_MAX, Step::QueueTimeout { attempt: index });
+            }
+        }
+    }
+
+    fn admit_waiting(&mut self, server: usize) {
+        while let Some((index, admission)) = self.servers[server].gate.admit_next(self.now) {
+            match self.attempts[index].stage {
+                Stage::Queued => self.admit(index, admission),
+                _ => self.servers[server]
+                    .gate
+                    .finish(admission, AttemptOutcome::Ignored, self.now),
+            }
+        }
+    }
+
+    fn admit(&mut self, index: usize, admission: Admission) {
+        let (server, planned) = (
+            self.attempts[index].server,
+            self.calls[self.attempts[index].call].planned,
+        );
+        self.attempts[index].stage = Stage::Admitted(admission, None);
+        if let Some(proxy) = self.servers[server].relay_proxy {
+            let call = self.start_call(proxy, planned, Some(index));
+            if let Stage::Admitted(_, relayed) = &mut self.attempts[index].stage {
+                *relayed = Some(call);
+            }
+            return;
+        }
+        let (seconds, region) = (self.seconds(), self.servers[server].replica.region);
+        self.recording.arrivals.push((seconds, region));
+        let number = self.executions.entry(planned.id).or_default();
+        *number += 1;
+        let execution = Execution {
+            call: planned.id,
+            number: *number,
+            path: planned.path,
+        };
+        self.process(index, execution);
+    }
+
+    fn process(&mut self, attempt: usize, execution: Execution) {
+        let server = &mut self.servers[self.attempts[attempt].server];
+        if server.behavior.hangs(&execution) {
+            server.hung.push((attempt, execution));
+        } else if matches!(self.attempts[attempt].stage, Stage::Admitted(..)) {
+            let (end, reply) = server.workers.start(&server.behavior, &execution, self.now);
+            self.schedule(end - self.now, Step::Processed { attempt, reply });
+        }
+    }
+
+    /// Sends the application's response, unless the client has left. `is_final` marks that of a relay whose call failed.
+    pub(super) fn reply(&mut self, index: usize, reply: Reply, is_final: bool) {
+        let attempt = self.attempts[index];
+        let Stage::Admitted(admission, _) = attempt.stage else {
+            return;
+        };
+        let (status, grpc) = match (reply, self.scenario.protocol) {
+            (Reply::Error { grpc_status, .. }, Protocol::Grpc) => (200, Some(grpc_status as u8)),
+            (Reply::Error { http_status, .. }, _) => (http_status, None),
+            _ => (200, None),
+        };
+        let mut result = RequestResult {
+            status,
+            grpc,
+            reason: None,
+        };
+        let server = &mut self.servers[attempt.server];
+        server.gate.finish(
+            admission,
+            if is_final {
+                AttemptOutcome::Failed
+            } else {
+                result.outcome()
+            },
+            self.now,
+        );
+        let replica = server.relay_proxy.map_or(Some(server.replica), |_| server.relayed);
+        self.attempts[index].stage = Stage::Ended;
+        if result.outcome() == AttemptOutcome::Succeeded {
+            self.schedule(attempt.delay, Step::Headers { attempt: index });
+        }
+        result.reason = (reply == Reply::CutOff).then_some(Reason::BrokenOff);
+        self.send_body(
+            index,
+            Response {
+                result,
+                replica,
+                is_final,
+            },
+        );
+        self.admit_waiting(attempt.server);
+    }
+
+    fn send_body(&mut self, attempt: usize, response: Response) {
+        let server = &mut self.servers[self.attempts[attempt].server];
+        if server.behavior.hang == Hang::Body && response.result.outcome() == AttemptOutcome::Succeeded {
+            return server.hung_bodies.push((attempt, response));
+        }
+        self.schedule(self.attempts[attempt].delay, Step::Respond { attempt, response });
+    }
+
+    fn return_unprocessed(&mut self, attempt: usize, reason: Reason) {
+        self.attempts[attempt].stage = Stage::Ended;
+        let response = Response {
+            result: RequestResult {
+                status: 503,
+                grpc: None,
+                reason: Some(reason),
+            },
+            replica: None,
+            is_final: false,
+        };
+        self.schedule(self.attempts[attempt].delay, Step::Respond { attempt, response });
+    }
+
+    pub(super) fn cancel(&mut self, index: usize) {
+        let attempt = self.attempts[index];
+        let gate = &mut self.servers[attempt.server].gate;
+        match std::mem::replace(&mut self.attempts[index].stage, Stage::Ended) {
+            Stage::Queued => gate.record_gave_up(self.now - attempt.began, self.now),
+            Stage::Admitted(admission, relayed) => {
+                gate.finish(admission, AttemptOutcome::Abandoned, self.now);
+                relayed.into_iter().for_each(|call| self.abandon_call(call));
+                self.admit_waiting(attempt.server);
+            }
+            Stage::Sent | Stage::Ended => {}
+        }
+    }
+}
