@@ -47,6 +47,7 @@ use tokio::time::Instant;
 
 pub use self::settings::TelemetryConfig;
 pub(crate) use self::{
+    chain::ServedGuest,
     edge::EdgeMetrics,
     load::InboundLoadCounter,
     observe::{CountingBody, DrillClose, ObservedResponder, ResponseSummary},

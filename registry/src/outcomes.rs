@@ -48,7 +48,7 @@ impl OutcomeTable {
         &self,
         client: &WorkloadId,
         report: &pb::PortOutcomes,
-        may_call: impl FnOnce(&ServiceName) -> bool,
+        may_call: impl FnOnce(&ServiceName, u32) -> bool,
     ) -> Option<pb::PortOutcomes> {
         let key = (ServiceName::parse(&report.service).ok()?, report.port);
         let has_pool = self
@@ -56,7 +56,7 @@ impl OutcomeTable {
             .lock()
             .get(&key)
             .is_some_and(|it| !it.is_expired(self.origin.elapsed()));
-        if !(has_pool || OutcomePool::is_needed_for(&report.endpoints)) || !may_call(&key.0) {
+        if !(has_pool || OutcomePool::is_needed_for(&report.endpoints)) || !may_call(&key.0, key.1) {
             return None;
         }
         if self.record(key.clone(), client, report) {
@@ -117,7 +117,7 @@ pub(crate) mod tests {
             port: 80,
             endpoints: vec![pb::EndpointOutcomes { id, periods }],
         };
-        let pool = table.exchange(&client.parse().unwrap(), &report, |_| may_call)?;
+        let pool = table.exchange(&client.parse().unwrap(), &report, |_, _| may_call)?;
         Some(
             pool.endpoints
                 .iter()

@@ -37,6 +37,8 @@ const IN_FLIGHT_MAX: usize = 10_000;
 /// The pause between two messages on a long-lived connection.
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(200);
 
+type IdleConnections = Mutex<Vec<http1::SendRequest<Full<Bytes>>>>;
+
 /// A client of one proxy, or of the applications themselves.
 pub(super) struct LoadClient {
     spec: ClientSpec,
@@ -44,7 +46,7 @@ pub(super) struct LoadClient {
     /// The service that it calls.
     host: String,
     /// Used in turn. Each lock guards idle connections only.
-    targets: Vec<(SocketAddr, Mutex<Vec<http1::SendRequest<Full<Bytes>>>>)>,
+    targets: Vec<(SocketAddr, IdleConnections)>,
     namespace: Arc<NetworkNamespace>,
     tasks: TaskSupervisor,
     /// Guards the handle of the shared connection only.

@@ -33,7 +33,7 @@ pub fn generate_scenario(seed: u32) -> anyhow::Result<Scenario> {
     scenario.relays = pick(random, &[0, 0, 0, 0, 1, 2]);
     scenario.replica_counts = [random.u8(2..=3), random.u8(2..=3), pick(random, &[0, 0, 2, 3])];
     generate_load(&mut scenario, random);
-    if seed % 5 != 0 {
+    if !seed.is_multiple_of(5) {
         generate_changes(&mut scenario, random);
     }
     describe_and_judge(scenario)

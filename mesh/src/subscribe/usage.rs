@@ -196,6 +196,7 @@ impl UsageReporter {
     }
 
     /// Returns the suspected endpoints that other proxies of the region have diverted.
+    #[deprecated = "use `outcomes`"]
     #[must_use]
     pub fn diverted_by_others(&self) -> BTreeSet<EndpointId> {
         self.diversions.diverted_by_others()

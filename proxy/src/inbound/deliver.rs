@@ -39,7 +39,7 @@ use crate::http::{
 };
 use crate::telemetry::{
     AbortingPeer, CompletedRequest, CountingBody, EdgeMetrics, InboundLoadCounter, ObservedResponder, ReporterSide,
-    RequestArrival, RequestDetails,
+    RequestArrival, RequestDetails, ServedGuest,
 };
 
 /// The request handler of one admitted inbound connection.
@@ -62,6 +62,7 @@ pub(crate) struct InboundHandler {
 struct Delivery<'a> {
     arrival: RequestArrival,
     slot: Option<ConcurrencyPermit<'a>>,
+    _guest: Option<ServedGuest<'a>>,
 }
 
 /// A `stop` callback that never fires: request timeouts are enforced by the client's proxy.
@@ -108,13 +109,16 @@ impl InboundHandler {
             Some(GateEntry::Queued(queued)) => Some(Box::pin(wait_in_queue(queued, &mut body, respond)).await?),
             Some(GateEntry::Shed) => return Err(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded)),
         };
-        shared
-            .telemetry
-            .set_serves_guest(slot.as_ref().is_some_and(ConcurrencyPermit::is_guest));
         // The capacity permit is held until the response ends.
         let _permit = self.acquire_capacity(call, rank, token.as_ref())?;
         let call = &*call;
-        let delivered = self.deliver(call, token.as_ref(), Delivery { arrival, slot }, body, respond);
+        let is_guest = slot.as_ref().is_some_and(ConcurrencyPermit::is_guest);
+        let delivery = Delivery {
+            arrival,
+            slot,
+            _guest: shared.telemetry.begin_serving(is_guest),
+        };
+        let delivered = self.deliver(call, token.as_ref(), delivery, body, respond);
         if !call.is_grpc || !shared.authorizer.has_policies() && self.origin.caller.is_some() {
             return delivered.await;
         }
@@ -130,7 +134,7 @@ impl InboundHandler {
         let (caller, region) = (self.origin.caller.as_ref(), self.local.shared.identity.trust_domain());
         let is_guest = headers::remove_rare_header(&mut call.head.headers, &GUEST);
         CallerClass {
-            is_local: !is_guest && caller.is_none_or(|caller| caller.trust_domain() == region),
+            is_local: caller.is_none_or(|caller| !is_guest && caller.trust_domain() == region),
             can_spill: headers::remove_rare_header(&mut call.head.headers, &SPILLOVER),
         }
     }
@@ -171,7 +175,7 @@ impl InboundHandler {
         token: Option<&JwtClaims>,
         delivery: Delivery<'_>,
         body: impl ReadBody,
-        respond: &mut impl ResponseWriter,
+        respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         match (call.upgrade.is_some(), self.application.protocol) {
             (true, Protocol::Http) => Box::pin(self.deliver_upgrade(call, token, delivery, body, respond)).await,
@@ -198,9 +202,6 @@ impl InboundHandler {
             outcome = AttemptOutcome::Failed;
         }
         if let Some(slot) = delivery.slot {
-            if slot.is_guest() {
-                self.local.shared.telemetry.set_serves_guest(false);
-            }
             slot.finish(outcome);
         }
         apply_response_headers(&call.head, &mut head.headers);
@@ -223,7 +224,7 @@ impl InboundHandler {
         call: &ProxyRequest,
         delivery: Delivery<'_>,
         mut body: impl ReadBody,
-        respond: &mut impl ResponseWriter,
+        respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         let can_repeat = body.is_end_stream() && call.head.method.is_idempotent();
         let mut pooled = self.application.take_idle(!can_repeat);
@@ -243,6 +244,7 @@ impl InboundHandler {
             let (head, mut response_body) = match result {
                 // The application closed the idle connection just as it was reused; retry on a new one.
                 Err(ExchangeError::Upstream(BodyError::Closed | BodyError::Io(_))) if was_pooled && can_repeat => {
+                    respond.summary.is_resent = true;
                     continue;
                 }
                 result => result?,
@@ -373,14 +375,15 @@ impl RequestHandler for InboundHandler {
             response: respond.summary,
             aborted_by,
         };
+        let repeats = respond.summary.is_resent.into();
         telemetry.record_request(&completed, trace, || RequestDetails {
             service: &self.service,
             upstream: None,
             caller: self.origin.client_name(),
             rule: None,
             has_personal_data: telemetry.serves_personal_data(&call.head.headers),
-            attempts: 1,
-            repeats: 0,
+            attempts: 1 + repeats,
+            repeats,
             last_error: None,
         });
         handled

@@ -9,6 +9,15 @@ use super::{ProxyTelemetry, RequestArrival};
 #[derive(Default)]
 pub(super) struct GuestMark(AtomicBool);
 
+/// A guest to which the application has not responded yet.
+pub(crate) struct ServedGuest<'a>(&'a ProxyTelemetry);
+
+impl Drop for ServedGuest<'_> {
+    fn drop(&mut self) {
+        self.0.set_serves_guest(false);
+    }
+}
+
 impl ProxyTelemetry {
     /// Whether one of the application's own requests has failed or hangs since an inbound one arrived.
     pub(crate) fn has_outbound_trouble_since(&self, arrival: RequestArrival) -> bool {
@@ -20,7 +29,13 @@ impl ProxyTelemetry {
         self.guest.0.load(Relaxed)
     }
 
-    pub(crate) fn set_serves_guest(&self, is_guest: bool) {
+    /// Notes that the application gets a request. A guest's mark ends when the result is dropped.
+    pub(crate) fn begin_serving(&self, is_guest: bool) -> Option<ServedGuest<'_>> {
+        self.set_serves_guest(is_guest);
+        is_guest.then(|| ServedGuest(self))
+    }
+
+    fn set_serves_guest(&self, is_guest: bool) {
         // A write would take the cache line from the other threads.
         if self.serves_guest() != is_guest {
             self.guest.0.store(is_guest, Relaxed);

@@ -50,6 +50,8 @@ pub(crate) struct ResponseSummary {
     has_length: bool,
     /// The client left after the endpoint had been silent in the middle of the response for unusually long.
     pub(crate) is_body_abandoned: bool,
+    /// The server's proxy sent the request again, because the application closed a reused connection.
+    pub(crate) is_resent: bool,
     /// When the headers arrived, as an origin and an offset. Only the client's proxy knows it.
     pub(crate) headers_at: Option<(Instant, Duration)>,
     pub(super) closed_by: Option<DrillClose>,

@@ -68,7 +68,7 @@ pub(super) fn build_view(scenario: &Scenario, region: Region, replicas: &[Replic
             id: peer.name().parse()?,
             region: peer.name().parse()?,
             cluster: peer.name().parse()?,
-            address: format!("{}:15443", peer.control_machine().address()).into(),
+            address: format!("{}:15443", peer.control_machine().address()),
             state: EndpointState::Ready,
             identity: identity.clone(),
         }));

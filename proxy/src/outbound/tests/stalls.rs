@@ -110,3 +110,84 @@ async fn writes_and_requests_without_retries_keep_waiting() {
         world.tasks.shutdown().trigger();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_that_give_up_on_a_hung_body_do_not_end_its_ejection() {
+    let mut world = ProxyTestMesh::new();
+    let hung = world
+        .start_scripted_application("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\npart", 1)
+        .await;
+    let healthy = world.start_application("healthy").await;
+    world.start_workload("ep-1", "pay.shop", "eu", hung.clone());
+    world.start_workload("ep-2", "pay.shop", "eu", healthy);
+    world.resources.push(build_destination_rule(&serde_json::json!({
+        "loadBalancer": {"simple": "ROUND_ROBIN"},
+        "outlierDetection": {"baseEjectionTime": "300s", "maxEjectionPercent": 50},
+    })));
+    let client = start_client(&mut world, 3);
+    let mut open = Vec::new();
+    eventually("the replica is ejected", async || {
+        open.push(begin_request(&client, "GET / HTTP/1.1\r\nhost: pay.shop\r\n\r\n").await);
+        sum_counter(&world, "isthmus_outbound_ejections_total", "stalled") > 0
+    })
+    .await;
+    drop(open);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    for _ in 0..6 {
+        let response = tokio::time::timeout(TEST_TIMEOUT, send(&client, "GET")).await;
+        assert!(response.expect("the hung replica gets nothing").contains("healthy"));
+    }
+    world.tasks.shutdown().trigger();
+}
+
+async fn begin_request(client: &OutboundProxy, text: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(client.address()).await.unwrap();
+    stream.write_all(text.as_bytes()).await.unwrap();
+    stream
+}
+
+/// Completes `first`, then leaves requests like `idle` open for a few seconds. None may go to the other region.
+async fn assert_idle_requests_stay(mut world: ProxyTestMesh, (first, ending): (&str, &str), idle: &str) {
+    let remote = world.start_application("remote").await;
+    add_endpoint(&mut world, "us", remote.clone()).await;
+    let client = start_client(&mut world, 3);
+    let (mut stream, mut received) = (begin_request(&client, first).await, Vec::new());
+    while !received.ends_with(ending.as_bytes()) {
+        received.push(stream.read_u8().await.unwrap());
+    }
+    let mut open = Vec::new();
+    for _ in 0..45 {
+        open.push(begin_request(&client, idle).await);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(remote.requests.load(Ordering::Relaxed), 0);
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pause_in_an_upload_is_not_blamed_on_the_endpoint() {
+    let mut world = ProxyTestMesh::new();
+    let local = world.start_application("local").await;
+    add_endpoint(&mut world, "eu", local).await;
+    let paused = "POST /count HTTP/1.1\r\nhost: pay.shop\r\ncontent-length: 4\r\n\r\nab";
+    assert_idle_requests_stay(world, (&format!("{paused}cd"), "\r\n\r\n4"), paused).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_streams_are_not_measured_by_the_pause_of_an_earlier_one() {
+    let mut world = ProxyTestMesh::new();
+    let watch = world.start_custom_application(|mut stream, requests| async move {
+        let _ = stream.read(&mut [0; 4096]).await;
+        let head = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
+        stream.write_all(head).await.unwrap();
+        if requests.fetch_add(1, Ordering::Relaxed) == 0 {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            stream.write_all(b"5\r\nevent\r\n").await.unwrap();
+        }
+        let _ = stream.read_u8().await;
+    });
+    let watch = watch.await;
+    add_endpoint(&mut world, "eu", watch).await;
+    let request = "GET /watch HTTP/1.1\r\nhost: pay.shop\r\n\r\n";
+    assert_idle_requests_stay(world, (request, "event"), request).await;
+}

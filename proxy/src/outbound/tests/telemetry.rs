@@ -482,3 +482,22 @@ async fn repeats_are_logged_and_a_route_can_forbid_them() {
         world.tasks.shutdown().trigger();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_is_sent_again_on_a_new_connection_is_logged_as_a_repeat() {
+    let (mut world, dir) = (ProxyTestMesh::new(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("access.log");
+    (world.telemetry.access_log, world.telemetry.access_log_file) = (AccessLogFilter::All, Some(file.clone()));
+    let closing = world
+        .start_scripted_application("HTTP/1.1 204 No Content\r\n\r\n", 1)
+        .await;
+    world.start_workload("ep-1", "pay.shop", "eu", closing);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    eventually("a repeat is logged", async || {
+        assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 204);
+        let log = tokio::fs::read_to_string(&file).await.unwrap_or_default();
+        log.contains(r#""repeats":1"#)
+    })
+    .await;
+    world.tasks.shutdown().trigger();
+}

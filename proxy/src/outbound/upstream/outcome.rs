@@ -70,6 +70,8 @@ pub(crate) fn record_result(
             Some(kind) => record_failure(health, member, kind),
             None => health.clear_errors(&upstream.stats, began),
         },
+        // A client that gives up shows no recovery.
+        (AttemptOutcome::Abandoned, _) => {}
         (_, Some(Reason::ApplicationDown | Reason::NotServed)) => {
             health.record_failure(&upstream.stats, FailureKind::Connect, upstream.has_others);
         }

@@ -16,6 +16,8 @@ pub(crate) struct ReplayBody<B> {
     next: usize,
     /// The body exceeded the buffer limit.
     has_overflowed: bool,
+    /// The client has not sent the next part yet.
+    pub(super) awaits_client: bool,
 }
 
 impl<B: ReadBody> ReplayBody<B> {
@@ -26,6 +28,7 @@ impl<B: ReadBody> ReplayBody<B> {
             buffered_bytes: 0,
             next: 0,
             has_overflowed: false,
+            awaits_client: false,
         }
     }
 
@@ -62,10 +65,12 @@ impl<B: ReadBody> ReplayBody<B> {
 impl<B: ReadBody> ReadBody for ReplayBody<B> {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
         if let Some(frame) = self.buffered.get(self.next) {
-            self.next += 1;
+            (self.next, self.awaits_client) = (self.next + 1, false);
             return Poll::Ready(Ok(Some(frame.clone())));
         }
-        let frame = ready!(self.body.poll_frame(cx))?;
+        let polled = self.body.poll_frame(cx);
+        self.awaits_client = polled.is_pending();
+        let frame = ready!(polled)?;
         if let Some(frame) = frame.as_ref().filter(|_| !self.has_overflowed) {
             self.buffer_frame(frame);
         }

@@ -166,9 +166,11 @@ pub(crate) async fn send_attempt(
             // During an upload, each wake-up means that a part has moved.
             if is_uploading {
                 is_uploading = !is_uploaded;
-                sample
-                    .iter_mut()
-                    .for_each(|it| it.record_progress(AttemptPhase::Response));
+                let phase = match request.awaits_client && is_uploading {
+                    true => AttemptPhase::Client,
+                    false => AttemptPhase::Response,
+                };
+                sample.iter_mut().for_each(|it| it.record_progress(phase));
             }
             if let Some(Poll::Ready(limit)) = per_try_deadline.as_mut().map(|deadline| deadline.poll(cx, is_uploaded)) {
                 return Poll::Ready(AttemptError::PerTryTimeout(limit));
@@ -261,6 +263,7 @@ pub(crate) async fn forward_to_client(
             AttemptPhase::Stream
         },
         pending_since: None,
+        is_stream: false,
         grpc_status: None,
     };
     let done = exchange::forward_response(upload, request, to, &mut body, respond).await;
@@ -269,8 +272,17 @@ pub(crate) async fn forward_to_client(
     result.grpc = result.grpc.or(body.grpc_status);
     result.reason = match &done {
         Ok(()) => None,
-        Err(TransferError::Read(_)) => Some(Reason::BrokenOff),
+        // That is how most streams end.
+        Err(TransferError::Write(_)) if body.is_stream => None,
         Err(TransferError::Write(_)) => Some(Reason::ClientLeft),
+        Err(TransferError::Read(error)) => match classify_stream_error(error, String::new()) {
+            // As before the headers, a lost connection says nothing about the application.
+            AttemptError::ConnectionLost(_) => {
+                SampledAttempt::finish(&mut body.sample, AttemptOutcome::Ignored);
+                return Ok(done?);
+            }
+            _ => Some(Reason::BrokenOff),
+        },
     };
     let outcome = result.outcome();
     SampledAttempt::finish(&mut body.sample, outcome);

@@ -33,6 +33,8 @@ pub(super) struct WatchedResponseBody<'a> {
     pub(super) phase: AttemptPhase,
     /// Since when the proxy has waited for the next part.
     pub(super) pending_since: Option<Instant>,
+    /// It has continued after a long pause, so its pauses mean nothing.
+    pub(super) is_stream: bool,
     pub(super) grpc_status: Option<u8>,
 }
 
@@ -49,7 +51,8 @@ impl WatchedResponseBody<'_> {
     fn end_wait(&mut self, since: Instant, has_more: bool) {
         self.waiting.pause();
         if has_more && self.phase == AttemptPhase::Stream && since.elapsed() >= STALL_TIME_MIN {
-            // It is a stream, whose later pauses mean nothing.
+            self.is_stream = true;
+            self.sample.iter_mut().for_each(|it| it.id.exclude_from_usual_latency());
             SampledAttempt::finish(&mut self.sample, AttemptOutcome::Succeeded);
             self.waiting.finish();
         }

@@ -84,7 +84,7 @@ impl OutcomeSampler {
 pub(crate) struct SampledAttempt {
     sampler: Arc<OutcomeSampler>,
     origin: Instant,
-    id: SampleId,
+    pub(super) id: SampleId,
     outcome: AttemptOutcome,
 }
 

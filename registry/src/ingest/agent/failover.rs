@@ -27,10 +27,12 @@ impl AgentSession {
         };
         let (context, access) = (&self.agents.parts, &mut self.access);
         access.retain(|_, (since, _)| since.elapsed() < ACCESS_RETENTION);
-        let mut is_allowed = |service: &ServiceName| {
+        let mut is_allowed = |service: &ServiceName, port: u32| {
             let view = context.views.load();
             let evaluate = || (clock::now(), may_call(&view, caller, service));
-            view.service(service).is_some() && access.entry(service.clone()).or_insert_with(evaluate).1
+            let ports = view.service(service).map_or(&[][..], |(service, _)| &service.ports);
+            ports.iter().any(|it| u32::from(it.number) == port)
+                && access.entry(service.clone()).or_insert_with(evaluate).1
         };
         let reports = heartbeat.outcomes.iter().take(OUTCOME_PORTS_MAX);
         let pools = reports.filter_map(|report| context.replica.outcomes().exchange(&client, report, &mut is_allowed));

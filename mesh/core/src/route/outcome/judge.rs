@@ -29,6 +29,8 @@ const UNKNOWN_WAIT: Duration = Duration::from_secs(2);
 const ABANDONED_MIN: Duration = Duration::from_millis(20);
 /// This many attempts in a row without a response show a hang, even if their kind has long polls.
 const SILENT_ATTEMPTS_MIN: u32 = 3;
+/// By chance, about one silence in a thousand has this many times the attempts of an average one.
+const USUAL_SILENCE_FACTOR: u32 = 7;
 /// Attempts that began to wait within this time are one burst, and count once.
 const BURST_TIME: Duration = Duration::from_millis(250);
 
@@ -77,6 +79,8 @@ struct Silence {
     attempts: u32,
     first: MonotonicTime,
     last: MonotonicTime,
+    /// It may be chance, because most attempts of its kind wait, as long polls do.
+    is_usual: bool,
 }
 
 /// The silences of an endpoint, by kind and by the time of the success that ended them.
@@ -104,11 +108,28 @@ impl Silences {
                 attempts: 0,
                 first: since,
                 last: since,
+                is_usual: false,
             });
             silence.attempts += 1;
             (silence.first, silence.last) = (silence.first.min(since), silence.last.max(since));
         }
+        all.mark_usual();
         all
+    }
+
+    /// Compares each silence with the short ones of its kind.
+    fn mark_usual(&mut self) {
+        let mut by_kind = BTreeMap::<RequestKind, (u32, u32)>::new();
+        for ((kind, ended), silence) in &self.silences {
+            if *ended < silence.first + STALL_TIME_MIN {
+                let (further_attempts, count) = by_kind.entry(*kind).or_default();
+                (*further_attempts, *count) = (*further_attempts + silence.attempts - 1, *count + 1);
+            }
+        }
+        for ((kind, _), silence) in &mut self.silences {
+            let (further_attempts, count) = by_kind.get(kind).copied().unwrap_or_default();
+            silence.is_usual = silence.attempts * count < further_attempts * USUAL_SILENCE_FACTOR;
+        }
     }
 
     fn key(&self, kind: RequestKind, since: MonotonicTime) -> (RequestKind, MonotonicTime) {
@@ -183,7 +204,7 @@ impl Judge<'_> {
     fn stalled_after(&self, sample: &Sample, usual: Option<&UsualLatency>, silences: &Silences) -> Option<Duration> {
         let (since, wait) = sample.waiting(self.now);
         let (silence, ended) = silences.find(self.latencies.resolve(sample.kind), since);
-        let is_silent = ended > since + STALL_TIME_MIN;
+        let is_silent = ended > since + STALL_TIME_MIN && !silence.is_usual;
         let (limit, abandoned_min) = match usual {
             None if sample.phase == AttemptPhase::Stream || self.tier_responded > since + LATE_MIN => return None,
             None => (UNKNOWN_WAIT, LATE_MIN),
@@ -221,7 +242,8 @@ impl Judge<'_> {
     }
 
     fn find_unknown_kinds(&self, window: &OutcomeWindow, silences: Option<&Silences>) -> Vec<(RequestKind, bool)> {
-        let waiting = window.samples.iter().filter(|sample| is_unanswered(sample));
+        let awaits_response = |sample: &&Sample| is_unanswered(sample) && sample.phase == AttemptPhase::Response;
+        let waiting = window.samples.iter().filter(awaits_response);
         let mut kinds: Vec<_> = waiting.map(|sample| sample.kind).collect();
         kinds.sort_unstable();
         kinds.dedup();

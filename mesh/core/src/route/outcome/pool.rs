@@ -13,12 +13,13 @@ use crate::{model::WorkloadId, route::eject::MonotonicTime};
 
 /// A report counts for this long, which spans the longest interval between two heartbeats.
 const REPORT_RETENTION: Duration = Duration::from_secs(45);
-/// A pool takes no further clients once it has this many periods, which bounds its cost.
+/// A pool takes no report beyond this many periods, which bounds its cost.
 const POOL_PERIODS_MAX: usize = 4_096;
 /// The sum is computed at most this often.
 const SUM_INTERVAL: Duration = Duration::from_millis(250);
-/// A client's influence is limited separately before and after this age, so that old failures cannot be passed off as new.
-const RECENT: Duration = Duration::from_secs(12);
+/// A client's influence is limited separately in the spans between these ages, so that old failures of others do not
+/// make room for new ones of its own.
+const SPAN_ENDS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(12)];
 /// A client ignores the pool if its own outcomes differ by this log-likelihood ratio.
 const CONTRADICTION: f64 = 5.0;
 
@@ -45,18 +46,21 @@ impl OutcomePool {
         self.troubled_at.is_none_or(|at| now > at + REPORT_RETENTION)
     }
 
-    /// Replaces a client's report. Returns `false` if it is invalid or the pool is full.
+    /// Replaces a client's report. Returns `false` if it is empty or invalid, or the pool is full.
     pub fn record(&mut self, client: &WorkloadId, report: &[pb::EndpointOutcomes], now: MonotonicTime) -> bool {
-        let has_room = self.periods < POOL_PERIODS_MAX || self.reports.contains_key(client);
         if Self::is_needed_for(report) {
             self.troubled_at = Some(now);
         }
-        if !has_room || !is_valid_report(report) {
+        if report.is_empty() || !is_valid_report(report) {
             return false;
         }
-        let replaced = self.reports.insert(client.clone(), (now, report.to_vec()));
-        self.periods = self.periods + count_periods(report) - replaced.map_or(0, |(_, old)| count_periods(&old));
-        true
+        self.periods -= self.reports.remove(client).map_or(0, |(_, old)| count_periods(&old));
+        let has_room = self.periods + count_periods(report) <= POOL_PERIODS_MAX;
+        if has_room {
+            self.periods += count_periods(report);
+            self.reports.insert(client.clone(), (now, report.to_vec()));
+        }
+        has_room
     }
 
     /// Returns the outcomes of all clients, or nothing if they show no trouble. No client counts for more requests or
@@ -72,18 +76,19 @@ impl OutcomePool {
                 .values()
                 .map(|(at, report)| (report, now.saturating_sub(*at)))
         };
-        let mut parts = [Vec::new(), Vec::new()];
+        let span_of = |age| SPAN_ENDS.partition_point(|end| *end < age);
+        let mut parts = [const { Vec::new() }; SPAN_ENDS.len() + 1];
         for (report, elapsed) in reports() {
-            let mut sums = [OutcomeCounts::default(); 2];
+            let mut sums = [OutcomeCounts::default(); SPAN_ENDS.len() + 1];
             for (age, counts) in decode_periods(report, elapsed) {
-                sums[usize::from(age > RECENT)] += counts;
+                sums[span_of(age)] += counts;
             }
             parts.iter_mut().zip(sums).for_each(|(part, sum)| part.push(sum));
         }
         let weights = parts.map(|part| limit_influence(&part));
         let mut histories = EndpointHistories::default();
         for (client, (report, elapsed)) in reports().enumerate() {
-            histories.add_weighted(report, elapsed, |age| weights[usize::from(age > RECENT)][client]);
+            histories.add_weighted(report, elapsed, |age| weights[span_of(age)][client]);
         }
         let is_troubled = shows_trouble(&OutcomeHistory::sum(histories.0.values()), 2.0);
         let sum = if is_troubled { histories.to_report() } else { Vec::new() };

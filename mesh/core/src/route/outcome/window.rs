@@ -55,6 +55,11 @@ pub struct SampleId {
 }
 
 impl SampleId {
+    /// Keeps its wait from becoming the yardstick for its kind, as for the pause between two events of a stream.
+    pub fn exclude_from_usual_latency(&mut self) {
+        self.sample.is_learned = true;
+    }
+
     fn end_wait(&mut self, now: MonotonicTime) {
         let sample = &mut self.sample;
         (sample.wait, sample.updated) = (sample.wait.max(sample.waiting(now).1), now);

@@ -89,6 +89,14 @@ fn full_pool_takes_reports_only_from_its_clients() {
     let mut pool = pool_of(&vec![report(1.0, 1.0); POOL_PERIODS_MAX / 2]);
     assert!(!pool.record(&client(POOL_PERIODS_MAX), &report(1.0, 1.0), NOW));
     assert!(pool.record(&client(0), &report(1.0, 1.0), NOW));
+    assert!(!pool.record(&client(0), &vec![report(1.0, 1.0); 9].concat(), NOW));
+}
+
+#[test]
+fn old_failures_of_others_do_not_confirm_new_ones() {
+    let mut earlier = report(600.0, 6.0);
+    earlier[0].periods[0].age_ms = 8_000;
+    assert_eq!(pool_of(&[earlier, report(0.0, 6.0)]).sum(NOW), []);
 }
 
 #[test]
