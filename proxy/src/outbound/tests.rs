@@ -14,6 +14,7 @@ mod internet;
 mod messages;
 mod outcomes;
 mod pool;
+mod repeats;
 mod reports;
 mod route_rules;
 mod stale_endpoints;

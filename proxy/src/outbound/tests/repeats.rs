@@ -1,0 +1,59 @@
+//! Tests that a request which may have run twice is logged as such.
+
+use std::sync::atomic::Ordering;
+
+use serde_json::json;
+
+use crate::{
+    telemetry::AccessLogFilter,
+    testing::{ProxyTestMesh, eventually, send_test_get},
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeats_are_logged_and_a_route_can_forbid_them() {
+    for (retries, expected) in [(json!(null), json!(2)), (json!({"attempts": 0}), json!(null))] {
+        let (mut world, dir) = (ProxyTestMesh::new(), tempfile::tempdir().unwrap());
+        let file = dir.path().join("access.log");
+        let unavailable = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n";
+        let application = world.start_scripted_application(unavailable, 9).await;
+        world.start_workload("ep-1", "pay.shop", "eu", application.clone());
+        let rule = json!({"route": [{"destination": {"host": "pay"}}], "retries": retries});
+        world.put_object(
+            "networking.istio.io/v1",
+            "VirtualService",
+            "pay",
+            &json!({"hosts": ["pay"], "http": [rule]}),
+        );
+        (world.telemetry.access_log, world.telemetry.access_log_file) = (AccessLogFilter::Errors, Some(file.clone()));
+        let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+        assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 503);
+        let read = async || tokio::fs::read_to_string(&file).await.unwrap_or_default();
+        eventually("a line is logged", async || read().await.ends_with('\n')).await;
+        let line: serde_json::Value = serde_json::from_str(&read().await).unwrap();
+        assert_eq!(line["repeats"], expected, "{line}");
+        assert_eq!(
+            application.requests.load(Ordering::Relaxed),
+            expected.as_u64().unwrap_or(0) + 1
+        );
+        world.tasks.shutdown().trigger();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_is_sent_again_on_a_new_connection_is_logged_as_a_repeat() {
+    let (mut world, dir) = (ProxyTestMesh::new(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("access.log");
+    (world.telemetry.access_log, world.telemetry.access_log_file) = (AccessLogFilter::All, Some(file.clone()));
+    let closing = world
+        .start_scripted_application("HTTP/1.1 204 No Content\r\n\r\n", 1)
+        .await;
+    world.start_workload("ep-1", "pay.shop", "eu", closing);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    eventually("a repeat is logged", async || {
+        assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 204);
+        let log = tokio::fs::read_to_string(&file).await.unwrap_or_default();
+        log.contains(r#""repeats":1"#)
+    })
+    .await;
+    world.tasks.shutdown().trigger();
+}
