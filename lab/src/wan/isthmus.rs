@@ -43,7 +43,7 @@ pub(super) struct IsthmusDeployment<'a> {
 }
 
 impl IsthmusDeployment<'_> {
-    /// Starts a region's registry and gateway, and creates the token for its replicas.
+    /// Starts a region's registry and gateway, and creates the tokens for its replicas.
     pub(super) async fn start_region(&self, region: Region) -> anyhow::Result<()> {
         let (machine, name) = (region.control_machine(), format!("{region}-registry"));
         let (address, data_dir) = (machine.address(), self.processes.path(&name));
@@ -58,7 +58,9 @@ impl IsthmusDeployment<'_> {
 
         let name = format!("{region}-gateway");
         self.create_token(region, "isthmus-system", "gateway").await?;
-        self.create_token(region, "shop", "pay").await?;
+        for hop in 0..=self.scenario.relays {
+            self.create_token(region, "shop", &service_name(hop)).await?;
+        }
         let common = self.common_config(region, &name, "a", "gateway");
         let config = format!("id = \"{name}\"\nadvertise = \"{address}:15443\"\n{common}");
         self.start_daemon(region, ProcessRole::Infrastructure, "gateway", &name, &config)?;
@@ -68,7 +70,8 @@ impl IsthmusDeployment<'_> {
     /// Starts the proxy of a replica and waits until it is ready.
     pub(super) async fn start_replica(&self, replica: Replica) -> anyhow::Result<()> {
         let (machine, name) = (replica.machine(), replica.to_string());
-        let mut config = self.proxy_config(machine, &name, self.scenario.zone_of(replica), "pay");
+        let service = service_name(replica.hop);
+        let mut config = self.proxy_config(machine, &name, self.scenario.zone_of(replica), &service);
         let capacity = self.scenario.declared_capacity[replica.region.index()];
         if capacity > 0 {
             config += &format!("capacity_rps = {capacity}\n");
@@ -79,9 +82,8 @@ impl IsthmusDeployment<'_> {
             Protocol::Tcp => ("tcp", "kind = \"tcp\"".to_owned()),
         };
         config += &format!(
-            "[[service]]\nname = \"{}\"\nport = 80\nprotocol = \"{protocol}\"\napp = \"{}:{APPLICATION_PORT}\"\n\
+            "[[service]]\nname = \"{service}\"\nport = 80\nprotocol = \"{protocol}\"\napp = \"{}:{APPLICATION_PORT}\"\n\
              [service.health]\n{health}\n",
-            service_name(replica.hop),
             machine.loopback()
         );
         self.start_daemon(replica.region, ProcessRole::ServerProxy, "proxy", &name, &config)?;
