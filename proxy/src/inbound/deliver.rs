@@ -431,6 +431,10 @@ impl InboundHandler {
                 head.headers.insert(REASON, headers::reason_value(reason));
                 if reason == Reason::ApplicationBrokeOff {
                     self.mark_if_given_up(arrival, &mut head);
+                    if respond.summary.is_resent {
+                        // It has run twice here already.
+                        head.headers.insert(GAVE_UP, HeaderValue::from_static("1"));
+                    }
                 }
                 if let DeliveryError::Overloaded(full) = &error {
                     head.headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));

@@ -1,8 +1,10 @@
 //! Tests that a request which may have run twice is logged as such.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
+use futures_util::future::join_all;
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
     telemetry::AccessLogFilter,
@@ -55,5 +57,29 @@ async fn request_that_is_sent_again_on_a_new_connection_is_logged_as_a_repeat() 
         log.contains(r#""repeats":1"#)
     })
     .await;
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_crashes_its_handler_is_not_repeated_by_both_proxies() {
+    let mut world = ProxyTestMesh::new();
+    let crashing = world.start_custom_application(|mut stream, crashes| async move {
+        let mut request = [0; 4096];
+        while stream.read(&mut request).await.is_ok_and(|length| length > 0) {
+            if request.starts_with(b"GET /crash") {
+                crashes.fetch_add(1, Ordering::Relaxed);
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        }
+    });
+    let crashing = crashing.await;
+    world.start_workload("ep-1", "pay.shop", "eu", crashing.clone());
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    // These leave idle connections to the application.
+    join_all((0..12).map(|_| send_test_get(client.address(), "pay.shop", "/"))).await;
+    assert_eq!(send_test_get(client.address(), "pay.shop", "/crash").await.status, 502);
+    assert!(crashing.requests.load(Ordering::Relaxed) <= 3);
     world.tasks.shutdown().trigger();
 }

@@ -85,7 +85,10 @@ impl UpstreamResponse {
         if outcome == AttemptOutcome::Succeeded {
             let now = health.started.elapsed();
             member.upstream.stats.record_activity(now);
-            self.guards.1.record_latency(now.saturating_sub(began));
+            // A replica that refuses everything at once must not look fast.
+            if !self.head.status.is_client_error() {
+                self.guards.1.record_latency(now.saturating_sub(began));
+            }
         }
         if outcome != AttemptOutcome::Succeeded || self.head.status == StatusCode::SWITCHING_PROTOCOLS {
             SampledAttempt::finish(&mut self.sample, outcome);

@@ -29,8 +29,8 @@ const UNKNOWN_WAIT: Duration = Duration::from_secs(2);
 const ABANDONED_MIN: Duration = Duration::from_millis(20);
 /// This many attempts in a row without a response show a hang, even if their kind has long polls.
 const SILENT_ATTEMPTS_MIN: u32 = 3;
-/// By chance, about one silence in a thousand has this many times the attempts of an average one.
-const USUAL_SILENCE_FACTOR: u32 = 7;
+/// A silence that is likelier than this shows no hang.
+const USUAL_SILENCE_PROBABILITY: f64 = 1e-4;
 /// Attempts that began to wait within this time are one burst, and count once.
 const BURST_TIME: Duration = Duration::from_millis(250);
 
@@ -79,14 +79,21 @@ struct Silence {
     attempts: u32,
     first: MonotonicTime,
     last: MonotonicTime,
-    /// It may be chance, because most attempts of its kind wait, as long polls do.
-    is_usual: bool,
+}
+
+/// The attempts of one kind that have succeeded, or that wait although later ones have.
+#[derive(Clone, Copy, Debug, Default)]
+struct KindWaits {
+    all: u32,
+    long: u32,
+    has_overtaken: bool,
 }
 
 /// The silences of an endpoint, by kind and by the time of the success that ended them.
 struct Silences {
     successes: Vec<(RequestKind, MonotonicTime)>,
     silences: BTreeMap<(RequestKind, MonotonicTime), Silence>,
+    waits: BTreeMap<RequestKind, KindWaits>,
 }
 
 impl Silences {
@@ -100,6 +107,7 @@ impl Silences {
         let mut all = Self {
             successes: succeeded.map(|sample| (kind_of(sample), sample.updated)).collect(),
             silences: BTreeMap::new(),
+            waits: BTreeMap::new(),
         };
         all.successes.sort_unstable();
         for sample in window.samples.iter().filter(|sample| is_unanswered(sample)) {
@@ -108,28 +116,33 @@ impl Silences {
                 attempts: 0,
                 first: since,
                 last: since,
-                is_usual: false,
             });
             silence.attempts += 1;
             (silence.first, silence.last) = (silence.first.min(since), silence.last.max(since));
         }
-        all.mark_usual();
+        all.count_waits(window, judge);
         all
     }
 
-    /// Compares each silence with the short ones of its kind.
-    fn mark_usual(&mut self) {
-        let mut by_kind = BTreeMap::<RequestKind, (u32, u32)>::new();
-        for ((kind, ended), silence) in &self.silences {
-            if *ended < silence.first + STALL_TIME_MIN {
-                let (further_attempts, count) = by_kind.entry(*kind).or_default();
-                (*further_attempts, *count) = (*further_attempts + silence.attempts - 1, *count + 1);
+    /// Finds out how each kind responds when the endpoint is not silent.
+    fn count_waits(&mut self, window: &OutcomeWindow, judge: &Judge<'_>) {
+        for sample in &window.samples {
+            let (kind, (since, wait)) = (judge.latencies.resolve(sample.kind), sample.waiting(judge.now));
+            let is_overtaken =
+                sample.outcome == AttemptOutcome::InFlight && self.key(kind, since + STALL_TIME_MIN).1 != Self::OPEN;
+            let waits = self.waits.entry(kind).or_default();
+            waits.has_overtaken |= is_overtaken;
+            if is_overtaken || sample.outcome == AttemptOutcome::Succeeded {
+                waits.all += 1;
+                waits.long += u32::from(wait > STALL_TIME_MIN);
             }
         }
-        for ((kind, _), silence) in &mut self.silences {
-            let (further_attempts, count) = by_kind.get(kind).copied().unwrap_or_default();
-            silence.is_usual = silence.attempts * count < further_attempts * USUAL_SILENCE_FACTOR;
-        }
+    }
+
+    /// Whether that many attempts of a kind can all wait by chance, as long polls do.
+    fn is_usual(&self, kind: RequestKind, silence: Silence) -> bool {
+        let KindWaits { long, all, .. } = self.waits[&kind];
+        (f64::from(long) / f64::from(all.max(1))).powf(silence.attempts.into()) > USUAL_SILENCE_PROBABILITY
     }
 
     fn key(&self, kind: RequestKind, since: MonotonicTime) -> (RequestKind, MonotonicTime) {
@@ -203,8 +216,9 @@ impl Judge<'_> {
     /// Returns the wait after which an attempt without a response became stalled, if it has.
     fn stalled_after(&self, sample: &Sample, usual: Option<&UsualLatency>, silences: &Silences) -> Option<Duration> {
         let (since, wait) = sample.waiting(self.now);
-        let (silence, ended) = silences.find(self.latencies.resolve(sample.kind), since);
-        let is_silent = ended > since + STALL_TIME_MIN && !silence.is_usual;
+        let kind = self.latencies.resolve(sample.kind);
+        let (silence, ended) = silences.find(kind, since);
+        let is_silent = ended > since + STALL_TIME_MIN && !silences.is_usual(kind, silence);
         let (limit, abandoned_min) = match usual {
             None if sample.phase == AttemptPhase::Stream || self.tier_responded > since + LATE_MIN => return None,
             None => (UNKNOWN_WAIT, LATE_MIN),
@@ -231,6 +245,8 @@ impl Judge<'_> {
             let key = (self.latencies.resolve(sample.kind), Silences::OPEN);
             if let Some((usual, silence)) = self.latencies.get(sample.kind).zip(silences.silences.get(&key))
                 && (is_pooled || silence.last >= silence.first + BURST_TIME)
+                // Those that wait may be long polls, which must not run twice.
+                && !(silences.waits[&key.0].has_overtaken || silences.is_usual(key.0, *silence))
                 && stalls.get(sample.kind).is_none()
             {
                 // Rounded, so that the timeouts do not change at every update.

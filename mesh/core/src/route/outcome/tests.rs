@@ -475,3 +475,42 @@ fn requests_that_clients_cancel_early_are_no_symptom() {
         |run| assert_eq!(run.moved(0), 0.0),
     );
 }
+
+#[test]
+fn quiet_client_returns_soon_after_its_first_good_probe() {
+    const END_MS: u64 = 2 * ONSET_MS;
+    for seed in 0..SEEDS {
+        let run = simulate(seed, 6.0, 90, TIMEOUT_MS, |request| match request.ms {
+            ONSET_MS..END_MS if request.tier == 0 => HANG,
+            _ => FAST,
+        });
+        let probe = run.requests.iter().find(|(it, _)| it.tier == 0 && it.ms >= END_MS);
+        let restored = run
+            .events
+            .iter()
+            .find(|(_, it)| *it == OutcomeEvent::Restored(TierKey::Zone));
+        let (probe, restored) = probe.zip(restored).expect("it returns");
+        assert!(
+            restored.0 < probe.0.ms + 8_000,
+            "seed {seed}: {} {:?}",
+            probe.0.ms,
+            run.events
+        );
+    }
+}
+
+#[test]
+fn waiting_reads_stay_if_they_may_be_long_polls() {
+    for (has_long_poll, is_moved) in [(false, true), (true, false)] {
+        let (mut controller, mut window) = (OutcomeController::default(), OutcomeWindow::default());
+        for ms in (0..5_000).step_by(20) {
+            let id = window.begin_kind(RequestKind::default(), Duration::from_millis(ms));
+            if ms < 3_000 && !(has_long_poll && ms == 1_000) {
+                window.finish(id, AttemptOutcome::Succeeded, Duration::from_millis(ms + 5));
+            }
+        }
+        controller.set_tiers(plan_tiers(&controller), EvidenceKinds::default());
+        controller.observe(&endpoint_id(0, 0), &mut window, Duration::from_secs(5));
+        assert_eq!(controller.stall_timeouts(&endpoint_id(0, 0)).is_some(), is_moved);
+    }
+}

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{estimate::TierEstimate, history::OutcomeHistory};
+use super::{
+    estimate::TierEstimate,
+    history::{OutcomeHistory, period_of},
+};
 use crate::{
     model::EndpointId,
     route::{
@@ -85,6 +88,8 @@ struct Diversion {
     confirmed: MonotonicTime,
     relapses: u32,
     held_until: MonotonicTime,
+    /// When it went down, if it lost nearly everything.
+    down_since: Option<MonotonicTime>,
 }
 
 /// What a client has observed of a tier, and concluded from it.
@@ -110,6 +115,16 @@ pub(super) struct TierState {
 }
 
 impl TierState {
+    /// Leaves out the successes from before an outage. As they age into one period with its losses, it would look like
+    /// a partial failure, which takes many more probes to disprove.
+    pub(super) fn set_history(&mut self, history: OutcomeHistory, now: MonotonicTime) {
+        self.history = history;
+        if let Some(since) = self.diversion.and_then(|it| it.down_since) {
+            let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
+            earlier.for_each(|counts| counts.succeeded = 0.0);
+        }
+    }
+
     /// Takes the estimate from the tier's own outcomes, and notes when a problem begins or ends.
     pub(super) fn set_estimate(&mut self, estimate: TierEstimate, now: MonotonicTime) {
         self.estimate = estimate;
@@ -174,10 +189,9 @@ impl TierState {
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
         let since = self.problem_since(now).filter(|_| worse >= DIVERT_PROBABILITY)?;
-        if self.steering.diverted.is_some() {
-            self.diversion
-                .iter_mut()
-                .for_each(|diversion| diversion.confirmed = now);
+        let down_since = (self.estimate.loss.mean() > OUTAGE_LOSS).then_some(since);
+        if let Some(diversion) = self.diversion.as_mut().filter(|_| self.steering.diverted.is_some()) {
+            (diversion.confirmed, diversion.down_since) = (now, diversion.down_since.or(down_since));
             self.steering.diverted = Some(self.cause());
             return None;
         }
@@ -192,6 +206,7 @@ impl TierState {
             confirmed: now,
             relapses,
             held_until: now + hold.min(HOLD_MAX.max(pace.hold)),
+            down_since,
         });
         (self.steering.keep, self.steering.diverted) = (0.0, Some(self.cause()));
         self.steering.diverted

@@ -85,7 +85,7 @@ impl OutcomeController {
         let failing = in_use.iter().filter(|history| has_errors(history)).count();
         state.has_shared_errors = failing * 2 > usable || !ejected.is_empty() && failing * 2 >= usable;
         in_use.extend(ejected.into_iter().filter(|_| state.has_shared_errors));
-        state.history = OutcomeHistory::sum(in_use);
+        state.set_history(OutcomeHistory::sum(in_use), now);
         state.is_remote = matches!(tier.key, TierKey::Peer(_));
         let shed = tier.endpoints.iter().filter_map(|(id, _)| self.endpoints.get(id));
         let (shed, attempts) = shed.fold((0, 0), |sum, it| (sum.0 + it.shed.0, sum.1 + it.shed.1));
