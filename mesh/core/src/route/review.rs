@@ -52,6 +52,14 @@ pub struct ObjectReviewer<'a> {
 #[must_use]
 pub fn explain_ineffective(view: &View, parsed: &ParsedObject) -> Option<String> {
     let id = &parsed.object.id;
+    // A region that defines a service does not follow its peers' rules for it.
+    let is_defined_here = |name: &&ServiceName| {
+        let service = view.service(name).zip(view.region());
+        service.is_some_and(|((service, _), own)| own != id.region() && service.origins.contains(own))
+    };
+    if parsed.rule.services().iter().any(is_defined_here) {
+        return None;
+    }
     let blocked = match &parsed.rule {
         Spec::Routes(routes) => routes::check_delegates(view, id, routes)
             .into_iter()

@@ -141,3 +141,15 @@ fn only_rules_that_replace_those_of_an_imported_service_are_an_override() {
         assert_eq!(has_local_override(&view, entry), expected, "{host} {theirs:?}");
     }
 }
+
+#[test]
+fn peer_rule_is_ineffective_only_where_it_would_apply() {
+    for (host, is_reported) in [("abroad", true), ("pay", false)] {
+        let rule = json!({"route": [{"destination": {"host": host, "subset": "v9"}}]});
+        let routes = json!({"hosts": [host], "http": [rule]});
+        let world = RoutingFixture::default().with_peer_object("us", "VirtualService", host, routes);
+        let view = world.view();
+        let reason = crate::route::explain_ineffective(&view, view.object(&world.objects[0].id).unwrap());
+        assert_eq!(reason.is_some(), is_reported, "{host}: {reason:?}");
+    }
+}
