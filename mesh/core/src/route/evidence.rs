@@ -32,6 +32,19 @@ pub enum HealthState {
     Ramp(f64),
 }
 
+impl HealthState {
+    /// The one of two states that takes more traffic.
+    pub(super) fn better(self, other: Self) -> Self {
+        let weight = |state| match state {
+            Self::Out { .. } => -1.0,
+            Self::Held { .. } => 0.0,
+            Self::Ramp(part) => part,
+            Self::Fresh(_) | Self::Up => 1.0,
+        };
+        if weight(other) > weight(self) { other } else { self }
+    }
+}
+
 /// A client's local health observations. By default, everything is up.
 pub trait HealthObservations {
     /// Returns an endpoint's observed health.

@@ -413,7 +413,7 @@ fn rank_endpoint(
     if view.is_data_link_cut(&query.source.locality.region, region, query.now) {
         return Err(RankReason::LinkCut(region.clone()));
     }
-    let mut gateways_out = false;
+    let mut path = HealthState::Up;
     if endpoint.cluster != query.source.cluster {
         let is_in_use = |gateway: &Gateway| !view.is_gateway_out(gateway, query.now);
         let mut gateways = find_usable_gateways(view, cluster, is_in_use).peekable();
@@ -423,14 +423,20 @@ fn rank_endpoint(
                 None => RankReason::NoGateway(cluster.clone()),
             });
         }
-        gateways_out = gateways.all(|gateway| matches!(evidence.gateway(&gateway.id), HealthState::Out { .. }));
+        let states = gateways.map(|gateway| evidence.gateway(&gateway.id));
+        path = states.reduce(HealthState::better).unwrap_or_default();
     }
-    Ok(match (endpoint.state, evidence.endpoint(&endpoint.id)) {
+    let health = match (evidence.endpoint(&endpoint.id), path) {
+        // A link that flaps is damped like an endpoint that does.
+        (HealthState::Up, HealthState::Held { .. } | HealthState::Ramp(_)) => path,
+        (own, _) => own,
+    };
+    Ok(match (endpoint.state, health) {
         (EndpointState::Unhealthy, _) => (CandidateRank::Unhealthy, RankReason::Unhealthy),
         (_, HealthState::Out { left, fault }) => {
             (CandidateRank::Ejected, RankReason::Ejected(fault, left.as_secs_f64()))
         }
-        _ if gateways_out => (
+        _ if matches!(path, HealthState::Out { .. }) => (
             CandidateRank::Ejected,
             RankReason::GatewaysOut(endpoint.cluster.clone()),
         ),

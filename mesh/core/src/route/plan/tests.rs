@@ -93,7 +93,7 @@ struct PlanScenario {
     endpoints: Vec<Endpoint>,
     other_resources: Vec<CatalogResource>,
     ejected: Vec<&'static str>,
-    gateways_out: bool,
+    gateways: HealthState,
     ramp: Option<(&'static str, f64)>,
     fresh: Option<(&'static str, f64)>,
     held: Vec<&'static str>,
@@ -121,11 +121,7 @@ impl HealthObservations for PlanScenario {
     }
 
     fn gateway(&self, _: &crate::model::GatewayId) -> HealthState {
-        if self.gateways_out {
-            let (left, fault) = (Duration::ZERO, FailureKind::Connect);
-            return HealthState::Out { left, fault };
-        }
-        HealthState::Up
+        self.gateways
     }
 
     fn steady_weight(&self, tier: &TierKey) -> f64 {
@@ -377,7 +373,8 @@ fn another_cluster_needs_a_gateway() {
     assert_eq!(without.plan().level, PlanAvailability::Nobody);
     assert!(without.rank_reason("u").contains("no gateway into cluster us"));
     let mut out = PlanScenario::with_endpoints(&[("z", "eu/a"), ("u", "us/a"), ("p", "ap/a")]);
-    (out.ejected, out.gateways_out) = (vec!["z"], true);
+    let (left, fault) = (Duration::ZERO, FailureKind::Connect);
+    (out.ejected, out.gateways) = (vec!["z"], HealthState::Out { left, fault });
     assert_eq!(out.plan().level, PlanAvailability::LastResort, "all ways are out");
     assert!(
         out.rank_reason("u")
@@ -435,6 +432,10 @@ fn recovering_endpoint_ramps_up_gradually() {
         (held.shares().as_str(), held.candidate_order().as_str()),
         ("u 100", "u z")
     );
+    (held.held, held.gateways) = (vec![], HealthState::Held { left: Duration::ZERO });
+    let is_held = |it: &RouteCandidate| matches!(it.reason, RankReason::Held(_));
+    let behind_gateway: Vec<_> = held.plan().candidates().map(is_held).collect();
+    assert_eq!(behind_gateway, [false, true]);
     let mut first = PlanScenario::with_endpoints(&[("a", "eu/a"), ("u", "us/a")]);
     first.steady = 400.0;
     assert_eq!(first.shares(), "a 35, u 65", "one of four is not the whole tier");
