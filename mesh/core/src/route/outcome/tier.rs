@@ -101,6 +101,8 @@ pub(super) struct TierState {
     pub(super) estimate: TierEstimate,
     /// Several of its endpoints fail requests, or its only one does. Ejecting them would only move the errors.
     pub(super) has_shared_errors: bool,
+    /// One of its endpoints serves requests and loses none.
+    pub(super) has_healthy_endpoint: bool,
     /// The latest success of any of its endpoints.
     pub(super) responded_at: MonotonicTime,
     pub(super) shed_at: Option<MonotonicTime>,

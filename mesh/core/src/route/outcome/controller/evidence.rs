@@ -84,6 +84,7 @@ impl OutcomeController {
         let ejected: Vec<_> = members(Some(FailureKind::Errors)).map(|(_, it)| it).collect();
         let failing = in_use.iter().filter(|history| has_errors(history)).count();
         state.has_shared_errors = failing * 2 > usable || !ejected.is_empty() && failing * 2 >= usable;
+        state.has_healthy_endpoint = in_use.iter().any(|history| is_healthy(history));
         in_use.extend(ejected.into_iter().filter(|_| state.has_shared_errors));
         state.set_history(OutcomeHistory::sum(in_use), now);
         state.is_remote = matches!(tier.key, TierKey::Peer(_));
@@ -154,6 +155,12 @@ impl OutcomeController {
         });
         Some((tier, cause))
     }
+}
+
+/// Whether an endpoint has served several requests in the last seconds, and has lost none.
+fn is_healthy(history: &OutcomeHistory) -> bool {
+    let latest = history.within(Duration::from_secs(2));
+    latest.succeeded >= 5.0 && latest.lost() <= 0.0
 }
 
 /// Whether more than one of an endpoint's last ten attempts was an error.

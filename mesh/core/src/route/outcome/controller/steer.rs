@@ -51,7 +51,9 @@ impl OutcomeController {
             // Each further alternative is tried less, since the nearest one usually decides. So is one that has turned
             // out less promising than an unknown tier.
             let mut left = tier.share;
-            for (position, chance) in chances.into_iter().filter(|_| is_kept) {
+            // Trial requests ignore sessions, and would take them from a healthy endpoint.
+            let has_trials = is_kept && !(self.is_hashed && state.has_healthy_endpoint);
+            for (position, chance) in chances.into_iter().filter(|_| has_trials) {
                 let share = (left * chance * (chance / spared).min(1.0)).min(TRIAL_RATE_MAX / rate);
                 trials[position] += share;
                 left = (left - share) * (1.0 - chance / 2.0);
