@@ -25,6 +25,8 @@ pub(crate) const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
 pub(crate) const SPILLOVER: HeaderName = HeaderName::from_static("x-isthmus-spillover");
 /// The request is made for a client in another region, so it yields to those of this one.
 pub(crate) const GUEST: HeaderName = HeaderName::from_static("x-isthmus-guest");
+/// The client's proxy has sent this request before, so the server's proxy must not repeat it too.
+pub(crate) const RETRY: HeaderName = HeaderName::from_static("x-isthmus-retry");
 /// The request matched a route with personal data. Tells the server's proxy, which does not match routes.
 pub(crate) const PERSONAL_DATA: HeaderName = HeaderName::from_static("x-isthmus-personal-data");
 /// Why a proxy generated the response itself. Stripped from application responses.

@@ -31,7 +31,7 @@ use crate::http::{
     call::{ProxyRequest, RequestHandler, ResponseOutcome},
     connection_auth::may_be_authenticated,
     exchange::{self, ExchangeError},
-    headers::{self, GAVE_UP, GUEST, REASON, SPILLOVER},
+    headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER},
     http1,
     multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
     relay::end_relay,
@@ -61,6 +61,7 @@ pub(crate) struct InboundHandler {
 /// A request on its way to the application.
 struct Delivery<'a> {
     arrival: RequestArrival,
+    is_retry: bool,
     slot: Option<ConcurrencyPermit<'a>>,
     _guest: Option<ServedGuest<'a>>,
 }
@@ -68,6 +69,13 @@ struct Delivery<'a> {
 /// A `stop` callback that never fires: request timeouts are enforced by the client's proxy.
 fn poll_no_timeout<B>(_: &mut std::task::Context<'_>, _: &B, _: bool) -> Poll<Infallible> {
     Poll::Pending
+}
+
+/// Marks an error response as not worth retrying if its request may have run twice here already.
+fn mark_if_resent(respond: &ObservedResponder<'_, impl ResponseWriter>, head: &mut response::Parts) {
+    if respond.summary.is_resent && head.status.is_server_error() {
+        head.headers.insert(GAVE_UP, HeaderValue::from_static("1"));
+    }
 }
 
 /// Waits until the application has room, the request is shed, or its client disconnects.
@@ -92,6 +100,7 @@ impl InboundHandler {
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
         validate_request(call, self.client_cert.as_ref())?;
+        let is_retry = headers::remove_rare_header(&mut call.head.headers, &RETRY);
         let shared = &self.local.shared;
         let authorized = shared.authorizer.authorize_request(&self.origin, &mut call.head, None);
         let token = authorized.await.map_err(|it| DeliveryError::Refused(Box::new(it)))?;
@@ -115,6 +124,7 @@ impl InboundHandler {
         let is_guest = slot.as_ref().is_some_and(ConcurrencyPermit::is_guest);
         let delivery = Delivery {
             arrival,
+            is_retry,
             slot,
             _guest: shared.telemetry.begin_serving(is_guest),
         };
@@ -226,7 +236,7 @@ impl InboundHandler {
         mut body: impl ReadBody,
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
-        let can_repeat = body.is_end_stream() && call.head.method.is_idempotent();
+        let can_repeat = body.is_end_stream() && call.head.method.is_idempotent() && !delivery.is_retry;
         let mut pooled = self.application.take_idle(!can_repeat);
         loop {
             let was_pooled = pooled.is_some();
@@ -241,7 +251,7 @@ impl InboundHandler {
                 http1::Http1ResponseFuture::new(&mut connection.reader, call.head.method == Method::HEAD);
             let result =
                 exchange::await_response(&mut upload, &mut body, to, &mut response, respond, poll_no_timeout).await;
-            let (head, mut response_body) = match result {
+            let (mut head, mut response_body) = match result {
                 // The application closed the idle connection just as it was reused; retry on a new one.
                 Err(ExchangeError::Upstream(BodyError::Closed | BodyError::Io(_))) if was_pooled && can_repeat => {
                     respond.summary.is_resent = true;
@@ -253,6 +263,7 @@ impl InboundHandler {
                 let text = "the application switched protocols without an upgrade request";
                 return Err(DeliveryError::NoUpgrade(StatusCode::BAD_GATEWAY, text));
             }
+            mark_if_resent(respond, &mut head);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
             let end_of_stream = response_body.is_end_stream();
             exchange::start_response(
@@ -431,10 +442,7 @@ impl InboundHandler {
                 head.headers.insert(REASON, headers::reason_value(reason));
                 if reason == Reason::ApplicationBrokeOff {
                     self.mark_if_given_up(arrival, &mut head);
-                    if respond.summary.is_resent {
-                        // It has run twice here already.
-                        head.headers.insert(GAVE_UP, HeaderValue::from_static("1"));
-                    }
+                    mark_if_resent(respond, &mut head);
                 }
                 if let DeliveryError::Overloaded(full) = &error {
                     head.headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));

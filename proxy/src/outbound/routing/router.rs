@@ -15,7 +15,7 @@ use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
-        headers::GUEST,
+        headers::{GUEST, RETRY},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -198,6 +198,9 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                 let (target, is_uploaded) = (&self.router.route.label, self.body.is_end_stream());
                 let (tries, deadline) = (&self.tries, &mut self.deadline);
                 Box::pin(tries.wait_backoff(retry, target, deadline, is_uploaded, respond)).await?;
+            }
+            if !self.tries.was_shed() {
+                call.head.headers.insert(RETRY, HeaderValue::from_static("1"));
             }
             self.body.rewind();
             retries.increment(1);

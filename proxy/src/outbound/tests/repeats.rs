@@ -62,24 +62,35 @@ async fn request_that_is_sent_again_on_a_new_connection_is_logged_as_a_repeat() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_that_crashes_its_handler_is_not_repeated_by_both_proxies() {
-    let mut world = ProxyTestMesh::new();
-    let crashing = world.start_custom_application(|mut stream, crashes| async move {
-        let mut request = [0; 4096];
-        while stream.read(&mut request).await.is_ok_and(|length| length > 0) {
-            if request.starts_with(b"GET /crash") {
-                crashes.fetch_add(1, Ordering::Relaxed);
-                return;
+    // Each bit says whether one execution closes the connection, or responds with 503.
+    for crashes in 0..8 {
+        let mut world = ProxyTestMesh::new();
+        let failing = world.start_custom_application(move |mut stream, executions| async move {
+            let mut request = [0; 4096];
+            while let Ok(length @ 1..) = stream.read(&mut request).await {
+                let request = String::from_utf8_lossy(&request[..length]);
+                assert!(!request.contains("x-isthmus-retry"), "{request}");
+                let status = match request.starts_with("GET /fail") {
+                    true if crashes >> executions.fetch_add(1, Ordering::Relaxed) & 1 == 1 => return,
+                    true => 503,
+                    false => 200,
+                };
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
-        }
-    });
-    let crashing = crashing.await;
-    world.start_workload("ep-1", "pay.shop", "eu", crashing.clone());
-    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
-    // These leave idle connections to the application.
-    join_all((0..12).map(|_| send_test_get(client.address(), "pay.shop", "/"))).await;
-    assert_eq!(send_test_get(client.address(), "pay.shop", "/crash").await.status, 502);
-    assert!(crashing.requests.load(Ordering::Relaxed) <= 3);
-    world.tasks.shutdown().trigger();
+        });
+        let failing = failing.await;
+        world.start_workload("ep-1", "pay.shop", "eu", failing.clone());
+        let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+        // These leave idle connections to the application.
+        join_all((0..12).map(|_| send_test_get(client.address(), "pay.shop", "/"))).await;
+        let status = send_test_get(client.address(), "pay.shop", "/fail").await.status;
+        let executions = failing.requests.load(Ordering::Relaxed);
+        assert!(
+            status >= 500 && executions <= 3,
+            "crashes {crashes:03b}: {status} after {executions} executions"
+        );
+        world.tasks.shutdown().trigger();
+    }
 }

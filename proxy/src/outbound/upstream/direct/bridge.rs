@@ -30,7 +30,7 @@ use crate::{
         call::ProxyRequest,
         connection_auth::may_be_authenticated,
         exchange,
-        headers::{GUEST, HOPS, REASON, SPILLOVER, reason_value},
+        headers::{GUEST, HOPS, REASON, RETRY, SPILLOVER, reason_value},
         http1::{Http1Reader, Http1ResponseFuture, Http1Writer},
         http2::{self, Http2Connection, Http2ConnectionPool, Http2SendError},
         memory::FlowControlWindows,
@@ -167,6 +167,7 @@ impl DirectBridge {
         let head = &mut call.head;
         head.headers.remove(HOPS);
         head.headers.remove(GUEST);
+        head.headers.remove(RETRY);
         head.headers.remove(SPILLOVER);
         // HTTP/2 asks for an upgrade with CONNECT, and no client upgrades with HEAD.
         if call.upgrade.is_some() && matches!(head.method, Method::CONNECT | Method::HEAD) {
