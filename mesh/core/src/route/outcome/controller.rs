@@ -17,7 +17,7 @@ use proto::registry::v1 as pb;
 use super::{
     history::{EndpointHistories, OutcomeHistory},
     judge::{Judge, Judgment, StallTimeouts},
-    kind::UsualLatencies,
+    kind::{RequestKind, UsualLatencies},
     tier::{PlannedTier, REPORT_TIME, TierState},
     window::OutcomeWindow,
 };
@@ -30,7 +30,7 @@ use crate::{
 
 /// A tier that loses more is no place for requests that others have no room for. They wait instead.
 const USABLE_LOSS_MAX: f64 = 0.9;
-/// For this long after an incident began, the other tiers are on trial even if they have most of the traffic.
+/// For this long after an incident began, all tiers are on trial, so that one yardstick applies to them.
 const TRIAL_TIME: Duration = Duration::from_secs(5);
 /// The time over which returned attempts are counted.
 const SHED_RATE_TIME: Duration = Duration::from_secs(1);
@@ -86,6 +86,8 @@ pub struct OutcomeController {
     tiers: Vec<(PlannedTier, TierState)>,
     endpoints: BTreeMap<EndpointId, EndpointState>,
     latencies: UsualLatencies,
+    /// Learned only after all endpoints have been judged. One that was judged by another yardstick would be an outlier.
+    new_waits: Vec<(RequestKind, Duration, MonotonicTime)>,
     evidence: EvidenceKinds,
     /// With consistent hashing, the zones of the client's region form one tier.
     is_hashed: bool,
@@ -157,11 +159,11 @@ impl OutcomeController {
                 state.responded_at = state.responded_at.max(sample.updated);
                 if !std::mem::replace(&mut sample.is_learned, true) {
                     let wait = sample.wait.saturating_sub(tier.round_trip);
-                    self.latencies.learn(sample.kind, wait, sample.updated);
+                    self.new_waits.push((sample.kind, wait, sample.updated));
                 }
             }
         }
-        let is_compared = |it: &Incident| it.tier != tier.key && (tier.share < 0.25 || now < it.began + TRIAL_TIME);
+        let is_compared = |it: &Incident| tier.share < 0.25 || now < it.began + TRIAL_TIME;
         let judge = Judge {
             latencies: &self.latencies,
             evidence: self.evidence,
@@ -194,6 +196,9 @@ impl OutcomeController {
         self.estimate_tiers(rate, (elapsed, now));
         self.steer(rate, pace, (elapsed, now), &mut events);
         self.discover_unknown_kinds(rate);
+        for (kind, wait, ended) in std::mem::take(&mut self.new_waits) {
+            self.latencies.learn(kind, wait, ended);
+        }
         self.latencies.forget_unused(now);
         events
     }
@@ -231,11 +236,11 @@ impl OutcomeController {
         self.state(tier)?.degraded_cause(self.updated_at)
     }
 
-    /// Whether a tier has lost a request in the last seconds.
+    /// Whether a tier has lost more requests in the last seconds than an unlucky trial.
     #[must_use]
     pub fn has_recent_loss(&self, tier: &TierKey) -> bool {
         self.state(tier)
-            .is_some_and(|it| it.history.within(REPORT_TIME).lost() > 0.0)
+            .is_some_and(|it| it.history.within(REPORT_TIME).lost() >= 3.0)
     }
 
     /// Whether a tier's errors are not those of single endpoints, so that consecutive errors should eject none.

@@ -19,6 +19,8 @@ static LOGARITHMS: LazyLock<[(f64, f64); LEVELS]> = LazyLock::new(|| RATES.map(|
 const PRIOR: [f64; LEVELS] = [
     0.88, 0.04, 0.02, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.003, 0.024,
 ];
+/// How likely it is that a common cause hits a tier to any other degree, relative to sparing it.
+const OTHER_DEGREE: f64 = 0.3;
 /// A smaller difference between two loss rates is not worth a longer way.
 const LOSS_MARGIN: f64 = 0.015;
 /// A tier is slow if this many of its responses are late. It is high, because many services have some slow requests.
@@ -45,9 +47,9 @@ impl RateEstimate {
         }
     }
 
-    /// Allows that the rate has changed, with this probability.
-    fn forget(&mut self, probability: f64) {
-        self.0 = array::from_fn(|level| self.0[level] + (PRIOR[level] - self.0[level]) * probability);
+    /// Allows that the rate has changed to one of `other`, with this probability.
+    fn blend(&mut self, other: &[f64; LEVELS], probability: f64) {
+        self.0 = array::from_fn(|level| self.0[level] + (other[level] - self.0[level]) * probability);
     }
 
     /// Assumes that the rate has become at least that of `other`.
@@ -128,9 +130,10 @@ impl TierEstimate {
             ] {
                 if let Some((cause, failing)) = cause.zip(failing) {
                     rate.raise_to(failing);
-                    rate.forget(cause.spared);
+                    rate.blend(&[1.0 / LEVELS as f64; LEVELS], cause.spared * OTHER_DEGREE);
+                    rate.blend(&PRIOR, cause.spared);
                 }
-                rate.forget(changed);
+                rate.blend(&PRIOR, changed);
                 rate.observe(bad, good);
             }
         }

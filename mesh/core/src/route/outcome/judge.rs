@@ -33,6 +33,8 @@ const SILENT_ATTEMPTS_MIN: u32 = 3;
 const USUAL_SILENCE_PROBABILITY: f64 = 1e-4;
 /// Attempts that began to wait within this time are one burst, and count once.
 const BURST_TIME: Duration = Duration::from_millis(250);
+/// The attempts of this time predict how those in flight end.
+const RECENT_TIME: Duration = Duration::from_secs(15);
 
 /// What the judgment of an endpoint depends on, besides its samples.
 pub(super) struct Judge<'a> {
@@ -42,7 +44,7 @@ pub(super) struct Judge<'a> {
     pub(super) round_trip: Duration,
     /// The latest success of any endpoint in the tier.
     pub(super) tier_responded: MonotonicTime,
-    /// The tier is compared with one that has stalled requests. Its own must then show as soon as its successes do.
+    /// The tier is compared with others. Its stalls must then show as soon as its successes do.
     pub(super) is_on_trial: bool,
     pub(super) now: MonotonicTime,
 }
@@ -161,6 +163,34 @@ impl Silences {
     }
 }
 
+/// How long the latest attempts have waited, sorted by kind. Those that stalled wait forever.
+struct RecentWaits(Vec<(RequestKind, Duration)>);
+
+impl RecentWaits {
+    fn new(window: &OutcomeWindow, stalled: &[&Sample], judge: &Judge<'_>) -> Self {
+        let succeeded = window
+            .samples
+            .iter()
+            .filter(|it| it.outcome == AttemptOutcome::Succeeded);
+        let all = succeeded
+            .map(|it| (it, it.wait))
+            .chain(stalled.iter().map(|it| (*it, Duration::MAX)));
+        let recent = all.filter(|(it, _)| judge.now < it.updated + RECENT_TIME);
+        let mut waits: Vec<_> = recent
+            .map(|(it, wait)| (judge.latencies.resolve(it.kind), wait))
+            .collect();
+        waits.sort_unstable();
+        Self(waits)
+    }
+
+    /// The share of stalled attempts among those that have waited this long.
+    fn stall_probability(&self, kind: RequestKind, wait: Duration) -> f32 {
+        let end = self.0.partition_point(|it| it.0 <= kind);
+        let [longer, stalled] = [wait, Duration::MAX].map(|wait| end - self.0.partition_point(|it| *it < (kind, wait)));
+        stalled as f32 / (longer as f32 + 0.5)
+    }
+}
+
 fn is_unanswered(sample: &Sample) -> bool {
     matches!(sample.outcome, AttemptOutcome::InFlight | AttemptOutcome::Abandoned)
 }
@@ -169,6 +199,7 @@ impl Judge<'_> {
     /// `is_pooled` is whether other clients' attempts show a hang, so that one waiting attempt is enough.
     pub(super) fn judge(&self, window: &OutcomeWindow, is_pooled: bool) -> Judgment {
         let (mut judgment, silences) = (Judgment::default(), OnceCell::new());
+        let (mut stalled, mut overdue) = (Vec::new(), Vec::new());
         for sample in &window.samples {
             let (since, wait) = sample.waiting(self.now);
             let age = self.now.saturating_sub(sample.updated);
@@ -194,12 +225,30 @@ impl Judge<'_> {
                 None if sample.outcome == AttemptOutcome::Succeeded => count(age, |it| &mut it.prompt),
                 None => {}
             }
+            if !is_unanswered(sample) {
+                continue;
+            }
             let may_be_lost = wait > STALL_TIME_MIN || self.is_on_trial || sample.outcome == AttemptOutcome::Abandoned;
-            if is_unanswered(sample) && may_be_lost {
-                let silences = silences.get_or_init(|| Silences::new(window, self));
-                if let Some(limit) = self.stalled_after(sample, usual, silences) {
-                    count(self.now.saturating_sub(since + limit), |it| &mut it.stalled);
-                }
+            let silences = || silences.get_or_init(|| Silences::new(window, self));
+            let due = since + usual.map_or(Duration::ZERO, |usual| usual.typical);
+            if may_be_lost && self.stalled_after(sample, usual, silences()).is_some() {
+                count(self.now.saturating_sub(due), |it| &mut it.stalled);
+                stalled.push(sample);
+            } else if sample.outcome == AttemptOutcome::InFlight && self.now > due && !wait.is_zero() {
+                overdue.push((sample, due));
+            }
+        }
+        // A stall shows seconds after the successes that began with it. Without this, the latest period would look healthy.
+        if !stalled.is_empty() {
+            let waits = RecentWaits::new(window, &stalled, self);
+            for (sample, due) in overdue {
+                let probability =
+                    waits.stall_probability(self.latencies.resolve(sample.kind), sample.waiting(self.now).1);
+                judgment
+                    .history
+                    .at(self.now - due)
+                    .into_iter()
+                    .for_each(|it| it.stalled += probability);
             }
         }
         if let Some(silences) = silences.get() {

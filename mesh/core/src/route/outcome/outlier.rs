@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::history::{OutcomeCounts, OutcomeHistory, period_of};
+use super::history::{OutcomeCounts, OutcomeHistory};
 use crate::route::DegradedCause;
 
 /// Equal endpoints reach this log-likelihood ratio about once in 100,000 comparisons.
@@ -16,15 +16,19 @@ const LOST_MIN: f32 = 4.0;
 const REST_LOSS_MAX: f32 = 0.6;
 /// A lower loss rate is not worth the endpoint's capacity.
 const LOSS_MIN: f32 = 0.03;
-/// A stalled attempt counts seconds after the successes that began with it, and an endpoint's traffic comes in bursts.
-/// So its stalls are compared over at least this time, unless it has been silent for [`SILENT_TIME`].
-const STALL_SPAN_MIN: Duration = Duration::from_secs(5);
-const SILENT_TIME: Duration = Duration::from_millis(900);
+/// An endpoint without a success for this long has stopped responding. A run of long polls is shorter.
+const SILENT_TIME: Duration = Duration::from_millis(2_500);
 
 /// Compares the latest attempts to an endpoint with those in the same time to its `tier`, which has `size` endpoints.
 pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, size: usize) -> Option<DegradedCause> {
+    let is_silent = endpoint.within(SILENT_TIME).succeeded == 0.0;
     let is_worse = |(own, all): &(OutcomeCounts, OutcomeCounts)| {
-        let rest = all.combine(*own, |all, own| all - own);
+        let mut rest = all.combine(*own, |all, own| all - own);
+        // Long polls are found to be stalled at one endpoint first, but are late at all of them.
+        if own.cause() == DegradedCause::Stalled && !is_silent {
+            rest.stalled = rest.stalled.max(rest.late);
+        }
+        let all = &rest.combine(*own, |rest, own| rest + own);
         let loss = |counts: &OutcomeCounts| counts.lost() / counts.total();
         let significance = if rest.lost() > 0.0 {
             SIGNIFICANCE_AMID_LOSS
@@ -36,17 +40,10 @@ pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, s
             && loss(&rest) <= loss(own) * REST_LOSS_MAX
             && log_likelihood_ratio(own, loss(all)) + log_likelihood_ratio(&rest, loss(all)) >= significance
     };
-    let is_silent = endpoint.within(SILENT_TIME).succeeded == 0.0;
     let spans = endpoint.cumulative().zip(tier.cumulative());
     let is_whole =
         |(own, all): &(OutcomeCounts, OutcomeCounts)| own.total().max(all.total() / size as f32) <= SPAN_ATTEMPTS_MAX;
-    let spans = spans.take_while(is_whole).enumerate();
-    let mut causes = spans
-        .filter(|(_, sums)| is_worse(sums))
-        .map(|(period, (own, _))| (period, own.cause()));
-    let found = causes
-        .find(|(period, cause)| *cause != DegradedCause::Stalled || is_silent || *period >= period_of(STALL_SPAN_MIN));
-    found.map(|(_, cause)| cause)
+    spans.take_while(is_whole).find(is_worse).map(|(own, _)| own.cause())
 }
 
 /// How unlikely these counts are at the `expected` loss rate. A value of `x` arises by chance about once in `e^x` times.

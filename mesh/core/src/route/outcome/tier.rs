@@ -18,6 +18,8 @@ use crate::{
 /// A tier is diverted once another is this likely to be better, and restored once none is likelier than that.
 const DIVERT_PROBABILITY: f64 = 0.99;
 const RESTORE_PROBABILITY: f64 = 0.1;
+/// It takes more if only some requests wait. They may be long polls, of which a lucky trial has met none.
+const PARTIAL_HANG_PROBABILITY: f64 = 0.999;
 /// Slow responses and rejections may be overload. They move nothing for this long, in which the servers' proxies
 /// begin to return the excess. That keeps the tier's capacity in use.
 const OVERLOAD_PATIENCE: Duration = Duration::from_millis(2_500);
@@ -88,8 +90,6 @@ struct Diversion {
     confirmed: MonotonicTime,
     relapses: u32,
     held_until: MonotonicTime,
-    /// When it went down, if it lost nearly everything.
-    down_since: Option<MonotonicTime>,
 }
 
 /// What a client has observed of a tier, and concluded from it.
@@ -111,6 +111,8 @@ pub(super) struct TierState {
     /// Since when it has lost requests, and since when it has been slow.
     failing_since: Option<MonotonicTime>,
     slow_since: Option<MonotonicTime>,
+    /// When its latest outage was noticed, in which it lost nearly everything.
+    down_since: Option<MonotonicTime>,
     /// Its problem has been compared with the alternatives, and keeps its traffic.
     pub(super) has_no_alternative: bool,
     diversion: Option<Diversion>,
@@ -121,7 +123,7 @@ impl TierState {
     /// a partial failure, which takes many more probes to disprove.
     pub(super) fn set_history(&mut self, history: OutcomeHistory, now: MonotonicTime) {
         self.history = history;
-        if let Some(since) = self.diversion.and_then(|it| it.down_since) {
+        if let Some(since) = self.down_since {
             let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
             earlier.for_each(|counts| counts.succeeded = 0.0);
         }
@@ -137,6 +139,7 @@ impl TierState {
         self.failing_since = track(self.failing_since, estimate.failing());
         let is_shedding = self.shed_at.is_some_and(|at| now < at + SHEDDING_TIME);
         let is_down = estimate.loss.mean() > OUTAGE_LOSS;
+        self.down_since = self.failing_since.filter(|_| is_down).or(self.down_since);
         self.slow_since = track(self.slow_since, estimate.slow()).filter(|_| !is_shedding && !is_down);
     }
 
@@ -190,10 +193,14 @@ impl TierState {
 
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
-        let since = self.problem_since(now).filter(|_| worse >= DIVERT_PROBABILITY)?;
-        let down_since = (self.estimate.loss.mean() > OUTAGE_LOSS).then_some(since);
+        let may_be_long_polls = self.cause() == DegradedCause::Stalled && self.estimate.loss.mean() < 0.5;
+        let needed = match may_be_long_polls && self.steering.diverted.is_none() {
+            true => PARTIAL_HANG_PROBABILITY,
+            false => DIVERT_PROBABILITY,
+        };
+        let since = self.problem_since(now).filter(|_| worse >= needed)?;
         if let Some(diversion) = self.diversion.as_mut().filter(|_| self.steering.diverted.is_some()) {
-            (diversion.confirmed, diversion.down_since) = (now, diversion.down_since.or(down_since));
+            diversion.confirmed = now;
             self.steering.diverted = Some(self.cause());
             return None;
         }
@@ -208,7 +215,6 @@ impl TierState {
             confirmed: now,
             relapses,
             held_until: now + hold.min(HOLD_MAX.max(pace.hold)),
-            down_since,
         });
         (self.steering.keep, self.steering.diverted) = (0.0, Some(self.cause()));
         self.steering.diverted

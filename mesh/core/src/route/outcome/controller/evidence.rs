@@ -102,11 +102,23 @@ impl OutcomeController {
                 .iter_mut()
                 .for_each(|(_, state)| state.set_estimate(TierEstimate::default(), now));
         }
-        let loss = |(tier, it): &(PlannedTier, TierState)| tier.share * (it.estimate.loss.mean() + it.shed_rate / 2.0);
+        let trial = |tier: &PlannedTier, state: &TierState| (state.steering.trial_share - tier.share).max(0.0);
+        let trials: f64 = self.tiers.iter().map(|(tier, state)| trial(tier, state)).sum();
+        let loss = |(tier, it): &(PlannedTier, TierState)| {
+            let share = tier.share * (1.0 - trials) + trial(tier, it);
+            share * (it.estimate.loss.mean() + it.shed_rate / 2.0)
+        };
         let search = SEARCH_FOR_BETTER * self.tiers.iter().map(loss).sum::<f64>().powi(2);
-        let estimate = |state: &TierState, cause: Option<&CommonCause>| {
+        // There is no hurry to find out whether a tier has recovered while a nearer one does well.
+        let is_sound = |(tier, it): &(PlannedTier, TierState)| {
+            tier.share > 0.0 && it.steering.diverted.is_none() && it.problem_since(now).is_none()
+        };
+        let first_sound = self.tiers.iter().position(is_sound).unwrap_or(usize::MAX);
+        let estimate = |at: usize, state: &TierState, cause: Option<&CommonCause>| {
             let change_rate = |age| {
-                let diverted = state.diversion_age(now.saturating_sub(age));
+                let diverted = state
+                    .diversion_age(now.saturating_sub(age))
+                    .filter(|_| at <= first_sound);
                 let early = diverted.map_or(0.0, |age| EARLY_RECOVERY / age.as_secs_f64().max(1.5).powi(3));
                 (rate * CHANGES_PER_REQUEST).max(CHANGES_PER_SECOND_MIN) + search + early
             };
@@ -115,13 +127,18 @@ impl OutcomeController {
         let mut failing = Vec::new();
         for (at, (tier, state)) in self.tiers.iter_mut().enumerate() {
             let had_problem = state.problem_since(now.saturating_sub(elapsed)).is_some();
-            state.set_estimate(estimate(state, None), now);
+            state.set_estimate(estimate(at, state, None), now);
             let is_in_use = (tier.share > 0.0 || state.has_shared_errors) && state.steering.diverted.is_none();
             failing.extend((is_in_use && state.problem_since(now).is_some()).then_some((at, had_problem)));
         }
         if let Some((key, cause)) = self.track_incident(&failing, now) {
-            for (_, state) in self.tiers.iter_mut().filter(|(tier, _)| tier.key != key) {
-                state.estimate = estimate(state, Some(&cause));
+            for (at, (_, state)) in self
+                .tiers
+                .iter_mut()
+                .enumerate()
+                .filter(|(_, (tier, _))| tier.key != key)
+            {
+                state.estimate = estimate(at, state, Some(&cause));
             }
         }
     }
@@ -142,7 +159,7 @@ impl OutcomeController {
         let Incident { tier, began, .. } = self.incident.take()?;
         let failing = self.state(&tier).filter(|it| it.problem_since(now).is_some())?;
         // A large failure is more often a regional one, and a wrong guess then costs little.
-        let spared = (failing.estimate.loss.mean() * 1.2).clamp(if failing.is_slow(now) { 0.2 } else { 0.06 }, 0.5);
+        let spared = (failing.estimate.loss.mean() * 1.2).clamp(if failing.is_slow(now) { 0.2 } else { 0.15 }, 0.5);
         let cause = CommonCause {
             age: now.saturating_sub(began) + DETECTION_TIME,
             failing: failing.estimate,

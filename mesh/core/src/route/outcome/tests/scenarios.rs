@@ -126,6 +126,18 @@ fn long_polls_move_little() {
 }
 
 #[test]
+fn long_polls_that_begin_everywhere_eject_no_endpoint() {
+    for seed in 0..100 {
+        let run = simulate(seed, 100.0, 12, u64::MAX, |request| match request.ms {
+            2_000.. if request.random < 0.2 => (8_000, AttemptOutcome::Succeeded),
+            _ => FAST,
+        });
+        let is_ejection = |(_, event): &(_, OutcomeEvent)| matches!(event, OutcomeEvent::Outlier(..));
+        assert!(!run.events.iter().any(is_ejection), "seed {seed}: {:?}", run.events);
+    }
+}
+
+#[test]
 fn tier_that_fails_fast_or_hangs_attracts_no_traffic() {
     each_run(
         |request| {
@@ -334,7 +346,11 @@ fn waiting_reads_stay_if_they_may_be_long_polls() {
             }
         }
         controller.set_tiers(plan_tiers(&controller), EvidenceKinds::default());
-        controller.observe(&endpoint_id(0, 0), &mut window, Duration::from_secs(5));
+        // The first round learns the usual latency.
+        for now in [4_750, 5_000].map(Duration::from_millis) {
+            controller.observe(&endpoint_id(0, 0), &mut window, now);
+            controller.decide(&EndpointHistories::default(), 50.0, &RampConfig::default(), now);
+        }
         assert_eq!(controller.stall_timeouts(&endpoint_id(0, 0)).is_some(), is_moved);
     }
 }
