@@ -211,8 +211,9 @@ fn real_applications_meet_their_bars_in_the_simulation() {
 
 #[test]
 fn generated_scenarios_meet_their_references_in_the_simulation() {
-    // Among them are chains whose guests once hurt the refuge's clients, and a refuge that hung while it looked full.
-    for seed in [1, 2, 3, 4, 5, 201, 258, 277] {
+    // Among them are guests that meet a chain or a refuge that slows down, a refuge that hangs while it looks
+    // full, and one with a single full replica.
+    for seed in [1, 2, 3, 4, 5, 124, 201, 258, 277, 796, 828] {
         assert_simulated(&generate_scenario(seed).expect("the references can be computed"));
     }
 }

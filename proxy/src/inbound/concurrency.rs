@@ -5,6 +5,7 @@ use std::time::Duration;
 pub(crate) use mesh::quota::gate::CallerClass;
 use mesh::{
     quota::gate::{Admission, AdmissionGate, GateDecision, HOLD_MAX},
+    route::outcome::RequestKind,
     runtime::clock,
     traffic::AttemptOutcome,
 };
@@ -48,7 +49,7 @@ impl Default for ConcurrencyGate {
 }
 
 impl ConcurrencyGate {
-    pub(crate) fn enter(&self, caller: CallerClass) -> GateEntry<'_> {
+    pub(crate) fn enter(&self, caller: CallerClass, kind: RequestKind) -> GateEntry<'_> {
         let (now, mut receiver) = (self.now(), None);
         let waiter = || {
             let (sender, admitted) = oneshot::channel();
@@ -57,13 +58,15 @@ impl ConcurrencyGate {
         };
         let gate = &mut *self.state.lock();
         wake_waiters(gate, now);
-        match (gate.enter(caller, (waiter, oneshot::Sender::is_closed), now), receiver) {
+        match (
+            gate.enter(caller, kind, (waiter, oneshot::Sender::is_closed), now),
+            receiver,
+        ) {
             (GateDecision::Admitted(admission), _) => GateEntry::Admitted(self.permit(admission)),
             (GateDecision::Queued(hold), Some(admitted)) => GateEntry::Queued(QueuedRequest {
                 gate: self,
                 admitted,
                 hold,
-                since: now,
             }),
             _ => GateEntry::Shed,
         }
@@ -93,7 +96,6 @@ pub(crate) struct QueuedRequest<'a> {
     admitted: oneshot::Receiver<Admission>,
     /// How long it waits before it is returned; `None` if it has nowhere else to go.
     hold: Option<Duration>,
-    since: Duration,
 }
 
 impl<'a> QueuedRequest<'a> {
@@ -115,13 +117,8 @@ impl Drop for QueuedRequest<'_> {
             return;
         }
         self.admitted.close();
-        match self.admitted.try_recv() {
-            Ok(admission) => self.gate.permit(admission).finish(AttemptOutcome::Ignored),
-            Err(_) if self.hold.is_some() => {}
-            Err(_) => {
-                let now = self.gate.now();
-                self.gate.state.lock().record_gave_up(now - self.since, now);
-            }
+        if let Ok(admission) = self.admitted.try_recv() {
+            self.gate.permit(admission).finish(AttemptOutcome::Ignored);
         }
     }
 }
@@ -177,7 +174,7 @@ mod tests {
     }
 
     fn queue(gate: &ConcurrencyGate, caller: CallerClass) -> QueuedRequest<'_> {
-        match gate.enter(caller) {
+        match gate.enter(caller, RequestKind::default()) {
             GateEntry::Queued(queued) => queued,
             _ => panic!("{caller:?} must wait"),
         }
@@ -188,7 +185,7 @@ mod tests {
     async fn overload(gate: &ConcurrencyGate) -> VecDeque<ConcurrencyPermit<'_>> {
         let mut permits = VecDeque::new();
         for step in 0..500 {
-            let GateEntry::Admitted(permit) = gate.enter(LOCAL) else {
+            let GateEntry::Admitted(permit) = gate.enter(LOCAL, RequestKind::default()) else {
                 break;
             };
             permits.push_back(permit);
@@ -199,7 +196,7 @@ mod tests {
         }
         for _ in 0..permits.len() {
             permits.pop_back().unwrap().finish(AttemptOutcome::Ignored);
-            if let GateEntry::Admitted(permit) = gate.enter(LOCAL) {
+            if let GateEntry::Admitted(permit) = gate.enter(LOCAL, RequestKind::default()) {
                 permits.push_back(permit);
                 break;
             }
@@ -211,7 +208,7 @@ mod tests {
     async fn excess_is_returned_only_to_clients_with_an_alternative() {
         let gate = ConcurrencyGate::default();
         let mut permits = overload(&gate).await;
-        assert!(matches!(gate.enter(REMOTE), GateEntry::Shed));
+        assert!(matches!(gate.enter(REMOTE, RequestKind::default()), GateEntry::Shed));
         assert!(queue(&gate, LOCAL).wait().await.is_none());
         let mut waiting = Box::pin(queue(&gate, last_resort(LOCAL)).wait());
         assert!(tokio::time::timeout(HOLD_MAX * 3, &mut waiting).await.is_err());
@@ -233,7 +230,7 @@ mod tests {
         drop(permit);
         assert!(remote.await.is_some());
         assert!(
-            matches!(gate.enter(LOCAL), GateEntry::Admitted(_)),
+            matches!(gate.enter(LOCAL, RequestKind::default()), GateEntry::Admitted(_)),
             "no slot has leaked"
         );
     }

@@ -159,7 +159,7 @@ impl InboundHandler {
         let shared = &self.local.shared;
         let is_declared = shared.capacity.is_declared() || rank.is_some_and(|rank| rank.concurrency_limit().is_some());
         let applies = shared.settings.adaptive_concurrency && !is_declared && call.upgrade.is_none();
-        applies.then(|| self.application.gate.enter(caller))
+        applies.then(|| self.application.gate.enter(caller, call.kind()))
     }
 
     /// Applies load shedding and rate limits. A request rejected by one does not count against the other.

@@ -12,7 +12,7 @@ use crate::{assert_no_violations, read_source_files};
 const LAYERS: [(&str, &str); 10] = [
     (
         "mesh/core/src",
-        "input names yaml spiffe model limits rules view traffic quota access route edge health",
+        "input names yaml spiffe model limits rules view traffic access route quota edge health",
     ),
     (
         "mesh/src",

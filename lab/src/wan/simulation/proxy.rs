@@ -337,6 +337,7 @@ impl ClientProxy {
             AttemptOutcome::Failed | AttemptOutcome::Rejected if !self.controller.has_shared_errors(&upstream.tier) => {
                 self.eject(at, FailureKind::Errors, now);
             }
+            AttemptOutcome::Shed => upstream.load.record_latency(ticket.number, Duration::MAX),
             AttemptOutcome::InFlight => self.eject(at, FailureKind::Connect, now),
             _ => {}
         }

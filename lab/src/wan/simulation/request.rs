@@ -66,12 +66,11 @@ pub(super) struct Attempt {
     /// Half the round trip.
     pub(super) delay: Duration,
     pub(super) can_spill: bool,
-    pub(super) began: Duration,
     pub(super) stage: Stage,
     ticket: AttemptTicket,
 }
 
-fn kind_of(call: &PlannedCall) -> RequestKind {
+pub(super) fn kind_of(call: &PlannedCall) -> RequestKind {
     RequestKind::new(if call.is_get { "GET" } else { "POST" }, call.path)
 }
 
@@ -154,7 +153,6 @@ impl World<'_> {
             server,
             delay,
             can_spill,
-            began: self.now,
             stage: Stage::Sent,
             ticket: proxy.begin_attempt(server, kind_of(planned), !can_spill, self.now),
         });
@@ -193,6 +191,8 @@ impl World<'_> {
             index,
             if is_refused {
                 AttemptOutcome::InFlight
+            } else if !attempt.can_spill && result.outcome() == AttemptOutcome::Rejected {
+                AttemptOutcome::Shed
             } else {
                 result.outcome()
             },

@@ -8,7 +8,7 @@ use mesh::{
 
 use super::{
     Step, World,
-    request::{Response, Stage},
+    request::{Response, Stage, kind_of},
 };
 use crate::wan::{
     behavior::{Behavior, Execution, Hang, Reply, Workers},
@@ -85,7 +85,10 @@ impl World<'_> {
             can_spill: attempt.can_spill,
         };
         let has_left = |waiter: &usize| !matches!(self.attempts[*waiter].stage, Stage::Queued);
-        match server.gate.enter(caller, (|| index, has_left), self.now) {
+        match server
+            .gate
+            .enter(caller, kind_of(&call.planned), (|| index, has_left), self.now)
+        {
             GateDecision::Admitted(admission) => self.admit(index, admission),
             GateDecision::Shed => self.return_unprocessed(index, Reason::OverCapacity),
             GateDecision::Queued(hold) => {
@@ -221,13 +224,12 @@ impl World<'_> {
         let attempt = self.attempts[index];
         let gate = &mut self.servers[attempt.server].gate;
         match std::mem::replace(&mut self.attempts[index].stage, Stage::Ended) {
-            Stage::Queued => gate.record_gave_up(self.now - attempt.began, self.now),
             Stage::Admitted(admission, relayed) => {
                 gate.finish(admission, AttemptOutcome::Abandoned, self.now);
                 relayed.into_iter().for_each(|call| self.abandon_call(call));
                 self.admit_waiting(attempt.server);
             }
-            Stage::Sent | Stage::Ended => {}
+            Stage::Sent | Stage::Queued | Stage::Ended => {}
         }
     }
 }

@@ -8,7 +8,11 @@
 //! A queue can outgrow the clients' timeout before that pattern is complete. Responses then stop, while the application
 //! still works off the abandoned requests. These count against the limit until the application can have finished them.
 
+mod guests;
+
 use std::time::Duration;
+
+use self::guests::{GuestLimit, GuestQueue};
 
 /// A measurement window lasts at least this long, and until it has enough responses.
 const WINDOW_MIN: Duration = Duration::from_millis(200);
@@ -20,9 +24,16 @@ const QUEUE_DELAY_MIN: f64 = 0.05;
 const HEADROOM: f64 = 1.5;
 /// Halving the limit must cut the latency to this fraction. A pure queue would halve it.
 const STEP_LATENCY: f64 = 0.85;
+/// Below this fraction of the unloaded latency, the application has recovered from a slowdown.
+const RECOVERED_LATENCY: f64 = 0.7;
+/// A limit that assumes too low a latency lowers the throughput, which lowers the limit again. It is wrong once the
+/// throughput has fallen to this fraction of its peak.
+const SPIRAL_THROUGHPUT: f64 = 0.5;
 /// Weights of one window in the unloaded latency, which follows improvements quickly and degradations slowly.
 const BASELINE_FALL: f64 = 0.2;
 const BASELINE_RISE: f64 = 0.02;
+/// The weight of a window for which the queue was drained.
+const DRAINED_WEIGHT: f64 = 0.7;
 /// Queue growth is measured against a window of at most this age.
 const ANCHOR_AGE_MAX: Duration = Duration::from_secs(10);
 /// A limit is lifted after this many windows in which it was reached but the application was mostly idle.
@@ -36,8 +47,6 @@ const LIMIT_RETENTION: Duration = Duration::from_secs(60);
 const STALL_TIME_MIN: Duration = Duration::from_secs(1);
 /// However many requests clients have abandoned, they count against the limit for at most this long.
 const BACKLOG_TIME_MAX: Duration = Duration::from_secs(10);
-/// Before there is a limit, other regions may cause a queue of this many seconds, or of one usual latency.
-const GUEST_DELAY: f64 = 0.2;
 /// Throughput raises the learned capacity only if it lasts this long, because single windows vary too much.
 const SUSTAINED_TIME: Duration = Duration::from_secs(5);
 
@@ -76,8 +85,9 @@ struct ActiveLimit {
     /// When the limit was last halved.
     since: Duration,
     requests: u32,
-    /// Smoothed responses per second at the limit.
+    /// Smoothed responses per second at the limit, and their highest value.
     throughput: f64,
+    peak_throughput: f64,
     /// Mean latency above this shows that the limit does not help.
     latency_max: f64,
     /// Whether the limit is still being halved.
@@ -100,6 +110,7 @@ impl ActiveLimit {
             since: now,
             requests,
             throughput,
+            peak_throughput: throughput,
             latency_max,
             is_falling: true,
             was_slow: false,
@@ -154,6 +165,7 @@ pub struct AdaptiveLimit {
     latest_latency: f64,
     /// Whether the previous window showed a growing queue.
     was_queue: bool,
+    guests: GuestLimit,
     active: Option<ActiveLimit>,
     paused_until: Duration,
     learned_capacity: Option<f64>,
@@ -181,15 +193,11 @@ impl AdaptiveLimit {
         self.active.map(|active| active.requests.saturating_sub(backlog).max(1))
     }
 
-    /// How many requests may be in flight for one from another region to be admitted, while there is no limit. It grows
-    /// with the throughput, so a failover causes only a short queue even before that has shown the capacity.
-    pub(super) fn guest_limit(&self, now: Duration) -> u32 {
+    /// Whether a request from another region may join `in_flight` others, while there is no limit for all.
+    pub(super) fn has_room_for_guest(&mut self, in_flight: u32, now: Duration) -> bool {
         // An application that hangs must not look full.
-        let Some(baseline) = self.baseline.filter(|_| now <= self.last_response + self.stall_time()) else {
-            return u32::MAX;
-        };
-        let latency = baseline.mean_latency + baseline.mean_latency.max(GUEST_DELAY);
-        round_up(baseline.throughput * latency) + 4
+        let baseline = self.baseline.filter(|_| now <= self.last_response + self.stall_time());
+        baseline.is_none_or(|baseline| self.guests.has_room(in_flight, baseline.mean_latency, now))
     }
 
     /// How long a working application may go without a response.
@@ -234,9 +242,7 @@ impl AdaptiveLimit {
         self.abandoned = self.abandoned.saturating_add(1);
         self.abandoned_start = self.abandoned_start.max(call.started);
         match &mut self.active {
-            Some(active) if call.started < active.since => active.add_backlog(1, now),
-            // The limit keeps the queue short, so this client did not leave because of it.
-            Some(_) => {}
+            Some(active) => active.add_backlog(1, now),
             None => self.detect_queue_beyond_timeout(call, now),
         }
     }
@@ -277,6 +283,10 @@ impl AdaptiveLimit {
         if now >= self.window_start + WINDOW_MIN && self.samples.len() >= RESPONSES_MIN {
             let (window_start, window) = (self.window_start, self.close_window(now));
             self.raise_learned_capacity(window);
+            let unloaded = self.baseline.unwrap_or(window).mean_latency;
+            let guests = self
+                .guests
+                .record_window(window.concurrency, window.mean_latency, unloaded, window_start);
             match (self.baseline, self.active) {
                 // The application may be overloaded from its first request, so the mean cannot be trusted yet.
                 (None, _) => {
@@ -285,7 +295,7 @@ impl AdaptiveLimit {
                         ..window
                     })
                 }
-                (Some(baseline), None) => self.detect_queue(baseline, window),
+                (Some(baseline), None) => self.detect_queue(baseline, window, guests),
                 (Some(baseline), Some(active)) => self.adjust_limit(baseline, active, window_start, window),
             }
         }
@@ -308,8 +318,13 @@ impl AdaptiveLimit {
         window
     }
 
-    fn detect_queue(&mut self, baseline: WindowStats, window: WindowStats) {
-        let blend = |old: f64, new: f64, fall: f64| old + (new - old) * if new < old { fall } else { BASELINE_RISE };
+    fn detect_queue(&mut self, baseline: WindowStats, window: WindowStats, guests: GuestQueue) {
+        let rise = match guests {
+            GuestQueue::Empty => BASELINE_RISE,
+            GuestQueue::Filled => 0.0,
+            GuestQueue::Drained => DRAINED_WEIGHT,
+        };
+        let blend = |old: f64, new: f64, fall: f64| old + (new - old) * if new < old { fall.max(rise) } else { rise };
         self.baseline = Some(WindowStats {
             latency: blend(baseline.latency, window.latency, BASELINE_FALL),
             mean_latency: blend(baseline.mean_latency, window.mean_latency, BASELINE_RISE * 2.0),
@@ -344,11 +359,16 @@ impl AdaptiveLimit {
     }
 
     fn adjust_limit(&mut self, baseline: WindowStats, mut active: ActiveLimit, started: Duration, window: WindowStats) {
+        if window.mean_latency < baseline.latency * RECOVERED_LATENCY {
+            self.baseline = Some(window);
+        }
         // Below the limit, throughput shows the demand and not the capacity.
         let is_saturated = window.throughput * window.mean_latency >= f64::from(active.requests) / 2.0;
         let is_starved =
             |capacity: f64| is_saturated && active.reached_at >= started && window.throughput < capacity * 0.8;
-        let is_slow = window.mean_latency > active.latency_max || active.proven_capacity.is_some_and(is_starved);
+        let is_slow = active.throughput < active.peak_throughput * SPIRAL_THROUGHPUT
+            || window.mean_latency > active.latency_max
+            || active.proven_capacity.is_some_and(is_starved);
         if is_slow && active.was_slow {
             // Requests are slow even without a queue, so this is the application's new unloaded latency.
             self.baseline = Some(window);
@@ -367,6 +387,7 @@ impl AdaptiveLimit {
         active.was_slow = is_slow;
         if active.reached_at >= started && is_saturated && !is_slow {
             active.throughput += (window.throughput - active.throughput) * 0.2;
+            active.peak_throughput = active.peak_throughput.max(active.throughput);
             let target = limit_for(active.throughput, baseline.mean_latency);
             if active.is_falling && active.proven_capacity.is_none() {
                 let capacity = active.throughput;

@@ -7,23 +7,20 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     adaptive::{AdaptiveLimit, AdmittedCall},
+    bypass::BypassDetector,
+    occupancy::Occupancy,
     rejection::RejectionLimit,
 };
-use crate::traffic::AttemptOutcome;
+use crate::{route::outcome::RequestKind, traffic::AttemptOutcome};
 
 /// A request that can go elsewhere waits for this many responses, but no longer than [`HOLD_MAX`].
 const HOLD_RESPONSES: u32 = 2;
 pub const HOLD_MAX: Duration = Duration::from_millis(100);
-/// For this long after a guest was admitted, a request of this region waits up to [`DISPLACED_HOLD`] for its place.
-const DISPLACED_TIME: Duration = Duration::from_secs(2);
-const DISPLACED_HOLD: Duration = Duration::from_millis(500);
 /// For this long after a request of this region, those of other regions leave room for the next.
 const LOCAL_CLIENT_TIME: Duration = Duration::from_secs(30);
-/// For this long after a client has given up waiting, the newest request goes first. In order of arrival, each would
-/// be served only when its client is about to leave.
-const NEWEST_FIRST_TIME: Duration = Duration::from_secs(5);
-/// A client that leaves sooner has its own reasons.
-const GIVE_UP_WAIT_MIN: Duration = Duration::from_millis(200);
+/// While the oldest request has waited longer, the newest goes first. In order of arrival, each would be served only
+/// when its client is about to leave.
+const IN_ORDER_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// What decides whether an excess request waits or is returned.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +35,9 @@ pub struct CallerClass {
 #[derive(Clone, Copy, Debug)]
 pub struct Admission {
     call: AdmittedCall,
+    kind: RequestKind,
+    /// Its number in the [`Occupancy`], unless it bypasses the queue.
+    number: Option<u64>,
     /// It exceeds what the application is known to accept, so its rejection says nothing new.
     is_excess: bool,
     is_guest: bool,
@@ -67,12 +67,11 @@ pub enum GateDecision {
 pub struct AdmissionGate<W> {
     queue_limit: AdaptiveLimit,
     rejection_limit: RejectionLimit,
-    in_flight: u32,
-    /// Waiting requests of local and of remote clients, oldest first.
-    waiters: [VecDeque<W>; 2],
+    occupancy: Occupancy,
+    bypass: BypassDetector,
+    /// Waiting requests of local and of remote clients with their arrival, oldest first.
+    waiters: [VecDeque<(W, RequestKind, Duration)>; 2],
     local_until: Duration,
-    displaced_until: Duration,
-    newest_first_until: Duration,
 }
 
 impl<W> Default for AdmissionGate<W> {
@@ -80,11 +79,10 @@ impl<W> Default for AdmissionGate<W> {
         Self {
             queue_limit: AdaptiveLimit::default(),
             rejection_limit: RejectionLimit::default(),
-            in_flight: 0,
+            occupancy: Occupancy::default(),
+            bypass: BypassDetector::default(),
             waiters: Default::default(),
             local_until: Duration::ZERO,
-            displaced_until: Duration::ZERO,
-            newest_first_until: Duration::ZERO,
         }
     }
 }
@@ -94,6 +92,7 @@ impl<W> AdmissionGate<W> {
     pub fn enter(
         &mut self,
         caller: CallerClass,
+        kind: RequestKind,
         (waiter, has_left): (impl FnOnce() -> W, impl Fn(&W) -> bool),
         now: Duration,
     ) -> GateDecision {
@@ -101,31 +100,26 @@ impl<W> AdmissionGate<W> {
             self.local_until = now + LOCAL_CLIENT_TIME;
         }
         let is_guest = !caller.is_local && now < self.local_until;
-        let is_excess = !self.rejection_limit.has_room(self.in_flight, is_guest, now);
+        let is_excess = !self.rejection_limit.has_room(self.occupancy.count(), is_guest, now);
         // An application that sheds load wants no queue, so it gets the other excess requests and decides itself.
-        if is_excess && (caller.can_spill || is_guest) {
+        if is_excess && caller.can_spill {
             return GateDecision::Shed;
         }
         let is_spillover = caller.can_spill && !caller.is_local;
-        if self.has_room(is_guest, is_spillover, now) {
-            return GateDecision::Admitted(self.admit(is_excess, is_guest, now));
+        if self.has_room(is_guest, is_spillover, now) || !caller.can_spill && self.bypass.bypasses(kind, now) {
+            return GateDecision::Admitted(self.admit(kind, is_excess, is_guest, now));
         }
         let waiters = &mut self.waiters[usize::from(!caller.is_local)];
-        while waiters.front().is_some_and(&has_left) {
+        while waiters.front().is_some_and(|(waiter, ..)| has_left(waiter)) {
             waiters.pop_front();
         }
-        let is_displaced = caller.is_local && now < self.displaced_until;
-        if is_spillover || caller.can_spill && !is_displaced && waiters.len() >= HOLD_RESPONSES as usize {
+        if is_spillover || caller.can_spill && waiters.len() >= HOLD_RESPONSES as usize {
             return GateDecision::Shed;
         }
-        waiters.push_back(waiter());
+        waiters.push_back((waiter(), kind, now));
         let interval = self.queue_limit.response_interval();
         let hold = interval.map_or(HOLD_MAX, |interval| HOLD_MAX.min(interval * HOLD_RESPONSES));
-        GateDecision::Queued(
-            caller
-                .can_spill
-                .then_some(if is_displaced { DISPLACED_HOLD } else { hold }),
-        )
+        GateDecision::Queued(caller.can_spill.then_some(hold))
     }
 
     /// Returns the next waiting request, if there is room for it. Call it after each other method until it returns
@@ -136,30 +130,37 @@ impl<W> AdmissionGate<W> {
         if !self.has_room(is_guest, false, now) {
             return None;
         }
-        let waiter = match now < self.newest_first_until {
-            true => self.waiters[class].pop_back(),
-            false => self.waiters[class].pop_front(),
+        let waiters = &mut self.waiters[class];
+        let (.., oldest) = waiters.front()?;
+        let (waiter, kind, _) = match now > *oldest + IN_ORDER_WAIT_MAX {
+            true => waiters.pop_back()?,
+            false => waiters.pop_front()?,
         };
-        Some((waiter?, self.admit(false, is_guest, now)))
-    }
-
-    /// Records that the client of a waiting request has left after `waited`.
-    pub fn record_gave_up(&mut self, waited: Duration, now: Duration) {
-        if waited >= GIVE_UP_WAIT_MIN {
-            self.newest_first_until = now + NEWEST_FIRST_TIME;
-        }
+        Some((waiter, self.admit(kind, false, is_guest, now)))
     }
 
     /// Ends a request when its response begins, so that long responses hold no slot.
-    pub fn finish(&mut self, admission: Admission, outcome: AttemptOutcome, now: Duration) {
-        let Admission { call, is_excess, .. } = admission;
-        self.in_flight -= 1;
+    pub fn finish(&mut self, admission: Admission, mut outcome: AttemptOutcome, now: Duration) {
+        let Admission { call, kind, .. } = admission;
+        let latency = now.saturating_sub(call.started);
         match outcome {
-            AttemptOutcome::Succeeded | AttemptOutcome::Failed => self.queue_limit.record_response(call, now),
-            AttemptOutcome::Abandoned => self.queue_limit.record_abandoned(call, now),
+            AttemptOutcome::Succeeded => self.bypass.record_success(kind, latency, now),
+            // An application sheds load at once. A 503 after the usual work is an error.
+            AttemptOutcome::Rejected if self.bypass.was_processed(kind, latency) => outcome = AttemptOutcome::Failed,
             _ => {}
         }
-        if matches!(outcome, AttemptOutcome::Succeeded | AttemptOutcome::Rejected) && !is_excess {
+        let was_in_queue = admission.number.is_some_and(|number| self.occupancy.end(number));
+        match outcome {
+            _ if self.bypass.bypasses(kind, now) => {}
+            AttemptOutcome::Succeeded | AttemptOutcome::Failed if was_in_queue => {
+                self.occupancy.record_response(call.started, now);
+                self.queue_limit.record_response(call, now);
+            }
+            AttemptOutcome::Succeeded => self.occupancy.record_response(call.started, now),
+            AttemptOutcome::Abandoned if was_in_queue => self.queue_limit.record_abandoned(call, now),
+            _ => {}
+        }
+        if matches!(outcome, AttemptOutcome::Succeeded | AttemptOutcome::Rejected) && !admission.is_excess {
             self.rejection_limit
                 .record(call, outcome == AttemptOutcome::Rejected, now);
         }
@@ -174,28 +175,32 @@ impl<W> AdmissionGate<W> {
     }
 
     fn has_room(&mut self, is_guest: bool, is_spillover: bool, now: Duration) -> bool {
-        let limit = match self.queue_limit.current(self.in_flight, now) {
+        let in_flight = self.occupancy.count();
+        let has_short_queue = match self.queue_limit.current(in_flight, now) {
             // The last quarter is left to this region's clients.
-            Some(limit) if is_guest || is_spillover => (limit * 3).div_ceil(4),
-            Some(limit) => limit,
-            None if is_guest => self.queue_limit.guest_limit(now),
-            None => u32::MAX,
+            Some(limit) if is_guest || is_spillover => in_flight < (limit * 3).div_ceil(4),
+            Some(limit) => in_flight < limit,
+            None => !is_guest || self.queue_limit.has_room_for_guest(in_flight, now),
         };
-        self.in_flight < limit
+        has_short_queue
+            && match is_guest {
+                true => self.rejection_limit.has_room(in_flight, true, now),
+                // Where guests have taken the last worker, a request waits for one of them instead of being rejected.
+                false => self.occupancy.guests() == 0 || !self.rejection_limit.is_busy(in_flight),
+            }
     }
 
-    fn admit(&mut self, is_excess: bool, is_guest: bool, now: Duration) -> Admission {
-        if is_guest {
-            self.displaced_until = now + DISPLACED_TIME;
-        }
-        self.in_flight += 1;
-        self.rejection_limit.charge();
+    fn admit(&mut self, kind: RequestKind, is_excess: bool, is_guest: bool, now: Duration) -> Admission {
+        let number = (!self.bypass.bypasses(kind, now)).then(|| self.occupancy.begin(is_guest, now));
+        self.rejection_limit.charge(is_guest);
         let call = AdmittedCall {
             started: now,
-            concurrency: self.in_flight,
+            concurrency: self.occupancy.count(),
         };
         Admission {
             call,
+            kind,
+            number,
             is_excess,
             is_guest,
         }
@@ -217,7 +222,7 @@ mod tests {
     const STEP: Duration = Duration::from_millis(5);
 
     fn enter(gate: &mut AdmissionGate<()>, caller: CallerClass, now: Duration) -> Option<Admission> {
-        match gate.enter(caller, (|| (), |()| false), now) {
+        match gate.enter(caller, RequestKind::default(), (|| (), |()| false), now) {
             GateDecision::Admitted(admission) => Some(admission),
             _ => None,
         }

@@ -16,6 +16,11 @@ const RESPONSES_MIN: f64 = 4.0;
 const REJECTED_SHARE_MIN: f64 = 0.015;
 /// A limit has helped once it has avoided this many rejections.
 const AVOIDED_MIN: f64 = 6.0;
+/// While it holds requests back, it is taken to avoid at least this share. A small excess would take too long to prove it.
+const LIMITED_SHARE_MIN: f64 = 0.15;
+/// Guests fill the application only to this fraction of its rate, and stay away for this many seconds after a rejection.
+const GUEST_RATE: f64 = 0.9;
+const GUEST_PAUSE: f64 = 0.3;
 /// It is lifted after this many rejections in quick succession, before and after it has helped.
 const STRIKES_MAX: [f64; 2] = [1.5, 6.0];
 /// After a limit that did not help, there is none for this long.
@@ -49,7 +54,7 @@ impl Ceiling {
     fn record_served(&mut self, raised: f64) {
         self.served += 1;
         if self.served >= RAISE_AFTER[usize::from(self.has_overshot)] && std::mem::take(&mut self.is_reached) {
-            (self.value, self.served) = (raised, 0);
+            (self.value, self.served) = (self.value.max(raised), 0);
         }
     }
 
@@ -63,6 +68,8 @@ struct ActiveLimit {
     concurrency: Ceiling,
     rate: Ceiling,
     tokens: f64,
+    /// All requests use these up, so guests get only what the others leave.
+    guest_tokens: f64,
     refilled_at: Duration,
     reached_at: Duration,
     lowered_at: Duration,
@@ -90,21 +97,33 @@ impl RejectionLimit {
         let burst = (active.rate.value / 10.0).max(3.0);
         let refill = now.saturating_sub(active.refilled_at).as_secs_f64() * active.rate.value;
         (active.tokens, active.refilled_at) = (burst.min(active.tokens + refill), now);
-        let (share, tokens) = if yields { (0.75, burst * 0.75) } else { (1.0, 1.0) };
-        let is_busy = f64::from(in_flight) >= (active.concurrency.value * share).ceil();
+        active.guest_tokens = burst.min(active.guest_tokens + refill * GUEST_RATE);
+        let (reserved, tokens) = match yields {
+            // Random arrivals vary by about the square root of their mean.
+            true => (active.concurrency.value.sqrt() * 0.75, active.guest_tokens),
+            false => (0.0, active.tokens),
+        };
+        let is_busy = f64::from(in_flight) >= active.concurrency.value - reserved;
         active.concurrency.is_reached |= is_busy;
-        active.rate.is_reached |= active.tokens < tokens;
-        let has_room = !is_busy && active.tokens >= tokens;
+        active.rate.is_reached |= tokens < 1.0;
+        let has_room = !is_busy && tokens >= 1.0;
         if !has_room {
             active.reached_at = now;
         }
         has_room
     }
 
+    /// Whether the application is known to serve no more requests at once.
+    pub(super) fn is_busy(&self, in_flight: u32) -> bool {
+        self.active
+            .is_some_and(|active| f64::from(in_flight) >= active.concurrency.value)
+    }
+
     /// Counts a request that is passed to the application.
-    pub(super) fn charge(&mut self) {
+    pub(super) fn charge(&mut self, is_guest: bool) {
         if let Some(active) = &mut self.active {
-            active.tokens = (active.tokens - 1.0).max(0.0);
+            active.tokens = (active.tokens - f64::from(!is_guest)).max(0.0);
+            active.guest_tokens = (active.guest_tokens - 1.0).max(-active.rate.value);
         }
     }
 
@@ -126,7 +145,8 @@ impl RejectionLimit {
             return;
         }
         if !is_rejected {
-            active.avoided += active.rejected_share;
+            let share_min = if active.rate.is_reached { LIMITED_SHARE_MIN } else { 0.0 };
+            active.avoided += active.rejected_share.max(share_min);
             active.strikes = (active.strikes - active.rejected_share / 3.0).max(0.0);
             if active.avoided >= AVOIDED_MIN {
                 active
@@ -146,7 +166,7 @@ impl RejectionLimit {
             active.concurrency.lower(active.concurrency.value.max(2.0) - 1.0);
         } else {
             active.rate.lower(active.rate.value / RATE_STEP.powi(2));
-            active.tokens = 0.0;
+            (active.tokens, active.guest_tokens) = (0.0, -active.rate.value * GUEST_PAUSE);
         }
     }
 
@@ -186,6 +206,7 @@ impl RejectionLimit {
             concurrency: ceiling(self.served_concurrency.ceil()),
             rate: ceiling(counts.served / elapsed.as_secs_f64() / RATE_STEP.powi(3)),
             tokens: 0.0,
+            guest_tokens: -counts.served / elapsed.as_secs_f64() * GUEST_PAUSE,
             refilled_at: now,
             reached_at: now,
             lowered_at: now,

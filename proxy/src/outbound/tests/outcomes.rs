@@ -14,7 +14,10 @@ use mesh::{
     runtime::{ExitPolicy, HyperExecutor, clock},
 };
 use serde_json::json;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpSocket},
+};
 use tokio_rustls::TlsAcceptor;
 
 use super::traffic_policy::{build_destination_rule, build_test_object, start_slow_application};
@@ -162,6 +165,27 @@ async fn returned_request_does_not_go_back_to_a_dead_first_endpoint() {
     let response = call_pay(&start_client(&mut world, 2)).await;
     assert_eq!(response.body, "queued", "{response:?}");
     assert_eq!(sum_counter(&world, "isthmus_outbound_retries_total", ""), 2);
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_replica_does_not_look_like_the_fastest() {
+    let mut world = ProxyTestMesh::new();
+    add_full_endpoint(&mut world, "eu").await;
+    let working = world.start_custom_application(|mut stream, _| async move {
+        while stream.read(&mut [0; 4096]).await.is_ok_and(|length| length > 0) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+        }
+    });
+    let working = working.await;
+    world.start_workload("ep-2", "pay.shop", "eu", working);
+    let client = start_client(&mut world, 3);
+    for _ in 0..80 {
+        assert_eq!(call_pay(&client).await.status, 204);
+    }
+    let returned = sum_counter(&world, "isthmus_outbound_retries_total", "");
+    assert!(returned < 40, "{returned} of 80 went to the full replica first");
     world.tasks.shutdown().trigger();
 }
 

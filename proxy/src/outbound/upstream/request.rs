@@ -76,13 +76,26 @@ impl UpstreamResponse {
     }
 
     /// Records the response headers. They end the attempt unless they begin a successful response.
-    fn record_headers(&mut self, health: &HealthTracker, member: &RouteEndpoint, began: MonotonicTime) {
+    fn record_headers(
+        &mut self,
+        health: &HealthTracker,
+        member: &RouteEndpoint,
+        sampling: Sampling,
+        began: MonotonicTime,
+    ) {
         member.metrics.classes.count(self.head.status);
         if let Some(gateway) = self.guards.0.gateway() {
             health.record_success(&gateway.stats, began);
         }
-        let outcome = self.result.outcome();
-        if outcome == AttemptOutcome::Succeeded {
+        let outcome = match self.result.outcome() {
+            // The endpoint was known to be full, so this is no error of its own.
+            AttemptOutcome::Rejected if sampling == Sampling::Queued => AttemptOutcome::Shed,
+            outcome => outcome,
+        };
+        if outcome == AttemptOutcome::Shed {
+            // A full replica has no queue here, and must not look like the best one.
+            self.guards.1.record_latency(Duration::MAX);
+        } else if outcome == AttemptOutcome::Succeeded {
             let now = health.started.elapsed();
             member.upstream.stats.record_activity(now);
             // A replica that refuses everything at once must not look fast.
@@ -92,7 +105,9 @@ impl UpstreamResponse {
         }
         if outcome != AttemptOutcome::Succeeded || self.head.status == StatusCode::SWITCHING_PROTOCOLS {
             SampledAttempt::finish(&mut self.sample, outcome);
-            outcome::record_result(health, member, self.result, began);
+            if outcome != AttemptOutcome::Shed {
+                outcome::record_result(health, member, self.result, began);
+            }
             self.began = None;
         }
         self.sample
@@ -205,7 +220,7 @@ pub(crate) async fn send_attempt(
         began: Some(began),
         sample,
     };
-    response.record_headers(client.health(), member, began);
+    response.record_headers(client.health(), member, sampling, began);
     Ok(response)
 }
 
