@@ -181,6 +181,13 @@ impl<'a> ServiceAssessment<'a> {
             let text = format!("clients send {demand:.0}/s, and the declared capacity is {capacity}/s");
             findings.add(ProblemCause::Overloaded, text, Some(Mitigation::Spill));
         }
+        // As when the version that a rollout chose is down, and the old one still runs.
+        let is_unused = is_own && is_replaced && !self.is_real_traffic(region.local.slo_total(None));
+        if is_unused && region.ready < region.endpoints && findings.0.is_empty() {
+            let (unready, all) = (region.endpoints - region.ready, region.endpoints);
+            let text = format!("{unready} of {all} endpoints are not ready, and the others get no requests");
+            findings.add(ProblemCause::NoEndpoints, text, failover);
+        }
         findings
     }
 

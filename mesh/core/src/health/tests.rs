@@ -106,6 +106,7 @@ fn each_fault_is_named_with_its_region_and_cause() {
         ("errors-15, before the failover", &[("eu", Served(850, 20)), ("eu", Failed(150, "500"))], "failing, errors in eu"),
         ("errors-15", &[("eu", Reported(3, Diverted(Errors))), ("eu", Failed(2, "500")), ("us", REMOTE)], "degraded, errors in eu failover"),
         ("grpc-unavailable", &[("eu", Reported(3, Ejected(FailureKind::Errors))), ("us", REMOTE)], "degraded, errors in eu failover"),
+        ("the live version is down", &[("eu", Endpoints(1, 2)), ("us", REMOTE)], "degraded, no-endpoints in eu failover"),
         ("slow", &[("eu", Reported(3, Diverted(Slow))), ("us", REMOTE)], "degraded, slow in eu failover"),
         ("everywhere-slow", &[("eu", Served(1_000, 500)), ("eu", Reported(3, Degraded(Slow)))], "degraded, slow in eu"),
         ("everywhere-broken", &[("eu", Failed(1_000, "500")), ("eu", Reported(3, ErrorsEverywhere))], "failing, errors in eu"),
