@@ -231,7 +231,7 @@ impl Judge<'_> {
             let may_be_lost = wait > STALL_TIME_MIN || self.is_on_trial || sample.outcome == AttemptOutcome::Abandoned;
             let silences = || silences.get_or_init(|| Silences::new(window, self));
             let due = since + usual.map_or(Duration::ZERO, |usual| usual.typical);
-            if may_be_lost && self.stalled_after(sample, usual, silences()).is_some() {
+            if may_be_lost && self.is_stalled(sample, usual, silences()) {
                 count(self.now.saturating_sub(due), |it| &mut it.stalled);
                 stalled.push(sample);
             } else if sample.outcome == AttemptOutcome::InFlight && self.now > due && !wait.is_zero() {
@@ -262,14 +262,14 @@ impl Judge<'_> {
         ((usual.typical + self.round_trip) * 2).max(LATE_MIN)
     }
 
-    /// Returns the wait after which an attempt without a response became stalled, if it has.
-    fn stalled_after(&self, sample: &Sample, usual: Option<&UsualLatency>, silences: &Silences) -> Option<Duration> {
+    /// Whether an attempt without a response is unlikely to get one.
+    fn is_stalled(&self, sample: &Sample, usual: Option<&UsualLatency>, silences: &Silences) -> bool {
         let (since, wait) = sample.waiting(self.now);
         let kind = self.latencies.resolve(sample.kind);
         let (silence, ended) = silences.find(kind, since);
         let is_silent = ended > since + STALL_TIME_MIN && !silences.is_usual(kind, silence);
         let (limit, abandoned_min) = match usual {
-            None if sample.phase == AttemptPhase::Stream || self.tier_responded > since + LATE_MIN => return None,
+            None if sample.phase == AttemptPhase::Stream || self.tier_responded > since + LATE_MIN => return false,
             None => (UNKNOWN_WAIT, LATE_MIN),
             Some(usual) => {
                 let beyond_tail = (usual.tail + self.round_trip) * 2;
@@ -285,7 +285,7 @@ impl Judge<'_> {
         let has_given_up = sample.outcome == AttemptOutcome::Abandoned && wait > abandoned_min;
         let is_rest_of_burst =
             is_silent && !self.is_on_trial && since > silence.first && silence.last < silence.first + BURST_TIME;
-        (has_given_up || wait > limit && !is_rest_of_burst).then_some(limit.min(wait))
+        has_given_up || wait > limit && !is_rest_of_burst
     }
 
     fn find_stalls(&self, window: &OutcomeWindow, silences: &Silences, is_pooled: bool) -> StallTimeouts {

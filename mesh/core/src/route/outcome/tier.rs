@@ -18,8 +18,8 @@ use crate::{
 /// A tier is diverted once another is this likely to be better, and restored once none is likelier than that.
 const DIVERT_PROBABILITY: f64 = 0.99;
 const RESTORE_PROBABILITY: f64 = 0.1;
-/// It takes more if only some requests wait. They may be long polls, of which a lucky trial has met none.
-const PARTIAL_HANG_PROBABILITY: f64 = 0.999;
+/// It takes more if only some requests are lost. Where all tiers have such errors or long polls, some trial is lucky.
+const PARTIAL_FAILURE_PROBABILITY: f64 = 0.999;
 /// Slow responses and rejections may be overload. They move nothing for this long, in which the servers' proxies
 /// begin to return the excess. That keeps the tier's capacity in use.
 const OVERLOAD_PATIENCE: Duration = Duration::from_millis(2_500);
@@ -193,9 +193,9 @@ impl TierState {
 
     /// Diverts the tier if `worse`, the probability that another tier is better, is high enough.
     pub(super) fn try_divert(&mut self, worse: f64, pace: &RampConfig, now: MonotonicTime) -> Option<DegradedCause> {
-        let may_be_long_polls = self.cause() == DegradedCause::Stalled && self.estimate.loss.mean() < 0.5;
-        let needed = match may_be_long_polls && self.steering.diverted.is_none() {
-            true => PARTIAL_HANG_PROBABILITY,
+        let is_partial = self.failing_since.is_some() && self.estimate.loss.mean() < OUTAGE_LOSS;
+        let needed = match is_partial && self.steering.diverted.is_none() {
+            true => PARTIAL_FAILURE_PROBABILITY,
             false => DIVERT_PROBABILITY,
         };
         let since = self.problem_since(now).filter(|_| worse >= needed)?;
