@@ -142,6 +142,8 @@ pub(crate) struct ProxyTestMesh {
     pub(crate) resources: Vec<CatalogResource>,
     /// The telemetry configuration of proxies that are started later.
     pub(crate) telemetry: telemetry::TelemetryConfig,
+    /// If set, all proxies share it, as the two sides of one sidecar do.
+    pub(crate) sidecar_telemetry: Option<Arc<ProxyTelemetry>>,
     /// The capacity of workloads that are started later.
     pub(crate) capacity_rps: u32,
     pub(crate) tunnel_silence_max: SilenceLimit,
@@ -173,6 +175,7 @@ impl ProxyTestMesh {
             tasks,
             resources: Vec::new(),
             telemetry: telemetry::TelemetryConfig::default(),
+            sidecar_telemetry: None,
             connection_age: inbound::InboundConfig::default().connection_age,
             capacity_rps: 0,
             tunnel_silence_max: SilenceLimit::DEFAULT,
@@ -312,7 +315,10 @@ impl ProxyTestMesh {
         }
     }
 
-    fn build_telemetry(&self, region: &str, account: &str) -> Arc<ProxyTelemetry> {
+    pub(crate) fn build_telemetry(&self, region: &str, account: &str) -> Arc<ProxyTelemetry> {
+        if let Some(shared) = &self.sidecar_telemetry {
+            return Arc::clone(shared);
+        }
         let id = self.regions[region].id(account);
         let party = WorkloadLabels::new(&id, &RegionId::parse(region).unwrap(), |_| None);
         let workload = WorkloadId::parse(account).unwrap();

@@ -205,15 +205,23 @@ fn assert_simulated(scenario: &Scenario) {
 #[test]
 fn real_applications_meet_their_bars_in_the_simulation() {
     let names = "busy-errors hang-moves short-outage short-pause body-hangs-grpc body-cut route-hangs route-hangs-at-start \
-        errors-3 chain-3 slow-reports serial-client quiet-fleet-bad-client shedding-workers shedding-rate";
+        errors-3 chain-3 slow-reports serial-client quiet-fleet-bad-client shedding-workers shedding-rate \
+        slow-dependency slower-guests cold-refuge";
     names.split(' ').for_each(|name| assert_simulated(&find_scenario(name)));
+}
+
+#[test]
+fn small_application_that_sheds_load_spills_most_of_its_excess() {
+    let mut scenario = find_scenario("shedding-small");
+    scenario.checks = vec![FailedPercent.at_most(6.0).after(10).of_all_clients()];
+    assert_simulated(&scenario);
 }
 
 #[test]
 fn generated_scenarios_meet_their_references_in_the_simulation() {
     // Among them are guests that meet a chain or a refuge that slows down, a refuge that hangs while it looks
     // full, and one with a single full replica.
-    for seed in [1, 2, 3, 4, 5, 124, 201, 258, 277, 796, 828] {
+    for seed in [1, 2, 3, 4, 5, 124, 201, 258, 277, 397, 796, 828] {
         assert_simulated(&generate_scenario(seed).expect("the references can be computed"));
     }
 }

@@ -67,6 +67,7 @@ impl ConcurrencyGate {
                 gate: self,
                 admitted,
                 hold,
+                since: now,
             }),
             _ => GateEntry::Shed,
         }
@@ -94,17 +95,19 @@ impl ConcurrencyGate {
 pub(crate) struct QueuedRequest<'a> {
     gate: &'a ConcurrencyGate,
     admitted: oneshot::Receiver<Admission>,
-    /// How long it waits before it is returned; `None` if it has nowhere else to go.
+    /// How long it waits before it is returned; `None` until its client leaves.
     hold: Option<Duration>,
+    since: Duration,
 }
 
 impl<'a> QueuedRequest<'a> {
     /// Returns `None` if the request is to be returned unprocessed.
     pub(crate) async fn wait(mut self) -> Option<ConcurrencyPermit<'a>> {
         loop {
-            match tokio::time::timeout(self.hold.unwrap_or(HOLD_MAX), &mut self.admitted).await {
+            let pause = self.hold.map_or(HOLD_MAX, |hold| hold.min(HOLD_MAX));
+            match tokio::time::timeout(pause, &mut self.admitted).await {
                 Ok(admission) => return Some(self.gate.permit(admission.ok()?)),
-                Err(_) if self.hold.is_some() => return None,
+                Err(_) if self.hold.is_some_and(|hold| self.gate.now() >= self.since + hold) => return None,
                 Err(_) => wake_waiters(&mut self.gate.state.lock(), self.gate.now()),
             }
         }
@@ -117,8 +120,13 @@ impl Drop for QueuedRequest<'_> {
             return;
         }
         self.admitted.close();
-        if let Ok(admission) = self.admitted.try_recv() {
-            self.gate.permit(admission).finish(AttemptOutcome::Ignored);
+        match self.admitted.try_recv() {
+            Ok(admission) => self.gate.permit(admission).finish(AttemptOutcome::Ignored),
+            Err(_) if self.hold.is_some() => {}
+            Err(_) => {
+                let now = self.gate.now();
+                self.gate.state.lock().record_gave_up(now - self.since, now);
+            }
         }
     }
 }

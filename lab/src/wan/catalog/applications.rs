@@ -222,6 +222,28 @@ fn healthy_but_uneven() -> Vec<Scenario> {
             ],
         );
     };
+    let dependency = two_regions("slow-dependency", "the only replica slows down from 20 ms to 1 s", 20)
+        .with(|s| {
+            (s.replica_counts, s.clients[0].rate, s.clients[0].timeout) = ([1, 0, 0], 15.0, Duration::from_secs(2))
+        })
+        .check(FailedRequests.at_most(0.0));
+    let slows_down =
+        |scenario: Scenario, second: u32| scenario.at(second - 1, Behave(All, delayed(u64::from(second) * 100)));
+    let slower_guests = |s: &mut Scenario| {
+        let local = ClientSpec {
+            region: Us,
+            rate: 1.0,
+            ..ClientSpec::DEFAULT
+        };
+        let guests = ClientSpec {
+            rate: 0.5,
+            report_share: 1.0,
+            ..ClientSpec::DEFAULT
+        };
+        (s.behaviors[1].delay_ms, s.behaviors[1].report_delay_ms) = (5, Some(500));
+        (s.clients, s.replica_counts[1], s.warm_up_seconds) = (vec![guests, local], 1, 12);
+        s.events.push((0, Rate(100.0)));
+    };
     vec![
         reports(
             "slow-reports",
@@ -237,6 +259,30 @@ fn healthy_but_uneven() -> Vec<Scenario> {
             .with(serve_from_us)
             .with(|s| (s.replica_counts[1], s.clients[0].rate) = (4, 12.0))
             .check(Imbalance(Us, 4).at_most(1.5)),
+        (1..=10).fold(dependency, slows_down),
+        two_regions(
+            "slower-guests",
+            "eu's requests to us take 100 times as long as those of a quiet client there",
+            15,
+        )
+        .with(serve_from_us)
+        .with(slower_guests)
+        .check(FailedRequests.at_most(0.0).of_all_clients()),
+        two_regions("cold-refuge", "the same, because us slows down as they arrive", 15)
+            .with(serve_from_us)
+            .with(slower_guests)
+            .with(|s| s.clients[0].report_share = 0.0)
+            .at(
+                0,
+                Behave(
+                    All,
+                    Behavior {
+                        jitter: 0.2,
+                        ..delayed(500)
+                    },
+                ),
+            )
+            .check(FailedPercent.at_most(1.0).after(5).of_all_clients()),
         two_regions("healthy-latency", "nothing fails; a second client uses no mesh", 20)
             .with(busy)
             .check(P99Ratio(1).at_most(1.2))
@@ -296,5 +342,28 @@ fn load_shedding() -> Vec<Scenario> {
             "200/s arrive where eu rejects what exceeds 150/s",
             Overload::RateLimit,
         ),
+        two_regions(
+            "shedding-small",
+            "15/s arrive where eu's only replica has two workers for 10/s",
+            40,
+        )
+        .with(|s| {
+            let behavior = Behavior {
+                workers: Some(2),
+                overload: Overload::Reject,
+                ..delayed(200)
+            };
+            let client = |region, rate| ClientSpec {
+                region,
+                rate,
+                write_share: 1.0,
+                timeout: Duration::from_secs(30),
+                ..ClientSpec::DEFAULT
+            };
+            (s.behaviors, s.replica_counts) = ([behavior; 3], [1, 1, 0]);
+            s.clients = vec![client(Eu, 4.0), client(Us, 2.0)];
+        })
+        .at(0, Rate(15.0))
+        .check(FailedPercent.at_most(2.0).after(10).of_all_clients()),
     ]
 }

@@ -35,7 +35,7 @@ fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static 
         name if name.starts_with("shedding") => (Eu, &["overloaded"]),
         name if name.contains("errors") => (Eu, &["errors"]),
         "grpc-unavailable" | "everywhere-broken" | "bad-client" => (Eu, &["errors"]),
-        "slow" | "everywhere-slow" => (Eu, &["slow"]),
+        "slow" | "everywhere-slow" | "slow-dependency" => (Eu, &["slow"]),
         name if name.starts_with("overload") => (Eu, &["overloaded"]),
         "declared-full" => (Eu, &["overloaded"]),
         "tcp-application-dies" | "same-mesh" | "kill-9" | "failback" => (Eu, DEAD),

@@ -52,7 +52,8 @@ pub(super) struct Call {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stage {
     Sent,
-    Queued,
+    /// It waits at the gate since this time, and is returned after that long, if ever.
+    Queued(Duration, Option<Duration>),
     /// The application has it. A relay has made a call for it.
     Admitted(Admission, Option<usize>),
     /// The server's proxy is done with it.
@@ -128,11 +129,8 @@ impl World<'_> {
                 proxy.choose(&members, |at| untried(at) && Some(region(at)) == drawn, random)
             }
         };
-        let reused = call
-            .tried
-            .first()
-            .copied()
-            .filter(|_| left > 0 && !was_shed && call.response.is_some());
+        let may_reuse = left > 0 && !was_shed && (call.response.is_some() || call.shed.0 > 0 && call.shed.1.is_none());
+        let reused = call.tried.first().copied().filter(|_| may_reuse);
         let last_resort = call.shed.1.filter(|_| was_shed || call.response.is_none());
         match (next.or(reused), last_resort) {
             (Some(server), _) => self.start_attempt(index, server, matches!(self.routing, Routing::Isthmus)),

@@ -84,7 +84,7 @@ impl World<'_> {
             is_local: self.proxies[call.proxy].region == server.replica.region && !call.is_guest,
             can_spill: attempt.can_spill,
         };
-        let has_left = |waiter: &usize| !matches!(self.attempts[*waiter].stage, Stage::Queued);
+        let has_left = |waiter: &usize| !matches!(self.attempts[*waiter].stage, Stage::Queued(..));
         match server
             .gate
             .enter(caller, kind_of(&call.planned), (|| index, has_left), self.now)
@@ -92,27 +92,32 @@ impl World<'_> {
             GateDecision::Admitted(admission) => self.admit(index, admission),
             GateDecision::Shed => self.return_unprocessed(index, Reason::OverCapacity),
             GateDecision::Queued(hold) => {
-                self.attempts[index].stage = Stage::Queued;
-                self.schedule(hold.unwrap_or(HOLD_MAX), Step::QueueTimeout { attempt: index });
+                self.attempts[index].stage = Stage::Queued(self.now, hold);
+                self.schedule(
+                    hold.map_or(HOLD_MAX, |hold| hold.min(HOLD_MAX)),
+                    Step::QueueTimeout { attempt: index },
+                );
             }
         }
     }
 
     pub(super) fn check_queued(&mut self, index: usize) {
-        match self.attempts[index] {
-            attempt if !matches!(attempt.stage, Stage::Queued) => {}
-            attempt if attempt.can_spill => self.return_unprocessed(index, Reason::OverCapacity),
-            attempt => {
-                self.admit_waiting(attempt.server);
+        match self.attempts[index].stage {
+            Stage::Queued(since, Some(hold)) if self.now >= since + hold => {
+                self.return_unprocessed(index, Reason::OverCapacity)
+            }
+            Stage::Queued(..) => {
+                self.admit_waiting(self.attempts[index].server);
                 self.schedule(HOLD_MAX, Step::QueueTimeout { attempt: index });
             }
+            _ => {}
         }
     }
 
     fn admit_waiting(&mut self, server: usize) {
         while let Some((index, admission)) = self.servers[server].gate.admit_next(self.now) {
             match self.attempts[index].stage {
-                Stage::Queued => self.admit(index, admission),
+                Stage::Queued(..) => self.admit(index, admission),
                 _ => self.servers[server]
                     .gate
                     .finish(admission, AttemptOutcome::Ignored, self.now),
@@ -229,7 +234,8 @@ impl World<'_> {
                 relayed.into_iter().for_each(|call| self.abandon_call(call));
                 self.admit_waiting(attempt.server);
             }
-            Stage::Sent | Stage::Queued | Stage::Ended => {}
+            Stage::Queued(since, None) => gate.record_gave_up(self.now - since, self.now),
+            Stage::Sent | Stage::Queued(..) | Stage::Ended => {}
         }
     }
 }

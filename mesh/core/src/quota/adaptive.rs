@@ -24,6 +24,8 @@ const QUEUE_DELAY_MIN: f64 = 0.05;
 const HEADROOM: f64 = 1.5;
 /// Halving the limit must cut the latency to this fraction. A pure queue would halve it.
 const STEP_LATENCY: f64 = 0.85;
+/// If this many responses in a row are slower than before the first step, there was no queue.
+const FUTILE_RESPONSES: usize = 3;
 /// Below this fraction of the unloaded latency, the application has recovered from a slowdown.
 const RECOVERED_LATENCY: f64 = 0.7;
 /// A limit that assumes too low a latency lowers the throughput, which lowers the limit again. It is wrong once the
@@ -165,7 +167,7 @@ pub struct AdaptiveLimit {
     latest_latency: f64,
     /// Whether the previous window showed a growing queue.
     was_queue: bool,
-    guests: GuestLimit,
+    pub(super) guests: GuestLimit,
     active: Option<ActiveLimit>,
     paused_until: Duration,
     learned_capacity: Option<f64>,
@@ -280,13 +282,13 @@ impl AdaptiveLimit {
             let latency = now.saturating_sub(call.started).as_secs_f64();
             self.samples.push((latency, call.concurrency));
         }
-        if now >= self.window_start + WINDOW_MIN && self.samples.len() >= RESPONSES_MIN {
+        if self.has_futile_limit() || now >= self.window_start + WINDOW_MIN && self.samples.len() >= RESPONSES_MIN {
             let (window_start, window) = (self.window_start, self.close_window(now));
             self.raise_learned_capacity(window);
             let unloaded = self.baseline.unwrap_or(window).mean_latency;
-            let guests = self
-                .guests
-                .record_window(window.concurrency, window.mean_latency, unloaded, window_start);
+            let guests =
+                self.guests
+                    .record_window(window.concurrency, window.mean_latency, unloaded, (window_start, now));
             match (self.baseline, self.active) {
                 // The application may be overloaded from its first request, so the mean cannot be trusted yet.
                 (None, _) => {
@@ -299,6 +301,19 @@ impl AdaptiveLimit {
                 (Some(baseline), Some(active)) => self.adjust_limit(baseline, active, window_start, window),
             }
         }
+    }
+
+    /// Whether the first responses under a new limit are all slower than before it. Requests are being held back in
+    /// vain then, so it does not wait for two full windows.
+    fn has_futile_limit(&mut self) -> bool {
+        let is_new = |active: &&mut ActiveLimit| active.is_falling && active.proven_capacity.is_none();
+        let Some(active) = self.active.as_mut().filter(is_new) else {
+            return false;
+        };
+        let is_slower = |(latency, _): &(f64, u32)| *latency * STEP_LATENCY > active.latency_max;
+        let is_futile = self.samples.len() == FUTILE_RESPONSES && self.samples.iter().all(is_slower);
+        active.was_slow |= is_futile;
+        is_futile
     }
 
     fn close_window(&mut self, now: Duration) -> WindowStats {
@@ -372,8 +387,9 @@ impl AdaptiveLimit {
         if is_slow && active.was_slow {
             // Requests are slow even without a queue, so this is the application's new unloaded latency.
             self.baseline = Some(window);
-            let correct = |capacity| ActiveLimit::for_capacity(capacity, window.mean_latency, window.ended);
-            self.active = active.proven_capacity.map(correct);
+            // One step has at most halved the throughput. Any further loss is the application's own.
+            let capacity = active.proven_capacity.map(|it| it.min(window.throughput * 2.0));
+            self.active = capacity.map(|it| ActiveLimit::for_capacity(it, window.mean_latency, window.ended));
             self.paused_until = window.ended + WRONG_LIMIT_PAUSE;
             return;
         }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::route::outcome::RequestKind;
 
-/// Kinds with the same hash modulo this share a slot. That at worst treats both as waiting in the queue.
-const SLOTS: usize = 31;
+/// A kind takes one of a few slots. If all are taken, it shares the first.
+const SLOTS: usize = 32;
+const PROBES: usize = 4;
 /// A response is delayed if it takes this multiple of its kind's usual latency, plus the margin in seconds.
 const DELAY_FACTOR: f32 = 1.6;
 const DELAY_MARGIN: f32 = 0.02;
@@ -22,7 +23,10 @@ const USUAL_RISE: f32 = 1.001;
 /// The latencies of one kind, in seconds.
 #[derive(Clone, Copy, Debug, Default)]
 struct KindLatency {
+    kind: Option<RequestKind>,
     usual: f32,
+    /// The lowest that `usual` has been, which no queue raises.
+    unloaded: f32,
     latest: f32,
     responses: u8,
     /// Its latest responses in a row that were delayed.
@@ -40,14 +44,17 @@ pub(super) struct BypassDetector {
     queue_latency: f32,
 }
 
-fn slot_of(kind: RequestKind) -> usize {
-    (kind.to_bits() % SLOTS as u64) as usize
-}
-
 impl BypassDetector {
+    fn slot_of(&self, kind: RequestKind) -> usize {
+        let first = kind.to_bits() as usize % SLOTS;
+        let mut slots = (first..first + PROBES).map(|at| at % SLOTS);
+        let own = slots.find(|at| self.kinds[*at].kind.is_none_or(|known| known == kind));
+        own.unwrap_or(first)
+    }
+
     /// Whether a kind takes its usual time while another is delayed. One that takes as long as the queue may be in it.
     pub(super) fn bypasses(&self, kind: RequestKind, now: Duration) -> bool {
-        let known = &self.kinds[slot_of(kind)];
+        let known = &self.kinds[self.slot_of(kind)];
         let like_queue = self.queue_latency / DELAY_FACTOR..self.queue_latency * DELAY_FACTOR;
         now < self.queue_until
             && known.bypasses == Some(true)
@@ -55,13 +62,19 @@ impl BypassDetector {
             && !like_queue.contains(&known.latest)
     }
 
+    /// How many seconds a kind takes at least, on average.
+    pub(super) fn unloaded_latency(&self, kind: RequestKind) -> f64 {
+        self.kinds[self.slot_of(kind)].unloaded.into()
+    }
+
     /// Whether a response took about as long as the application needs to process its kind.
     pub(super) fn was_processed(&self, kind: RequestKind, latency: Duration) -> bool {
-        latency.as_secs_f32() >= (self.kinds[slot_of(kind)].usual / 2.0).max(DELAY_MARGIN)
+        latency.as_secs_f32() >= (self.kinds[self.slot_of(kind)].usual / 2.0).max(DELAY_MARGIN)
     }
 
     pub(super) fn record_success(&mut self, kind: RequestKind, latency: Duration, now: Duration) {
-        let (known, latency) = (&mut self.kinds[slot_of(kind)], latency.as_secs_f32());
+        let (known, latency) = (&mut self.kinds[self.slot_of(kind)], latency.as_secs_f32());
+        known.kind.get_or_insert(kind);
         let limit = match known.responses {
             0 => f32::MAX,
             _ => known.usual * DELAY_FACTOR + DELAY_MARGIN,
@@ -75,6 +88,9 @@ impl BypassDetector {
             return;
         }
         known.usual += (latency.min(limit) - known.usual) / f32::from(known.responses);
+        if known.responses <= RESPONSES_MIN || known.usual < known.unloaded {
+            known.unloaded = known.usual;
+        }
         let bypasses = known.bypasses.or((known.delayed == 0).then_some(true));
         known.bypasses = bypasses.filter(|_| now < self.queue_until);
     }

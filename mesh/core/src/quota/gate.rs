@@ -18,9 +18,14 @@ const HOLD_RESPONSES: u32 = 2;
 pub const HOLD_MAX: Duration = Duration::from_millis(100);
 /// For this long after a request of this region, those of other regions leave room for the next.
 const LOCAL_CLIENT_TIME: Duration = Duration::from_secs(30);
-/// While the oldest request has waited longer, the newest goes first. In order of arrival, each would be served only
-/// when its client is about to leave.
-const IN_ORDER_WAIT_MAX: Duration = Duration::from_millis(200);
+/// A guest with nowhere else to go is returned after this time. Local clients could keep it waiting forever, while its
+/// own region may have room again.
+const GUEST_HOLD: Duration = Duration::from_secs(2);
+/// For this long after a client has given up waiting, the newest request goes first. In order of arrival, each would
+/// be served only when its client is about to leave.
+const NEWEST_FIRST_TIME: Duration = Duration::from_secs(5);
+/// A client that leaves sooner has its own reasons.
+const GIVE_UP_WAIT_MIN: Duration = Duration::from_millis(200);
 
 /// What decides whether an excess request waits or is returned.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +60,7 @@ impl Admission {
 #[derive(Clone, Copy, Debug)]
 pub enum GateDecision {
     Admitted(Admission),
-    /// It waits for [`AdmissionGate::admit_next`], and is returned after this time unless it has nowhere else to go.
+    /// It waits for [`AdmissionGate::admit_next`], and is returned after this time, if there is one.
     Queued(Option<Duration>),
     /// It is to be returned unprocessed.
     Shed,
@@ -69,9 +74,10 @@ pub struct AdmissionGate<W> {
     rejection_limit: RejectionLimit,
     occupancy: Occupancy,
     bypass: BypassDetector,
-    /// Waiting requests of local and of remote clients with their arrival, oldest first.
-    waiters: [VecDeque<(W, RequestKind, Duration)>; 2],
+    /// Waiting requests of local and of remote clients, oldest first.
+    waiters: [VecDeque<(W, RequestKind)>; 2],
     local_until: Duration,
+    newest_first_until: Duration,
 }
 
 impl<W> Default for AdmissionGate<W> {
@@ -83,6 +89,7 @@ impl<W> Default for AdmissionGate<W> {
             bypass: BypassDetector::default(),
             waiters: Default::default(),
             local_until: Duration::ZERO,
+            newest_first_until: Duration::ZERO,
         }
     }
 }
@@ -110,16 +117,21 @@ impl<W> AdmissionGate<W> {
             return GateDecision::Admitted(self.admit(kind, is_excess, is_guest, now));
         }
         let waiters = &mut self.waiters[usize::from(!caller.is_local)];
-        while waiters.front().is_some_and(|(waiter, ..)| has_left(waiter)) {
+        while waiters.front().is_some_and(|(waiter, _)| has_left(waiter)) {
             waiters.pop_front();
+        }
+        // Those behind a patient one are removed before the queue would grow.
+        if waiters.len() == waiters.capacity() {
+            waiters.retain(|(waiter, _)| !has_left(waiter));
+            waiters.reserve(waiters.len());
         }
         if is_spillover || caller.can_spill && waiters.len() >= HOLD_RESPONSES as usize {
             return GateDecision::Shed;
         }
-        waiters.push_back((waiter(), kind, now));
+        waiters.push_back((waiter(), kind));
         let interval = self.queue_limit.response_interval();
         let hold = interval.map_or(HOLD_MAX, |interval| HOLD_MAX.min(interval * HOLD_RESPONSES));
-        GateDecision::Queued(caller.can_spill.then_some(hold))
+        GateDecision::Queued(caller.can_spill.then_some(hold).or(is_guest.then_some(GUEST_HOLD)))
     }
 
     /// Returns the next waiting request, if there is room for it. Call it after each other method until it returns
@@ -131,12 +143,19 @@ impl<W> AdmissionGate<W> {
             return None;
         }
         let waiters = &mut self.waiters[class];
-        let (.., oldest) = waiters.front()?;
-        let (waiter, kind, _) = match now > *oldest + IN_ORDER_WAIT_MAX {
+        // Guests leave after their hold, so the oldest is always about to.
+        let (waiter, kind) = match is_guest || now < self.newest_first_until {
             true => waiters.pop_back()?,
             false => waiters.pop_front()?,
         };
         Some((waiter, self.admit(kind, false, is_guest, now)))
+    }
+
+    /// Records that the client of a waiting request has left after `waited`.
+    pub fn record_gave_up(&mut self, waited: Duration, now: Duration) {
+        if waited >= GIVE_UP_WAIT_MIN {
+            self.newest_first_until = now + NEWEST_FIRST_TIME;
+        }
     }
 
     /// Ends a request when its response begins, so that long responses hold no slot.
@@ -154,6 +173,8 @@ impl<W> AdmissionGate<W> {
             _ if self.bypass.bypasses(kind, now) => {}
             AttemptOutcome::Succeeded | AttemptOutcome::Failed if was_in_queue => {
                 self.occupancy.record_response(call.started, now);
+                let (guests, unloaded) = (&mut self.queue_limit.guests, self.bypass.unloaded_latency(kind));
+                guests.record_response(call.concurrency, latency.as_secs_f64(), unloaded);
                 self.queue_limit.record_response(call, now);
             }
             AttemptOutcome::Succeeded => self.occupancy.record_response(call.started, now),
@@ -208,84 +229,4 @@ impl<W> AdmissionGate<W> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LOCAL: CallerClass = CallerClass {
-        is_local: true,
-        can_spill: true,
-    };
-    const REMOTE: CallerClass = CallerClass {
-        is_local: false,
-        ..LOCAL
-    };
-    const STEP: Duration = Duration::from_millis(5);
-
-    fn enter(gate: &mut AdmissionGate<()>, caller: CallerClass, now: Duration) -> Option<Admission> {
-        match gate.enter(caller, RequestKind::default(), (|| (), |()| false), now) {
-            GateDecision::Admitted(admission) => Some(admission),
-            _ => None,
-        }
-    }
-
-    /// Sends 200 requests per second for 20 s, which the application ends at once as `respond` says. Returns how many
-    /// were served, rejected and shed in the last 10 s.
-    fn run(gate: &mut AdmissionGate<()>, mut respond: impl FnMut(Duration) -> AttemptOutcome) -> [usize; 3] {
-        let send = |step| {
-            let now = STEP * step;
-            let Some(admission) = enter(gate, LOCAL, now) else {
-                return AttemptOutcome::Shed;
-            };
-            let outcome = respond(now);
-            gate.finish(admission, outcome, now + STEP / 2);
-            outcome
-        };
-        let outcomes: Vec<_> = (0..4_000).map(send).collect();
-        [
-            AttemptOutcome::Succeeded,
-            AttemptOutcome::Rejected,
-            AttemptOutcome::Shed,
-        ]
-        .map(|outcome| outcomes[2_000..].iter().filter(|it| **it == outcome).count())
-    }
-
-    #[test]
-    fn excess_of_a_rate_limited_application_is_shed_for_it() {
-        let mut due = Duration::ZERO;
-        // It serves 100 per second, in bursts of up to ten.
-        let [served, rejected, _] = run(&mut AdmissionGate::default(), |now| match now + STEP * 20 >= due {
-            true => {
-                due = due.max(now) + STEP * 2;
-                AttemptOutcome::Succeeded
-            }
-            false => AttemptOutcome::Rejected,
-        });
-        assert!(served > 850 && rejected < 20, "{served} served, {rejected} rejected");
-    }
-
-    #[test]
-    fn rejections_that_do_not_depend_on_load_set_no_lasting_limit() {
-        let random = &mut fastrand::Rng::with_seed(1);
-        let outcomes = [AttemptOutcome::Succeeded, AttemptOutcome::Rejected];
-        let [.., shed] = run(&mut AdmissionGate::default(), |_| {
-            outcomes[usize::from(random.f64() < 0.3)]
-        });
-        assert_eq!(shed, 0);
-    }
-
-    #[test]
-    fn guests_cause_only_a_short_queue_unless_the_application_hangs() {
-        let (mut gate, now) = (AdmissionGate::default(), Duration::from_secs(20));
-        assert_eq!(run(&mut gate, |_| AttemptOutcome::Succeeded), [2_000, 0, 0]);
-        let guests = (0..1_000).map_while(|_| enter(&mut gate, REMOTE, now)).count();
-        assert!((30..60).contains(&guests), "{guests} guests at 200 requests per second");
-        assert!(enter(&mut gate, LOCAL, now).is_some());
-        assert!(enter(&mut gate, REMOTE, now + Duration::from_secs(2)).is_some_and(|it| it.is_guest()));
-    }
-
-    #[test]
-    fn remote_clients_are_no_guests_where_there_are_no_local_ones() {
-        let mut gate = AdmissionGate::default();
-        assert!((0..1_000).all(|_| enter(&mut gate, REMOTE, STEP).is_some_and(|it| !it.is_guest())));
-    }
-}
+mod tests;

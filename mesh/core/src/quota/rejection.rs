@@ -32,6 +32,9 @@ const RATE_STEP: f64 = 1.04;
 const RAISE_AFTER: [u32; 2] = [10, 300];
 /// A limit that has not been reached for this long is forgotten.
 const LIMIT_RETENTION: Duration = Duration::from_secs(60);
+/// It is lifted if nothing completes for this many seconds and latencies. Long polls or a hang would block all requests.
+const STALL_TIME_MIN: f64 = 1.0;
+const STALL_LATENCIES: f64 = 4.0;
 
 /// The responses since a first rejection.
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +87,7 @@ struct ActiveLimit {
 pub(super) struct RejectionLimit {
     /// The most requests that the application has lately served at once.
     served_concurrency: f64,
+    last_response: Duration,
     measurement: Option<Measurement>,
     active: Option<ActiveLimit>,
     paused_until: Duration,
@@ -92,15 +96,25 @@ pub(super) struct RejectionLimit {
 impl RejectionLimit {
     /// Whether the application would serve one more request. One that `yields` leaves some room for the others.
     pub(super) fn has_room(&mut self, in_flight: u32, yields: bool, now: Duration) -> bool {
-        self.active.take_if(|active| now > active.reached_at + LIMIT_RETENTION);
+        if in_flight == 0 {
+            self.last_response = now;
+        }
+        let silence = now.saturating_sub(self.last_response).as_secs_f64();
+        self.active.take_if(|active| {
+            let latency = active.concurrency.value / active.rate.value;
+            now > active.reached_at + LIMIT_RETENTION || silence > STALL_TIME_MIN.max(latency * STALL_LATENCIES)
+        });
         let Some(active) = &mut self.active else { return true };
         let burst = (active.rate.value / 10.0).max(3.0);
         let refill = now.saturating_sub(active.refilled_at).as_secs_f64() * active.rate.value;
         (active.tokens, active.refilled_at) = (burst.min(active.tokens + refill), now);
         active.guest_tokens = burst.min(active.guest_tokens + refill * GUEST_RATE);
         let (reserved, tokens) = match yields {
-            // Random arrivals vary by about the square root of their mean.
-            true => (active.concurrency.value.sqrt() * 0.75, active.guest_tokens),
+            // Random arrivals vary by about the square root of their mean. Two workers cannot spare one.
+            true => (
+                (active.concurrency.value - 2.0).max(0.0).sqrt() * 0.75,
+                active.guest_tokens,
+            ),
             false => (0.0, active.tokens),
         };
         let is_busy = f64::from(in_flight) >= active.concurrency.value - reserved;
@@ -135,6 +149,7 @@ impl RejectionLimit {
 
     /// Records the response to a request that was within the limit.
     pub(super) fn record(&mut self, call: AdmittedCall, is_rejected: bool, now: Duration) {
+        self.last_response = now;
         if !is_rejected {
             self.served_concurrency = (self.served_concurrency * 0.999).max(call.concurrency.into());
         }

@@ -21,7 +21,7 @@ use crate::{
     http::{
         body::ResponseWriter,
         call::ProxyRequest,
-        headers::{GAVE_UP, SPILLOVER, find_header, get_header_str, read_result},
+        headers::{GAVE_UP, RETRY, SPILLOVER, find_header, get_header_str, read_result},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -363,6 +363,13 @@ impl RetryState<'_> {
         let Some(first) = self.tried.first().cloned() else {
             return balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing).cloned();
         };
+        if self.maybe_processed {
+            call.head.headers.insert(RETRY, HeaderValue::from_static("1"));
+        }
+        // Only the attempt at the last resort has to wait there.
+        if self.sampling() == Sampling::Queued {
+            self.offer_spillover(call, true);
+        }
         if self.alternative.is_some() {
             return self.alternative.take();
         }

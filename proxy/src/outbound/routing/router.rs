@@ -15,7 +15,7 @@ use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
-        headers::{GUEST, RETRY},
+        headers::GUEST,
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -199,9 +199,6 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                 let (tries, deadline) = (&self.tries, &mut self.deadline);
                 Box::pin(tries.wait_backoff(retry, target, deadline, is_uploaded, respond)).await?;
             }
-            if !self.tries.was_shed() {
-                call.head.headers.insert(RETRY, HeaderValue::from_static("1"));
-            }
             self.body.rewind();
             retries.increment(1);
             began = self.router.local.shared.health.started.elapsed();
@@ -214,9 +211,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let policy = &self.router.policy;
         let per_try = policy.retry().and_then(|retry| retry.per_try);
         let has_rule = per_try.is_some() || policy.timeout().is_some_and(|timeout| !timeout.is_zero());
-        if has_rule || self.deadline.has_limit() {
-            self.deadline
-                .announce(per_try, call.is_grpc && has_rule, &mut call.head.headers);
+        // Earlier attempts have used up a part of the client's own deadline.
+        let has_limit = self.deadline.has_limit();
+        if has_rule || has_limit || !self.tries.tried.is_empty() {
+            let is_grpc = call.is_grpc && (has_rule || !has_limit);
+            self.deadline.announce(per_try, is_grpc, &mut call.head.headers);
         }
     }
 

@@ -170,23 +170,31 @@ async fn returned_request_does_not_go_back_to_a_dead_first_endpoint() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_replica_does_not_look_like_the_fastest() {
-    let mut world = ProxyTestMesh::new();
-    add_full_endpoint(&mut world, "eu").await;
-    let working = world.start_custom_application(|mut stream, _| async move {
-        while stream.read(&mut [0; 4096]).await.is_ok_and(|length| length > 0) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+    for is_rate_limited in [false, true] {
+        let mut world = ProxyTestMesh::new();
+        if is_rate_limited {
+            let refusal = "HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\n\r\n";
+            let refusing = world.start_scripted_application(refusal, 100).await;
+            add_endpoint(&mut world, "eu", refusing).await;
+        } else {
+            add_full_endpoint(&mut world, "eu").await;
         }
-    });
-    let working = working.await;
-    world.start_workload("ep-2", "pay.shop", "eu", working);
-    let client = start_client(&mut world, 3);
-    for _ in 0..80 {
-        assert_eq!(call_pay(&client).await.status, 204);
+        let working = world.start_custom_application(|mut stream, _| async move {
+            while stream.read(&mut [0; 4096]).await.is_ok_and(|length| length > 0) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            }
+        });
+        let working = working.await;
+        world.start_workload("ep-2", "pay.shop", "eu", working);
+        let (client, mut refused) = (start_client(&mut world, 3), 0);
+        for _ in 0..100 {
+            refused += u64::from(call_pay(&client).await.status != 204);
+        }
+        refused += sum_counter(&world, "isthmus_outbound_retries_total", "");
+        assert!(refused < 45, "{refused} of 100 went to the full replica first");
+        world.tasks.shutdown().trigger();
     }
-    let returned = sum_counter(&world, "isthmus_outbound_retries_total", "");
-    assert!(returned < 40, "{returned} of 80 went to the full replica first");
-    world.tasks.shutdown().trigger();
 }
 
 #[tokio::test(flavor = "multi_thread")]

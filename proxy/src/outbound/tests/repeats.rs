@@ -1,14 +1,19 @@
 //! Tests that a request which may have run twice is logged as such.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{
+    sync::{Arc, OnceLock, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
+use http::Request;
+use http_body_util::Full;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{
     telemetry::AccessLogFilter,
-    testing::{ProxyTestMesh, eventually, send_test_get},
+    testing::{ProxyTestMesh, eventually, send_test_get, send_test_request},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,4 +98,62 @@ async fn request_that_crashes_its_handler_is_not_repeated_by_both_proxies() {
         );
         world.tasks.shutdown().trigger();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_is_told_what_is_left_of_the_clients_deadline() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_custom_application(|mut stream, requests| async move {
+        let mut request = [0; 4096];
+        while let Ok(length @ 1..) = stream.read(&mut request).await {
+            requests.fetch_add(1, Ordering::Relaxed);
+            let has_whole_deadline = String::from_utf8_lossy(&request[..length]).contains("grpc-timeout: 1H");
+            let status = if has_whole_deadline { 503 } else { 200 };
+            let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    });
+    let application = application.await;
+    world.start_workload("ep-1", "pay.shop", "eu", application.clone());
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let request = Request::get("/")
+        .header("host", "pay.shop")
+        .header("content-type", "application/grpc")
+        .header("grpc-timeout", "1H");
+    send_test_request(client.address(), request.body(Full::default()).unwrap()).await;
+    assert_eq!(application.requests.load(Ordering::Relaxed), 2);
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handler_that_crashes_on_the_error_of_its_own_request_runs_once() {
+    let mut world = ProxyTestMesh::new();
+    world.sidecar_telemetry = Some(world.build_telemetry("eu", "pay"));
+    let outbound = Arc::new(OnceLock::new());
+    let sidecar = Arc::clone(&outbound);
+    let relay = world.start_custom_application(move |mut stream, crashes| {
+        let sidecar = Arc::clone(&sidecar);
+        async move {
+            let mut request = [0; 4096];
+            while stream.read(&mut request).await.is_ok_and(|length| length > 0) {
+                if request.starts_with(b"GET /relay") {
+                    crashes.fetch_add(1, Ordering::Relaxed);
+                    send_test_get(*sidecar.get().unwrap(), "pay.shop", "/fail").await;
+                    return;
+                }
+                let status = if request.starts_with(b"GET /fail") { 500 } else { 200 };
+                let response = format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n");
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        }
+    });
+    let relay = relay.await;
+    world.start_workload("ep-1", "pay.shop", "eu", relay.clone());
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    let address = *outbound.get_or_init(|| client.address());
+    // This leaves an idle connection to the application.
+    assert_eq!(send_test_get(address, "pay.shop", "/").await.status, 200);
+    assert_eq!(send_test_get(address, "pay.shop", "/relay").await.status, 502);
+    assert_eq!(relay.requests.load(Ordering::Relaxed), 1);
+    world.tasks.shutdown().trigger();
 }

@@ -92,10 +92,11 @@ impl UpstreamResponse {
             AttemptOutcome::Rejected if sampling == Sampling::Queued => AttemptOutcome::Shed,
             outcome => outcome,
         };
-        if outcome == AttemptOutcome::Shed {
+        if outcome == AttemptOutcome::Shed || self.head.status == StatusCode::TOO_MANY_REQUESTS {
             // A full replica has no queue here, and must not look like the best one.
             self.guards.1.record_latency(Duration::MAX);
-        } else if outcome == AttemptOutcome::Succeeded {
+        }
+        if outcome == AttemptOutcome::Succeeded {
             let now = health.started.elapsed();
             member.upstream.stats.record_activity(now);
             // A replica that refuses everything at once must not look fast.

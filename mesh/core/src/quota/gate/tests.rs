@@ -1,0 +1,126 @@
+//! Tests of who is admitted, who waits and who is returned.
+
+use super::*;
+
+const LOCAL: CallerClass = CallerClass {
+    is_local: true,
+    can_spill: true,
+};
+const REMOTE: CallerClass = CallerClass {
+    is_local: false,
+    ..LOCAL
+};
+const STEP: Duration = Duration::from_millis(5);
+
+fn enter(gate: &mut AdmissionGate<u32>, caller: CallerClass, now: Duration) -> Option<Admission> {
+    match gate.enter(caller, RequestKind::default(), (|| 0, |_: &u32| false), now) {
+        GateDecision::Admitted(admission) => Some(admission),
+        _ => None,
+    }
+}
+
+/// Sends 200 requests per second for 20 s, which the application ends at once as `respond` says. Returns how many
+/// were served, rejected and shed in the last 10 s.
+fn run(gate: &mut AdmissionGate<u32>, mut respond: impl FnMut(Duration) -> AttemptOutcome) -> [usize; 3] {
+    let send = |step| {
+        let now = STEP * step;
+        let Some(admission) = enter(gate, LOCAL, now) else {
+            return AttemptOutcome::Shed;
+        };
+        let outcome = respond(now);
+        gate.finish(admission, outcome, now + STEP / 2);
+        outcome
+    };
+    let outcomes: Vec<_> = (0..4_000).map(send).collect();
+    [
+        AttemptOutcome::Succeeded,
+        AttemptOutcome::Rejected,
+        AttemptOutcome::Shed,
+    ]
+    .map(|outcome| outcomes[2_000..].iter().filter(|it| **it == outcome).count())
+}
+
+#[test]
+fn excess_of_a_rate_limited_application_is_shed_for_it() {
+    let mut due = Duration::ZERO;
+    // It serves 100 per second, in bursts of up to ten.
+    let [served, rejected, _] = run(&mut AdmissionGate::default(), |now| match now + STEP * 20 >= due {
+        true => {
+            due = due.max(now) + STEP * 2;
+            AttemptOutcome::Succeeded
+        }
+        false => AttemptOutcome::Rejected,
+    });
+    assert!(served > 850 && rejected < 20, "{served} served, {rejected} rejected");
+}
+
+#[test]
+fn rejections_that_do_not_depend_on_load_set_no_lasting_limit() {
+    let random = &mut fastrand::Rng::with_seed(1);
+    let outcomes = [AttemptOutcome::Succeeded, AttemptOutcome::Rejected];
+    let [.., shed] = run(&mut AdmissionGate::default(), |_| {
+        outcomes[usize::from(random.f64() < 0.3)]
+    });
+    assert_eq!(shed, 0);
+}
+
+#[test]
+fn guests_cause_only_a_short_queue_unless_the_application_hangs() {
+    let (mut gate, now) = (AdmissionGate::default(), Duration::from_secs(20));
+    assert_eq!(run(&mut gate, |_| AttemptOutcome::Succeeded), [2_000, 0, 0]);
+    let guests = (0..1_000).map_while(|_| enter(&mut gate, REMOTE, now)).count();
+    assert!((30..60).contains(&guests), "{guests} guests at 200 requests per second");
+    assert!(enter(&mut gate, LOCAL, now).is_some());
+    assert!(enter(&mut gate, REMOTE, now + Duration::from_secs(2)).is_some_and(|it| it.is_guest()));
+}
+
+#[test]
+fn remote_clients_are_no_guests_where_there_are_no_local_ones() {
+    let mut gate = AdmissionGate::default();
+    assert!((0..1_000).all(|_| enter(&mut gate, REMOTE, STEP).is_some_and(|it| !it.is_guest())));
+}
+
+/// Returns a gate that has learned that its application serves one request at a time, with a guest's long poll in flight.
+fn with_guest_on_the_only_worker() -> (AdmissionGate<u32>, Duration) {
+    let (mut gate, mut due) = (AdmissionGate::default(), Duration::ZERO);
+    run(&mut gate, |now| match now + STEP * 20 >= due {
+        true => {
+            due = due.max(now) + STEP * 2;
+            AttemptOutcome::Succeeded
+        }
+        false => AttemptOutcome::Rejected,
+    });
+    let now = Duration::from_secs(25);
+    assert!(enter(&mut gate, REMOTE, now).is_some_and(|it| it.is_guest()));
+    (gate, now)
+}
+
+#[test]
+fn long_poll_does_not_block_an_application_that_has_rejected_requests() {
+    let (mut gate, now) = with_guest_on_the_only_worker();
+    assert!(enter(&mut gate, LOCAL, now).is_none());
+    assert!(enter(&mut gate, LOCAL, now + Duration::from_secs(2)).is_some());
+}
+
+#[test]
+fn guest_waits_for_a_limited_time_and_requests_that_left_are_forgotten() {
+    let (mut gate, now) = with_guest_on_the_only_worker();
+    let last_resort = CallerClass {
+        can_spill: false,
+        ..REMOTE
+    };
+    for number in 0..1_000 {
+        // The oldest waiter stays, and all others leave.
+        let decision = gate.enter(
+            last_resort,
+            RequestKind::default(),
+            (|| number, |it: &u32| *it > 0),
+            now,
+        );
+        assert!(
+            matches!(decision, GateDecision::Queued(Some(GUEST_HOLD))),
+            "{decision:?}"
+        );
+    }
+    assert!(gate.waiters[1].len() < 10);
+}
