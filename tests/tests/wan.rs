@@ -163,6 +163,12 @@ fn traffic_leaves_a_region_whose_bodies_hang() {
 }
 
 #[test]
+fn traffic_leaves_a_region_that_resets_grpc_streams() {
+    require!(NetworkNamespace, Tool("ip"));
+    assert_scenario("body-cut-grpc", 8, &[FailedPercent.at_most(5.0).after(4)]);
+}
+
+#[test]
 fn failure_at_the_end_of_a_chain_is_retried_at_one_hop_only() {
     require!(NetworkNamespace, Tool("ip"));
     assert_scenario("chain-5", 6, &[Executions.at_most(3.0)]);

@@ -143,6 +143,7 @@ fn partial_failures() -> Vec<Scenario> {
         ),
         leaves("body-hangs-grpc", "the same with gRPC", hangs(Hang::Body)).with(|s| s.protocol = Protocol::Grpc),
         leaves("body-cut", "eu sends the headers, then cuts the body", cut),
+        leaves("body-cut-grpc", "the same with gRPC, whose stream is reset", cut).with(|s| s.protocol = Protocol::Grpc),
         leaves(
             "route-hangs",
             "40 % of the requests hang in eu; clients wait 15 s",

@@ -31,7 +31,7 @@ fn expected_incident(scenario: &Scenario) -> Option<(Region, &'static [&'static 
         "hang" | "hang-zones" | "hang-quiet-client" | "residency" => (Eu, &["hanging"]),
         "busy-hang" | "busy-shedding" | "hang-moves" | "quiet-fleet" => (Eu, &["hanging"]),
         name if name.starts_with("body-hangs") || name.starts_with("route-hangs") => (Eu, &["hanging", "errors"]),
-        "body-cut" | "chain-3" | "chain-5" | "quiet-fleet-bad-client" => (Eu, &["errors"]),
+        "body-cut" | "body-cut-grpc" | "chain-3" | "chain-5" | "quiet-fleet-bad-client" => (Eu, &["errors"]),
         name if name.starts_with("shedding") => (Eu, &["overloaded"]),
         name if name.contains("errors") => (Eu, &["errors"]),
         "grpc-unavailable" | "everywhere-broken" | "bad-client" => (Eu, &["errors"]),

@@ -231,7 +231,7 @@ fn classify_stream_error(broken: &BodyError, reason: String) -> AttemptError {
         broken if broken.is_unprocessed() => AttemptError::Refused(reason),
         broken if broken.is_malformed() => AttemptError::BadResponse(reason),
         BodyError::Http2(error) if error.is_reset() => AttemptError::Reset(reason),
-        BodyError::Mux(mux::MuxError::Reset) => AttemptError::Reset(reason),
+        BodyError::Mux(mux::MuxError::Reset | mux::MuxError::ResetByApplication(_)) => AttemptError::Reset(reason),
         _ => AttemptError::ConnectionLost(reason),
     }
 }
