@@ -23,7 +23,10 @@ use super::{
 };
 use crate::{
     model::EndpointId,
-    route::{DegradedCause, EvidenceKinds, FailoverPlan, RampConfig, TierKey, TierSteering, eject::MonotonicTime},
+    route::{
+        DegradedCause, EvidenceKinds, FailoverPlan, LocalityTier, RampConfig, TierKey, TierSteering,
+        eject::MonotonicTime,
+    },
     traffic::AttemptOutcome,
     view::View,
 };
@@ -154,7 +157,7 @@ impl OutcomeController {
             shed.1 += u32::from(is_recent && sample.outcome != AttemptOutcome::InFlight);
             if sample.outcome == AttemptOutcome::Shed {
                 shed.0 += u32::from(is_recent);
-                state.shed_at = state.shed_at.max(Some(sample.updated));
+                state.record_shed(sample.updated);
             } else if sample.outcome == AttemptOutcome::Succeeded {
                 state.responded_at = state.responded_at.max(sample.updated);
                 if !std::mem::replace(&mut sample.is_learned, true) {
@@ -168,6 +171,7 @@ impl OutcomeController {
             latencies: &self.latencies,
             evidence: self.evidence,
             round_trip: tier.round_trip.max(alternative_trip),
+            own_round_trip: tier.round_trip,
             is_on_trial: state.steering.diverted.is_some() || self.incident.as_ref().is_some_and(is_compared),
             tier_responded: state.responded_at,
             now,
@@ -230,10 +234,40 @@ impl OutcomeController {
         (loss.probability(|rate| rate < USABLE_LOSS_MAX) > 0.5).then_some((loss.mean() * 10.0) as u8)
     }
 
+    /// The same for an endpoint that is ejected or held, by its latest attempts.
+    #[must_use]
+    pub fn endpoint_overflow_rank(&self, id: &EndpointId) -> Option<u8> {
+        let latest = self
+            .endpoints
+            .get(id)
+            .map(|it| it.judgment.history.latest(10.0))
+            .unwrap_or_default();
+        // One that has just begun to hang still has its earlier successes.
+        let loss = f64::from((latest.lost() + latest.stalled * 2.0) / (latest.total() + 1.0));
+        (loss < USABLE_LOSS_MAX).then_some((loss * 10.0) as u8)
+    }
+
+    /// Whether a tier is diverted, and loses nearly all requests.
+    #[must_use]
+    pub fn is_down(&self, tier: &TierKey) -> bool {
+        self.steering(tier).diverted.is_some() && self.overflow_rank(tier).is_none()
+    }
+
     /// The cause of a lasting problem of a tier that keeps its traffic, because no other does better or there is none.
     #[must_use]
     pub fn degraded_cause(&self, tier: &TierKey) -> Option<DegradedCause> {
         self.state(tier)?.degraded_cause(self.updated_at)
+    }
+
+    /// Why a tier's traffic goes elsewhere: it is diverted, or trials have taken most of it.
+    #[must_use]
+    pub fn moved_cause(&self, tier: &LocalityTier) -> Option<DegradedCause> {
+        let is_left = tier.share < tier.planned_share / 4.0;
+        tier.steering.diverted.or_else(|| {
+            self.state(&tier.key)
+                .filter(|_| is_left)?
+                .lasting_cause(self.updated_at)
+        })
     }
 
     /// Whether a tier has lost more requests in the last seconds than an unlucky trial.
@@ -281,7 +315,9 @@ impl OutcomeController {
     /// The kinds of requests that an endpoint has stopped responding to. Call it only for one that is ejected or diverted.
     #[must_use]
     pub fn stall_timeouts(&self, id: &EndpointId) -> Option<&StallTimeouts> {
-        Some(&self.endpoints.get(id)?.judgment.stalls).filter(|stalls| !stalls.is_empty())
+        // In a full refuge, a read would only take the place of another request.
+        let has_refuge = || self.least_shed_rate().is_none_or(|rate| rate < steer::SHED_RATE_TARGET);
+        Some(&self.endpoints.get(id)?.judgment.stalls).filter(|stalls| !stalls.is_empty() && has_refuge())
     }
 
     fn state(&self, tier: &TierKey) -> Option<&TierState> {

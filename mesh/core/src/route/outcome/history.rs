@@ -69,7 +69,8 @@ pub(super) fn period_ages(period: usize) -> Range<Duration> {
 
 /// The period of an age. It is [`PERIODS`] or more if no history goes back that far.
 pub(super) fn period_of(age: Duration) -> usize {
-    ((age.div_duration_f64(FIRST_PERIOD) + 1.0).log2() * 2.0) as usize
+    let [age, first] = [age, FIRST_PERIOD].map(|time| time.as_millis().min(1 << 30) as u64);
+    ((age + first).pow(2) / first.pow(2)).ilog2() as usize
 }
 
 impl OutcomeHistory {
@@ -80,6 +81,12 @@ impl OutcomeHistory {
     /// Sums the periods up to the one of `age`.
     pub(super) fn within(&self, age: Duration) -> OutcomeCounts {
         self.cumulative().take(period_of(age) + 1).last().unwrap_or_default()
+    }
+
+    /// Sums the newest periods that have this many attempts, or else those of half a minute.
+    pub(super) fn latest(&self, attempts: f32) -> OutcomeCounts {
+        let enough = self.cumulative().find(|sum| sum.total() >= attempts);
+        enough.unwrap_or_else(|| self.within(Duration::from_secs(30)))
     }
 
     /// The sums of the newest period, the newest two, and so on.

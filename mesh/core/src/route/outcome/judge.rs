@@ -42,6 +42,7 @@ pub(super) struct Judge<'a> {
     pub(super) evidence: EvidenceKinds,
     /// The round trip to the endpoint or to the nearest alternative, whichever is longer.
     pub(super) round_trip: Duration,
+    pub(super) own_round_trip: Duration,
     /// The latest success of any endpoint in the tier.
     pub(super) tier_responded: MonotonicTime,
     /// The tier is compared with others. Its stalls must then show as soon as its successes do.
@@ -211,6 +212,9 @@ impl Judge<'_> {
             match sample.outcome {
                 AttemptOutcome::Succeeded => count(age, |it| &mut it.succeeded),
                 AttemptOutcome::Failed if self.evidence.errors => count(age, |it| &mut it.failed),
+                AttemptOutcome::Rejected if self.evidence.errors && self.was_processed(sample) => {
+                    count(age, |it| &mut it.failed)
+                }
                 AttemptOutcome::Rejected if self.evidence.errors => count(age, |it| &mut it.rejected),
                 _ => {}
             }
@@ -258,6 +262,12 @@ impl Judge<'_> {
         judgment
     }
 
+    /// An application sheds load at once. A 503 after the usual work is an error.
+    fn was_processed(&self, sample: &Sample) -> bool {
+        let usual = self.latencies.get(sample.kind);
+        usual.is_some_and(|usual| sample.wait >= self.own_round_trip + ABANDONED_MIN.max(usual.typical / 2))
+    }
+
     fn late_after(&self, usual: &UsualLatency) -> Duration {
         ((usual.typical + self.round_trip) * 2).max(LATE_MIN)
     }
@@ -279,7 +289,14 @@ impl Judge<'_> {
                     true => STALL_TIME_MIN.max(beyond_tail),
                     false => OVERTAKEN_WAIT_MIN.max(beyond_tail),
                 };
-                (limit.max(self.late_after(usual)), usual.typical.mul_f64(1.25))
+                let expected = usual.typical + self.own_round_trip;
+                (
+                    limit.max(self.late_after(usual)),
+                    usual.tail.clamp(
+                        expected + ABANDONED_MIN.min(usual.typical / 4),
+                        expected + usual.typical / 4,
+                    ),
+                )
             }
         };
         let has_given_up = sample.outcome == AttemptOutcome::Abandoned && wait > abandoned_min;

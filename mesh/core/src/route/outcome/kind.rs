@@ -3,8 +3,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::route::{eject::MonotonicTime, rendezvous::stable_hash};
+use crate::route::eject::MonotonicTime;
 
+/// The prime of FNV-1a.
+const HASH_FACTOR: u64 = 0x0100_0000_01b3;
 /// Deeper segments of a path rarely select another handler.
 const SEGMENTS_MAX: usize = 4;
 /// Further kinds share one latency. Paths that contain names create a kind for each name.
@@ -28,20 +30,13 @@ impl RequestKind {
 
     #[must_use]
     pub fn new(method: &str, path_and_query: &str) -> Self {
-        let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
-        // A single digit is usually a version, as in `v1` or `shop.v2.Cart`.
-        let is_name = |segment: &&str| {
-            let digits = segment.bytes().filter(u8::is_ascii_digit).count();
-            digits <= 1 && digits < segment.len()
-        };
-        let segments = path.split('/').skip(1).take(SEGMENTS_MAX);
-        let names = segments.map(|segment| Some(segment).filter(is_name).unwrap_or("*"));
-        let mix = |hash: u64, name: &str| hash.rotate_left(7) ^ stable_hash(name.as_bytes());
+        let (path, query) = split_at_byte(path_and_query.as_bytes(), b'?');
+        let segments = path.split(|byte| *byte == b'/').skip(1).take(SEGMENTS_MAX);
+        let mix = |hash: u64, segment| (hash.rotate_left(7) ^ hash_name(segment)).wrapping_mul(HASH_FACTOR);
         let parameters = query
-            .split('&')
-            .filter_map(|pair| pair.split('=').next().filter(is_name));
-        let parameters = parameters.map(|name| stable_hash(name.as_bytes()));
-        Self(parameters.fold(names.fold(mix(0, method), mix), u64::wrapping_add))
+            .split(|byte| *byte == b'&')
+            .map(|pair| hash_name(split_at_byte(pair, b'=').0));
+        Self(parameters.fold(segments.fold(hash_name(method.as_bytes()), mix), u64::wrapping_add))
     }
 
     /// A hash of the kind.
@@ -49,6 +44,22 @@ impl RequestKind {
     pub fn to_bits(self) -> u64 {
         self.0
     }
+}
+
+fn split_at_byte(text: &[u8], separator: u8) -> (&[u8], &[u8]) {
+    text.iter()
+        .position(|byte| *byte == separator)
+        .map_or((text, &[]), |at| (&text[..at], &text[at + 1..]))
+}
+
+/// Returns 0 for an identifier. A single digit is usually a version, as in `v1` or `shop.v2.Cart`.
+fn hash_name(name: &[u8]) -> u64 {
+    let (mut hash, mut digits) = (0_u64, 0);
+    for byte in name {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(HASH_FACTOR);
+        digits += usize::from(byte.is_ascii_digit());
+    }
+    if digits <= 1 && digits < name.len() { hash } else { 0 }
 }
 
 /// How long successful requests of one kind wait, without the network's round trip.

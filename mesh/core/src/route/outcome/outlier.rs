@@ -20,7 +20,12 @@ const LOSS_MIN: f32 = 0.03;
 const SILENT_TIME: Duration = Duration::from_millis(2_500);
 
 /// Compares the latest attempts to an endpoint with those in the same time to its `tier`, which has `size` endpoints.
-pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, size: usize) -> Option<DegradedCause> {
+pub(super) fn detect_outlier(
+    endpoint: &OutcomeHistory,
+    tier: &OutcomeHistory,
+    size: usize,
+    is_on_probation: bool,
+) -> Option<DegradedCause> {
     let is_silent = endpoint.within(SILENT_TIME).succeeded == 0.0;
     let is_worse = |(own, all): &(OutcomeCounts, OutcomeCounts)| {
         let mut rest = all.combine(*own, |all, own| all - own);
@@ -30,12 +35,12 @@ pub(super) fn detect_outlier(endpoint: &OutcomeHistory, tier: &OutcomeHistory, s
         }
         let all = &rest.combine(*own, |rest, own| rest + own);
         let loss = |counts: &OutcomeCounts| counts.lost() / counts.total();
-        let significance = if rest.lost() > 0.0 {
-            SIGNIFICANCE_AMID_LOSS
-        } else {
-            SIGNIFICANCE
+        let (significance, lost_min) = match is_on_probation {
+            _ if rest.lost() > 0.0 => (SIGNIFICANCE_AMID_LOSS, LOST_MIN),
+            true => (SIGNIFICANCE / 2.0, LOST_MIN / 2.0),
+            false => (SIGNIFICANCE, LOST_MIN),
         };
-        own.lost() >= LOST_MIN
+        own.lost() >= lost_min
             && loss(own) >= LOSS_MIN
             && loss(&rest) <= loss(own) * REST_LOSS_MAX
             && log_likelihood_ratio(own, loss(all)) + log_likelihood_ratio(&rest, loss(all)) >= significance

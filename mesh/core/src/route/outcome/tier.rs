@@ -18,11 +18,14 @@ use crate::{
 /// A tier is diverted once another is this likely to be better, and restored once none is likelier than that.
 const DIVERT_PROBABILITY: f64 = 0.99;
 const RESTORE_PROBABILITY: f64 = 0.1;
+const RESTORE_SHARE: f64 = 0.5;
 /// It takes more if only some requests are lost. Where all tiers have such errors or long polls, some trial is lucky.
 const PARTIAL_FAILURE_PROBABILITY: f64 = 0.999;
 /// Slow responses and rejections may be overload. They move nothing for this long, in which the servers' proxies
 /// begin to return the excess. That keeps the tier's capacity in use.
 const OVERLOAD_PATIENCE: Duration = Duration::from_millis(2_500);
+/// At a low rate, it takes them this many rejections.
+const OVERLOAD_REJECTIONS: f32 = 12.0;
 /// For this long after a request was returned, a tier's latency is left to the servers' proxies.
 const SHEDDING_TIME: Duration = Duration::from_secs(5);
 /// While a tier returns this fraction of the attempts, the timeouts of the others are put down to overload.
@@ -105,7 +108,9 @@ pub(super) struct TierState {
     pub(super) has_healthy_endpoint: bool,
     /// The latest success of any of its endpoints.
     pub(super) responded_at: MonotonicTime,
-    pub(super) shed_at: Option<MonotonicTime>,
+    shed_at: Option<MonotonicTime>,
+    /// Its earlier rejections were overload, since its proxies have returned the excess afterwards.
+    overloaded_at: Option<MonotonicTime>,
     /// The fraction of the latest attempts that it returned for lack of capacity.
     pub(super) shed_rate: f64,
     /// Since when it has lost requests, and since when it has been slow.
@@ -123,10 +128,21 @@ impl TierState {
     /// a partial failure, which takes many more probes to disprove.
     pub(super) fn set_history(&mut self, history: OutcomeHistory, now: MonotonicTime) {
         self.history = history;
+        if let Some(since) = self.overloaded_at {
+            let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
+            earlier.for_each(|counts| counts.rejected = 0.0);
+        }
         if let Some(since) = self.down_since {
             let earlier = self.history.0.iter_mut().skip(period_of(now.saturating_sub(since)));
             earlier.for_each(|counts| counts.succeeded = 0.0);
         }
+    }
+
+    pub(super) fn record_shed(&mut self, at: MonotonicTime) {
+        if self.steering.diverted.is_none() {
+            self.overloaded_at = self.overloaded_at.max(Some(at));
+        }
+        self.shed_at = self.shed_at.max(Some(at));
     }
 
     /// Takes the estimate from the tier's own outcomes, and notes when a problem begins or ends.
@@ -143,6 +159,12 @@ impl TierState {
         self.slow_since = track(self.slow_since, estimate.slow()).filter(|_| !is_shedding && !is_down);
     }
 
+    /// Whether several attempts have just become late, and none has succeeded since.
+    pub(super) fn is_silent(&self) -> bool {
+        let latest = self.history.cumulative().take(period_of(OVERLOAD_PATIENCE));
+        latest.take_while(|sum| sum.succeeded <= 0.0).any(|sum| sum.late >= 3.0)
+    }
+
     /// Whether it has been slow for too long to be overloaded.
     pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
         self.slow_since.is_some_and(|since| now >= since + OVERLOAD_PATIENCE)
@@ -157,7 +179,8 @@ impl TierState {
             // Requests from other regions cause no such queue.
             let has_backlog =
                 !self.is_remote && self.shed_rate >= BACKLOG_SHED_RATE && recent.cause() == DegradedCause::Stalled;
-            (!may_be_overloaded || now >= *since + OVERLOAD_PATIENCE) && !has_backlog
+            (!may_be_overloaded || now >= *since + OVERLOAD_PATIENCE && recent.rejected >= OVERLOAD_REJECTIONS)
+                && !has_backlog
         });
         failing.or(self.slow_since.filter(|_| self.is_slow(now)))
     }
@@ -172,17 +195,23 @@ impl TierState {
         }
     }
 
+    /// The cause of a problem that has lasted for a while.
+    pub(super) fn lasting_cause(&self, now: MonotonicTime) -> Option<DegradedCause> {
+        self.problem_since(now)
+            .filter(|since| now >= *since + REPORT_DELAY)
+            .map(|_| self.cause())
+    }
+
     /// The cause of a lasting problem that does not move its traffic.
     pub(super) fn degraded_cause(&self, now: MonotonicTime) -> Option<DegradedCause> {
-        let is_lasting = self.problem_since(now).is_some_and(|since| now >= since + REPORT_DELAY);
-        let (recent, cause) = (self.history.within(REPORT_TIME), self.cause());
+        let (recent, cause) = (self.history.within(REPORT_TIME), self.lasting_cause(now)?);
         let is_current = match cause {
             DegradedCause::Errors => recent.lost() > 0.0,
             // A few requests without a response may be long polls.
             DegradedCause::Stalled => recent.stalled > 0.0 && self.estimate.loss.mean() > 0.3,
             DegradedCause::Slow => recent.late > 0.0,
         };
-        (is_lasting && is_current && self.has_no_alternative).then_some(cause)
+        (is_current && self.has_no_alternative).then_some(cause)
     }
 
     /// How long before `time` its diversion began, if it had.
@@ -233,13 +262,15 @@ impl TierState {
             return false;
         };
         let is_held = now < diversion.held_until && !is_needed;
-        let has_recovered = worse < RESTORE_PROBABILITY && !is_held;
+
         let ramp = (diversion.confirmed - diversion.began).max(RAMP_MIN).min(pace.ramp);
         let reachable = match is_needed || ramp.is_zero() {
             true => 1.0,
             false if is_held => 1.0 - DIVERT_PROBABILITY,
             false => self.steering.keep.max(1.0 - DIVERT_PROBABILITY) + elapsed.div_duration_f64(ramp),
         };
+        // A few probes can be lucky, so the first part of the ramp has to confirm them.
+        let has_recovered = worse < RESTORE_PROBABILITY && reachable >= RESTORE_SHARE;
         self.steering.keep = reachable.min(if has_recovered { 1.0 } else { 1.0 - worse });
         has_recovered && self.steering.diverted.take().is_some()
     }

@@ -26,6 +26,8 @@ const CHANGES_PER_SECOND_MIN: f64 = 2e-4;
 const EARLY_RECOVERY: f64 = 0.7;
 /// The more the tiers in use lose, the more a better one is worth. This, times the square of their loss rate, is added.
 const SEARCH_FOR_BETTER: f64 = 0.05;
+/// For this long after its ejection, an endpoint is likely to have the same problem again.
+const PROBATION_TIME: Duration = Duration::from_secs(90);
 /// An incident is noticed about this long after its cause.
 const DETECTION_TIME: Duration = Duration::from_secs(1);
 
@@ -72,7 +74,13 @@ impl OutcomeController {
         let all = OutcomeHistory::sum(members(None).map(|(_, history)| history));
         let (size, mut in_use) = (members(None).count(), Vec::new());
         for (id, history) in members(None) {
-            match detect_outlier(history, &all, size) {
+            let ejected_at = self.endpoints.get(id).and_then(|it| it.cleared_at);
+            match detect_outlier(
+                history,
+                &all,
+                size,
+                ejected_at.is_some_and(|at| now < at + PROBATION_TIME),
+            ) {
                 Some(cause) => {
                     self.endpoints.entry(id.clone()).or_default().cleared_at = Some(now);
                     events.push(OutcomeEvent::Outlier(id.clone(), cause));
@@ -106,9 +114,10 @@ impl OutcomeController {
         let trials: f64 = self.tiers.iter().map(|(tier, state)| trial(tier, state)).sum();
         let loss = |(tier, it): &(PlannedTier, TierState)| {
             let share = tier.share * (1.0 - trials) + trial(tier, it);
-            share * (it.estimate.loss.mean() + it.shed_rate / 2.0)
+            share * it.estimate.loss.mean()
         };
-        let search = SEARCH_FOR_BETTER * self.tiers.iter().map(loss).sum::<f64>().powi(2);
+        let search = SEARCH_FOR_BETTER
+            * (self.tiers.iter().map(loss).sum::<f64>() + self.least_shed_rate().unwrap_or(0.0) / 2.0).powi(2);
         // There is no hurry to find out whether a tier has recovered while a nearer one does well.
         let is_sound = |(tier, it): &(PlannedTier, TierState)| {
             tier.share > 0.0 && it.steering.diverted.is_none() && it.problem_since(now).is_none()
@@ -182,7 +191,6 @@ fn is_healthy(history: &OutcomeHistory) -> bool {
 
 /// Whether more than one of an endpoint's last ten attempts was an error.
 fn has_errors(history: &OutcomeHistory) -> bool {
-    let latest = history.cumulative().find(|sum| sum.total() >= 10.0);
-    let latest = latest.unwrap_or_else(|| history.within(Duration::from_secs(30)));
+    let latest = history.latest(10.0);
     latest.failed + latest.rejected > latest.total() / 10.0
 }

@@ -7,6 +7,9 @@ use crate::route::{RampConfig, eject::MonotonicTime, outcome::tier::PlannedTier}
 
 /// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
 const TRIAL_RATE_MAX: f64 = 20.0;
+
+/// The part of a silent tier's requests that another takes. The rest shows whether it hangs.
+const STAND_IN_SHARE: f64 = 0.85;
 /// A smaller share of trial requests is none.
 const TRIAL_SHARE_MIN: f64 = 1e-4;
 /// Requests per second that find out how long a kind takes that has never succeeded, and their largest share.
@@ -15,7 +18,7 @@ const DISCOVERY_SHARE_MAX: f64 = 0.25;
 /// An alternative is compared once it is less likely than this to be better.
 const COMPARED_PROBABILITY: f64 = 0.1;
 /// The fraction of attempts that a full refuge should return. It is then busy, and few requests travel in vain.
-const SHED_RATE_TARGET: f64 = 0.4;
+pub(super) const SHED_RATE_TARGET: f64 = 0.5;
 
 impl OutcomeController {
     pub(super) fn steer(
@@ -28,6 +31,9 @@ impl OutcomeController {
         let spared = self.incident.as_ref().map_or(0.5, |incident| incident.spared);
         let mut trials = vec![0.0; self.tiers.len()];
         for at in 0..self.tiers.len() {
+            if let Some(other) = self.find_stand_in(at) {
+                trials[other] += self.tiers[at].0.share * STAND_IN_SHARE;
+            }
             let state = &mut self.tiers[at].1;
             let has_problem = state.problem_since(now).is_some();
             if !has_problem && state.steering.keep >= 1.0 {
@@ -51,22 +57,38 @@ impl OutcomeController {
             // Each further alternative is tried less, since the nearest one usually decides. So is one that has turned
             // out less promising than an unknown tier.
             let mut left = tier.share;
+
             // Trial requests ignore sessions, and would take them from a healthy endpoint.
             let has_trials = is_kept && !(self.is_hashed && state.has_healthy_endpoint);
             for (position, chance) in chances.into_iter().filter(|_| has_trials) {
-                let share = (left * chance * (chance / spared).min(1.0)).min(TRIAL_RATE_MAX / rate);
+                // The limit on trials fades as the alternative proves to lose fewer requests.
+                let share_max = (TRIAL_RATE_MAX / rate).max(left * chance.powi(6) * f64::from(!state.is_slow(now)));
+                let share = (left * chance * (chance / spared).min(1.0)).min(share_max);
                 trials[position] += share;
                 left = (left - share) * (1.0 - chance / 2.0);
             }
         }
         for ((tier, state), trial) in self.tiers.iter_mut().zip(trials) {
-            state.steering.trial_share = if trial > TRIAL_SHARE_MIN {
+            // The trials that a silent tier has already got will show what it is worth.
+            state.steering.trial_share = if trial > TRIAL_SHARE_MIN && !state.is_silent() {
                 tier.share + trial
             } else {
                 0.0
             };
         }
         self.keep_overflow(elapsed);
+    }
+
+    /// A tier that has fallen silent may only be pausing. But another in the client's own region costs so little that it
+    /// takes the new requests until that is known.
+    fn find_stand_in(&self, at: usize) -> Option<usize> {
+        let is_sound = |other: &usize| {
+            let state = &self.tiers[*other].1;
+            !state.is_remote && !state.is_silent() && state.estimate.failing() < 0.5
+        };
+        let state = &self.tiers[at].1;
+        let needs_one = state.is_silent() && state.steering.diverted.is_none() && !self.is_hashed;
+        needs_one.then(|| self.alternative_positions(at).find(is_sound))?
     }
 
     /// The position of each alternative to the tier at `at`, and the probability that it is the better place.
@@ -89,11 +111,19 @@ impl OutcomeController {
         in_use.all(|(_, other)| other.problem_since(now).is_some() && other.estimate.loss.mean() >= loss)
     }
 
+    /// The fraction of attempts that the tier with the most room returns, among those that are not diverted.
+    pub(super) fn least_shed_rate(&self) -> Option<f64> {
+        let refuges = self
+            .tiers
+            .iter()
+            .filter(|(tier, it)| tier.is_available && it.steering.diverted.is_none());
+        refuges.map(|(_, state)| state.shed_rate).reduce(f64::min)
+    }
+
     /// Lets the best diverted tier keep the requests that the tiers in use would return.
     fn keep_overflow(&mut self, elapsed: Duration) {
         let available = self.tiers.iter().filter(|(tier, _)| tier.is_available);
-        let refuges = available.clone().filter(|(_, it)| it.steering.diverted.is_none());
-        let shed_rate = refuges.map(|(_, state)| state.shed_rate).fold(1.0, f64::min);
+        let shed_rate = self.least_shed_rate().unwrap_or(1.0);
         let diverted = available.filter(|(_, it)| it.steering.diverted.is_some());
         let best = diverted.filter_map(|(tier, _)| Some((self.overflow_rank(&tier.key)?, tier.key.clone())));
         let best = best.min_by_key(|(rank, _)| *rank).map(|(_, key)| key);
