@@ -1,12 +1,12 @@
 //! Rate and concurrency limits that proxies enforce for tenants and clients. See docs/reference/quotas.md.
 
 pub mod adaptive;
-mod bypass;
 mod concurrency;
 pub mod gate;
 mod gcra;
 mod limiter;
 mod occupancy;
+mod parallelism;
 mod rejection;
 mod request_limits;
 

@@ -9,7 +9,10 @@ use http::{
     },
     response,
 };
-use mesh::traffic::{Reason, RequestResult};
+use mesh::{
+    quota::gate::Fallback,
+    traffic::{Reason, RequestResult},
+};
 
 use super::grpc::parse_grpc_status;
 
@@ -62,6 +65,25 @@ pub(crate) fn find_header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Opti
 #[inline]
 pub(crate) fn remove_rare_header(headers: &mut HeaderMap, name: &HeaderName) -> bool {
     headers.keys().any(|other| other == name) && headers.remove(name).is_some()
+}
+
+/// The value of the [`SPILLOVER`] header. Earlier releases take any value for [`Fallback::Healthy`].
+pub(crate) fn spillover_value(fallback: Fallback) -> HeaderValue {
+    match fallback {
+        Fallback::Nearby => HeaderValue::from_static("nearby"),
+        Fallback::Degraded => HeaderValue::from_static("degraded"),
+        Fallback::Healthy | Fallback::None => HeaderValue::from_static("1"),
+    }
+}
+
+/// Parses the [`SPILLOVER`] header. In a response, [`Fallback::Nearby`] means that the endpoint is not overloaded.
+pub(crate) fn read_fallback(headers: &HeaderMap) -> Fallback {
+    match find_header(headers, &SPILLOVER).map(HeaderValue::as_bytes) {
+        Some(b"nearby") => Fallback::Nearby,
+        Some(b"degraded") => Fallback::Degraded,
+        Some(_) => Fallback::Healthy,
+        None => Fallback::None,
+    }
 }
 
 /// The value of the [`REASON`] header.

@@ -43,6 +43,8 @@ const WINDOW_BYTES: u32 = 32 * 1024;
 const BURST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum frame payload size.
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
+/// How much of a body can have been taken for a stream that its receiver has not begun to read.
+pub(crate) const UNREAD_BYTES_MAX: usize = (WINDOW_BYTES + BURST_BYTES_MAX) as usize + PAYLOAD_BYTES_MAX;
 
 /// The protocol version of a connection, selected by ALPN. Anything that a released proxy would reject, or would pass to
 /// its application, is sent only on `V2`.

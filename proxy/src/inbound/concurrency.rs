@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub(crate) use mesh::quota::gate::CallerClass;
+pub(crate) use mesh::quota::gate::{CallerClass, Fallback};
 use mesh::{
     quota::gate::{Admission, AdmissionGate, GateDecision, HOLD_MAX},
     route::outcome::RequestKind,
@@ -37,6 +37,8 @@ pub(crate) enum GateEntry<'a> {
     Queued(QueuedRequest<'a>),
     /// The request is to be returned unprocessed.
     Shed,
+    /// See [`GateDecision::Redirected`].
+    Redirected,
 }
 
 impl Default for ConcurrencyGate {
@@ -69,7 +71,8 @@ impl ConcurrencyGate {
                 hold,
                 since: now,
             }),
-            _ => GateEntry::Shed,
+            (GateDecision::Redirected, _) => GateEntry::Redirected,
+            (GateDecision::Shed | GateDecision::Queued(_), _) => GateEntry::Shed,
         }
     }
 
@@ -167,7 +170,7 @@ mod tests {
 
     const LOCAL: CallerClass = CallerClass {
         is_local: true,
-        can_spill: true,
+        fallback: Fallback::Healthy,
     };
     const REMOTE: CallerClass = CallerClass {
         is_local: false,
@@ -176,7 +179,7 @@ mod tests {
 
     fn last_resort(caller: CallerClass) -> CallerClass {
         CallerClass {
-            can_spill: false,
+            fallback: Fallback::None,
             ..caller
         }
     }

@@ -20,7 +20,7 @@ use super::{
     access::{ConnectionAttributes, apply_response_headers},
     application::ApplicationPool,
     capacity::{CapacityPermit, OverloadError},
-    concurrency::{CallerClass, ConcurrencyPermit, GateEntry, QueuedRequest},
+    concurrency::{CallerClass, ConcurrencyPermit, Fallback, GateEntry, QueuedRequest},
     delivery_error::DeliveryError,
     fault,
     validate::validate_request,
@@ -107,7 +107,10 @@ impl InboundHandler {
             None => None,
             Some(GateEntry::Admitted(slot)) => Some(slot),
             Some(GateEntry::Queued(queued)) => Some(Box::pin(wait_in_queue(queued, &mut body, respond)).await?),
-            Some(GateEntry::Shed) => return Err(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded)),
+            Some(entry @ (GateEntry::Shed | GateEntry::Redirected)) => {
+                respond.summary.is_redirected = matches!(entry, GateEntry::Redirected);
+                return Err(DeliveryError::Overloaded(OverloadError::ConcurrencyExceeded));
+            }
         };
         // The capacity permit is held until the response ends.
         let _permit = self.acquire_capacity(call, rank, token.as_ref())?;
@@ -134,9 +137,13 @@ impl InboundHandler {
     fn classify_caller(&self, call: &mut ProxyRequest) -> CallerClass {
         let (caller, region) = (self.origin.caller.as_ref(), self.local.shared.identity.trust_domain());
         let is_guest = headers::remove_rare_header(&mut call.head.headers, &GUEST);
+        let fallback = headers::read_fallback(&call.head.headers);
+        if fallback != Fallback::None {
+            call.head.headers.remove(SPILLOVER);
+        }
         CallerClass {
             is_local: caller.is_none_or(|caller| !is_guest && caller.trust_domain() == region),
-            can_spill: headers::remove_rare_header(&mut call.head.headers, &SPILLOVER),
+            fallback,
         }
     }
 
@@ -217,6 +224,9 @@ impl RequestHandler for InboundHandler {
             trace.start_span(&mut call.head.headers);
         }
         let (handled, aborted_by) = self.deliver_or_reply(&mut call, began, &mut body, &mut respond).await;
+        if respond.summary.is_redirected {
+            return handled;
+        }
         let completed = CompletedRequest {
             side: ReporterSide::Server,
             began,
@@ -286,11 +296,15 @@ impl InboundHandler {
                     self.mark_if_given_up(arrival, &mut head);
                     mark_if_resent(respond, &mut head);
                 }
-                if let DeliveryError::Overloaded(full) = &error {
+                if respond.summary.is_redirected {
+                    head.headers
+                        .insert(SPILLOVER, headers::spillover_value(Fallback::Nearby));
+                } else if let DeliveryError::Overloaded(full) = &error {
                     head.headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
                     self.local.shared.authorizer.record_shed_request(full);
-                    if caller.can_spill && !matches!(full, OverloadError::PriorityShed(_)) {
-                        head.headers.insert(SPILLOVER, HeaderValue::from_static("1"));
+                    if caller.fallback != Fallback::None && !matches!(full, OverloadError::PriorityShed(_)) {
+                        head.headers
+                            .insert(SPILLOVER, headers::spillover_value(Fallback::Healthy));
                     }
                 }
                 // Send no body to a gRPC client: its proxy reads the HTTP status, and converts it to a gRPC status if
@@ -307,7 +321,9 @@ impl InboundHandler {
             text.clear();
         }
         apply_response_headers(&call.head, &mut head.headers);
-        self.local.shared.metrics.classes.count(head.status);
+        if !respond.summary.is_redirected {
+            self.local.shared.metrics.classes.count(head.status);
+        }
         if !body.is_cheap_to_discard() {
             respond.close_after_response();
         }

@@ -26,3 +26,4 @@ mod timeouts;
 mod traffic_policy;
 mod transparency;
 mod tunnels;
+mod zones;

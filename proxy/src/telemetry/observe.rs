@@ -52,6 +52,8 @@ pub(crate) struct ResponseSummary {
     pub(crate) is_body_abandoned: bool,
     /// The server's proxy sent the request again, because the application closed a reused connection.
     pub(crate) is_resent: bool,
+    /// It was returned only to save it a short wait, and is recorded by the endpoint that serves it.
+    pub(crate) is_redirected: bool,
     /// When the headers arrived, as an origin and an offset. Only the client's proxy knows it.
     pub(crate) headers_at: Option<(Instant, Duration)>,
     pub(super) closed_by: Option<DrillClose>,
@@ -155,6 +157,13 @@ impl ResponseSummary {
     /// Whether the status is 2xx.
     pub(super) fn is_success(&self) -> bool {
         self.code / 100 == 2
+    }
+
+    /// Notes that the request has waited at a full endpoint. If its client left meanwhile, that is why it failed.
+    pub(crate) fn mark_queued(&mut self) {
+        if self.code == 0 {
+            self.reason.get_or_insert(Reason::OverCapacity);
+        }
     }
 
     /// Whether the response is one of unknown length that is not gRPC.

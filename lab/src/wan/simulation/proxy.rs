@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, time::Duration};
 use fastrand::Rng;
 use mesh::{
     model::{EndpointId, ServiceName, Timestamp, View, WorkloadId},
+    quota::gate::Fallback,
     route::{
         ClientAttributes, DegradedCause, HealthObservations, HealthState, RampConfig, RouteCandidate, RouteQuery,
         RouteSource, TierKey, TierSteering, build_plan,
@@ -247,22 +248,52 @@ impl ClientProxy {
         let is_usable = |at: usize| !tried.contains(&at) && !self.upstreams[at].detector.is_ejected();
         let found = ranked
             .iter()
-            .find_map(|(_, tier)| self.choose(&tier.members, is_usable, random));
+            .find_map(|(rank, tier)| Some((rank.flatten(), self.choose(&tier.members, is_usable, random)?)));
         let is_degraded = |at: &usize| match self.health(*at) {
             HealthState::Out { fault, .. } => fault == FailureKind::ErrorRate,
             state => matches!(state, HealthState::Held { .. }),
         };
-        found.or_else(|| {
-            self.reserve
-                .iter()
-                .copied()
-                .filter(is_degraded)
-                .find(|at| !tried.contains(at))
-        })
+        let reserve = self.reserve.iter().copied().filter(is_degraded);
+        let reserve = reserve.filter(|at| !tried.contains(at) && !self.is_down(*at));
+        let rank = |at: usize| {
+            Some((
+                Some(self.controller.endpoint_overflow_rank(&self.upstreams[at].id)?),
+                at,
+            ))
+        };
+        found
+            .into_iter()
+            .chain(reserve.filter_map(rank))
+            .min_by_key(|(rank, _)| *rank)
+            .map(|(_, at)| at)
+    }
+
+    /// Mirrors `LoadBalancer::fallback`.
+    pub(super) fn fallback(&self, at: usize, tried: &[usize]) -> Fallback {
+        let is_open = |tier: &&PlannedTier| {
+            let used = tier.members.iter().filter(|it| it.0 == at || tried.contains(&it.0));
+            tier.steering.diverted.is_none() && used.count() < SPILLOVER_ATTEMPTS_PER_TIER.min(tier.members.len())
+        };
+        let mut open = self.tiers.iter().filter(is_open).peekable();
+        match open.peek().is_some() {
+            false => Fallback::Degraded,
+            true if self.upstreams[at].tier == TierKey::Zone && open.any(|tier| tier.key == TierKey::Region) => {
+                Fallback::Nearby
+            }
+            true => Fallback::Healthy,
+        }
     }
 
     pub(super) fn keeps_retries_in_region(&self) -> bool {
         self.controller.has_errors_everywhere()
+    }
+
+    pub(super) fn is_down(&self, at: usize) -> bool {
+        self.controller.is_down(&self.upstreams[at].tier)
+    }
+
+    pub(super) fn is_ejected(&self, at: usize) -> bool {
+        self.upstreams[at].detector.is_ejected()
     }
 
     fn is_in_use(&self, at: usize) -> bool {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh::{
-    quota::gate::Admission,
+    quota::gate::{Admission, Fallback},
     route::outcome::{AttemptOutcome, AttemptPhase, RequestKind},
     traffic::{Reason, RequestResult},
 };
@@ -40,6 +40,8 @@ pub(super) struct Call {
     /// That attempt is a guest.
     pub(super) is_guest: bool,
     tried: Vec<usize>,
+    /// The latest attempt that was returned only to save it a short wait.
+    pub(super) redirect: Option<usize>,
     /// The attempts that were returned, and the first endpoint that did so.
     shed: (usize, Option<usize>),
     /// The latest response of an application.
@@ -66,7 +68,7 @@ pub(super) struct Attempt {
     pub(super) server: usize,
     /// Half the round trip.
     pub(super) delay: Duration,
-    pub(super) can_spill: bool,
+    pub(super) fallback: Fallback,
     pub(super) stage: Stage,
     ticket: AttemptTicket,
 }
@@ -86,6 +88,7 @@ impl World<'_> {
             is_guest: parent
                 .is_some_and(|it| matches!(self.attempts[it].stage, Stage::Admitted(it, _) if it.is_guest())),
             tried: Vec::new(),
+            redirect: None,
             shed: (0, None),
             response: None,
             attempt: None,
@@ -106,8 +109,18 @@ impl World<'_> {
                 proxy.refresh_plan(&self.views[proxy.region.index()]);
                 let stays = proxy.keeps_retries_in_region() && call.response.is_some();
                 match was_shed {
-                    true => proxy.pick_spillover(&call.tried, random),
-                    false => proxy.pick(&call.tried, left == 1, stays, random),
+                    true => proxy
+                        .pick_spillover(&call.tried, random)
+                        .filter(|at| call.redirect.is_none() || self.servers[*at].replica.region == proxy.region),
+                    false => proxy.pick(&call.tried, left == 1, stays, random).map(|other| {
+                        let last = call.tried.last().filter(|last| {
+                            call.response.is_some()
+                                && proxy.is_down(other)
+                                && !proxy.is_down(**last)
+                                && !proxy.is_ejected(**last)
+                        });
+                        last.copied().unwrap_or(other)
+                    }),
                 }
             }
             Routing::Fixed(splits) => {
@@ -150,7 +163,11 @@ impl World<'_> {
             call,
             server,
             delay,
-            can_spill,
+            fallback: if can_spill {
+                proxy.fallback(server, &self.calls[call].tried)
+            } else {
+                Fallback::None
+            },
             stage: Stage::Sent,
             ticket: proxy.begin_attempt(server, kind_of(planned), !can_spill, self.now),
         });
@@ -189,14 +206,16 @@ impl World<'_> {
             index,
             if is_refused {
                 AttemptOutcome::InFlight
-            } else if !attempt.can_spill && result.outcome() == AttemptOutcome::Rejected {
+            } else if self.calls[attempt.call].redirect == Some(index) {
+                AttemptOutcome::Ignored
+            } else if attempt.fallback == Fallback::None && result.outcome() == AttemptOutcome::Rejected {
                 AttemptOutcome::Shed
             } else {
                 result.outcome()
             },
         );
         let call = &mut self.calls[attempt.call];
-        let was_shed = attempt.can_spill && result.outcome() == AttemptOutcome::Shed;
+        let was_shed = attempt.fallback != Fallback::None && result.outcome() == AttemptOutcome::Shed;
         if was_shed {
             call.shed = (call.shed.0 + 1, call.shed.1.or(Some(attempt.server)));
         } else if !result.is_unprocessed() {

@@ -82,7 +82,7 @@ impl World<'_> {
         let call = &self.calls[attempt.call];
         let caller = CallerClass {
             is_local: self.proxies[call.proxy].region == server.replica.region && !call.is_guest,
-            can_spill: attempt.can_spill,
+            fallback: attempt.fallback,
         };
         let has_left = |waiter: &usize| !matches!(self.attempts[*waiter].stage, Stage::Queued(..));
         match server
@@ -90,6 +90,10 @@ impl World<'_> {
             .enter(caller, kind_of(&call.planned), (|| index, has_left), self.now)
         {
             GateDecision::Admitted(admission) => self.admit(index, admission),
+            GateDecision::Redirected => {
+                self.calls[attempt.call].redirect = Some(index);
+                self.return_unprocessed(index, Reason::OverCapacity);
+            }
             GateDecision::Shed => self.return_unprocessed(index, Reason::OverCapacity),
             GateDecision::Queued(hold) => {
                 self.attempts[index].stage = Stage::Queued(self.now, hold);

@@ -7,18 +7,21 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     adaptive::{AdaptiveLimit, AdmittedCall},
-    bypass::BypassDetector,
     occupancy::Occupancy,
+    parallelism::KindRole,
     rejection::RejectionLimit,
 };
 use crate::{route::outcome::RequestKind, traffic::AttemptOutcome};
 
-/// A request that can go elsewhere waits for this many responses, but no longer than [`HOLD_MAX`].
-const HOLD_RESPONSES: u32 = 2;
+/// How long a request of this region waits that has a healthy fallback, and any request that has a degraded one.
 pub const HOLD_MAX: Duration = Duration::from_millis(100);
+const DEGRADED_HOLD: Duration = Duration::from_millis(400);
+/// Traffic between zones costs money, so without overload only this share of it is redirected.
+const REDIRECT_SHARE_MAX: f64 = 0.25;
+const REDIRECT_BURST: f64 = 20.0;
 /// For this long after a request of this region, those of other regions leave room for the next.
 const LOCAL_CLIENT_TIME: Duration = Duration::from_secs(30);
-/// A guest with nowhere else to go is returned after this time. Local clients could keep it waiting forever, while its
+/// A guest with nowhere else to go is returned after this time, or two service times. Local clients could keep it waiting forever, while its
 /// own region may have room again.
 const GUEST_HOLD: Duration = Duration::from_secs(2);
 /// For this long after a client has given up waiting, the newest request goes first. In order of arrival, each would
@@ -27,13 +30,27 @@ const NEWEST_FIRST_TIME: Duration = Duration::from_secs(5);
 /// A client that leaves sooner has its own reasons.
 const GIVE_UP_WAIT_MIN: Duration = Duration::from_millis(200);
 
+/// An application sheds load at once. A 503 after half the usual work, and at least this many seconds, is an error.
+const PROCESSING_TIME_MIN: f64 = 0.02;
+
 /// What decides whether an excess request waits or is returned.
 #[derive(Clone, Copy, Debug)]
 pub struct CallerClass {
     /// The client is in this region.
     pub is_local: bool,
-    /// The client's proxy will send the request to another endpoint if it is returned.
-    pub can_spill: bool,
+    pub fallback: Fallback,
+}
+
+/// Where the client's proxy will send a request that is returned. The worse that is, the longer the request waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fallback {
+    /// Another zone of the same region.
+    Nearby,
+    Healthy,
+    /// At best an endpoint that loses requests.
+    Degraded,
+    /// The request cannot go elsewhere.
+    None,
 }
 
 /// A request that the application is processing. Pass it to [`AdmissionGate::finish`].
@@ -41,11 +58,13 @@ pub struct CallerClass {
 pub struct Admission {
     call: AdmittedCall,
     kind: RequestKind,
-    /// Its number in the [`Occupancy`], unless it bypasses the queue.
+    /// Its number in the [`Occupancy`], if its kind counts.
     number: Option<u64>,
     /// It exceeds what the application is known to accept, so its rejection says nothing new.
     is_excess: bool,
     is_guest: bool,
+    /// Its time at the gate.
+    waited: Duration,
 }
 
 impl Admission {
@@ -64,6 +83,8 @@ pub enum GateDecision {
     Queued(Option<Duration>),
     /// It is to be returned unprocessed.
     Shed,
+    /// The same, but only to save it a short wait. That is load balancing, and no sign of overload.
+    Redirected,
 }
 
 /// The limits of one application port and its waiting requests, each identified by a `W`. All times are relative to one
@@ -73,9 +94,12 @@ pub struct AdmissionGate<W> {
     queue_limit: AdaptiveLimit,
     rejection_limit: RejectionLimit,
     occupancy: Occupancy,
-    bypass: BypassDetector,
+    /// The requests in flight that are not in the [`Occupancy`] because of their kind.
+    uncounted: u32,
+    /// The redirected requests beyond their share.
+    redirected: f64,
     /// Waiting requests of local and of remote clients, oldest first.
-    waiters: [VecDeque<(W, RequestKind)>; 2],
+    waiters: [VecDeque<(W, RequestKind, Duration)>; 2],
     local_until: Duration,
     newest_first_until: Duration,
 }
@@ -86,7 +110,8 @@ impl<W> Default for AdmissionGate<W> {
             queue_limit: AdaptiveLimit::default(),
             rejection_limit: RejectionLimit::default(),
             occupancy: Occupancy::default(),
-            bypass: BypassDetector::default(),
+            uncounted: 0,
+            redirected: 0.0,
             waiters: Default::default(),
             local_until: Duration::ZERO,
             newest_first_until: Duration::ZERO,
@@ -107,31 +132,59 @@ impl<W> AdmissionGate<W> {
             self.local_until = now + LOCAL_CLIENT_TIME;
         }
         let is_guest = !caller.is_local && now < self.local_until;
-        let is_excess = !self.rejection_limit.has_room(self.occupancy.count(), is_guest, now);
-        // An application that sheds load wants no queue, so it gets the other excess requests and decides itself.
-        if is_excess && caller.can_spill {
-            return GateDecision::Shed;
+        let is_spillover = caller.fallback != Fallback::None && !caller.is_local;
+        let has_room = self.has_room(is_guest, is_spillover, now);
+        let bypasses = self.queue_limit.estimate.role(kind) == KindRole::Bypassing;
+        if has_room && !bypasses && caller.fallback == Fallback::Nearby && self.redirects(now) {
+            return GateDecision::Redirected;
         }
-        let is_spillover = caller.can_spill && !caller.is_local;
-        if self.has_room(is_guest, is_spillover, now) || !caller.can_spill && self.bypass.bypasses(kind, now) {
-            return GateDecision::Admitted(self.admit(kind, is_excess, is_guest, now));
+        if has_room || bypasses {
+            return GateDecision::Admitted(self.admit(kind, false, is_guest, now));
         }
+        self.enqueue(caller, kind, (waiter, has_left), now)
+    }
+
+    #[cold]
+    fn enqueue(
+        &mut self,
+        caller: CallerClass,
+        kind: RequestKind,
+        (waiter, has_left): (impl FnOnce() -> W, impl Fn(&W) -> bool),
+        now: Duration,
+    ) -> GateDecision {
+        let is_guest = !caller.is_local && now < self.local_until;
+        let hold = match caller.fallback {
+            Fallback::Healthy if caller.is_local => HOLD_MAX,
+            Fallback::Nearby | Fallback::Healthy => return GateDecision::Shed,
+            Fallback::Degraded | Fallback::None => DEGRADED_HOLD,
+        };
+        let rejects = !self.rejection_limit.has_room(self.occupancy.count(), is_guest, now);
+        let capacity = self.rejection_limit.capacity().unwrap_or(self.queue_limit.capacity());
         let waiters = &mut self.waiters[usize::from(!caller.is_local)];
-        while waiters.front().is_some_and(|(waiter, _)| has_left(waiter)) {
+        while waiters.front().is_some_and(|(waiter, ..)| has_left(waiter)) {
             waiters.pop_front();
         }
         // Those behind a patient one are removed before the queue would grow.
         if waiters.len() == waiters.capacity() {
-            waiters.retain(|(waiter, _)| !has_left(waiter));
+            waiters.retain(|(waiter, ..)| !has_left(waiter));
             waiters.reserve(waiters.len());
         }
-        if is_spillover || caller.can_spill && waiters.len() >= HOLD_RESPONSES as usize {
-            return GateDecision::Shed;
-        }
-        waiters.push_back((waiter(), kind));
-        let interval = self.queue_limit.response_interval();
-        let hold = interval.map_or(HOLD_MAX, |interval| HOLD_MAX.min(interval * HOLD_RESPONSES));
-        GateDecision::Queued(caller.can_spill.then_some(hold).or(is_guest.then_some(GUEST_HOLD)))
+        // A request is returned at once if its turn is not expected within half of its hold.
+        let is_in_time = (waiters.len() as f64) < hold.as_secs_f64() * capacity / 2.0;
+        let hold = match caller.fallback {
+            Fallback::None if is_guest => {
+                Some(GUEST_HOLD.max(Duration::from_secs_f64(self.queue_limit.service_time() * 2.0)))
+            }
+            // An application that sheds load wants no long queue, so it decides itself.
+            Fallback::None if rejects && !is_in_time => {
+                return GateDecision::Admitted(self.admit(kind, true, false, now));
+            }
+            Fallback::None => None,
+            _ if is_in_time => Some(hold),
+            _ => return GateDecision::Shed,
+        };
+        waiters.push_back((waiter(), kind, now));
+        GateDecision::Queued(hold)
     }
 
     /// Returns the next waiting request, if there is room for it. Call it after each other method until it returns
@@ -144,11 +197,13 @@ impl<W> AdmissionGate<W> {
         }
         let waiters = &mut self.waiters[class];
         // Guests leave after their hold, so the oldest is always about to.
-        let (waiter, kind) = match is_guest || now < self.newest_first_until {
+        let (waiter, kind, since) = match is_guest || now < self.newest_first_until {
             true => waiters.pop_back()?,
             false => waiters.pop_front()?,
         };
-        Some((waiter, self.admit(kind, false, is_guest, now)))
+        let mut admission = self.admit(kind, false, is_guest, now);
+        admission.waited = now.saturating_sub(since);
+        Some((waiter, admission))
     }
 
     /// Records that the client of a waiting request has left after `waited`.
@@ -159,31 +214,34 @@ impl<W> AdmissionGate<W> {
     }
 
     /// Ends a request when its response begins, so that long responses hold no slot.
-    pub fn finish(&mut self, admission: Admission, mut outcome: AttemptOutcome, now: Duration) {
+    pub fn finish(&mut self, admission: Admission, outcome: AttemptOutcome, now: Duration) {
         let Admission { call, kind, .. } = admission;
-        let latency = now.saturating_sub(call.started);
-        match outcome {
-            AttemptOutcome::Succeeded => self.bypass.record_success(kind, latency, now),
-            // An application sheds load at once. A 503 after the usual work is an error.
-            AttemptOutcome::Rejected if self.bypass.was_processed(kind, latency) => outcome = AttemptOutcome::Failed,
-            _ => {}
-        }
         let was_in_queue = admission.number.is_some_and(|number| self.occupancy.end(number));
+        self.uncounted -= u32::from(admission.number.is_none());
+        let is_immediate = || {
+            now.saturating_sub(call.started).as_secs_f64()
+                < PROCESSING_TIME_MIN.max(self.queue_limit.service_time() / 2.0)
+        };
         match outcome {
-            _ if self.bypass.bypasses(kind, now) => {}
-            AttemptOutcome::Succeeded | AttemptOutcome::Failed if was_in_queue => {
-                self.occupancy.record_response(call.started, now);
-                let (guests, unloaded) = (&mut self.queue_limit.guests, self.bypass.unloaded_latency(kind));
-                guests.record_response(call.concurrency, latency.as_secs_f64(), unloaded);
-                self.queue_limit.record_response(call, now);
+            AttemptOutcome::Rejected if is_immediate() => {
+                self.rejection_limit.record_rejected(call, admission.is_excess, now)
             }
-            AttemptOutcome::Succeeded => self.occupancy.record_response(call.started, now),
-            AttemptOutcome::Abandoned if was_in_queue => self.queue_limit.record_abandoned(call, now),
-            _ => {}
-        }
-        if matches!(outcome, AttemptOutcome::Succeeded | AttemptOutcome::Rejected) && !admission.is_excess {
-            self.rejection_limit
-                .record(call, outcome == AttemptOutcome::Rejected, now);
+            // It has passed no queue.
+            AttemptOutcome::Failed if is_immediate() => {}
+            AttemptOutcome::Succeeded | AttemptOutcome::Failed | AttemptOutcome::Rejected => {
+                self.queue_limit.record_kind(kind, call, was_in_queue, now);
+                if was_in_queue {
+                    self.occupancy.record_response(call.started, now);
+                    self.rejection_limit.record_served(call, now);
+                }
+            }
+            AttemptOutcome::Abandoned => {
+                self.record_gave_up(admission.waited, now);
+                if was_in_queue {
+                    self.queue_limit.record_abandoned(call, now);
+                }
+            }
+            AttemptOutcome::InFlight | AttemptOutcome::Shed | AttemptOutcome::Ignored => {}
         }
     }
 
@@ -195,28 +253,35 @@ impl<W> AdmissionGate<W> {
             .or(self.queue_limit.learned_capacity())
     }
 
+    /// Whether a request would wait, and its zone has not sent too many to others.
+    fn redirects(&mut self, now: Duration) -> bool {
+        let would_wait = self
+            .queue_limit
+            .nearby_limit(now)
+            .is_some_and(|limit| self.occupancy.count() >= limit);
+        let redirects = would_wait && self.redirected < REDIRECT_BURST;
+        self.redirected = (self.redirected + f64::from(redirects) - REDIRECT_SHARE_MAX).max(0.0);
+        redirects
+    }
+
     fn has_room(&mut self, is_guest: bool, is_spillover: bool, now: Duration) -> bool {
         let in_flight = self.occupancy.count();
-        let has_short_queue = match self.queue_limit.current(in_flight, now) {
-            // The last quarter is left to this region's clients.
-            Some(limit) if is_guest || is_spillover => in_flight < (limit * 3).div_ceil(4),
-            Some(limit) => in_flight < limit,
-            None => !is_guest || self.queue_limit.has_room_for_guest(in_flight, now),
-        };
-        has_short_queue
-            && match is_guest {
-                true => self.rejection_limit.has_room(in_flight, true, now),
-                // Where guests have taken the last worker, a request waits for one of them instead of being rejected.
-                false => self.occupancy.guests() == 0 || !self.rejection_limit.is_busy(in_flight),
-            }
+        let mut limit = self.queue_limit.limit_beside(self.occupancy.guests(), in_flight, now);
+        if is_guest || is_spillover && limit.is_some() {
+            limit = self.queue_limit.guest_limit(now);
+        }
+        limit.is_none_or(|limit| in_flight < limit) && self.rejection_limit.has_room(in_flight, is_guest, now)
     }
 
     fn admit(&mut self, kind: RequestKind, is_excess: bool, is_guest: bool, now: Duration) -> Admission {
-        let number = (!self.bypass.bypasses(kind, now)).then(|| self.occupancy.begin(is_guest, now));
-        self.rejection_limit.charge(is_guest);
+        let number =
+            (self.queue_limit.estimate.role(kind) == KindRole::Queued).then(|| self.occupancy.begin(is_guest, now));
+        self.uncounted += u32::from(number.is_none());
+        self.rejection_limit.charge(now);
         let call = AdmittedCall {
             started: now,
-            concurrency: self.occupancy.count(),
+            // Those that bypass one queue may have another.
+            concurrency: self.occupancy.count() + number.map_or(self.uncounted, |_| 0),
         };
         Admission {
             call,
@@ -224,6 +289,7 @@ impl<W> AdmissionGate<W> {
             number,
             is_excess,
             is_guest,
+            waited: Duration::ZERO,
         }
     }
 }

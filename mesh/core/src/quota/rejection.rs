@@ -1,234 +1,232 @@
 //! Learns the capacity of an application that sheds load by itself, with 503 or `RESOURCE_EXHAUSTED`. Deterministic,
 //! no I/O.
 //!
-//! Such an application never shows a queue. When it rejects requests, the limit passes only as many as it has just
-//! served, both at once and per second. If the rejections go on regardless, they are errors, and the limit is lifted.
+//! Such an application never shows a queue. If it rejects a request beyond the most that it has served at once, it limits
+//! its concurrency. Otherwise it limits its rate, to what it accepts between two rejections. As in TCP's CUBIC, both limits
+//! stay below that point for a while and then rise ever faster. Rejections that go on regardless are errors.
 
 use std::time::Duration;
 
 use super::adaptive::AdmittedCall;
 
-/// Rejections are counted for at least this long, and at most for that.
-const MEASURE_TIME_MIN: Duration = Duration::from_millis(300);
-const MEASURE_TIME_MAX: Duration = Duration::from_secs(5);
-/// A limit needs this many rejected and this many served requests, and this share of rejections.
-const RESPONSES_MIN: f64 = 4.0;
-const REJECTED_SHARE_MIN: f64 = 0.015;
-/// A limit has helped once it has avoided this many rejections.
-const AVOIDED_MIN: f64 = 6.0;
-/// While it holds requests back, it is taken to avoid at least this share. A small excess would take too long to prove it.
-const LIMITED_SHARE_MIN: f64 = 0.15;
-/// Guests fill the application only to this fraction of its rate, and stay away for this many seconds after a rejection.
-const GUEST_RATE: f64 = 0.9;
-const GUEST_PAUSE: f64 = 0.3;
-/// It is lifted after this many rejections in quick succession, before and after it has helped.
-const STRIKES_MAX: [f64; 2] = [1.5, 6.0];
-/// After a limit that did not help, there is none for this long.
+/// A rate is measured over at least this many seconds and accepted requests.
+const MEASURE_TIME_MIN: f64 = 0.3;
+const ACCEPTED_MIN: f64 = 4.0;
+/// Over more seconds, the application may have been idle, so the result is only a lower bound.
+const MEASURE_TIME_EXACT: f64 = 1.5;
+const MEASURE_TIME_MAX: f64 = 3.5;
+/// A rate limit starts after this many further rejections, if they are this share of the requests.
+const REJECTED_MIN: f64 = 2.0;
+const REJECTED_SHARE_MIN: f64 = 0.04;
+/// With this share, a limit has clearly not helped.
+const FUTILE_SHARE: f64 = 0.1;
+/// The rate limit starts this far below the measured rate.
+const RATE_MARGIN: f64 = 0.06;
+/// It allows bursts of a tenth of a second, or of this many requests unless the rate is low. Guests leave half of that.
+const BURST_MIN: f64 = 6.0;
+/// Each response lowers the highest concurrency served by this much, because the application can lose workers.
+const CONCURRENCY_DECAY: f64 = 0.05;
+/// How many requests a limit passes before it tries a higher value. That grows with each confirmation.
+const PATIENCE_MIN: f64 = 15.0;
+const PATIENCE_MAX: f64 = 300.0;
+const PATIENCE_GROWTH: f64 = 3.0;
+/// Time counts as requests too, or a limit that is far too low would rise the slowest.
+const PATIENCE_PER_SECOND: f64 = 5.0;
+/// After this many rejections below the measured rate, there is no limit for a while.
+const STRIKES_MAX: u32 = 4;
 const WRONG_LIMIT_PAUSE: Duration = Duration::from_secs(20);
-/// The factor by which the rate changes in one step.
-const RATE_STEP: f64 = 1.04;
-/// A limit that is reached is raised after this many served requests: soon at first, and rarely once that has caused a
-/// rejection.
-const RAISE_AFTER: [u32; 2] = [10, 300];
-/// A limit that has not been reached for this long is forgotten.
+/// Guests stay away for this long after a rejection.
+const GUEST_PAUSE: Duration = Duration::from_millis(300);
+/// Limits that have not been reached for this long are forgotten, and sooner if few requests have confirmed them.
 const LIMIT_RETENTION: Duration = Duration::from_secs(60);
-/// It is lifted if nothing completes for this many seconds and latencies. Long polls or a hang would block all requests.
+/// They are lifted if nothing is served for this many seconds and latencies. Long polls or a hang would block all requests.
 const STALL_TIME_MIN: f64 = 1.0;
-const STALL_LATENCIES: f64 = 4.0;
+const STALL_LATENCIES: f64 = 5.0;
 
-/// The responses since a first rejection.
+/// A limit that the application has shown by a rejection.
 #[derive(Clone, Copy, Debug)]
-struct Measurement {
-    began: Duration,
-    served: f64,
-    rejected: f64,
-}
-
-/// One of the two limits, which is raised until the application rejects a request.
-#[derive(Clone, Copy, Debug, Default)]
 struct Ceiling {
     value: f64,
-    is_reached: bool,
-    has_overshot: bool,
-    served: u32,
+    patience: f64,
+    /// The requests that it has passed since, while it held others back.
+    passed: f64,
+    set_at: Duration,
+    reached_at: Duration,
 }
 
 impl Ceiling {
-    fn record_served(&mut self, raised: f64) {
-        self.served += 1;
-        if self.served >= RAISE_AFTER[usize::from(self.has_overshot)] && std::mem::take(&mut self.is_reached) {
-            (self.value, self.served) = (self.value.max(raised), 0);
+    /// `support` is the number of requests that agree with `value`.
+    fn new(value: f64, support: f64, now: Duration) -> Self {
+        let patience = (support * PATIENCE_GROWTH).clamp(PATIENCE_MIN, PATIENCE_MAX);
+        Self {
+            value,
+            patience,
+            passed: 0.0,
+            set_at: now,
+            reached_at: now,
         }
     }
 
-    fn lower(&mut self, value: f64) {
-        (self.value, self.served, self.has_overshot) = (value, 0, true);
+    /// Reaches 1 when its patience ends.
+    fn growth(&self) -> f64 {
+        (self.passed / self.patience).powi(3)
+    }
+
+    fn rate(&self) -> f64 {
+        self.value * (1.0 + RATE_MARGIN * (self.growth() - 1.0))
+    }
+
+    fn check(&mut self, has_room: bool, now: Duration) -> bool {
+        if !has_room {
+            self.passed += now.saturating_sub(self.reached_at).as_secs_f64().min(1.0) * PATIENCE_PER_SECOND;
+            self.reached_at = now;
+        }
+        has_room
     }
 }
 
-#[derive(Clone, Copy, Debug)]
-struct ActiveLimit {
-    concurrency: Ceiling,
-    rate: Ceiling,
-    tokens: f64,
-    /// All requests use these up, so guests get only what the others leave.
-    guest_tokens: f64,
-    refilled_at: Duration,
-    reached_at: Duration,
-    lowered_at: Duration,
-    /// The share of requests that were rejected without the limit.
-    rejected_share: f64,
-    avoided: f64,
-    strikes: f64,
-}
-
-/// The limit of one application port. All times are relative to one origin.
+/// The limits of one application port. All times are relative to one origin.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RejectionLimit {
-    /// The most requests that the application has lately served at once.
+    concurrency: Option<Ceiling>,
+    /// Its value and patience, which outlast it, so that rare rejections confirm each other.
+    last_concurrency: (f64, f64),
+    rate: Option<Ceiling>,
+    tokens: f64,
+    refilled_at: Duration,
+    /// The most requests that the application has lately served at once, and their mean latency in seconds.
     served_concurrency: f64,
-    last_response: Duration,
-    measurement: Option<Measurement>,
-    active: Option<ActiveLimit>,
+    latency: f64,
+    served_at: Duration,
+    idle_at: Duration,
+    /// The rejection from which the rate is measured, and the requests since.
+    measured_from: Option<Duration>,
+    accepted: f64,
+    rejected: f64,
+    strikes: u32,
     paused_until: Duration,
+    guests_paused_until: Duration,
 }
 
 impl RejectionLimit {
-    /// Whether the application would serve one more request. One that `yields` leaves some room for the others.
-    pub(super) fn has_room(&mut self, in_flight: u32, yields: bool, now: Duration) -> bool {
+    /// Whether the application would serve one more request. A guest leaves some room for the others.
+    pub(super) fn has_room(&mut self, in_flight: u32, is_guest: bool, now: Duration) -> bool {
         if in_flight == 0 {
-            self.last_response = now;
+            self.idle_at = now;
         }
-        let silence = now.saturating_sub(self.last_response).as_secs_f64();
-        self.active.take_if(|active| {
-            let latency = active.concurrency.value / active.rate.value;
-            now > active.reached_at + LIMIT_RETENTION || silence > STALL_TIME_MIN.max(latency * STALL_LATENCIES)
-        });
-        let Some(active) = &mut self.active else { return true };
-        let burst = (active.rate.value / 10.0).max(3.0);
-        let refill = now.saturating_sub(active.refilled_at).as_secs_f64() * active.rate.value;
-        (active.tokens, active.refilled_at) = (burst.min(active.tokens + refill), now);
-        active.guest_tokens = burst.min(active.guest_tokens + refill * GUEST_RATE);
-        let (reserved, tokens) = match yields {
+        let mut has_room = !is_guest || now >= self.guests_paused_until;
+        if self.concurrency.is_none() && self.rate.is_none() {
+            return has_room;
+        }
+        let is_stalled = self.is_stalled_since(self.served_at.max(self.idle_at), now);
+        for ceiling in [&mut self.concurrency, &mut self.rate] {
+            ceiling
+                .take_if(|it| is_stalled || now > it.reached_at + LIMIT_RETENTION.mul_f64(it.patience / PATIENCE_MAX));
+        }
+        if let Some(ceiling) = &mut self.concurrency {
             // Random arrivals vary by about the square root of their mean. Two workers cannot spare one.
-            true => (
-                (active.concurrency.value - 2.0).max(0.0).sqrt() * 0.75,
-                active.guest_tokens,
-            ),
-            false => (0.0, active.tokens),
-        };
-        let is_busy = f64::from(in_flight) >= active.concurrency.value - reserved;
-        active.concurrency.is_reached |= is_busy;
-        active.rate.is_reached |= tokens < 1.0;
-        let has_room = !is_busy && tokens >= 1.0;
-        if !has_room {
-            active.reached_at = now;
+            let reserved = f64::from(is_guest) * (ceiling.value - 2.0).max(0.0).sqrt() * 0.75;
+            has_room &= ceiling.check(
+                f64::from(in_flight) < ceiling.value + ceiling.growth().floor() - reserved,
+                now,
+            );
+        }
+        if let Some(ceiling) = &mut self.rate {
+            let burst = (ceiling.value / 10.0).max((ceiling.value * 0.3).clamp(2.0, BURST_MIN));
+            let refill = now.saturating_sub(self.refilled_at).as_secs_f64() * ceiling.rate();
+            (self.tokens, self.refilled_at) = (burst.min(self.tokens + refill), now);
+            has_room &= ceiling.check(self.tokens >= 1.0 + f64::from(is_guest) * burst / 2.0, now);
         }
         has_room
     }
 
-    /// Whether the application is known to serve no more requests at once.
-    pub(super) fn is_busy(&self, in_flight: u32) -> bool {
-        self.active
-            .is_some_and(|active| f64::from(in_flight) >= active.concurrency.value)
-    }
-
     /// Counts a request that is passed to the application.
-    pub(super) fn charge(&mut self, is_guest: bool) {
-        if let Some(active) = &mut self.active {
-            active.tokens = (active.tokens - f64::from(!is_guest)).max(0.0);
-            active.guest_tokens = (active.guest_tokens - 1.0).max(-active.rate.value);
+    pub(super) fn charge(&mut self, now: Duration) {
+        (self.tokens, self.accepted) = ((self.tokens - 1.0).max(0.0), self.accepted + 1.0);
+        for ceiling in [&mut self.concurrency, &mut self.rate].into_iter().flatten() {
+            ceiling.passed += f64::from(now < ceiling.reached_at + Duration::from_secs(1));
         }
     }
 
-    /// The requests per second that the application serves, once the limit has helped.
+    /// The requests per second that the limits allow.
+    pub(super) fn capacity(&self) -> Option<f64> {
+        self.capacity_of(|_| true)
+    }
+
+    /// The same, once a limit has proved right.
     pub(super) fn learned_capacity(&self) -> Option<f64> {
-        let active = self.active.filter(|active| active.avoided >= AVOIDED_MIN)?;
-        Some(active.rate.value).filter(|_| active.rate.has_overshot)
+        self.capacity_of(|it| it.patience >= PATIENCE_MAX / 2.0 && it.passed < it.patience * 2.0)
     }
 
-    /// Records the response to a request that was within the limit.
-    pub(super) fn record(&mut self, call: AdmittedCall, is_rejected: bool, now: Duration) {
-        self.last_response = now;
-        if !is_rejected {
-            self.served_concurrency = (self.served_concurrency * 0.999).max(call.concurrency.into());
-        }
-        let Some(active) = &mut self.active else {
-            return self.measure(call.started, is_rejected, now);
-        };
-        if call.started <= active.lowered_at {
+    fn capacity_of(&self, counts: fn(&Ceiling) -> bool) -> Option<f64> {
+        let by_concurrency = self.concurrency.filter(counts).map(|it| it.value / self.latency);
+        by_concurrency
+            .into_iter()
+            .chain(self.rate.filter(counts).map(|it| it.value))
+            .reduce(f64::min)
+    }
+
+    pub(super) fn record_served(&mut self, call: AdmittedCall, now: Duration) {
+        let weight = if self.latency > 0.0 { 0.1 } else { 1.0 };
+        self.latency += (now.saturating_sub(call.started).as_secs_f64() - self.latency) * weight;
+        self.served_concurrency = (self.served_concurrency - CONCURRENCY_DECAY).max(call.concurrency.into());
+        self.served_at = now;
+    }
+
+    /// The rejection of a request that `is_excess` was expected, and says nothing new.
+    pub(super) fn record_rejected(&mut self, call: AdmittedCall, is_excess: bool, now: Duration) {
+        self.accepted -= 1.0;
+        if is_excess || now < self.paused_until || self.latency <= 0.0 || self.is_stalled_since(self.served_at, now) {
             return;
         }
-        if !is_rejected {
-            let share_min = if active.rate.is_reached { LIMITED_SHARE_MIN } else { 0.0 };
-            active.avoided += active.rejected_share.max(share_min);
-            active.strikes = (active.strikes - active.rejected_share / 3.0).max(0.0);
-            if active.avoided >= AVOIDED_MIN {
-                active
-                    .concurrency
-                    .record_served(active.concurrency.value.min(self.served_concurrency.ceil()) + 1.0);
-                active.rate.record_served(active.rate.value * RATE_STEP);
+        let others = f64::from(call.concurrency) - 1.0;
+        if let Some(ceiling) = self.concurrency.as_mut().filter(|it| call.started <= it.set_at) {
+            // It is from the same burst, whose rejected requests have counted each other.
+            ceiling.value = ceiling.value.min(others.max(1.0));
+            self.served_concurrency = ceiling.value;
+        } else if others >= self.served_concurrency {
+            let support = if (self.last_concurrency.0 - others).abs() <= others / 5.0 {
+                self.last_concurrency.1
+            } else {
+                0.0
+            };
+            let ceiling = self.concurrency.insert(Ceiling::new(others, support, now));
+            (self.last_concurrency, self.served_concurrency) = ((others, ceiling.patience), others);
+        } else {
+            (self.tokens, self.refilled_at, self.guests_paused_until) = (0.0, now, now + GUEST_PAUSE);
+            self.rejected += 1.0;
+            self.measure_rate(now);
+        }
+    }
+
+    fn measure_rate(&mut self, now: Duration) {
+        let elapsed = self.measured_from.map(|from| now.saturating_sub(from).as_secs_f64());
+        match (elapsed, self.rate) {
+            (Some(elapsed), _) if elapsed < MEASURE_TIME_MIN || self.accepted < ACCEPTED_MIN => return,
+            (Some(elapsed), Some(limit)) => {
+                let least = limit.value * (1.0 - RATE_MARGIN) * f64::from(elapsed > MEASURE_TIME_EXACT);
+                self.strikes = match limit.growth() < 1.0 {
+                    _ if self.rejected > REJECTED_MIN.max(self.accepted * FUTILE_SHARE) => self.strikes + 2,
+                    true => self.strikes + 1,
+                    false => self.strikes.saturating_sub(1),
+                };
+                self.rate = Some(Ceiling::new(least.max(self.accepted / elapsed), self.accepted, now));
             }
-            return;
+            (Some(elapsed), None) if elapsed < MEASURE_TIME_MAX => {
+                if self.rejected < REJECTED_MIN.max(self.accepted * REJECTED_SHARE_MIN) {
+                    return;
+                }
+                (self.rate, self.strikes) = (Some(Ceiling::new(self.accepted / elapsed, self.accepted, now)), 0);
+            }
+            _ => {}
         }
-        let has_helped = active.avoided >= AVOIDED_MIN;
-        (active.strikes, active.lowered_at) = (active.strikes + 1.0, now);
-        if active.strikes >= STRIKES_MAX[usize::from(has_helped)] {
-            // If it has helped before, the capacity has changed, and is measured again at once.
-            self.paused_until = if has_helped { now } else { now + WRONG_LIMIT_PAUSE };
-            self.active = None;
-        } else if f64::from(call.concurrency) >= active.concurrency.value.max(2.0) {
-            active.concurrency.lower(active.concurrency.value.max(2.0) - 1.0);
-        } else {
-            active.rate.lower(active.rate.value / RATE_STEP.powi(2));
-            (active.tokens, active.guest_tokens) = (0.0, -active.rate.value * GUEST_PAUSE);
+        if self.rate.take_if(|_| self.strikes >= STRIKES_MAX).is_some() {
+            (self.concurrency, self.paused_until) = (None, now + WRONG_LIMIT_PAUSE);
         }
+        (self.measured_from, self.accepted, self.rejected) = (Some(now), 0.0, 0.0);
     }
 
-    fn measure(&mut self, started: Duration, is_rejected: bool, now: Duration) {
-        self.measurement.take_if(|it| now > it.began + MEASURE_TIME_MAX);
-        if is_rejected && self.measurement.is_none() && now >= self.paused_until {
-            let (began, served, rejected) = (started, 0.0, 0.0);
-            self.measurement = Some(Measurement {
-                began,
-                served,
-                rejected,
-            });
-        }
-        // Earlier requests may have used up a burst allowance of the application.
-        let Some(counts) = self.measurement.as_mut().filter(|it| started >= it.began) else {
-            return;
-        };
-        *(if is_rejected {
-            &mut counts.rejected
-        } else {
-            &mut counts.served
-        }) += 1.0;
-        let rejected_share = counts.rejected / (counts.rejected + counts.served);
-        let elapsed = started - counts.began;
-        if is_rejected
-            || elapsed < MEASURE_TIME_MIN
-            || counts.rejected.min(counts.served) < RESPONSES_MIN
-            || rejected_share < REJECTED_SHARE_MIN
-        {
-            return;
-        }
-        let ceiling = |value| Ceiling {
-            value,
-            ..Ceiling::default()
-        };
-        self.active = Some(ActiveLimit {
-            concurrency: ceiling(self.served_concurrency.ceil()),
-            rate: ceiling(counts.served / elapsed.as_secs_f64() / RATE_STEP.powi(3)),
-            tokens: 0.0,
-            guest_tokens: -counts.served / elapsed.as_secs_f64() * GUEST_PAUSE,
-            refilled_at: now,
-            reached_at: now,
-            lowered_at: now,
-            rejected_share,
-            avoided: 0.0,
-            strikes: 0.0,
-        });
-        self.measurement = None;
+    fn is_stalled_since(&self, progress: Duration, now: Duration) -> bool {
+        now.saturating_sub(progress).as_secs_f64() > STALL_TIME_MIN.max(self.latency * STALL_LATENCIES)
     }
 }

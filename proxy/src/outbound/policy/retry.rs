@@ -4,12 +4,10 @@ use std::{future::poll_fn, sync::Arc, time::Duration};
 
 use http::{HeaderValue, header::CONTENT_LENGTH, response};
 use mesh::{
-    ops::MetricsRegistry,
     route::{PlanAvailability, eject::MonotonicTime},
     rules::RouteRetryPolicy,
     traffic::{AttemptOutcome, RequestResult},
 };
-use metrics::Counter;
 use tokio::time::Instant;
 
 use super::{
@@ -21,7 +19,7 @@ use crate::{
     http::{
         body::ResponseWriter,
         call::ProxyRequest,
-        headers::{GAVE_UP, RETRY, SPILLOVER, find_header, get_header_str, read_result},
+        headers::{GAVE_UP, RETRY, SPILLOVER, find_header, get_header_str, read_result, spillover_value},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -110,6 +108,8 @@ pub(crate) struct RetryState<'a, E = Arc<RouteEndpoint>, R = UpstreamResponse> {
     /// Attempts that were shed. They cost the application nothing, and do not count against `max`.
     shed: usize,
     was_shed: bool,
+    /// One of them came from an endpoint that has room.
+    pub(crate) was_redirected: bool,
     /// Attempts that were refused and sent again. They do not count against `max` either.
     resent: usize,
     /// Whether the next attempt may go to the endpoint of the last one, which only refused the stream.
@@ -152,6 +152,7 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
             stays_in_region: None,
             shed: 0,
             was_shed: false,
+            was_redirected: false,
             resent: 0,
             may_resend: false,
             last_resort: None,
@@ -286,17 +287,23 @@ impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
 
 /// Endpoint selection and errors for a mesh service.
 impl RetryState<'_> {
-    /// Tells the server's proxy that it may shed the request, if the request can then be sent elsewhere. A sticky
+    /// Lets the server's proxy shed the request, if the request can then be sent elsewhere. A sticky
     /// session waits for its endpoint instead.
-    pub(crate) fn offer_spillover(&mut self, call: &mut ProxyRequest, is_bodiless: bool) {
-        // A gRPC client cannot send more than the flow control window before the server's proxy reads.
+    pub(crate) fn offer_spillover(&mut self, call: &ProxyRequest, is_bodiless: bool) {
+        // A gRPC call is buffered as far as it can be sent before the server's proxy reads.
         let fits = || {
             let length = get_header_str(&call.head.headers, CONTENT_LENGTH).and_then(|length| length.parse().ok());
             length.map_or(call.is_grpc, |length: usize| length <= REPLAY_BYTES_MAX)
         };
         self.offers_spillover = self.key.is_none() && call.upgrade.is_none() && (is_bodiless || fits());
+    }
+
+    /// Tells the proxy of `member` where the request will go if it is shed.
+    pub(crate) fn announce_fallback(&self, balancer: &LoadBalancer, member: &RouteEndpoint, call: &mut ProxyRequest) {
         if self.offers_spillover {
-            call.head.headers.insert(SPILLOVER, HeaderValue::from_static("1"));
+            call.head
+                .headers
+                .insert(SPILLOVER, spillover_value(balancer.fallback(member, self.tried)));
         }
     }
 
@@ -387,6 +394,11 @@ impl RetryState<'_> {
         };
         let avoid = self.avoidance(balancer, &first, preference);
         if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed) {
+            let avoid = if self.was_redirected {
+                RetryEndpointExclusion::OtherRegions
+            } else {
+                avoid
+            };
             let other = balancer
                 .pick_spillover(self.key, self.tried, avoid)
                 .filter(|_| left > 0 && self.shed < SHED_MAX);
@@ -402,7 +414,15 @@ impl RetryState<'_> {
             RetryEndpointExclusion::OtherRegions => Some(&first),
             _ => balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing),
         };
-        let other = balancer.pick(self.key, self.tried, avoid);
+        let mut other = balancer.pick(self.key, self.tried, avoid);
+        // An endpoint that has just failed the request is still a better bet than one that fails all of them.
+        if self.maybe_processed && other.is_some_and(|other| other.is_tier_down) {
+            other = self
+                .tried
+                .last()
+                .filter(|last| !last.is_tier_down && !last.upstream.is_ejected())
+                .or(other);
+        }
         other.or_else(|| may_reuse.then(reuse)?).filter(|_| left > 0).cloned()
     }
 
@@ -460,40 +480,6 @@ impl<'a> RetryLimiter<'a> {
                 self.permit.is_some()
             }
             None => self.budget.try_withdraw(started.elapsed()),
-        }
-    }
-}
-
-/// Retry counters, by why the previous attempt failed.
-pub(crate) struct RetryCounters([Counter; 6]);
-
-impl RetryCounters {
-    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let help = "retries, by why the previous attempt failed";
-        let reasons = [
-            "status",
-            "unreachable",
-            "broken-off",
-            "silent",
-            "timed-out",
-            "fault-injected",
-        ];
-        Self(reasons.map(|reason| metrics.counter("isthmus_outbound_retries_total", help, &[("reason", reason)])))
-    }
-
-    /// Returns the retry counter for the previous attempt's error. `None` means that the attempt got a response with a
-    /// retriable status.
-    pub(crate) fn for_error(&self, failed: Option<&AttemptError>) -> &Counter {
-        let [status, unreachable, broken_off, silent, timed_out, injected] = &self.0;
-        let Some(failed) = failed else { return status };
-        match failed {
-            AttemptError::Unprocessed(_) | AttemptError::Refused(_) => unreachable,
-            AttemptError::Reset(_) | AttemptError::ConnectionLost(_) => broken_off,
-            AttemptError::ClientDisconnected | AttemptError::Malformed(_) => broken_off,
-            AttemptError::HeadersTooLarge | AttemptError::BadResponse(_) => broken_off,
-            AttemptError::Unresponsive(_) => silent,
-            AttemptError::PerTryTimeout(_) | AttemptError::TimedOut(_) => timed_out,
-            AttemptError::Injected(_) => injected,
         }
     }
 }

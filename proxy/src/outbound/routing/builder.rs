@@ -302,6 +302,11 @@ impl RouteBuilder {
             let metrics = cache.metrics.entry((service.clone(), tier.clone()));
             let metrics =
                 metrics.or_insert_with(|| Arc::new(LocalityTierMetrics::new(&self.metrics, service, region, tier)));
+            let takes_overflow = outliers.is_none()
+                && matches!(
+                    candidate.reason,
+                    RankReason::Ejected(eject::FailureKind::ErrorRate, _) | RankReason::Held(_)
+                );
             Arc::new(RouteEndpoint {
                 upstream: Arc::new(UpstreamEndpoint {
                     endpoint: Arc::clone(endpoint),
@@ -322,11 +327,11 @@ impl RouteBuilder {
                 weight: candidate.weight,
                 sampler: target.protocol.is_http().then(|| steering.sampler(id)),
                 ejects_for_errors: uses_errors && !steering.controller.has_shared_errors(tier),
-                takes_overflow: outliers.is_none()
-                    && matches!(
-                        candidate.reason,
-                        RankReason::Ejected(eject::FailureKind::ErrorRate, _) | RankReason::Held(_)
-                    ),
+                is_tier_down: steering.controller.is_down(tier),
+                overflow_rank: steering
+                    .controller
+                    .endpoint_overflow_rank(id)
+                    .filter(|_| takes_overflow),
             })
         }
     }

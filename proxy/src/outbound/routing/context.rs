@@ -66,6 +66,14 @@ pub(crate) struct RequestContext {
     pub(crate) aborted_by: Option<AbortingPeer>,
 }
 
+/// Whether `member` has already returned a request for lack of capacity. A further wait there is a queue, not a hang.
+pub(super) fn has_shed(member: &RouteEndpoint, tried: &[Arc<RouteEndpoint>], shed_attempts: u32) -> bool {
+    shed_attempts != 0
+        && (0..u32::BITS)
+            .zip(tried)
+            .any(|(at, other)| shed_attempts & (1 << at) != 0 && other.is_same_endpoint(member))
+}
+
 impl RequestContext {
     pub(crate) fn set_rule(&mut self, entry: &RouteEntry) {
         self.rule = Some(Arc::clone(&entry.name));

@@ -7,7 +7,7 @@ use http::{response, uri::Authority};
 use mesh::route::{RouteDecision, RouteTarget};
 
 use super::{
-    context::RequestContext,
+    context::{RequestContext, has_shed},
     request_target,
     route::{OutboundRoute, SharedRouteHandle},
     route_action::{self, MatchedRule, SelectedBackend},
@@ -177,6 +177,13 @@ pub(crate) fn report_request(
     let (connections, started) = (&shared.pool.connections, shared.health.started);
     response.headers_at = context.headers_at.map(|at| (started, at));
     response.is_body_abandoned = context.is_body_abandoned;
+    if context
+        .tried
+        .last()
+        .is_some_and(|last| has_shed(last, &context.tried, context.shed_attempts))
+    {
+        response.mark_queued();
+    }
     if is_failed
         && let Some(member) = context.tried.last()
         && let Some(cause) = connections.find_close(&member.upstream.endpoint.id, started.elapsed())

@@ -10,12 +10,17 @@ use mesh::{
 };
 use metrics::Counter;
 
-use super::{context::RequestContext, route::OutboundRoute, state::OutboundWorker};
+use super::{
+    context::{RequestContext, has_shed},
+    route::OutboundRoute,
+    state::OutboundWorker,
+};
 use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
         headers::GUEST,
+        mux::UNREAD_BYTES_MAX,
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -176,6 +181,9 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     ) -> Result<(), OutboundRequestError> {
         if self.router.route.can_spill {
             self.tries.offer_spillover(call, self.body.is_end_stream());
+            if call.is_grpc {
+                self.body.set_limit(UNREAD_BYTES_MAX);
+            }
         }
         if self.router.local.shared.telemetry.serves_guest() {
             call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
@@ -185,7 +193,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
             self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
             self.router.waiting.set_edge(&member.edge, call);
+            if has_shed(&member, self.tries.tried, *self.shed_attempts) {
+                self.router.waiting.pause();
+            }
             self.announce_deadline(call);
+            self.tries.announce_fallback(&self.router.route.balancer, &member, call);
             let result = self.attempt(&mut member, call, began, respond).await;
             let Some(retries) = self.on_result(member, result, began)? else {
                 break;
@@ -287,6 +299,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     ) -> Result<Option<&'a Counter>, OutboundRequestError> {
         let (shared, route) = (&self.router.local.shared, self.router.route);
         match &result {
+            // A short wait is no reason to leave the region.
+            Ok(response) if response.is_redirect() => self.tries.was_redirected = true,
             Ok(response) => {
                 if let Some(state) = &route.traffic_policy {
                     state.record_latency(shared.health.started.elapsed().saturating_sub(began));

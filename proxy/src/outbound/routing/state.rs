@@ -18,7 +18,7 @@ use super::{builder::RouteLookupError, route::SharedRouteHandle, route_table::Ro
 use crate::{
     outbound::{
         local_reply::OutboundError,
-        policy::{mirror::MirrorStats, quota::TenantLimiter, retry::RetryCounters},
+        policy::{mirror::MirrorStats, quota::TenantLimiter, retry_metrics::RetryCounters},
         settings::OutboundConfig,
         upstream::{health::HealthTracker, pool::ConnectionPoolContext, request::UpstreamClient},
     },

@@ -63,7 +63,7 @@ impl RouteSteering {
         let describe = |tier: &LocalityTier| {
             let is_current = self.is_in_use && (tier.share > 0.0 || self.controller.has_recent_loss(&tier.key));
             let ids = tier.candidates.iter().map(|candidate| candidate.endpoint.id.clone());
-            Some((tier.steering.diverted.filter(|_| is_current)?, ids.collect()))
+            Some((self.controller.moved_cause(tier).filter(|_| is_current)?, ids.collect()))
         };
         plan.tiers.iter().filter_map(describe).collect()
     }

@@ -1,11 +1,11 @@
 //! Tests of spillover and outcome-based ejection together with retries, hedging, drills and policies.
 
-use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
+use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{Request, Response};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
 use mesh::{
@@ -24,7 +24,8 @@ use super::traffic_policy::{build_destination_rule, build_test_object, start_slo
 use crate::{
     http::headers::{REASON, SPILLOVER},
     outbound::OutboundProxy,
-    testing::{ProxyTestMesh, TestApplication, TestResponse, eventually, send_test_get},
+    telemetry::AccessLogFilter,
+    testing::{ProxyTestMesh, TestApplication, TestResponse, eventually, send_raw_request, send_test_get},
 };
 
 /// Adds an endpoint of `pay.shop` that the client in `eu` can reach.
@@ -73,8 +74,7 @@ pub(super) async fn add_full_endpoint(world: &mut ProxyTestMesh, region: &str) {
             };
             let server = http2::Builder::new(HyperExecutor("full-proxy", tasks.clone()));
             tasks.spawn("full-proxy", ExitPolicy::Ignore, async move {
-                let service =
-                    service_fn(|request| std::future::ready(Ok::<_, Infallible>(respond_when_full(&request))));
+                let service = service_fn(respond_when_full);
                 // Ignore connection errors; tests assert on what the client sees.
                 let _ = server.serve_connection(TokioIo::new(stream), service).await;
             });
@@ -84,12 +84,18 @@ pub(super) async fn add_full_endpoint(world: &mut ProxyTestMesh, region: &str) {
 }
 
 /// Returns a request that can go elsewhere, and responds with `queued` to any other.
-fn respond_when_full(request: &Request<Incoming>) -> Response<Full<Bytes>> {
-    if !request.headers().contains_key(SPILLOVER) {
-        return Response::new(Full::from("queued"));
+async fn respond_when_full(request: Request<Incoming>) -> hyper::Result<Response<Full<Bytes>>> {
+    let (head, body) = request.into_parts();
+    // Over a long distance, this much is on its way before the response arrives.
+    body.collect().await?;
+    if !head.headers.contains_key(SPILLOVER) {
+        if head.uri.path() == "/wait" {
+            std::future::pending::<()>().await;
+        }
+        return Ok(Response::new(Full::from("queued")));
     }
     let returned = Response::builder().status(503).header(REASON, "over-capacity");
-    returned.header(SPILLOVER, "1").body(Full::default()).unwrap()
+    Ok(returned.header(SPILLOVER, "1").body(Full::default()).unwrap())
 }
 
 pub(super) fn start_client(world: &mut ProxyTestMesh, tries_max: u32) -> OutboundProxy {
@@ -111,6 +117,43 @@ pub(super) fn sum_counter(world: &ProxyTestMesh, name: &str, label: &str) -> u64
     series
         .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
         .sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_that_gives_up_at_a_full_endpoint_has_met_overload_and_not_a_hang() {
+    let (mut world, dir) = (ProxyTestMesh::new(), tempfile::tempdir().unwrap());
+    add_full_endpoint(&mut world, "eu").await;
+    add_full_endpoint(&mut world, "us").await;
+    let file = dir.path().join("access.log");
+    (world.telemetry.access_log, world.telemetry.access_log_file) = (AccessLogFilter::All, Some(file.clone()));
+    let client = start_client(&mut world, 3);
+    let mut stream = tokio::net::TcpStream::connect(client.address()).await.unwrap();
+    stream
+        .write_all(b"GET /wait HTTP/1.1\r\nhost: pay.shop\r\n\r\n")
+        .await
+        .unwrap();
+    eventually("both have returned it", async || {
+        sum_counter(&world, "isthmus_outbound_retries_total", "") == 2
+    })
+    .await;
+    drop(stream);
+    let read = async || tokio::fs::read_to_string(&file).await.unwrap_or_default();
+    eventually("a line is logged", async || read().await.ends_with('\n')).await;
+    assert!(read().await.contains("over-capacity"), "{}", read().await);
+    world.tasks.shutdown().trigger();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_grpc_message_that_is_returned_is_sent_again() {
+    let mut world = ProxyTestMesh::new();
+    add_full_endpoint(&mut world, "eu").await;
+    add_full_endpoint(&mut world, "us").await;
+    let (client, message) = (start_client(&mut world, 3), "x".repeat(0x80000));
+    let headers = "content-type: application/grpc\r\ntransfer-encoding: chunked\r\nconnection: close";
+    let request = format!("POST / HTTP/1.1\r\nhost: pay.shop\r\n{headers}\r\n\r\n80000\r\n{message}\r\n0\r\n\r\n");
+    let response = send_raw_request(client.address(), &request).await;
+    assert!(response.contains("queued"), "{response}");
+    world.tasks.shutdown().trigger();
 }
 
 #[tokio::test(flavor = "multi_thread")]

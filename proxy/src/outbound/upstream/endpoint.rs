@@ -59,8 +59,10 @@ pub(crate) struct RouteEndpoint {
     pub(crate) sampler: Option<Arc<OutcomeSampler>>,
     /// Whether consecutive errors eject it. Not while the rest of its tier fails too.
     pub(crate) ejects_for_errors: bool,
-    /// It is out of use, but serves requests. One that no other endpoint has room for may go to it.
-    pub(crate) takes_overflow: bool,
+    /// Set if it is out of use, but serves requests: its rank for those that no other endpoint has room for.
+    pub(crate) overflow_rank: Option<u8>,
+    /// Its tier is diverted, and loses nearly all requests.
+    pub(crate) is_tier_down: bool,
 }
 
 impl RouteEndpoint {
@@ -77,7 +79,7 @@ impl RouteEndpoint {
         self.upstream.endpoint.locality == other.upstream.endpoint.locality
     }
 
-    pub(super) fn is_same_endpoint(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_endpoint(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.upstream.stats, &other.upstream.stats)
     }
 }

@@ -13,6 +13,7 @@ use std::{
 
 use mesh::{
     model::Endpoint,
+    quota::gate::Fallback,
     route::{
         DegradedCause, FailoverPlan, LocalityTier, TierKey,
         eject::MonotonicTime,
@@ -250,6 +251,28 @@ impl LoadBalancer {
         (!is_inherited && is_ramped).then_some(owner)
     }
 
+    /// What [`Self::pick_spillover`] can offer a request that `member` sheds.
+    pub(crate) fn fallback(&self, member: &RouteEndpoint, tried: &[Arc<RouteEndpoint>]) -> Fallback {
+        let mut fallback = Fallback::Degraded;
+        for tier in self
+            .tiers
+            .iter()
+            .filter(|tier| tier.diverted.is_none() && !tier.is_evacuated)
+        {
+            let Some(key) = tier.members.first().map(|first| &first.tier) else {
+                continue;
+            };
+            let used = tried.iter().filter(|it| it.tier == *key).count() + usize::from(member.tier == *key);
+            match (&member.tier, key) {
+                _ if used >= SPILLOVER_ATTEMPTS_PER_TIER.min(tier.members.len()) => {}
+                (TierKey::Zone, TierKey::Region) => return Fallback::Nearby,
+                (TierKey::Zone, TierKey::Zone) => fallback = Fallback::Healthy,
+                _ => return Fallback::Healthy,
+            }
+        }
+        fallback
+    }
+
     /// Picks an endpoint for a request that was shed: in the nearest tier that is not full, diverted or evacuated, or
     /// else where the fewest requests are lost. A degraded endpoint beats waiting at a full one.
     pub(crate) fn pick_spillover(
@@ -273,9 +296,19 @@ impl LoadBalancer {
         let open = self.tiers.iter().filter(has_room);
         let mut ranked: Vec<_> = open.filter_map(|tier| Some((rank(tier)?, tier))).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
-        let is_degraded = |it: &&Arc<RouteEndpoint>| it.takes_overflow && !was_tried(it) && avoid.allows(it, tried);
-        let found = ranked.iter().find_map(|(_, tier)| tier.choose(key, usable));
-        found.or_else(|| self.reserve.iter().find(is_degraded))
+        let found = ranked
+            .iter()
+            .find_map(|(rank, tier)| Some((*rank, tier.choose(key, usable)?)));
+        let reserve = self
+            .reserve
+            .iter()
+            .filter(|it| !it.is_tier_down && !was_tried(it) && avoid.allows(it, tried));
+        let degraded = reserve.filter_map(|it| Some((Some(it.overflow_rank?), it)));
+        found
+            .into_iter()
+            .chain(degraded)
+            .min_by_key(|(rank, _)| *rank)
+            .map(|(_, member)| member)
     }
 
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.

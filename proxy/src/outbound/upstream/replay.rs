@@ -12,6 +12,7 @@ pub(crate) struct ReplayBody<B> {
     body: B,
     buffered: Vec<BodyFrame>,
     buffered_bytes: usize,
+    bytes_max: usize,
     /// Index of the next buffered frame to return. After the last, reading continues from `body`.
     next: usize,
     /// The body exceeded the buffer limit.
@@ -26,6 +27,7 @@ impl<B: ReadBody> ReplayBody<B> {
             body,
             buffered: Vec::new(),
             buffered_bytes: 0,
+            bytes_max: REPLAY_BYTES_MAX,
             next: 0,
             has_overflowed: false,
             awaits_client: false,
@@ -45,20 +47,23 @@ impl<B: ReadBody> ReplayBody<B> {
         !self.has_overflowed
     }
 
+    /// Changes how much is buffered. Frames that are still being replayed are dropped with the next new one.
+    pub(crate) fn set_limit(&mut self, bytes: usize) {
+        self.bytes_max = bytes;
+        if self.buffered_bytes > bytes && self.next == self.buffered.len() {
+            (self.has_overflowed, self.buffered, self.next) = (true, Vec::new(), 0);
+        }
+    }
+
     pub(crate) fn rewind(&mut self) {
         self.next = 0;
     }
 
     fn buffer_frame(&mut self, frame: &BodyFrame) {
         self.buffered_bytes += frame.data_len();
-        if self.buffered_bytes > REPLAY_BYTES_MAX {
-            self.has_overflowed = true;
-            self.buffered = Vec::new();
-            self.next = 0;
-        } else {
-            self.buffered.push(frame.clone());
-            self.next = self.buffered.len();
-        }
+        self.buffered.push(frame.clone());
+        self.next = self.buffered.len();
+        self.set_limit(self.bytes_max);
     }
 }
 

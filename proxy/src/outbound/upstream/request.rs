@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use http::{HeaderMap, StatusCode, header::CONTENT_LENGTH, response};
 use mesh::{
     ops::format_error_chain,
+    quota::gate::Fallback,
     route::{eject::MonotonicTime, outcome::AttemptPhase},
     traffic::{AttemptOutcome, Reason, RequestResult},
 };
@@ -75,6 +76,12 @@ impl UpstreamResponse {
         Some(self.guards.0.gateway()?.gateway.id.as_str())
     }
 
+    /// Whether the endpoint has returned the request only to save it a short wait.
+    pub(crate) fn is_redirect(&self) -> bool {
+        self.result.reason == Some(Reason::OverCapacity)
+            && headers::read_fallback(&self.head.headers) == Fallback::Nearby
+    }
+
     /// Records the response headers. They end the attempt unless they begin a successful response.
     fn record_headers(
         &mut self,
@@ -83,6 +90,10 @@ impl UpstreamResponse {
         sampling: Sampling,
         began: MonotonicTime,
     ) {
+        if self.is_redirect() {
+            self.began = None;
+            return SampledAttempt::finish(&mut self.sample, AttemptOutcome::Ignored);
+        }
         member.metrics.classes.count(self.head.status);
         if let Some(gateway) = self.guards.0.gateway() {
             health.record_success(&gateway.stats, began);
@@ -263,6 +274,7 @@ pub(crate) async fn forward_to_client(
         response.upload = BodyTransfer::Done;
     }
     waiting.begin_body(has_length);
+    request.set_limit(0);
     let (upload, to) = (&mut response.upload, &mut response.to);
     exchange::start_response(respond, request, response.head, end_of_stream)
         .map_err(|_| OutboundRequestError::ClientDisconnected)?;

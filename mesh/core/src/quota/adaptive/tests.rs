@@ -245,7 +245,7 @@ fn hang_is_not_taken_for_overload() {
 /// Returns a limit that has seen responses every 100 ms with these latencies in milliseconds, eight of each.
 fn after_latencies(latencies: &[u64]) -> (AdaptiveLimit, Duration) {
     let (mut limit, mut now) = (AdaptiveLimit::default(), Duration::from_secs(1));
-    for latency in latencies.iter().flat_map(|latency| [*latency; RESPONSES_MIN]) {
+    for latency in latencies.iter().flat_map(|latency| [*latency; 8]) {
         now += Duration::from_millis(100);
         let started = now - Duration::from_millis(latency);
         limit.record_response(

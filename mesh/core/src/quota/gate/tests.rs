@@ -4,7 +4,7 @@ use super::*;
 
 const LOCAL: CallerClass = CallerClass {
     is_local: true,
-    can_spill: true,
+    fallback: Fallback::Healthy,
 };
 const REMOTE: CallerClass = CallerClass {
     is_local: false,
@@ -64,6 +64,53 @@ fn rejections_that_do_not_depend_on_load_set_no_lasting_limit() {
     assert_eq!(shed, 0);
 }
 
+/// Sends 200 requests per second at random for a minute. They take 50 ms, unless the application rejects them at once.
+/// Returns the share that the gate does not admit.
+fn share_held_back(rejected_share: f64) -> f64 {
+    let (mut gate, mut random, mut now) = (AdmissionGate::default(), fastrand::Rng::with_seed(1), Duration::ZERO);
+    let (mut running, mut held) = (VecDeque::new(), 0.0);
+    for _ in 0..12_000 {
+        now += STEP.mul_f64(-(1.0 - random.f64()).ln());
+        let done = running.partition_point(|(end, _)| *end <= now);
+        running
+            .drain(..done)
+            .for_each(|(end, admission)| gate.finish(admission, AttemptOutcome::Succeeded, end));
+        match enter(&mut gate, LOCAL, now) {
+            Some(admission) if random.f64() < rejected_share => gate.finish(admission, AttemptOutcome::Rejected, now),
+            Some(admission) => running.push_back((now + STEP * 10, admission)),
+            None => held += 1.0,
+        }
+    }
+    held / 12_000.0
+}
+
+#[test]
+fn random_rejections_hold_few_concurrent_requests_back() {
+    for rejected_share in [0.005, 0.03, 0.1, 0.3, 0.5] {
+        let held = share_held_back(rejected_share);
+        assert!(held < 0.04, "{held} held back with {rejected_share} rejected");
+    }
+}
+
+#[test]
+fn limit_from_a_single_rejection_is_soon_forgotten() {
+    let mut gate = with_one_worker();
+    assert!((0..100).all(|_| enter(&mut gate, LOCAL, Duration::from_secs(25)).is_some()));
+}
+
+#[test]
+fn more_requests_than_any_candidate_has_workers_are_admitted() {
+    let (mut gate, end) = (AdmissionGate::default(), Duration::from_secs(200));
+    let polls: Vec<_> = (0..30_000)
+        .map(|step| (step, enter(&mut gate, LOCAL, STEP * step).unwrap()))
+        .collect();
+    for (step, poll) in polls {
+        let outcome = [AttemptOutcome::Succeeded, AttemptOutcome::Abandoned][usize::from(step % 10 == 9)];
+        gate.finish(poll, outcome, end + STEP * step);
+        assert!(enter(&mut gate, LOCAL, end + STEP * step).is_some());
+    }
+}
+
 #[test]
 fn guests_cause_only_a_short_queue_unless_the_application_hangs() {
     let (mut gate, now) = (AdmissionGate::default(), Duration::from_secs(20));
@@ -80,17 +127,20 @@ fn remote_clients_are_no_guests_where_there_are_no_local_ones() {
     assert!((0..1_000).all(|_| enter(&mut gate, REMOTE, STEP).is_some_and(|it| !it.is_guest())));
 }
 
-/// Returns a gate that has learned that its application serves one request at a time, with a guest's long poll in flight.
+/// Returns a gate that has learned at 20 s that its application serves one request at a time.
+fn with_one_worker() -> AdmissionGate<u32> {
+    let mut gate = AdmissionGate::default();
+    run(&mut gate, |_| AttemptOutcome::Succeeded);
+    let then = Duration::from_secs(20);
+    let [first, second] = [(); 2].map(|()| enter(&mut gate, LOCAL, then).unwrap());
+    gate.finish(second, AttemptOutcome::Rejected, then);
+    gate.finish(first, AttemptOutcome::Succeeded, then + STEP);
+    gate
+}
+
+/// The same, with a guest's long poll in flight.
 fn with_guest_on_the_only_worker() -> (AdmissionGate<u32>, Duration) {
-    let (mut gate, mut due) = (AdmissionGate::default(), Duration::ZERO);
-    run(&mut gate, |now| match now + STEP * 20 >= due {
-        true => {
-            due = due.max(now) + STEP * 2;
-            AttemptOutcome::Succeeded
-        }
-        false => AttemptOutcome::Rejected,
-    });
-    let now = Duration::from_secs(25);
+    let (mut gate, now) = (with_one_worker(), Duration::from_secs(21));
     assert!(enter(&mut gate, REMOTE, now).is_some_and(|it| it.is_guest()));
     (gate, now)
 }
@@ -106,7 +156,7 @@ fn long_poll_does_not_block_an_application_that_has_rejected_requests() {
 fn guest_waits_for_a_limited_time_and_requests_that_left_are_forgotten() {
     let (mut gate, now) = with_guest_on_the_only_worker();
     let last_resort = CallerClass {
-        can_spill: false,
+        fallback: Fallback::None,
         ..REMOTE
     };
     for number in 0..1_000 {
