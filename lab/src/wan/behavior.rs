@@ -31,6 +31,8 @@ pub(super) enum Overload {
     Reject,
     /// It has no limit on concurrent requests, but responds with 503 above the rate that its workers would serve.
     RateLimit,
+    /// The same, but it counts the requests of each whole second.
+    FixedWindow,
 }
 
 /// How an application treats requests.
@@ -48,6 +50,8 @@ pub(super) struct Behavior {
     pub(super) grpc_status: u16,
     pub(super) hang: Hang,
     pub(super) long_poll_share: f64,
+    /// The share of requests that get a response at once, without a worker.
+    pub(super) cached_share: f64,
     /// Each request occupies a worker for the delay. `None` is no limit.
     pub(super) workers: Option<usize>,
     pub(super) overload: Overload,
@@ -87,6 +91,7 @@ impl Behavior {
         grpc_status: 14,
         hang: Hang::Nothing,
         long_poll_share: 0.0,
+        cached_share: 0.0,
         workers: None,
         overload: Overload::Queue,
     };
@@ -134,6 +139,9 @@ impl Workers {
         if execution.draw(3) < behavior.long_poll_share {
             return (now + LONG_POLL, reply);
         }
+        if execution.draw(4) < behavior.cached_share {
+            return (now + stretch(1), reply);
+        }
         if let Some(delay_ms) = behavior.report_delay_ms.filter(|_| execution.path == REPORT_PATH) {
             return (now + stretch(delay_ms), reply);
         }
@@ -146,8 +154,15 @@ impl Workers {
             (None, _) => (now + delay, reply),
             (Some(free_at), Overload::Reject) if *free_at > now => (now, rejection),
             (Some(_), Overload::RateLimit) if self.paid_at > now + Duration::from_millis(500) => (now, rejection),
-            (Some(_), Overload::RateLimit) => {
-                self.paid_at = self.paid_at.max(now) + Duration::from_secs_f64(1.0 / behavior.capacity());
+            (Some(_), Overload::FixedWindow) if self.paid_at.as_secs() > now.as_secs() => (now, rejection),
+            (Some(_), Overload::RateLimit | Overload::FixedWindow) => {
+                let is_fixed = behavior.overload == Overload::FixedWindow;
+                let start = if is_fixed {
+                    Duration::from_secs(now.as_secs())
+                } else {
+                    now
+                };
+                self.paid_at = self.paid_at.max(start) + Duration::from_secs_f64(1.0 / behavior.capacity());
                 (now + delay, reply)
             }
             (Some(free_at), Overload::Queue | Overload::Reject) => {

@@ -2,6 +2,7 @@
 
 mod applications;
 mod drills;
+mod shrunk;
 mod tools;
 
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub fn scenarios() -> Vec<Scenario> {
         policies(),
         outages(),
         applications::scenarios(),
+        shrunk::scenarios(),
     ];
     groups.concat()
 }

@@ -73,7 +73,7 @@ fn generate_load(scenario: &mut Scenario, random: &mut Rng) {
         let spare = match behavior.overload {
             Overload::Queue => 0.0,
             Overload::Reject => 4.0 * workers.sqrt() + 2.0,
-            Overload::RateLimit => 10.0 * behavior.delay_ms as f64 / 1_000.0,
+            Overload::RateLimit | Overload::FixedWindow => 10.0 * behavior.delay_ms as f64 / 1_000.0,
         };
         let workers = Some((workers + spare).ceil() as usize);
         scenario.behaviors[region.index()] = Behavior { workers, ..behavior };

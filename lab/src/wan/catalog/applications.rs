@@ -35,7 +35,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
 }
 
 /// A scenario without `ap`, so that `us` is the only refuge.
-fn two_regions(name: &'static str, summary: &'static str, seconds: u32) -> Scenario {
+pub(super) fn two_regions(name: &'static str, summary: &'static str, seconds: u32) -> Scenario {
     Scenario::new(name, summary, seconds).with(|s| (s.replica_counts[2], s.applies_to_envoy) = (0, false))
 }
 
@@ -177,7 +177,10 @@ fn chains() -> Vec<Scenario> {
             .check(Executions.at_most(3.0))
     };
     vec![
+        chain("chain-1", "the only service responds with 503 everywhere", 0),
+        chain("chain-2", "the last of two services responds with 503 everywhere", 1),
         chain("chain-3", "the last of three services responds with 503 everywhere", 2),
+        chain("chain-4", "the last of four services responds with 503 everywhere", 3),
         chain("chain-5", "the last of five services responds with 503 everywhere", 4),
     ]
 }
