@@ -180,11 +180,13 @@ impl RejectionLimit {
             return;
         }
         let others = f64::from(call.concurrency) - 1.0;
+        // A response on its way counts as in flight, so the application can seem to have served one more than it can.
+        let tolerance = f64::from(others > 0.0 && others == self.last_concurrency.0);
         if let Some(ceiling) = self.concurrency.as_mut().filter(|it| call.started <= it.set_at) {
             // It is from the same burst, whose rejected requests have counted each other.
             ceiling.value = ceiling.value.min(others.max(1.0));
             self.served_concurrency = ceiling.value;
-        } else if others >= self.served_concurrency {
+        } else if others + tolerance >= self.served_concurrency {
             let support = if (self.last_concurrency.0 - others).abs() <= others / 5.0 {
                 self.last_concurrency.1
             } else {

@@ -93,6 +93,26 @@ fn random_rejections_hold_few_concurrent_requests_back() {
 }
 
 #[test]
+fn request_that_passes_as_another_ends_does_not_turn_a_concurrency_limit_into_a_rate_limit() {
+    let (mut limit, mut now) = (RejectionLimit::default(), Duration::ZERO);
+    // The application has two workers, and a third request is sometimes lucky.
+    for (concurrency, is_served) in [(2, true), (2, true), (3, false), (3, true)].repeat(3) {
+        let call = AdmittedCall {
+            started: now + STEP,
+            concurrency,
+        };
+        now += STEP * 40;
+        limit.charge(now);
+        if is_served {
+            limit.record_served(call, now)
+        } else {
+            limit.record_rejected(call, false, now)
+        }
+    }
+    assert!(limit.has_room(1, true, now) && !limit.has_room(2, false, now));
+}
+
+#[test]
 fn limit_from_a_single_rejection_is_soon_forgotten() {
     let mut gate = with_one_worker();
     assert!((0..100).all(|_| enter(&mut gate, LOCAL, Duration::from_secs(25)).is_some()));
