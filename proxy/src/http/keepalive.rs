@@ -237,7 +237,10 @@ impl KeepAliveMonitor {
             let was_active = std::mem::replace(&mut self.activity, activity) != activity;
             match self.stage {
                 KeepAliveState::Unresponsive => return Some(LivenessEvent::Dead),
-                _ if !has_requests => self.stage = KeepAliveState::Idle,
+                // A ping times out even if the requests that caused it have been given up or have gone elsewhere.
+                stage if !has_requests && (was_active || stage != KeepAliveState::PingSent) => {
+                    self.stage = KeepAliveState::Idle
+                }
                 KeepAliveState::PingSent if was_active && self.pings >= self.pings_max => {
                     self.transition(KeepAliveState::BackingOff(requests), PING_BACKOFF)
                 }
@@ -298,5 +301,22 @@ mod tests {
         let limited = count_pings(KeepAliveMonitor::with_ping_limit(config), 14).await;
         assert_eq!(limited, PINGS_WITHOUT_DATA_MAX + 2, "a quiet stream of 14 minutes");
         assert!(count_pings(KeepAliveMonitor::new(config), 1).await > 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ping_times_out_after_its_requests_have_left() {
+        let mut monitor = KeepAliveMonitor::new(KeepAliveConfig {
+            idle_timeout: Duration::from_millis(400),
+            ping_timeout: Duration::from_millis(600),
+            close_timeout: Duration::from_secs(10),
+        });
+        let mut requests = 1;
+        let event = std::future::poll_fn(|cx| {
+            monitor
+                .poll_event(cx, 0, requests, || requests = 0)
+                .map_or(Poll::Pending, Poll::Ready)
+        });
+        let event = tokio::time::timeout(Duration::from_secs(5), event).await;
+        assert_eq!(event, Ok(LivenessEvent::Unresponsive));
     }
 }
