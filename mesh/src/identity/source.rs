@@ -135,6 +135,13 @@ impl LocalIdentity {
         self.0.trust.revocations.load().find(id, name)
     }
 
+    /// Whether this process's own certificate is neither expired nor revoked.
+    #[must_use]
+    pub fn is_usable(&self, now: Timestamp) -> bool {
+        let svid = self.svid();
+        now < svid.not_after() && self.find_revocation(svid.id(), svid.name()).is_none()
+    }
+
     /// Replaces the SVID for all future handshakes.
     ///
     /// # Errors
