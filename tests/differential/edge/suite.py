@@ -51,6 +51,7 @@ CLIENT_CHECKS: dict[str, ClientCheck] = {
     "grpc-web": request_checks.check_grpc_web,
     "preflight": request_checks.check_preflight,
     "large-upload": request_checks.check_large_upload,
+    "upload-window": request_checks.check_upload_window,
     "deadlines": request_checks.check_deadlines,
     "kept-connections": change_checks.check_kept_connections,
     "replacement": change_checks.check_replacement,
