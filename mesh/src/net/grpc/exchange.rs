@@ -11,7 +11,7 @@ use tower::ServiceExt;
 use tracing::debug;
 
 use super::{
-    CallInterceptor, CertificateExpiry, GrpcCaller,
+    CallInterceptor, CertificateExpiry, CertificateStart, GrpcCaller,
     body::{LimitedRequestBody, PermitHoldingResponseBody},
     connection::GrpcConnection,
 };
@@ -92,12 +92,13 @@ impl CallDispatcher {
     /// future aborts running calls.
     pub(super) async fn serve(&self, connection: GrpcConnection, caller: GrpcCaller, age: Duration, stop: &Shutdown) {
         let retired = Shutdown::default();
-        let expiry = connection.peer_expiry().map(CertificateExpiry);
+        let validity = connection.peer_validity();
         let service = {
             let (dispatcher, caller, retired) = (self.clone(), caller.clone(), retired.clone());
             service_fn(move |mut request: Request<Incoming>| {
-                if let Some(expiry) = expiry {
-                    request.extensions_mut().insert(expiry);
+                if let Some([start, expiry]) = validity {
+                    request.extensions_mut().insert(CertificateStart(start));
+                    request.extensions_mut().insert(CertificateExpiry(expiry));
                 }
                 let (dispatcher, caller, retired) = (dispatcher.clone(), caller.clone(), retired.clone());
                 async move { Ok::<_, Infallible>(dispatcher.handle_call(caller, request, retired).await) }
