@@ -21,7 +21,6 @@ mod config;
 mod connection;
 mod filter;
 mod forwarded;
-mod grpc_web;
 mod health;
 mod listeners;
 mod proxy_protocol;

@@ -12,7 +12,6 @@ mod join;
 pub(crate) mod peer_messages;
 mod pod_address;
 mod register;
-mod rejoin;
 mod send_limit;
 pub mod watch;
 

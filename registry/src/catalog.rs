@@ -8,7 +8,6 @@ mod apply;
 mod batch;
 mod change;
 mod command;
-pub(crate) mod cutoff;
 pub mod digest;
 mod digest_update;
 mod direct;

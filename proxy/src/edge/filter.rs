@@ -7,14 +7,16 @@ use bytes::Bytes;
 use http::{
     StatusCode,
     header::{CONTENT_LENGTH, EXPECT},
-    request,
 };
 use mesh::{
     edge::{EdgeRule, GATEWAY_NAME_LABEL},
-    identity::SpiffeId,
+    identity::{LocalIdentity, SpiffeId},
     model::{Labels, Namespace, Protocol, View},
+    ops::MetricsRegistry,
     route::RouteTarget,
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
+    runtime::TaskSupervisor,
+    subscribe::UsageReporter,
     traffic::Reason,
 };
 use metrics::Counter;
@@ -26,7 +28,6 @@ use super::{
     connection::EdgeConnection,
 };
 use crate::{
-    app::startup::WorkloadRuntime,
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
@@ -51,7 +52,7 @@ const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// The timeout of an `ExternalAuth` filter, which has no field for it. Leaves time to fail over to another region.
 const EXTERNAL_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Completes when a policy change denies a connection that was allowed.
+/// Completes when a policy change denies a request that was allowed.
 pub(super) type Revocation<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Why the ingress did not complete a request.
@@ -81,16 +82,11 @@ pub(crate) struct EdgeFilter {
 impl EdgeFilter {
     pub(super) fn new(
         (namespace, labels, gateway): (&Namespace, &Labels, Option<&str>),
-        runtime: &WorkloadRuntime,
+        identity: &LocalIdentity,
+        spending: &Arc<UsageReporter>,
+        metrics: &MetricsRegistry,
+        tasks: &TaskSupervisor,
     ) -> Self {
-        let WorkloadRuntime {
-            identity,
-            spending,
-            metrics,
-            tasks,
-            telemetry,
-            ..
-        } = runtime;
         let workload = PolicyWorkload {
             namespace: namespace.clone(),
             labels: labels
@@ -108,14 +104,7 @@ impl EdgeFilter {
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter\n{name} {count}");
         });
         Self {
-            authorizer: InboundAuthorizer::without_policies(
-                identity.id(),
-                workload,
-                spending,
-                &telemetry.dialer,
-                metrics,
-                tasks,
-            ),
+            authorizer: InboundAuthorizer::without_policies(identity.id(), workload, spending, metrics, tasks),
             own_id: identity.id(),
             gateway: gateway.map(str::to_owned),
             applied: Mutex::default(),
@@ -154,14 +143,14 @@ impl EdgeFilter {
         }))
     }
 
-    /// Applies the policies and rate limits to a request. Returns its token's claims.
+    /// Applies the policies and rate limits to a request. Only a request that may stay open gets a [`Revocation`].
     pub(super) async fn admit_request(
         &self,
         origin: ConnectionAttributes,
         call: &mut ProxyRequest,
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut impl ResponseWriter,
-    ) -> Result<Option<JwtClaims>, EdgeError> {
+    ) -> Result<Option<Revocation<'_>>, EdgeError> {
         let whole_body = match self.authorizer.forwarded_body_bytes_max(&origin, &call.head) {
             Some(bytes_max) => Some(self.read_body(&origin, bytes_max, call, body, respond).await?),
             None => None,
@@ -171,17 +160,14 @@ impl EdgeFilter {
             .authorize_request(&origin, &mut call.head, whole_body.as_ref());
         let token: Option<JwtClaims> = authorized.await?;
         self.authorizer.check_rate_limits(&origin, &call.head, token.as_ref())?;
-        Ok(token)
-    }
-
-    /// Completes when a policy change denies a request that was allowed.
-    pub(super) async fn wait_until_denied(
-        &self,
-        origin: &ConnectionAttributes,
-        head: &request::Parts,
-        token: Option<&JwtClaims>,
-    ) {
-        self.authorizer.wait_until_revoked(origin, Some((head, token))).await;
+        if !call.is_grpc && call.upgrade.is_none() {
+            return Ok(None);
+        }
+        let head = call.head.clone();
+        Ok(Some(Box::pin(async move {
+            let request = Some((&head, token.as_ref()));
+            self.authorizer.wait_until_revoked(&origin, request).await;
+        })))
     }
 
     /// Asks the service of a rule's `ExternalAuth` filter, and applies its changes to an allowed request.
@@ -235,10 +221,10 @@ impl EdgeFilter {
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut impl ResponseWriter,
     ) -> Result<Bytes, EdgeError> {
-        check_declared_length(call, bytes_max.into())?;
         if call.upgrade.is_some() {
-            return Ok(call.upgrade_body().cloned().unwrap_or_default());
+            return Ok(Bytes::new());
         }
+        check_declared_length(call, bytes_max.into())?;
         let disconnected = || EdgeError::Forwarding(OutboundRequestError::ClientDisconnected);
         if call.head.headers.remove(EXPECT).is_some() {
             let head = exchange::new_response_head(StatusCode::CONTINUE);

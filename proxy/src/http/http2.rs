@@ -5,7 +5,6 @@ mod client;
 mod pool;
 mod server;
 mod stream;
-mod window;
 mod wire;
 
 use tokio::io::AsyncRead;

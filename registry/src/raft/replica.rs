@@ -13,10 +13,7 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::{ExitPolicy, TaskSupervisor, WallClock, clock, queue},
 };
-use openraft::{
-    error::{InitializeError, RaftError},
-    storage::RaftLogStorage,
-};
+use openraft::error::{InitializeError, RaftError};
 use parking_lot::Mutex;
 use proto::raft::v1::raft_server::RaftServer;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -57,8 +54,6 @@ use crate::{
 #[derive(Clone)]
 pub struct RaftReplica {
     pub(super) core: Arc<ReplicaCore>,
-    /// Whether the log or the vote was empty or behind the other files at startup. A member has then lost data.
-    pub(crate) was_incomplete: bool,
 
     tasks: TaskSupervisor,
 }
@@ -90,15 +85,7 @@ impl RaftReplica {
         tasks: &TaskSupervisor,
     ) -> Result<Self, ReplicaOpenError> {
         let id = settings.node_id.0;
-        let (disk, mut log, machine, applied) = open_storage(env.storage, &settings, publish, metrics, tasks).await?;
-        let vote = log
-            .read_vote()
-            .await
-            .map_err(|error| storage_error(&settings, &error))?;
-        let was_incomplete = log
-            .last()
-            .zip(vote)
-            .is_none_or(|(last, vote)| vote.leader_id.term < last.leader_id.term || applied.load().last > Some(last));
+        let (disk, log, machine, applied) = open_storage(env.storage, &settings, publish, metrics, tasks).await?;
         let (usage, log_queue) = (Arc::clone(&log.usage), log.log.clone());
         let peers = Arc::new(RaftPeers::new(id, env.transport, applied.clone()));
         let config = settings.to_openraft_config().map_err(ReplicaOpenError::Raft)?;
@@ -147,11 +134,7 @@ impl RaftReplica {
         let keeper = ReplicaMonitor::new(Arc::clone(&core), metrics);
         tasks.spawn("raft", ExitPolicy::StopProcess, keeper.run(stop()));
         let tasks = tasks.clone();
-        Ok(Self {
-            core,
-            was_incomplete,
-            tasks,
-        })
+        Ok(Self { core, tasks })
     }
 
     /// The gRPC service for other nodes. Its listener must not require client certificates, because `Join` callers have

@@ -314,7 +314,6 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Revocation(_) => "Revocation",
         RecordKey::Operator(_) => "Operator",
         RecordKey::TokenCreator(_) => "TokenCreator",
-        RecordKey::Cutoff(_) => "Cutoff",
         RecordKey::Authority => "Authority",
         RecordKey::Drill(_) => "Drill",
         RecordKey::Override(_) => "Override",
@@ -337,7 +336,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 34;
+const KINDS: usize = 33;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

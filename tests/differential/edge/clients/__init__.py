@@ -1,1 +1,0 @@
-"""Real clients call one application directly, through Envoy and through the ingress."""

@@ -1,1 +1,0 @@
-"""Other tenants and neighboring systems, as they really behave."""

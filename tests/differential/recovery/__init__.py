@@ -1,1 +1,0 @@
-"""Machines that come back without a person, and those that must not."""
