@@ -7,5 +7,5 @@ mod name;
 
 pub use directory::{AddressMode, ConsulDirectory, LoopbackForwarder};
 pub use instance::{CheckStatus, ServiceInstance};
-pub use metadata::{InstanceMetadata, METADATA_LABELS_MAX, labels_for_service};
+pub use metadata::{InstanceMetadata, METADATA_LABELS_MAX, labels_for_service, service_state_label};
 pub use name::{ConsulName, ServiceLookup};

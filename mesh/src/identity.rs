@@ -18,6 +18,7 @@ pub use crypto::verify_signature;
 pub use csr::KeyRequest;
 pub use mesh_core::spiffe::*;
 pub use source::{BootstrapTrust, IdentityError, LocalIdentity};
+pub(crate) use svid::{CHAIN_FILE, KEY_FILE};
 pub use svid::{Svid, SvidError, replace_private_file, write_private_file};
 pub use tls::{ClientAuth, ExpectedPeer};
 pub use token::{JoinToken, TokenError, TokenKind, TokenSecret};

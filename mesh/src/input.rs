@@ -23,8 +23,7 @@ pub fn read_text(path: impl AsRef<Path>, limit: &InputLimit) -> io::Result<Strin
 
 /// Reads a token, certificate, key or address file of at most [`CREDENTIAL_SIZE`]. Blocking.
 pub fn read_credential(path: impl AsRef<Path>) -> io::Result<String> {
-    // Concatenated PEM files can have a byte order mark before each part.
-    read_text(path, &CREDENTIAL_SIZE).map(|text| text.replace(BOM, ""))
+    read_text(path, &CREDENTIAL_SIZE).map(|text| separate_pem_sections(&text))
 }
 
 /// Runs [`read_credential`] on the blocking thread pool.

@@ -13,7 +13,9 @@ pub mod listen;
 pub mod nodes;
 pub mod pending_handshakes;
 pub mod probe;
+pub mod resolver;
 pub mod roots;
+pub mod service_dialer;
 pub mod silence;
 
 #[doc(hidden)]

@@ -1,4 +1,4 @@
-//! Obtains and renews the process's SVID. Uses the saved SVID if it is valid, otherwise exchanges a join token for one,
+//! Obtains and renews the process's SVID. Uses the saved SVID if it is valid, otherwise exchanges it or a join token for a new one,
 //! and renews it at half its lifetime. A registry outage has no effect until the certificate expires.
 
 mod application;
@@ -9,18 +9,25 @@ mod settings;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+pub use application::request_application_svid;
+pub use error::ObtainIdentityError;
+pub use join_credential::PodCredentials;
 use metrics::{Counter, Gauge};
 use proto::registry::{v1 as pb, v1::certificates_client::CertificatesClient};
+pub use settings::{IdentityConfig, TokenFileError};
+use tokio::time::Instant;
 use tonic::{Code, Response, Status, transport::Channel};
 use tracing::{error, info, warn};
 
 use self::{
     error::CertIssueError,
     join_credential::{JoinCredential, JoinProof},
-    persist::{IssuedSvid, load_saved_identity, save_issued_svid},
+    persist::{IssuedSvid, SavedIdentity, load_saved_identity, save_issued_svid},
 };
+#[doc(hidden)]
+pub use crate::compat::renew::*;
 use crate::{
-    identity::{ExpectedPeer, KeyRequest, LocalIdentity, Svid, SystemRole, TrustBundle, TrustDomain},
+    identity::{BootstrapTrust, ExpectedPeer, KeyRequest, LocalIdentity, Svid, SystemRole, TrustBundle, TrustDomain},
     model::{Timestamp, WorkloadId},
     net::{
         grpc::{self, ChannelTimeouts, ClientCredentials},
@@ -29,14 +36,6 @@ use crate::{
     ops::MetricsRegistry,
     runtime::{ExitPolicy, ExponentialBackoff, Shutdown, TaskSupervisor, clock},
 };
-
-pub use application::request_application_svid;
-pub use error::ObtainIdentityError;
-pub use join_credential::PodCredentials;
-pub use settings::{IdentityConfig, TokenFileError};
-
-#[doc(hidden)]
-pub use crate::compat::renew::*;
 
 /// The log target. It differs from the module path so that existing log filters keep working.
 const LOG_TARGET: &str = "mesh::identity::renew";
@@ -47,6 +46,8 @@ const REFUSALS_MAX: u32 = 4;
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Spreads the renewals for a new root over half of the shortest `rotation.withdraw_wait`.
 const NEW_ROOT_JITTER: Duration = Duration::from_secs(30);
+/// The longest pause after a renewal, whatever the wall clock does.
+const RENEWAL_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Timeout of one RPC, including connecting.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum backoff after a failed renewal.
@@ -93,28 +94,46 @@ impl ObtainIdentityOptions {
 /// # Errors
 /// Fails only on errors that a retry cannot fix.
 pub async fn obtain_identity(
-    settings: ObtainIdentityOptions,
+    mut settings: ObtainIdentityOptions,
     tasks: &TaskSupervisor,
     metrics: &MetricsRegistry,
 ) -> Result<LocalIdentity, ObtainIdentityError> {
     let invitation = JoinCredential::read(settings.token.as_deref(), settings.pod.clone())?;
-    let saved = match settings.directory.clone() {
-        None => None,
-        Some(directory) => load_saved_identity(directory).await,
-    };
-    let identity = match saved {
-        Some(identity) if is_expected_identity(&identity, &settings, invitation.as_ref()) => {
+    if let Some(invitation) = invitation
+        .as_ref()
+        .filter(|_| settings.nodes.all_addresses().is_empty())
+    {
+        settings.nodes = invitation.addresses().to_vec().into();
+    }
+    let saved = load_saved_identity(settings.directory.clone()).await;
+    let is_own = saved
+        .svid
+        .as_ref()
+        .is_none_or(|svid| is_expected_identity(svid, &settings, invitation.as_ref()));
+    let saved = if is_own { saved } else { SavedIdentity::default() };
+    let identity = match saved
+        .svid
+        .clone()
+        .map(|svid| LocalIdentity::new(svid, saved.bundles.clone()))
+    {
+        Some(Ok(identity)) => {
             info!(target: LOG_TARGET, id = %identity.id(), seconds_left = seconds_until_expiry(&identity.svid()), "certificate loaded from disk");
             identity
         }
         _ => {
-            let invitation = invitation.as_ref().ok_or(ObtainIdentityError::NoToken)?;
-            join_mesh(&settings, invitation, tasks.shutdown()).await?
+            let expired = saved.chain.zip(saved.bundles.into_iter().next());
+            let expired = expired.map(|(chain, bundle)| JoinCredential::Expired {
+                chain,
+                svid: saved.svid,
+                bundle,
+            });
+            join_mesh(
+                &settings,
+                order_credentials(expired.as_ref(), invitation.as_ref()),
+                tasks.shutdown(),
+            )
+            .await?
         }
-    };
-    let nodes = match &invitation {
-        Some(invitation) if settings.nodes.all_addresses().is_empty() => invitation.addresses().to_vec().into(),
-        _ => settings.nodes,
     };
     let (left_help, failed_help) = (
         "time until the certificate expires",
@@ -125,7 +144,7 @@ pub async fn obtain_identity(
         directory: settings.directory,
         invitation,
         workload: settings.workload,
-        nodes,
+        nodes: settings.nodes,
         seconds_left: metrics.gauge("isthmus_certificate_seconds_left", left_help, &[]),
         renewed: metrics.counter("isthmus_certificate_renewed_total", "renewals of the certificate", &[]),
         failed: metrics.counter("isthmus_certificate_renew_failed_total", failed_help, &[]),
@@ -138,17 +157,51 @@ pub async fn obtain_identity(
 }
 
 /// Whether a saved identity has the trust domain, SPIFFE ID and workload name that this process should have.
-fn is_expected_identity(
-    identity: &LocalIdentity,
-    settings: &ObtainIdentityOptions,
-    credential: Option<&JoinCredential>,
-) -> bool {
-    let (svid, expected) = (identity.svid(), settings.expected.as_ref());
+fn is_expected_identity(svid: &Svid, settings: &ObtainIdentityOptions, credential: Option<&JoinCredential>) -> bool {
+    let expected = settings.expected.as_ref();
     // SVIDs from older versions have no workload name. They are accepted and renewed immediately.
     let names = settings.workload.as_ref().zip(svid.name());
-    credential.is_none_or(|credential| *credential.trust_domain() == identity.trust_domain())
+    credential.is_none_or(|credential| *credential.trust_domain() == svid.id().trust_domain())
         && expected.is_none_or(|expected| svid.id().workload().as_ref() == Some(expected))
         && names.is_none_or(|(workload, name)| workload.as_str() == name)
+}
+
+/// The credentials to try. An expired certificate comes first, to spare the token's uses. A pod never needs it.
+fn order_credentials<'a>(
+    expired: Option<&'a JoinCredential>,
+    given: Option<&'a JoinCredential>,
+) -> Vec<&'a JoinCredential> {
+    match (expired, given) {
+        (_, Some(pod @ JoinCredential::Pod(_))) => vec![pod],
+        (Some(keyless @ JoinCredential::Expired { svid: None, .. }), _) => given.into_iter().chain([keyless]).collect(),
+        _ => expired.into_iter().chain(given).collect(),
+    }
+}
+
+/// Requests a certificate without having a valid one. The credential's roots may be those from before a rotation.
+async fn exchange_credential(
+    nodes: &RegistryNodes,
+    credential: &JoinCredential,
+    workload: Option<&WorkloadId>,
+) -> Result<IssuedSvid, CertIssueError> {
+    let trust = credential
+        .trust()
+        .map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
+    let request = |trust: BootstrapTrust| async move {
+        let proof = credential.load_proof().await?;
+        request_certificate(
+            &nodes.all_addresses(),
+            &trust.into(),
+            credential.trust_domain(),
+            proof,
+            workload,
+        )
+        .await
+    };
+    match request(trust.clone()).await {
+        Err(CertIssueError::Dial(_)) => request(trust.of_previous_root()).await,
+        result => result,
+    }
 }
 
 /// Requests a certificate once, trying each address.
@@ -159,7 +212,10 @@ async fn request_certificate(
     proof: JoinProof,
     workload: Option<&WorkloadId>,
 ) -> Result<IssuedSvid, CertIssueError> {
-    let key = KeyRequest::generate()?;
+    let key = proof
+        .key_of
+        .as_ref()
+        .map_or_else(KeyRequest::generate, KeyRequest::for_same_key)?;
     let request = pb::IssueRequest {
         csr: key.der().to_vec().into(),
         join_token: proof.join_token,
@@ -195,43 +251,46 @@ async fn call_any_node<F: Future<Output = Result<Response<pb::IssueReply>, Statu
     timely.map_err(|_| CertIssueError::TimedOut)?
 }
 
-/// Obtains the first certificate, retrying with backoff.
+/// Obtains a certificate, retrying with backoff until each of the `credentials` has failed for good.
 async fn join_mesh(
     settings: &ObtainIdentityOptions,
-    invitation: &JoinCredential,
+    credentials: Vec<&JoinCredential>,
     stop: &Shutdown,
 ) -> Result<LocalIdentity, ObtainIdentityError> {
-    invitation.check_not_expired()?;
-    let credentials = invitation.credentials()?;
-    let mut addresses = settings.nodes.all_addresses();
-    if addresses.is_empty() {
-        addresses = invitation.addresses().to_vec();
-    }
     let mut backoff = ExponentialBackoff::new(settings.retry.0, settings.retry.1);
-    let mut refusals = 0;
+    let mut refusals = vec![0; credentials.len()];
     loop {
-        let attempt = async {
-            let (proof, domain) = (invitation.load_proof().await?, invitation.trust_domain());
-            request_certificate(&addresses, &credentials, domain, proof, settings.workload.as_ref()).await
-        };
-        let error = match stop
-            .run_until_triggered(attempt)
-            .await
-            .ok_or(ObtainIdentityError::Stopped)?
-        {
-            Ok(issued) => return accept_issued_svid(settings, issued).await,
-            Err(error) => error,
-        };
-        if let CertIssueError::Status(status) = &error
-            && let Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument = status.code()
-        {
-            refusals += 1;
-            if refusals >= REFUSALS_MAX {
-                return Err(invitation.rejection_error(status.message()));
+        let mut failures = Vec::new();
+        for (credential, refusals) in credentials.iter().zip(&mut refusals) {
+            credential.trust()?;
+            if let Err(expired) = credential.check_not_expired() {
+                failures.push(expired.into());
+                continue;
+            }
+            let attempt = Box::pin(exchange_credential(
+                &settings.nodes,
+                credential,
+                settings.workload.as_ref(),
+            ));
+            let error = match stop
+                .run_until_triggered(attempt)
+                .await
+                .ok_or(ObtainIdentityError::Stopped)?
+            {
+                Ok(issued) => return accept_issued_svid(settings, issued).await,
+                Err(error) => error,
+            };
+            warn!(target: LOG_TARGET, %error, "no certificate yet");
+            if let CertIssueError::Status(status) = &error
+                && let Code::Unauthenticated | Code::PermissionDenied | Code::InvalidArgument = status.code()
+            {
+                *refusals += 1;
+                failures.extend((*refusals >= REFUSALS_MAX).then(|| credential.rejection_error(status.message())));
             }
         }
-        invitation.check_not_expired()?;
-        warn!(target: LOG_TARGET, %error, "no certificate yet; retrying");
+        if failures.len() == credentials.len() {
+            return Err(failures.into_iter().next().unwrap_or(ObtainIdentityError::NoToken));
+        }
         let wait = tokio::time::sleep(backoff.next_wait());
         stop.run_until_triggered(wait)
             .await
@@ -273,7 +332,7 @@ impl SvidRenewer {
     async fn run(self) {
         // The first renewal has no minimum delay, so a saved certificate that is past half its lifetime is renewed
         // immediately.
-        let mut earliest = Timestamp(0);
+        let mut earliest = clock::now();
         loop {
             // Add jitter so that workloads started together do not renew together.
             let svid = self.identity.svid();
@@ -283,20 +342,19 @@ impl SvidRenewer {
                 _ => svid.renew_at().plus(life.mul_f64(fastrand::f64() / 10.0)),
             };
             tokio::select! {
-                () = self.wait_until(due.max(earliest)) => {}
+                () = self.wait_until(due, earliest) => {}
                 () = self.wait_for_new_root() => {}
             }
             let mut backoff = ExponentialBackoff::new(RENEW_RETRY.0.min(life / 20), RENEW_RETRY.1.min(life / 10));
             while let Err(error) = self.renew().await {
                 self.failed.increment(1);
                 self.log_renewal_failure(&error);
-                let retry_at = clock::wall().plus(backoff.next_wait());
-                self.wait_until(retry_at).await;
+                self.seconds_left.set(seconds_until_expiry(&self.identity.svid()));
+                tokio::time::sleep(backoff.next_wait()).await;
             }
             // A backdated certificate may already be past half its lifetime. Avoid renewing it in a tight loop.
-            let now = clock::wall();
-            let left = self.identity.svid().not_after().since(now);
-            earliest = now.plus((left / 3).max(Duration::from_millis(100)));
+            let left = self.identity.svid().not_after().since(clock::wall());
+            earliest = clock::now() + (left / 3).clamp(Duration::from_millis(100), RENEWAL_PAUSE_MAX);
         }
     }
 
@@ -312,29 +370,58 @@ impl SvidRenewer {
         tokio::time::sleep(NEW_ROOT_JITTER.mul_f64(fastrand::f64())).await;
     }
 
-    async fn wait_until(&self, due: Timestamp) {
+    /// Waits until `due` on the wall clock, which can jump in both directions, and at least until `earliest`.
+    async fn wait_until(&self, due: Timestamp, earliest: Instant) {
         loop {
-            let now = clock::wall();
-            self.seconds_left.set(seconds_until_expiry(&self.identity.svid()));
-            if now >= due {
-                return;
+            let (now, svid) = (clock::wall(), self.identity.svid());
+            self.seconds_left.set(seconds_until_expiry(&svid));
+            if now >= due || svid.is_from_future(now) {
+                return tokio::time::sleep_until(earliest).await;
             }
             tokio::time::sleep(due.since(now).min(EXPIRY_CHECK_INTERVAL)).await;
         }
     }
 
+    /// TLS refuses an SVID that is not valid now, and a root that it does not know. The SVID then goes in the request.
+    async fn request_renewal(&self) -> Result<IssuedSvid, CertIssueError> {
+        let (svid, domain, workload) = (
+            self.identity.svid(),
+            self.identity.trust_domain(),
+            self.workload.as_ref(),
+        );
+        let is_valid = seconds_until_expiry(&svid) > 0.0 && !svid.is_from_future(clock::wall());
+        let mut first_error = None;
+        if is_valid {
+            let credentials = self.identity.clone().into();
+            match request_certificate(
+                &self.nodes.all_addresses(),
+                &credentials,
+                &domain,
+                JoinProof::default(),
+                workload,
+            )
+            .await
+            {
+                Err(error @ CertIssueError::Dial(_)) => first_error = Some(error),
+                result => return result,
+            }
+        }
+        let expired = self.identity.bundle(&domain).map(|bundle| JoinCredential::Expired {
+            chain: svid.chain_pem(),
+            svid: Some(svid),
+            bundle,
+        });
+        for credential in order_credentials(expired.as_ref(), self.invitation.as_ref().filter(|_| !is_valid)) {
+            match Box::pin(exchange_credential(&self.nodes, credential, workload)).await {
+                Ok(issued) => return Ok(issued),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        Err(first_error.unwrap_or(CertIssueError::Expired))
+    }
+
     async fn renew(&self) -> Result<(), CertIssueError> {
-        let (domain, addresses) = (self.identity.trust_domain(), self.nodes.all_addresses());
-        let (credentials, proof) = if seconds_until_expiry(&self.identity.svid()) <= 0.0 {
-            // An expired SVID cannot authenticate, so fall back to the join token.
-            let invitation = self.invitation.as_ref().ok_or(CertIssueError::Expired)?;
-            let credentials = invitation.credentials();
-            let credentials = credentials.map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
-            (credentials, invitation.load_proof().await?)
-        } else {
-            (self.identity.clone().into(), JoinProof::default())
-        };
-        let issued = request_certificate(&addresses, &credentials, &domain, proof, self.workload.as_ref()).await?;
+        let (domain, issued) = (self.identity.trust_domain(), self.request_renewal().await?);
         // Verifying the new certificate may need a newer trust bundle, for example after a CA rotation. The registry
         // watch may not have delivered it yet.
         let known = self.identity.bundle(&domain).map_or(0, |bundle| bundle.sequence());

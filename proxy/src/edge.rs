@@ -21,6 +21,7 @@ mod config;
 mod connection;
 mod filter;
 mod forwarded;
+mod grpc_web;
 mod health;
 mod listeners;
 mod proxy_protocol;

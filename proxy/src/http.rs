@@ -21,6 +21,8 @@ pub(crate) mod mux;
 pub(crate) mod original;
 pub(crate) mod rarely_ready;
 pub(crate) mod relay;
+pub(crate) mod revocation;
 pub(crate) mod task_pool;
 pub(crate) mod trust_watch;
 pub(crate) mod tunnel;
+pub(crate) mod upgrade;

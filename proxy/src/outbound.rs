@@ -23,7 +23,9 @@ use std::{
     sync::Arc,
 };
 
+pub(crate) use accept::tcp_proxy::{connect_and_relay, log_refusal};
 use arc_swap::ArcSwap;
+pub use egress::gateway::server::EgressGatewayConfig;
 use mesh::{
     identity::LocalIdentity,
     model::{Labels, Namespace, PodAddresses, ServiceName},
@@ -33,7 +35,10 @@ use mesh::{
     runtime::{DrainTracker, ExitPolicy, Shutdown, TaskSupervisor, WorkerPool, clock},
     subscribe::{EndpointLoader, UsageReporter, demand::EndpointsNotLoaded},
 };
+pub use routing::builder::RouteLookupError;
 use serde_json::{Value, json};
+pub use settings::{OutboundConfig, UpstreamListenerConfig};
+pub(crate) use upstream::direct::{DirectTlsConfigs, DirectUpstream};
 
 use self::{
     accept::{downstream::OutboundListenerWorker, listener},
@@ -55,18 +60,12 @@ use self::{
         pool::ConnectionPoolContext,
     },
 };
+#[doc(hidden)]
+pub use crate::compat::outbound::*;
 use crate::{
     http::{keepalive::KeepAliveConfig, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
-pub(crate) use accept::tcp_proxy::{connect_and_relay, log_refusal};
-pub use egress::gateway::server::EgressGatewayConfig;
-pub use routing::builder::RouteLookupError;
-pub use settings::{OutboundConfig, UpstreamListenerConfig};
-pub(crate) use upstream::direct::{DirectTlsConfigs, DirectUpstream};
-
-#[doc(hidden)]
-pub use crate::compat::outbound::*;
 
 pub struct OutboundDeps {
     /// Subscribes to services on demand, as the application calls them.
@@ -163,6 +162,12 @@ impl OutboundProxy {
             })
             .collect();
         let tasks = &shared.tasks;
+        shared
+            .telemetry
+            .dialer
+            .set_connector(accept::own_clients::OwnClientConnector(Arc::downgrade(
+                &workers[0].local,
+            )));
         let maintenance = maintenance::run_maintenance(egress, Arc::clone(&workers));
         tasks.spawn("outbound-steward", ExitPolicy::StopProcess, maintenance);
         let (state, started) = (Arc::clone(&shared), shared.health.started);

@@ -9,13 +9,14 @@ mod state;
 use std::{future::pending, sync::Arc};
 
 use mesh::{
-    model::{Labels, ServiceName},
-    subscribe::LeaseAttachment,
+    model::{LABELS_MAX, Labels, ServiceName},
+    subscribe::{LeaseAttachment, LeaseHolder},
 };
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
+pub(crate) use self::state::CheckedStates;
 use self::{
     pod_state::ReportedPod,
     state::{RegistrationStatus, ReloadState},
@@ -131,10 +132,30 @@ impl LiveConfig {
 
     /// Reports the endpoint state that follows from a new local state.
     pub(crate) fn set_local_state(&self, local: LocalState) {
-        let mut state = self.state.lock();
-        state.local = local;
-        self.parts.attachment.set_state(state.endpoint_state());
+        self.change_health(&mut self.state.lock(), |state| state.local = local);
+    }
+
+    fn change_health(&self, state: &mut ReloadState, change: impl FnOnce(&mut ReloadState)) {
+        let before = state.service_state_labels();
+        change(state);
+        match before.is_empty() && state.service_state_labels().is_empty() {
+            true => self.parts.attachment.set_state(state.endpoint_state()),
+            false => self.register(state),
+        }
         info!(state = %state.endpoint_state(), "workload");
+    }
+
+    fn register(&self, state: &ReloadState) {
+        let mut registration = register::build_registration(&state.current, self.parts.inbound.address());
+        if let LeaseHolder::Workload(workload) = &mut registration {
+            let room = LABELS_MAX.saturating_sub(workload.labels.len());
+            workload
+                .labels
+                .extend(state.service_state_labels().into_iter().take(room));
+        }
+        self.parts
+            .attachment
+            .redefine_with_state(&registration, state.endpoint_state());
     }
 
     /// Runs `change` and pushes the result to the components. If it returns `None`, nothing changed.
@@ -157,9 +178,8 @@ impl LiveConfig {
             .set_service_has_personal_data(now.live_pod.has_personal_data);
         self.publish_services(&state);
         // Register again even after a rollback, so that the registry ends up with what is actually served.
-        let registration = register::build_registration(now, parts.inbound.address());
+        self.register(&state);
         let endpoint_state = state.endpoint_state();
-        parts.attachment.redefine_with_state(&registration, endpoint_state);
         if endpoint_state != state_before {
             info!(state = %endpoint_state, "workload");
         }

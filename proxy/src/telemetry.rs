@@ -36,6 +36,7 @@ pub(crate) use mesh::rules::telemetry::{AccessLogFilter, ReporterSide};
 use mesh::{
     identity::SpiffeId,
     model::{Endpoint, Labels, Namespace, Protocol, ServiceName, View, WorkloadId},
+    net::service_dialer::ServiceDialer,
     ops::MetricsRegistry,
     rules::{self, personal_data},
     runtime::{TaskSupervisor, clock},
@@ -61,14 +62,13 @@ use self::{
     overdue::WaitingMonitor, party::MetricReporter, plan::TelemetryPolicy, spool::TelemetryBuffer,
     tally::TrafficReportKey, taps::TapRecorder, trace::RequestTracer,
 };
+#[doc(hidden)]
+pub use crate::compat::telemetry::*;
 use crate::http::{
     body::ResponseWriter,
     call::{ProxyRequest, request_kind},
     headers::{PERSONAL_DATA, REQUEST_ID, find_header},
 };
-
-#[doc(hidden)]
-pub use crate::compat::telemetry::*;
 
 /// Metrics, access logs, traces and taps, shared by the inbound and outbound proxies.
 pub struct ProxyTelemetry {
@@ -90,6 +90,8 @@ pub struct ProxyTelemetry {
     taps: TapRecorder,
     /// Exchanges tap requests and results with the registry over the lease stream.
     pub(crate) tapped: Arc<TapChannel>,
+    /// Connects the exporter and the proxy's other own clients.
+    pub(crate) dialer: ServiceDialer,
 }
 
 impl ProxyTelemetry {
@@ -125,8 +127,10 @@ impl ProxyTelemetry {
         };
         let resource = own.resource_attributes(id, &settings);
         let (taps, tapped) = TapRecorder::new(&own.principal, tasks);
+        let dialer = ServiceDialer::default();
         Arc::new(Self {
             taps,
+            dialer: dialer.clone(),
             tapped,
             guest: chain::GuestMark::default(),
             unknown_edge: to("unknown", Protocol::Http),
@@ -134,7 +138,7 @@ impl ProxyTelemetry {
             outside: to("PassthroughCluster", Protocol::Http),
             outside_tcp: to("PassthroughCluster", Protocol::Tcp),
             tracer: Arc::new(RequestTracer {
-                spans: export::spawn_exporter(Arc::clone(&plan), &settings, resource, metrics, tasks),
+                spans: export::spawn_exporter(Arc::clone(&plan), &settings, resource, dialer, metrics, tasks),
                 variable: settings.variable,
                 region: own.region.clone(),
             }),

@@ -12,6 +12,7 @@ mod join;
 pub(crate) mod peer_messages;
 mod pod_address;
 mod register;
+mod rejoin;
 mod send_limit;
 pub mod watch;
 

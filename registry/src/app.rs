@@ -16,10 +16,9 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
 };
-use tokio::sync::{Semaphore, mpsc};
-use tracing::info;
-
 pub use running::Running;
+use tokio::sync::{Semaphore, mpsc};
+use tracing::{info, warn};
 
 use self::{
     background::spawn_background_tasks,
@@ -33,12 +32,14 @@ use crate::{
     federation::{self, FederationHandle},
     machine::NodeEnvironment,
     metrics::RegistryMetrics,
-    node::{ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError},
+    node::{
+        ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
+    },
     observe::{
         events::EventRecorder, health_cache::HealthCache, load::LoadStore, objectives::SloTracker,
         traffic::TrafficStore,
     },
-    raft::{GrpcTransport, RaftReplica, ReplicaEnv, storage::ReplicaStorage},
+    raft::{GrpcTransport, RaftReplica, ReplicaEnv, ReplicaOpenError, storage::ReplicaStorage},
     registration::DuplicateIdDetector,
     watch::WatchHub,
 };
@@ -84,15 +85,48 @@ async fn start_node(
     let disk = NodeDataDir::new(&config.data_dir);
     let record = load_metadata_or_join(&config, &disk, join).await?;
     config.trust_domain = record.trust_domain.clone();
+    let start = |record, check| Box::pin(try_start(config.clone(), record, machine.clone(), check));
+    let running = match disk
+        .read_member()
+        .filter(|it| it.metadata.node == record.node && !it.others.is_empty())
+    {
+        None => start(record, ReplicaCheck::Readable).await?,
+        Some(member) => match start(record.clone(), ReplicaCheck::Complete).await {
+            Err(RegistryNodeError::Replica(error)) if error.is_damage() => {
+                warn!(%error, "this node's replica is damaged; asking the other nodes to replace it");
+                let replaced = Box::pin(replace_damaged_member(&config, member)).await;
+                // Without a quorum of the others, what is left here may be the region's best copy.
+                let replaced = replaced.inspect_err(|error| warn!(%error, "this node was not replaced"));
+                start(replaced.unwrap_or(record), ReplicaCheck::Readable).await?
+            }
+            started => started?,
+        },
+    };
+    if let Some(signer) = signer {
+        signer.start(&running.parts);
+    }
+    let tasks = &running.parts.tasks;
+    let farewell = transfer_leadership_and_stop(stop, running.parts.replica.clone(), tasks.shutdown().clone());
+    tasks.spawn("farewell", ExitPolicy::Ignore, farewell);
+    Ok(running)
+}
+
+/// What a node requires of its replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplicaCheck {
+    Readable,
+    Complete,
+}
+
+async fn try_start(
+    config: Config,
+    record: NodeMetadata,
+    machine: NodeEnvironment,
+    check: ReplicaCheck,
+) -> Result<Running, RegistryNodeError> {
     let tasks = TaskSupervisor::new(Shutdown::default());
-    let started = Box::pin(assemble_node(config, record, disk, machine, tasks.clone())).await;
-    if let Ok(running) = &started {
-        if let Some(signer) = signer {
-            signer.start(&running.parts);
-        }
-        let farewell = transfer_leadership_and_stop(stop, running.parts.replica.clone(), tasks.shutdown().clone());
-        tasks.spawn("farewell", ExitPolicy::Ignore, farewell);
-    } else {
+    let started = Box::pin(assemble_node(config, record, check, machine, tasks.clone())).await;
+    if started.is_err() {
         tasks.shutdown().trigger();
         // Report the startup error; ignore errors from stopping the tasks.
         let _ = tasks.join(CLOSE_WAIT).await;
@@ -113,11 +147,12 @@ async fn transfer_leadership_and_stop(requested: Shutdown, replica: RaftReplica,
 async fn assemble_node(
     config: Config,
     record: NodeMetadata,
-    disk: NodeDataDir,
+    check: ReplicaCheck,
     machine: NodeEnvironment,
     tasks: TaskSupervisor,
 ) -> Result<Running, RegistryNodeError> {
     let (metrics, ready) = (MetricsRegistry::default(), Readiness::default());
+    let disk = NodeDataDir::new(&config.data_dir);
     let meters = RegistryMetrics::new(&metrics);
     let (identity, certificate_kind) = load_identity(&disk, &record)?;
     let hub = WatchHub::new(&metrics);
@@ -132,6 +167,10 @@ async fn assemble_node(
         clock: machine.clock,
     };
     let replica = RaftReplica::open_with(seams, settings, hub.clone(), &metrics, &tasks).await?;
+    if check == ReplicaCheck::Complete && replica.was_incomplete {
+        let (path, reason) = (config.data_dir, "a part of it is missing".to_owned());
+        return Err(ReplicaOpenError::Storage { path, reason }.into());
+    }
     refresh_identity_from_catalog(&config, (&identity, certificate_kind), &replica, &disk)?;
 
     let bound = BoundListeners::bind(&config)?;
@@ -158,6 +197,7 @@ async fn assemble_node(
         duplicate_ids: DuplicateIdDetector::default(),
         traffic: TrafficStore::load(&config.data_dir, wall),
         loads: LoadStore::default(),
+        lockouts: Default::default(),
         drill_traffic: Default::default(),
         drill_connections: Default::default(),
         objectives: SloTracker::default(),

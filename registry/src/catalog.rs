@@ -8,6 +8,7 @@ mod apply;
 mod batch;
 mod change;
 mod command;
+pub(crate) mod cutoff;
 pub mod digest;
 mod digest_update;
 mod direct;

@@ -71,6 +71,11 @@ pub struct Config {
     pub raft: raft::RaftConfig,
     /// `[dns]`: DNS server behavior. Its address is `listen.dns`.
     pub dns: dns::DnsConfig,
+    /// `certificates.rejoin_within`: how long after its certificate has expired a machine can get a new one with its key.
+    /// Default 30 days, longer than a holiday. 0 turns it off.
+    pub rejoin_within: Duration,
+    /// `listen.http_catalog`: whether `listen.http` serves the catalog, besides health checks and metrics. Default true.
+    pub serves_http_catalog: bool,
     /// `stop.deadline`: how long streams may drain on shutdown. Default 5 s: agents reattach elsewhere immediately, and
     /// supervisors usually wait 10 s or more.
     pub stop_deadline: Duration,
@@ -157,14 +162,20 @@ impl Config {
         let trust_domain = file.optional::<TrustDomain>("trust_domain");
         let data_dir: Option<PathBuf> = file.required("data_dir");
         let node = read_section(&file, "node", |section| read_node_config(section, region.as_ref()));
-        let listen = read_section(&file, "listen", read_listen_config);
+        let (listen, serves_http_catalog) = read_section(&file, "listen", |section| {
+            (read_listen_config(section), section.get_or("http_catalog", true))
+        });
         let advertise = read_section(&file, "advertise", |section| read_advertise_config(section, &listen));
         let lease = read_section(&file, "lease", |section| LeaseConfig {
             ttl: read_bounded_duration(section, "ttl", (10, 1, 600)),
             grace: read_bounded_duration(section, "grace", (10, 0, 600)),
         });
-        let certificates = read_section(&file, "certificates", |section| CertificateConfig {
-            lifetime: read_bounded_duration(section, "lifetime", (3600, 60, 7 * 24 * 3600)),
+        let (certificates, rejoin_within) = read_section(&file, "certificates", |section| {
+            let lifetime = read_bounded_duration(section, "lifetime", (3600, 60, 7 * 24 * 3600));
+            (
+                CertificateConfig { lifetime },
+                read_bounded_duration(section, "rejoin_within", (30 * 24 * 3600, 0, 365 * 24 * 3600)),
+            )
         });
         let authority = file
             .has("authority")
@@ -206,6 +217,8 @@ impl Config {
             limits,
             raft,
             dns,
+            rejoin_within,
+            serves_http_catalog,
             stop_deadline,
         })
     }

@@ -9,6 +9,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
+pub use addresses::Addresses;
 use mesh::{
     identity::{LocalIdentity, TrustDomain},
     model::{NodeId, OverrideId, Timestamp},
@@ -29,15 +30,13 @@ use crate::{
     metrics::RegistryMetrics,
     observe::{
         drill_traffic::DrillTrafficStore, events::EventRecorder, health_cache::HealthCache, load::LoadStore,
-        objectives::SloTracker, traffic::TrafficStore,
+        lockouts::LockoutTable, objectives::SloTracker, traffic::TrafficStore,
     },
     pod_directory::PodDirectory,
     raft::{RaftReplica, propose::CommittedProposal, storage::FileSystem},
     registration::DuplicateIdDetector,
     watch::WatchHub,
 };
-
-pub use addresses::Addresses;
 
 /// The result of an operation whose error is reported to an API client.
 pub(crate) type ApiResult<T> = Result<T, RegistryApiError>;
@@ -56,6 +55,7 @@ pub(crate) struct NodeContext {
     pub(crate) duplicate_ids: DuplicateIdDetector,
     pub(crate) traffic: TrafficStore,
     pub(crate) loads: LoadStore,
+    pub(crate) lockouts: LockoutTable,
     pub(crate) drill_traffic: DrillTrafficStore,
     /// Connections to the other nodes by address, for collecting their `drill_traffic`. A leaf lock.
     pub(crate) drill_connections: Mutex<BTreeMap<String, AdminClient<Channel>>>,

@@ -13,6 +13,7 @@ use crate::{
 };
 
 /// The clock, storage and pod authenticator that a node runs with.
+#[derive(Clone)]
 pub struct NodeEnvironment {
     pub clock: WallClock,
     /// The replica's data directory.

@@ -15,29 +15,28 @@ use std::{
     time::Duration,
 };
 
+pub(crate) use announce::announce_addresses;
+pub(crate) use disk::{NodeDataDir, NodeMetadata};
+pub(crate) use init::build_membership_entry;
+pub use init::{InitReport, forget_node, init_region, init_region_with_signer, is_new_node};
+pub use join::NodeJoinCredential;
+pub(crate) use join::{join_region, replace_damaged_member};
 use mesh::{
     identity::{BundleError, IdentityError, SvidError, TokenError},
     model::RegionId,
     net::grpc::GrpcDialError,
     runtime::TaskError,
 };
+pub(crate) use renew::{CertificateRenewalTask, create_placeholder_identity, renew_svid_if_due};
+pub use restore::restore_node;
+pub(crate) use rotation::{CaRotationTask, next_rotation_action, read_rotation_snapshot};
+pub(crate) use signing::ConfiguredSigner;
 use thiserror::Error;
 
 use crate::{
     authority::{AuthorityError, SignerError},
     raft::{self, membership, propose},
 };
-
-pub(crate) use announce::announce_addresses;
-pub(crate) use disk::{NodeDataDir, NodeMetadata};
-pub(crate) use init::build_membership_entry;
-pub use init::{InitReport, forget_node, init_region, init_region_with_signer, is_new_node};
-pub use join::NodeJoinCredential;
-pub(crate) use join::join_region;
-pub(crate) use renew::{CertificateRenewalTask, create_placeholder_identity, renew_svid_if_due};
-pub use restore::restore_node;
-pub(crate) use rotation::{CaRotationTask, next_rotation_action, read_rotation_snapshot};
-pub(crate) use signing::ConfiguredSigner;
 
 /// Why a registry node could not be created or run.
 #[derive(Debug, Error)]

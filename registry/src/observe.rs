@@ -5,6 +5,7 @@ pub(crate) mod drill_traffic;
 pub(crate) mod events;
 pub(crate) mod health_cache;
 pub(crate) mod load;
+pub(crate) mod lockouts;
 pub(crate) mod objectives;
 mod record_file;
 pub(crate) mod traffic;

@@ -16,7 +16,7 @@ from typing import Any, Self
 # The namespace's only address besides loopback.
 HOST_ADDRESS = "192.0.2.1"
 # Only ends a run that is stuck, so it is generous.
-SETUP_TIMEOUT_SECONDS = 120.0
+SETUP_TIMEOUT_SECONDS = float(os.environ.get("ISTHMUS_DIFFERENTIAL_TIMEOUT", 120))
 
 # Below the ephemeral range, so that no outgoing connection can take one.
 _ports = itertools.count(20000)
@@ -159,17 +159,23 @@ class Mesh:
             daemon.process.kill()
             daemon.process.wait()
 
-    def start_region(self, name: str, *, registry_toml: str = "", gateway_toml: str = "") -> Region:
+    def start_region(
+        self, name: str, *, registry_toml: str = "", gateway_toml: str = "", http_host: str = "127.0.0.1"
+    ) -> Region:
         ports = {listener: allocate_port() for listener in ("api", "raft", "federation", "http", "dns")}
         self._api_ports[name] = ports["api"]
         settings: dict[str, Any] = {"listen": {listener: f"127.0.0.1:{port}" for listener, port in ports.items()}}
+        settings["listen"]["http"] = f"{http_host}:{ports['http']}"
         config = self._write_config(name, f"{name}-registry", settings, registry_toml)
         self._run(["registry", "init", "--config", str(config)])
         registry = self._start_daemon("registry", config, ports["http"], ports["http"])
-        settings = {"id": f"{name}-gateway", "listen": f"127.0.0.1:{allocate_port()}"}
-        gateway = self._start_agent("gateway", name, "gateway", "isthmus-system", "gateway", settings, gateway_toml)
+        gateway = self.start_gateway(name, "gateway", gateway_toml)
         self.regions[name] = Region(name, ports["api"], registry, gateway)
         return self.regions[name]
+
+    def start_gateway(self, region: str, name: str, extra_toml: str) -> Daemon:
+        settings = {"id": f"{region}-{name}", "listen": f"127.0.0.1:{allocate_port()}"}
+        return self._start_agent("gateway", region, name, "isthmus-system", "gateway", settings, extra_toml)
 
     def peer(self, a: str, b: str) -> None:
         self.cli(b, "peer", "join", self.cli(a, "peer", "token", "--for", b).strip())
@@ -188,6 +194,14 @@ class Mesh:
     def cli(self, region: str, *args: str, stdin: str = "") -> str:
         """Runs a command as the region's operator, and returns its standard output."""
         return self._run(["--timeout", "60s", *args], self.cli_environment(region), stdin)
+
+    def query(self, region: str, *args: str) -> Any:
+        """Returns a command's output as JSON, also if its exit code reports a bad verdict."""
+        command = [str(self.isthmus), "--timeout", "60s", "--output", "json", *args]
+        done = subprocess.run(command, env=self.cli_environment(region), capture_output=True, text=True)
+        if not done.stdout:
+            raise SetupError(f"isthmus {' '.join(args)} exited with {done.returncode}:\n{done.stderr}")
+        return json.loads(done.stdout)
 
     def apply(self, region: str, objects: Sequence[Mapping[str, Any]]) -> str:
         """Stores objects. Proxies get them a little later: poll for the effect."""
@@ -299,14 +313,18 @@ class Mesh:
         config = self._write_config(region, f"{region}-{name}", settings | own, extra_toml)
         return self._start_daemon(command, config, admin, metrics)
 
-    def _start_daemon(self, command: str, config: Path, admin: int, metrics: int) -> Daemon:
-        log = config.with_suffix(".log")
-        with log.open("ab") as output:
-            arguments = [str(self.isthmus), command, "--config", str(config)]
-            process = subprocess.Popen(
-                arguments, env=self._environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
-            )
-        daemon = Daemon(config.stem, process, config, log, admin, metrics)
+    def _daemon_environment(self, name: str) -> dict[str, str]:
+        return self._environment
+
+    def _spawn(self, command: str, config: Path, *options: str) -> subprocess.Popen[bytes]:
+        arguments = [str(self.isthmus), command, "--config", str(config), *options]
+        environment = self._daemon_environment(config.stem)
+        with config.with_suffix(".log").open("ab") as log:
+            return subprocess.Popen(arguments, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+    def _start_daemon(self, command: str, config: Path, admin: int, metrics: int, *options: str) -> Daemon:
+        process = self._spawn(command, config, *options)
+        daemon = Daemon(config.stem, process, config, config.with_suffix(".log"), admin, metrics)
         self.daemons.append(daemon)
 
         def is_ready() -> bool:

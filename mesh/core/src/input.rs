@@ -42,6 +42,26 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
     chars.chain(odd.iter().map(|_| char::REPLACEMENT_CHARACTER)).collect()
 }
 
+/// Starts each PEM section on a line of its own. `cat` joins two of them if a file lacks its last line end, and parsers
+/// then skip the second in silence.
+#[must_use]
+pub fn separate_pem_sections(text: &str) -> String {
+    let mut parts = text.split("-----BEGIN ");
+    let first = parts.next().unwrap_or_default().to_owned();
+    let joined = parts.fold(first, |joined, part| {
+        let follows_section = joined.trim_end_matches([' ', BOM]).ends_with("-----");
+        joined
+            + if follows_section {
+                "\n-----BEGIN "
+            } else {
+                "-----BEGIN "
+            }
+            + part
+    });
+    // Each file can also begin with a byte order mark.
+    joined.replace(BOM, "")
+}
+
 /// The error for a value in which [`decode_text`] replaced bytes.
 pub const NOT_UTF8: &str = "has bytes that are not UTF-8; save the file as UTF-8";
 

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use super::InstanceMetadata;
+use super::{InstanceMetadata, metadata::service_state_label};
 use crate::{
     model::{Endpoint, EndpointState, Port, RegionId, Service, ServiceName, View},
     route::FailoverPolicies,
@@ -84,8 +84,9 @@ impl ServiceInstance {
 
     #[must_use]
     pub fn status(&self) -> CheckStatus {
+        let has_warning = self.endpoint.labels.get(&service_state_label(&self.endpoint.service)) == Some("warning");
         match self.endpoint.state {
-            EndpointState::Ready if !self.endpoint.unverified => CheckStatus::Passing,
+            EndpointState::Ready if !self.endpoint.unverified && !has_warning => CheckStatus::Passing,
             EndpointState::Ready | EndpointState::Serving => CheckStatus::Warning,
             EndpointState::Draining | EndpointState::Maintenance | EndpointState::Unhealthy => CheckStatus::Critical,
         }

@@ -35,6 +35,13 @@ fn format_label_key(service: &ServiceName, part: usize) -> String {
     format!("{LABEL_PREFIX}{}.{part}", service.name())
 }
 
+/// The label with which a service gets requests although its workload is not ready. Its value is `passing` or `warning`.
+/// It has the prefix of the metadata, so that it stays with its service in every release.
+#[must_use]
+pub fn service_state_label(service: &ServiceName) -> String {
+    format!("{LABEL_PREFIX}{}.state", service.name())
+}
+
 impl InstanceMetadata {
     #[must_use]
     pub fn to_labels(&self, service: &ServiceName) -> Vec<(String, String)> {

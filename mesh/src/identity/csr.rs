@@ -22,7 +22,15 @@ impl KeyRequest {
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
     pub fn generate() -> Result<Self, SvidError> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(SvidError::Generate)?;
+        Self::for_key(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(SvidError::Generate)?)
+    }
+
+    /// A CSR for the key of `svid`. It proves who has that certificate, where TLS would refuse it.
+    pub fn for_same_key(svid: &Svid) -> Result<Self, SvidError> {
+        Self::for_key(KeyPair::try_from(svid.key_pkcs8()).map_err(SvidError::Generate)?)
+    }
+
+    fn for_key(key: KeyPair) -> Result<Self, SvidError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         let request = params.serialize_request(&key).map_err(SvidError::Generate)?;

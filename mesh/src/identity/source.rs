@@ -135,6 +135,13 @@ impl LocalIdentity {
         self.0.trust.revocations.load().find(id, name)
     }
 
+    /// Whether this process's own certificate is neither expired nor revoked.
+    #[must_use]
+    pub fn is_usable(&self, now: Timestamp) -> bool {
+        let svid = self.svid();
+        now < svid.not_after() && self.find_revocation(svid.id(), svid.name()).is_none()
+    }
+
     /// Replaces the SVID for all future handshakes.
     ///
     /// # Errors
@@ -150,11 +157,27 @@ impl LocalIdentity {
         Ok(())
     }
 
+    /// Sets the certificate for clients that have missed a root rotation.
+    pub fn set_svid_under_previous_root(&self, svid: Svid) {
+        self.0.own.under_previous_root.store(Some(Arc::new(svid)));
+    }
+
     /// Replaces the trust bundles, keeping the local trust domain's if it is not among them. Returns whether any
     /// anchors changed, which starts a new generation.
     pub fn replace_bundles(&self, bundles: impl IntoIterator<Item = Arc<TrustBundle>>) -> bool {
         let _guard = self.0.write_lock.lock();
-        let changed = self.0.trust.replace(bundles, Some(&self.trust_domain()));
+        let (svid, domain) = (self.svid(), self.trust_domain());
+        // A cached view can be from before the root of this process's certificate.
+        let known = self.bundle(&domain).map_or(0, |bundle| bundle.sequence());
+        let is_outdated = |bundle: &Arc<TrustBundle>| {
+            *bundle.trust_domain() == domain
+                && bundle.sequence() < known
+                && verify_own_svid(&BootstrapTrust::from_bundle(Arc::clone(bundle)).trust, &svid).is_err()
+        };
+        let changed = self
+            .0
+            .trust
+            .replace(bundles.into_iter().filter(|it| !is_outdated(it)), Some(&domain));
         if changed {
             self.0.configs.store(Arc::default());
             self.announce_new_anchors();
@@ -243,6 +266,7 @@ fn verify_own_svid(trust: &TrustStore, svid: &Svid) -> Result<(), IdentityError>
 pub struct BootstrapTrust {
     trust: Arc<TrustStore>,
     domain: TrustDomain,
+    is_previous_root: bool,
 }
 
 impl BootstrapTrust {
@@ -251,10 +275,26 @@ impl BootstrapTrust {
     /// # Errors
     /// Fails if an anchor is not a CA certificate.
     pub fn new(domain: TrustDomain, region: &RegionId, anchors: Vec<Vec<u8>>) -> Result<Self, BundleError> {
-        let bundle = TrustBundle::new(domain.clone(), region.clone(), 0, anchors)?;
-        let trust = Arc::new(TrustStore::default());
-        trust.replace([Arc::new(bundle)], None);
-        Ok(Self { trust, domain })
+        let bundle = TrustBundle::new(domain, region.clone(), 0, anchors)?;
+        Ok(Self::from_bundle(Arc::new(bundle)))
+    }
+
+    pub(crate) fn from_bundle(bundle: Arc<TrustBundle>) -> Self {
+        let (trust, domain) = (Arc::new(TrustStore::default()), bundle.trust_domain().clone());
+        trust.replace([bundle], None);
+        Self {
+            trust,
+            domain,
+            is_previous_root: false,
+        }
+    }
+
+    /// Asks the registry for its certificate from before the last root rotation.
+    pub(crate) fn of_previous_root(&self) -> Self {
+        Self {
+            is_previous_root: true,
+            ..self.clone()
+        }
     }
 
     /// Returns the only trusted domain.
@@ -266,6 +306,10 @@ impl BootstrapTrust {
     /// Builds a TLS client configuration without a client certificate. Not cached, since it is only used to join.
     #[must_use]
     pub fn client_config(&self, expect: &ExpectedPeer, alpn: Alpn) -> Arc<rustls::ClientConfig> {
-        Arc::new(tls::build_client_config(None, &self.trust, expect, alpn))
+        let mut config = tls::build_client_config(None, &self.trust, expect, alpn);
+        config
+            .alpn_protocols
+            .extend(self.is_previous_root.then(|| tls::ALPN_PREVIOUS_ROOT.to_vec()));
+        Arc::new(config)
     }
 }

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::model::Timestamp;
 
-const CHAIN_FILE: &str = "svid.pem";
-const KEY_FILE: &str = "key.pem";
+pub(crate) const CHAIN_FILE: &str = "svid.pem";
+pub(crate) const KEY_FILE: &str = "key.pem";
 
 /// An error creating, loading or saving an SVID.
 #[derive(Debug, Error)]
@@ -144,25 +144,53 @@ impl Svid {
         self.0.not_before.plus(life / 2)
     }
 
+    /// Whether it was issued by a clock that is far ahead of `now`. Its renewal would then come too late.
+    #[must_use]
+    pub fn is_from_future(&self, now: Timestamp) -> bool {
+        now < self.0.not_before
+    }
+
+    #[must_use]
+    pub fn chain_pem(&self) -> String {
+        self.chain().iter().map(|der| encode_pem("CERTIFICATE", der)).collect()
+    }
+
     pub(super) fn certified_key(&self) -> &Arc<CertifiedKey> {
         &self.0.certified
     }
 
-    /// Writes `svid.pem` and `key.pem` (mode 0600), creating the directory (mode 0700) if needed. Each file is replaced
-    /// atomically, key first; [`Svid::load`] detects a mismatched pair. Blocking.
+    /// Writes `svid.pem` and `key.pem` (mode 0600), creating the directory (mode 0700) if needed. The key file also
+    /// gets a copy of the chain, so that it alone is enough. Blocking.
     pub fn save(&self, directory: &Path) -> Result<(), SvidError> {
-        let chain: String = self.chain().iter().map(|der| encode_pem("CERTIFICATE", der)).collect();
-        write_private_file(directory, KEY_FILE, &encode_pem("PRIVATE KEY", self.key_pkcs8()))?;
+        self.save_with_notes(directory, "")
+    }
+
+    /// Like [`Self::save`], with lines in the key file that PEM parsers skip.
+    pub(crate) fn save_with_notes(&self, directory: &Path, notes: &str) -> Result<(), SvidError> {
+        let chain = self.chain_pem();
+        write_private_file(
+            directory,
+            KEY_FILE,
+            &(encode_pem("PRIVATE KEY", self.key_pkcs8()) + &chain + notes),
+        )?;
         write_private_file(directory, CHAIN_FILE, &chain)
     }
 
-    /// Loads what [`Svid::save`] wrote. Returns `None` if a file is missing or a crash left a mismatched pair.
-    /// Blocking.
+    /// Loads what [`Svid::save`] wrote. Returns `None` without a key or its certificate. Blocking.
     ///
     /// # Errors
     /// Fails if a file is unreadable or malformed.
     pub fn load(directory: &Path) -> Result<Option<Self>, SvidError> {
-        let (key_path, chain_path) = (directory.join(KEY_FILE), directory.join(CHAIN_FILE));
+        let copy = Self::load_pair(directory, KEY_FILE).ok().flatten();
+        match (Self::load_pair(directory, CHAIN_FILE), copy) {
+            (Ok(Some(svid)), Some(copy)) if !copy.chain().starts_with(svid.chain()) => Ok(Some(svid)),
+            (_, Some(copy)) => Ok(Some(copy)),
+            (loaded, None) => loaded,
+        }
+    }
+
+    fn load_pair(directory: &Path, chain_file: &str) -> Result<Option<Self>, SvidError> {
+        let (key_path, chain_path) = (directory.join(KEY_FILE), directory.join(chain_file));
         let (Some(key), Some(chain)) = (read_if_exists(&key_path)?, read_if_exists(&chain_path)?) else {
             return Ok(None);
         };

@@ -9,7 +9,7 @@ mod verifier;
 
 use std::{collections::HashMap, hash::Hash, sync::Arc};
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use rustls::{
     SignatureScheme,
     client::ResolvesClientCert,
@@ -23,6 +23,9 @@ use super::{Alpn, Svid, crypto::crypto_provider, verify::TrustStore};
 
 /// Maximum cached configurations per generation. The cache is cleared when it is full.
 const CONFIGS_MAX: usize = 1_024;
+
+/// Offered by a client that may have missed a root rotation. Never selected.
+pub(super) const ALPN_PREVIOUS_ROOT: &[u8] = b"isthmus-previous-root";
 
 /// The kind of connections that a server accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,31 +49,47 @@ impl TlsProfile {
 
 /// Supplies the process's current SVID to each handshake.
 #[derive(Debug)]
-pub(super) struct SvidResolver(ArcSwap<Svid>);
+pub(super) struct SvidResolver {
+    current: ArcSwap<Svid>,
+    /// For clients that offer [`ALPN_PREVIOUS_ROOT`].
+    pub(super) under_previous_root: ArcSwapOption<Svid>,
+}
 
 impl SvidResolver {
     pub(super) fn new(svid: Svid) -> Self {
-        Self(ArcSwap::from_pointee(svid))
+        Self {
+            current: ArcSwap::from_pointee(svid),
+            under_previous_root: ArcSwapOption::empty(),
+        }
     }
 
     pub(super) fn svid(&self) -> Svid {
-        Svid::clone(&self.0.load())
+        Svid::clone(&self.current.load())
     }
 
     pub(super) fn replace(&self, svid: Svid) {
-        self.0.store(Arc::new(svid));
+        self.current.store(Arc::new(svid));
     }
 }
 
 impl ResolvesServerCert for SvidResolver {
-    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(self.0.load().certified_key()))
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if let Some(previous) = &*self.under_previous_root.load()
+            && hello
+                .alpn()
+                .into_iter()
+                .flatten()
+                .any(|token| token == ALPN_PREVIOUS_ROOT)
+        {
+            return Some(Arc::clone(previous.certified_key()));
+        }
+        Some(Arc::clone(self.current.load().certified_key()))
     }
 }
 
 impl ResolvesClientCert for SvidResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(Arc::clone(self.0.load().certified_key()))
+        Some(Arc::clone(self.current.load().certified_key()))
     }
 
     fn has_certs(&self) -> bool {

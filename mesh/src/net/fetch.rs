@@ -15,16 +15,13 @@ use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use rustls::{ClientConfig, pki_types::ServerName};
 use thiserror::Error;
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-};
-use tokio_rustls::{TlsConnector, client::TlsStream};
-use tokio_util::either::Either;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
 
 use super::{
     dial::{DialError, connect_any_address},
     http_client, roots,
+    service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
 };
 use crate::{identity::CertVerifyError, model::ObjectId};
 
@@ -92,13 +89,25 @@ pub async fn fetch_checked_document(
     tls: Option<Arc<ClientConfig>>,
     check: UrlCheck<'_>,
 ) -> Result<Bytes, FetchError> {
-    let fetch = follow_redirects(address, timeout, tls, check, pick_allowed_addresses);
+    fetch_document_through(&ServiceDialer::default(), address, timeout, tls, check).await
+}
+
+/// Like [`fetch_checked_document`], also from services in the mesh.
+pub async fn fetch_document_through(
+    dialer: &ServiceDialer,
+    address: &str,
+    timeout: Duration,
+    tls: Option<Arc<ClientConfig>>,
+    check: UrlCheck<'_>,
+) -> Result<Bytes, FetchError> {
+    let fetch = follow_redirects(dialer, address, timeout, tls, check, pick_allowed_addresses);
     let fetched = tokio::time::timeout(timeout, fetch).await;
     fetched.unwrap_or(Err(FetchError::TimedOut(timeout)))
 }
 
 /// `pick_address` chooses among the addresses of each host, or refuses them.
 async fn follow_redirects(
+    dialer: &ServiceDialer,
     address: &str,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
@@ -108,7 +117,7 @@ async fn follow_redirects(
     let mut uri: Uri = address.parse().map_err(|_| FetchError::Address(address.to_owned()))?;
     for _ in 0..=REDIRECTS_MAX {
         check(&uri)?;
-        match send_get_request(&uri, connect(&uri, timeout, tls.clone(), &pick_address).await?).await? {
+        match send_get_request(&uri, connect(dialer, &uri, timeout, tls.clone(), &pick_address).await?).await? {
             FetchResponse::Document(document) => return Ok(document),
             FetchResponse::Redirect(target) => uri = target,
         }
@@ -132,7 +141,7 @@ pub async fn send_request(
         .insert(header::HOST, host.ok_or_else(|| FetchError::Address(uri.to_string()))?);
     *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
     let exchange = async {
-        let stream = connect(&uri, timeout, tls, &pick_allowed_addresses).await?;
+        let stream = connect(&ServiceDialer::default(), &uri, timeout, tls, &pick_allowed_addresses).await?;
         http_client::send_http1(stream, request, |response| async {
             let status = response.status();
             let body = http_client::read_limited_body(response.into_body(), BYTES_MAX).await;
@@ -145,29 +154,35 @@ pub async fn send_request(
 }
 
 async fn connect(
+    dialer: &ServiceDialer,
     uri: &Uri,
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
     pick_address: &impl Fn(&str, Vec<SocketAddr>) -> Result<Vec<SocketAddr>, FetchError>,
-) -> Result<Either<TcpStream, Box<TlsStream<TcpStream>>>, FetchError> {
+) -> Result<Box<dyn ByteStream>, FetchError> {
     let host = uri.host().ok_or_else(|| FetchError::Address(uri.to_string()))?;
     let host = host.trim_matches(['[', ']']);
-    let found = tokio::net::lookup_host((host, http_client::port_or_default(uri))).await;
-    let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
-    // Dial the checked addresses, so that a second lookup cannot bypass the check.
-    let addresses = pick_address(host, found.collect())?;
-    let connected = tokio::time::timeout(timeout, connect_any_address(addresses)).await;
-    let connected = connected.map_err(|_| FetchError::TimedOut(timeout))?;
     let target = format!("{host}:{}", http_client::port_or_default(uri));
-    let stream = connected.map_err(|source| DialError::Connect { target, source })?;
+    let stream = match dialer.dial_in_mesh(&target, ClientProtocol::for_uri(uri)).await {
+        Some(stream) => stream,
+        None => {
+            let found = tokio::net::lookup_host((host, http_client::port_or_default(uri))).await;
+            let found = found.map_err(|source| FetchError::Resolve(host.to_owned(), source))?;
+            // Dial the checked addresses, so that a second lookup cannot bypass the check.
+            let addresses = pick_address(host, found.collect())?;
+            let connected = tokio::time::timeout(timeout, connect_any_address(addresses)).await;
+            let connected = connected.map_err(|_| FetchError::TimedOut(timeout))?;
+            Box::new(connected.map_err(|source| DialError::Connect { target, source })?)
+        }
+    };
     if !http_client::is_https(uri) {
-        return Ok(Either::Left(stream));
+        return Ok(stream);
     }
     let name = ServerName::try_from(host.to_owned()).map_err(|_| FetchError::Address(uri.to_string()))?;
     let connector = TlsConnector::from(tls.or_else(system_tls_config).ok_or(FetchError::NoRoots)?);
-    Ok(Either::Right(Box::new(
+    Ok(Box::new(
         connector.connect(name, stream).await.map_err(describe_tls_error)?,
-    )))
+    ))
 }
 
 fn describe_tls_error(error: io::Error) -> FetchError {
@@ -293,7 +308,15 @@ mod tests {
             addresses.retain(|address| *address != target);
             pick_allowed_addresses(host, addresses)
         };
-        let refused = follow_redirects(&url, TIMEOUT, None, &|_| Ok(()), refuse_target).await;
+        let refused = follow_redirects(
+            &ServiceDialer::default(),
+            &url,
+            TIMEOUT,
+            None,
+            &|_| Ok(()),
+            refuse_target,
+        )
+        .await;
         assert!(matches!(refused, Err(FetchError::LinkLocal(_))), "{refused:?}");
         let only_issuer = |url: &Uri| match url.port_u16() == Some(issuer.port()) {
             true => Ok(()),
@@ -314,7 +337,15 @@ mod tests {
         closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let both =
             |host: &str, _: Vec<SocketAddr>| pick_allowed_addresses(host, vec![closed.local_addr().unwrap(), server]);
-        let document = follow_redirects(&format!("http://{server}/keys"), TIMEOUT, None, &|_| Ok(()), both).await;
+        let document = follow_redirects(
+            &ServiceDialer::default(),
+            &format!("http://{server}/keys"),
+            TIMEOUT,
+            None,
+            &|_| Ok(()),
+            both,
+        )
+        .await;
         assert_eq!(document.unwrap(), "/keys");
         tasks.shutdown().trigger();
     }

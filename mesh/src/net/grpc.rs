@@ -19,13 +19,12 @@ pub use interceptor::{AdmissionPermit, AllowAllInterceptor, CallInterceptor};
 pub use reach::{ReachError, check_tcp_reachable, check_tls_reachable};
 pub use server::{GrpcServerOptions, serve_grpc};
 
+#[doc(hidden)]
+pub use crate::compat::net_grpc::*;
 use crate::{
     identity::{SpiffeId, SystemRole, TrustDomain, system},
     model::Timestamp,
 };
-
-#[doc(hidden)]
-pub use crate::compat::net_grpc::*;
 
 /// Maximum gRPC message size. Must be set on each generated client and server.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -59,6 +58,10 @@ impl GrpcCaller {
 /// When the client's certificate expires, in the extensions of each request. A connection can outlive its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertificateExpiry(pub Timestamp);
+
+/// When the client's certificate became valid, in the extensions of each request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CertificateStart(pub Timestamp);
 
 impl CertificateExpiry {
     /// Returns when the request's client certificate expires, or `None` if there is none.

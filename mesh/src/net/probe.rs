@@ -9,14 +9,13 @@ use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::TlsConnector;
 
-use super::dial::{DialError, dial_tcp};
+use super::{dial::DialError, resolver::dial_peer};
+#[doc(hidden)]
+pub use crate::compat::net_probe::*;
 use crate::{
     identity::{Alpn, ExpectedPeer, LocalIdentity, SystemRole, TrustDomain},
     model::{ClusterId, EndpointState, RegionId, ServiceName},
 };
-
-#[doc(hidden)]
-pub use crate::compat::net_probe::*;
 
 /// The ALPN token of probes. Workloads never offer it.
 pub const ALPN_PROBE: Alpn = &[b"isthmus-probe"];
@@ -84,7 +83,7 @@ pub async fn send_gateway_probe(
     request: &ProbeRequest,
     timeout: Duration,
 ) -> Result<GatewayHealth, ProbeError> {
-    let stream = dial_tcp(address, timeout).await?;
+    let stream = dial_peer(address, timeout).await?;
     let failed = |source| ProbeError::Talk {
         address: address.to_owned(),
         source,

@@ -2,8 +2,19 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::{ClientConfig, ConfigBuilder, RootCertStore, client::WantsClientCert, crypto::aws_lc_rs};
-use rustls_pki_types::{CertificateDer, pem::PemObject};
+use rustls::{
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    client::{
+        WantsClientCert,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{WebPkiSupportedAlgorithms, aws_lc_rs},
+    server::ParsedCertificate,
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
+use sha2::{Digest, Sha256};
+use x509_parser::time::ASN1Time;
 
 use crate::input::read_credential;
 
@@ -19,16 +30,97 @@ pub fn client_config_builder_for(
     certificates: Vec<CertificateDer<'_>>,
     source: &str,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
-    let mut store = RootCertStore::empty();
-    let (known, _) = store.add_parsable_certificates(certificates);
-    if known == 0 {
+    let verifier = ServerVerifier::new(certificates);
+    if verifier.roots.is_empty() {
         return Err(format!("there are no certificates in {source}"));
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let builder = builder
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    Ok(builder.with_root_certificates(store))
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
+}
+
+/// Verifies a server as rustls does, but also accepts one that presents a trusted certificate itself. `openssl req
+/// -x509` marks such a certificate as a CA, which curl and Go allow.
+#[derive(Debug)]
+pub struct ServerVerifier {
+    roots: RootCertStore,
+    digests: Vec<[u8; 32]>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerVerifier {
+    #[must_use]
+    pub fn new(trusted: Vec<CertificateDer<'_>>) -> Self {
+        let (mut roots, digests) = (
+            RootCertStore::empty(),
+            trusted.iter().map(|der| Sha256::digest(der).into()).collect(),
+        );
+        roots.add_parsable_certificates(trusted);
+        Self {
+            roots,
+            digests,
+            algorithms: aws_lc_rs::default_provider().signature_verification_algorithms,
+        }
+    }
+
+    /// Verifies everything but the name.
+    pub fn verify_chain<'a>(
+        &self,
+        leaf: &'a CertificateDer<'a>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ParsedCertificate<'a>, Error> {
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        let is_current = || {
+            let (_, leaf) = x509_parser::parse_x509_certificate(leaf).ok()?;
+            Some(
+                leaf.validity()
+                    .is_valid_at(ASN1Time::from_timestamp(now.as_secs().try_into().ok()?).ok()?),
+            )
+        };
+        if !self.digests.contains(&Sha256::digest(leaf).into()) || is_current() != Some(true) {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+        }
+        Ok(parsed)
+    }
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        verify_server_name(&self.verify_chain(leaf, intermediates, now)?, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        rustls::crypto::verify_tls12_signature(message, leaf, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        leaf: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        rustls::crypto::verify_tls13_signature(message, leaf, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
 }
 
 fn load_file_certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
@@ -48,5 +140,36 @@ pub fn load_system_certificates() -> Result<Vec<CertificateDer<'static>>, String
         (true, Some(error)) => Err(error.to_string()),
         (true, None) => Ok(Vec::new()),
         (false, _) => Ok(CACHED.get_or_init(|| loaded.certs).clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_may_present_the_trusted_ca_certificate_itself() {
+        let [trusted, other] = [(); 2].map(|()| {
+            let mut params = rcgen::CertificateParams::new(["vault.test".to_owned()]).unwrap();
+            (params.is_ca, params.not_after) = (
+                rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained),
+                rcgen::date_time_ymd(2030, 1, 1),
+            );
+            params
+                .self_signed(&rcgen::KeyPair::generate().unwrap())
+                .unwrap()
+                .der()
+                .clone()
+        });
+        let verifier = ServerVerifier::new(vec![trusted.clone()]);
+        let accepts = |leaf, name: &str, seconds| {
+            let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds));
+            verifier
+                .verify_server_cert(leaf, &[], &name.try_into().unwrap(), &[], now)
+                .is_ok()
+        };
+        assert!(accepts(&trusted, "vault.test", 1_700_000_000));
+        assert!(!accepts(&trusted, "other.test", 1_700_000_000) && !accepts(&trusted, "vault.test", 2_000_000_000));
+        assert!(!accepts(&other, "vault.test", 1_700_000_000));
     }
 }

@@ -11,7 +11,7 @@ use crate::{
 /// A non-retryable failure to obtain an identity.
 #[derive(Debug, Error)]
 pub enum ObtainIdentityError {
-    /// There is no join token, and the saved SVID is missing, expired or for another workload.
+    /// There is no join token, and the saved SVID is missing or for another workload.
     #[error("no valid certificate on disk and no join token; create a token with `isthmus token`")]
     NoToken,
     /// The token is malformed, expired or of the wrong kind.
@@ -21,7 +21,7 @@ pub enum ObtainIdentityError {
     #[error("the root certificate for verifying the registry is missing or is not a CA certificate")]
     Anchor(#[from] BundleError),
     /// The registry does not recognize the token.
-    #[error("registry refused the join token: {0}; create a new one with `isthmus token`")]
+    #[error("registry refused the join token or saved certificate: {0}; create a new token with `isthmus token`")]
     Refused(String),
     /// Kubernetes rejected the pod's token, or the registry cannot reach the API server.
     #[error(

@@ -1,13 +1,12 @@
 //! Credentials for the first certificate request, and the roots for verifying the registry. A join token contains both.
 //! A Kubernetes pod uses its service account token, which is reread on each use because the kubelet rotates it.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::Arc};
 
 use super::{ObtainIdentityError, error::CertIssueError};
 use crate::{
-    identity::{BootstrapTrust, BundleError, JoinToken, TokenError, TokenKind, TrustDomain},
+    identity::{BootstrapTrust, BundleError, JoinToken, Svid, TokenError, TokenKind, TrustBundle, TrustDomain},
     model::RegionId,
-    net::grpc::ClientCredentials,
     runtime::clock,
 };
 
@@ -31,12 +30,23 @@ pub struct PodCredentials {
 pub(super) struct JoinProof {
     pub(super) join_token: String,
     pub(super) pod: String,
+    /// The certificate whose key must be used again.
+    pub(super) key_of: Option<Svid>,
 }
 
-/// A join token or a pod's service account token.
+/// A join token, a pod's service account token, or the certificate of a machine that was away.
 pub(super) enum JoinCredential {
-    Token { word: String, token: JoinToken },
+    Token {
+        word: String,
+        token: JoinToken,
+    },
     Pod(PodCredentials),
+    Expired {
+        chain: String,
+        /// Without its key the request fails, but lets the registry tell operators.
+        svid: Option<Svid>,
+        bundle: Arc<TrustBundle>,
+    },
 }
 
 impl JoinCredential {
@@ -56,6 +66,7 @@ impl JoinCredential {
         match self {
             Self::Token { token, .. } => &token.trust_domain,
             Self::Pod(pod) => &pod.trust_domain,
+            Self::Expired { bundle, .. } => bundle.trust_domain(),
         }
     }
 
@@ -63,24 +74,24 @@ impl JoinCredential {
     pub(super) fn addresses(&self) -> &[String] {
         match self {
             Self::Token { token, .. } => &token.addresses,
-            Self::Pod(_) => &[],
+            Self::Pod(_) | Self::Expired { .. } => &[],
         }
     }
 
     pub(super) fn check_not_expired(&self) -> Result<(), TokenError> {
         match self {
             Self::Token { token, .. } => token.check_not_expired(clock::wall()),
-            Self::Pod(_) => Ok(()),
+            Self::Pod(_) | Self::Expired { .. } => Ok(()),
         }
     }
 
-    /// Returns TLS credentials that verify the registry.
-    pub(super) fn credentials(&self) -> Result<ClientCredentials, BundleError> {
-        let bootstrap = match self {
+    /// Returns the roots that verify the registry.
+    pub(super) fn trust(&self) -> Result<BootstrapTrust, BundleError> {
+        match self {
             Self::Token { token, .. } => token.bootstrap_trust(),
             Self::Pod(pod) => BootstrapTrust::new(pod.trust_domain.clone(), &pod.region, pod.anchors.clone()),
-        };
-        bootstrap.map(Into::into)
+            Self::Expired { bundle, .. } => Ok(BootstrapTrust::from_bundle(Arc::clone(bundle))),
+        }
     }
 
     /// Builds the proof to send, rereading the pod's token file.
@@ -88,6 +99,11 @@ impl JoinCredential {
         match self {
             Self::Token { word: encoded, .. } => Ok(JoinProof {
                 join_token: encoded.clone(),
+                ..JoinProof::default()
+            }),
+            Self::Expired { chain, svid, .. } => Ok(JoinProof {
+                join_token: chain.clone(),
+                key_of: svid.clone(),
                 pod: String::new(),
             }),
             Self::Pod(pod) => {
@@ -97,6 +113,7 @@ impl JoinCredential {
                 Ok(JoinProof {
                     join_token: text.trim().to_owned(),
                     pod: pod.stands_for.clone().unwrap_or_default(),
+                    key_of: None,
                 })
             }
         }
@@ -105,7 +122,7 @@ impl JoinCredential {
     /// Converts a rejection into the error for this kind of credential.
     pub(super) fn rejection_error(&self, reason: &str) -> ObtainIdentityError {
         match self {
-            Self::Token { .. } => ObtainIdentityError::Refused(reason.to_owned()),
+            Self::Token { .. } | Self::Expired { .. } => ObtainIdentityError::Refused(reason.to_owned()),
             Self::Pod(_) => ObtainIdentityError::PodRefused(reason.to_owned()),
         }
     }

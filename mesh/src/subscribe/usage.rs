@@ -22,7 +22,10 @@ use crate::{
     model::EndpointId,
     quota::{self, HitsOutcome, ReportUrgency, RequestLimitCounters},
     route::outcome::DiversionReport,
-    rules::access::{DescriptorLimit, DescriptorMatch, RequestRate, unreadable::REPORTED_MAX},
+    rules::access::{
+        DescriptorLimit, DescriptorMatch, RequestRate,
+        unreadable::{CERTIFICATE_FALLBACK, REPORTED_MAX},
+    },
     runtime::clock,
 };
 
@@ -62,6 +65,7 @@ pub struct UsageReporter {
     diversions: DiversionExchange,
     outcomes: OutcomeExchange,
     unreadable: Mutex<Vec<pb::UnreadableObject>>,
+    certificate_problems: Mutex<Vec<pb::UnreadableObject>>,
 }
 
 impl Default for UsageReporter {
@@ -83,6 +87,7 @@ impl Default for UsageReporter {
             is_ejected_unsent: AtomicBool::new(false),
             diversions: DiversionExchange::default(),
             unreadable: Mutex::default(),
+            certificate_problems: Mutex::default(),
         }
     }
 }
@@ -207,6 +212,17 @@ impl UsageReporter {
         *self.unreadable.lock() = objects.take(REPORTED_MAX).collect();
     }
 
+    /// Sets the names of the certificates that an ingress cannot use, each with the reason.
+    pub fn set_certificate_problems(&self, problems: impl Iterator<Item = (String, String)>) {
+        let rows = problems.take(REPORTED_MAX).map(|(name, reason)| pb::UnreadableObject {
+            object: format!("certificate {name}"),
+            reason,
+            fallback: CERTIFICATE_FALLBACK.to_owned(),
+            proxies: Vec::new(),
+        });
+        *self.certificate_problems.lock() = rows.collect();
+    }
+
     /// Watches the rate limit that the registry imposes on this proxy. Notifies on every heartbeat response, even if it
     /// is unchanged.
     #[must_use]
@@ -270,7 +286,9 @@ impl UsageReporter {
             used: self.used.swap(0, Ordering::Relaxed),
             refused: self.refused.swap(0, Ordering::Relaxed),
             ejected: self.ejected.lock().clone(),
-            unreadable: self.unreadable.lock().clone(),
+            unreadable: [&self.unreadable, &self.certificate_problems]
+                .map(|it| it.lock().clone())
+                .concat(),
             over_ms: u32::try_from(now.saturating_duration_since(told_at).as_millis()).unwrap_or(u32::MAX),
             limits,
             outcomes: self.outcomes.take_report(),

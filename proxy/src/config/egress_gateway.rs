@@ -76,6 +76,7 @@ fn build_gateway_service(name: ServiceName) -> LocalService {
         app: (Ipv4Addr::LOCALHOST, 0).into(),
         allow: None,
         headless: false,
+        publishes_not_ready: false,
         health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
     }
 }

@@ -29,6 +29,8 @@ pub struct LocalService {
     pub allow: Option<BTreeSet<SpiffeId>>,
     /// `headless`: the name resolves to the endpoints instead of a virtual address. Default false.
     pub headless: bool,
+    /// `publish_not_ready`: the service gets connections and DNS records whatever the health checks say. Default false.
+    pub publishes_not_ready: bool,
     /// `[service.health]`. Default: a TCP check of `app` every 2 s.
     pub health: HealthCheckConfig,
 }
@@ -63,6 +65,7 @@ pub(super) fn read_local_services(sections: &[ConfigSection], namespace: Option<
         let protocol = section.get_or("protocol", Protocol::Http);
         let port_name = section.get_or("port_name", protocol.as_str().to_owned());
         let headless = section.get_or("headless", false);
+        let publishes_not_ready = section.get_or("publish_not_ready", false);
         let allow = read_allow_list(section);
         let health = HealthCheckConfig::read(&section.section("health"));
         if port == Some(0) {
@@ -86,6 +89,9 @@ pub(super) fn read_local_services(sections: &[ConfigSection], namespace: Option<
                 if other.headless != headless {
                     section.add_error("headless", format!("differs between the ports of {name}"));
                 }
+                if other.publishes_not_ready != publishes_not_ready {
+                    section.add_error("publish_not_ready", format!("differs between the ports of {name}"));
+                }
                 if other.allow != allow {
                     section.add_error("allow", format!("differs between the ports of {name}"));
                 }
@@ -103,6 +109,7 @@ pub(super) fn read_local_services(sections: &[ConfigSection], namespace: Option<
                 app,
                 allow,
                 headless,
+                publishes_not_ready,
                 health,
             });
         }

@@ -77,7 +77,7 @@ impl ConsulAgent {
         proxy_ports: Vec<u16>,
         tasks: TaskSupervisor,
     ) -> Arc<Self> {
-        live.set_checked_state(table.endpoint_state());
+        live.set_checked_state(table.checked_states());
         Arc::new(Self {
             live,
             tasks,
@@ -106,7 +106,7 @@ impl ConsulAgent {
         let output = change(&mut next)?;
         next.validate_checks()?;
         self.live
-            .set_registered_services(next.registered_services(), next.endpoint_state());
+            .set_registered_services(next.registered_services(), next.checked_states());
         *table = next;
         Ok(output)
     }
@@ -328,7 +328,7 @@ impl ConsulAgent {
             self.has_unsaved_status.store(true, Ordering::Relaxed);
             info!(check = ?check.definition.id, status = ?check.status, output = ?check.output, "check changed");
         }
-        self.live.set_checked_state(table.endpoint_state());
+        self.live.set_checked_state(table.checked_states());
         output
     }
 

@@ -155,6 +155,7 @@ impl Registration {
                 app: self.address.socket,
                 allow: None,
                 headless: false,
+                publishes_not_ready: false,
                 health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
             });
         RegisteredService {

@@ -13,7 +13,7 @@ use super::{
     error::{ApiError, ApiResult},
     registration::Registration,
 };
-use crate::config::RegisteredService;
+use crate::{config::RegisteredService, reload::CheckedStates};
 
 /// For all services of a workload.
 const CHECKS_MAX: usize = 64;
@@ -175,14 +175,17 @@ impl ServiceTable {
             .collect()
     }
 
-    /// The worst of all services, since the endpoints of a workload have one state.
-    pub(super) fn endpoint_state(&self) -> EndpointState {
-        match self.checks().map(|check| check.status).max() {
-            _ if self.services.values().any(|service| service.maintenance.is_some()) => EndpointState::Maintenance,
+    pub(super) fn checked_states(&self) -> CheckedStates {
+        let state = |service: &AgentService| match service.checks.iter().map(|check| check.status).max() {
+            _ if service.maintenance.is_some() => EndpointState::Maintenance,
             None | Some(CheckStatus::Passing) => EndpointState::Ready,
             Some(CheckStatus::Warning) => EndpointState::Serving,
             Some(CheckStatus::Critical) => EndpointState::Unhealthy,
-        }
+        };
+        self.services
+            .values()
+            .map(|service| (service.registration.name.clone(), state(service)))
+            .collect()
     }
 
     /// Expires TTLs, and returns the probes to start.

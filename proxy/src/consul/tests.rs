@@ -93,7 +93,10 @@ fn ttl_check_survives_registering_again_then_expires_and_deregisters() {
     let (registration, checks) = parse_registration("check", check).unwrap();
     let mut table = ServiceTable::default();
     table.insert(registration.clone(), checks.clone(), UnlistedChecks::Keep, Timestamp(0));
-    assert_eq!(table.endpoint_state(), EndpointState::Unhealthy);
+    assert_eq!(
+        table.checked_states().into_values().max().unwrap(),
+        EndpointState::Unhealthy
+    );
     table
         .check_mut("service:pay")
         .unwrap()
@@ -107,7 +110,10 @@ fn ttl_check_survives_registering_again_then_expires_and_deregisters() {
     ] {
         table.advance(Timestamp(now));
         assert_eq!(
-            (table.endpoint_state(), table.find_expired(Timestamp(now)).is_some()),
+            (
+                table.checked_states().into_values().max().unwrap(),
+                table.find_expired(Timestamp(now)).is_some()
+            ),
             (state, is_expired)
         );
     }
@@ -126,7 +132,11 @@ fn registering_again_keeps_checks_and_their_status_unless_they_are_replaced() {
     ] {
         let (registration, checks) = parse_registration(key, value).unwrap();
         table.insert(registration, checks, unlisted, Timestamp(0));
-        assert_eq!(table.endpoint_state() == EndpointState::Ready, is_ready, "{table:?}");
+        assert_eq!(
+            table.checked_states().into_values().max().unwrap() == EndpointState::Ready,
+            is_ready,
+            "{table:?}"
+        );
     }
 }
 

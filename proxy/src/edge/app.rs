@@ -101,8 +101,8 @@ async fn start_components(
         .telemetry
         .report_unrouted_as(config.selector().local_reply_service());
     let clients = ListenerShutdown::new(tasks);
-    let state = Arc::new(build_edge_state(&config, &runtime, &clients));
-    health.follow(&runtime.views, state.gateway.subscribe(), &state.certificates);
+    let state = Arc::new(build_edge_state(&config, &runtime, &clients, &health));
+    health.follow(&state, &runtime.identity);
     let open_ports = Arc::clone(&health.open_ports);
     let updater = GatewayUpdater::new(runtime.demand.clone(), &config.proxy.outbound.demand);
     let protected = Arc::clone(&state);
@@ -132,20 +132,20 @@ async fn start_components(
     })
 }
 
-fn build_edge_state(config: &IngressConfig, runtime: &WorkloadRuntime, clients: &ListenerShutdown) -> EdgeState {
+fn build_edge_state(
+    config: &IngressConfig,
+    runtime: &WorkloadRuntime,
+    clients: &ListenerShutdown,
+    health: &EdgeHealth,
+) -> EdgeState {
     let proxy = &config.proxy;
     let labels: Labels = proxy.workload.labels.clone().into_iter().collect();
     let deps = runtime.outbound_deps(proxy, labels.clone(), MemoryBudget::default(), clients);
     let selected = (&proxy.workload.namespace, &labels, config.edge.gateway.as_deref());
-    let filter = EdgeFilter::new(
-        selected,
-        &runtime.identity,
-        &runtime.spending,
-        &runtime.metrics,
-        &runtime.tasks,
-    );
     EdgeState {
-        filter,
+        filter: EdgeFilter::new(selected, runtime),
+        is_draining: Arc::clone(&health.is_draining),
+        route_grace: proxy.drain.deadline,
         config: config.edge.clone(),
         gateway: PublishedGateway::new(Arc::new(CompiledGateway::new(config.selector()))),
         certificates: CertificateStore::default(),

@@ -15,6 +15,7 @@ use arc_swap::ArcSwap;
 use mesh::{
     edge::{CaCertificates, CertificateRef, EdgeListener, NamespacedName},
     identity::leaf_expiry,
+    model::Timestamp,
 };
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, pem::PemObject};
@@ -112,13 +113,36 @@ impl CertificateSnapshot {
         !self.authorities(main.as_slice()).certificates.is_empty()
     }
 
+    /// Each Secret or file that is missing or invalid, with the reason.
+    fn problems(&self) -> impl Iterator<Item = (String, String)> {
+        self.loaded.iter().filter_map(|(origin, loaded)| {
+            let is_missing = loaded.is_empty() && !self.is_spare_ca_secret(origin);
+            let reason = loaded
+                .error
+                .as_ref()
+                .map(ToString::to_string)
+                .or_else(|| is_missing.then(|| "not found".to_owned()));
+            Some((origin.to_string(), reason?))
+        })
+    }
+
+    /// Whether a handshake with a listener that terminates TLS can succeed.
+    pub(super) fn can_serve(&self, listener: &EdgeListener, now: Timestamp) -> bool {
+        let mut pairs = listener.certificates.iter().filter_map(|name| self.key_pair(name));
+        pairs.any(|pair| credentials::is_valid_at(&pair, now))
+            && listener
+                .client_validation
+                .iter()
+                .all(|it| !self.authorities(&it.authorities).certificates.is_empty())
+    }
+
     /// Renders the gauges on each scrape, so that a certificate's series disappear with it.
     fn render_metrics(&self, text: &mut String) {
         let (mut valid, mut expiry, mut seen) = (String::new(), String::new(), BTreeSet::new());
         // One file may be named with two keys, or also as a CA.
         for (origin, loaded) in self.loaded.iter().filter(|(origin, _)| seen.insert(origin.to_string())) {
             let name = origin.to_string().replace(['"', '\\', '\n'], "_");
-            let has_content = loaded.key_pair.is_some() || !loaded.authorities.certificates.is_empty();
+            let has_content = !loaded.is_empty();
             if !has_content && loaded.error.is_none() && self.is_spare_ca_secret(origin) {
                 continue;
             }

@@ -67,7 +67,7 @@ pub struct EdgeConfig {
     pub connections_per_source: u32,
     /// `ingress.streams_max`: maximum concurrent requests on an HTTP/2 connection. Default 100.
     pub streams_max: u32,
-    /// `ingress.body_bytes_max`: maximum size of a request body; a larger one gets 413. 0 means unlimited. Default 64 MiB.
+    /// `ingress.body_bytes_max`: maximum size of a request body; a larger one gets 413. Default 0, which is no limit.
     pub body_bytes_max: u64,
     /// `ingress.handshake_timeout`: time for the PROXY protocol header and the TLS handshake. Default 10 s.
     pub handshake_timeout: Duration,
@@ -94,7 +94,7 @@ impl Default for EdgeConfig {
             connections_max: 50_000,
             connections_per_source: 1_000,
             streams_max: 100,
-            body_bytes_max: 64 << 20,
+            body_bytes_max: 0,
             handshake_timeout: Duration::from_secs(10),
             head_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),

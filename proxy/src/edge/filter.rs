@@ -7,16 +7,14 @@ use bytes::Bytes;
 use http::{
     StatusCode,
     header::{CONTENT_LENGTH, EXPECT},
+    request,
 };
 use mesh::{
     edge::{EdgeRule, GATEWAY_NAME_LABEL},
-    identity::{LocalIdentity, SpiffeId},
+    identity::SpiffeId,
     model::{Labels, Namespace, Protocol, View},
-    ops::MetricsRegistry,
     route::RouteTarget,
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, IngressClient, JwtClaims, PolicyWorkload},
-    runtime::TaskSupervisor,
-    subscribe::UsageReporter,
     traffic::Reason,
 };
 use metrics::Counter;
@@ -28,6 +26,7 @@ use super::{
     connection::EdgeConnection,
 };
 use crate::{
+    app::startup::WorkloadRuntime,
     http::{
         body::{ReadBody, ResponseWriter},
         call::ProxyRequest,
@@ -52,7 +51,7 @@ const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// The timeout of an `ExternalAuth` filter, which has no field for it. Leaves time to fail over to another region.
 const EXTERNAL_AUTH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Completes when a policy change denies a request that was allowed.
+/// Completes when a policy change denies a connection that was allowed.
 pub(super) type Revocation<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Why the ingress did not complete a request.
@@ -82,11 +81,16 @@ pub(crate) struct EdgeFilter {
 impl EdgeFilter {
     pub(super) fn new(
         (namespace, labels, gateway): (&Namespace, &Labels, Option<&str>),
-        identity: &LocalIdentity,
-        spending: &Arc<UsageReporter>,
-        metrics: &MetricsRegistry,
-        tasks: &TaskSupervisor,
+        runtime: &WorkloadRuntime,
     ) -> Self {
+        let WorkloadRuntime {
+            identity,
+            spending,
+            metrics,
+            tasks,
+            telemetry,
+            ..
+        } = runtime;
         let workload = PolicyWorkload {
             namespace: namespace.clone(),
             labels: labels
@@ -104,7 +108,14 @@ impl EdgeFilter {
             let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} counter\n{name} {count}");
         });
         Self {
-            authorizer: InboundAuthorizer::without_policies(identity.id(), workload, spending, metrics, tasks),
+            authorizer: InboundAuthorizer::without_policies(
+                identity.id(),
+                workload,
+                spending,
+                &telemetry.dialer,
+                metrics,
+                tasks,
+            ),
             own_id: identity.id(),
             gateway: gateway.map(str::to_owned),
             applied: Mutex::default(),
@@ -143,14 +154,14 @@ impl EdgeFilter {
         }))
     }
 
-    /// Applies the policies and rate limits to a request. Only a request that may stay open gets a [`Revocation`].
+    /// Applies the policies and rate limits to a request. Returns its token's claims.
     pub(super) async fn admit_request(
         &self,
         origin: ConnectionAttributes,
         call: &mut ProxyRequest,
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut impl ResponseWriter,
-    ) -> Result<Option<Revocation<'_>>, EdgeError> {
+    ) -> Result<Option<JwtClaims>, EdgeError> {
         let whole_body = match self.authorizer.forwarded_body_bytes_max(&origin, &call.head) {
             Some(bytes_max) => Some(self.read_body(&origin, bytes_max, call, body, respond).await?),
             None => None,
@@ -160,14 +171,17 @@ impl EdgeFilter {
             .authorize_request(&origin, &mut call.head, whole_body.as_ref());
         let token: Option<JwtClaims> = authorized.await?;
         self.authorizer.check_rate_limits(&origin, &call.head, token.as_ref())?;
-        if !call.is_grpc && call.upgrade.is_none() {
-            return Ok(None);
-        }
-        let head = call.head.clone();
-        Ok(Some(Box::pin(async move {
-            let request = Some((&head, token.as_ref()));
-            self.authorizer.wait_until_revoked(&origin, request).await;
-        })))
+        Ok(token)
+    }
+
+    /// Completes when a policy change denies a request that was allowed.
+    pub(super) async fn wait_until_denied(
+        &self,
+        origin: &ConnectionAttributes,
+        head: &request::Parts,
+        token: Option<&JwtClaims>,
+    ) {
+        self.authorizer.wait_until_revoked(origin, Some((head, token))).await;
     }
 
     /// Asks the service of a rule's `ExternalAuth` filter, and applies its changes to an allowed request.
@@ -221,10 +235,10 @@ impl EdgeFilter {
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut impl ResponseWriter,
     ) -> Result<Bytes, EdgeError> {
-        if call.upgrade.is_some() {
-            return Ok(Bytes::new());
-        }
         check_declared_length(call, bytes_max.into())?;
+        if call.upgrade.is_some() {
+            return Ok(call.upgrade_body().cloned().unwrap_or_default());
+        }
         let disconnected = || EdgeError::Forwarding(OutboundRequestError::ClientDisconnected);
         if call.head.headers.remove(EXPECT).is_some() {
             let head = exchange::new_response_head(StatusCode::CONTINUE);

@@ -1,19 +1,21 @@
 //! `GET /healthz`: tells DNS or anycast in front whether to send clients to this ingress. Unlike `/ready` it fails while
 //! the region is evacuated. It does not look at backends: without local ones, the ingress uses those of other regions.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
 
 use arc_swap::ArcSwap;
 use axum::{Router, http::StatusCode, routing::get};
 use mesh::{
-    edge::{CompiledGateway, EdgePort, ListenerProtocol},
+    edge::EdgeListener,
+    identity::LocalIdentity,
     model::{Timestamp, View},
     runtime::{Readiness, ReadinessGuard, clock},
-    subscribe::ViewReader,
 };
-use tokio::sync::watch;
 
-use super::certificates::CertificateStore;
+use super::state::EdgeState;
 
 /// The ports of the Gateway that have a socket.
 pub(super) type OpenPorts = Arc<ArcSwap<Vec<u16>>>;
@@ -23,79 +25,74 @@ pub(super) type OpenPorts = Arc<ArcSwap<Vec<u16>>>;
 pub(super) struct EdgeHealth {
     pub(super) ready: Readiness,
     pub(super) open_ports: OpenPorts,
+    pub(super) is_draining: Arc<AtomicBool>,
     /// Unset until the ingress has an identity.
-    views: Arc<OnceLock<ViewReader>>,
-    gateways: Arc<OnceLock<watch::Receiver<Arc<CompiledGateway>>>>,
-    certificates: Arc<OnceLock<CertificateStore>>,
+    started: Arc<OnceLock<(Arc<EdgeState>, LocalIdentity)>>,
     draining: Arc<OnceLock<ReadinessGuard>>,
 }
 
 impl EdgeHealth {
-    pub(super) fn follow(
-        &self,
-        views: &ViewReader,
-        gateways: watch::Receiver<Arc<CompiledGateway>>,
-        certificates: &CertificateStore,
-    ) {
-        self.certificates.get_or_init(|| certificates.clone());
-        self.gateways.get_or_init(|| gateways);
-        self.views.get_or_init(|| views.clone());
+    pub(super) fn follow(&self, state: &Arc<EdgeState>, identity: &LocalIdentity) {
+        self.started.get_or_init(|| (Arc::clone(state), identity.clone()));
     }
 
     /// Fails readiness and health from now on. Traffic keeps flowing.
     pub(super) fn start_draining(&self) {
         self.draining.get_or_init(|| self.ready.hold("draining"));
+        self.is_draining.store(true, Ordering::Relaxed);
     }
 
-    /// Counts the open ports with a listener that has a key pair or needs none.
-    fn count_serving_ports(&self) -> usize {
-        let (Some(gateways), Some(certificates)) = (self.gateways.get(), self.certificates.get()) else {
-            return 0;
+    /// Counts the listeners on open ports that can serve clients. Redirects to an HTTPS listener that cannot are no use.
+    fn count_serving_listeners(&self, state: &EdgeState, now: Timestamp) -> usize {
+        let (gateway, certificates, open) = (
+            state.gateway.load(),
+            state.certificates.snapshot(),
+            self.open_ports.load(),
+        );
+        let has_tls = gateway.listeners().any(|listener| listener.protocol.terminates_tls());
+        let can_serve = |listener: &EdgeListener| match listener.protocol.terminates_tls() {
+            true => certificates.can_serve(listener, now),
+            false => !has_tls || gateway.has_backends(listener),
         };
-        let gateway = Arc::clone(&gateways.borrow());
-        let is_serving = |port: &&EdgePort| {
-            port.listeners().any(|listener| {
-                let has_key_pair = listener
-                    .certificates
-                    .iter()
-                    .any(|it| certificates.key_pair(it).is_some());
-                can_serve(listener.protocol, has_key_pair)
-            })
-        };
-        let open = self.open_ports.load_full();
-        open.iter()
-            .filter_map(|number| gateway.port(*number))
-            .filter(is_serving)
+        gateway
+            .listeners()
+            .filter(|listener| open.contains(&listener.port) && can_serve(listener))
             .count()
+    }
+
+    fn find_failure(&self, now: Timestamp) -> Option<&'static str> {
+        let Some((state, identity)) = self.started.get() else {
+            return Some("starting");
+        };
+        let failure = find_health_failure(
+            &self.ready.pending(),
+            self.count_serving_listeners(state, now),
+            &state.views.load(),
+            now,
+        );
+        // Backends refuse an ingress whose own certificate is expired or revoked.
+        failure.or((!identity.is_usable(now)).then_some("no identity"))
     }
 
     pub(super) fn routes(&self) -> Router {
         let health = self.clone();
-        let handle_health = async move || {
-            let view = health.views.get().map(ViewReader::load).unwrap_or_default();
-            let port_count = health.count_serving_ports();
-            match find_health_failure(&health.ready.pending(), port_count, &view, clock::wall()) {
-                None => (StatusCode::OK, "ok\n".to_owned()),
-                Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-            }
+        let handle_health = async move || match health.find_failure(clock::wall()) {
+            None => (StatusCode::OK, "ok\n".to_owned()),
+            Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         };
         Router::new().route("/healthz", get(handle_health))
     }
 }
 
-fn can_serve(protocol: ListenerProtocol, has_key_pair: bool) -> bool {
-    has_key_pair || !matches!(protocol, ListenerProtocol::Https | ListenerProtocol::TlsTerminate)
-}
-
 /// Why clients should go elsewhere, in words that name nothing internal. A drill that moves all of the region's traffic
 /// counts as an evacuation, so that it also rehearses what is in front.
-fn find_health_failure(pending: &[&str], port_count: usize, view: &View, now: Timestamp) -> Option<&'static str> {
+fn find_health_failure(pending: &[&str], listener_count: usize, view: &View, now: Timestamp) -> Option<&'static str> {
     let mut overrides = view.overrides(now);
     if pending.contains(&"draining") {
         Some("draining")
     } else if !pending.is_empty() {
         Some("starting")
-    } else if port_count == 0 {
+    } else if listener_count == 0 {
         Some("no listeners")
     } else if overrides.any(|order| Some(&order.region) == view.region() && order.percent >= 100) {
         Some("evacuated")
@@ -148,13 +145,5 @@ mod tests {
             let failure = find_health_failure(pending, 1, &build_view_of_eu(evacuated, percent), Timestamp(now));
             assert_eq!(failure, expected, "{pending:?} {evacuated} {percent} {now}");
         }
-    }
-
-    #[test]
-    fn only_listeners_that_terminate_tls_need_a_key_pair() {
-        for protocol in [ListenerProtocol::Https, ListenerProtocol::TlsTerminate] {
-            assert!(can_serve(protocol, true) && !can_serve(protocol, false));
-        }
-        assert!(can_serve(ListenerProtocol::Http, false) && can_serve(ListenerProtocol::TlsPassthrough, false));
     }
 }

@@ -49,7 +49,8 @@ pub(super) fn start_listeners(
         .metrics
         .add_renderer(move |text| certificates.render_metrics(text));
     let loader = CertificateLoader::new(state.certificates.clone(), secrets);
-    let loading = loader.run(state.gateway.subscribe(), Arc::clone(&ready));
+    let reporter = Arc::clone(&state.outbound.worker(0).shared.spending);
+    let loading = loader.run(state.gateway.subscribe(), Arc::clone(&ready), reporter);
     let ports = PortManager {
         context: Arc::new(ListenerContext::new(Arc::clone(state))),
         pools: HttpRequestPools::new(state),

@@ -3,7 +3,10 @@
 
 mod response;
 
-use std::{future::poll_fn, pin::pin, sync::Arc, task::Poll};
+use std::{
+    pin::pin,
+    sync::{Arc, OnceLock},
+};
 
 use http::{
     HeaderValue, Method, StatusCode,
@@ -14,7 +17,7 @@ use http::{
 use mesh::{
     edge::{CompiledGateway, EdgeDecision, EdgeRule},
     model::Protocol,
-    rules::access::IngressClient,
+    rules::access::{IngressClient, JwtClaims},
     runtime::Shutdown,
     traffic::Reason,
 };
@@ -25,6 +28,7 @@ use super::{
     connection::EdgeConnection,
     filter::{EdgeError, check_declared_length, describe_origin},
     forwarded::{ForwardingHeaders, record_ingress_pass},
+    grpc_web::{GrpcWebBody, GrpcWebEncoding},
     state::EdgeState,
 };
 use crate::{
@@ -32,6 +36,7 @@ use crate::{
         body::{ReadBody, ResponseWriter},
         call::{ProxyRequest, RequestHandler, ResponseOutcome},
         exchange, headers,
+        revocation::run_until_revoked,
     },
     inbound::access::DenialResponse,
     outbound::{
@@ -39,6 +44,7 @@ use crate::{
         routing::{
             context::{IngressOrigin, RequestContext},
             forward, ingress, request_target,
+            route::OutboundRoute,
             route_action::{self, MatchedRule},
             state::{OpaquePortProtocol, OutboundWorker},
         },
@@ -63,6 +69,31 @@ pub(super) struct EdgeHandler {
     retire: Shutdown,
 }
 
+/// A request as policies and routes saw it, for checking it again while it runs.
+struct AdmittedRequest {
+    client: IngressClient,
+    head: Parts,
+    authority: Authority,
+    token: Option<JwtClaims>,
+    backend: OnceLock<Arc<OutboundRoute>>,
+}
+
+impl AdmittedRequest {
+    fn new(client: IngressClient, original: &Parts, authority: Authority, token: Option<JwtClaims>) -> Self {
+        // The extensions would cost the most to copy.
+        let (mut head, ()) = http::Request::new(()).into_parts();
+        (head.method, head.uri, head.headers) =
+            (original.method.clone(), original.uri.clone(), original.headers.clone());
+        Self {
+            client,
+            head,
+            authority,
+            token,
+            backend: OnceLock::new(),
+        }
+    }
+}
+
 impl RequestHandler for EdgeHandler {
     async fn handle(
         &self,
@@ -79,8 +110,12 @@ impl RequestHandler for EdgeHandler {
         let bytes_max = if is_unlimited { u64::MAX } else { config.body_bytes_max };
         let (body, mut public) = (
             &mut LimitedBody::new(body, bytes_max),
-            PublicResponder::new(respond, id),
+            PublicResponder::new(respond, id, &self.state.is_draining),
         );
+        public.grpc_web = call
+            .is_grpc
+            .then(|| GrpcWebEncoding::for_request(&call.head.headers))
+            .flatten();
         let respond = &mut ObservedResponder::new(&mut public);
         respond.summary.is_plain_http = !call.is_grpc;
         let mut context = RequestContext {
@@ -146,8 +181,15 @@ impl EdgeHandler {
         // Loaded before the policies, which are published first: they are never older than the routes.
         let (gateway, filter) = (Arc::clone(&self.state.gateway.load()), &self.state.filter);
         let origin = || describe_origin(&self.connection, client);
+        // A preflight request has no credentials, and its rule answers it without a backend.
+        let is_preflight = call.head.method == Method::OPTIONS
+            && self
+                .find_rule(&gateway, client, &call.head, &authority)
+                .is_some_and(|rule| route_action::is_cors_preflight(&rule.entry.rule, call));
         let admitted = match check_declared_length(call, body.bytes_max) {
-            Ok(()) if filter.has_policies() => Box::pin(filter.admit_request(origin(), call, body, respond)).await,
+            Ok(()) if filter.has_policies() && !is_preflight => {
+                Box::pin(filter.admit_request(origin(), call, body, respond)).await
+            }
             Ok(()) => Ok(None),
             Err(denial) => Err(denial.into()),
         };
@@ -155,15 +197,15 @@ impl EdgeHandler {
         if let (Err(_), Ok(EdgeDecision::Rule(rule, _))) = (&admitted, decision) {
             *selected = Some(Arc::clone(rule));
         }
-        let mut revocation = admitted?;
+        let token = admitted?;
+        let admitted = AdmittedRequest::new(client, &call.head, authority.clone(), token);
         let (rule, matched) = match decision.map_err(bad_request)? {
             EdgeDecision::Rule(rule, matched) => (&**selected.insert(Arc::clone(rule)), matched),
             EdgeDecision::RedirectToHttps => return Box::pin(redirect_to_https(&authority, call, respond)).await,
             EdgeDecision::Misdirected => return Err(self.refuse_misdirected(&gateway, respond)),
             EdgeDecision::NotFound => return Err(no_rule(StatusCode::NOT_FOUND, GRPC_UNIMPLEMENTED)),
         };
-        // A preflight request has no credentials, and the rule answers it without a backend.
-        if rule.external_auth().is_some() && !route_action::is_cors_preflight(&rule.entry.rule, call) {
+        if rule.external_auth().is_some() && !is_preflight {
             context.set_rule(&rule.entry);
             Box::pin(filter.apply_external_auth(&self.local, (rule, &origin()), call, body, respond)).await?;
         }
@@ -174,12 +216,19 @@ impl EdgeHandler {
             call.head.extensions.insert(protocol);
         }
         respond.inner_mut().edits = call.head.extensions.remove();
+        let body = match respond.inner_mut().grpc_web.is_some() && self.expects_grpc(&gateway, rule, &authority) {
+            true => GrpcWebBody::translate_request(&mut call.head.headers, body),
+            false => GrpcWebBody::unchanged(body),
+        };
         // A stream can last for days, and must not keep the whole table of its first day.
         let matched = matched.and_then(|test| rule.entry.matches().find(|own| std::ptr::eq(*own, test)));
         drop(gateway);
         let entry = &rule.entry;
-        let rule = MatchedRule { entry, matched };
-        let mut forwarded = pin!(ingress::forward_by_rule(
+        let (rule, is_watched) = (
+            (MatchedRule { entry, matched }, &admitted.backend),
+            call.is_grpc || call.upgrade.is_some(),
+        );
+        let forwarded = pin!(ingress::forward_by_rule(
             &self.local,
             rule,
             authority,
@@ -188,13 +237,56 @@ impl EdgeHandler {
             respond,
             context
         ));
-        let result = poll_fn(
-            |cx| match revocation.as_mut().map(|revoked| revoked.as_mut().poll(cx)) {
-                Some(Poll::Ready(())) => Poll::Ready(Err(OutboundRequestError::ResponseReset)),
-                _ => forwarded.as_mut().poll(cx),
-            },
-        );
-        result.await.map_err(EdgeError::Forwarding)
+        let result = run_until_revoked(forwarded, is_watched, || self.wait_until_revoked(&admitted)).await;
+        result
+            .unwrap_or(Err(OutboundRequestError::ResponseReset))
+            .map_err(EdgeError::Forwarding)
+    }
+
+    fn find_rule<'a>(
+        &self,
+        gateway: &'a CompiledGateway,
+        client: IngressClient,
+        head: &Parts,
+        authority: &Authority,
+    ) -> Option<&'a EdgeRule> {
+        match match_request(gateway, &self.connection, client, head, authority) {
+            Ok(EdgeDecision::Rule(rule, _)) => Some(rule),
+            _ => None,
+        }
+    }
+
+    /// Whether gRPC-Web must be translated. Any other backend may speak it itself.
+    fn expects_grpc(&self, gateway: &CompiledGateway, rule: &EdgeRule, authority: &Authority) -> bool {
+        let listener = gateway
+            .port(self.connection.port)
+            .and_then(|port| port.listener_for(Some(authority.host())));
+        listener.is_some_and(|listener| listener.translates_grpc_web)
+            || rule.route().kind() == "GRPCRoute"
+            || rule
+                .entry
+                .targets
+                .iter()
+                .flatten()
+                .all(|target| target.protocol == Protocol::Grpc)
+    }
+
+    /// Completes when a policy denies the request, or it has not been routed to its backend for the grace period.
+    async fn wait_until_revoked(&self, request: &AdmittedRequest) {
+        let (state, origin) = (&self.state, describe_origin(&self.connection, request.client));
+        let is_routed = |gateway: &_| {
+            let rule = self.find_rule(gateway, request.client, &request.head, &request.authority);
+            rule.is_some_and(|rule| {
+                request
+                    .backend
+                    .get()
+                    .is_none_or(|route| rule.has_backend(&route.target))
+            })
+        };
+        tokio::select! {
+            () = state.filter.wait_until_denied(&origin, &request.head, request.token.as_ref()) => {}
+            () = state.gateway.wait_until_unrouted(state.route_grace, is_routed) => {}
+        }
     }
 
     /// Also retires a connection that would never get anything but 421, since few clients leave it by themselves.

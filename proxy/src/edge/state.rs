@@ -1,6 +1,9 @@
 //! What the listeners and request handlers of an ingress share. One task writes the compiled Gateway: see `routes`.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use arc_swap::{ArcSwap, Guard};
 use mesh::{
@@ -29,11 +32,18 @@ pub(crate) struct EdgeState {
     pub(crate) workers: WorkerPool,
     /// Limits the memory buffered for clients' connections.
     pub(crate) memory: MemoryBudget,
+    /// Set from the start of a drain, while the ports are still open. HTTP/1 clients are then told to reconnect.
+    pub(crate) is_draining: Arc<AtomicBool>,
+    /// How long a request may go on after its route is gone.
+    pub(crate) route_grace: Duration,
     /// Signals the listeners to stop accepting. Open connections finish their requests.
     pub(crate) accept: Shutdown,
     /// Tracks open connections, so that shutdown can wait for them to finish.
     pub(crate) drain: DrainTracker,
 }
+
+/// The least time between two checks of a route that is in use. Every change of the catalog publishes a Gateway.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The compiled Gateway in force. Readers take no lock.
 pub(crate) struct PublishedGateway {
@@ -57,6 +67,23 @@ impl PublishedGateway {
     /// Follows the Gateway, for the tasks that open its ports and load its certificates.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<CompiledGateway>> {
         self.changes.subscribe()
+    }
+
+    /// Completes when `is_routed` has failed, and fails again after `grace`.
+    pub(super) async fn wait_until_unrouted(&self, grace: Duration, is_routed: impl Fn(&CompiledGateway) -> bool) {
+        loop {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let mut gateways = self.subscribe();
+            if is_routed(&self.load()) {
+                // Cannot fail: `self` has the sender.
+                let _ = gateways.changed().await;
+                continue;
+            }
+            tokio::time::sleep(grace).await;
+            if !is_routed(&self.load()) {
+                return;
+            }
+        }
     }
 
     pub(super) fn publish(&self, gateway: Arc<CompiledGateway>) {

@@ -16,9 +16,6 @@ use crate::{
     outbound::{connect_and_relay, log_refusal, routing::route_action::pick_backend_route},
 };
 
-/// The least time between two checks of an open connection's route. Every change of the catalog publishes a Gateway.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// No route takes the connection.
 pub(super) struct NoRouteError;
 
@@ -69,18 +66,8 @@ fn find_rule<'a>(gateway: &'a CompiledGateway, connection: &EdgeConnection) -> O
         .filter(|_| is_current)
 }
 
-/// Completes when the connection's rule no longer has a permitted backend with this service port, whatever its weight.
 async fn wait_until_unrouted(state: &EdgeState, connection: &EdgeConnection, backend: &RouteTarget) {
-    let is_same = |other: &RouteTarget| other.service == backend.service && other.port == backend.port;
-    let has_backend = |rule: &Arc<EdgeRule>| rule.entry.targets.iter().flatten().any(is_same);
-    loop {
-        tokio::time::sleep(RECHECK_INTERVAL).await;
-        let mut gateways = state.gateway.subscribe();
-        if !find_rule(&state.gateway.load(), connection).is_some_and(has_backend) {
-            debug!(client = %connection.client, service = %backend.service, "closing a connection that lost its route");
-            return;
-        }
-        // Cannot fail: `state` has the sender.
-        let _ = gateways.changed().await;
-    }
+    let is_routed = |gateway: &_| find_rule(gateway, connection).is_some_and(|rule| rule.has_backend(backend));
+    state.gateway.wait_until_unrouted(Duration::ZERO, is_routed).await;
+    debug!(client = %connection.client, service = %backend.service, "closing a connection that lost its route");
 }

@@ -1,7 +1,8 @@
 //! The protocol-independent request type and the trait for request handlers.
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use h2::ext::Protocol;
-use http::{HeaderValue, Method, Version, request};
+use http::{HeaderValue, Method, Version, header::SEC_WEBSOCKET_KEY, request};
 use mesh::route::outcome::RequestKind;
 
 use super::{
@@ -51,6 +52,12 @@ impl ProxyRequest {
     /// Converts an HTTP/2 request, where extended CONNECT (RFC 8441) may name an upgrade protocol.
     pub(crate) fn from_http2(mut head: request::Parts) -> Self {
         let protocol = head.extensions.remove::<Protocol>();
+        if protocol
+            .as_ref()
+            .is_some_and(|it| it.as_str().eq_ignore_ascii_case("websocket"))
+        {
+            add_websocket_key(&mut head);
+        }
         let upgrade = protocol.and_then(|protocol| HeaderValue::from_str(protocol.as_str()).ok());
         Self::new(head, upgrade)
     }
@@ -94,4 +101,11 @@ pub(crate) trait RequestHandler: Send + Sync + 'static {
         body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> impl Future<Output = ResponseOutcome> + Send;
+}
+
+/// A WebSocket over HTTP/2 has no key (RFC 8441, 5), but an HTTP/1 server requires one. It is no secret.
+fn add_websocket_key(head: &mut request::Parts) {
+    if let Ok(key) = HeaderValue::try_from(STANDARD.encode(fastrand::u128(..).to_be_bytes())) {
+        head.headers.entry(SEC_WEBSOCKET_KEY).or_insert(key);
+    }
 }

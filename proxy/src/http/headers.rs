@@ -32,6 +32,8 @@ pub(crate) const GUEST: HeaderName = HeaderName::from_static("x-isthmus-guest");
 pub(crate) const RETRY: HeaderName = HeaderName::from_static("x-isthmus-retry");
 /// The request matched a route with personal data. Tells the server's proxy, which does not match routes.
 pub(crate) const PERSONAL_DATA: HeaderName = HeaderName::from_static("x-isthmus-personal-data");
+/// The protocol that a request with a body asks to upgrade to. Earlier releases ignore it, and so decline the upgrade.
+pub(crate) const UPGRADE_AFTER_BODY: HeaderName = HeaderName::from_static("x-isthmus-upgrade");
 /// Why a proxy generated the response itself. Stripped from application responses.
 pub(crate) const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason");
 /// An error response whose cause lies further down a chain of services, where a proxy has already given up retrying.
@@ -150,10 +152,12 @@ pub(crate) fn is_valid_host(host: &[u8]) -> bool {
     is_plain && name.iter().all(is_allowed) && (port.is_empty() || port.strip_prefix(b":").is_some_and(is_port))
 }
 
-/// Returns the value of the cookie `name`.
+/// Returns the value of the cookie `name`. Browsers send other cookies in any encoding.
 pub(crate) fn find_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    let lines = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
-    let pairs = lines.flat_map(|line| line.split(';'));
+    let lines = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes);
+    let pairs = lines
+        .flat_map(|line| line.split(|byte| *byte == b';'))
+        .flat_map(str::from_utf8);
     let mut pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
     pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
 }
@@ -251,6 +255,21 @@ pub(crate) fn split_header_tokens(list: &[u8]) -> impl Iterator<Item = &[u8]> {
         .filter(|token| !token.is_empty())
 }
 
+pub(crate) fn parse_content_length(headers: &HeaderMap) -> Option<u64> {
+    parse_decimal(headers.get(CONTENT_LENGTH)?.as_bytes())
+}
+
+/// A plain decimal number: no sign, no spaces.
+pub(super) fn parse_decimal(text: &[u8]) -> Option<u64> {
+    if text.is_empty() || text.len() > 19 {
+        return None;
+    }
+    text.iter().try_fold(0_u64, |number, digit| {
+        let digit = digit.is_ascii_digit().then(|| u64::from(digit - b'0'))?;
+        number.checked_mul(10)?.checked_add(digit)
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,6 +353,16 @@ mod tests {
         assert_eq!(
             format_request_id(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef),
             "01234567-89ab-4def-8123-456789abcdef"
+        );
+    }
+
+    #[test]
+    fn cookie_is_found_beside_cookies_in_other_encodings() {
+        let line = HeaderValue::from_bytes(b"city=Z\xc3\xbcrich; id=7; old=Z\xfcrich").unwrap();
+        let headers = HeaderMap::from_iter([(COOKIE, line)]);
+        assert_eq!(
+            ["id", "city"].map(|name| find_cookie(&headers, name)),
+            [Some("7"), Some("Zürich")]
         );
     }
 }

@@ -5,6 +5,7 @@ mod client;
 mod pool;
 mod server;
 mod stream;
+mod window;
 mod wire;
 
 use tokio::io::AsyncRead;

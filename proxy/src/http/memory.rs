@@ -79,6 +79,13 @@ impl MemoryBudget {
         bytes
     }
 
+    /// Like a burst window, for an HTTP/2 connection that uploads: an eighth of what the others leave.
+    pub(crate) fn reserve_upload_window(&self) -> u32 {
+        let bytes = PROCESS_BURST_BYTES_MAX.saturating_sub(self.burst_windows.load(Ordering::Relaxed)) / 8;
+        self.burst_windows.fetch_add(bytes, Ordering::Relaxed);
+        bytes as u32
+    }
+
     pub(crate) fn release_burst_window(&self, bytes: u32) {
         self.burst_windows.fetch_sub(bytes as usize, Ordering::Relaxed);
     }
@@ -270,6 +277,8 @@ pub(crate) struct FlowControlWindows {
     pub(crate) connection: u32,
     /// The round-trip time that they are sized for.
     pub(crate) round_trip: Duration,
+    /// Whether an HTTP/2 server widens them for uploads, because it does not know the round-trip time.
+    pub(crate) can_grow: bool,
 }
 
 /// Default flow control windows, sized for peers on the same network.
@@ -290,6 +299,7 @@ impl FlowControlWindows {
             stream,
             connection: (stream * STALLED_STREAMS).min(CONNECTION_WINDOW_BYTES_MAX),
             round_trip,
+            can_grow: false,
         }
     }
 }

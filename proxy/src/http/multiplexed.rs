@@ -6,9 +6,10 @@ use http::Method;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
-    body::BodyError,
+    body::{BodyError, BodyFrame, WriteBody},
     call::ProxyRequest,
     either::EitherProtocol,
+    headers::UPGRADE_AFTER_BODY,
     http2,
     keepalive::{ConnectionStatus, KeepAliveConfig},
     memory::{FlowControlWindows, MemoryBudget},
@@ -106,6 +107,24 @@ impl MultiplexedConnection {
     pub(crate) fn keeps_upgrade_method(&self, method: &Method) -> bool {
         matches!(*method, Method::GET | Method::CONNECT)
             || matches!(&self.0, EitherProtocol::Right(connection) if connection.version() != mux::MuxVersion::V1)
+    }
+
+    /// Sends an upgrade request as an ordinary one, which a proxy may do (RFC 9110, 7.8). With `may_upgrade`, the stream
+    /// stays open, and a server that can upgrade after a body does.
+    pub(crate) fn send_as_ordinary(
+        &self,
+        call: &ProxyRequest,
+        may_upgrade: bool,
+    ) -> Result<(MultiplexedResponseFuture, MultiplexedSendBody), BodyError> {
+        let mut plain = ProxyRequest::new(call.head.clone(), None);
+        if let Some(protocol) = call.upgrade.clone().filter(|_| may_upgrade) {
+            plain.head.headers.insert(UPGRADE_AFTER_BODY, protocol);
+        }
+        let (response, mut to) = self.send(&plain, call.upgrade_body().is_none())?;
+        if let Some(data) = call.upgrade_body() {
+            to.write_frame(BodyFrame::Data(data.clone()), !may_upgrade)?;
+        }
+        Ok((response, to))
     }
 
     /// Sends the request headers. `end_of_stream` means that there is no body.

@@ -27,6 +27,7 @@ use http::{Uri, header::HOST, request, uri::PathAndQuery};
 use mesh::{
     identity::SpiffeId,
     model::{Labels, Namespace, View},
+    net::service_dialer::ServiceDialer,
     ops::MetricsRegistry,
     quota::GcraLimiter,
     route::AuthServiceEgress,
@@ -148,7 +149,14 @@ impl InboundAuthorizer {
             labels: settings.labels.clone(),
             mesh: domains.collect(),
         };
-        let guard = Self::without_policies(own_id, workload, &deps.spending, &deps.metrics, &deps.tasks);
+        let guard = Self::without_policies(
+            own_id,
+            workload,
+            &deps.spending,
+            &deps.telemetry.dialer,
+            &deps.metrics,
+            &deps.tasks,
+        );
         guard.apply_view(&deps.views.load());
         guard
     }
@@ -158,6 +166,7 @@ impl InboundAuthorizer {
         own_id: SpiffeId,
         workload: PolicyWorkload,
         spending: &Arc<UsageReporter>,
+        dialer: &ServiceDialer,
         metrics: &MetricsRegistry,
         tasks: &TaskSupervisor,
     ) -> Self {
@@ -168,7 +177,7 @@ impl InboundAuthorizer {
             modes: ArcSwap::default(),
             generation: watch::Sender::new(0),
             keyring: JwtAuthenticator::default(),
-            providers: ExtAuthzClient::default(),
+            providers: ExtAuthzClient::new(dialer.clone()),
             egress: Arc::default(),
             unreadable: UnreadableConfigReporter::default(),
             spending: Arc::clone(spending),
@@ -191,7 +200,8 @@ impl InboundAuthorizer {
         let issuers = access.as_ref().map_or(&[][..], |access| access.issuers());
         let egress = AuthServiceEgress::compile(view, &self.workload.borrow().namespace);
         self.egress.store(Arc::new(egress));
-        self.keyring.set_issuers(issuers, &self.egress, &self.tasks);
+        self.keyring
+            .set_issuers(issuers, &self.egress, &self.providers.dialer, &self.tasks);
         self.current.store(access.map(Arc::new));
         self.unreadable.report(view, &self.metrics, &self.spending);
         self.generation.send_modify(|generation| *generation += 1);

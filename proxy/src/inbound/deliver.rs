@@ -5,6 +5,7 @@ mod protocols;
 
 use std::{
     future::poll_fn,
+    pin::pin,
     sync::{Arc, atomic::Ordering},
 };
 
@@ -25,17 +26,20 @@ use super::{
     fault,
     validate::validate_request,
 };
-use crate::http::{
-    body::{ReadBody, ResponseWriter},
-    call::{ProxyRequest, RequestHandler, ResponseOutcome},
-    exchange,
-    headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER},
-    multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
-    task_pool::TaskPoolJob,
-};
-use crate::telemetry::{
-    AbortingPeer, CompletedRequest, CountingBody, EdgeMetrics, InboundLoadCounter, ObservedResponder, ReporterSide,
-    RequestArrival, RequestDetails, ServedGuest,
+use crate::{
+    http::{
+        body::{ReadBody, ResponseWriter},
+        call::{ProxyRequest, RequestHandler, ResponseOutcome},
+        exchange,
+        headers::{self, GAVE_UP, GUEST, REASON, RETRY, SPILLOVER},
+        multiplexed::{MultiplexedRecvBody, MultiplexedResponder},
+        revocation::run_until_revoked,
+        task_pool::TaskPoolJob,
+    },
+    telemetry::{
+        AbortingPeer, CompletedRequest, CountingBody, EdgeMetrics, InboundLoadCounter, ObservedResponder, ReporterSide,
+        RequestArrival, RequestDetails, ServedGuest,
+    },
 };
 
 /// The request handler of one admitted inbound connection.
@@ -122,15 +126,16 @@ impl InboundHandler {
             slot,
             _guest: shared.telemetry.begin_serving(is_guest),
         };
-        let delivered = self.deliver(call, token.as_ref(), delivery, body, respond);
-        if !call.is_grpc || !shared.authorizer.has_policies() && self.origin.caller.is_some() {
-            return delivered.await;
-        }
-        // A gRPC stream can last for days, so reauthorize it on every policy change.
-        tokio::select! {
-            delivered = Box::pin(delivered) => delivered,
-            _ = shared.authorizer.wait_until_revoked(&self.origin, Some((&call.head, token.as_ref()))) => Err(DeliveryError::ResponseTruncated),
-        }
+        let delivered = pin!(self.deliver(call, token.as_ref(), delivery, body, respond));
+        let revoked = || {
+            shared
+                .authorizer
+                .wait_until_revoked(&self.origin, Some((&call.head, token.as_ref())))
+        };
+        let is_watched = call.is_grpc && (shared.authorizer.has_policies() || self.origin.caller.is_none());
+        run_until_revoked(delivered, is_watched, revoked)
+            .await
+            .unwrap_or(Err(DeliveryError::ResponseTruncated))
     }
 
     /// Takes the headers with which the client's proxy describes the request.
@@ -359,7 +364,9 @@ pub(crate) struct InboundRequestJob {
 
 impl TaskPoolJob for InboundRequestJob {
     async fn run(mut self) {
-        if self.caller.handle(self.call, self.body, &mut self.reply).await == ResponseOutcome::Aborted {
+        if self.call.receive_upgrade_body(&mut self.body).await.is_err()
+            || self.caller.handle(self.call, self.body, &mut self.reply).await == ResponseOutcome::Aborted
+        {
             self.reply.abort();
         }
     }

@@ -12,6 +12,7 @@ use std::{
 
 use mesh::{
     model::View,
+    net::resolver::prefetch_peer,
     route::{
         HealthState, RouteTarget,
         report::{EndpointCondition, HealthReport, encode_health_report},
@@ -128,6 +129,7 @@ pub(crate) fn apply_latest_view(egress: &EgressState) {
     if !view.has_same_mesh_objects(&shared.applied_view.swap(Arc::clone(&view))) {
         apply_objects(egress, &view);
     }
+    view.gateways().for_each(|gateway| prefetch_peer(&gateway.address));
     let metrics = &shared.metrics.metrics;
     shared.tenant_limiter.update(&view, namespace, metrics, now);
 }

@@ -1,30 +1,27 @@
 //! Applies the services that the application registers through Consul's API, and the result of their checks.
 
 use futures_util::FutureExt;
-use mesh::model::EndpointState;
-use tracing::info;
 
-use super::LiveConfig;
+use super::{CheckedStates, LiveConfig};
 use crate::config::{Config, RegisteredService};
 
 impl LiveConfig {
     /// Changes both in one commit, so that a new service is not ready before its checks pass.
-    pub(crate) fn set_registered_services(&self, services: Vec<RegisteredService>, checked: EndpointState) {
+    pub(crate) fn set_registered_services(&self, services: Vec<RegisteredService>, checked: CheckedStates) {
         self.update(|state| {
             (state.current.registered != services).then(|| {
                 let mut next = Config::clone(&state.current);
-                (next.registered, state.checked) = (services, checked);
+                (next.registered, state.checked) = (services, checked.clone());
                 state.apply(next, self.parts.attachment.is_attached())
             })
         });
         self.set_checked_state(checked);
     }
 
-    pub(crate) fn set_checked_state(&self, checked: EndpointState) {
+    pub(crate) fn set_checked_state(&self, checked: CheckedStates) {
         let mut state = self.state.lock();
-        if std::mem::replace(&mut state.checked, checked) != checked {
-            self.parts.attachment.set_state(state.endpoint_state());
-            info!(state = %state.endpoint_state(), "workload");
+        if state.checked != checked {
+            self.change_health(&mut state, |state| state.checked = checked);
         }
     }
 

@@ -1,8 +1,11 @@
 //! Tracks the current configuration and the last one that the registry accepted. Deterministic, no I/O.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use mesh::model::EndpointState;
+use mesh::{
+    consul::service_state_label,
+    model::{EndpointState, ServiceName},
+};
 
 use crate::{
     agent::register::{self, LocalState},
@@ -19,13 +22,15 @@ pub(super) enum RegistrationStatus {
     Refused(String),
 }
 
+/// The state of each service that follows from the checks registered through Consul's API.
+pub(crate) type CheckedStates = BTreeMap<ServiceName, EndpointState>;
+
 pub(super) struct ReloadState {
     pub(super) current: Arc<Config>,
     /// The last configuration that the registry accepted, used for rollback.
     accepted: Option<Arc<Config>>,
     pub(super) local: LocalState,
-    /// The state that follows from the checks registered through Consul's API.
-    pub(super) checked: EndpointState,
+    pub(super) checked: CheckedStates,
 }
 
 impl ReloadState {
@@ -34,15 +39,42 @@ impl ReloadState {
             current: Arc::new(config),
             accepted: None,
             local: LocalState::default(),
-            checked: EndpointState::Ready,
+            checked: CheckedStates::new(),
         }
     }
 
+    /// The worst state of all services.
     pub(super) fn endpoint_state(&self) -> EndpointState {
         match register::derive_endpoint_state(self.local, self.current.live_pod.readiness) {
             EndpointState::Draining => EndpointState::Draining,
-            own => own.max(self.checked),
+            own => self.checked.values().copied().fold(own, Ord::max),
         }
+    }
+
+    /// The labels of the services that get requests although the workload is not ready.
+    pub(super) fn service_state_labels(&self) -> BTreeMap<String, String> {
+        let label = |service: &LocalService| {
+            let local = LocalState {
+                is_healthy: self.local.is_healthy || service.publishes_not_ready,
+                ..self.local
+            };
+            let status = match (
+                register::derive_endpoint_state(local, self.current.live_pod.readiness),
+                self.checked.get(&service.name),
+            ) {
+                (EndpointState::Ready, None | Some(EndpointState::Ready)) => "passing",
+                (EndpointState::Ready, Some(EndpointState::Serving)) => "warning",
+                (EndpointState::Ready, Some(EndpointState::Unhealthy)) if service.publishes_not_ready => "warning",
+                _ => return None,
+            };
+            Some((service_state_label(&service.name), status.to_owned()))
+        };
+        let is_needed = self.endpoint_state() != EndpointState::Ready;
+        self.current
+            .all_services()
+            .filter(|_| is_needed)
+            .filter_map(label)
+            .collect()
     }
 
     /// Makes `next` the current configuration. If the workload is registered and its registration is unchanged, this

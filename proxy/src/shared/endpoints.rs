@@ -193,6 +193,7 @@ impl SharedProxyState {
             app: SocketAddr::new(endpoint.address, *application),
             allow: None,
             headless: false,
+            publishes_not_ready: false,
             // As without the shared proxy, clients eject an endpoint that fails.
             health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
         });

@@ -8,18 +8,17 @@ use std::{io, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::{HeaderMap, Request, StatusCode, Uri, header, request, response};
 use http_body_util::{Collected, Full};
 use mesh::{
-    net::dial::dial_tcp,
+    net::service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
     ops::MetricsRegistry,
     runtime::{ExitPolicy, HyperExecutor, TaskSupervisor, clock},
     traffic::sight::sanitize_text,
 };
 use rustls_pki_types::ServerName;
-use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, client::TlsStream};
-use tokio_util::either::Either;
+use tokio_rustls::TlsConnector;
 use tracing::{info, warn};
 
 use self::retry::SpanExportError;
@@ -55,6 +54,7 @@ pub(super) fn spawn_exporter(
     plan: Arc<ArcSwap<TelemetryPolicy>>,
     settings: &TelemetryConfig,
     resource: OtlpAttributes,
+    dialer: ServiceDialer,
     metrics: &MetricsRegistry,
     tasks: &TaskSupervisor,
 ) -> Arc<TelemetryBuffer> {
@@ -66,13 +66,12 @@ pub(super) fn spawn_exporter(
         headers: settings.headers.clone(),
         roots: settings.roots.clone(),
         resource,
+        dialer,
         tasks: tasks.clone(),
     };
     tasks.spawn("traces", ExitPolicy::Ignore, exporter.run(Arc::clone(&spans)));
     spans
 }
-
-type CollectorStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// Sends batches of spans to the collector.
 struct SpanExporter {
@@ -81,6 +80,7 @@ struct SpanExporter {
     roots: Option<String>,
     /// The OTLP resource attributes of this workload.
     resource: OtlpAttributes,
+    dialer: ServiceDialer,
     tasks: TaskSupervisor,
 }
 
@@ -166,23 +166,32 @@ impl SpanExporter {
         sent.unwrap_or(Err(SpanExportError::TimedOut))
     }
 
-    async fn connect(&self, to: &Uri, alpn: &[u8]) -> Result<CollectorStream, SpanExportError> {
+    async fn connect(&self, to: &Uri, alpn: &[u8]) -> Result<Box<dyn ByteStream>, SpanExportError> {
         let (host, port) = (to.host().unwrap_or_default(), client::port_or_default(to));
-        let stream = dial_tcp(&format!("{host}:{port}"), EXPORT_TIMEOUT).await?;
+        let stream = self
+            .dialer
+            .dial(&format!("{host}:{port}"), ClientProtocol::for_uri(to), EXPORT_TIMEOUT)
+            .await?;
         if !client::is_https(to) {
-            return Ok(Either::Left(stream));
+            return Ok(stream);
         }
         let builder = roots::client_config_builder(self.roots.as_deref());
         let mut config = builder.map_err(io::Error::other)?.with_no_client_auth();
         config.alpn_protocols = vec![alpn.to_vec()];
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-        Ok(Either::Right(Box::new(stream)))
+        Ok(Box::new(stream))
     }
 
     fn build_post(&self, target: &str) -> request::Builder {
-        let headers = self.headers.iter();
-        headers.fold(Request::post(target), |post, (name, value)| post.header(name, value))
+        // Not sampled, or the collector's own proxy would make a span of each export.
+        let post = Request::post(target).header(
+            "traceparent",
+            format!("00-{:032x}-{:016x}-00", fastrand::u128(1..), fastrand::u64(1..)),
+        );
+        self.headers
+            .iter()
+            .fold(post, |post, (name, value)| post.header(name, value))
     }
 
     /// Posts a batch and returns the body of the response.
@@ -216,7 +225,7 @@ impl SpanExporter {
             .build_post(&target)
             .body(Full::new(grpc::encode_grpc_frame(body)))?;
         let executor = HyperExecutor("traces", self.tasks.clone());
-        client::send_grpc(io, executor, request, |response| async {
+        let call = client::send_grpc(io, executor, request, |response| async {
             let (head, body) = response.into_parts();
             if head.status != StatusCode::OK {
                 return Err(build_status_error(&head));
@@ -236,8 +245,9 @@ impl SpanExporter {
                     Err(SpanExportError::Grpc(status, details.and_then(retry::parse_retry_info)))
                 }
             }
-        })
-        .await
+        });
+        // Boxed, because the compiler cannot otherwise prove that it is `Send`.
+        call.boxed().await
     }
 }
 

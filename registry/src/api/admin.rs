@@ -64,6 +64,8 @@ pub(crate) struct AdminHandler {
     /// Expiry of the client certificate, if it belongs to a person. `None` for the shared admin certificate that each
     /// node renews on disk.
     personal_expiry: Option<Timestamp>,
+    /// When the client certificate became valid.
+    certificate_start: Option<Timestamp>,
 }
 
 /// A catalog state and the revision that it was read at.
@@ -80,6 +82,7 @@ impl AdminHandler {
             who: CallerRole::Newcomer,
             tenant_operator: None,
             personal_expiry: None,
+            certificate_start: None,
         }
     }
 

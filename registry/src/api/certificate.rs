@@ -15,6 +15,7 @@ use proto::registry::v1::{self as pb, certificates_server::Certificates};
 use tonic::{Request, Response, Status};
 use tracing::info;
 
+use super::rejoin::{ReturningMachine, is_certificate_chain};
 use crate::{
     api::fields::{invalid_field, parse_optional},
     authority::{
@@ -72,6 +73,18 @@ impl CertificateApi {
             operator_lifetime = remaining_certificate_lifetime(expiry, now)?;
             parts.metrics.issued_by_svid.increment(1);
             renewed
+        } else if is_certificate_chain(&request.join_token) {
+            let machine = ReturningMachine::verify(parts, &request.join_token, &request.csr)?;
+            if !machine.is_proxy_or_gateway(parts.pods.is_some()) {
+                return Err(token_error(
+                    "only a proxy or gateway outside Kubernetes can rejoin with its key",
+                ));
+            }
+            machine
+                .admit(parts, &caller.map(|it| it.address.ip().to_string()).unwrap_or_default())
+                .await?;
+            parts.metrics.issued_by_svid.increment(1);
+            (machine.id, machine.name)
         } else if is_pod_token(&request.join_token) {
             let of_pod = self.pod_identity(&request.join_token, &request.pod, workload).await?;
             if system::parse_system_role(&of_pod.0) == Some(SystemRole::OperatorRead) {

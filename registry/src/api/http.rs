@@ -59,7 +59,7 @@ pub(crate) fn build_http_router(
     requests_max: usize,
 ) -> Router {
     let slots = Arc::new(Semaphore::new(requests_max));
-    let views = admin.parts.views.clone();
+    let (views, serves_catalog) = (admin.parts.views.clone(), admin.parts.config.serves_http_catalog);
     let reads = Router::new()
         .route("/v1/status", get(serve_admin_read))
         .route("/v1/services", get(serve_admin_read))
@@ -73,14 +73,25 @@ pub(crate) fn build_http_router(
         .route("/v1/drill-runs/{id}", get(serve_admin_read))
         .route("/v1/resolve", get(serve_admin_read))
         .route("/v1/why", get(serve_admin_read))
-        .with_state(admin);
+        .with_state(admin)
+        .merge(admin::view_routes(views));
+    let refuse = async |_: Request, _: Next| {
+        (
+            StatusCode::FORBIDDEN,
+            "listen.http_catalog is false; use the isthmus command\n",
+        )
+    };
+    let reads = if serves_catalog {
+        reads
+    } else {
+        reads.route_layer(middleware::from_fn(refuse))
+    };
     let health = Router::new()
         .route("/", get(|| async { INDEX }))
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(serve_readyz))
         .with_state(ready.clone());
     reads
-        .merge(admin::view_routes(views))
         .merge(admin::metrics_routes(metrics))
         .layer(middleware::from_fn_with_state(slots, limit_requests))
         // Exempt health checks from the limit, so that a busy node is not reported as dead.

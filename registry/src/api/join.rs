@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use mesh::{
+    identity::system,
     model::{NodeId, Zone},
     runtime::{ExitPolicy, ExponentialBackoff, clock},
 };
@@ -12,7 +13,10 @@ use proto::raft::v1::{JoinReply, JoinRequest};
 use tonic::Status;
 use tracing::{info, warn};
 
-use super::certificate::{self, compute_secret_digest};
+use super::{
+    certificate::{self, compute_secret_digest},
+    rejoin::{ReturningMachine, is_certificate_chain},
+};
 use crate::{
     api::fields::invalid_field,
     authority::{
@@ -47,8 +51,10 @@ impl NodeJoinHandler {
         if level < region {
             return Err(RegistryApiError::OutdatedNode { level, region });
         }
-        let is_pod = is_pod_token(&request.secret);
-        let grant = if is_pod {
+        let (is_pod, is_member) = (is_pod_token(&request.secret), is_certificate_chain(&request.secret));
+        let grant = if is_member {
+            self.verify_damaged_member(&request).await?
+        } else if is_pod {
             self.verify_registry_pod(&request.secret, &node).await?
         } else {
             let digest = compute_secret_digest(&request.secret)?;
@@ -70,9 +76,27 @@ impl NodeJoinHandler {
             trust_domain: self.0.trust_domain.to_string(),
         };
         info!(node = %id, address = node.raft_address, "node accepted; waiting for it to start");
-        let add = add_node_with_retry(Arc::clone(&self.0), id, node, is_pod);
+        let add = add_node_with_retry(Arc::clone(&self.0), id, node, is_pod || is_member);
         self.0.tasks.spawn("add-node", ExitPolicy::Ignore, add);
         Ok(reply)
+    }
+
+    /// Authenticates a member that has lost its data. It may only replace a member at its own address that is down.
+    async fn verify_damaged_member(&self, request: &JoinRequest) -> ApiResult<TokenGrant> {
+        let (machine, address) = (
+            ReturningMachine::verify(&self.0, &request.secret, &request.csr)?,
+            &request.raft_address,
+        );
+        let is_replaceable = |it: &NodeStatus| it.node.raft_address == *address && it.reachable == Some(false);
+        if machine.id != system::registry_id(&self.0.trust_domain)
+            || !self.0.replica.probe_nodes().await.iter().any(is_replaceable)
+        {
+            return Err(RegistryApiError::Token(format!(
+                "is not from a member at {address} that is down"
+            )));
+        }
+        machine.admit(&self.0, address).await?;
+        Ok(TokenGrant::Node)
     }
 
     /// Authenticates a registry pod by its service account token. It may join only at an address that starts with its
@@ -113,7 +137,7 @@ fn parse_node_addresses(request: &JoinRequest) -> ApiResult<NodeAddresses> {
 }
 
 /// Adds the node to the Raft group, retrying until it is reachable and no other membership change is in progress. With
-/// `replaces`, first removes an old node at the same address, as left by a pod that lost its volume.
+/// `replaces`, first removes an old node at the same address, as left by one that lost its data.
 async fn add_node_with_retry(parts: Arc<NodeContext>, id: NodeId, node: NodeAddresses, replaces: bool) {
     let began = clock::now();
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(100), Duration::from_secs(2));

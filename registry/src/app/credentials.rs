@@ -49,11 +49,11 @@ pub(super) fn load_identity(
     };
     let bundle = record.initial_bundle();
     let bundle = bundle.ok_or_else(|| corrupt("its trust anchors are not valid certificates"))?;
-    let svid = Svid::load(&disk.identity_dir())?.ok_or_else(|| corrupt("the certificate is missing"))?;
-    match LocalIdentity::new(svid, [Arc::new(bundle)]) {
-        Ok(identity) => Ok((identity, StartupCertificate::Stored)),
-        Err(error) => {
-            warn!(%error, "this node's certificate is no longer valid; issuing a new one");
+    let svid = Svid::load(&disk.identity_dir()).ok().flatten();
+    match svid.and_then(|svid| LocalIdentity::new(svid, [Arc::new(bundle)]).ok()) {
+        Some(identity) => Ok((identity, StartupCertificate::Stored)),
+        None => {
+            warn!("this node's certificate is missing or no longer valid; issuing a new one");
             let identity = node::create_placeholder_identity(&record.region, &record.trust_domain)?;
             Ok((identity, StartupCertificate::Placeholder))
         }

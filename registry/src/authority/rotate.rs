@@ -7,7 +7,6 @@ use std::{collections::BTreeMap, time::Duration};
 use mesh::model::{RegionId, Timestamp};
 
 use super::attest::TTL_MAX;
-
 #[doc(hidden)]
 pub use crate::compat::authority_rotate::*;
 
@@ -50,6 +49,11 @@ impl ValidityPeriod {
     /// When an issuing certificate is due for renewal.
     pub(crate) fn renew_at(self) -> Timestamp {
         self.at_percent(66)
+    }
+
+    /// Like [`Self::renew_at`], but at once if it was made by a clock that had jumped ahead.
+    pub(crate) fn due_at(self, now: Timestamp) -> Timestamp {
+        if now < self.not_before { now } else { self.renew_at() }
     }
 
     /// The time at which `percent` of the lifetime has passed.
@@ -118,7 +122,7 @@ pub enum RotationAction {
 /// Chooses the next action. Every action is safe to repeat, for example after a leader change.
 #[must_use]
 pub fn next_action(facts: &RotationInputs<'_>) -> RotationAction {
-    let (root_due, issuing_due) = (facts.root.at_percent(80), facts.issuing.renew_at());
+    let (root_due, issuing_due) = (facts.root.at_percent(80), facts.issuing.due_at(facts.now));
     match facts.change {
         RotationProgress::None if facts.ordered || facts.now >= root_due => RotationAction::MakeRoot,
         RotationProgress::None if facts.now >= issuing_due => RotationAction::RenewIssuing,

@@ -12,6 +12,7 @@
 //! - 9: services with over 64 ports, regions with over 10,000 objects.
 //! - 10: revocations, external certificate authorities, foreign trust domains, tenant operators, guardrails, service tags.
 //! - 11: revoking the shared administrator, canceling a signing request.
+//! - 12: credential cutoffs, a state for each service of a workload.
 
 use mesh::model::Timestamp;
 
@@ -19,7 +20,7 @@ use super::{CatalogCommand, CatalogState};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 11;
+pub const LEVEL: u32 = 12;
 
 /// The feature level that introduced configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
@@ -33,6 +34,9 @@ pub(super) const HIGHER_COUNTS_LEVEL: u32 = 9;
 
 /// The feature level at which an endpoint has the Consul metadata of only its own service.
 pub(super) const SERVICE_LABELS_LEVEL: u32 = 10;
+
+/// The feature level at which a service can be ready although its workload is not.
+pub(super) const SERVICE_STATES_LEVEL: u32 = 12;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.

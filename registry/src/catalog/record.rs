@@ -139,6 +139,7 @@ impl CatalogState {
             RecordKey::Rotation => encode_value(out, self.rotation.as_ref()?),
             RecordKey::SigningRequest => encode_value(out, self.signing_request.as_ref()?),
             RecordKey::Level => encode_value(out, &self.level).filter(|_| self.level > 0),
+            RecordKey::Cutoff(name) => encode_value(out, self.cutoffs.get(name)?),
             RecordKey::Maintenance(id) => encode_value(out, self.maintenance.get(id)?),
             RecordKey::Account(account) => encode_value(out, self.accounts.get(account)?),
             RecordKey::Object(id) => encode_value(out, self.objects.get(id)?),
@@ -198,6 +199,7 @@ impl CatalogState {
             map_record_keys(&self.revocations, RecordKey::Revocation),
             map_record_keys(&self.operators, RecordKey::Operator),
             map_record_keys(&self.token_creators, RecordKey::TokenCreator),
+            map_record_keys(&self.cutoffs, RecordKey::Cutoff),
             single(RecordKey::SigningRequest),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
@@ -266,6 +268,9 @@ impl CatalogState {
             RecordKey::Rotation => self.rotation = Some(Arc::new(decode_value(key, bytes)?)),
             RecordKey::SigningRequest => self.signing_request = Some(Arc::new(decode_value(key, bytes)?)),
             RecordKey::Level => self.level = decode_value(key, bytes)?,
+            RecordKey::Cutoff(name) => {
+                self.cutoffs.insert(name, decode_value(key, bytes)?);
+            }
             RecordKey::Maintenance(id) => {
                 self.maintenance.insert(id, decode_value(key, bytes)?);
             }

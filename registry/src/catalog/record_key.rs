@@ -58,6 +58,7 @@ pub(super) enum RecordKey {
     Operator(RevocationId),
     TokenCreator(TokenDigest),
     SigningRequest,
+    Cutoff(String),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -141,6 +142,7 @@ impl RecordKey {
             Self::Operator(id) => join_key_parts(37, &[id]),
             Self::TokenCreator(digest) => [&[38], digest.as_slice()].concat(),
             Self::SigningRequest => vec![39],
+            Self::Cutoff(name) => join_key_parts(40, &[name]),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -198,6 +200,7 @@ impl RecordKey {
             37 => Self::Operator(part()?.parse().ok()?),
             38 => Self::TokenCreator(id.try_into().ok()?),
             39 => Self::SigningRequest,
+            40 => Self::Cutoff(part()?.to_owned()),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

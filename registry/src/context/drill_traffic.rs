@@ -50,7 +50,8 @@ impl NodeContext {
             let mut counts = CalleeCounts::new();
             // Clients in other regions are in the baselines of their own regions.
             let edges = self.traffic.counts_by_edge(span, None).1.into_iter();
-            for (edge, stats) in edges.filter(|(edge, _)| matches!(edge.caller, TrafficCaller::Account(..))) {
+            for (edge, mut stats) in edges.filter(|(edge, _)| matches!(edge.caller, TrafficCaller::Account(..))) {
+                stats.take_failures(|reason| reason == "denied");
                 let callee = TrafficCallee::new(edge.callee.service, "", &edge.callee.region);
                 if let Some(sum) = find_or_add_row(&mut counts, callee) {
                     sum.merge(&stats);

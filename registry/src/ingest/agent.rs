@@ -2,6 +2,7 @@
 //! this node, and a stream whose lease was taken over gets an error. Leases are expired in `expire`, never here.
 
 mod detach;
+mod evidence;
 mod failover;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -108,7 +109,7 @@ impl AgentStreams {
             nodes: Vec::new(),
             taps: None,
             pod: None,
-            access: failover::AccessCache::default(),
+            access: evidence::AccessCache::default(),
         };
         let stream = session.run(inbound, permit);
         self.parts.tasks.spawn("agent", ExitPolicy::Ignore, stream);
@@ -195,7 +196,7 @@ struct AgentSession {
     taps: Option<watch::Receiver<pb::Taps>>,
     /// `None` unless the proxy has named its pod.
     pod: Option<PodReporter>,
-    access: failover::AccessCache,
+    access: evidence::AccessCache,
 }
 
 impl AgentSession {
@@ -303,18 +304,7 @@ impl AgentSession {
                 if let Some(state) = self.check_lease()? {
                     self.reverify_lease(state).await;
                 }
-                let (traffic, state) = (&self.agents.parts.traffic, self.agents.parts.replica.state());
-                if let Some(hold) = self.workload_id().and_then(|id| state.workload(id)) {
-                    traffic.take_ingress_replies(&hold.lease, self.caller.as_ref(), &mut heartbeat.traffic);
-                    self.agents.parts.record_drill_traffic(&hold.lease, &state, &heartbeat);
-                }
-                traffic.record_outbound(self.workload_id(), self.caller.as_ref(), &state, &heartbeat.traffic);
-                if let Some(hold) = self.workload_id().and_then(|id| state.workload(id)) {
-                    traffic.record_inbound(&hold.lease, &state, &heartbeat.received);
-                    traffic.record_unreadable(&hold.lease.id, &heartbeat.unreadable);
-                    let loads = &self.agents.parts.loads;
-                    loads.record(&hold.lease, &state, &heartbeat, clock::now().into_std());
-                }
+                self.record_measurements(&mut heartbeat);
                 Ok(agent_reply::Kind::Heartbeat(pb::Heartbeat {
                     nodes: self.changed_node_addresses(),
                     diverted: self.exchange_diversions(&heartbeat),

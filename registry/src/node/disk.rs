@@ -23,6 +23,9 @@ const OPERATOR: &str = "operator";
 const ROOT_KEY: &str = "root-key.pem";
 /// The incoming root during a rotation.
 const NEXT_ROOT_KEY: &str = "root-next-key.pem";
+/// In the identity directory.
+const MEMBER_FILE: &str = "member.json";
+const DAMAGED_REPLICA: &str = "raft.damaged";
 const OPERATOR_BUNDLE: &str = "bundle.pem";
 const OPERATOR_REGISTRY: &str = "registry";
 const OPERATOR_NODES: &str = "nodes";
@@ -52,6 +55,15 @@ impl NodeMetadata {
         let anchors: Option<Vec<_>> = self.anchors.iter().map(|der| STANDARD.decode(der).ok()).collect();
         TrustBundle::new(self.trust_domain.clone(), self.region.clone(), 1, anchors?).ok()
     }
+}
+
+/// What a member needs to come back without `node.json` or its replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MemberRecord {
+    /// With today's trust anchors.
+    pub(crate) metadata: NodeMetadata,
+    /// The Raft addresses of the other members.
+    pub(crate) others: Vec<String>,
 }
 
 /// Reads and writes the files in a node's data directory.
@@ -110,6 +122,10 @@ impl NodeDataDir {
         mesh::input::read_credential(self.operator_dir().join(OPERATOR_BUNDLE)).ok()
     }
 
+    pub(crate) fn read_operator_chain(&self) -> Option<String> {
+        mesh::input::read_credential(self.operator_dir().join("svid.pem")).ok()
+    }
+
     pub(crate) fn write_operator_bundle(&self, pem: &str) -> Result<(), RegistryNodeError> {
         Ok(write_private_file(&self.operator_dir(), OPERATOR_BUNDLE, pem)?)
     }
@@ -126,8 +142,43 @@ impl NodeDataDir {
         Ok(())
     }
 
-    /// Reads `node.json`; `None` if the node has not been created yet.
+    pub(crate) fn read_member(&self) -> Option<MemberRecord> {
+        serde_json::from_slice(&fs::read(self.identity_dir().join(MEMBER_FILE)).ok()?).ok()
+    }
+
+    /// Writes nothing if the file is up to date.
+    pub(crate) fn write_member(&self, member: &MemberRecord) -> Result<(), RegistryNodeError> {
+        if self.read_member().as_ref() != Some(member) {
+            write_private_file(
+                &self.identity_dir(),
+                MEMBER_FILE,
+                &serde_json::json!(member).to_string(),
+            )?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove_member(&self) -> Result<(), RegistryNodeError> {
+        let path = self.identity_dir().join(MEMBER_FILE);
+        ignore_missing_file(&path, fs::remove_file(&path)).map(drop)
+    }
+
+    /// Moves a damaged replica aside, in place of an earlier one.
+    pub(crate) fn set_replica_aside(&self) -> Result<(), RegistryNodeError> {
+        let aside = self.dir.join(DAMAGED_REPLICA);
+        ignore_missing_file(&aside, fs::remove_dir_all(&aside))?;
+        ignore_missing_file(&aside, fs::rename(self.dir.join(REPLICA), &aside)).map(drop)
+    }
+
+    /// Reads `node.json`, or restores it from its copy; `None` if the node has not been created yet.
     pub(crate) fn read_metadata(&self) -> Result<Option<NodeMetadata>, RegistryNodeError> {
+        match (self.parse_metadata(), self.read_member()) {
+            (Ok(None) | Err(_), Some(member)) => self.write_metadata(&member.metadata).map(|()| Some(member.metadata)),
+            (read, _) => read,
+        }
+    }
+
+    fn parse_metadata(&self) -> Result<Option<NodeMetadata>, RegistryNodeError> {
         let path = self.dir.join(METADATA_FILE);
         let Some(text) = ignore_missing_file(&path, fs::read(&path))? else {
             return Ok(None);
@@ -164,6 +215,7 @@ impl NodeDataDir {
 
     /// Deletes `node.json`, so that the next start creates a new node.
     pub(crate) fn remove_metadata(&self) -> Result<(), RegistryNodeError> {
+        self.remove_member()?;
         let path = self.dir.join(METADATA_FILE);
         fs::remove_file(&path).map_err(RegistryNodeError::at_path(&path))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use mesh::{
-    identity::{BootstrapTrust, ExpectedPeer, JoinToken, KeyRequest, SystemRole, TokenKind, TrustDomain},
+    identity::{BootstrapTrust, ExpectedPeer, JoinToken, KeyRequest, Svid, SystemRole, TokenKind, TrustDomain},
     model::{NodeId, RegionId},
     net::grpc::{self, ChannelTimeouts, ClientCredentials},
     renew::PodCredentials,
@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::{
     RegistryNodeError,
-    disk::{NodeDataDir, NodeMetadata},
+    disk::{MemberRecord, NodeDataDir, NodeMetadata},
 };
 use crate::{catalog::LEVEL, config::Config};
 
@@ -91,7 +91,54 @@ pub(crate) async fn join_region(
             wanted: config.region.clone(),
         });
     }
-    let key = KeyRequest::generate()?;
+    let (svid, metadata) = request_membership(config, &params, KeyRequest::generate()?).await?;
+    svid.save(&disk.identity_dir())?;
+    disk.write_metadata(&metadata)?;
+    Ok(metadata)
+}
+
+/// Replaces this member, whose replica is damaged, by a new one. Under its old ID it could vote against what it has
+/// promised. Nothing changes on disk until a quorum of the others has agreed.
+pub(crate) async fn replace_damaged_member(
+    config: &Config,
+    member: MemberRecord,
+) -> Result<NodeMetadata, RegistryNodeError> {
+    let disk = NodeDataDir::new(&config.data_dir);
+    let (Some(old), Some(bundle)) = (Svid::load(&disk.identity_dir())?, member.metadata.initial_bundle()) else {
+        return Err(RegistryNodeError::Spoiled {
+            path: disk.identity_dir(),
+            fault: "the key is missing",
+        });
+    };
+    let params = JoinParams {
+        secret: old.chain_pem(),
+        region: member.metadata.region,
+        trust_domain: member.metadata.trust_domain,
+        anchors: bundle.anchors().map(|der| der.to_vec()).collect(),
+        addresses: member.others,
+    };
+    let began = clock::now();
+    let (svid, metadata) = loop {
+        match request_membership(config, &params, KeyRequest::for_same_key(&old)?).await {
+            // The others may be electing a leader, or not have noticed yet that this member is down.
+            Err(RegistryNodeError::JoinRefused(_)) if began.elapsed() < CALL_TIMEOUT => {
+                tokio::time::sleep(Duration::from_secs(1)).await
+            }
+            result => break result?,
+        }
+    };
+    disk.set_replica_aside()?;
+    svid.save(&disk.identity_dir())?;
+    disk.write_metadata(&metadata)?;
+    disk.remove_member()?;
+    Ok(metadata)
+}
+
+async fn request_membership(
+    config: &Config,
+    params: &JoinParams,
+    key: KeyRequest,
+) -> Result<(Svid, NodeMetadata), RegistryNodeError> {
     let request = JoinRequest {
         secret: params.secret.clone(),
         csr: key.der().to_vec().into(),
@@ -101,7 +148,7 @@ pub(crate) async fn join_region(
         zone: config.node.zone.to_string(),
         level: LEVEL,
     };
-    let reply = send_join_request(&params, request).await?;
+    let reply = send_join_request(params, request).await?;
     let refuse = |text: &str| Err(RegistryNodeError::JoinRefused(text.to_owned()));
     if reply.region != config.region.as_str() || reply.node_id == 0 {
         return refuse("the response is from another region or has no node id; check where the token comes from");
@@ -109,14 +156,12 @@ pub(crate) async fn join_region(
     let svid = key.complete(reply.chain.iter().map(|der| der.to_vec()).collect())?;
     let anchors: Vec<_> = reply.anchors.iter().map(|der| der.to_vec()).collect();
     let id = NodeId(reply.node_id);
-    let metadata = NodeMetadata::new(params.region, params.trust_domain, id, &anchors);
+    let metadata = NodeMetadata::new(params.region.clone(), params.trust_domain.clone(), id, &anchors);
     if metadata.initial_bundle().is_none() {
         return refuse("its root certificates are not CA certificates");
     }
-    svid.save(&disk.identity_dir())?;
-    disk.write_metadata(&metadata)?;
     info!(node = reply.node_id, region = %config.region, "joined");
-    Ok(metadata)
+    Ok((svid, metadata))
 }
 
 /// Connects to any node, with retries, and sends the join request once. The token is never presented twice.

@@ -13,12 +13,12 @@ use tracing::{info, warn};
 
 use super::{
     RegistryNodeError,
-    disk::NodeDataDir,
+    disk::{MemberRecord, NodeDataDir, NodeMetadata},
     init::{issue_named_svid, issue_svid, write_operator_credentials},
 };
 use crate::{
-    authority::{IssuingCa, OPERATOR_LIFETIME},
-    catalog::{AuthorityRecord, CatalogState},
+    authority::{IssuingCa, OPERATOR_LIFETIME, attest},
+    catalog::{AuthorityRecord, CatalogState, RotationStage},
     config::Config,
     context::NodeContext,
 };
@@ -50,7 +50,7 @@ fn is_renewal_due(svid: &Svid, record: &AuthorityRecord, now: Timestamp) -> bool
         Some(issuer) => issuer.as_ref() != current.as_slice(),
         None => x509_parser::parse_x509_certificate(current).is_ok_and(|(_, it)| it.subject() != it.issuer()),
     });
-    svid.renew_at() <= now || has_old_issuer
+    svid.renew_at() <= now || svid.is_from_future(now) || has_old_issuer
 }
 
 /// The task that renews the node's and the operator's certificates.
@@ -81,9 +81,65 @@ impl CertificateRenewalTask {
         }
         let ends = self.parts.identity.svid().not_after();
         self.parts.metrics.certificate_not_after.set(ends.0 as f64 / 1000.0);
+        if let Err(error) = self.keep_previous_root(state).and_then(|()| self.save_member(state)) {
+            warn!(%error, "recovery files not saved; retrying");
+        }
         if let Err(error) = self.renew_operator(state) {
             warn!(%error, "operator's certificate not renewed; retrying");
         }
+    }
+
+    /// While the old root of a rotation still signs, issues the certificate for machines that will have missed it.
+    fn keep_previous_root(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
+        let (directory, now, domain) = (
+            self.disk.identity_dir().join("previous-root"),
+            clock::wall(),
+            &self.parts.trust_domain,
+        );
+        let mut saved = Svid::load(&directory).ok().flatten();
+        let is_ending = state
+            .rotation()
+            .is_some_and(|it| !matches!(it.stage, RotationStage::Signing { .. }));
+        if let Some(record) = state.authority().filter(|_| is_ending)
+            && saved
+                .as_ref()
+                .is_none_or(|it| is_renewal_due(it, record, now) || now.since(it.not_before()) > attest::TTL)
+        {
+            let svid = issue_svid(
+                &IssuingCa::from_record(record, domain)?,
+                &system::registry_id(domain),
+                attest::TTL_MAX,
+                now,
+            )?;
+            saved.insert(svid).save(&directory)?;
+        }
+        saved
+            .into_iter()
+            .for_each(|svid| self.parts.identity.set_svid_under_previous_root(svid));
+        Ok(())
+    }
+
+    fn save_member(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
+        let NodeContext {
+            config,
+            trust_domain,
+            node,
+            replica,
+            ..
+        } = &*self.parts;
+        let Some(bundle) = state.own_bundle() else {
+            return Ok(());
+        };
+        let anchors: Vec<_> = bundle.anchors().map(|der| der.to_vec()).collect();
+        self.disk.write_member(&MemberRecord {
+            metadata: NodeMetadata::new(config.region.clone(), trust_domain.clone(), *node, &anchors),
+            others: replica
+                .nodes()
+                .into_iter()
+                .filter(|it| it.id != *node)
+                .map(|it| it.node.raft_address)
+                .collect(),
+        })
     }
 
     fn install_svid(&self, svid: Svid) {
@@ -107,11 +163,14 @@ impl CertificateRenewalTask {
             return Ok(());
         };
         let anchors = bundle.pem();
-        if self.disk.read_operator_bundle().is_some_and(|known| known != anchors) {
+        if self.disk.read_operator_bundle().is_none_or(|known| known != anchors) {
             self.disk.write_operator_bundle(&anchors)?;
         }
         let (own, all) = (&self.parts.config.advertise.api, self.parts.replica.api_addresses());
         self.disk.write_operator_addresses(own, &all)?;
+        if self.disk.read_operator_chain() != Some(svid.chain_pem()) {
+            svid.save(&self.disk.operator_dir())?;
+        }
         if !is_renewal_due(&svid, record, now) && state.find_revocation(svid.id(), svid.name()).is_none() {
             return Ok(());
         }

@@ -187,7 +187,8 @@ impl CaRotationTask {
         else {
             return Ok(());
         };
-        let next = next_rotation_action(&known, self.clock.wall(), self.timing);
+        let now = self.clock.wall();
+        let next = next_rotation_action(&known, now, self.timing);
         let is_new = self.last_logged.replace(next.clone()).as_ref() != Some(&next);
         if is_new {
             info!(step = ?next, "authority");
@@ -200,7 +201,7 @@ impl CaRotationTask {
                 }
                 Ok(())
             }
-            RotationAction::RenewIssuing if self.clock.wall() < known.issuing.renew_at() => Ok(()),
+            RotationAction::RenewIssuing if now < known.issuing.due_at(now) => Ok(()),
             RotationAction::RenewIssuing => self.renew_issuing_ca(&state, is_new).await,
             RotationAction::MakeRoot => self.make_root(&state).await,
             RotationAction::Publish => self.propose_step(RotateStep::Publish).await,

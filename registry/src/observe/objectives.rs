@@ -88,11 +88,9 @@ impl SloTracker {
             let record = records.entry(slo_history_key(id, objective, target)).or_default();
             let new = traffic.counts_since(&objective.service, &mut record.counted_to);
             let (mut requests, mut missed) = (0, 0);
-            for (age, counts) in new {
-                // A limit that rejects the excess does what it is meant to do. It makes no request slow.
-                let limited = target.limit.map_or(counts.outcomes().rate_limited, |_| 0);
-                let [all, bad] =
-                    [counts.requests(), counts.slo_misses(target.limit)].map(|it| it.saturating_sub(limited));
+            for (age, mut counts) in new {
+                counts.take_refusals();
+                let (all, bad) = (counts.requests(), counts.slo_misses(target.limit));
                 record.add(now.minus(age), all, bad);
                 (requests, missed) = (requests + all, missed + bad);
             }

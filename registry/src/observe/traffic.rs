@@ -99,7 +99,7 @@ impl TrafficStore {
         wall + at.elapsed()
     }
 
-    /// Records a proxy's outbound traffic report.
+    /// Records a proxy's outbound traffic report. Without `proxy`, it enters only this region's history.
     pub(crate) fn record_outbound(
         &self,
         proxy: Option<&WorkloadId>,
@@ -121,7 +121,9 @@ impl TrafficStore {
                 Ok((callee, counts)) if state.is_defined(&callee.service) && is_region(&callee.region) => {
                     let caller = caller.clone();
                     let edge = TrafficEdge { callee, caller };
-                    if let Some(region) = remote_serving_region(state, &edge.callee.service, &edge.callee.region) {
+                    if proxy.is_some()
+                        && let Some(region) = remote_serving_region(state, &edge.callee.service, &edge.callee.region)
+                    {
                         self.outbox.lock().add(region, &edge, &counts);
                     }
                     edges.push((edge, counts));

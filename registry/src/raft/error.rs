@@ -39,6 +39,18 @@ pub enum ReplicaOpenError {
 }
 
 impl ReplicaOpenError {
+    /// Whether the files are damaged, as opposed to locked, inaccessible or from another release.
+    pub(crate) fn is_damage(&self) -> bool {
+        let is_environment = |reason: &str| {
+            ["could not acquire lock", "newer"].iter().any(|it| reason.contains(it))
+                || reason.contains("os error") && !reason.contains("(os error 2)")
+        };
+        match self {
+            Self::Database { reason, .. } | Self::Storage { reason, .. } => !is_environment(reason),
+            _ => matches!(self, Self::Snapshot(_)),
+        }
+    }
+
     pub(super) fn database(path: &Path, error: &(dyn std::error::Error + 'static)) -> Self {
         let (path, reason) = (path.to_owned(), flatten_error(error).to_string());
         Self::Database { path, reason }

@@ -13,7 +13,10 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::{ExitPolicy, TaskSupervisor, WallClock, clock, queue},
 };
-use openraft::error::{InitializeError, RaftError};
+use openraft::{
+    error::{InitializeError, RaftError},
+    storage::RaftLogStorage,
+};
 use parking_lot::Mutex;
 use proto::raft::v1::raft_server::RaftServer;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -54,6 +57,8 @@ use crate::{
 #[derive(Clone)]
 pub struct RaftReplica {
     pub(super) core: Arc<ReplicaCore>,
+    /// Whether the log or the vote was empty or behind the other files at startup. A member has then lost data.
+    pub(crate) was_incomplete: bool,
 
     tasks: TaskSupervisor,
 }
@@ -85,7 +90,15 @@ impl RaftReplica {
         tasks: &TaskSupervisor,
     ) -> Result<Self, ReplicaOpenError> {
         let id = settings.node_id.0;
-        let (disk, log, machine, applied) = open_storage(env.storage, &settings, publish, metrics, tasks).await?;
+        let (disk, mut log, machine, applied) = open_storage(env.storage, &settings, publish, metrics, tasks).await?;
+        let vote = log
+            .read_vote()
+            .await
+            .map_err(|error| storage_error(&settings, &error))?;
+        let was_incomplete = log
+            .last()
+            .zip(vote)
+            .is_none_or(|(last, vote)| vote.leader_id.term < last.leader_id.term || applied.load().last > Some(last));
         let (usage, log_queue) = (Arc::clone(&log.usage), log.log.clone());
         let peers = Arc::new(RaftPeers::new(id, env.transport, applied.clone()));
         let config = settings.to_openraft_config().map_err(ReplicaOpenError::Raft)?;
@@ -134,7 +147,11 @@ impl RaftReplica {
         let keeper = ReplicaMonitor::new(Arc::clone(&core), metrics);
         tasks.spawn("raft", ExitPolicy::StopProcess, keeper.run(stop()));
         let tasks = tasks.clone();
-        Ok(Self { core, tasks })
+        Ok(Self {
+            core,
+            was_incomplete,
+            tasks,
+        })
     }
 
     /// The gRPC service for other nodes. Its listener must not require client certificates, because `Join` callers have

@@ -108,7 +108,8 @@ impl RolloutController {
         let reported = responses.iter().flat_map(|reply| &reply.traffic);
         edges.extend(reported.filter_map(|message| TrafficEdge::from_proto(message).ok()));
         let mut sums = BTreeMap::<_, RequestStats>::new();
-        for (edge, counts) in edges.iter().filter(|(edge, _)| *edge.callee.version == *version) {
+        for (edge, counts) in edges.iter_mut().filter(|(edge, _)| *edge.callee.version == *version) {
+            counts.take_refusals();
             sums.entry(edge.callee.region.clone()).or_default().merge(counts);
         }
         sums

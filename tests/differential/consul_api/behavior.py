@@ -1,10 +1,12 @@
 """Checks of the API and the DNS zone with plain HTTP, curl and dig."""
 
 import signal
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import grpc  # type: ignore[import-untyped]
 
+from differential.checks import call
 from differential.consul_api.lab import Application, Lab, curl, eventually, expect
 from differential.mesh import HOST_ADDRESS, Service, allocate_port, fetch_page
 
@@ -66,6 +68,30 @@ def check_health(lab: Lab) -> None:
     pay.wait_for("pay", "passing")
     server.stop(0)
     eventually(lambda: [pay.get("agent/checks")[f"service:pay:{at}"]["Status"] for at in (1, 2)], ["critical"] * 2)
+
+
+def check_shares(lab: Lab) -> None:
+    """An instance keeps its share with a warning, and with a critical check of another service on its proxy."""
+
+    def list_servers() -> set[str]:
+        answers = Counter(call(web.proxy, "http://pay.shares/")[1] for _ in range(40))
+        return {name for name, count in answers.items() if count >= 10}
+
+    lab.mesh.cli("eu", "accounts", "set", "shares/pay", "--serves", "pay.shares,other.shares")
+    first, second, web = (lab.start(name, "protocol = 'http'\nservice_port = 80") for name in ("pay-1", "pay-2", "web"))
+    first.register("pay", Check={"TTL": "1h", "Status": "passing"})
+    second.register("pay")
+    eventually(list_servers, {"pay-1", "pay-2"})
+    first.put("check/fail/service:pay")
+    eventually(list_servers, {"pay-2"})
+    first.put("check/warn/service:pay")
+    eventually(list_servers, {"pay-1", "pay-2"})
+    first.put("check/pass/service:pay")
+    first.register("other", Port=Application("other").port, Check={"TTL": "1h"})
+    web.wait_for("other", "critical")
+    web.wait_for("pay", "passing", "passing")
+    eventually(list_servers, {"pay-1", "pay-2"})
+    expect(call(web.proxy, "http://other.shares/")[0], 503)
 
 
 def check_blocking(lab: Lab) -> None:

@@ -17,6 +17,7 @@ GROUPS = {
         "outage": behavior.check_outage,
         "addresses": behavior.check_addresses,
         "health": behavior.check_health,
+        "shares": behavior.check_shares,
         "refusals": behavior.check_refusals,
         "blocking": behavior.check_blocking,
         "allow": behavior.check_allow_list,

@@ -10,6 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 PEM = serialization.Encoding.PEM
+# The start and end of a certificate's validity, in days from now.
+VALID_DAYS = (-1, 89)
 
 
 @dataclass(frozen=True)
@@ -27,24 +29,25 @@ def build_name(common_name: str) -> x509.Name:
 
 
 class Authority:
-    """A root, whose certificate is in `file`."""
+    """A root, or an intermediate under `parent`. Its certificate is in `file`."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, parent: "Authority | None" = None) -> None:
         self.file = file
-        self._name = build_name(f"Test root {file.stem}")
-        self._key = ec.generate_private_key(ec.SECP256R1())
-        builder = self._begin(self._name).public_key(self._key.public_key())
+        self._name: x509.Name = build_name(f"Test root {file.stem}")
+        self._key: ec.EllipticCurvePrivateKey = ec.generate_private_key(ec.SECP256R1())
+        issuer = parent or self
+        builder = issuer._begin(self._name, VALID_DAYS).public_key(self._key.public_key())
         builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        file.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(PEM))
+        file.write_bytes(builder.sign(issuer._key, hashes.SHA256()).public_bytes(PEM))
 
-    def issue(self, directory: Path, *hosts: str, use_rsa: bool = False) -> KeyPair:
+    def issue(self, directory: Path, *hosts: str, use_rsa: bool = False, days: tuple[int, int] = VALID_DAYS) -> KeyPair:
         """Writes a pair for servers and clients. It overwrites the files one after the other, as `cp` would."""
         key = rsa.generate_private_key(65537, 2048) if use_rsa else ec.generate_private_key(ec.SECP256R1())
         names = [x509.UniformResourceIdentifier(host) if "://" in host else x509.DNSName(host) for host in hosts]
         signature_and_encipherment = x509.KeyUsage(True, False, use_rsa, False, False, False, False, False, False)
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         certificate = (
-            self._begin(build_name(hosts[0]))
+            self._begin(build_name(hosts[0]), days)
             .public_key(key.public_key())
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(usages, critical=False)
@@ -60,12 +63,12 @@ class Authority:
         pair.bundle.write_bytes(certificate.public_bytes(PEM) + key_text)
         return pair
 
-    def _begin(self, subject: x509.Name) -> x509.CertificateBuilder:
+    def _begin(self, subject: x509.Name, days: tuple[int, int]) -> x509.CertificateBuilder:
         now = datetime.datetime.now(datetime.UTC)
         return x509.CertificateBuilder(
             issuer_name=self._name,
             subject_name=subject,
             serial_number=x509.random_serial_number(),
-            not_valid_before=now - datetime.timedelta(days=1),
-            not_valid_after=now + datetime.timedelta(days=89),
+            not_valid_before=now + datetime.timedelta(days=days[0]),
+            not_valid_after=now + datetime.timedelta(days=days[1]),
         )

@@ -7,13 +7,16 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from differential.edge.certificates import Authority, KeyPair
+from differential.distance.link import FAR_ADDRESS
+from differential.edge.certificates import VALID_DAYS, Authority, KeyPair
 from differential.edge.objects import GATEWAY, NAMESPACE
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Daemon, Mesh, SetupError, allocate_port, wait_until
 
 SHOP, WIKI, VAULT, UNKNOWN = "shop.example", "wiki.example", "vault.example", "unknown.example"
 # Chromium shares a connection only between hosts of one site.
 BLOG = f"blog.{SHOP}"
+# This machine, over an emulated link.
+FAR = f"far.{SHOP}"
 # Hosts outside the mesh. Their addresses are on the namespace's own loopback interface.
 PARTNER, STRANGER, INTRANET = "partner.example", "stranger.example", "intranet.example"
 PARTNER_ADDRESS, INTRANET_ADDRESS = "198.51.100.7", "10.99.0.7"
@@ -33,7 +36,8 @@ defaults
 def define_hosts(directory: Path) -> None:
     """Replaces the resolver's files in the run's mount namespace: not every program has an option like `--resolve`."""
     hosts = (
-        f"127.0.0.1 localhost {socket.gethostname()} {SHOP} {BLOG} {WIKI} {VAULT} {UNKNOWN}\n"
+        f"127.0.0.1 localhost {socket.gethostname()} {SHOP} {BLOG} {WIKI} {VAULT} {UNKNOWN} api.{SHOP}\n"
+        f"{FAR_ADDRESS} {FAR} api.{FAR}\n"
         f"{PARTNER_ADDRESS} {PARTNER} {STRANGER}\n{INTRANET_ADDRESS} {INTRANET}\n"
     )
     # Other names fail at once.
@@ -65,8 +69,10 @@ class Lab:
         self.directory = mesh.directory
         self.authority = Authority(self.directory / "servers.pem")
 
-    def write_secret(self, name: str, *hosts: str, use_rsa: bool = False) -> KeyPair:
-        return self.authority.issue(self.directory / "secrets" / NAMESPACE / name, *hosts, use_rsa=use_rsa)
+    def write_secret(
+        self, name: str, *hosts: str, use_rsa: bool = False, days: tuple[int, int] = VALID_DAYS
+    ) -> KeyPair:
+        return self.authority.issue(self.directory / "secrets" / NAMESPACE / name, *hosts, use_rsa=use_rsa, days=days)
 
     def build_client_context(self, *protocols: str) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=self.authority.file)

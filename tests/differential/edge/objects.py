@@ -17,6 +17,11 @@ def build_gateway(*listeners: Json, **spec: object) -> Json:
     return build_object(f"{GATEWAY_API}/v1", "Gateway", GATEWAY, spec)
 
 
+def build_gateway_policy(kind: str, **spec: object) -> Json:
+    targets = [{"group": GATEWAY_API, "kind": "Gateway", "name": GATEWAY}]
+    return build_object("security.istio.io/v1", kind, GATEWAY, {"targetRefs": targets, **spec})
+
+
 def build_https_listener(name: str, port: int, hostname: str, secret: str) -> Json:
     tls = {"certificateRefs": [{"name": secret}]}
     return {"name": name, "port": port, "protocol": "HTTPS", "hostname": hostname, "tls": tls}

@@ -1,24 +1,33 @@
 """Checks and measures `isthmus ingress` and `isthmus egress-gateway`.
 
-`--only` takes names and the groups `quick`, `programs` and `figures`, separated by commas. The default is `quick`.
+`--only` takes names and the groups `quick`, `matrix`, `programs` and `figures`, separated by commas.
+The default is `quick`.
 """
 
 import argparse
+import contextlib
+import http.client
 import subprocess
 import textwrap
 import time
 from collections.abc import Callable, Iterator
+from typing import TypeVar
 
 from websockets.exceptions import WebSocketException
 
 from differential.edge.checks import egress, programs, requests, tls
 from differential.edge.checks.site import CheckError, Site
-from differential.edge.figures import connections, cpu, failover, routes
+from differential.edge.clients import certificate_checks, change_checks, request_checks
+from differential.edge.clients.deployment import Deployment
+from differential.edge.clients.target import ALL_TRANSPORTS, QUICK_TRANSPORTS, Transport
+from differential.edge.figures import connections, cpu, failover, routes, upload
 from differential.edge.figures.common import Row
 from differential.edge.lab import Lab, define_hosts, open_lab
 from differential.mesh import SetupError, require_tools
 
 Check = Callable[[Site], None]
+ClientCheck = Callable[[Deployment], None]
+Fixture = TypeVar("Fixture")
 
 QUICK_CHECKS: dict[str, Check] = {
     "versions": requests.check_versions,
@@ -37,6 +46,28 @@ QUICK_CHECKS: dict[str, Check] = {
     "passthrough": tls.check_passthrough,
     "egress-gateway": egress.check_egress_gateway,
 }
+CLIENT_CHECKS: dict[str, ClientCheck] = {
+    "same-as-direct": request_checks.check_same_as_direct,
+    "grpc-web": request_checks.check_grpc_web,
+    "preflight": request_checks.check_preflight,
+    "large-upload": request_checks.check_large_upload,
+    "upload-window": request_checks.check_upload_window,
+    "deadlines": request_checks.check_deadlines,
+    "kept-connections": change_checks.check_kept_connections,
+    "replacement": change_checks.check_replacement,
+    "removal": change_checks.check_removal,
+    "denial": change_checks.check_denial,
+    "expired-certificate": certificate_checks.check_expired_certificate,
+    "expired-at-start": certificate_checks.check_expired_at_start,
+    "joined-chain": certificate_checks.check_joined_chain,
+}
+# These use every transport and larger bodies.
+MATRIX_CHECKS: dict[str, ClientCheck] = {
+    **{f"matrix-{name}": check for name, check in CLIENT_CHECKS.items()},
+    "matrix-drain": change_checks.check_drain,
+    "matrix-restart": change_checks.check_restart,
+    "matrix-invalid-certificates": certificate_checks.check_invalid_certificates,
+}
 # By the name of the program that each needs.
 PROGRAM_CHECKS: dict[str, Check] = {
     "haproxy": programs.check_proxy_protocol,
@@ -52,11 +83,17 @@ FIGURES: dict[str, tuple[Callable[[Lab, float], Iterator[Row]], list[str]]] = {
     "memory": (routes.measure_memory, ["haproxy"]),
     "cpu": (cpu.measure_cpu, ["haproxy", "h2load", "envoy"]),
     "connections": (connections.measure_connections, ["haproxy", "h2load"]),
+    "upload": (upload.measure_upload, ["envoy"]),
 }
 CHECKS = QUICK_CHECKS | PROGRAM_CHECKS
-GROUPS = {"quick": list(QUICK_CHECKS), "programs": list(PROGRAM_CHECKS), "figures": list(FIGURES)}
+GROUPS = {
+    "quick": [*QUICK_CHECKS, *CLIENT_CHECKS],
+    "matrix": list(MATRIX_CHECKS),
+    "programs": list(PROGRAM_CHECKS),
+    "figures": list(FIGURES),
+}
 # These fail one check or figure, and the others still run.
-FAILURES = (CheckError, SetupError, OSError, subprocess.TimeoutExpired, WebSocketException)
+FAILURES = (CheckError, SetupError, OSError, http.client.HTTPException, subprocess.TimeoutExpired, WebSocketException)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -68,22 +105,37 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def select_names(only: str) -> list[str]:
     names = list(dict.fromkeys(name for word in only.split(",") for name in GROUPS.get(word, [word])))
-    if unknown := [name for name in names if name not in CHECKS and name not in FIGURES]:
-        raise SetupError(f"--only {unknown[0]}: unknown name; use one of {', '.join([*GROUPS, *CHECKS, *FIGURES])}")
+    known = [name for group in GROUPS.values() for name in group]
+    if unknown := [name for name in names if name not in known]:
+        raise SetupError(f"--only {unknown[0]}: unknown name; use one of {', '.join([*GROUPS, *known])}")
     return names
+
+
+def run_check(name: str, check: Callable[[Fixture], None], fixture: Fixture) -> bool:
+    started, failure = time.monotonic(), ""
+    try:
+        check(fixture)
+    except FAILURES as error:
+        failure = "\n" + textwrap.indent(f"{type(error).__name__}: {error}", "    ")
+    print(f"{'FAILED' if failure else 'ok'} {name} ({time.monotonic() - started:.1f} s){failure}", flush=True)
+    return not failure
 
 
 def run_checks(args: argparse.Namespace, names: list[str]) -> Iterator[bool]:
     with open_lab(args.isthmus, args.directory / "checks") as lab:
         site = Site(lab)
         for name in names:
-            started, failure = time.monotonic(), ""
-            try:
-                CHECKS[name](site)
-            except FAILURES as error:
-                failure = "\n" + textwrap.indent(f"{type(error).__name__}: {error}", "    ")
-            print(f"{'FAILED' if failure else 'ok'} {name} ({time.monotonic() - started:.1f} s){failure}", flush=True)
-            yield not failure
+            yield run_check(name, CHECKS[name], site)
+
+
+def run_client_checks(
+    args: argparse.Namespace, group: str, names: list[str], transports: list[Transport], body_bytes: int
+) -> Iterator[bool]:
+    with open_lab(args.isthmus, args.directory / group) as lab, contextlib.ExitStack() as resources:
+        deployment = Deployment(lab, resources, transports, body_bytes)
+        for name in names:
+            with deployment.isolate_check():
+                yield run_check(name, (CLIENT_CHECKS | MATRIX_CHECKS)[name], deployment)
 
 
 def run_figure(args: argparse.Namespace, name: str) -> bool:
@@ -103,13 +155,17 @@ def run_figure(args: argparse.Namespace, name: str) -> bool:
 
 def run(args: argparse.Namespace) -> int:
     names = select_names(args.only or "quick")
-    checks, figures = ([name for name in names if name in table] for table in (CHECKS, FIGURES))
+    tables = (CHECKS, CLIENT_CHECKS, MATRIX_CHECKS, FIGURES)
+    checks, clients, matrix, figures = ([name for name in names if name in table] for table in tables)
     tools = {tool for name in figures for tool in FIGURES[name][1]} | (PROGRAM_CHECKS.keys() & checks)
+    tools |= {"chromium", "envoy"} if clients or matrix else set()
     require_tools("mount", "curl", "openssl", *sorted(tools))
     define_hosts(args.directory)
     results = list(run_checks(args, checks)) if checks else []
+    results += run_client_checks(args, "clients", clients, QUICK_TRANSPORTS, 2_000_000) if clients else []
+    results += run_client_checks(args, "matrix", matrix, ALL_TRANSPORTS, 20_000_000) if matrix else []
     results += [run_figure(args, name) for name in figures]
     if not args.only:
-        print(f"not run without --only: {', '.join([*PROGRAM_CHECKS, *FIGURES])}")
+        print(f"not run without --only: matrix, {', '.join([*PROGRAM_CHECKS, *FIGURES])}")
     print(f"\nedge: {results.count(True)} passed, {results.count(False)} failed")
     return 0 if all(results) else 1

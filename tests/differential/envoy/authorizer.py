@@ -14,7 +14,7 @@ def _varint(number: int) -> bytes:
     return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
-def _field(number: int, value: int | str | bytes) -> bytes:
+def encode_field(number: int, value: int | str | bytes) -> bytes:
     if isinstance(value, int):
         return _varint(number << 3) + _varint(value)
     data = value.encode() if isinstance(value, str) else value
@@ -44,8 +44,8 @@ def _read_text(data: bytes, *path: int) -> str:
 
 
 def _header(number: int, name: str, value: str, append: bool = False) -> bytes:
-    option = _field(1, _field(1, name) + _field(2, value))
-    return _field(number, option + (_field(2, _field(1, 1)) if append else b""))
+    option = encode_field(1, encode_field(1, name) + encode_field(2, value))
+    return encode_field(number, option + (encode_field(2, encode_field(1, 1)) if append else b""))
 
 
 def _check(request: bytes, context: Any) -> bytes:
@@ -55,27 +55,31 @@ def _check(request: bytes, context: Any) -> bytes:
     if verdict == "fail":
         context.abort(grpc.StatusCode.INTERNAL, "requested by x-verdict")
     if verdict == "deny":
-        return _field(1, _field(1, PERMISSION_DENIED))
+        return encode_field(1, encode_field(1, PERMISSION_DENIED))
     if verdict == "challenge":
-        denied = _field(1, _field(1, 401)) + _header(2, "www-authenticate", "Basic") + _field(3, "log in")
-        return _field(1, _field(1, PERMISSION_DENIED)) + _field(2, denied)
+        denied = (
+            encode_field(1, encode_field(1, 401)) + _header(2, "www-authenticate", "Basic") + encode_field(3, "log in")
+        )
+        return encode_field(1, encode_field(1, PERMISSION_DENIED)) + encode_field(2, denied)
     # Passes what it was asked on to the application, where it is compared.
     asked = [_read_text(request, 1, 1, 4), *(_read_text(http, number) for number in (2, 4, 5))]
     allowed = _header(2, "x-checked", " ".join(asked))
     if verdict == "edit":
         allowed += (
-            _header(2, "x-user", "alice") + _header(2, "x-verdict", "seen", append=True) + _field(5, "user-agent")
+            _header(2, "x-user", "alice") + _header(2, "x-verdict", "seen", append=True) + encode_field(5, "user-agent")
         )
         allowed += (
-            _header(6, "x-authorized", "yes") + _field(7, _field(1, "by") + _field(2, "authorizer")) + _field(8, "q")
+            _header(6, "x-authorized", "yes")
+            + encode_field(7, encode_field(1, "by") + encode_field(2, "authorizer"))
+            + encode_field(8, "q")
         )
-    return _field(1, b"") + _field(3, allowed)
+    return encode_field(1, b"") + encode_field(3, allowed)
 
 
-def start_authorizer() -> Any:
+def start_authorizer(port: int = AUTHORIZER_PORT) -> Any:
     methods = {"Check": grpc.unary_unary_rpc_method_handler(_check)}
     handler = grpc.method_handlers_generic_handler("envoy.service.auth.v3.Authorization", methods)
     server = grpc.server(ThreadPoolExecutor(2), handlers=[handler])
-    server.add_insecure_port(f"127.0.0.1:{AUTHORIZER_PORT}")
+    server.add_insecure_port(f"127.0.0.1:{port}")
     server.start()
     return server

@@ -26,7 +26,7 @@ def build_rate_limit(*headers: str, **fields: object) -> Json:
     return {"actions": [{"request_headers": {"header_name": it, "descriptor_key": it}} for it in headers], **fields}
 
 
-def build_route(prefix: str, **fields: object) -> Json:
+def build_route(prefix: str, cluster: str, **fields: object) -> Json:
     cost = {"format": "%REQ(cost)%"}
     limits = [
         *(build_rate_limit(*headers) for headers in DESCRIPTORS),
@@ -37,36 +37,36 @@ def build_route(prefix: str, **fields: object) -> Json:
         build_rate_limit("override", limit={"rate_limit": {"requests_per_unit": 4, "unit": "DAY"}}),
     ]
     own = typed("filters.http.ratelimit.v3.RateLimitPerRoute", rate_limits=limits, **fields)
-    return {"match": {"prefix": prefix}, "route": {"cluster": "limits"}, "typed_per_filter_config": {"limits": own}}
+    return {"match": {"prefix": prefix}, "route": {"cluster": cluster}, "typed_per_filter_config": {"limits": own}}
 
 
-def build_bootstrap(port: int, service_port: int) -> Json:
+def build_bootstrap(port: int, service_port: int, name: str) -> Json:
     limits = typed(
         "filters.http.ratelimit.v3.RateLimit",
         domain="edge",
         timeout="60s",
         failure_mode_deny=True,
         enable_x_ratelimit_headers="DRAFT_VERSION_03",
-        rate_limit_service={"grpc_service": {"envoy_grpc": {"cluster_name": "limits"}}, "transport_api_version": "V3"},
+        rate_limit_service={"grpc_service": {"envoy_grpc": {"cluster_name": name}}, "transport_api_version": "V3"},
     )
     # Envoy limits only routes that have a cluster, so a later filter stands in for the application.
     answer = typed("filters.http.fault.v3.HTTPFault", abort={"http_status": 200, "percentage": {"numerator": 100}})
     filters = {"limits": limits, "answer": answer, "router": typed("filters.http.router.v3.Router")}
-    routes = [build_route("/unknown", domain="typo"), build_route("/")]
+    routes = [build_route("/unknown", name, domain="typo"), build_route("/", name)]
     manager = typed(
         "filters.network.http_connection_manager.v3.HttpConnectionManager",
         stat_prefix="edge",
         route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
-        http_filters=[{"name": name, "typed_config": config} for name, config in filters.items()],
+        http_filters=[{"name": key, "typed_config": config} for key, config in filters.items()],
     )
     options = "upstreams.http.v3.HttpProtocolOptions"
     http2 = typed(options, explicit_http_config={"http2_protocol_options": {}})
     endpoints = [{"lb_endpoints": [{"endpoint": {"address": build_address(service_port)}}]}]
     check = {"timeout": "60s", "interval": "5s", "unhealthy_threshold": 1, "healthy_threshold": 1}
     cluster = {
-        "name": "limits",
+        "name": name,
         "typed_extension_protocol_options": {f"envoy.extensions.{options}": http2},
-        "load_assignment": {"cluster_name": "limits", "endpoints": endpoints},
+        "load_assignment": {"cluster_name": name, "endpoints": endpoints},
         "health_checks": [{**check, "grpc_health_check": {}}],
         "common_lb_config": {"healthy_panic_threshold": {"value": 0}},
     }
@@ -84,9 +84,10 @@ class EnvoyClient(http.client.HTTPConnection):
 
 
 @contextlib.contextmanager
-def connect_new_envoy(directory: Path, service_port: int) -> Iterator[EnvoyClient]:
+def connect_new_envoy(directory: Path, service_port: int, cluster: str) -> Iterator[EnvoyClient]:
     port = allocate_port()
-    with start_envoy("envoy", build_bootstrap(port, service_port), directory / f"envoy-{port}.json", port) as daemon:
+    bootstrap = build_bootstrap(port, service_port, cluster)
+    with start_envoy("envoy", bootstrap, directory / f"envoy-{port}.json", port) as daemon:
 
         def is_ready() -> bool:
             daemon.check_alive()

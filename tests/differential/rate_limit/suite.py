@@ -15,11 +15,15 @@ from differential.rate_limit.envoy import EnvoyClient, connect_new_envoy
 # A check's name, what it got, and whether that is right.
 Result = tuple[str, object, bool]
 
+# Envoy sends the name of its cluster as `:authority`. These are in the styles of Istio and Contour.
+CLUSTERS = {"first": "outbound|8081||limits.edge.svc.cluster.local", "second": "extension/edge/limits"}
+
 LIMITS = """domain: edge
 descriptors:
 - {key: user, rate_limit: {name: users, unit: day, requests_per_unit: 3}}
 - {key: user, value: "bot-*", share_threshold: true, rate_limit: {unit: day, requests_per_unit: 1}}
 - {key: user, value: admin, rate_limit: {unlimited: true}}
+- {key: user, value: 42, rate_limit: {unit: day, requests_per_unit: 2}}
 - {key: plan, descriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 5, replaces: [{name: users}]}}]}
 - {key: trial, shadow_mode: true, rate_limit: {unit: day, requests_per_unit: 1}}
 - {key: tokens, rate_limit: {unit: day, requests_per_unit: 1000}}
@@ -36,6 +40,7 @@ ADMITTED = [
     ({"user": "bot-1"}, 1),
     ({"user": "bot-2"}, 0),
     ({"user": "admin"}, 10),
+    ({"user": "42"}, 2),
     ({"user": "a", "plan": "paid"}, 5),
     ({"trial": "a"}, 10),
     ({"tokens": "a", "cost": "500"}, 2),
@@ -121,11 +126,11 @@ def run(args: argparse.Namespace) -> int:
         mesh.start_region("eu")
         apply_limits(mesh, LIMITS)
         proxies, envoys = [], []
-        for name in ("first", "second"):
+        for name, cluster in CLUSTERS.items():
             port = allocate_port()
             setting = f'rate_limit_service.listen = "127.0.0.1:{port}"'
             proxies.append(mesh.start_proxy("eu", name, "edge", account="envoy", extra_toml=setting))
-            envoys.append(stack.enter_context(connect_new_envoy(args.directory, port)))
+            envoys.append(stack.enter_context(connect_new_envoy(args.directory, port, cluster)))
         first, second = envoys
         if args.only:
             results = list(measure_bounds(mesh, first, second, args.seconds))

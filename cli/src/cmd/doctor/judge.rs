@@ -125,6 +125,20 @@ impl<'a> DiagnosisContext<'a> {
         }
     }
 
+    /// Adds what nodes have found by themselves under this name, once each.
+    fn add_node_findings(&self, name: &'static str, findings: &mut DoctorCheckFindings) {
+        let (all, mut seen) = (
+            self.reports.iter().flat_map(|report| &report.facts.findings),
+            BTreeSet::new(),
+        );
+        for found in all.filter(|it| it.name == name && seen.insert(&it.seen)) {
+            match found.is_fault {
+                true => findings.add_fault(name, &found.seen, &found.next),
+                false => findings.add_warning(name, &found.seen, &found.next),
+            }
+        }
+    }
+
     /// The median time of the nodes and this machine.
     fn now(&self) -> Timestamp {
         Timestamp(self.inputs.now.0.saturating_add(self.clocks.reference_ms))

@@ -156,7 +156,7 @@ fn check_key_pair(data: &SecretData) -> Option<()> {
 /// Only the certificates of a PEM text, because every workload can read the registry. `None` if there are none.
 fn extract_certificates(pem: &str) -> Option<String> {
     let mut text = String::new();
-    for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+    for certificate in CertificateDer::pem_slice_iter(mesh::input::separate_pem_sections(pem).as_bytes()) {
         text.push_str("-----BEGIN CERTIFICATE-----\n");
         for line in certificate.ok()?.chunks(48) {
             STANDARD.encode_string(line, &mut text);

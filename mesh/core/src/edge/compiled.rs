@@ -191,7 +191,23 @@ impl CompiledGateway {
         placements.flat_map(|placement| placement.rules.iter())
     }
 
-    fn listeners(&self) -> impl Iterator<Item = &Arc<EdgeListener>> {
+    /// Whether a listener has a route with a backend, as opposed to only redirects.
+    #[must_use]
+    pub fn has_backends(&self, listener: &EdgeListener) -> bool {
+        let placements = self.routes.values().flat_map(|route| &route.placements);
+        let mut rules = placements
+            .filter(|it| it.table == listener.table)
+            .flat_map(|it| it.rules.iter());
+        !listener.redirects_to_https && rules.any(|rule| !rule.entry.targets.is_empty())
+    }
+
+    /// Iterates over the host names and wildcards of a listener and its routes.
+    pub fn hosts<'a>(&'a self, listener: &'a EdgeListener) -> impl Iterator<Item = &'a str> {
+        let routed = self.tables.get(listener.table).into_iter().flat_map(OrdMap::keys);
+        routed.chain([&listener.hostname]).map(|host| &**host)
+    }
+
+    pub fn listeners(&self) -> impl Iterator<Item = &Arc<EdgeListener>> {
         self.ports().flat_map(EdgePort::listeners)
     }
 

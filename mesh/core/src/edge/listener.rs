@@ -49,6 +49,8 @@ pub struct EdgeListener {
     /// The Gateway API sets this for a whole port, and Istio for each server.
     pub client_validation: Option<Arc<ClientValidation>>,
     pub requires_tls13: bool,
+    /// Whether gRPC-Web becomes gRPC for every backend.
+    pub translates_grpc_web: bool,
     pub(super) redirects_to_https: bool,
     /// The index of its table of routes.
     pub(super) table: usize,

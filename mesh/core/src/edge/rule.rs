@@ -39,6 +39,16 @@ impl EdgeRule {
         &self.source.object.id
     }
 
+    /// Whether the rule has a permitted backend with this service port, whatever its weight.
+    #[must_use]
+    pub fn has_backend(&self, backend: &RouteTarget) -> bool {
+        self.entry
+            .targets
+            .iter()
+            .flatten()
+            .any(|own| own.service == backend.service && own.port == backend.port)
+    }
+
     /// Returns the `ExternalAuth` filter and its backend. Without a backend, requests must be denied.
     #[must_use]
     pub fn external_auth(&self) -> Option<(&ExternalAuthFilter, Option<&RouteTarget>)> {

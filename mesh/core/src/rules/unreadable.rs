@@ -18,6 +18,8 @@ use self::{
     fallback::FALLBACK_ANNOTATION,
     node::{FieldErrors, FieldWithErrors},
 };
+#[doc(hidden)]
+pub use crate::compat::rules_unreadable::*;
 use crate::{
     model::{BODY_BYTES_MAX, ConfigObject},
     rules::{
@@ -27,9 +29,6 @@ use crate::{
         parse_object,
     },
 };
-
-#[doc(hidden)]
-pub use crate::compat::rules_unreadable::*;
 
 /// Annotations that the Kubernetes controller puts on the substitute for an unreadable object: the error and the
 /// [`UnreadableFallback`].
@@ -42,6 +41,8 @@ const REASON_CHARS_MAX: usize = 300;
 
 /// Maximum unreadable objects that a proxy reports per heartbeat.
 pub const REPORTED_MAX: usize = 20;
+/// The `fallback` of a report that is about a certificate of an ingress.
+pub const CERTIFICATE_FALLBACK: &str = "certificate";
 
 /// Why an object is not applied as written, and what applies instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,6 +73,12 @@ pub fn describe_unreadable(row: &UnreadableObject) -> (String, &'static str) {
         return (seen, "correct the object and apply it again");
     }
     let proxies = row.proxies.join(", ");
+    if row.fallback == CERTIFICATE_FALLBACK {
+        return (
+            format!("{object} of the ingress {proxies} is not usable ({reason})"),
+            "replace it; the last valid one, if any, stays in use",
+        );
+    }
     let seen = format!("{object} cannot be read by the proxies of {proxies} ({reason}); there, {effect}");
     (seen, "upgrade these proxies, or remove the field from the object")
 }

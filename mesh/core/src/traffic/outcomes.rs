@@ -64,6 +64,26 @@ impl WaitingRequests {
 }
 
 impl RequestStats {
+    /// Takes out the requests that failed for some reasons, which must be those of immediate responses.
+    pub fn take_failures(&mut self, is_taken: impl Fn(&str) -> bool) -> Self {
+        let mut taken = Self::default();
+        (taken.failed, self.failed) = std::mem::take(&mut self.failed)
+            .into_iter()
+            .partition(|(reason, _)| is_taken(reason));
+        taken.times = self.times.take_shortest(taken.failures());
+        taken
+    }
+
+    /// Takes out what a policy, a rate limit or a quota refused. Any client can cause that, and the application never saw it.
+    pub fn take_refusals(&mut self) -> Self {
+        self.take_failures(|reason| {
+            matches!(
+                FailureClass::from_reason(reason),
+                FailureClass::Denied | FailureClass::RateLimited
+            )
+        })
+    }
+
     /// Counts the finished and the overdue requests by result.
     #[must_use]
     pub fn outcomes(&self) -> RequestOutcomes {

@@ -68,6 +68,18 @@ impl LatencyHistogram {
         }
     }
 
+    /// Takes out the `count` shortest samples.
+    pub(super) fn take_shortest(&mut self, mut count: u64) -> Self {
+        let mut taken = Self::default();
+        self.0.retain_mut(|(bucket, left)| {
+            let part = count.min(u64::from(*left)) as u32;
+            taken.add_to_bucket(*bucket, part);
+            (*left, count) = (*left - part, count - u64::from(part));
+            *left > 0
+        });
+        taken
+    }
+
     /// The non-empty buckets and their counts, in order.
     pub fn buckets(&self) -> impl ExactSizeIterator<Item = (u16, u32)> {
         self.0.iter().copied()

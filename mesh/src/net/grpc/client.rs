@@ -224,7 +224,7 @@ impl GrpcConnector {
     }
 
     async fn connect_tls(&self) -> io::Result<GrpcConnection> {
-        let stream = net::dial::dial_tcp(&self.address, self.timeout)
+        let stream = net::resolver::dial_peer(&self.address, self.timeout)
             .await
             .map_err(io::Error::other)?;
         let address = stream.peer_addr()?;

@@ -21,7 +21,7 @@ use tracing::info;
 
 use super::{GrpcCaller, coalesce::CoalescingStream};
 use crate::{
-    identity::{CertVerifyError, LocalIdentity, PeerSide, VerifiedPeer, leaf_expiry},
+    identity::{CertVerifyError, LocalIdentity, PeerSide, VerifiedPeer},
     model::Timestamp,
     runtime::Shutdown,
 };
@@ -85,8 +85,12 @@ impl GrpcConnection {
     }
 
     /// Returns when the peer's certificate expires, if it presented one.
-    pub(super) fn peer_expiry(&self) -> Option<Timestamp> {
-        leaf_expiry(self.revalidator.as_ref()?.peer.leaf()?)
+    pub(super) fn peer_validity(&self) -> Option<[Timestamp; 2]> {
+        let (_, leaf) = x509_parser::parse_x509_certificate(self.revalidator.as_ref()?.peer.leaf()?).ok()?;
+        Some(
+            [leaf.validity().not_before, leaf.validity().not_after]
+                .map(|at| Timestamp(at.timestamp().saturating_mul(1000))),
+        )
     }
 
     /// Fails if the connection was aborted or its peer is no longer trusted. Called from `poll_read`, because an HTTP/2

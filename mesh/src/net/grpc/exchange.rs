@@ -11,7 +11,7 @@ use tower::ServiceExt;
 use tracing::debug;
 
 use super::{
-    CallInterceptor, CertificateExpiry, GrpcCaller,
+    CallInterceptor, CertificateExpiry, CertificateStart, GrpcCaller,
     body::{LimitedRequestBody, PermitHoldingResponseBody},
     connection::GrpcConnection,
 };
@@ -19,9 +19,7 @@ use crate::runtime::{ExitPolicy, Shutdown, TaskSupervisor};
 
 /// HTTP/2 keepalive interval and timeout.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(5));
-/// Maximum streams reset by the client before they are accepted. Exceeding it closes the connection (rapid reset
-/// defense).
-const RESET_PENDING_MAX: usize = 20;
+
 /// Maximum streams reset because of client errors. Exceeding it closes the connection.
 const RESET_LOCAL_MAX: usize = 64;
 /// Maximum total header size per call. Also limits CONTINUATION frames.
@@ -94,12 +92,13 @@ impl CallDispatcher {
     /// future aborts running calls.
     pub(super) async fn serve(&self, connection: GrpcConnection, caller: GrpcCaller, age: Duration, stop: &Shutdown) {
         let retired = Shutdown::default();
-        let expiry = connection.peer_expiry().map(CertificateExpiry);
+        let validity = connection.peer_validity();
         let service = {
             let (dispatcher, caller, retired) = (self.clone(), caller.clone(), retired.clone());
             service_fn(move |mut request: Request<Incoming>| {
-                if let Some(expiry) = expiry {
-                    request.extensions_mut().insert(expiry);
+                if let Some([start, expiry]) = validity {
+                    request.extensions_mut().insert(CertificateStart(start));
+                    request.extensions_mut().insert(CertificateExpiry(expiry));
                 }
                 let (dispatcher, caller, retired) = (dispatcher.clone(), caller.clone(), retired.clone());
                 async move { Ok::<_, Infallible>(dispatcher.handle_call(caller, request, retired).await) }
@@ -109,7 +108,8 @@ impl CallDispatcher {
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(self.streams_max)
-            .max_pending_accept_reset_streams(RESET_PENDING_MAX)
+            // All calls may time out together. More resets close the connection (rapid reset defense).
+            .max_pending_accept_reset_streams(self.streams_max as usize)
             .max_local_error_reset_streams(RESET_LOCAL_MAX)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_frame_size(FRAME_BYTES_MAX)

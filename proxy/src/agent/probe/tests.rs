@@ -297,6 +297,7 @@ fn build_local_test_service(app: SocketAddr) -> LocalService {
         app,
         allow: None,
         headless: false,
+        publishes_not_ready: false,
         health: build_health_config(HealthCheckKind::Tcp),
     }
 }

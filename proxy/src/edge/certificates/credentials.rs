@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use mesh::{identity::leaf_expiry, model::Timestamp};
+use mesh::{input::separate_pem_sections, model::Timestamp};
 use rustls::{
     CipherSuite, InconsistentKeys,
     crypto::{CryptoProvider, aws_lc_rs},
@@ -10,6 +10,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem::PemObject};
 use thiserror::Error;
+use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use super::SecretData;
 
@@ -28,12 +29,18 @@ pub(in crate::edge) static CRYPTO_PROVIDER: LazyLock<Arc<CryptoProvider>> = Lazy
 });
 
 /// Why a version of a Secret is not used. The text never quotes its contents.
-#[derive(Debug, Error)]
+#[derive(Clone, Debug, Error, PartialEq)]
 pub(super) enum CredentialError {
-    #[error("{0} is missing, incomplete or not PEM of the right kind")]
+    #[error("{0} is missing, unreadable, incomplete or not PEM of the right kind")]
     Pem(&'static str),
     #[error("tls.key does not match tls.crt, or has an unsupported type: {0}")]
     KeyPair(rustls::Error),
+    #[error("the certificate has expired")]
+    Expired,
+    #[error("the certificate is not valid yet")]
+    NotYetValid,
+    #[error("the certificate is not valid for {0}")]
+    OtherName(String),
 }
 
 /// The CAs that issue client certificates, and what they have revoked.
@@ -44,32 +51,94 @@ pub(in crate::edge) struct Authorities {
 }
 
 /// What is in use from one Secret or set of files.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Credentials {
     pub(super) key_pair: Option<Arc<CertifiedKey>>,
     pub(super) authorities: Authorities,
     /// What is wrong with the newest version.
     pub(super) error: Option<CredentialError>,
+    /// The last pair that could be parsed. It may wait for its validity to begin, or for a listener with its name.
+    newest: Option<Arc<CertifiedKey>>,
 }
 
 impl Credentials {
-    pub(super) fn is_expired(&self, now: Timestamp) -> bool {
-        let leaf = self.key_pair.as_ref().and_then(|pair| pair.cert.first());
-        leaf.and_then(leaf_expiry).is_some_and(|at| at.0 < now.0)
+    pub(super) fn is_empty(&self) -> bool {
+        self.key_pair.is_none() && self.authorities.certificates.is_empty()
     }
 
-    /// Returns what is in use after a new version of the Secret.
+    /// Puts the newest pair in use, unless clients of `hosts` would refuse it and accept the current one.
+    pub(super) fn select_key_pair(&mut self, hosts: impl FnOnce() -> Vec<String>, now: Timestamp) {
+        let mut defect = self
+            .newest
+            .as_ref()
+            .and_then(|newest| check_validity(newest, now).err());
+        let good = self.key_pair.as_ref().filter(|pair| check_validity(pair, now).is_ok());
+        if let (None, Some(good), Some(newest)) = (&defect, good, &self.newest)
+            && !Arc::ptr_eq(good, newest)
+        {
+            let hosts = hosts();
+            let find_host = |pair| hosts.iter().find(|host| is_valid_for(pair, host));
+            defect = find_host(good)
+                .filter(|_| find_host(newest).is_none())
+                .cloned()
+                .map(CredentialError::OtherName);
+        }
+        if defect.is_none() || good.is_none() {
+            self.key_pair.clone_from(&self.newest);
+        }
+        if !matches!(self.error, Some(CredentialError::Pem(_) | CredentialError::KeyPair(_))) {
+            self.error = defect;
+        }
+    }
+
+    /// Parses a new version of the Secret. Call [`Self::select_key_pair`] afterwards.
     pub(super) fn with_version(&self, data: &SecretData) -> Self {
         let (key_pair, authorities) = (parse_key_pair(data), parse_authorities(data));
         let is_new = |new: &&Option<Arc<CertifiedKey>>| {
-            new.as_ref().map(|pair| &pair.cert) != self.key_pair.as_ref().map(|pair| &pair.cert)
+            new.as_ref().map(|pair| &pair.cert) != self.newest.as_ref().map(|pair| &pair.cert)
         };
         Self {
-            key_pair: key_pair.as_ref().ok().filter(is_new).unwrap_or(&self.key_pair).clone(),
+            key_pair: self.key_pair.clone(),
+            newest: key_pair.as_ref().ok().filter(is_new).unwrap_or(&self.newest).clone(),
             authorities: authorities.as_ref().unwrap_or(&self.authorities).clone(),
             error: key_pair.err().or(authorities.err()),
         }
     }
+}
+
+fn parse_leaf(pair: &CertifiedKey) -> Option<X509Certificate<'_>> {
+    Some(x509_parser::parse_x509_certificate(pair.cert.first()?).ok()?.1)
+}
+
+fn check_validity(pair: &CertifiedKey, now: Timestamp) -> Result<(), CredentialError> {
+    match parse_leaf(pair).as_ref().map(|leaf| leaf.validity()) {
+        Some(validity) if now.0 / 1000 > validity.not_after.timestamp() => Err(CredentialError::Expired),
+        Some(validity) if now.0 / 1000 < validity.not_before.timestamp() => Err(CredentialError::NotYetValid),
+        _ => Ok(()),
+    }
+}
+
+pub(in crate::edge) fn is_valid_at(pair: &CertifiedKey, now: Timestamp) -> bool {
+    check_validity(pair, now).is_ok()
+}
+
+/// Whether a pair has a name in common with `host`. Both can be wildcards.
+fn is_valid_for(pair: &CertifiedKey, host: &str) -> bool {
+    let matches = |name: String| match host.trim_start_matches('*') {
+        suffix if suffix.starts_with('.') => name.ends_with(suffix),
+        host => {
+            name == host
+                || host
+                    .find('.')
+                    .is_some_and(|dot| name.strip_prefix('*') == Some(&host[dot..]))
+        }
+    };
+    let leaf = parse_leaf(pair);
+    let names = leaf.as_ref().and_then(|leaf| leaf.subject_alternative_name().ok()?);
+    names
+        .iter()
+        .flat_map(|it| &it.value.general_names)
+        .any(|name| matches!(name, GeneralName::DNSName(name) if matches(name.to_ascii_lowercase())))
 }
 
 /// Looks up a key of `kubernetes.io/tls`, or else Istio's name for it.
@@ -79,7 +148,8 @@ fn find_value<'a>(data: &'a SecretData, keys: [&str; 2]) -> Option<&'a [u8]> {
 
 /// Parses all PEM sections of one kind. Fails if there are none.
 fn parse_sections<T: PemObject>(pem: &[u8], key: &'static str) -> Result<Vec<T>, CredentialError> {
-    let sections: Option<Vec<T>> = T::pem_slice_iter(pem).map(Result::ok).collect();
+    let pem = separate_pem_sections(&String::from_utf8_lossy(pem));
+    let sections: Option<Vec<T>> = T::pem_slice_iter(pem.as_bytes()).map(Result::ok).collect();
     sections.filter(|all| !all.is_empty()).ok_or(CredentialError::Pem(key))
 }
 
@@ -93,7 +163,7 @@ fn parse_key_pair(data: &SecretData) -> Result<Option<Arc<CertifiedKey>>, Creden
         return Ok(None);
     }
     let chain = parse_sections(chain.unwrap_or_default(), "tls.crt")?;
-    let key = PrivateKeyDer::from_pem_slice(key.unwrap_or_default()).map_err(|_| CredentialError::Pem("tls.key"))?;
+    let key = parse_sections::<PrivateKeyDer>(key.unwrap_or_default(), "tls.key")?.remove(0);
     let key = CRYPTO_PROVIDER.key_provider.load_private_key(key);
     let pair = CertifiedKey::new(chain, key.map_err(CredentialError::KeyPair)?);
     check_keys_match(&pair)?;
@@ -129,6 +199,14 @@ fn parse_authorities(data: &SecretData) -> Result<Authorities, CredentialError> 
 mod tests {
     use super::*;
 
+    impl Credentials {
+        fn update(&self, data: &SecretData) -> Self {
+            let mut next = self.with_version(data);
+            next.select_key_pair(|| vec!["shop.example".into()], Timestamp(1_700_000_000_000));
+            next
+        }
+    }
+
     fn generate(keys: [&str; 2]) -> SecretData {
         let issued = rcgen::generate_simple_self_signed(["shop.example".to_owned()]).unwrap();
         let values = [issued.cert.pem(), issued.signing_key.serialize_pem()].map(String::into_bytes);
@@ -138,9 +216,9 @@ mod tests {
     #[test]
     fn a_half_written_pair_keeps_the_last_valid_one() {
         let (old, new) = (generate(["cert", "key"]), generate(["tls.crt", "tls.key"]));
-        let first = Credentials::default().with_version(&old);
+        let first = Credentials::default().update(&old);
         let is_first = |it: &Credentials| Arc::ptr_eq(it.key_pair.as_ref().unwrap(), first.key_pair.as_ref().unwrap());
-        assert!(first.error.is_none() && is_first(&first.with_version(&old)));
+        assert!(first.error.is_none() && is_first(&first.update(&old)));
         for (key, value) in [
             ("tls.key", &old["key"][..]),
             ("tls.crt", &new["tls.crt"][..100]),
@@ -148,39 +226,65 @@ mod tests {
         ] {
             let mut broken = new.clone();
             broken.insert(key.to_owned(), value.to_vec());
-            let kept = first.with_version(&broken);
+            let kept = first.update(&broken);
             assert!(kept.error.is_some() && is_first(&kept), "{key}");
-            let replaced = kept.with_version(&new);
+            let replaced = kept.update(&new);
             assert!(replaced.error.is_none() && !is_first(&replaced));
         }
-        assert!(first.with_version(&SecretData::new()).key_pair.is_none());
+        assert!(first.update(&SecretData::new()).key_pair.is_none());
     }
 
     #[test]
     fn a_ca_with_an_unreadable_revocation_list_is_not_trusted() {
         let mut data = generate(["ca.crt", "unused"]);
-        assert_eq!(
-            Credentials::default()
-                .with_version(&data)
-                .authorities
-                .certificates
-                .len(),
-            1
-        );
+        assert_eq!(Credentials::default().update(&data).authorities.certificates.len(), 1);
         data.insert("ca.crl".to_owned(), b"not PEM".to_vec());
-        assert!(
-            Credentials::default()
-                .with_version(&data)
-                .authorities
-                .certificates
-                .is_empty()
-        );
+        assert!(Credentials::default().update(&data).authorities.certificates.is_empty());
     }
 
     #[test]
-    fn expiry_is_detected() {
-        let loaded = Credentials::default().with_version(&generate(["cert", "key"]));
-        assert!(loaded.is_expired(Timestamp(i64::MAX)) && !loaded.is_expired(Timestamp(0)));
+    fn certificate_that_clients_would_refuse_does_not_replace_a_good_one() {
+        let issue = |host: &str, from, until| -> SecretData {
+            let (mut params, key) = (
+                rcgen::CertificateParams::new([host.to_owned()]).unwrap(),
+                rcgen::KeyPair::generate().unwrap(),
+            );
+            (params.not_before, params.not_after) =
+                (rcgen::date_time_ymd(from, 1, 1), rcgen::date_time_ymd(until, 1, 1));
+            [
+                ("cert".into(), params.self_signed(&key).unwrap().pem().into()),
+                ("key".into(), key.serialize_pem().into()),
+            ]
+            .into()
+        };
+        let good = Credentials::default().update(&issue("shop.example", 2020, 2040));
+        for (data, error) in [
+            (issue("shop.example", 2020, 2021), Some(CredentialError::Expired)),
+            (issue("shop.example", 2030, 2040), Some(CredentialError::NotYetValid)),
+            (
+                issue("wiki.example", 2020, 2040),
+                Some(CredentialError::OtherName("shop.example".into())),
+            ),
+            (issue("*.example", 2020, 2040), None),
+        ] {
+            let mut next = good.update(&data);
+            let is_kept =
+                |it: &Credentials| Arc::ptr_eq(it.key_pair.as_ref().unwrap(), good.key_pair.as_ref().unwrap());
+            assert_eq!((is_kept(&next), &next.error), (error.is_some(), &error));
+            // In 2033, with a listener for the other name.
+            next.select_key_pair(|| vec!["*.example".into()], Timestamp(2_000_000_000_000));
+            assert_eq!(is_kept(&next), error == Some(CredentialError::Expired));
+        }
+    }
+
+    #[test]
+    fn chain_joined_without_a_line_end_is_complete() {
+        for joint in ["", " ", "\u{feff}", "\r\n"] {
+            let mut data = generate(["cert", "key"]);
+            let chain = [data["cert"].trim_ascii_end(), joint.as_bytes(), &data["cert"]].concat();
+            data.insert("cert".into(), chain);
+            assert_eq!(parse_key_pair(&data).unwrap().unwrap().cert.len(), 2, "{joint:?}");
+        }
     }
 
     #[test]

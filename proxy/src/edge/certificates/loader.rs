@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::Arc,
+    time::Duration,
 };
 
 use futures_util::{
@@ -13,14 +14,18 @@ use futures_util::{
 use mesh::{
     edge::{CaCertificates, CertificateRef, CompiledGateway},
     runtime::{ReadinessGuard, clock},
+    subscribe::UsageReporter,
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::MissedTickBehavior};
 use tracing::{info, warn};
 
 use super::{
     CertificateSnapshot, CertificateStore, CredentialOrigin, SecretData, SecretSource, SecretUpdates,
-    source::watch_files,
+    credentials::Credentials, source::watch_files,
 };
+
+/// How often certificates are compared with the clock and the routes.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(2);
 
 type OriginVersion = (CredentialOrigin, Option<SecretData>);
 
@@ -29,6 +34,7 @@ pub(in crate::edge) struct CertificateLoader {
     store: CertificateStore,
     secrets: Arc<dyn SecretSource>,
     snapshot: CertificateSnapshot,
+    gateway: Option<Arc<CompiledGateway>>,
     watches: BTreeMap<CredentialOrigin, AbortHandle>,
     versions: SelectAll<BoxStream<'static, OriginVersion>>,
 }
@@ -39,6 +45,7 @@ impl CertificateLoader {
             store,
             secrets,
             snapshot: CertificateSnapshot::default(),
+            gateway: None,
             watches: BTreeMap::new(),
             versions: SelectAll::new(),
         }
@@ -49,11 +56,15 @@ impl CertificateLoader {
         mut self,
         mut gateways: watch::Receiver<Arc<CompiledGateway>>,
         ready: Arc<ReadinessGuard>,
+        reporter: Arc<UsageReporter>,
     ) {
         let mut ready = Some(ready);
         let mut gateway = Arc::clone(&gateways.borrow_and_update());
         self.watch_only(gateway.certificates(), gateway.client_authorities());
+        let mut review = tokio::time::interval(REVIEW_INTERVAL);
+        review.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
+            self.gateway = Some(Arc::clone(&gateway));
             ready.take_if(|_| self.snapshot.loaded.len() == self.watches.len());
             tokio::select! {
                 changed = gateways.changed() => {
@@ -67,6 +78,10 @@ impl CertificateLoader {
                     gateway = next;
                 }
                 Some(()) = self.load_next() => {}
+                _ = review.tick() => {
+                    self.review();
+                    reporter.set_certificate_problems(self.snapshot.problems());
+                }
             }
         }
     }
@@ -122,15 +137,56 @@ impl CertificateLoader {
 
     fn apply_version(&mut self, origin: CredentialOrigin, data: Option<SecretData>) {
         let data = data.unwrap_or_default();
-        let loaded = self.snapshot.loaded.entry(origin.clone()).or_default();
-        *loaded = Arc::new(loaded.with_version(&data));
+        let next = self
+            .snapshot
+            .loaded
+            .entry(origin.clone())
+            .or_default()
+            .with_version(&data);
+        let next = self.select_key_pair(&origin, next);
+        self.store_credentials(origin, next);
+    }
+
+    fn review(&mut self) {
+        for (origin, current) in self.snapshot.loaded.clone() {
+            let next = self.select_key_pair(&origin, Credentials::clone(&current));
+            if next.error != current.error
+                || next.key_pair.as_ref().map(Arc::as_ptr) != current.key_pair.as_ref().map(Arc::as_ptr)
+            {
+                self.store_credentials(origin, next);
+                self.publish();
+            }
+        }
+    }
+
+    fn select_key_pair(&self, origin: &CredentialOrigin, mut credentials: Credentials) -> Credentials {
+        let list_hosts = |gateway: &CompiledGateway| {
+            let users = gateway.listeners().filter(|listener| {
+                listener
+                    .certificates
+                    .iter()
+                    .any(|it| CredentialOrigin::of_certificate(it) == *origin)
+            });
+            users
+                .flat_map(|listener| gateway.hosts(listener))
+                .map(str::to_owned)
+                .collect()
+        };
+        credentials.select_key_pair(
+            || self.gateway.as_deref().map_or_else(Vec::new, list_hosts),
+            clock::wall(),
+        );
+        credentials
+    }
+
+    fn store_credentials(&mut self, origin: CredentialOrigin, loaded: Credentials) {
         let certificate = origin.to_string();
         match &loaded.error {
             Some(error) => warn!(certificate, %error, "invalid certificate; the last valid one, if any, stays in use"),
-            None if data.is_empty() => warn!(certificate, "certificate not found; TLS handshakes that need it fail"),
-            None if loaded.is_expired(clock::wall()) => warn!(certificate, "expired certificate loaded; renew it"),
+            None if loaded.is_empty() => warn!(certificate, "certificate not found; TLS handshakes that need it fail"),
             None => info!(certificate, "certificate loaded"),
         }
+        self.snapshot.loaded.insert(origin, Arc::new(loaded));
     }
 
     fn publish(&mut self) {

@@ -52,11 +52,7 @@ impl SecretSource for SecretDirectory {
 
 /// Watches files as one Secret, each under its key. The Secret is absent if all of them are.
 pub(super) fn watch_files(files: Vec<(&'static str, PathBuf)>) -> SecretUpdates {
-    let watch = FileWatch {
-        files,
-        last: None,
-        is_failing: false,
-    };
+    let watch = FileWatch { files, last: None };
     let updates = futures_util::stream::unfold(watch, |mut watch| async move {
         let version = watch.next_version().await;
         Some((version, watch))
@@ -68,7 +64,6 @@ struct FileWatch {
     files: Vec<(&'static str, PathBuf)>,
     /// The last version that was delivered. Empty if the Secret was absent.
     last: Option<SecretData>,
-    is_failing: bool,
 }
 
 impl FileWatch {
@@ -80,17 +75,13 @@ impl FileWatch {
             }
             let files = self.files.clone();
             let read = tokio::task::spawn_blocking(move || read_files(&files)).await;
-            let read = read.unwrap_or_else(|error| Err(error.into()));
-            let was_failing = std::mem::replace(&mut self.is_failing, read.is_err());
-            let data = read.unwrap_or_else(|error| {
-                if !was_failing {
-                    warn!(%error, "cannot read a certificate file; check its owner and mode");
-                }
-                self.last.clone().unwrap_or_default()
-            });
+            let (data, errors) = read.unwrap_or_else(|_| (self.last.clone().unwrap_or_default(), Vec::new()));
             // Files disappear for a moment while a directory is replaced, so absence must be seen twice.
             let was_absent = std::mem::replace(&mut is_absent, data.is_empty());
             if (!is_absent || was_absent || self.last.is_none()) && self.last.as_ref() != Some(&data) {
+                for error in errors {
+                    warn!(%error, "cannot read a certificate file; check its owner and mode");
+                }
                 self.last = Some(data.clone());
                 return Some(data).filter(|data| !data.is_empty());
             }
@@ -98,17 +89,20 @@ impl FileWatch {
     }
 }
 
-/// Reads the files that exist. Blocking.
-fn read_files(files: &[(&'static str, PathBuf)]) -> io::Result<SecretData> {
-    let mut data = SecretData::new();
+/// Reads the files that exist. An unreadable one gets a value that is not PEM, so that it is reported. Blocking.
+fn read_files(files: &[(&'static str, PathBuf)]) -> (SecretData, Vec<String>) {
+    let (mut data, mut errors) = (SecretData::new(), Vec::new());
     for (key, path) in files {
         match mesh::input::read_credential(path) {
             Ok(text) => drop(data.insert((*key).to_owned(), text.into_bytes())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+            Err(error) => {
+                data.insert((*key).to_owned(), b"unreadable".to_vec());
+                errors.push(format!("{}: {error}", path.display()));
+            }
         }
     }
-    Ok(data)
+    (data, errors)
 }
 
 #[cfg(test)]

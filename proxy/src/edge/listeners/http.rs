@@ -30,7 +30,7 @@ use crate::{
     },
 };
 
-/// The most request data that one HTTP/2 connection can make the edge buffer.
+/// The most request data that one HTTP/2 connection can make the edge buffer, until it has uploaded a large body.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
 /// Time for sending a 408, a GOAWAY or `close_notify` before a connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -219,6 +219,7 @@ impl HttpClient {
         let (state, go_away) = (&self.context.state, &self.retire);
         let windows = FlowControlWindows {
             connection: CONNECTION_WINDOW_BYTES,
+            can_grow: true,
             ..FlowControlWindows::default()
         };
         let on_request = |request, reply| {

@@ -1,7 +1,10 @@
 //! Removes what a response says about the inside of the mesh. An error of any proxy, this one or a backend's, keeps its
 //! status and gets the request ID in place of its text.
 
-use std::task::{Context, Poll};
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    task::{Context, Poll},
+};
 
 use bytes::Bytes;
 use http::{
@@ -11,6 +14,7 @@ use http::{
 };
 
 use crate::{
+    edge::grpc_web::GrpcWebEncoding,
     http::{
         body::{BodyError, BodyFrame, ResponseWriter, WriteBody},
         error::ResetCode,
@@ -41,15 +45,20 @@ pub(super) struct PublicResponder<'a, R> {
     request_id: HeaderValue,
     /// The header changes that external authorization providers asked for.
     pub(super) edits: Option<ResponseEdits>,
+    /// Set for a gRPC-Web request, until its response turns out not to be gRPC.
+    pub(super) grpc_web: Option<GrpcWebEncoding>,
+    is_draining: &'a AtomicBool,
     state: BodyState,
 }
 
 impl<'a, R: ResponseWriter> PublicResponder<'a, R> {
-    pub(super) fn new(respond: &'a mut R, request_id: HeaderValue) -> Self {
+    pub(super) fn new(respond: &'a mut R, request_id: HeaderValue, is_draining: &'a AtomicBool) -> Self {
         Self {
             respond,
             request_id,
             edits: None,
+            grpc_web: None,
+            is_draining,
             state: BodyState::NotStarted,
         }
     }
@@ -118,6 +127,10 @@ impl<R: ResponseWriter> ResponseWriter for PublicResponder<'_, R> {
         if head.status == StatusCode::NO_CONTENT {
             head.headers.remove(CONTENT_LENGTH);
         }
+        self.grpc_web.take_if(|it| !it.translate_response(&mut head.headers));
+        if self.is_draining.load(Ordering::Relaxed) {
+            self.respond.close_after_response();
+        }
         self.respond.send_head(head, end_of_stream)
     }
 
@@ -162,6 +175,9 @@ impl<R: ResponseWriter> WriteBody for PublicResponder<'_, R> {
         {
             self.hide_grpc_message(&mut trailers.headers);
         }
+        if let Some(encoding) = self.grpc_web {
+            frame = encoding.encode(frame);
+        }
         self.respond.write_frame(frame, last)
     }
 
@@ -184,7 +200,8 @@ mod tests {
 
     async fn send((head, text): (response::Parts, String)) -> (HeaderMap, String) {
         let mut client = CollectedResponse::new(1024);
-        let mut respond = PublicResponder::new(&mut client, HeaderValue::from_static("7"));
+        let is_draining = AtomicBool::new(false);
+        let mut respond = PublicResponder::new(&mut client, HeaderValue::from_static("7"), &is_draining);
         exchange::send_local_reply(&mut respond, head, text).await.unwrap();
         (client.head.unwrap().headers, String::from_utf8(client.body).unwrap())
     }

@@ -13,7 +13,7 @@ use http::{
 use super::{BodyFraming, HEAD_BYTES_MAX, HEADERS_MAX, Http1ParseError, target};
 use crate::http::{
     body::Trailers,
-    headers::{is_legacy_connection_header, sanitize_trailers, split_header_tokens},
+    headers::{is_legacy_connection_header, parse_decimal, sanitize_trailers, split_header_tokens},
     original::{HeaderNames, OriginalHead},
 };
 
@@ -213,17 +213,6 @@ fn parse_connection_header(text: &[u8], options: &mut FramingHeaders, named: &mu
             }
         }
     }
-}
-
-/// A plain decimal number: no sign, no spaces.
-pub(super) fn parse_decimal(text: &[u8]) -> Option<u64> {
-    if text.is_empty() || text.len() > 19 {
-        return None;
-    }
-    text.iter().try_fold(0_u64, |number, digit| {
-        let digit = digit.is_ascii_digit().then(|| u64::from(digit - b'0'))?;
-        number.checked_mul(10)?.checked_add(digit)
-    })
 }
 
 fn version_from_minor(minor: Option<u8>) -> Version {

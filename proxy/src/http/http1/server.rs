@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use http::{HeaderValue, Method, StatusCode, Version, header::EXPECT, response};
+use http::{HeaderValue, Method, StatusCode, Version, header::EXPECT, request, response};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
@@ -21,6 +21,7 @@ use crate::http::{
     exchange, headers,
     original::OriginalHead,
     rarely_ready::RarelyReady,
+    upgrade::{UPGRADE_BODY_BYTES_MAX, UpgradeBody},
 };
 
 /// Serves requests until the connection ends. Once `retire` completes, it closes after the current response.
@@ -67,11 +68,18 @@ where
             }
             Err(_) => return ResponseOutcome::Aborted,
         };
-        let (parts, framing, keep_alive) = (request.parts, request.framing, request.keep_alive);
-        // Only a request without a body can upgrade. A declined upgrade is served as a normal request.
-        let can_upgrade = framing.is_complete() && !matches!(parts.method, Method::CONNECT | Method::HEAD);
-        let upgrade = request.upgrade.filter(|_| can_upgrade);
+        let (mut parts, framing, keep_alive) = (request.parts, request.framing, request.keep_alive);
+        // A declined upgrade is served as a normal request.
+        let upgrade = request.upgrade.filter(|_| can_upgrade(&parts, &framing));
         let upgrade = upgrade.as_ref().and_then(headers::select_upgrade_protocol);
+        if upgrade.is_some()
+            && !framing.is_complete()
+            && Box::pin(UpgradeBody::attach(&mut parts, &mut reader.body(framing.clone())))
+                .await
+                .is_err()
+        {
+            return ResponseOutcome::Aborted;
+        }
         let is_last = upgrade.is_some() || parts.method == Method::CONNECT;
         let expects_continue = AtomicBool::new(!framing.is_complete() && parts.headers.contains_key(EXPECT));
         let mut respond = Http1Responder {
@@ -107,6 +115,16 @@ where
         if !is_reusable {
             return ResponseOutcome::Complete;
         }
+    }
+}
+
+/// An upgrade request's body is read ahead. With a method that usually has none, a server could take it for a request.
+fn can_upgrade(head: &request::Parts, framing: &BodyFraming) -> bool {
+    match framing {
+        BodyFraming::Length(1..=UPGRADE_BODY_BYTES_MAX) => {
+            matches!(head.method, Method::POST | Method::PUT | Method::PATCH) && !head.headers.contains_key(EXPECT)
+        }
+        _ => framing.is_complete() && !matches!(head.method, Method::CONNECT | Method::HEAD),
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 
 use http::{
     HeaderMap, HeaderValue, Method, StatusCode, Version,
-    header::{CONTENT_LENGTH, COOKIE, TE},
+    header::{COOKIE, TE},
     request, response,
 };
 use mesh::net::close::deliver_on_close;
@@ -19,9 +19,11 @@ use crate::http::{
     body::{BodyError, BodyFrame, WriteBody},
     buffers::WriteBuffer,
     headers,
-    http1::{head::parse_decimal, target},
+    headers::parse_content_length,
+    http1::target,
     original::OriginalHead,
     relay::begin_relay,
+    upgrade::UpgradeBody,
 };
 
 /// Buffered bytes at which `poll_ready` applies backpressure.
@@ -116,7 +118,10 @@ impl<W: AsyncWrite + Unpin + Send> Http1Writer<W> {
         // A request without a body must not keep another length, or the server would read the next request as its body.
         // Some servers require a length for these methods, so it is omitted only if an HTTP/1 client omitted it too.
         let is_unframed = || original.is_some_and(|original| !original.names.contains("transfer-encoding"));
-        let length = if end_of_stream {
+        let upgrade_body = upgrade.and_then(|_| head.extensions.get::<UpgradeBody>());
+        let length = if let Some(UpgradeBody(data)) = upgrade_body {
+            Some(data.len() as u64)
+        } else if end_of_stream {
             (declared.is_some() || method_has_body && !is_unframed()).then_some(0)
         } else {
             declared
@@ -155,6 +160,10 @@ impl<W: AsyncWrite + Unpin + Send> Http1Writer<W> {
             original,
             host.into_iter().chain(own).chain(added.into_iter().flatten()),
         );
+        if let Some(UpgradeBody(data)) = upgrade_body {
+            out.extend_from_slice(data);
+            self.ending = BodyEncoding::Length(0);
+        }
         !has_unexpected_body
     }
 
@@ -240,10 +249,6 @@ pub(crate) struct Http1RequestInfo {
     pub(crate) method_is_head: bool,
     /// Whether the connection can be reused afterward.
     pub(crate) keep_alive: bool,
-}
-
-fn parse_content_length(headers: &HeaderMap) -> Option<u64> {
-    parse_decimal(headers.get(CONTENT_LENGTH)?.as_bytes())
 }
 
 /// Returns `Content-Length` or `Transfer-Encoding`, if either applies. `digits` holds the formatted length.

@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, Waker},
 };
 
 use h2::{Reason, ext::Protocol, server::SendResponse};
@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{
     BatchedIo, HEAD_BYTES_MAX,
     stream::{Http2RecvBody, Http2SendBody},
+    window::WindowGrowth,
 };
 use crate::http::{
     body::{BodyError, BodyFrame, ResponseWriter, WriteBody},
@@ -24,11 +25,9 @@ use crate::http::{
     original::OriginalHead,
 };
 
-/// Maximum streams that a client may reset before they are accepted. Beyond it the connection is closed (rapid reset
-/// defense).
-const RESET_PENDING_MAX: usize = 20;
-/// Maximum streams reset because of client errors before the connection is closed.
-const RESET_LOCAL_MAX: usize = 64;
+/// By how many the streams that a client resets before they are accepted may outnumber its others. Beyond that, the
+/// connection is closed (rapid reset defense). Calls whose deadlines expire together stay below it.
+const EARLY_RESETS_MAX: usize = 1_000;
 
 /// Serves one connection until it ends, passing each request and its responder to `on_request`. Once `retire`
 /// completes, new requests are refused and existing ones finish.
@@ -50,8 +49,8 @@ where
         .initial_connection_window_size(windows.connection)
         .max_concurrent_streams(streams_max)
         .max_header_list_size(HEAD_BYTES_MAX)
-        .max_pending_accept_reset_streams(RESET_PENDING_MAX)
-        .max_local_error_reset_streams(Some(RESET_LOCAL_MAX))
+        .max_pending_accept_reset_streams(EARLY_RESETS_MAX.min(4 * streams_max as usize))
+        .max_concurrent_reset_streams(streams_max as usize)
         .enable_connect_protocol()
         .handshake::<_, BudgetedBytes>(wire.clone());
     let mut connection = poll_fn(|cx| {
@@ -61,32 +60,46 @@ where
     })
     .await?;
     let mut retire = std::pin::pin!(retire);
-    let mut retired = false;
+    let (mut retired, mut early_resets) = (false, 0_usize);
+    let mut growth = windows.can_grow.then(|| WindowGrowth::new(windows, memory));
     poll_fn(|cx| {
         if !retired && retire.as_mut().poll(cx).is_ready() {
             retired = true;
             connection.graceful_shutdown();
         }
+        if let Some(growth) = &mut growth {
+            growth.adjust(&mut connection);
+        }
         let done = loop {
-            match connection.poll_accept(cx) {
-                Poll::Ready(Some(Ok((request, mut respond)))) => match reserve_header_memory(&heads, &request) {
-                    None => respond.send_reset(Reason::REFUSED_STREAM),
-                    Some(reservation) => {
-                        let reply = Http2Responder {
-                            is_upgrade: request.extensions().get::<Protocol>().is_some(),
-                            respond,
-                            account: Arc::clone(&account),
-                            body: None,
-                            reset_code: ResetCode::INTERNAL_ERROR,
-                            _header_reservation: reservation,
-                        };
-                        on_request(request.map(Http2RecvBody::new), reply);
-                    }
-                },
+            let (request, mut respond) = match connection.poll_accept(cx) {
+                Poll::Ready(Some(Ok(accepted))) => accepted,
                 Poll::Ready(Some(Err(error))) => break Poll::Ready(Err(error)),
                 Poll::Ready(None) => break Poll::Ready(Ok(())),
                 Poll::Pending => break Poll::Pending,
+            };
+            if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
+                early_resets += 1;
+                if early_resets > EARLY_RESETS_MAX {
+                    connection.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
+                }
+                continue;
             }
+            early_resets = early_resets.saturating_sub(1);
+            let Some(reservation) = reserve_header_memory(&heads, &request) else {
+                respond.send_reset(Reason::REFUSED_STREAM);
+                continue;
+            };
+            let reply = Http2Responder {
+                is_upgrade: request.extensions().get::<Protocol>().is_some(),
+                respond,
+                account: Arc::clone(&account),
+                body: None,
+                reset_code: ResetCode::INTERNAL_ERROR,
+                _header_reservation: reservation,
+            };
+            let mut request = request.map(Http2RecvBody::new);
+            request.body_mut().progress = growth.as_ref().map(WindowGrowth::track_body);
+            on_request(request, reply);
         };
         wire.flush_batch(cx);
         done

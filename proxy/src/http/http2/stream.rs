@@ -8,6 +8,7 @@ use std::{
 use bytes::Bytes;
 use h2::{RecvStream, SendStream};
 
+use super::window::BodyProgress;
 use crate::http::{
     body::{BodyError, BodyFrame, ReadBody, WriteBody},
     headers,
@@ -18,11 +19,16 @@ use crate::http::{
 pub(crate) struct Http2RecvBody {
     stream: RecvStream,
     is_read: bool,
+    pub(super) progress: Option<BodyProgress>,
 }
 
 impl Http2RecvBody {
     pub(crate) fn new(stream: RecvStream) -> Self {
-        Self { stream, is_read: false }
+        Self {
+            stream,
+            is_read: false,
+            progress: None,
+        }
     }
 }
 
@@ -32,6 +38,7 @@ impl ReadBody for Http2RecvBody {
             match ready!(self.stream.poll_data(cx)) {
                 Some(data) => {
                     let data = data?;
+                    self.progress.iter_mut().for_each(|it| it.record(data.len()));
                     // The caller polls only when it can take more data, so release the window right away.
                     self.stream.flow_control().release_capacity(data.len())?;
                     if !data.is_empty() {

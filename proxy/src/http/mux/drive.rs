@@ -257,7 +257,7 @@ where
     let retire = std::pin::pin!(retire);
     let mut retire = RarelyReady::new(retire);
     let mut close_timer = std::pin::pin!(tokio::time::sleep(CLOSE_TIMEOUT));
-    let mut accepted = Vec::new();
+    let (mut accepted, mut was_retired) = (Vec::new(), false);
     let ended = poll_fn(|cx| {
         if let Err(error) = driver.read(cx, &mut accepted) {
             return Poll::Ready(error);
@@ -279,7 +279,7 @@ where
             close_timer.as_mut().reset(clock::now() + CLOSE_TIMEOUT);
         }
         if is_retired {
-            if !is_idle {
+            if !std::mem::replace(&mut was_retired, true) || !is_idle {
                 close_timer.as_mut().reset(clock::now() + CLOSE_TIMEOUT);
             }
             if close_timer.as_mut().poll(cx).is_ready() {

@@ -9,7 +9,10 @@ use http_body_util::Full;
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mesh::{
-    net::dial::{DialError, dial_tcp},
+    net::{
+        dial::DialError,
+        service_dialer::{ClientProtocol, ServiceDialer},
+    },
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, ExtAuthzProvider},
     runtime::{ExitPolicy, HyperExecutor, TaskSupervisor},
 };
@@ -17,7 +20,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::check::{CheckError, CheckedRequest, ExtAuthzDecision, RESPONSE_BYTES_MAX, read_check_response};
-use crate::client;
+use crate::{client, http::headers::REASON};
 
 /// HTTP/2 keepalive interval and timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -40,12 +43,19 @@ type ExtAuthzSender = SendRequest<Full<Bytes>>;
 type CachedExtAuthzConnection = Arc<tokio::sync::Mutex<Option<ExtAuthzSender>>>;
 
 /// Connections to external authorization providers, by address.
-#[derive(Default)]
 pub(super) struct ExtAuthzClient {
+    pub(super) dialer: ServiceDialer,
     connections: Mutex<HashMap<Box<str>, CachedExtAuthzConnection>>,
 }
 
 impl ExtAuthzClient {
+    pub(super) fn new(dialer: ServiceDialer) -> Self {
+        Self {
+            dialer,
+            connections: Mutex::default(),
+        }
+    }
+
     /// Sends a check request, within the provider's timeout.
     pub(super) async fn check(
         &self,
@@ -58,7 +68,7 @@ impl ExtAuthzClient {
                 .build_check(&provider.options, &provider.address)?
                 .map(Full::new);
             if provider.options.protocol == ExtAuthzProtocol::Http {
-                return check_over_http1(provider, check).await;
+                return check_over_http1(&self.dialer, provider, check).await;
             }
             match self.check_over_grpc(provider, check.clone(), tasks).await {
                 // The connection may have been closing; retry once on a new one.
@@ -80,9 +90,10 @@ impl ExtAuthzClient {
         if let Some(sender) = slot.as_ref().filter(|sender| !sender.is_closed()) {
             return Ok(sender.clone());
         }
-        let stream = dial_tcp(&provider.address, provider.timeout).await?;
-        // Avoid Nagle delays on small requests.
-        let _ = stream.set_nodelay(true);
+        let stream = self
+            .dialer
+            .dial(&provider.address, ClientProtocol::Http, provider.timeout)
+            .await?;
         // Keepalive detects a provider that disappeared without closing the connection.
         let handshake = hyper::client::conn::http2::Builder::new(HyperExecutor("health-check", tasks.clone()))
             .timer(TokioTimer::new())
@@ -110,6 +121,7 @@ impl ExtAuthzClient {
 }
 
 async fn check_over_http1(
+    dialer: &ServiceDialer,
     provider: &ExtAuthzProvider,
     mut check: Request<Full<Bytes>>,
 ) -> Result<ExtAuthzDecision, ExtAuthzError> {
@@ -118,7 +130,9 @@ async fn check_over_http1(
         check.headers_mut().insert(HOST, host);
     }
     *check.uri_mut() = uri.path_and_query.map(Uri::from).unwrap_or_default();
-    let stream = dial_tcp(&provider.address, provider.timeout).await?;
+    let stream = dialer
+        .dial(&provider.address, ClientProtocol::Http, provider.timeout)
+        .await?;
     client::send_http1(stream, check, |response| read_response(&provider.options, response)).await
 }
 
@@ -127,6 +141,10 @@ async fn read_response(
     response: Response<Incoming>,
 ) -> Result<ExtAuthzDecision, ExtAuthzError> {
     let (head, body) = response.into_parts();
+    // The provider's proxy has responded in its place.
+    if head.status.is_server_error() && head.headers.contains_key(REASON) {
+        return Err(CheckError::InvalidResponse.into());
+    }
     let body = client::read_limited_body(body, RESPONSE_BYTES_MAX).await;
     let body = body.ok_or(CheckError::InvalidResponse)?;
     let trailers = body.trailers().cloned().unwrap_or_default();

@@ -10,7 +10,10 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, Method, Uri, header, request};
 use mesh::{
     identity::jwt::{JwtError, KeySet},
-    net::fetch::{FetchError, fetch_checked_document},
+    net::{
+        fetch::{FetchError, fetch_document_through},
+        service_dialer::ServiceDialer,
+    },
     route::AuthServiceEgress,
     rules::access::{JwksSource, JwtClaims, JwtRequirement, JwtRule, header_names_collide},
     runtime::{ExitPolicy, TaskSupervisor, clock},
@@ -48,6 +51,7 @@ impl JwtAuthenticator {
         &self,
         issuers: &[JwtRule],
         egress: &Arc<ArcSwap<AuthServiceEgress>>,
+        dialer: &ServiceDialer,
         tasks: &TaskSupervisor,
     ) {
         let mut sets = self.sets.lock();
@@ -71,6 +75,7 @@ impl JwtAuthenticator {
                     issuer.keys.clone(),
                     issuer.timeout,
                     Arc::clone(egress),
+                    dialer.clone(),
                 );
                 let stop = tasks.shutdown().clone();
                 tasks.spawn("inbound-keys", ExitPolicy::Ignore, async move {
@@ -179,9 +184,10 @@ async fn refresh_keys(
     keys: JwksSource,
     timeout: Duration,
     egress: Arc<ArcSwap<AuthServiceEgress>>,
+    dialer: ServiceDialer,
 ) {
     loop {
-        let result = fetch_keys(&keys, timeout, &egress.load_full()).await;
+        let result = fetch_keys(&keys, timeout, &egress.load_full(), &dialer).await;
         let Some(slot) = slot.upgrade() else { return };
         let pause = match result {
             Ok(Some(set)) => {
@@ -215,6 +221,7 @@ async fn fetch_keys(
     keys: &JwksSource,
     timeout: Duration,
     egress: &AuthServiceEgress,
+    dialer: &ServiceDialer,
 ) -> Result<Option<KeySet>, FetchError> {
     let check = |url: &Uri| {
         let checked = egress.check_key_url(keys, url, clock::wall());
@@ -225,7 +232,7 @@ async fn fetch_keys(
         JwksSource::At(address) => address.to_string(),
         JwksSource::Discovered(issuer) => {
             let discovery = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
-            let discovery = fetch_checked_document(&discovery, timeout, None, &check).await?;
+            let discovery = fetch_document_through(dialer, &discovery, timeout, None, &check).await?;
             let discovery: Option<Value> = serde_json::from_slice(&discovery).ok();
             let Some(address) = discovery.as_ref().and_then(|discovery| discovery["jwks_uri"].as_str()) else {
                 return Ok(None);
@@ -233,7 +240,7 @@ async fn fetch_keys(
             address.to_owned()
         }
     };
-    let document = fetch_checked_document(&address, timeout, None, &check).await?;
+    let document = fetch_document_through(dialer, &address, timeout, None, &check).await?;
     Ok(KeySet::parse(&document))
 }
 

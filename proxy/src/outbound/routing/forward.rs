@@ -234,19 +234,27 @@ impl MirrorSender for OutboundWorker {
 
 /// Forwards the copy of a mirrored request and discards the response.
 async fn send_mirror(local: &OutboundWorker, target: RouteTarget, mut call: ProxyRequest, body: BufferedMirrorBody) {
-    let Ok(slot) = local.find_request_route(&target, &call.head).await else {
-        return;
-    };
+    let _ = send_without_rules(local, &target, &mut call, body, &mut DiscardingResponseWriter).await;
+}
+
+/// Sends a request that the proxy itself makes, which has an absolute URI.
+pub(crate) async fn send_without_rules(
+    local: &OutboundWorker,
+    target: &RouteTarget,
+    call: &mut ProxyRequest,
+    body: impl ReadBody,
+    respond: &mut impl ResponseWriter,
+) -> Result<(), OutboundRequestError> {
+    let slot = local.find_request_route(target, &call.head).await?;
     slot.record_request();
-    let (route, mut context) = (slot.load(), RequestContext::default());
     let router = Router {
         local,
         budget: &slot.budget,
-        route: &route,
+        route: &slot.load(),
         policy: RoutePolicy::default(),
         waiting: &WaitingGuard::default(),
     };
-    let _ = router
-        .deliver(&mut call, body, &mut DiscardingResponseWriter, &mut context)
-        .await;
+    router
+        .deliver(call, body, respond, &mut RequestContext::default())
+        .await
 }

@@ -2,7 +2,7 @@
 //! because the clients are not its workloads.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
@@ -12,6 +12,8 @@ use mesh::route::RouteTarget;
 
 use super::{
     context::RequestContext,
+    forward,
+    route::OutboundRoute,
     route_action::{self, MatchedRule},
     router::Router,
     sanitize,
@@ -24,18 +26,16 @@ use crate::{
     },
     outbound::{
         local_reply::OutboundRequestError,
-        policy::{
-            mirror::{self, BufferedMirrorBody},
-            route_policy::RoutePolicy,
-        },
+        policy::mirror::{self, BufferedMirrorBody},
     },
-    telemetry::{ReporterSide, WaitingGuard},
+    telemetry::ReporterSide,
 };
 
 /// Applies a Gateway's rule to a request and streams the response. Pass the result to `forward::finish_request`.
+/// `picked` gets the backend's route as soon as it is known.
 pub(crate) async fn forward_by_rule(
     local: &Arc<OutboundWorker>,
-    rule: MatchedRule<'_>,
+    (rule, picked): (MatchedRule<'_>, &OnceLock<Arc<OutboundRoute>>),
     authority: Authority,
     call: &mut ProxyRequest,
     body: impl ReadBody,
@@ -50,6 +50,7 @@ pub(crate) async fn forward_by_rule(
     let Some((backend, (slot, route))) = backend.as_ref().and_then(|it| Some((it, it.other_route.as_ref()?))) else {
         return Ok(());
     };
+    picked.get_or_init(|| Arc::clone(route));
     let track = |arrival| telemetry.track_waiting(local.upstream.at, arrival, call, &route.no_endpoint_edge);
     let waiting = context.arrival.map(track).unwrap_or_default();
     let body = mirror::mirror_body(local, Some(backend.entry), call, body);
@@ -76,23 +77,14 @@ pub(crate) async fn call_service(
 ) -> Result<(), OutboundRequestError> {
     let (mut head, data) = request.into_parts();
     head.version = Version::HTTP_2;
-    let (mut call, mut context) = (ProxyRequest::new(head, None), RequestContext::default());
-    let slot = local.find_request_route(target, &call.head).await?;
-    slot.record_request();
+
     let body = BufferedMirrorBody(
         (!data.is_empty())
             .then_some(BodyFrame::Data(data))
             .into_iter()
             .collect(),
     );
-    let router = Router {
-        local,
-        budget: &slot.budget,
-        route: &slot.load(),
-        policy: RoutePolicy::default(),
-        waiting: &WaitingGuard::default(),
-    };
-    router.deliver(&mut call, body, response, &mut context).await
+    forward::send_without_rules(local, target, &mut ProxyRequest::new(head, None), body, response).await
 }
 
 /// Keeps a response in memory, and fails if its body is too large.

@@ -9,11 +9,11 @@ use mesh::{
 };
 use parking_lot::Mutex;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme,
     client::{
         ResolvesClientCert, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+        verify_server_name,
     },
     crypto::{self, WebPkiSupportedAlgorithms, aws_lc_rs},
     server::ParsedCertificate,
@@ -129,22 +129,22 @@ fn build_config(
 /// Verifies a backend's chain, and then either its host name or the policy's `subjectAltNames`.
 #[derive(Debug)]
 struct BackendVerifier {
-    roots: RootCertStore,
+    roots: roots::ServerVerifier,
     subject_alt_names: Vec<SubjectAltName>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl BackendVerifier {
     fn new(policy: &BackendTls, algorithms: WebPkiSupportedAlgorithms) -> Result<Self, String> {
-        let mut roots = RootCertStore::empty();
-        if policy.authorities.is_empty() {
-            roots.add_parsable_certificates(roots::load_system_certificates()?);
-        }
-        for pem in &policy.authorities {
-            roots.add_parsable_certificates(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
-        }
+        let trusted = match &policy.authorities[..] {
+            [] => roots::load_system_certificates()?,
+            listed => listed
+                .iter()
+                .flat_map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes()).flatten())
+                .collect(),
+        };
         Ok(Self {
-            roots,
+            roots: roots::ServerVerifier::new(trusted),
             subject_alt_names: policy.subject_alt_names.clone(),
             algorithms,
         })
@@ -172,8 +172,7 @@ impl ServerCertVerifier for BackendVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let parsed = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+        let parsed = self.roots.verify_chain(leaf, intermediates, now)?;
         if self.subject_alt_names.is_empty() {
             verify_server_name(&parsed, server_name)?;
         } else if !self.has_listed_name(leaf, &parsed) {

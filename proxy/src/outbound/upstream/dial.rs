@@ -17,8 +17,9 @@ use mesh::{
     },
     model::{Endpoint, Gateway, ServiceName, View},
     net::{
-        dial::{dial_address, dial_tcp},
+        dial::dial_address,
         probe::{ProbeRequest, send_gateway_probe},
+        resolver::dial_peer,
     },
     ops::format_error_chain,
     route::{
@@ -354,7 +355,7 @@ impl UpstreamDialer {
         {
             tried.push(at);
             let gateway = &gateways[at];
-            match dial_tcp(&gateway.gateway.address, self.timeout).await {
+            match dial_peer(&gateway.gateway.address, self.timeout).await {
                 Ok(tcp) => return Ok((tcp, gateway.clone())),
                 Err(error) => {
                     last = format!("{}: {}", gateway.gateway.id, format_error_chain(&error));

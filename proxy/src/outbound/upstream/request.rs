@@ -158,10 +158,8 @@ pub(crate) async fn send_attempt(
             let reason = reason("does not support upgrades (RFC 8441)");
             return Err(AttemptError::Unprocessed(reason));
         }
-        let sent = if call.upgrade.is_some() && !is_upgrade {
-            // A proxy may ignore `Upgrade` (RFC 9110, 7.8). An upgrade request has no body.
-            let plain = ProxyRequest::new(call.head.clone(), None);
-            lease.transport().send(&plain, true)
+        let sent = if call.upgrade.is_some() && (!is_upgrade || call.upgrade_body().is_some()) {
+            lease.transport().send_as_ordinary(call, is_upgrade)
         } else {
             lease.transport().send(call, request.is_end_stream())
         };
@@ -178,7 +176,7 @@ pub(crate) async fn send_attempt(
         .as_ref()
         .and_then(|sampler| sampler.begin(client.health(), call, sampling, began));
     let mut upload = match call.upgrade {
-        Some(_) if !is_upgrade => BodyTransfer::Flushing,
+        Some(_) if !is_upgrade || call.upgrade_body().is_some() => BodyTransfer::Flushing,
         _ => BodyTransfer::for_body(request),
     };
     let mut per_try_deadline = per_try.map(|limit| RequestDeadline::new(limit, &HeaderMap::new()));

@@ -162,6 +162,7 @@ impl Selection {
                 app: SocketAddr::new(address, target),
                 allow: None,
                 headless: selector.headless,
+                publishes_not_ready: false,
                 health: build_health_check(self.pod.readiness, config),
             };
             // One port too many would make the registry reject all of the workload's services.

@@ -69,6 +69,7 @@ async fn export_batch(path: &str, statuses: &'static [u16], body: Vec<u8>, expec
         spans.add(|bytes| span.write(bytes));
     }
     let exporter = SpanExporter {
+        dialer: Default::default(),
         plan: Arc::new(ArcSwap::from_pointee(plan)),
         headers: HeaderMap::new(),
         roots: None,

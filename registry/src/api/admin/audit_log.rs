@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mesh::{
     identity::TenantOperator,
     model::{Export, ExportAudience, ImportPolicy, OverrideId, ServiceName, Tenant, TenantId},
-    net::grpc::{CertificateExpiry, GrpcCaller},
+    net::grpc::{CertificateExpiry, CertificateStart, GrpcCaller},
 };
 use tracing::info;
 
@@ -34,6 +34,7 @@ impl AdminHandler {
             who: who.unwrap_or(self.who),
             tenant_operator: caller.and_then(|caller| TenantOperator::from_id(caller.id.as_ref()?)),
             personal_expiry: person.map(|_| CertificateExpiry::from_request(request).unwrap_or_default()),
+            certificate_start: request.extensions().get().map(|CertificateStart(at)| *at),
             parts: Arc::clone(&self.parts),
             operator: operator.unwrap_or_else(|| Arc::clone(&self.operator)),
         }

@@ -3,6 +3,7 @@
 
 mod disk;
 mod dns;
+mod findings;
 mod reach;
 
 use std::time::Duration;
@@ -86,6 +87,7 @@ impl AdminHandler {
             deny_bypasses: policies::list_deny_bypasses(&view, &exported),
             unknown_regions: policies::list_field_findings(&view, find_unknown_regions),
             excluded_services: policies::list_field_findings(&view, find_excluded_services),
+            findings: findings::list_findings(parts, state, &view),
             unserved: list_unavailable_services(state),
             enforcement_gaps: legacy_gaps::list_enforcement_gaps(parts),
             revocation_gaps: revocation_gaps::list_gaps(parts, revocation_gaps::newest_revision(state)),

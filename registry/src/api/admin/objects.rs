@@ -40,7 +40,6 @@ use crate::{
     error::check_parsed_field,
     legacy,
     monitor::legacy_gaps,
-    tenant_scope::TenantScope,
 };
 
 /// How far back a dry run looks for affected callers.
@@ -65,7 +64,7 @@ impl AdminHandler {
         let (CatalogReadResult { state, position }, parts) = (self.read_catalog(None).await?, &self.parts);
         let operator = self.tenant_operator.as_ref();
         let scope = operator
-            .map(|it| TenantScope::new(Arc::clone(&state), it))
+            .map(|it| self.tenant_scope(Arc::clone(&state), it))
             .transpose()?;
         if let Some(scope) = &scope {
             scope.check_apply(&request)?;

@@ -1,6 +1,6 @@
 //! Issues operator certificates, which carry a person's name, role and optional tenant.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mesh::{
     identity::{SpiffeId, SystemRole, TenantOperator},
@@ -13,7 +13,7 @@ use super::AdminHandler;
 use crate::{
     api::{certificate, fields::invalid_field},
     authority::OPERATOR_LIFETIME,
-    catalog::{CatalogState, shared_admin::is_shared_admin_name},
+    catalog::{CatalogState, cutoff::CredentialCutoff, shared_admin::is_shared_admin_name},
     context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
     lookup,
@@ -23,7 +23,23 @@ use crate::{
 /// From this feature level on, every node accepts such operators, and limits the traffic that it reports for them.
 const TENANT_OPERATORS_LEVEL: u32 = 10;
 
+/// Certificates are backdated by a minute, and clocks differ by up to half of that. So those of an earlier tenant with
+/// the same name begin at least this long before the current one was created.
+const EARLIER_TENANT_MARGIN: Duration = Duration::from_secs(30);
+
 impl AdminHandler {
+    /// What the caller may do. Fails also if its certificate is from an earlier tenant with the same name.
+    pub(super) fn tenant_scope(&self, state: Arc<CatalogState>, operator: &TenantOperator) -> ApiResult<TenantScope> {
+        let (id, start) = (&operator.tenant, self.certificate_start.unwrap_or_default());
+        if state.cutoff(CredentialCutoff::TenantCreated(id)) >= Some(start.plus(EARLIER_TENANT_MARGIN)) {
+            let text = format!(
+                "tenant {id} was removed and created again, so these credentials grant nothing; ask an administrator"
+            );
+            return Err(RegistryApiError::OutsideTenant(text));
+        }
+        TenantScope::new(state, operator)
+    }
+
     pub(crate) async fn add_operator(&self, request: pb::AddOperatorRequest) -> ApiResult<IssueReply> {
         // Operator names are DNS labels, like service account names.
         let name: ServiceAccount = check_parsed_field("name", request.name.parse())?;
@@ -51,7 +67,14 @@ impl AdminHandler {
             None => role.id(&self.parts.trust_domain),
         };
         let subject = (&id, Some(name.as_str()));
-        let now = clock::wall();
+        let created_at =
+            TenantOperator::from_id(&id).and_then(|it| state.cutoff(CredentialCutoff::TenantCreated(&it.tenant)));
+        // Certificates count in whole seconds.
+        let now = clock::wall().max(
+            created_at
+                .unwrap_or_default()
+                .plus(EARLIER_TENANT_MARGIN + Duration::from_secs(1)),
+        );
         // Limit the new certificate to the caller's own expiry, or operators could extend their access by adding
         // themselves again.
         let lifetime = match self.personal_expiry {

@@ -18,7 +18,7 @@ pub(super) struct TenantAdmin {
 impl TenantAdmin {
     /// Reads the tenant linearizably, even for a local read: a node that is cut off must not grant a lost namespace.
     pub(super) async fn new(handler: AdminHandler, operator: &TenantOperator) -> ApiResult<Self> {
-        let scope = TenantScope::new(handler.latest_state().await?, operator)?;
+        let scope = handler.tenant_scope(handler.latest_state().await?, operator)?;
         Ok(Self { handler, scope })
     }
 

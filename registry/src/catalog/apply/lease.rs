@@ -17,6 +17,7 @@ use crate::catalog::{
 
 impl BatchTransaction<'_> {
     fn next_epoch(&mut self) -> u64 {
+        self.record_history_start();
         let meta = self.region_metadata_mut();
         meta.next_epoch += 1;
         meta.next_epoch
@@ -188,7 +189,6 @@ impl BatchTransaction<'_> {
     }
 
     pub(super) fn put_endpoints(&mut self, region: &RegionId, lease: &WorkloadLease, unverified: bool) {
-        let state = self.effective_state(lease);
         for service in &lease.services {
             let labels = match self.state.level() >= SERVICE_LABELS_LEVEL {
                 true => mesh::consul::labels_for_service(&lease.labels, &service.name),
@@ -204,7 +204,7 @@ impl BatchTransaction<'_> {
                 cluster: lease.cluster.clone(),
                 address: lease.address,
                 inbound_port: lease.inbound_port,
-                state,
+                state: self.effective_state(lease, &service.name),
                 weight: lease.weight,
                 capacity_rps: lease.capacity_rps,
                 labels,

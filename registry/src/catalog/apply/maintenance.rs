@@ -1,10 +1,13 @@
 //! Maintenance mode, which takes a workload out of service across restarts until an operator ends it.
 //! Deterministic, no I/O.
 
-use mesh::model::{EndpointState, WorkloadId};
+use mesh::{
+    consul::service_state_label,
+    model::{EndpointState, ServiceName, WorkloadId},
+};
 
 use super::{BatchTransaction, CommandResult, not_found_error};
-use crate::catalog::{CommandReply, WorkloadLease};
+use crate::catalog::{CommandReply, WorkloadLease, level::SERVICE_STATES_LEVEL};
 
 impl BatchTransaction<'_> {
     pub(super) fn set_maintenance(&mut self, id: &WorkloadId, begins: bool) -> CommandResult {
@@ -22,9 +25,14 @@ impl BatchTransaction<'_> {
     }
 
     /// The published endpoint state: maintenance overrides the state that the workload reports.
-    pub(super) fn effective_state(&self, lease: &WorkloadLease) -> EndpointState {
+    pub(super) fn effective_state(&self, lease: &WorkloadLease, service: &ServiceName) -> EndpointState {
+        let is_ready_alone =
+            || self.state.level() >= SERVICE_STATES_LEVEL && lease.labels.get(&service_state_label(service)).is_some();
         match self.state.is_in_maintenance(&lease.id) {
             true => EndpointState::Maintenance,
+            false if !matches!(lease.state, EndpointState::Ready | EndpointState::Draining) && is_ready_alone() => {
+                EndpointState::Ready
+            }
             false => lease.state,
         }
     }

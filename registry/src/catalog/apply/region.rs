@@ -97,6 +97,7 @@ impl BatchTransaction<'_> {
                 self.drop_legacy_records(level);
             }
             self.state.level = level;
+            self.record_history_start();
             if self.state.enforces_accounts() && !had_accounts {
                 self.grant_existing_services();
             }

@@ -10,6 +10,7 @@ use mesh::{
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error};
 use crate::catalog::{
     CommandRejection, CommandReply, LeaseHolderId, RevocationChange, RevocationRecord,
+    cutoff::CredentialCutoff,
     record_key::RecordKey,
     revocation::OperatorRecord,
     shared_admin::{SHARED_ADMIN_LEVEL, is_shared_admin},
@@ -59,6 +60,7 @@ impl BatchTransaction<'_> {
                     return Err(not_found_error("revocation", id));
                 }
                 self.remove_revocation(id);
+                self.set_cutoff(CredentialCutoff::RevocationUndone(id), Some(self.at));
             }
             RevocationChange::Import {
                 peer,

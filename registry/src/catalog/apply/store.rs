@@ -1,7 +1,7 @@
 //! All writes to the catalog's maps. Each write marks its record for persistence and its resources as possibly changed.
 //! Deterministic, no I/O.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use imbl::OrdMap;
 use mesh::{
@@ -16,7 +16,9 @@ use super::{super::record_key::RecordKey, BatchTransaction, collect_matching_key
 use crate::catalog::{
     AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
     FailoverDrill, GatewayLease, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition,
-    TokenDigest, TokenRecord, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord, digest::RejectedImports,
+    TokenDigest, TokenRecord, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord,
+    cutoff::{CUTOFF_LEVEL, CredentialCutoff},
+    digest::RejectedImports,
     entry::RegionMetadata,
 };
 
@@ -264,6 +266,12 @@ impl BatchTransaction<'_> {
         if self.state.tenants.get(&id).is_some_and(|old| **old == tenant) {
             return;
         }
+        if !self.state.tenants.contains_key(&id) {
+            // Certificates count in whole seconds, so two tenants of one name must be further apart.
+            let cutoff = CredentialCutoff::TenantCreated(&id);
+            let earliest = self.state.cutoff(cutoff).map(|at| at.plus(Duration::from_secs(1)));
+            self.set_cutoff(cutoff, earliest.max(Some(self.at)));
+        }
         self.remove_tenant(&id);
         for namespace in &tenant.namespaces {
             self.state.owners.insert(namespace.clone(), id.clone());
@@ -279,6 +287,20 @@ impl BatchTransaction<'_> {
             }
             self.mark_written(RecordKey::Tenant(id.clone()));
         }
+    }
+
+    pub(super) fn set_cutoff(&mut self, cutoff: CredentialCutoff<'_>, at: Option<Timestamp>) {
+        if self.state.level() >= CUTOFF_LEVEL && self.state.cutoff(cutoff) != at {
+            let key = self.state.cutoff_key(cutoff);
+            set_map_entry(&mut self.state.cutoffs, &key, at);
+            self.mark_written(RecordKey::Cutoff(key));
+        }
+    }
+
+    /// A restore runs no command, so the first lease after it calls this too.
+    pub(super) fn record_history_start(&mut self) {
+        let began = self.state.cutoff(CredentialCutoff::HistoryBegan);
+        self.set_cutoff(CredentialCutoff::HistoryBegan, began.or(Some(self.at)));
     }
 
     pub(super) fn set_token(&mut self, digest: &TokenDigest, token: Option<TokenRecord>) {

@@ -314,6 +314,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Revocation(_) => "Revocation",
         RecordKey::Operator(_) => "Operator",
         RecordKey::TokenCreator(_) => "TokenCreator",
+        RecordKey::Cutoff(_) => "Cutoff",
         RecordKey::Authority => "Authority",
         RecordKey::Drill(_) => "Drill",
         RecordKey::Override(_) => "Override",
@@ -336,7 +337,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 33;
+const KINDS: usize = 34;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

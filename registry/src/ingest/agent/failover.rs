@@ -1,23 +1,11 @@
 //! Exchanges what a proxy has observed of its destinations for what the region's other proxies have.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use mesh::{
-    model::ServiceName,
-    route::what_if::may_call,
-    runtime::{ExitPolicy, clock},
-    subscribe::OUTCOME_PORTS_MAX,
-};
+use mesh::{model::ServiceName, runtime::ExitPolicy, subscribe::OUTCOME_PORTS_MAX};
 use proto::registry::v1 as pb;
-use tokio::time::Instant;
 
 use super::AgentSession;
-
-/// How long the verdict of the access policies is reused.
-const ACCESS_RETENTION: Duration = Duration::from_secs(10);
-
-/// Whether the agent may call each service, and since when that is known.
-pub(super) type AccessCache = BTreeMap<ServiceName, (Instant, bool)>;
 
 impl AgentSession {
     /// Pools the outcomes of a workload for the services that it may call, and returns those pools.
@@ -26,13 +14,12 @@ impl AgentSession {
             return Vec::new();
         };
         let (context, access) = (&self.agents.parts, &mut self.access);
-        access.retain(|_, (since, _)| since.elapsed() < ACCESS_RETENTION);
+
         let mut is_allowed = |service: &ServiceName, port: u32| {
             let view = context.views.load();
-            let evaluate = || (clock::now(), may_call(&view, caller, service));
+
             let ports = view.service(service).map_or(&[][..], |(service, _)| &service.ports);
-            ports.iter().any(|it| u32::from(it.number) == port)
-                && access.entry(service.clone()).or_insert_with(evaluate).1
+            ports.iter().any(|it| u32::from(it.number) == port) && access.may_call(&view, caller, service)
         };
         let reports = heartbeat.outcomes.iter().take(OUTCOME_PORTS_MAX);
         let pools = reports.filter_map(|report| context.replica.outcomes().exchange(&client, report, &mut is_allowed));

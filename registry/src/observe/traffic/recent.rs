@@ -75,17 +75,11 @@ impl RecentTrafficWindow {
 
     /// Adds a report about clients outside the mesh, without the denied requests: to reject strangers is no problem.
     pub(super) fn record_plaintext(&mut self, edge: &TrafficEdge, report: &Traffic, now: Duration) {
-        let mut report = report.clone();
-        let mut denied = report.failed.remove("denied").unwrap_or(0);
-        // The buckets are in ascending order, and denials are the fastest responses.
-        for count in &mut report.counts {
-            let removed = denied.min(*count);
-            *count -= removed;
-            denied -= removed;
-        }
-        if let Ok((_, mut counts)) = decode_report(&report)
-            && counts.requests() > 0
-        {
+        let Ok((_, mut counts)) = decode_report(report) else {
+            return;
+        };
+        counts.take_failures(|reason| reason == "denied");
+        if counts.requests() > 0 {
             (counts.waiting, counts.spilled) = (WaitingRequests::default(), 0);
             self.record(edge, &counts, now);
         }

@@ -162,7 +162,7 @@ async fn cross_region_calls_are_reported_to_the_serving_region() {
         build_traffic_report("cart.shop", "", "eu", 0),
         build_traffic_report("cart.shop", "", "", 7),
     ];
-    there.record_outbound(None, Some(&web), &eu.state, &all);
+    there.record_outbound(Some(&"web-1".parse().unwrap()), Some(&web), &eu.state, &all);
     let visits = there.take_peer_reports(&parse_region("us"), &eu.state);
     assert_eq!(visits.len(), 2, "{visits:?}");
     assert!(there.take_peer_reports(&parse_region("us"), &eu.state).is_empty());

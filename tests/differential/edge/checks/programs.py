@@ -1,10 +1,8 @@
 """Checks that need a program besides curl and openssl."""
 
-import base64
 import hashlib
 import json
 import re
-import ssl
 
 from differential.edge.checks.site import (
     BLOCKED_ADDRESS,
@@ -16,6 +14,7 @@ from differential.edge.checks.site import (
     Site,
     expect,
 )
+from differential.edge.chromium import CHROMIUM_COMMAND, trust_authority
 from differential.edge.lab import BLOG, SHOP, WIKI, run_program, try_program
 from differential.edge.objects import NAMESPACE, build_route, build_rule
 from differential.mesh import Service, SetupError, allocate_port
@@ -117,22 +116,10 @@ def check_testssl(site: Site) -> None:
 
 def check_chromium(site: Site) -> None:
     """Chromium tries the connection of one host for the other, gets 421, and opens a new one."""
-    # A policy, visible only in this mount namespace, makes it trust the root.
-    settings = site.lab.directory / "chromium-settings"
-    (settings / "policies/managed").mkdir(parents=True)
-    root = base64.b64encode(ssl.PEM_cert_to_DER_cert(site.lab.authority.file.read_text())).decode()
-    (settings / "policies/managed/roots.json").write_text(json.dumps({"CACertificates": [root]}))
-    run_program("mount", "--bind", settings, "/etc/chromium")
+    trust_authority(site.lab)
     network_log = site.lab.directory / "chromium-network.json"
     page = run_program(
-        "chromium",
-        "--headless",
-        # Chromium has no sandbox for root.
-        "--no-sandbox",
-        "--disable-gpu",
-        "--disable-background-networking",
-        "--disable-component-update",
-        f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {SHOP}, EXCLUDE {BLOG}",
+        *CHROMIUM_COMMAND,
         f"--user-data-dir={site.lab.directory / 'chromium'}",
         f"--log-net-log={network_log}",
         "--dump-dom",

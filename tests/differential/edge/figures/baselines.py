@@ -12,6 +12,8 @@ from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import Json
 from differential.mesh import Daemon, allocate_port
 
+ENVOY_COMMAND = ["envoy", "--concurrency", "1", "--disable-hot-restart", "--log-level", "error", "-c"]
+
 
 @dataclass(frozen=True)
 class Sidecar:
@@ -98,5 +100,4 @@ def start_envoy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemon:
         "transport_socket": build_tls_socket("Upstream", sidecar.pair, alpn_protocols=["h2"], validation_context=roots),
     }
     config = {"static_resources": {"listeners": [build_envoy_listener(port, site)], "clusters": [cluster]}}
-    command = ["envoy", "--concurrency", "1", "--disable-hot-restart", "--log-level", "error", "-c"]
-    return lab.start_program("envoy.json", port, json.dumps(config), *command)
+    return lab.start_program("envoy.json", port, json.dumps(config), *ENVOY_COMMAND)

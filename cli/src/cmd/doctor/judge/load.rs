@@ -118,6 +118,7 @@ pub(super) fn check_catalog(case: &DiagnosisContext<'_>, findings: &mut DoctorCh
         let next = "start one: isthmus gateway --config FILE; `journalctl -u isthmus-gateway` shows why it exited";
         findings.add_fault("no-gateway", &text, next);
     }
+    case.add_node_findings("no-gateway", findings);
     check_duplicate_ids(case, findings);
     if facts.unverified_endpoints > 0 {
         let endpoints = pluralize(facts.unverified_endpoints, "endpoint");

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh::rules::access::unreadable::{UnreadableFallback, describe_unreadable};
+use mesh::rules::access::unreadable::{CERTIFICATE_FALLBACK, UnreadableFallback, describe_unreadable};
 use proto::registry::v1::UnreadableObject;
 
 use super::{DiagnosisContext, DoctorCheckFindings};
@@ -23,6 +23,7 @@ pub(super) fn check_policies(case: &DiagnosisContext<'_>, findings: &mut DoctorC
             Some(UnreadableFallback::Partial | UnreadableFallback::Closed) => {
                 findings.add_fault("policy-unreadable", &seen, next);
             }
+            _ if row.fallback == CERTIFICATE_FALLBACK => findings.add_fault("ingress-certificate", &seen, next),
             _ => findings.add_warning("rule-unreadable", &seen, next),
         }
     }

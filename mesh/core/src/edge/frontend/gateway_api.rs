@@ -182,6 +182,7 @@ impl Frontend {
                 client_validation: validation.map(Arc::new),
                 requires_tls13: false,
                 redirects_to_https: false,
+                translates_grpc_web: false,
                 table,
             });
         }

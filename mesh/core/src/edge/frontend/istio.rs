@@ -82,6 +82,7 @@ impl Frontend {
                 client_validation: None,
                 requires_tls13: false,
                 redirects_to_https: false,
+                translates_grpc_web: false,
                 table,
             });
         }
@@ -118,6 +119,7 @@ impl Frontend {
                 client_validation: client_validation.clone(),
                 requires_tls13: server.requires_tls13,
                 redirects_to_https: server.redirects_to_https,
+                translates_grpc_web: server.translates_grpc_web,
                 table,
             });
             points.push(AttachPoint {

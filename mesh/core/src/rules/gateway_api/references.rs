@@ -100,11 +100,11 @@ pub(in crate::rules) fn has_ca_certificates(data: &Value) -> bool {
 pub(in crate::rules) fn read_ca_certificates(object: &SpecField<'_>) -> Option<Arc<str>> {
     object.skip_keys(&["data", "binaryData", "immutable"]);
     let field = object.get("data").get(CA_KEY);
-    let text = field.text()?;
+    let text = crate::input::separate_pem_sections(field.text()?);
     if text.contains("PRIVATE KEY") {
         return field.reject_as_none("contains a private key, which every workload could read; remove it");
     }
-    let blocks = pem::parse_many(text).unwrap_or_default();
+    let blocks = pem::parse_many(&text).unwrap_or_default();
     let is_certificate = |block: &pem::Pem| x509_parser::parse_x509_certificate(block.contents()).is_ok();
     if blocks.is_empty() || !blocks.iter().all(is_certificate) {
         field.warn("is not a list of PEM certificates, so Gateways and policies that name it are not accepted");

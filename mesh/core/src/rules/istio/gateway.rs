@@ -77,6 +77,7 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
         protocol,
         hosts,
         redirects_to_https: tls.get("httpsRedirect").flag() && protocol == ListenerProtocol::Http,
+        translates_grpc_web: port.get("protocol").text()?.eq_ignore_ascii_case("GRPC-WEB"),
         credential_names: Vec::new(),
         files: None,
         client_certificates: None,
@@ -122,7 +123,7 @@ fn read_protocol(server: &SpecField<'_>, field: &SpecField<'_>, tls: &SpecField<
         "TLS" | "TCP" | "MONGO" | "MYSQL" | "REDIS" if terminates => ListenerProtocol::TlsTerminate,
         "HTTPS" | "TLS" => ListenerProtocol::TlsPassthrough,
         "TCP" | "MONGO" | "MYSQL" | "REDIS" => ListenerProtocol::Tcp,
-        _ => return skip_server(server, field, "is not HTTP, HTTP2, GRPC, HTTPS, TLS or TCP"),
+        _ => return skip_server(server, field, "is not HTTP, HTTP2, GRPC, GRPC-WEB, HTTPS, TLS or TCP"),
     })
 }
 

@@ -255,6 +255,7 @@ pub struct IstioServer {
     /// Each host, and the namespaces whose VirtualServices may bind to it.
     pub hosts: Vec<(NamespaceFilter, Arc<str>)>,
     pub redirects_to_https: bool,
+    pub translates_grpc_web: bool,
     /// Secrets in the namespace of the ingress.
     pub credential_names: Vec<Box<str>>,
     pub files: Option<CertificateRef>,

@@ -20,7 +20,8 @@ use crate::http::{
     },
 };
 
-/// Maximum net count of requests that a client may cancel before it is treated as a rapid reset attack.
+/// Maximum net count of canceled requests (rapid reset defense). The connection is then retired and not closed, because
+/// the requests of many clients share it.
 const ABANDONED_MAX: u32 = 1_000;
 /// With this much pending output, skip the pong: the data itself shows liveness.
 const SKIP_PONG_BYTES: usize = 64 * 1024;
@@ -159,12 +160,7 @@ impl MuxConnectionState {
             }
             MuxFrameType::Reset => {
                 stream.fail_with(read_reset(self.version, &payload, stream.has_response));
-                if self.streams_max.is_some() {
-                    self.abandoned += 1;
-                    if self.abandoned > ABANDONED_MAX {
-                        return Err(MuxError::Protocol("too many canceled requests"));
-                    }
-                }
+                self.abandoned = self.abandoned.saturating_add(1);
                 return Ok(());
             }
             _ => {
@@ -190,6 +186,9 @@ impl MuxConnectionState {
             return Err(MuxError::Protocol("streams are out of order"));
         }
         self.last_stream_id = prefix.stream;
+        if self.abandoned > ABANDONED_MAX && !self.is_retired {
+            self.retire();
+        }
         let can_accept = !self.is_retired && self.streams.len() < streams_max as usize;
         if !can_accept {
             return self.queue_reset(prefix.stream, ResetReason::Refused, None);

@@ -129,6 +129,9 @@ fn send_response_head(
 
 impl DirectBridge {
     async fn handle(self: Arc<Self>, mut call: ProxyRequest, mut body: MuxRecvBody, mut respond: MuxSendBody) {
+        if call.receive_upgrade_body(&mut body).await.is_err() {
+            return respond.abort();
+        }
         self.prepare_request(&mut call);
         let delivered = match (call.upgrade.is_some(), self.upstream.protocol) {
             (true, Protocol::Http) => Box::pin(self.deliver_upgrade(&call, &mut body, &mut respond)).await,

@@ -1,0 +1,47 @@
+//! The problems that a node can tell by itself.
+
+use std::collections::BTreeSet;
+
+use mesh::model::View;
+use proto::admin::v1::NodeFinding;
+
+use crate::{catalog::CatalogState, context::NodeContext};
+
+pub(super) fn list_findings(parts: &NodeContext, state: &CatalogState, view: &View) -> Vec<NodeFinding> {
+    let (mut findings, config) = (parts.lockouts.list(state), &parts.config);
+    if config.serves_http_catalog && !config.listen.http.ip().is_loopback() && state.tenants().next().is_some() {
+        findings.push(NodeFinding {
+            name: "catalog-public".to_owned(),
+            is_fault: false,
+            seen: format!(
+                "node {} shows every tenant's data on {}, without authentication",
+                parts.node, config.listen.http
+            ),
+            next: "set listen.http_catalog = false; health checks and metrics stay".to_owned(),
+        });
+    }
+    // A region without any gateway has a finding of its own.
+    if state.peers().next().is_some() && state.gateways().any(|it| it.region == config.region) {
+        let endpoints = state.exports().flat_map(|export| state.endpoints(&export.service));
+        let clusters: BTreeSet<_> = endpoints
+            .filter(|it| it.locality.region == config.region && !it.is_direct())
+            .map(|it| &it.cluster)
+            .collect();
+        findings.extend(
+            clusters
+                .into_iter()
+                .filter(|it| view.gateways_into(it).next().is_none())
+                .map(|cluster| NodeFinding {
+                    name: "no-gateway".to_owned(),
+                    is_fault: true,
+                    seen: format!(
+                        "cluster {cluster} has exported endpoints, but no gateway: other regions cannot reach them"
+                    ),
+                    next: format!(
+                        "start a gateway with cluster = \"{cluster}\", or correct `cluster` in those proxies"
+                    ),
+                }),
+        );
+    }
+    findings
+}

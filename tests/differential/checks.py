@@ -1,0 +1,82 @@
+"""Runs named checks side by side, each in its own directory, and has the assertions that they share."""
+
+import argparse
+import http.client
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import TypeVar
+
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Proxy, SetupError
+
+M = TypeVar("M", bound=Mesh)
+Groups = Mapping[str, Mapping[str, Callable[[M], None]]]
+
+
+def add_check_arguments(parser: argparse.ArgumentParser, groups: Groups[M]) -> None:
+    parser.add_argument("--jobs", type=int, default=4, help="checks that run at once (default: %(default)s)")
+    listed = "; ".join(f"{name}: {', '.join(group)}" for name, group in groups.items())
+    parser.epilog = f"--only takes groups and checks, separated by commas. {listed}"
+
+
+def run_checks(args: argparse.Namespace, groups: Groups[M], mesh_type: type[M]) -> int:
+    checks = {name: check for group in groups.values() for name, check in group.items()}
+    names = [name for item in (args.only or "default").split(",") for name in groups.get(item, [item])]
+    if unknown := set(names) - set(checks):
+        raise SetupError(f"unknown checks: {', '.join(unknown)}; see --help")
+
+    def run_check(name: str) -> bool:
+        start = time.monotonic()
+        try:
+            with mesh_type(args.isthmus, args.directory / name) as mesh:
+                checks[name](mesh)
+        except Exception:
+            print(f"FAILED {name}\n{traceback.format_exc(chain=False)}", flush=True)
+            return False
+        print(f"ok     {name} ({time.monotonic() - start:.0f} s)", flush=True)
+        return True
+
+    with ThreadPoolExecutor(args.jobs) as pool:
+        return int(not all(list(pool.map(run_check, dict.fromkeys(names)))))
+
+
+def expect(what: str, actual: object, expected: object) -> None:
+    assert actual == expected, f"{what}: expected {expected!r}, got {actual!r}"
+
+
+def eventually(what: str, read: Callable[[], object], expected: object = True) -> None:
+    """Polls slowly enough to run commands. A failed command or connection counts as a wrong value."""
+    deadline, pause = time.monotonic() + SETUP_TIMEOUT_SECONDS, 0.05
+    while True:
+        try:
+            actual = read()
+        except (OSError, http.client.HTTPException, SetupError) as error:
+            actual = error
+        if actual == expected or time.monotonic() > deadline:
+            return expect(what, actual, expected)
+        time.sleep(pause := min(pause * 1.5, 1))
+
+
+def expect_refusal(action: Callable[[], object], text: str) -> None:
+    try:
+        output = action()
+    except SetupError as error:
+        assert text in str(error), f"expected {text!r} in: {error}"
+    else:
+        raise AssertionError(f"expected a refusal, got {output!r}")
+
+
+def call(client: Proxy, url: str, headers: Mapping[str, str | bytes] = {}) -> tuple[int, str]:
+    """Returns the status and body of a GET request through a proxy."""
+    with closing(http.client.HTTPConnection("127.0.0.1", client.outbound, timeout=SETUP_TIMEOUT_SECONDS)) as connection:
+        connection.request("GET", url, headers=headers)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def list_findings(mesh: Mesh, name: str) -> list[str]:
+    """Returns the text of `doctor`'s findings with this name, in `eu`."""
+    findings = mesh.query("eu", "doctor")["findings"]
+    return [f"{it['seen']}; {it['next']}" for it in findings if it["name"] == name]

@@ -1,0 +1,1 @@
+"""Real clients call one application directly, through Envoy and through the ingress."""

@@ -1,0 +1,1 @@
+"""Other tenants and neighboring systems, as they really behave."""

@@ -1,0 +1,1 @@
+"""Machines that come back without a person, and those that must not."""

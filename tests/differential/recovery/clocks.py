@@ -1,0 +1,103 @@
+"""Machines that are off or asleep while time passes, and clocks that jump."""
+
+import signal
+import time
+from collections.abc import Sequence
+
+from differential.checks import eventually, expect
+from differential.mesh import Daemon
+from differential.recovery.fleet import DAY, HOUR, Fleet
+
+# Every process compares its certificate with its clock at least every 5 s.
+NOTICE_SECONDS = 7
+
+
+def expect_recovery(fleet: Fleet, when: str) -> None:
+    fleet.expect_renewed(when, *fleet.daemons)
+    fleet.expect_service(when)
+
+
+def pass_time_without(fleet: Fleet, seconds: int, *machines: Daemon) -> None:
+    when = f"day {fleet.offset // DAY}, {[it.name for it in machines]} off for {seconds // HOUR} h"
+    fleet.turn_off(*machines)
+    fleet.advance(seconds)
+    if fleet.nodes[0] not in machines:
+        fleet.expect_renewed(when, *(it for it in fleet.daemons if it not in machines))
+    fleet.turn_on(*machines)
+    expect_recovery(fleet, when)
+
+
+def check_off(fleet: Fleet, nodes: int, periods: Sequence[int]) -> None:
+    fleet.start(nodes)
+    for seconds in periods:
+        pass_time_without(fleet, seconds, *fleet.agents, *fleet.nodes[2:])
+        pass_time_without(fleet, seconds, *fleet.daemons)
+
+
+def check_asleep(fleet: Fleet) -> None:
+    fleet.start(3)
+    sleepers = [*fleet.agents, fleet.nodes[2]]
+    for seconds in (2 * HOUR, 14 * DAY):
+        for machine in sleepers:
+            machine.process.send_signal(signal.SIGSTOP)
+        fleet.advance(seconds)
+        fleet.expect_renewed("while the others sleep", *fleet.nodes[:2])
+        eventually("endpoints after the lease ended", lambda: fleet.query("eu", "status")["endpoints"], 0)
+        for machine in sleepers:
+            machine.process.send_signal(signal.SIGCONT)
+        expect_recovery(fleet, f"asleep for {seconds // HOUR} h")
+
+
+def check_all_clocks(fleet: Fleet, nodes: int, jumps: Sequence[int]) -> None:
+    fleet.start(nodes)
+    for seconds in jumps:
+        fleet.advance(seconds)
+        expect_recovery(fleet, f"all clocks jumped by {seconds // HOUR} h")
+
+
+def check_one_clock(fleet: Fleet, nodes: int) -> None:
+    """A machine may fail while its clock is wrong. At 300 days, the issuing certificate seems due for renewal."""
+    fleet.start(nodes)
+    for machine in fleet.nodes[:2] if nodes > 1 else (fleet.nodes[0], fleet.pay, fleet.gateway):
+        for error in (2 * HOUR, -2 * HOUR, 300 * DAY):
+            when = f"the clock of {machine.name} was wrong by {error // HOUR} h"
+            fleet.set_clock(machine.name, error)
+            time.sleep(NOTICE_SECONDS)
+            fleet.set_clock(machine.name, 0)
+            expect_recovery(fleet, when)
+            # Open connections would hide a certificate that no handshake accepts.
+            fleet.turn_off(fleet.web)
+            fleet.turn_on(fleet.web)
+            fleet.expect_service(when)
+
+
+def miss_rotation(fleet: Fleet) -> None:
+    def read_stage() -> object:
+        return fleet.query("eu", "ca", "status")["stage"]
+
+    fleet.turn_off(fleet.pay, fleet.gateway)
+    fleet.cli("eu", "ca", "rotate")
+    eventually("the rotation's stage", read_stage, "published")
+    time.sleep(NOTICE_SECONDS)
+    fleet.advance(HOUR // 2)
+    eventually("the rotation's stage", read_stage, "signing")
+    pass_time_without(fleet, 14 * DAY, fleet.pay, fleet.gateway)
+
+
+def check_missed_rotation(fleet: Fleet) -> None:
+    fleet.start()
+    miss_rotation(fleet)
+
+
+def check_year(fleet: Fleet) -> None:
+    fleet.start(3)
+    first = fleet.query("eu", "ca", "status")
+    for fortnight in range(27):
+        if fortnight == 20:
+            renewed = fleet.query("eu", "ca", "status")["issuing_ends_ms"] > first["issuing_ends_ms"]
+            expect("the issuing certificate was renewed", renewed, True)
+            miss_rotation(fleet)
+        else:
+            pass_time_without(fleet, 14 * DAY, fleet.agents[fortnight % 3], *fleet.nodes[fortnight % 4 :][:1])
+    eventually("roots after the rotation", lambda: fleet.query("eu", "ca", "status")["anchors"], 1)
+    fleet.add_machine("new")

@@ -1,0 +1,57 @@
+"""Tests which machines come back by themselves after damaged files, time off and clock jumps."""
+
+import argparse
+import subprocess
+from functools import partial
+
+from differential.checks import Groups, add_check_arguments, run_checks
+from differential.mesh import require_tools
+from differential.recovery import clocks, expired, files, lockouts
+from differential.recovery.fleet import DAY, HOUR, Fleet, find_libfaketime
+
+AGENT_SAMPLE = [("identity/svid.pem", "truncated"), ("identity/bundles", "missing"), ("view", "empty")]
+NODE_SAMPLE = [("node.json", "empty"), ("raft/log/*.log", "missing")]
+GROUPS: Groups[Fleet] = {
+    "default": {
+        "node-sample": partial(files.check_node, nodes=3, cases=NODE_SAMPLE),
+        "missed-rotation": clocks.check_missed_rotation,
+        "revoked": partial(lockouts.check_revoked, subject="workload eu-pay"),
+        "too-late": lockouts.check_too_late,
+        "jump": partial(clocks.check_all_clocks, nodes=1, jumps=[2 * HOUR, -2 * HOUR]),
+        "holiday": partial(clocks.check_off, nodes=1, periods=[14 * DAY]),
+        "agent-sample": partial(files.check_agents, cases=AGENT_SAMPLE),
+        "expired": expired.check_workload,
+    },
+    "files": {
+        "node-files": partial(files.check_node, nodes=3),
+        "single-node-files": partial(files.check_node, nodes=1),
+        "agent-files": files.check_agents,
+    },
+    "time": {
+        "year": clocks.check_year,
+        "off": partial(clocks.check_off, nodes=3, periods=[2 * HOUR, 64 * HOUR, 14 * DAY]),
+        "asleep": clocks.check_asleep,
+        "all-clocks": partial(clocks.check_all_clocks, nodes=3, jumps=[14 * DAY, -2 * HOUR, -13 * DAY, 2 * HOUR]),
+        "one-clock": partial(clocks.check_one_clock, nodes=1),
+        "one-clock-of-three": partial(clocks.check_one_clock, nodes=3),
+    },
+    "lockouts": {
+        "turned-off": lockouts.check_turned_off,
+        "revoked-account": partial(lockouts.check_revoked, subject="account shop/pay"),
+        "restored": lockouts.check_restored,
+        "key-lost": lockouts.check_key_lost,
+        "operator": expired.check_operator,
+    },
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_check_arguments(parser, GROUPS)
+
+
+def run(args: argparse.Namespace) -> int:
+    require_tools("curl", "mount", "openssl")
+    find_libfaketime()
+    # libfaketime names its shared memory by process ID, and leaves it behind when a process is killed.
+    subprocess.run(["mount", "--types", "tmpfs", "tmpfs", "/dev/shm"], check=True)
+    return run_checks(args, GROUPS, Fleet)
