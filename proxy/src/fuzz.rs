@@ -6,7 +6,7 @@ use mesh::identity::jwt::KeySet;
 
 use crate::{
     http::{
-        body::BodyFrame,
+        authority_header::AuthorityRewriter, body::BodyFrame,
         http1::{
             BodyFraming,
             framing::DecodeStep,
@@ -15,7 +15,7 @@ use crate::{
         mux,
     },
     outbound::routing::request_target,
-    spiffe::authority_header::AuthorityRewriter,
+    
 };
 
 /// Rewrites `:authority` in the bytes of a Workload API client, which arrive `chunk_bytes` at a time.

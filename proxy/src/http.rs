@@ -1,6 +1,7 @@
 //! Protocol code shared by inbound and outbound: HTTP/1, HTTP/2, the proxy-to-proxy mux protocol, request/response
 //! exchange and hop-by-hop header handling. Independent of routing and policy.
 
+pub(crate) mod authority_header;
 pub(crate) mod body;
 pub(crate) mod buffers;
 pub(crate) mod call;

@@ -1,7 +1,6 @@
 //! Gives the application an X509-SVID and the trust bundles, through the SPIFFE Workload API and as files. The key is
 //! not the proxy's own.
 
-pub(crate) mod authority_header;
 mod credentials;
 mod files;
 mod messages;

@@ -8,6 +8,7 @@ mod cilium;
 mod cloud_formation;
 mod consul;
 mod detect;
+mod index;
 mod ingress;
 mod input;
 mod istio;

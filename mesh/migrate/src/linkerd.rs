@@ -38,14 +38,14 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     if routes.is_empty() && !names_core && input.find_mention(SourceMesh::Linkerd).is_none() {
         return;
     }
-    routes.extend(outbound);
+    routes.extend(outbound); routes.sort_by_key(|route| route.index);
     for source in input.of_mesh(SourceMesh::Linkerd) {
         let (kind, spec) = (source.root().get("kind"), source.spec());
         match (source.group(), source.kind()) {
             (_, "ServiceProfile") => profile::convert_profile(input, output, source),
             (_, "Link") => spec.note_if_present("needs no object; connect the regions with `isthmus peer join`"),
             (_, "ExternalWorkload") => report_machine(input, source),
-            (_, "HTTPRoute") if routes.iter().all(|route| route.index != source.index) => {
+            (_, "HTTPRoute") if routes.binary_search_by_key(&source.index, |route| route.index).is_err() => {
                 output.withhold(&spec, "has no Server, Service or EgressNetwork in parentRefs");
             }
             (POLICY_GROUP, "Server" | "ServerAuthorization" | "AuthorizationPolicy" | "MeshTLSAuthentication")

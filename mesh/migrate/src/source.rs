@@ -75,29 +75,25 @@ impl Source {
         self.root().get("metadata").get("annotations")
     }
 
-    fn first_text(&self, pointers: &[&str]) -> Option<&str> {
-        let mut texts = pointers
-            .iter()
-            .filter_map(|pointer| self.value.pointer(pointer)?.as_str());
-        texts.find(|text| !text.is_empty())
-    }
+    fn first_text(&self, paths: &[&[&str]]) -> Option<&str> { let values = paths.iter().map(|path| path.iter().fold(&*self.value, |value, key| &value[key]));
+values.filter_map(Value::as_str).find(|text| !text.is_empty()) }
 
     pub(crate) fn group(&self) -> &str {
-        let version = self.first_text(&["/apiVersion"]).unwrap_or_default();
+        let version = self.first_text(&[&["apiVersion"]]).unwrap_or_default();
         version.split_once('/').map_or("", |(group, _)| group)
     }
 
     pub(crate) fn kind(&self) -> &str {
-        self.first_text(&["/kind", "/Kind"]).unwrap_or_default()
+        self.first_text(&[&["kind"], &["Kind"]]).unwrap_or_default()
     }
 
     pub(crate) fn name(&self) -> &str {
-        self.first_text(&["/metadata/name", "/Name", "/name"])
+        self.first_text(&[&["metadata", "name"], &["Name"], &["name"]])
             .unwrap_or_default()
     }
 
     pub(crate) fn namespace(&self) -> &str {
-        self.first_text(&["/metadata/namespace"])
+        self.first_text(&[&["metadata", "namespace"]])
             .unwrap_or(&self.default_namespace)
     }
 

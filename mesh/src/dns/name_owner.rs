@@ -3,7 +3,7 @@
 use hickory_proto::rr::Name;
 
 use super::{
-    name::{DnsNameKind, classify_dns_name},
+    name::{DnsNameKind},
     zone::QueryContext,
 };
 use crate::{
@@ -32,7 +32,7 @@ pub(super) fn find_name_owner(
     let lowercase = |label| String::from_utf8_lossy(label).to_ascii_lowercase();
     let labels: Vec<String> = name.iter().map(lowercase).collect();
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-    let (name, is_subdomain) = match classify_dns_name(&labels) {
+    let (name, is_subdomain) = match context.classify(&labels) {
         DnsNameKind::Alias(name) => (name, false),
         DnsNameKind::AliasMember(name, _) | DnsNameKind::AliasPort(name, _) => (name, true),
         _ => return DnsNameOwner::Mesh,
@@ -48,7 +48,9 @@ pub(super) fn find_name_owner(
         // The cluster's Service is outside the mesh, and a peer's service of the same name must not replace it.
         return DnsNameOwner::Upstream;
     }
-    let is_upstream_first = if !labels.ends_with(&["svc", "cluster", "local"]) {
+    let is_upstream_first = if labels.len() == 1 {
+// A bare name may be a host of the local network.
+true } else  if !labels.ends_with(&["svc", "cluster", "local"]) {
         // `www.example.com` looks like an endpoint of the service `example` in the namespace `com`.
         is_subdomain && !labels.ends_with(&["svc"]) && own != Some(name.namespace())
     } else if let Some(local) = local {

@@ -21,6 +21,7 @@ use mesh::{
 use tonic::Status;
 use tracing::{debug, info};
 
+use crate::http::authority_header::AuthorityRewritingReader;
 use super::{
     decision::RateLimitService,
     messages::{decode_request, encode_frame},
@@ -84,21 +85,14 @@ impl RateLimitServer {
         // Envoy resets each call that times out, and a pause of this process makes many do so at once.
         builder.max_pending_accept_reset_streams(STREAMS_MAX as usize);
         let service = service_fn(move |request: Request<Incoming>| Arc::clone(&self).respond(request));
-        let serving = Box::pin(builder.serve_connection(TokioIo::new(stream), service));
+        let (reader, writer) = stream.into_split(); let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer)); let serving = Box::pin(builder.serve_connection(io, service));
         if let Some(Err(error)) = stop.run_until_triggered(serving).await {
             debug!(%peer, %error, "rate limit service connection ended");
         }
     }
 
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        let (head, body) = request.into_parts();
-        let body = read_limited_body(body, BODY_BYTES_MAX);
-        let result = match tokio::time::timeout(BODY_TIMEOUT, body).await {
-            Ok(Some(body)) => self.call(head.uri.path(), &body.to_bytes()),
-            Ok(None) => Err(Status::invalid_argument("the call is incomplete or too large")),
-            Err(_) => Err(Status::deadline_exceeded("reading the call timed out")),
-        };
-        Ok(match result {
+        Ok(match self.call(request).await {
             Ok(frame) => build_response(frame),
             Err(status) => {
                 self.service.stats.failed.increment(1);
@@ -108,17 +102,17 @@ impl RateLimitServer {
         })
     }
 
-    fn call(&self, method: &str, body: &[u8]) -> Result<Bytes, Status> {
-        match method {
-            SHOULD_RATE_LIMIT => Ok(encode_frame(
-                &self.service.decide(&self.views.load(), &decode_request(body)?)?,
-            )),
-            HEALTH_CHECK => Ok(encode_frame(&HEALTH_SERVING)),
-            _ => Err(Status::unimplemented(format!(
-                "unknown method; call {SHOULD_RATE_LIMIT}"
-            ))),
-        }
-    }
+    async fn call(&self, request: Request<Incoming>) -> Result<Bytes, Status> {
+let (head, body) = request.into_parts();
+// Checked first, because the body of a streaming method may never end.
+if ![SHOULD_RATE_LIMIT, HEALTH_CHECK].contains(&head.uri.path()) { return Err(Status::unimplemented(format!("unknown method; call {SHOULD_RATE_LIMIT}"))); }
+let body = tokio::time::timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX)).await
+.map_err(|_| Status::deadline_exceeded("reading the call timed out"))?
+.ok_or_else(|| Status::invalid_argument("the call is incomplete or too large"))?;
+if head.uri.path() == HEALTH_CHECK { return Ok(encode_frame(&HEALTH_SERVING)); }
+let request = decode_request(&body.to_bytes())?;
+Ok(encode_frame(&self.service.decide(&self.views.load(), &request)?))
+}
 }
 
 fn build_response(frame: Bytes) -> Response<Body> {

@@ -23,14 +23,15 @@ use tonic::{Code, Status, body::Body};
 use tracing::{debug, warn};
 
 use super::{
-    FileAccess, authority_header::AuthorityRewritingReader, credentials::ApplicationCredentials, files, messages,
+    FileAccess,  credentials::ApplicationCredentials, files, messages,
 };
-use crate::http::grpc::{encode_grpc_frame, set_grpc_status};
+use crate::http::{authority_header::AuthorityRewritingReader, grpc::{encode_grpc_frame, set_grpc_status}};
 
 /// Enough for an application with one connection for each worker process.
 const CONNECTIONS_MAX: usize = 256;
 const STREAMS_MAX: u32 = 32;
 const BACKLOG: u32 = 128;
+const SERVED: &str = "this socket serves only FetchX509SVID and FetchX509Bundles of the SPIFFE Workload API";
 /// The X.509 requests are empty; the others carry at most a token.
 const REQUEST_BYTES_MAX: usize = 16 * 1024;
 /// Keeps a lack of file descriptors from using up the CPU.
@@ -116,19 +117,21 @@ async fn handle_call(
     credentials: Option<CredentialReceiver>,
 ) -> Result<Response<Body>, Infallible> {
     let (head, body) = request.into_parts();
-    // Responding before the request has ended would reset the stream.
+    // Calls of other services, such as Envoy's SDS, may be streams that never end.
+let Some(method) = head.uri.path().strip_prefix("/SpiffeWorkloadAPI/") else { return Ok(Status::unimplemented(SERVED).into_http()); };
+// Responding before the request has ended would reset the stream.
     let is_complete = read_limited_body(body, REQUEST_BYTES_MAX).await.is_some();
     let has_header = head
         .headers
         .get("workload.spiffe.io")
         .is_some_and(|value| value == "true");
-    let status = match (head.uri.path().strip_prefix("/SpiffeWorkloadAPI/"), credentials) {
+    let status = match (method, credentials) {
         _ if !has_header => Status::invalid_argument("missing metadata workload.spiffe.io: true"),
         _ if !is_complete => Status::invalid_argument("request is truncated or too large"),
         (_, None) => Status::permission_denied("this user is not in the proxy's spiffe.users"),
-        (Some("FetchX509SVID"), Some(it)) => return Ok(stream_updates(it, messages::encode_svid_response)),
-        (Some("FetchX509Bundles"), Some(it)) => return Ok(stream_updates(it, messages::encode_bundles_response)),
-        _ => Status::unimplemented("only FetchX509SVID and FetchX509Bundles are supported"),
+        ("FetchX509SVID", Some(it)) => return Ok(stream_updates(it, messages::encode_svid_response)),
+        ("FetchX509Bundles", Some(it)) => return Ok(stream_updates(it, messages::encode_bundles_response)),
+        _ => Status::unimplemented(SERVED),
     };
     Ok(status.into_http())
 }

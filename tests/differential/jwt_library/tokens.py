@@ -49,7 +49,7 @@ def _list_claim_changes(now: int, issuer: str) -> dict[str, Json]:
         "aud as text": {"aud": AUDIENCE},
         "aud as list": {"aud": ["other", AUDIENCE]},
         "aud with a number": {"aud": [7, AUDIENCE]},
-        "other aud": {"aud": AUDIENCE + "/"},
+        "other aud": {"aud": AUDIENCE + "/x"},
         "aud with spaces": {"aud": f"cart {AUDIENCE}"},
         "empty aud": {"aud": []},
         "no aud": {"aud": ABSENT},

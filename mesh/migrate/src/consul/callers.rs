@@ -115,13 +115,13 @@ impl Callers {
             return Some(callers);
         }
         let service = entries.resolve(name, written, own)?;
-        let (accounts, others) = find_accounts(entries, &service);
+        let instances = ServiceInstances::find(entries, &service); let accounts = instances.accounts();
         for account in &accounts {
-            add(account, others.contains(account));
+            add(account, instances.shares_account(account));
         }
         if accounts.is_empty() {
             let account = AccountRef::new(&service.namespace, &service.name)?;
-            add(&account, others.contains(&account));
+            add(&account, instances.shares_account(&account));
             name.note(format!(
                 "must run with the service account {}/{}; otherwise pass --account {key}=NAMESPACE/ACCOUNT",
                 account.namespace, account.name
@@ -132,8 +132,7 @@ impl Callers {
         }
         for other in find_namesakes(entries, &service).iter().filter(|_| written.is_none()) {
             name.note(describe_namesake(other));
-            let accounts = find_accounts(entries, other)
-                .0
+            let accounts = ServiceInstances::find(entries, other).accounts()
                 .into_iter()
                 .chain(AccountRef::new(&other.namespace, &other.name));
             callers.possible.extend(accounts.map(|it| it.principal()));
@@ -151,16 +150,7 @@ pub(super) fn describe_namesake(other: &ServiceRef) -> String {
     format!("also stands for {other} where it denies; add a namespace if that is another service")
 }
 
-/// The accounts of the service's workloads, and those of the other workloads in its namespace.
-fn find_accounts(entries: &ConfigEntries<'_>, service: &ServiceRef) -> (BTreeSet<AccountRef>, BTreeSet<AccountRef>) {
-    let instances = ServiceInstances::find(entries, service);
-    let accounts = [instances.own, instances.others].map(|all| {
-        all.iter()
-            .filter_map(|it| AccountRef::new(it.namespace, it.account))
-            .collect()
-    });
-    accounts.into()
-}
+
 
 /// Repeats local principals for each trust domain.
 fn qualify(domains: &[String], principals: &[String]) -> Vec<String> {

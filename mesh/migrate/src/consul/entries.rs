@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::{
+use super::instances::index_workloads;
+use crate::{index::NameIndex, 
     detect::SourceMesh,
-    input::Input,
+    input::{Input, Workload},
     names::{LabelMap, ServiceRef, is_dns_label},
     output::Output,
     source::{Field, Source},
@@ -27,7 +28,9 @@ pub(super) struct ConfigEntry<'a> {
 
 pub(super) struct ConfigEntries<'a> {
     pub(super) input: &'a Input<'a>,
-    pub(super) all: Vec<ConfigEntry<'a>>,
+    pub(super) all: Vec<ConfigEntry<'a>>, by_service: BTreeMap<ServiceRef, Vec<usize>>,
+/// Workloads by their own name, their account's, and those of the services in their annotations.
+pub(super) workloads: NameIndex<&'a Workload<'a>>,
     /// The Registrations or the `destination` of each service that has no sidecars.
     pub(super) external: BTreeMap<ServiceRef, Vec<Field<'a>>>,
     /// The Gateways of Consul's class.
@@ -65,7 +68,7 @@ impl<'a> ConfigEntries<'a> {
             .collect();
         let mut entries = Self {
             input,
-            all: Vec::new(),
+            all: Vec::new(), by_service: BTreeMap::new(), workloads: index_workloads(input),
             external: BTreeMap::new(),
             api_gateways,
         };
@@ -99,7 +102,7 @@ impl<'a> ConfigEntries<'a> {
         if let Some((service, definition)) = external {
             self.external.entry(service).or_default().push(definition);
         }
-        self.all.push(entry);
+        if let Some(service) = &entry.service { self.by_service.entry(service.clone()).or_default().push(self.all.len()); } self.all.push(entry);
     }
 
     /// Reports a field that needs the service to be in the mesh if it is not.
@@ -147,9 +150,7 @@ impl<'a> ConfigEntries<'a> {
     }
 
     pub(super) fn find(&self, kind: &str, service: &ServiceRef) -> Option<&ConfigEntry<'a>> {
-        self.all
-            .iter()
-            .find(|it| it.kind == kind && it.service.as_ref() == Some(service))
+        let positions = self.by_service.get(service)?.iter(); positions.map(|position| &self.all[*position]).find(|it| it.kind == kind)
     }
 
     /// Returns the body of the entry that `name` refers to.
@@ -172,7 +173,7 @@ impl<'a> ConfigEntries<'a> {
         if let Some(given) = self.input.options.services.get(&key) {
             return Some(given.clone());
         }
-        let named: Vec<_> = self.input.services.iter().filter(|it| it.id.name == name).collect();
+        let named: Vec<_> = self.input.services_named(name).collect();
         let namespace = match (written, named.as_slice()) {
             (None, [only]) if only.id.namespace != own => {
                 field.note(format!("is taken as {}, the only Service with this name", only.id));

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::entries::ConfigEntries;
-use crate::{
+use crate::{index::NameIndex, 
     detect::SourceMesh,
     input::{Input, Service, Workload},
-    names::{LabelMap, ServiceRef, selects},
+    names::{AccountRef, LabelMap, ServiceRef, selects},
     output::{Output, match_labels},
     source::Field,
 };
@@ -22,6 +22,10 @@ fn read_annotation<'a>(workload: &Workload<'a>, key: &str) -> Option<Vec<&'a str
 fn read_service_names<'a>(workload: &Workload<'a>) -> Option<Vec<&'a str>> {
     read_annotation(workload, "connect-service").or_else(|| read_annotation(workload, "kubernetes-service"))
 }
+
+pub(super) fn index_workloads<'a>(input: &'a Input<'a>) -> NameIndex<&'a Workload<'a>> {
+NameIndex::new(input.workloads.iter().flat_map(|workload| { let services = read_service_names(workload).into_iter().flatten();
+services.chain([workload.source.name(), workload.account]).map(move |name| (name, workload)) })) }
 
 /// Without the annotation, it depends on a Helm value that no manifest shows.
 fn may_have_sidecar(workload: &Workload<'_>) -> bool {
@@ -49,17 +53,17 @@ pub(super) struct ServiceInstances<'a> {
     entries: &'a ConfigEntries<'a>,
     service: &'a ServiceRef,
     pub(super) own: Vec<&'a Workload<'a>>,
-    /// The other workloads of the namespace.
-    pub(super) others: Vec<&'a Workload<'a>>,
+    
 }
 
 impl<'a> ServiceInstances<'a> {
     pub(super) fn find(entries: &'a ConfigEntries<'a>, service: &'a ServiceRef) -> Self {
         let selector = entries.known_selector(service);
-        let all = entries.input.select_workloads(&service.namespace, &LabelMap::new());
-        let (own, others) = all
-            .into_iter()
-            .partition(|workload| match (read_service_names(workload), selector) {
+        let mut own = entries.workloads.get(&service.name).to_vec();
+own.retain(|workload| workload.namespace == service.namespace);
+own.extend(selector.into_iter().flat_map(|it| entries.input.select_workloads(&service.namespace, it)));
+own.sort_by_key(|workload| workload.source.index); own.dedup_by_key(|workload| workload.source.index);
+own.retain(|workload| match (read_service_names(workload), selector) {
                 (Some(names), _) => names.contains(&service.name.as_str()),
                 (None, Some(selector)) => selects(selector, &workload.labels),
                 (None, None) => workload.source.name() == service.name || workload.account == service.name,
@@ -67,10 +71,14 @@ impl<'a> ServiceInstances<'a> {
         Self {
             entries,
             service,
-            own,
-            others,
-        }
-    }
+            own } }
+
+/// Whether a workload is in the service's namespace, but is no instance of it.
+fn is_other(&self, workload: &Workload<'_>) -> bool { workload.namespace == self.service.namespace && self.own.iter().all(|it| it.source.index != workload.source.index) }
+
+pub(super) fn accounts(&self) -> BTreeSet<AccountRef> { self.own.iter().filter_map(|it| AccountRef::new(it.namespace, it.account)).collect() }
+
+pub(super) fn shares_account(&self, account: &AccountRef) -> bool { let mut named = self.entries.workloads.get(&account.name).iter(); named.any(|it| it.account == account.name && self.is_other(it)) }
 
     /// Selectors for all instances, and possibly for more. Empty if the input does not show them.
     pub(super) fn covering_selectors(&self) -> BTreeSet<LabelMap> {
@@ -91,7 +99,7 @@ impl<'a> ServiceInstances<'a> {
         if selectors.is_empty() {
             selectors.insert(self.entries.selector(origin, self.service));
         }
-        let find_other = |selector: &LabelMap| self.others.iter().find(|it| selects(selector, &it.labels));
+        let find_other = |selector: &LabelMap| { let selected = self.entries.input.select_workloads(&self.service.namespace, selector); selected.into_iter().find(|it| self.is_other(it)) };
         if !self.own.is_empty() && selectors.iter().any(|it| find_other(it).is_some()) {
             selectors = self.own.iter().map(|it| it.labels.clone()).collect();
         }
@@ -183,8 +191,8 @@ fn resolve_ports(workload: &Workload<'_>, ports: &[&str]) -> BTreeSet<String> {
 
 /// The services with the same name in other namespaces. Without Consul's namespaces, they are all one service.
 pub(super) fn find_namesakes(entries: &ConfigEntries<'_>, service: &ServiceRef) -> Vec<ServiceRef> {
-    let services = entries.input.services.iter().filter(|it| it.id.name == service.name);
-    let workloads = entries.input.workloads.iter();
+    let services = entries.input.services_named(&service.name);
+    let workloads = entries.workloads.get(&service.name).iter();
     let annotated =
         workloads.filter(|it| read_service_names(it).is_some_and(|names| names.contains(&service.name.as_str())));
     let mut namespaces: BTreeSet<_> = annotated.map(|it| it.namespace).collect();

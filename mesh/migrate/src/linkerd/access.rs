@@ -13,7 +13,7 @@ use super::{
     selector::LabelSelector,
     server::{Server, read_servers},
 };
-use crate::{
+use crate::{index::NameIndex, 
     input::{Input, peek_labels},
     output::Output,
     source::{Field, Source},
@@ -41,13 +41,10 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
         }
     }
     let authorizations = read_authorizations(input, output);
-    let mut public = Vec::new();
+    let mut public = Vec::new(); let routes_by_server = NameIndex::new(routes.iter().flat_map(|route| route.servers.iter().map(move |name| (*name, route))));
     for server in &servers {
         let (namespace, name, spec) = (server.source.namespace(), server.source.name(), server.source.spec());
-        let attached = routes
-            .iter()
-            .filter(|route| route.source.namespace() == namespace && route.servers.contains(&name));
-        let attached: Vec<_> = attached.collect();
+        let mut attached = routes_by_server.get(name).to_vec(); attached.retain(|route| route.source.namespace() == namespace); attached.dedup_by_key(|route| route.source.index);
         check_route_kinds(server, &attached);
         let mut common = clients::default_clients(input, &spec.get("accessPolicy"), server.access_policy);
         common.extend_from_slice(clients_of(&authorizations, server.source));
@@ -60,10 +57,10 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
             output.allow(&spec, namespace, name, &port.selector, rules.unwrap_or_default());
         }
     }
-    convert_defaults(input, output, &servers);
+    convert_defaults(input, output, &servers); let candidates = input.of_kind(POLICY_GROUP, "Server");
     for source in input.of_kind(POLICY_GROUP, "HTTPLocalRateLimitPolicy") {
         let reference = source.spec().get("targetRef");
-        let targets = select_targets(&reference, &input.of_kind(POLICY_GROUP, "Server"));
+        let targets = select_targets(input, &reference, &candidates);
         match servers
             .iter()
             .find(|server| targets.iter().any(|target| target.index == server.source.index))
@@ -179,7 +176,7 @@ fn read_authorizations(input: &Input<'_>, output: &mut Output) -> Authorizations
     for source in input.of_kind(POLICY_GROUP, "NetworkAuthentication") {
         clients::read_network_authentication(source);
     }
-    let candidates = [input.of_kind(POLICY_GROUP, "Server"), find_routes(input, "Server")].concat();
+    let mut candidates = [input.of_kind(POLICY_GROUP, "Server"), find_routes(input, "Server")].concat(); candidates.sort_by_key(|source| source.index);
     let mut authorizations = Authorizations::new();
     for source in input.sources.iter().filter(|source| source.group() == POLICY_GROUP) {
         let spec = source.spec();
@@ -191,7 +188,7 @@ fn read_authorizations(input: &Input<'_>, output: &mut Output) -> Authorizations
             ),
             _ => continue,
         };
-        let targets = select_targets(&reference, &candidates);
+        let targets = select_targets(input, &reference, &candidates);
         if targets.is_empty() {
             report_missing_target(input, output, &reference);
         }
@@ -205,7 +202,8 @@ fn read_authorizations(input: &Input<'_>, output: &mut Output) -> Authorizations
     authorizations
 }
 
-fn select_targets<'a>(reference: &Field<'_>, candidates: &[&'a Source]) -> Vec<&'a Source> {
+/// `candidates` are in the order of the input.
+fn select_targets<'a>(input: &Input<'a>, reference: &Field<'_>, candidates: &[&'a Source]) -> Vec<&'a Source> {
     let (namespace, name) = (reference.source.namespace(), reference.get("name").text());
     let (group, kind) = match reference.source.kind() {
         "ServerAuthorization" => (Some(POLICY_GROUP), "Server"),
@@ -221,10 +219,8 @@ fn select_targets<'a>(reference: &Field<'_>, candidates: &[&'a Source]) -> Vec<&
         Some(selector) => selector.matches(&peek_labels(&target.root().peek()["metadata"]["labels"])),
         None => name == Some(target.name()),
     };
-    candidates
-        .iter()
-        .copied()
-        .filter(|target| target.namespace() == namespace && is_target(target))
+    let named = name.filter(|_| kind != "Namespace").map_or(candidates, |name| input.by_name.get(name));
+named.iter().copied().filter(|target| candidates.binary_search_by_key(&target.index, |it| it.index).is_ok()).filter(|target| target.namespace() == namespace && is_target(target))
         .collect()
 }
 

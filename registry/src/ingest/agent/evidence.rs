@@ -90,7 +90,7 @@ impl AgentSession {
         let reports = std::mem::take(&mut heartbeat.traffic);
         for (callee, counts) in reports.iter().take(REPORT_EDGES_MAX).flat_map(decode_report) {
             let [own, owner] =
-                [&lease.namespace, callee.service.namespace()].map(|it| state.tenant_of(it).map(|tenant| &tenant.id));
+                [&lease.namespace, callee.service.namespace()].map(|it| state.namespace_tenant(it).map(|tenant| &tenant.id));
             let is_outsider = owner.is_some() && owner != own;
             let may_be_shut_out = (is_outsider || counts.outcomes().denied > 0)
                 && state.endpoints(&callee.service).any(|it| !it.is_direct());

@@ -132,7 +132,7 @@ impl JwtClaims {
     pub fn has_audience(&self, audience: &str) -> bool {
         let keys = ["aud".into()];
         let is_valid = claim_items(self.nested_claim(&keys)).iter().all(Value::is_string);
-        is_valid && self.has_string(&keys, |one| one == audience)
+        is_valid && self.has_string(&keys, |one| trim_audience(one) == trim_audience(audience))
     }
 
     /// Looks up a nested claim by its key path.
@@ -182,6 +182,11 @@ fn claim_items(claim: Option<&Value>) -> &[Value] {
     }
 }
 
+/// As in Envoy, `https://api.test/` and `api.test` are the same audience.
+fn trim_audience(audience: &str) -> &str {
+let rest = audience.strip_prefix("https://").or_else(|| audience.strip_prefix("http://")).unwrap_or(audience);
+rest.strip_suffix('/').unwrap_or(rest) }
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -191,7 +196,7 @@ mod tests {
     #[test]
     fn audience_is_a_string_or_a_list_of_strings() {
         for (audience, is_accepted) in [
-            (json!("7"), true),
+            (json!("7"), true), (json!("https://7/"), true), (json!("7//"), false), (json!("ftp://7"), false),
             (json!(["pay", "7"]), true),
             (json!("pay 7"), false),
             (json!(7), false),

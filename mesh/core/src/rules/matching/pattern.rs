@@ -16,8 +16,8 @@ use crate::{names::host, rules::SpecField};
 
 /// Longest regular expression, as in Istio.
 const REGEX_CHARS_MAX: usize = 1024;
-/// Maximum size of a compiled regular expression.
-const REGEX_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of a compiled regular expression. Enough for `.{1,1000}`, the largest count that RE2 allows.
+const REGEX_BYTES_MAX: usize = 2 << 20;
 
 /// A string matcher of a route rule.
 #[derive(Clone, Debug)]
@@ -293,7 +293,7 @@ fn compile_regex(text: &str, whole: &str) -> Result<Arc<LazyRegex>, String> {
     match LazyRegex::new(whole, false).or_else(|_| LazyRegex::new(&expand_ascii_classes(whole), true)) {
         Ok(regex) => Ok(regex),
         Err(regex::Error::CompiledTooBig(_)) => Err(
-            "the regular expression is too large when compiled; write * or + for counts such as {1,200}, or split it into several matches"
+            "the regular expression is too large when compiled; write * or + for large counts, or split it into several matches"
                 .to_owned(),
         ),
         Err(_) => Err(format!(
@@ -409,12 +409,12 @@ mod tests {
             r".*\.(png|jpg|css)$",
             r"^[\w.-]+@example\.com$",
             r"/api/[\w-]+/[\w-]+/[\w-]+/[\w-]+/.*",
-            r"/files/[^/]{1,100}",
+            r"/orders/[^/]{1,255}", ".{1,1000}",
             r"(?i).*(android|iphone|ipad|mobile|windows phone).*",
         ] {
             assert!(StringMatcher::regex(text).is_ok(), "{text}");
         }
-        let error = StringMatcher::regex(".{1,200}").expect_err("large");
+        let error = StringMatcher::regex("(.{1,200}/){1,200}").expect_err("large");
         assert!(error.contains("write * or +"), "{error}");
     }
 

@@ -49,19 +49,19 @@ const WARNED_MAPS: [(&str, &str); 5] = [
     ("ServiceEntry", "spec.endpoints[].ports"),
 ];
 
-fn load_samples() -> Vec<Value> {
+pub(super) fn load_samples() -> Vec<Value> {
     let documents = yaml::read_documents(include_str!("misplaced_keys/samples.yaml")).expect("YAML");
     documents.iter().map(yaml::YamlDocument::value).collect()
 }
 
 /// The position of one value in a sample configuration object.
 #[derive(Clone, Default)]
-struct SamplePosition {
-    pointer: String,
+pub(super) struct SamplePosition {
+    pub(super) pointer: String,
     /// The path as findings report it.
-    path: String,
+    pub(super) path: String,
     /// The path without list indexes.
-    shape: String,
+    pub(super) shape: String,
     /// The JSON pointer of the enclosing map.
     outer: Option<String>,
 }
@@ -94,7 +94,7 @@ fn list_positions(sample: &Value) -> Vec<(SamplePosition, &Value)> {
     found
 }
 
-fn list_maps(sample: &Value) -> Vec<(SamplePosition, &Map<String, Value>)> {
+pub(super) fn list_maps(sample: &Value) -> Vec<(SamplePosition, &Map<String, Value>)> {
     let all = list_positions(sample).into_iter();
     all.filter_map(|(at, value)| Some((at, value.as_object()?))).collect()
 }

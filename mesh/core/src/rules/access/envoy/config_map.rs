@@ -71,10 +71,10 @@ fn read_descriptor_node(item: &SpecField<'_>) -> Option<DescriptorNode> {
     if quota_mode.flag() {
         quota_mode.reject("is not supported: a request is rejected if any descriptor is over its limit; remove it");
     }
-    let value = item.get("value").text().filter(|value| !value.is_empty());
+    let value = read_scalar(&item.get("value")).filter(|value| !value.is_empty());
     let share = item.get("share_threshold");
     let shares_counter = share.flag();
-    if shares_counter && !value.is_some_and(|value| value.contains('*')) {
+    if shares_counter && !value.as_ref().is_some_and(|value| value.contains('*')) {
         share.reject("needs a value with a '*'");
     } else if shares_counter {
         share.warn("applies only in the rate limit service; an EnvoyFilter counts each value separately");
@@ -83,14 +83,19 @@ fn read_descriptor_node(item: &SpecField<'_>) -> Option<DescriptorNode> {
     let enforced = service_limit.as_ref().filter(|limit| !limit.is_shadow);
     let limit = enforced.and_then(|limit| limit.rate).map(DescriptorLimit::Shared);
     Some(DescriptorNode {
-        value: value.map(Into::into),
+        value,
         limit,
         service_limit,
         shares_counter,
         children: item.get("descriptors").read_items(read_descriptor_node),
-        key: item.get("key").required().text()?.into(),
+        key: read_scalar(&item.get("key").required())?,
     })
 }
+
+/// Envoy's service reads `value: 404` and `value: true` as text. A fraction needs quotes, or `1.10` would become `1.1`.
+fn read_scalar(field: &SpecField<'_>) -> Option<Box<str>> { match field.peek()? {
+value if value.is_i64() || value.is_boolean() => Some(value.to_string().into()),
+_ => field.text().map(Into::into), } }
 
 fn read_domain_limit(item: &SpecField<'_>) -> Option<DomainLimit> {
     let shadow = item.get("shadow_mode");

@@ -1,5 +1,5 @@
 //! Overwrites `:authority` in the bytes that an HTTP/2 client sends. On a Unix socket, gRPC's C core and Java send the
-//! socket's path, for which `h2` resets the stream.
+//! socket's path, and Envoy sends its cluster's name, such as `outbound|8081||limits`. `h2` resets such streams.
 //!
 //! The value becomes as many plain letters as it had bytes, so no length changes and nothing is buffered. A Huffman
 //! coded value gets shorter. The server's HPACK table then keeps more old entries than the client's, which is harmless,
@@ -26,10 +26,10 @@ const AUTHORITY_INDEX: u8 = 1;
 /// Marks a Huffman coded string, or an integer that continues.
 const HIGH_BIT: u8 = 0x80;
 
-pub(super) struct AuthorityRewritingReader<R>(R, AuthorityRewriter);
+pub(crate) struct AuthorityRewritingReader<R>(R, AuthorityRewriter);
 
 impl<R> AuthorityRewritingReader<R> {
-    pub(super) fn new(reader: R) -> Self {
+    pub(crate) fn new(reader: R) -> Self {
         Self(reader, AuthorityRewriter::default())
     }
 }
