@@ -91,7 +91,9 @@ def check_shares(lab: Lab) -> None:
     web.wait_for("other", "critical")
     web.wait_for("pay", "passing", "passing")
     eventually(list_servers, {"pay-1", "pay-2"})
-    expect(call(web.proxy, "http://other.shares/")[0], 503)
+    # A critical instance is a last resort, so only a healthy one shows that it is avoided.
+    second.register("other", Port=Application("healthy").port)
+    eventually(lambda: {call(web.proxy, "http://other.shares/")[1] for _ in range(40)}, {"healthy"})
 
 
 def check_blocking(lab: Lab) -> None:

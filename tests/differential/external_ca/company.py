@@ -11,10 +11,19 @@ from differential.kubernetes.control_plane import run_command
 from differential.mesh import allocate_port, require_tools, wait_until
 
 CA_EXTENSIONS = "basicConstraints=critical,CA:TRUE\nkeyUsage=critical,keyCertSign,cRLSign\n"
+LOOPBACK_NAME = "subjectAltName=IP:127.0.0.1"
 
 
 def openssl(*arguments: object, stdin: str = "") -> str:
     return run_command("openssl", *map(str, arguments), stdin=stdin)
+
+
+def create_self_signed(path: Path) -> Path:
+    """Writes a server certificate, which OpenSSL marks as a CA by default."""
+    files = ["-out", path, "-keyout", path.with_suffix(".key")]
+    openssl("req", "-x509", "-nodes", "-newkey", "rsa:2048", "-subj", "/CN=server", "-addext", LOOPBACK_NAME, *files)
+    assert "CA:TRUE" in openssl("x509", "-noout", "-text", "-in", path)
+    return path
 
 
 class OpenSslCa:
@@ -53,13 +62,13 @@ class OpenSslCa:
 class Vault:
     """Serves HTTPS, and has an intermediate of `ca` at `pki`. It ends with the PID namespace."""
 
-    def __init__(self, ca: OpenSslCa) -> None:
+    def __init__(self, ca: OpenSslCa, *, self_signed: bool = False) -> None:
         require_tools("vault")
         self._ca, self._token = ca, ""
         self.address = f"127.0.0.1:{allocate_port()}"
         # Vault also takes the next port, for its cluster.
         allocate_port()
-        self._start()
+        self._start(self_signed)
         self.put("sys/mounts/pki", type="pki", config={"max_lease_ttl": "480h"})
         request = self.put("pki/intermediate/generate/internal", common_name="Vault")["data"]["csr"]
         self.put("pki/intermediate/set-signed", certificate=ca.sign(request, days=25))
@@ -72,8 +81,13 @@ class Vault:
         self.app_role_login = f"role_id = 'isthmus'\nsecret_id_file = '{secret}'\n"
         self.token_login = f"token_file = '{token}'\n"
 
-    def _start(self) -> None:
-        chain = self._ca.issue("server", "subjectAltName=IP:127.0.0.1")
+    def _start(self, self_signed: bool) -> None:
+        chain = (
+            create_self_signed(self._ca.directory / "server.pem")
+            if self_signed
+            else self._ca.issue("server", LOOPBACK_NAME)
+        )
+        self.ca_file = chain if self_signed else self._ca.root
         tcp = {"address": self.address, "tls_cert_file": chain, "tls_key_file": chain.with_suffix(".key")}
         settings = {"disable_mlock": True, "storage": {"inmem": {}}, "listener": {"tcp": tcp}}
         config = self._ca.directory / "vault.json"
@@ -89,7 +103,7 @@ class Vault:
         url, headers = f"https://{self.address}/v1/{path}", {"X-Vault-Token": self._token}
         request = urllib.request.Request(url, json.dumps(fields).encode(), headers, method="PUT")
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.load_verify_locations(self._ca.root)
+        tls.load_verify_locations(self.ca_file)
         with urllib.request.urlopen(request, context=tls, timeout=120) as response:
             return dict(json.loads(response.read() or "{}"))
 
@@ -97,5 +111,5 @@ class Vault:
         self.put("sys/policy/isthmus", policy=f'path "pki/root/sign-intermediate" {{ capabilities = ["{name}"] }}')
 
     def signer_toml(self, login: str, lifetime: str = "240h") -> str:
-        server = f"address = 'https://{self.address}'\nca_file = '{self._ca.root}'\n"
+        server = f"address = 'https://{self.address}'\nca_file = '{self.ca_file}'\n"
         return f"[signer]\nlifetime = '{lifetime}'\n[signer.vault]\n{server}{login}"

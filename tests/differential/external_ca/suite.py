@@ -4,7 +4,7 @@ import argparse
 import time
 import traceback
 
-from differential.external_ca.company import CA_EXTENSIONS, Vault
+from differential.external_ca.company import CA_EXTENSIONS, Vault, create_self_signed
 from differential.external_ca.site import FAST_ROTATION, SHORT_LIFETIME, Site, expect_error, verify_chain
 from differential.external_ca.traffic import measure_handshakes
 from differential.mesh import SetupError, require_tools
@@ -50,6 +50,17 @@ def check_creation(site: Site) -> None:
     site.wait_for_status("eu", "has renewed", lambda it: it["issuing_ends_ms"] > ends and it["sequence"] == 1)
 
 
+def check_self_signed(site: Site) -> None:
+    """`ca_file` may be the server's own certificate, but not another one with the same name."""
+    vault = Vault(site.ca, self_signed=True)
+    site.start_region("eu", registry_toml=vault.signer_toml(vault.token_login))
+    site.verify_workload("eu", "gateway")
+    vault.ca_file = create_self_signed(site.directory / "other.pem")
+    expect_error(
+        "invalid peer certificate", lambda: site.start_region("us", registry_toml=vault.signer_toml(vault.token_login))
+    )
+
+
 def check_expiry(site: Site) -> None:
     """A signer fails until the certificate has expired, and an operator recovers the region by hand."""
     vault = Vault(site.ca)
@@ -66,8 +77,14 @@ def check_expiry(site: Site) -> None:
     site.verify_workload("eu", "pay")
 
 
-CHECKS = {"files": check_files, "creation": check_creation, "expiry": check_expiry, "traffic": measure_handshakes}
-DEFAULT = "files,creation"
+CHECKS = {
+    "files": check_files,
+    "creation": check_creation,
+    "self-signed": check_self_signed,
+    "expiry": check_expiry,
+    "traffic": measure_handshakes,
+}
+DEFAULT = "files,creation,self-signed"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -1,7 +1,6 @@
 """How clients find gateways and services."""
 
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 
 from differential.checks import call, eventually, expect, list_findings
 from differential.consul_api.lab import Application, run_program
@@ -82,12 +81,10 @@ def check_unready_members(mesh: Mesh) -> None:
             "dig", "+short", "@127.0.0.1", "-p", str(web.dns), f"nats-0.eu.{service}.shop.svc.clusterset.local"
         )
 
-    with ThreadPoolExecutor() as pool:
-        ready = pool.submit(mesh.start_proxy, "eu", "nats", "shop", extra_toml=toml)
-        eventually("the unready member resolves", lambda: bool(ready.result() if ready.done() else resolve("members")))
-        eventually("a call to it", lambda: call(web, "http://members.shop:6222/"), (200, "nats-0"))
-        expect("the addresses of its other service", resolve("nats"), "")
-        expect("a call to its other service", call(web, "http://nats.shop:4222/")[0], 503)
-        application.health = 200
-        ready.result()
+    mesh.start_proxy("eu", "nats", "shop", extra_toml=toml)
+    eventually("the unready member resolves", lambda: bool(resolve("members")))
+    eventually("a call to it", lambda: call(web, "http://members.shop:6222/"), (200, "nats-0"))
+    expect("the addresses of its other service", resolve("nats"), "")
+    expect("its other service is unhealthy", "unhealthy" in mesh.cli("eu", "endpoints", "nats.shop").split(), True)
+    application.health = 200
     eventually("both resolve when it is healthy", lambda: bool(resolve("nats") and resolve("members")))

@@ -5,7 +5,7 @@ from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
 from differential.mesh import Mesh, require_tools
-from differential.neighbors import discovery, evidence, providers, requests, tenants
+from differential.neighbors import discovery, evidence, jetstream, providers, requests, tenants
 from differential.neighbors.resolver import start_resolver
 
 GROUPS: Groups[Mesh] = {
@@ -27,7 +27,8 @@ GROUPS: Groups[Mesh] = {
         "cookie": requests.check_sticky_cookie,
         "upgrade": requests.check_upgrade_with_body,
         "sds": requests.check_sds_stream,
-    }
+    },
+    "stores": {"jetstream": jetstream.check_cluster},
 }
 
 

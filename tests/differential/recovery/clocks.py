@@ -4,7 +4,7 @@ import signal
 import time
 from collections.abc import Sequence
 
-from differential.checks import eventually, expect
+from differential.checks import call, eventually, expect
 from differential.mesh import Daemon
 from differential.recovery.fleet import DAY, HOUR, Fleet
 
@@ -69,6 +69,32 @@ def check_one_clock(fleet: Fleet, nodes: int) -> None:
             fleet.turn_off(fleet.web)
             fleet.turn_on(fleet.web)
             fleet.expect_service(when)
+
+
+def check_clock_reset(fleet: Fleet) -> None:
+    """A machine with a dead battery starts years in the past, until NTP corrects it."""
+    fleet.start()
+    issuing = fleet.query("eu", "ca", "status")["issuing_ends_ms"]
+    for machine in (fleet.pay, fleet.nodes[0]):
+        fleet.turn_off(machine)
+        fleet.set_clock(machine.name, -9000 * DAY)
+        fleet.turn_on(machine)
+        time.sleep(NOTICE_SECONDS)
+        fleet.set_clock(machine.name, 0)
+        expect_recovery(fleet, f"{machine.name} started in the past")
+    expect("the issuing certificate's end", fleet.query("eu", "ca", "status")["issuing_ends_ms"], issuing)
+
+
+def check_peer_off(fleet: Fleet) -> None:
+    fleet.start()
+    us = fleet.start_region("us")
+    fleet.peer("eu", "us")
+    client = fleet.start_proxy("us", "web", "shop")
+    machines = [us.registry, us.gateway, fleet.daemons[-1]]
+    eventually("a call from the peer", lambda: call(client, "http://pay.shop/"), (200, "pay"))
+    pass_time_without(fleet, 14 * DAY, *machines)
+    eventually("a call after the holiday", lambda: call(client, "http://pay.shop/"), (200, "pay"))
+    eventually("the peer is connected", lambda: "connected" in fleet.cli("us", "peer", "list").split())
 
 
 def miss_rotation(fleet: Fleet) -> None:

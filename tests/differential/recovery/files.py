@@ -9,7 +9,7 @@ from pathlib import Path
 
 from differential.checks import eventually
 from differential.mesh import Daemon
-from differential.recovery.fleet import Fleet, data_dir
+from differential.recovery.fleet import DAY, Fleet, data_dir
 
 DAMAGES: dict[str, Callable[[Path], None]] = {
     "truncated": lambda path: os.truncate(path, len(path.read_bytes().rstrip(b"\0")) // 2),
@@ -49,9 +49,12 @@ def check_agents(fleet: Fleet, cases: Sequence[Case] = ()) -> None:
 
 def expect_voters(fleet: Fleet, when: str) -> None:
     def read_nodes() -> object:
-        return [
-            (it["voter"], it["reachable"], it["lag"], it["diverged"]) for it in fleet.query("eu", "status")["nodes"]
-        ]
+        """Only the leader knows the lag."""
+        for address in fleet.node_addresses:
+            nodes = fleet.query("eu", "--registry", address, "status")["nodes"]
+            if any(it["lag"] is not None for it in nodes):
+                break
+        return [(it["voter"], it["reachable"], it["lag"], it["diverged"]) for it in nodes]
 
     def count_recorded() -> int:
         try:
@@ -66,6 +69,11 @@ def expect_voters(fleet: Fleet, when: str) -> None:
 def check_node_case(fleet: Fleet, case: Case, tenants: set[str]) -> None:
     """`tenants` collects one write from just before each damage."""
     node, when, name = fleet.nodes[0], " ".join(case), f"team-{len(tenants)}"
+    if not any(data_dir(node).glob(case[0])):
+        # A replaced node gets some database files only at its second start.
+        fleet.turn_off(node)
+        fleet.turn_on(node)
+        fleet.expect_ready(when, node)
     eventually("a write", lambda: bool(fleet.cli("eu", "tenants", "set", name, "--namespaces", name)))
     tenants.add(name)
     restart_damaged(fleet, case, node)
@@ -90,3 +98,15 @@ def check_node(fleet: Fleet, nodes: int, cases: Sequence[Case] = ()) -> None:
     for case in cases or list_cases(fleet.nodes[0]):
         if nodes > 1 or not case[0].startswith("raft/"):
             check_node_case(fleet, case, tenants)
+
+
+def check_power_cut(fleet: Fleet) -> None:
+    """All machines start together after a holiday, and one node has lost its log."""
+    fleet.start(3)
+    expect_voters(fleet, "at the start")
+    fleet.turn_off(*fleet.daemons)
+    fleet.advance(14 * DAY)
+    shutil.rmtree(data_dir(fleet.nodes[0]) / "raft/log")
+    fleet.turn_on(*fleet.daemons)
+    fleet.expect_service("after the power cut")
+    expect_voters(fleet, "after the power cut")

@@ -67,7 +67,7 @@ class Fleet(Mesh):
 
     def turn_on(self, *machines: Daemon) -> None:
         for machine in machines:
-            command = "registry" if machine in self.nodes else "gateway" if machine is self.gateway else "proxy"
+            command = next((it for it in ("registry", "gateway") if it in machine.name), "proxy")
             machine.process = self._spawn(command, machine.config)
 
     def set_clock(self, name: str, error: int) -> Path:
@@ -126,10 +126,14 @@ class Fleet(Mesh):
             ((200, "pay"), True),
         )
         eventually(
-            f"{when}: gateways", lambda: [it["state"] for it in self.query("eu", "status")["gateways"]], ["ready"]
+            f"{when}: gateways",
+            lambda: [it["state"] for it in self.query("eu", "status")["gateways"]],
+            ["ready"] * len(self.regions),
         )
 
     def cli_environment(self, region: str) -> dict[str, str]:
+        if region != "eu":
+            return super().cli_environment(region)
         nodes = {"ISTHMUS_REGISTRY": ",".join(self.node_addresses)} if self.node_addresses else {}
         return super().cli_environment(region) | nodes | {"ISTHMUS_CREDENTIALS": str(self.credentials)}
 

@@ -26,10 +26,13 @@ GROUPS: Groups[Fleet] = {
         "node-files": partial(files.check_node, nodes=3),
         "single-node-files": partial(files.check_node, nodes=1),
         "agent-files": files.check_agents,
+        "power-cut": files.check_power_cut,
     },
     "time": {
         "year": clocks.check_year,
         "off": partial(clocks.check_off, nodes=3, periods=[2 * HOUR, 64 * HOUR, 14 * DAY]),
+        "peer-off": clocks.check_peer_off,
+        "clock-reset": clocks.check_clock_reset,
         "asleep": clocks.check_asleep,
         "all-clocks": partial(clocks.check_all_clocks, nodes=3, jumps=[14 * DAY, -2 * HOUR, -13 * DAY, 2 * HOUR]),
         "one-clock": partial(clocks.check_one_clock, nodes=1),
