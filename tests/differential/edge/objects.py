@@ -32,6 +32,17 @@ def build_route(name: str, listeners: list[str], *rules: Json, kind: str = "HTTP
     return build_object(f"{GATEWAY_API}/v1", kind, name, {"parentRefs": parents, "rules": rules, **spec})
 
 
+def build_istio_objects(name: str, port: int, destination: str, **tls: object) -> list[Json]:
+    """An Istio Gateway with one server for all hosts, and a VirtualService that sends everything to `destination`."""
+    server = {"port": {"number": port, "name": name, "protocol": "HTTPS" if tls else "HTTP"}, "hosts": ["*"]}
+    rule = {"route": [{"destination": {"host": destination, "port": {"number": 80}}}]}
+    specs: dict[str, Json] = {
+        "Gateway": {"selector": {"istio": "ingressgateway"}, "servers": [server | {"tls": tls} if tls else server]},
+        "VirtualService": {"hosts": ["*"], "gateways": [name], "http": [rule]},
+    }
+    return [build_object("networking.istio.io/v1", kind, name, spec) for kind, spec in specs.items()]
+
+
 def match_prefix(prefix: str) -> Json:
     return {"matches": [{"path": {"type": "PathPrefix", "value": prefix}}]}
 

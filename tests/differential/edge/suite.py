@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from websockets.exceptions import WebSocketException
 
-from differential.edge.checks import egress, programs, requests, tls
+from differential.edge.checks import authorization, egress, mutual_tls, programs, requests, tls
 from differential.edge.checks.site import CheckError, Site
 from differential.edge.clients import certificate_checks, change_checks, request_checks
 from differential.edge.clients.deployment import Deployment
@@ -35,14 +35,27 @@ QUICK_CHECKS: dict[str, Check] = {
     "misdirected": requests.check_misdirected,
     "redirect": requests.check_redirect,
     "paths": requests.check_paths,
+    "prefix-rewrite": requests.check_prefix_rewrite,
+    "missing-host": requests.check_missing_host,
+    "health-methods": requests.check_health_methods,
+    "forwarded-ipv6": requests.check_forwarded_ipv6,
     "forwarding-headers": requests.check_forwarding_headers,
     "error-responses": requests.check_error_responses,
     "websocket": requests.check_websocket,
     "istio-gateway": requests.check_istio_gateway,
+    "external-destination": requests.check_external_destination,
+    "authorizer-cookies": authorization.check_authorizer_cookies,
+    "large-denial": authorization.check_large_denial,
     "server-names": tls.check_server_names,
     "resumption": tls.check_resumption,
     "reload": tls.check_reload,
     "client-certificates": tls.check_client_certificates,
+    "separate-ca": mutual_tls.check_separate_ca,
+    "revoked-client": mutual_tls.check_revoked_client,
+    "revoked-intermediate": mutual_tls.check_revoked_intermediate,
+    "self-signed-client": mutual_tls.check_self_signed_client,
+    "client-names": mutual_tls.check_client_names,
+    "v1-client": mutual_tls.check_v1_client,
     "passthrough": tls.check_passthrough,
     "egress-gateway": egress.check_egress_gateway,
 }

@@ -1,5 +1,6 @@
 """Servers that run in threads of the suite."""
 
+import contextlib
 import hashlib
 import json
 import ssl
@@ -17,6 +18,7 @@ FILES = {
     "/page.html": ("text/html", f'<p id="result">waiting</p><script src="https://{BLOG}/script.js"></script>'),
     "/script.js": ("text/javascript", 'document.getElementById("result").textContent = "loaded from ROUTE"'),
 }
+SESSION_COOKIES = ["session=renewed", "csrf=renewed"]
 
 
 class DescribingHandler(HttpHandler):
@@ -43,7 +45,7 @@ class DescribingHandler(HttpHandler):
         if self.command != "HEAD":
             self.wfile.write(text.encode())
 
-    do_GET = do_HEAD = do_POST = describe
+    do_GET = do_HEAD = do_OPTIONS = do_POST = describe
 
 
 class DescribingServer(HttpServer):
@@ -61,6 +63,29 @@ class DescribingServer(HttpServer):
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Prints nothing: h2spec and testssl.sh abandon many requests, and clients report what fails."""
+
+
+class LoginHandler(HttpHandler):
+    """Denies `/deny/N` with a page of N bytes, and allows other paths."""
+
+    def do_GET(self) -> None:
+        size = int(self.path.partition("/deny/")[2] or 0)
+        self.send_response(401 if size else 200)
+        for cookie in SESSION_COOKIES:
+            self.send_header("Set-Cookie", cookie)
+        self.send_header("X-User", "member")
+        self.send_header("Content-Length", str(size))
+        self.send_header("Connection", "close")
+        self.end_headers()
+        # The ingress stops reading a page that is too large.
+        with contextlib.suppress(ConnectionError):
+            self.wfile.write(b"#" * size)
+
+
+def start_login_service() -> int:
+    port = allocate_port()
+    threading.Thread(target=HttpServer(("127.0.0.1", port), LoginHandler).serve_forever, daemon=True).start()
+    return port
 
 
 def start_websocket_echo() -> int:

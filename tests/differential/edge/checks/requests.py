@@ -15,8 +15,9 @@ from differential.edge.checks.site import (
     Site,
     expect,
 )
-from differential.edge.lab import BLOG, SHOP, UNKNOWN, WIKI
-from differential.edge.objects import NAMESPACE, Json, build_object
+from differential.edge.lab import BLOG, PARTNER, SHOP, UNKNOWN, WIKI
+from differential.edge.objects import NAMESPACE, Json, build_istio_objects, build_object, build_route, build_rule
+from differential.mesh import allocate_port
 
 ISTIO_PORT = 6443
 
@@ -90,6 +91,37 @@ def check_paths(site: Site) -> None:
         site.curl(f"http://{BLOG}{path}", "--path-as-is").expect_status(403)
 
 
+def check_prefix_rewrite(site: Site) -> None:
+    rewrite = {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/new"}}
+    rule = build_rule("/old", "pay", {"type": "URLRewrite", "urlRewrite": rewrite})
+    site.lab.mesh.apply("eu", [build_route("moved", ["wiki"], rule)])
+    site.wait_for_status(200, f"https://{WIKI}/old")
+    for rest in ("", "/", "/?page=2", "/a", "/a/"):
+        response = site.curl(f"https://{WIKI}/old{rest}")
+        expect(response.command, response.received()["target"], f"/new{rest}")
+
+
+def check_missing_host(site: Site) -> None:
+    site.lab.mesh.apply("eu", [build_route("probe", ["http"], build_rule("/probe", "pay"))])
+    url = "http://127.0.0.1/probe"
+    site.wait_for_status(200, url)
+    for method in ("GET", "OPTIONS"):
+        site.curl(url, "--http1.0", "-X", method, "-H", "Host:").expect_received_headers({"host": "127.0.0.1:80"})
+    site.curl(url, "--http1.1", "-H", "Host:").expect_status(400)
+
+
+def check_health_methods(site: Site) -> None:
+    url = f"http://127.0.0.1:{site.ingress.admin}/healthz"
+    for method in ("-XGET", "--head", "-XOPTIONS"):
+        site.curl(url, "--http1.0", method, "-H", "Host:").expect_status(200)
+
+
+def check_forwarded_ipv6(site: Site) -> None:
+    for entry in ("2001:db8::7", "[2001:db8::7]:4000", "[2001:db8::7]"):
+        response = site.curl(f"https://{SHOP}/", "--interface", TRUSTED_ADDRESS, "-H", f"x-forwarded-for: {entry}")
+        response.expect_received_headers({"x-forwarded-for": "2001:db8::7"})
+
+
 def check_forwarding_headers(site: Site) -> None:
     sent = {
         "x-forwarded-for": f"203.0.113.1, 203.0.113.2, {TRUSTED_ADDRESS}",
@@ -158,9 +190,19 @@ def check_istio_gateway(site: Site) -> None:
     routes = {"hosts": [SHOP], "gateways": ["old"], "http": [rule]}
     objects: dict[str, Json] = {"Gateway": gateway, "VirtualService": routes}
     site.lab.mesh.apply("eu", [build_object("networking.istio.io/v1", kind, "old", objects[kind]) for kind in objects])
-    secrets = site.lab.directory / "secrets"
-    settings = f'workload.labels = {{istio = "ingressgateway"}}\ningress.certificates = "{secrets}"'
-    site.lab.mesh.start_ingress("eu", "istio", NAMESPACE, settings)
+    site.ensure_istio_ingress()
+    site.wait_for_status(200, f"https://{SHOP}:{ISTIO_PORT}/v1/cart")
     expect("rewritten path", site.curl(f"https://{SHOP}:{ISTIO_PORT}/v1/cart").received()["target"], "/cart")
     site.curl(f"https://{SHOP}:{ISTIO_PORT}/v2/cart").expect_status(404)
     site.curl(f"http://{SHOP}:{ISTIO_PORT + 1}/v1/cart").expect_status(301)
+
+
+def check_external_destination(site: Site) -> None:
+    host, port = f"api.{PARTNER}", allocate_port()
+    spec = {"hosts": [host], "resolution": "DNS", "ports": [{"number": 80, "name": "http", "protocol": "HTTP"}]}
+    entry = build_object("networking.istio.io/v1", "ServiceEntry", "external", spec)
+    site.ensure_istio_ingress()
+    for destination, status in {"pay": 200, host: 503}.items():
+        output = site.lab.mesh.apply("eu", [entry, *build_istio_objects("external", port, destination)])
+        expect(f"a warning in {output!r}", f"responds with 503 for {destination}" in output, status == 503)
+        site.wait_for_status(status, f"http://{SHOP}:{port}/")

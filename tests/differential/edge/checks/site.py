@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from differential.edge.certificates import Authority
-from differential.edge.checks.applications import DescribingServer, start_websocket_echo
+from differential.edge.checks.applications import DescribingServer, start_login_service, start_websocket_echo
 from differential.edge.lab import BLOG, SHOP, VAULT, WIKI, Lab, try_program
 from differential.edge.objects import (
     GATEWAY,
@@ -21,7 +21,7 @@ from differential.edge.objects import (
     match_prefix,
     set_request_header,
 )
-from differential.mesh import Service, wait_until
+from differential.mesh import Daemon, Service, wait_until
 
 REQUIRED_CERTIFICATE_PORT, OPTIONAL_CERTIFICATE_PORT, PROXY_PROTOCOL_PORT, TCP_PORT = 8443, 8444, 9443, 7000
 TRUSTED_ADDRESS, BLOCKED_ADDRESS, CLIENT_ADDRESS = "127.0.0.2", "127.0.0.66", "127.0.0.9"
@@ -74,7 +74,10 @@ class Site:
         self.wiki_pair = lab.write_secret("wiki", WIKI, use_rsa=True)
         self.vault_pair = lab.authority.issue(lab.directory / "vault", VAULT)
         self.application = DescribingServer()
+        self.login_port = start_login_service()
+        self._istio_ingress: Daemon | None = None
         services = [
+            Service("login", 80, self.login_port),
             Service("pay", 80, self.application.port),
             Service("chat", 80, start_websocket_echo()),
             Service("vault", 443, DescribingServer(tls=self.vault_pair).port, "tcp"),
@@ -87,6 +90,12 @@ class Site:
             f"body_bytes_max = {BODY_BYTES_MAX}"
         )
         self.wait_for_status(200, f"https://{SHOP}/")
+
+    def ensure_istio_ingress(self) -> None:
+        """Starts the ingress for Istio's Gateways, unless it is running."""
+        secrets = self.lab.directory / "secrets"
+        settings = f'workload.labels = {{istio = "ingressgateway"}}\ningress.certificates = "{secrets}"'
+        self._istio_ingress = self._istio_ingress or self.lab.mesh.start_ingress("eu", "istio", NAMESPACE, settings)
 
     def curl(self, url: str, *options: object) -> Response:
         command = ["curl", *map(str, options), url]
