@@ -17,6 +17,7 @@ def expect_refused(fleet: Fleet, machine: Daemon) -> None:
 def expect_lockout(fleet: Fleet, machine: Daemon, cause: str) -> None:
     """Also follows the advice, which must end the finding."""
     expect_refused(fleet, machine)
+    eventually("a finding once its lease has ended", lambda: bool(list_findings(fleet, FINDING)))
     findings = list_findings(fleet, FINDING)
     expect(f"the number of findings in {findings}", len(findings), 1)
     for text in ("gateway" if machine is fleet.gateway else machine.name, "127.0.0.1", cause):
