@@ -264,6 +264,7 @@ async fn join_mesh(
         for (credential, refusals) in credentials.iter().zip(&mut refusals) {
             credential.trust()?;
             if let Err(expired) = credential.check_not_expired() {
+                warn!(target: LOG_TARGET, error = %expired, "the token cannot be used");
                 failures.push(expired.into());
                 continue;
             }

@@ -39,7 +39,7 @@ use crate::{
         events::EventRecorder, health_cache::HealthCache, load::LoadStore, objectives::SloTracker,
         traffic::TrafficStore,
     },
-    raft::{GrpcTransport, RaftReplica, ReplicaEnv, ReplicaOpenError, storage::ReplicaStorage},
+    raft::{GrpcTransport, RaftReplica, ReplicaCheck, ReplicaEnv, storage::ReplicaStorage},
     registration::DuplicateIdDetector,
     watch::WatchHub,
 };
@@ -94,10 +94,10 @@ async fn start_node(
         Some(member) => match start(record.clone(), ReplicaCheck::Complete).await {
             Err(RegistryNodeError::Replica(error)) if error.is_damage() => {
                 warn!(%error, "this node's replica is damaged; asking the other nodes to replace it");
-                let replaced = Box::pin(replace_damaged_member(&config, member)).await;
-                // Without a quorum of the others, what is left here may be the region's best copy.
-                let replaced = replaced.inspect_err(|error| warn!(%error, "this node was not replaced"));
-                start(replaced.unwrap_or(record), ReplicaCheck::Readable).await?
+                let replaced = Box::pin(replace_damaged_member(&config, member)).await.inspect_err(|_| {
+warn!("not replaced; start the other nodes. If no majority of them is left, restore a snapshot, or delete identity/member.json to start with what this node has, which can lose writes");
+})?;
+                start(replaced, ReplicaCheck::Readable).await?
             }
             started => started?,
         },
@@ -109,13 +109,6 @@ async fn start_node(
     let farewell = transfer_leadership_and_stop(stop, running.parts.replica.clone(), tasks.shutdown().clone());
     tasks.spawn("farewell", ExitPolicy::Ignore, farewell);
     Ok(running)
-}
-
-/// What a node requires of its replica.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ReplicaCheck {
-    Readable,
-    Complete,
 }
 
 async fn try_start(
@@ -166,11 +159,7 @@ async fn assemble_node(
         transport: Arc::new(GrpcTransport::new(identity.clone(), tasks.clone())),
         clock: machine.clock,
     };
-    let replica = RaftReplica::open_with(seams, settings, hub.clone(), &metrics, &tasks).await?;
-    if check == ReplicaCheck::Complete && replica.was_incomplete {
-        let (path, reason) = (config.data_dir, "a part of it is missing".to_owned());
-        return Err(ReplicaOpenError::Storage { path, reason }.into());
-    }
+    let replica = RaftReplica::open_checked(seams, settings, check, hub.clone(), &metrics, &tasks).await?;
     refresh_identity_from_catalog(&config, (&identity, certificate_kind), &replica, &disk)?;
 
     let bound = BoundListeners::bind(&config)?;

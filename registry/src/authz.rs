@@ -228,7 +228,7 @@ pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
         "InstallSnapshot" [Registry] "same incarnation of the region only"
         "Propose" [Registry] "same incarnation of the region only"
         "ReadIndex" [Registry] "same incarnation of the region only"
-        "Join" [Newcomer Registry] "with a node token"
+        "Join" [Newcomer Registry] "with a node token, or a node's key"
     }
     "federation.v1.Federation" {
         "Accept" [Newcomer Peer] "with a peering token"

@@ -50,6 +50,7 @@ pub(crate) use encoding::fuzz_requests;
 pub use error::ReplicaOpenError;
 pub use node::{NodeAddresses, NodeStatus, ReplicaPosition};
 pub use replica::RaftReplica;
+pub(crate) use replica::ReplicaCheck;
 pub use restore::{RestoreSummary, SnapshotSummary, inspect_snapshot, restore_snapshot, restore_snapshot_on};
 pub use seams::{RaftDebugState, ReplicaEnv};
 pub use service::{JoinHandler, RaftGrpcService};

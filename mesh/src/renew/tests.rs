@@ -285,7 +285,7 @@ async fn shutdown_cancels_join() {
 }
 
 #[tokio::test]
-async fn a_damaged_or_foreign_saved_identity_is_replaced() {
+async fn saved_identity_is_replaced_if_it_is_foreign_or_has_no_key() {
     let mut world = RenewalFixture::new(Duration::from_secs(3600)).await;
     let identity_directory = world.directory.path().join("identity");
     let other = TestCa::new("us");
@@ -298,9 +298,7 @@ async fn a_damaged_or_foreign_saved_identity_is_replaced() {
     foreign();
     for spoil in [
         &(|| {}) as &dyn Fn(),
-        &|| std::fs::write(identity_directory.join("bundles"), "eu eu 1 !!!\n").unwrap(),
-        &|| std::fs::remove_file(identity_directory.join("bundles")).unwrap(),
-        &|| std::fs::write(identity_directory.join("svid.pem"), "not the expected kind of PEM").unwrap(),
+        &|| std::fs::write(identity_directory.join("key.pem"), "").unwrap(),
         &foreign,
     ] {
         spoil();
@@ -308,5 +306,15 @@ async fn a_damaged_or_foreign_saved_identity_is_replaced() {
         assert_eq!(identity.unwrap().id().as_str(), PAY);
         world.next_request().await;
         shutdown_tasks(tasks).await;
+    }
+    for name in ["bundles", "svid.pem"] {
+        for text in [Some("eu eu 1 !!!\n"), None] {
+            let path = identity_directory.join(name);
+            text.map_or_else(|| std::fs::remove_file(&path), |text| std::fs::write(&path, text))
+                .unwrap();
+            let (identity, tasks, _) = run_obtain_identity(world.build_identity_options(None)).await;
+            assert_eq!(identity.unwrap().id().as_str(), PAY, "{name} is restored from key.pem");
+            shutdown_tasks(tasks).await;
+        }
     }
 }

@@ -81,7 +81,7 @@ impl NodeJoinHandler {
         Ok(reply)
     }
 
-    /// Authenticates a member that has lost its data. It may only replace a member at its own address that is down.
+    /// Authenticates a member that has lost its data. It may only take the address of a member that is down.
     async fn verify_damaged_member(&self, request: &JoinRequest) -> ApiResult<TokenGrant> {
         let (machine, address) = (
             ReturningMachine::verify(&self.0, &request.secret, &request.csr)?,
@@ -165,6 +165,10 @@ async fn try_add_node(
 ) -> Result<(), membership::MembershipError> {
     let is_old = |other: &NodeStatus| replaces && other.id != id && other.node.raft_address == node.raft_address;
     if let Some(old) = parts.replica.nodes().into_iter().find(is_old) {
+        // Until the new node runs, the old one is what entitles it to ask again.
+        if !parts.replica.is_running(id, node).await {
+            return Err(membership::MembershipError::Busy);
+        }
         info!(node = %old.id, "removing the previous node at this address");
         parts.replica.remove_node(old.id).await?;
     }

@@ -58,12 +58,17 @@ impl RootCa {
 
     /// Creates an issuing certificate with a new key, valid for one year. Fails if the root has expired.
     pub fn create_issuing_ca(&self, now: Timestamp) -> Result<IssuingCa, AuthorityError> {
+        self.renew_issuing_ca(now, now)
+    }
+
+    /// Creates an issuing CA that does not end before the `current_end`, even if the clock is far behind.
+    pub(crate) fn renew_issuing_ca(&self, now: Timestamp, current_end: Timestamp) -> Result<IssuingCa, AuthorityError> {
         if now >= self.not_after {
             let (domain, not_after) = (self.domain.clone(), self.not_after);
             return Err(AuthorityError::Expired { domain, not_after });
         }
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(AuthorityError::Sign)?;
-        let not_after = now.plus(ISSUING_LIFETIME).min(self.not_after);
+        let not_after = now.plus(ISSUING_LIFETIME).max(current_end).min(self.not_after);
         let params = certificate::build_ca_params(
             "issuing",
             &self.region,

@@ -5,11 +5,11 @@ mod detach;
 mod evidence;
 mod failover;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
     identity::{SpiffeId, system},
-    model::{EndpointId, EndpointState, Revision, Timestamp, WireError, WorkloadId},
+    model::{EndpointId, EndpointState, Revision, ServiceName, Timestamp, WireError, WorkloadId},
     net::{
         caller_limits::{CallerLimitConfig, CallerLimitError, CallerLimits},
         grpc::GrpcCaller,
@@ -110,6 +110,7 @@ impl AgentStreams {
             taps: None,
             pod: None,
             access: evidence::AccessCache::default(),
+            called: BTreeSet::new(),
         };
         let stream = session.run(inbound, permit);
         self.parts.tasks.spawn("agent", ExitPolicy::Ignore, stream);
@@ -197,6 +198,8 @@ struct AgentSession {
     /// `None` unless the proxy has named its pod.
     pod: Option<PodReporter>,
     access: evidence::AccessCache,
+    /// The services about which its requests have been evidence.
+    called: BTreeSet<ServiceName>,
 }
 
 impl AgentSession {

@@ -17,7 +17,7 @@ use super::{
     init::{issue_named_svid, issue_svid, write_operator_credentials},
 };
 use crate::{
-    authority::{IssuingCa, OPERATOR_LIFETIME, attest},
+    authority::{IssuingCa, OPERATOR_LIFETIME, attest, external::chain_validity},
     catalog::{AuthorityRecord, CatalogState, RotationStage},
     config::Config,
     context::NodeContext,
@@ -50,7 +50,9 @@ fn is_renewal_due(svid: &Svid, record: &AuthorityRecord, now: Timestamp) -> bool
         Some(issuer) => issuer.as_ref() != current.as_slice(),
         None => x509_parser::parse_x509_certificate(current).is_ok_and(|(_, it)| it.subject() != it.issuer()),
     });
-    svid.renew_at() <= now || svid.is_from_future(now) || has_old_issuer
+    // A clock that is behind the issuing certificate would replace a good certificate by an invalid one.
+    let can_issue = chain_validity(record).is_none_or(|it| it.not_before <= now);
+    can_issue && (svid.renew_at() <= now || svid.is_from_future(now) || has_old_issuer)
 }
 
 /// The task that renews the node's and the operator's certificates.

@@ -17,7 +17,7 @@ use crate::{
         RootCa, external,
         rotate::{self, RotationAction, RotationInputs, RotationProgress, RotationTiming, ValidityPeriod},
     },
-    catalog::{CatalogCommand, CatalogState, CommandReply, NextRoot, RotateStep, RotationStage},
+    catalog::{CatalogCommand, CatalogState, CommandReply, NextRoot, RotateStep, RotationStage, cutoff::CUTOFF_LEVEL},
     context::NodeContext,
     federation::{FederationHandle, LocalRegion},
     watch::WatchHub,
@@ -178,17 +178,28 @@ impl CaRotationTask {
         }
     }
 
-    /// Performs the next action, if one is due and this node is the leader.
+    /// Performs the next action, if one is due.
     pub(crate) async fn tick(&mut self) -> Result<(), RegistryNodeError> {
         let state = self.hub.state();
         self.promote_root_if_complete(&state)?;
-        let Some(known) =
-            read_rotation_snapshot(&state, &self.federation, &*self.home).filter(|_| self.home.is_leader())
-        else {
+        let Some(known) = read_rotation_snapshot(&state, &self.federation, &*self.home) else {
             return Ok(());
         };
         let now = self.clock.wall();
         let next = next_rotation_action(&known, now, self.timing);
+        if !self.home.is_leader() {
+            // Only one node has the root key, and it need not be the leader.
+            let is_due = next == RotationAction::RenewIssuing && now >= known.issuing.renew_at();
+            if is_due && state.level() >= CUTOFF_LEVEL && !self.is_external_ca && !known.is_external {
+                self.home.catch_up().await?;
+                let current = self.hub.state();
+                let chain = |state: &CatalogState| state.authority().map(|it| it.chain.clone());
+                if current.rotation().is_none() && chain(&current) == chain(&state) {
+                    self.renew_issuing_ca(&state, false).await?;
+                }
+            }
+            return Ok(());
+        }
         let is_new = self.last_logged.replace(next.clone()).as_ref() != Some(&next);
         if is_new {
             info!(step = ?next, "authority");
@@ -201,7 +212,7 @@ impl CaRotationTask {
                 }
                 Ok(())
             }
-            RotationAction::RenewIssuing if now < known.issuing.due_at(now) => Ok(()),
+            RotationAction::RenewIssuing if now < known.issuing.due_at(now) || now < known.root.not_before => Ok(()),
             RotationAction::RenewIssuing => self.renew_issuing_ca(&state, is_new).await,
             RotationAction::MakeRoot => self.make_root(&state).await,
             RotationAction::Publish => self.propose_step(RotateStep::Publish).await,
@@ -225,7 +236,8 @@ impl CaRotationTask {
         let root = RootCa::from_pem(&pem, region, domain)?;
         let is_anchor = |bundle: &Arc<TrustBundle>| bundle.anchors().any(|der| der == *root.certificate());
         if state.own_bundle().is_some_and(is_anchor) {
-            let authority = root.create_issuing_ca(self.clock.wall())?.to_record();
+            let current_end = state.authority().map(|it| it.not_after).unwrap_or_default();
+            let authority = root.renew_issuing_ca(self.clock.wall(), current_end)?.to_record();
             self.propose(CatalogCommand::PutAuthority(authority)).await?;
         }
         Ok(())

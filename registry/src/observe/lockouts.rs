@@ -78,6 +78,13 @@ impl LockoutTable {
                 ),
             })
         };
-        machines.iter().filter_map(describe).collect()
+        // Anyone who has seen a certificate can be refused in its name.
+        let is_running =
+            |name: &str| WorkloadId::parse(name).is_ok_and(|id| state.workload(&id).is_some_and(|it| !it.unverified));
+        machines
+            .iter()
+            .filter(|((_, name), _)| !name.as_deref().is_some_and(is_running))
+            .filter_map(describe)
+            .collect()
     }
 }

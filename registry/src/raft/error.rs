@@ -10,7 +10,7 @@ use super::{snapshot::SnapshotError, storage::FORMAT, type_config::flatten_error
 pub enum ReplicaOpenError {
     #[error("cannot use {}; check its owner, its mode and the disk", path.display())]
     Io { path: PathBuf, source: std::io::Error },
-    #[error("cannot open the database in {} ({reason}); check whether another process uses it. If it is damaged, remove this node and add a new one", path.display())]
+    #[error("cannot open the database in {} ({reason}); check whether another process uses it. If it is damaged, remove this node and add a new one, or restore a snapshot", path.display())]
     Database { path: PathBuf, reason: String },
     /// The data directory was written by a newer version.
     #[error(
@@ -41,18 +41,48 @@ pub enum ReplicaOpenError {
 impl ReplicaOpenError {
     /// Whether the files are damaged, as opposed to locked, inaccessible or from another release.
     pub(crate) fn is_damage(&self) -> bool {
+        // sled and openraft pass causes on as text.
         let is_environment = |reason: &str| {
-            ["could not acquire lock", "newer"].iter().any(|it| reason.contains(it))
+            [
+                "could not acquire lock",
+                "newer version",
+                "feature level",
+                "this version reads",
+            ]
+            .iter()
+            .any(|it| reason.contains(it))
                 || reason.contains("os error") && !reason.contains("(os error 2)")
         };
         match self {
             Self::Database { reason, .. } | Self::Storage { reason, .. } => !is_environment(reason),
-            _ => matches!(self, Self::Snapshot(_)),
+            _ => matches!(
+                self,
+                Self::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::NotOurs)
+            ),
         }
     }
 
     pub(super) fn database(path: &Path, error: &(dyn std::error::Error + 'static)) -> Self {
         let (path, reason) = (path.to_owned(), flatten_error(error).to_string());
         Self::Database { path, reason }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_of_a_newer_release_is_not_damage() {
+        use crate::catalog::RecordError;
+
+        let is_damage = |error: RecordError| ReplicaOpenError::database(Path::new("raft"), &error).is_damage();
+        assert!(!is_damage(RecordError::Level { found: 99 }));
+        assert!(!is_damage(RecordError::Key(vec![99])));
+        assert!(!is_damage(RecordError::Version { key: vec![], found: 99 }));
+        assert!(is_damage(RecordError::Value {
+            key: vec![],
+            source: postcard::Error::DeserializeUnexpectedEnd
+        }));
     }
 }

@@ -53,12 +53,18 @@ use crate::{
     quota::QuotaCoordinator,
 };
 
+/// What a node requires of its stored replica.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReplicaCheck {
+    Readable,
+    /// The log and the vote are not empty, and not behind the other files. Otherwise a member has lost data.
+    Complete,
+}
+
 /// Handle to this node's Raft replica. Clones share the same replica.
 #[derive(Clone)]
 pub struct RaftReplica {
     pub(super) core: Arc<ReplicaCore>,
-    /// Whether the log or the vote was empty or behind the other files at startup. A member has then lost data.
-    pub(crate) was_incomplete: bool,
 
     tasks: TaskSupervisor,
 }
@@ -89,16 +95,20 @@ impl RaftReplica {
         metrics: &MetricsRegistry,
         tasks: &TaskSupervisor,
     ) -> Result<Self, ReplicaOpenError> {
+        Self::open_checked(env, settings, ReplicaCheck::Readable, publish, metrics, tasks).await
+    }
+
+    pub(crate) async fn open_checked(
+        env: ReplicaEnv,
+        settings: RaftConfig,
+        check: ReplicaCheck,
+        publish: Arc<dyn CatalogPublisher>,
+        metrics: &MetricsRegistry,
+        tasks: &TaskSupervisor,
+    ) -> Result<Self, ReplicaOpenError> {
         let id = settings.node_id.0;
-        let (disk, mut log, machine, applied) = open_storage(env.storage, &settings, publish, metrics, tasks).await?;
-        let vote = log
-            .read_vote()
-            .await
-            .map_err(|error| storage_error(&settings, &error))?;
-        let was_incomplete = log
-            .last()
-            .zip(vote)
-            .is_none_or(|(last, vote)| vote.leader_id.term < last.leader_id.term || applied.load().last > Some(last));
+        let (disk, log, machine, applied) =
+            open_storage(env.storage, &settings, check, publish, metrics, tasks).await?;
         let (usage, log_queue) = (Arc::clone(&log.usage), log.log.clone());
         let peers = Arc::new(RaftPeers::new(id, env.transport, applied.clone()));
         let config = settings.to_openraft_config().map_err(ReplicaOpenError::Raft)?;
@@ -147,11 +157,7 @@ impl RaftReplica {
         let keeper = ReplicaMonitor::new(Arc::clone(&core), metrics);
         tasks.spawn("raft", ExitPolicy::StopProcess, keeper.run(stop()));
         let tasks = tasks.clone();
-        Ok(Self {
-            core,
-            was_incomplete,
-            tasks,
-        })
+        Ok(Self { core, tasks })
     }
 
     /// The gRPC service for other nodes. Its listener must not require client certificates, because `Join` callers have
@@ -320,6 +326,11 @@ impl RaftReplica {
         self.core.submit_membership_change(&change).await
     }
 
+    /// Whether a node with this ID responds at that address. It need not be a member.
+    pub(crate) async fn is_running(&self, id: NodeId, node: &NodeAddresses) -> bool {
+        self.core.fetch_feature_level(id.0, node).await.is_some()
+    }
+
     /// Removes a node, which shuts down when it learns of its removal. Fails if no reachable majority would remain.
     pub async fn remove_node(&self, id: NodeId) -> Result<(), MembershipError> {
         let change = MembershipChange::Remove { id: id.0 };
@@ -366,6 +377,7 @@ impl RaftReplica {
 async fn open_storage(
     storage: ReplicaStorage,
     settings: &RaftConfig,
+    check: ReplicaCheck,
     publish: Arc<dyn CatalogPublisher>,
     metrics: &MetricsRegistry,
     tasks: &TaskSupervisor,
@@ -390,7 +402,18 @@ async fn open_storage(
     let snapshot = machine.snapshot_last_log_id().await.map_err(failed)?;
     let limits = SegmentLimits::for_log_size(settings.log_mib << 20);
     let log = LogStore::open(id, disk.clone(), Some(applied.clone()), snapshot, limits, tasks).await;
-    let log = log.map_err(failed)?;
+    let mut log = log.map_err(failed)?;
+    // Checked before Raft starts, which would hide a short log by purging it.
+    if check == ReplicaCheck::Complete {
+        let newest = log.last().max(snapshot).zip(log.read_vote().await.map_err(failed)?);
+        if newest
+            .is_none_or(|(last, vote)| vote.leader_id.term < last.leader_id.term || applied.load().last > Some(last))
+        {
+            disk.close().await;
+            let (path, reason) = (path.clone(), "a part of it is missing".to_owned());
+            return Err(ReplicaOpenError::Storage { path, reason });
+        }
+    }
     if snapshot > log.last() {
         machine.install_newest_snapshot().await.map_err(failed)?;
     }

@@ -69,6 +69,12 @@ impl AdminHandler {
         let subject = (&id, Some(name.as_str()));
         let created_at =
             TenantOperator::from_id(&id).and_then(|it| state.cutoff(CredentialCutoff::TenantCreated(&it.tenant)));
+        if created_at > Some(clock::wall().plus(2 * EARLIER_TENANT_MARGIN)) {
+            return Err(invalid_field(
+                "tenant",
+                "was created by a clock that is ahead of this node's; correct the clocks, or use another name",
+            ));
+        }
         // Certificates count in whole seconds.
         let now = clock::wall().max(
             created_at

@@ -86,6 +86,7 @@ impl ExternalCaRegion {
         let config = Config::parse(&SMALLEST.replace("'eu'", &names)).unwrap();
         let (authority, root) = IssuingCa::create(&config.region, &config.trust_domain, clock::wall()).unwrap();
         let mut catalog = TestCatalog::new(name);
+        catalog.at = clock::wall().0;
         catalog.apply_command(CatalogCommand::PutBundle(root.bundle(2).unwrap()));
         catalog.apply_command(CatalogCommand::PutAuthority(authority.to_record()));
         Self { config, catalog }

@@ -8,7 +8,7 @@ use mesh::{
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::catalog::{
     AuthorityRecord, CommandRejection, CommandReply, LARGE_RECORDS_LEVEL, OBJECTS_LEVEL, REVOCATION_LEVEL,
-    level::HIGHER_COUNTS_LEVEL, level_2, record_key::RecordKey,
+    cutoff::CUTOFF_LEVEL, level::HIGHER_COUNTS_LEVEL, level_2, record_key::RecordKey,
 };
 
 impl BatchTransaction<'_> {
@@ -58,6 +58,17 @@ impl BatchTransaction<'_> {
 
     pub(super) fn put_authority(&mut self, authority: &AuthorityRecord) -> CommandResult {
         self.own_region()?;
+        // A follower whose clock is ahead must not stop the region.
+        let certificate = authority
+            .chain
+            .first()
+            .and_then(|der| x509_parser::parse_x509_certificate(der).ok());
+        let start = certificate.map_or(0, |(_, it)| it.validity().not_before.timestamp());
+        if self.state.level() >= CUTOFF_LEVEL && start > self.at.0 / 1000 {
+            return Err(conflict_error(
+                "the issuing certificate is not valid yet; check the nodes' clocks",
+            ));
+        }
         self.set_authority(authority.clone());
         Ok(CommandReply::Done)
     }

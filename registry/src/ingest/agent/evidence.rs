@@ -1,10 +1,13 @@
 //! Records what a proxy has measured, and decides which of it is evidence about other services. SECURITY.md has the table.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use mesh::{
     identity::SpiffeId,
-    model::{ServiceName, View},
+    model::{EndpointId, ServiceName, View},
     route::what_if::may_call,
     runtime::clock,
     traffic::{RequestStats, TrafficCallee, decode_report, encode_report},
@@ -13,8 +16,10 @@ use proto::registry::v1 as pb;
 use tokio::time::Instant;
 
 use super::AgentSession;
-use crate::observe::traffic::REPORT_EDGES_MAX;
+use crate::{catalog::CatalogState, ejections::IDS_MAX, observe::traffic::REPORT_EDGES_MAX};
 
+/// An outsider that gives up sooner shows only its own impatience.
+const OUTSIDER_WAIT_MIN: Duration = Duration::from_millis(500);
 /// How long the verdict of the access policies is reused.
 const ACCESS_RETENTION: Duration = Duration::from_secs(10);
 
@@ -54,7 +59,13 @@ impl ClientRelation {
         let mut sorted = SortedReport::default();
         if self.is_outsider {
             // Before an endpoint is chosen, only the client's own route injects faults.
-            counts.take_failures(|reason| reason == "fault-injected" && callee.region.is_empty());
+            counts.take_failures(|reason| {
+                reason == "bad-request" || reason == "fault-injected" && callee.region.is_empty()
+            });
+            let is_timeout = |reason: &str| matches!(reason, "timed-out" | "caller-left" | "grpc-deadline-exceeded");
+            if 2 * counts.times.longer_than(OUTSIDER_WAIT_MIN) < counts.clone().take_failures(is_timeout).failures() {
+                counts.take_failures(is_timeout);
+            }
             let denied = counts.take_failures(|reason| reason == "denied" && self.has_failed_over && !self.is_shut_out);
             sorted.shown = counts.take_refusals();
             counts.merge(&denied);
@@ -70,6 +81,13 @@ impl ClientRelation {
         }
         sorted
     }
+}
+
+/// Whether an entry of a health report is about a gateway, or an endpoint of a service in `called`.
+fn is_own_observation(state: &CatalogState, called: &BTreeSet<ServiceName>, entry: &str) -> bool {
+    let id = entry.split_once('=').map_or(entry, |(id, _)| id);
+    EndpointId::parse(id).is_ok_and(|id| called.iter().any(|service| state.endpoint(service, &id).is_some()))
+        || state.gateways().any(|gateway| gateway.id.as_str() == id)
 }
 
 impl AgentSession {
@@ -89,8 +107,8 @@ impl AgentSession {
         let (mut shown, mut health) = (Vec::new(), Vec::new());
         let reports = std::mem::take(&mut heartbeat.traffic);
         for (callee, counts) in reports.iter().take(REPORT_EDGES_MAX).flat_map(decode_report) {
-            let [own, owner] =
-                [&lease.namespace, callee.service.namespace()].map(|it| state.namespace_tenant(it).map(|tenant| &tenant.id));
+            let [own, owner] = [&lease.namespace, callee.service.namespace()]
+                .map(|it| state.namespace_tenant(it).map(|tenant| &tenant.id));
             let is_outsider = owner.is_some() && owner != own;
             let may_be_shut_out = (is_outsider || counts.outcomes().denied > 0)
                 && state.endpoints(&callee.service).any(|it| !it.is_direct());
@@ -100,9 +118,21 @@ impl AgentSession {
                 has_failed_over: !callee.region.is_empty() && *callee.region != *parts.config.region.as_str(),
             };
             let sorted = relation.sort(&callee, counts);
+            if sorted.health != RequestStats::default() && state.is_defined(&callee.service) {
+                self.called.insert(callee.service.clone());
+            } else if relation.is_shut_out {
+                self.called.remove(&callee.service);
+            }
             shown.extend((sorted.shown.requests() > 0).then(|| encode_report(&callee, &sorted.shown)));
             health.push(encode_report(&callee, &sorted.health));
             heartbeat.traffic.push(encode_report(&callee, &sorted.drills));
+        }
+        if state.tenants().next().is_some() {
+            self.called.retain(|service| state.is_defined(service));
+            for entries in [&mut heartbeat.ejected, &mut heartbeat.diverted] {
+                entries.truncate(IDS_MAX);
+                entries.retain(|entry| is_own_observation(&state, &self.called, entry));
+            }
         }
         parts.record_drill_traffic(lease, &state, heartbeat);
         heartbeat.traffic = health;
@@ -146,6 +176,22 @@ mod tests {
                 expected.map(|it| (it, it)),
                 "{relation:?}"
             );
+        }
+    }
+
+    #[test]
+    fn outsider_timeouts_count_only_after_a_real_wait() {
+        let callee = TrafficCallee::new("pay.shop".parse().unwrap(), "", "eu");
+        for (is_outsider, waited_ms, failures) in [(true, 1, 0), (true, 1_000, 1), (false, 1, 1)] {
+            let mut counts = RequestStats::default();
+            counts.failed.insert("timed-out".into(), 1);
+            counts.times.record(Duration::from_millis(waited_ms));
+            let relation = ClientRelation {
+                is_outsider,
+                is_shut_out: false,
+                has_failed_over: false,
+            };
+            assert_eq!(relation.sort(&callee, counts).health.failures(), failures);
         }
     }
 }
