@@ -34,7 +34,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "mesh/migrate/src",
-        "names options cloud_formation detect report source input pattern output \
+        "names index options cloud_formation detect report source input pattern output \
          matching ingress consul app_mesh \
          linkerd smi cilium istio annotations",
     ),

@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, HashSet},
 };
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::input::one_line;
 
@@ -163,13 +163,14 @@ impl FindingCollector {
             return;
         }
         match value {
-            Value::Object(fields) => { let is_cut_short = LazyCell::new(|| self.is_cut_short(field, path));
+            Value::Object(fields) => {
+                let is_cut_short = LazyCell::new(|| self.is_cut_short(field, path));
                 for (key, value) in fields {
                     match self.key_id(field, key) {
                         Some(below) => self.find_unread(below, Some(field), &join_field_path(path, key), value, unread),
                         None if value.is_null() && !self.is_strict => {}
-                        None if *is_cut_short && !self.is_misspelled(field, key, fields) => {}
-None => unread.add(|| self.unknown_field_finding(field, outer, path, key)),
+                        None if *is_cut_short && !self.is_misspelled(field, key) => {}
+                        None => unread.add(|| self.unknown_field_finding(field, outer, path, key)),
                     }
                 }
             }
@@ -185,23 +186,33 @@ None => unread.add(|| self.unknown_field_finding(field, outer, path, key)),
     }
 
     /// Whether an error may have stopped the parser before the end of a map, so that unread keys may be valid.
-fn is_cut_short(&self, field: FieldId, path: &str) -> bool {
-let (is_untouched, findings) = (self.known_keys(field).is_empty(), self.findings.borrow());
-findings.iter().any(|it| it.is_error() && (is_untouched || it.path.starts_with(path))) }
+    fn is_cut_short(&self, field: FieldId, path: &str) -> bool {
+        let (is_untouched, findings) = (self.known_keys(field).is_empty(), self.findings.borrow());
+        findings
+            .iter()
+            .any(|it| it.is_error() && (is_untouched || it.path.starts_with(path)))
+    }
 
-/// Whether a key is dotted, or very close to one that the map lacks.
-fn is_misspelled(&self, field: FieldId, key: &str, fields: &Map<String, Value>) -> bool {
-let mut absent = self.known_keys(field).into_iter().filter(|(name, _)| !fields.contains_key(&**name));
-key.contains(['.', '[']) || absent.any(|(name, _)| typo_distance(&name, key).is_some_and(|edits| edits * 3 <= name.len())) }
+    /// Whether a key is dotted, or very close to a known one.
+    fn is_misspelled(&self, field: FieldId, key: &str) -> bool {
+        let mut known = self.known_keys(field).into_iter();
+        key.contains(['.', '['])
+            || known.any(|(name, _)| typo_distance(&name, key).is_some_and(|edits| edits * 3 <= name.len()))
+    }
 
-/// The keys that a parser asked for in a map.
-fn known_keys(&self, field: FieldId) -> Vec<(Box<str>, FieldId)> {
-let read_fields = self.read_fields.borrow();
-let children = read_fields.range((field, PathSegment::Key("".into()))..);
-children.map_while(|((parent, step), child)| match step { PathSegment::Key(name) if *parent == field => Some((name.clone(), *child)), _ => None, }).collect()
-}
+    /// The keys that a parser asked for in a map.
+    fn known_keys(&self, field: FieldId) -> Vec<(Box<str>, FieldId)> {
+        let read_fields = self.read_fields.borrow();
+        let children = read_fields.range((field, PathSegment::Key("".into()))..);
+        children
+            .map_while(|((parent, step), child)| match step {
+                PathSegment::Key(name) if *parent == field => Some((name.clone(), *child)),
+                _ => None,
+            })
+            .collect()
+    }
 
-fn unknown_field_finding(&self, field: FieldId, outer: Option<FieldId>, path: &str, key: &str) -> FieldFinding {
+    fn unknown_field_finding(&self, field: FieldId, outer: Option<FieldId>, path: &str, key: &str) -> FieldFinding {
         let dotted = key.find(['.', '[']).map(|end| key.split_at(end));
         let dotted = dotted.filter(|(first, _)| self.key_id(field, first).is_some());
         let fix = match dotted.map(|(first, rest)| (first, rest.trim_start_matches('.'))) {
@@ -218,9 +229,12 @@ fn unknown_field_finding(&self, field: FieldId, outer: Option<FieldId>, path: &s
     }
 
     /// Suggests the intended key or its correct position, or lists the known fields.
-    fn suggest_fix(&self, field: FieldId, outer: Option<FieldId>, key: &str) -> String { let known = self.known_keys(field);
-let near = known.iter().filter_map(|(name, _)| Some((typo_distance(name, key)?, name)));
-if let Some((_, name)) = near.min() {
+    fn suggest_fix(&self, field: FieldId, outer: Option<FieldId>, key: &str) -> String {
+        let known = self.known_keys(field);
+        let near = known
+            .iter()
+            .filter_map(|(name, _)| Some((typo_distance(name, key)?, name)));
+        if let Some((_, name)) = near.min() {
             return format!("; did you mean {name}?");
         }
         let mut fix = String::new();
@@ -255,8 +269,11 @@ impl UnknownFields {
 
 /// The number of edits that turn `name` into `key`, if they are few enough for a typo.
 fn typo_distance(name: &str, key: &str) -> Option<usize> {
-let distance = || strsim::osa_distance(&name.to_lowercase(), &key.to_lowercase());
-(name.len().abs_diff(key.len()) <= 8).then(distance).filter(|distance| *distance <= 2) }
+    let distance = || strsim::osa_distance(&name.to_lowercase(), &key.to_lowercase());
+    (name.len().abs_diff(key.len()) <= 8)
+        .then(distance)
+        .filter(|distance| *distance <= 2)
+}
 
 /// Appends a key to a field path, as in `spec.hosts`.
 #[must_use]

@@ -10,7 +10,8 @@ use crate::rules::{RouteDestination, SpecField, gateway::ExternalAuthFilter, rou
 
 /// Default timeout. Short, because every request waits for the provider.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(1);
-const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// Istio's default.
+const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Each request holds its body in memory until the provider has decided.
 const FORWARDED_BODY_BYTES_MAX: u32 = 1024 * 1024;
 
@@ -109,7 +110,7 @@ pub(in crate::rules) fn read_authz_provider(spec: &SpecField<'_>) -> Option<ExtA
     }
     let wait = timeout.duration().unwrap_or(DEFAULT_TIMEOUT);
     if wait.is_zero() || wait > TIMEOUT_MAX {
-        timeout.reject("is not between 1ms and 1m");
+        timeout.reject("is not between 1ms and 10m");
     }
     let fails_open = spec.get("failOpen");
     if fails_open.flag() {

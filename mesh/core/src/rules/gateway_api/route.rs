@@ -54,7 +54,7 @@ pub(super) fn read_route_set(
     }
     let (rules, mut names, mut matches) = (spec.get("rules"), Vec::new(), 0);
     let read = rules.items_up_to(16).into_iter().enumerate().map(|(at, rule)| {
-        matches += rule.get("matches").items_up_to(64).len();
+        matches += rule.get("matches").items_up_to(64).len(); if matches!(metadata.kind.as_str(), "TCPRoute" | "TLSRoute") { rule.get("matches").warn_if_present("has no effect: the rule takes every connection"); }
         let name = rule.get("name").text();
         if name.is_some_and(|name| names.contains(&name)) {
             rule.get("name").reject("duplicates the name of an earlier rule");

@@ -70,7 +70,10 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
     }
     // After `bind`, because a server on a Unix socket has the port 0.
     let number = port.get("number").required().port();
-    let protocol = read_protocol(server, &port.get("protocol").required(), &tls)?;
+    let Some(protocol) = read_protocol(server, &port.get("protocol").required(), &tls) else {
+        tls.mark_all_read();
+        return None;
+    };
     let mut read = IstioServer {
         is_closed: false,
         port: number.unwrap_or_default(),
@@ -88,7 +91,13 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
     if protocol.terminates_tls() {
         read.is_closed = read_termination(server, &tls, &mut read).is_none();
     } else {
-        // As in Istio, the other settings apply only where TLS is terminated.
+        for (_, field) in tls
+            .entries()
+            .iter()
+            .filter(|(key, _)| !["mode", "httpsRedirect"].contains(key))
+        {
+            field.warn("has no effect, because this server does not terminate TLS");
+        }
         tls.mark_all_read();
     }
     Some(read)
@@ -164,6 +173,11 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
             );
         };
         (read.files, read.ca_file) = (Some(CertificateRef::Files { certificate, key }), ca_file);
+    } else {
+        for key in ["serverCertificate", "privateKey", "caCertificates"] {
+            tls.get(key)
+                .warn_if_present("has no effect, because the Secret takes precedence");
+        }
     }
     read.client_certificates = match tls.get("mode").text() {
         Some("MUTUAL") => Some(ClientCertificateMode::Required),

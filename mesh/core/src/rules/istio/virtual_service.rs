@@ -188,8 +188,8 @@ fn read_direct_response(field: &SpecField<'_>) -> Option<DirectResponse> {
     body.get("bytes")
         .reject_if_present("is not supported; give the text as string");
     Some(DirectResponse {
-        status: read_status(&field.get("status").required(), 200..=599)?,
         body: body.get("string").text().unwrap_or_default().into(),
+        status: read_status(&field.get("status").required(), 200..=599)?,
     })
 }
 

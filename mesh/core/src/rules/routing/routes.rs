@@ -442,7 +442,7 @@ impl PathChange {
                 let stem = text.trim_end_matches('/');
                 match (stem, rest) {
                     ("", "") => "/".to_owned(),
-                    (stem, "") => stem.to_owned(),
+                    (stem, "") if !path.ends_with('/') => stem.to_owned(),
                     (stem, rest) => format!("{stem}/{rest}"),
                 }
             }

@@ -102,6 +102,23 @@ fn read_patch_scope(patch: &SpecField<'_>) -> Option<DescriptorKey> {
         route.warn_keep_checking("is ignored: the limit applies to all routes");
     }
     let routes = matched.get("routeConfiguration");
+    let narrowing = [
+        matched.get("proxy"),
+        routes.get("portNumber"),
+        routes.get("portName"),
+        routes.get("gateway"),
+        routes.get("name"),
+        routes.get("vhost").get("domainName"),
+    ];
+    let text = "is ignored, so the limit applies more widely; write a RequestLimit";
+    narrowing.iter().for_each(|field| field.warn_if_present(text));
+    if matched
+        .get("listener")
+        .peek()
+        .is_some_and(|it| !it["portNumber"].is_null())
+    {
+        matched.get("listener").get("portNumber").warn(text);
+    }
     matched.ignore(&["proxy", "listener", "cluster", "waypoint"]);
     routes.ignore(&["portNumber", "portName", "gateway", "name"]);
     routes.get("vhost").ignore(&["domainName"]);

@@ -211,8 +211,10 @@ fn read_outlier_detection(field: &SpecField<'_>) -> OutlierDetectionSettings {
     if old.is_some() {
         old.warn_keep_checking("is deprecated and treated as consecutiveGatewayErrors; write that instead");
     }
-    // `interval` is ignored: an endpoint is probed as soon as its ejection ends.
-    let _ = field.get("interval").duration();
+    let interval = field.get("interval");
+    if interval.duration().is_some() {
+        interval.warn("has no effect: an endpoint is probed as soon as its ejection ends");
+    }
     let percent = |key| read_percent(&field.get(key));
     let consecutive = |key| field.get(key).integer::<u32>();
     let errors = consecutive("consecutive5xxErrors").unwrap_or(ERRORS_DEFAULT);
@@ -250,7 +252,7 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
     }
     let is_external = matches!(host, Some(RuleHost::Outside(_)));
     if !is_external && mode.text() == Some("ISTIO_MUTUAL") {
-        field.ignore(&[
+        for key in [
             "caCertificates",
             "caCrl",
             "clientCertificate",
@@ -259,7 +261,12 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
             "privateKey",
             "sni",
             "subjectAltNames",
-        ]);
+        ] {
+            field
+                .get(key)
+                .warn_if_present("has no effect with ISTIO_MUTUAL: proxies verify each other's mesh identities");
+        }
+        field.ignore(&[]);
         return None;
     }
     // TLS settings apply only to external hosts. A two-label name such as `example.com` may be one, or the service
@@ -267,7 +274,7 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
     if !is_external {
         field.warn(
             "is only for hosts outside the mesh: connections between workloads always use mutual TLS with mesh \
-             identities",
+             identities; for a backend without a proxy, write a BackendTLSPolicy",
         );
     }
     match mode.text()? {

@@ -299,7 +299,11 @@ spec:
 apiVersion: networking.istio.io/v1
 kind: Gateway
 metadata: {name: pay, namespace: shop}
-spec: {selector: {istio: ingressgateway}, servers: [{hosts: ["*"], port: {number: 80, protocol: HTTP}}]}
+spec:
+  selector: {istio: ingressgateway}
+  servers:
+  - {hosts: ["*"], port: {number: 80, protocol: HTTP}}
+  - {hosts: ["*"], port: {number: 443, protocol: HTTPS}, tls: {mode: MUTUAL, credentialName: shop}}
 ---
 apiVersion: networking.istio.io/v1
 kind: Sidecar

@@ -76,7 +76,8 @@ fn circuit_breaker_settings_are_parsed() {
         findings,
         [
             "+connectionPool.http.maxRequestsPerConnection",
-            "+outlierDetection.consecutiveErrors"
+            "+outlierDetection.consecutiveErrors",
+            "+outlierDetection.interval"
         ]
     );
     let bare = parse_policy(&json!({"outlierDetection": {}}))
