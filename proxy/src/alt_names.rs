@@ -1,5 +1,7 @@
 //! The subject alternative names of a certificate from outside the mesh. Deterministic, no I/O.
 
+use std::net::IpAddr;
+
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 /// Empty for a certificate that cannot be parsed.
@@ -18,6 +20,15 @@ impl<'a> SubjectAltNames<'a> {
     pub(crate) fn has_dns_name(&self, wanted: &str) -> bool {
         let mut names = self.0.iter();
         names.any(|name| matches!(name, GeneralName::DNSName(name) if name.eq_ignore_ascii_case(wanted)))
+    }
+
+    /// An IP or email address.
+    pub(crate) fn has_address(&self, wanted: &str) -> bool {
+        match wanted.parse() {
+            Ok(IpAddr::V4(ip)) => self.0.contains(&GeneralName::IPAddress(&ip.octets())),
+            Ok(IpAddr::V6(ip)) => self.0.contains(&GeneralName::IPAddress(&ip.octets())),
+            Err(_) => self.0.contains(&GeneralName::RFC822Name(wanted)),
+        }
     }
 
     pub(crate) fn has_uri(&self, wanted: &str) -> bool {

@@ -38,8 +38,8 @@ const UNAUTHENTICATED_LIMITS: HandshakeLimits = HandshakeLimits {
     total_max: CONNECTIONS_MAX / 4,
     source_max: CONNECTIONS_MAX / 8,
 };
-/// Maximum request body: twice the API server's object size limit, because an AdmissionReview may hold two objects.
-const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// Maximum request body: an AdmissionReview may hold two objects of up to 3 MiB of JSON.
+const BODY_BYTES_MAX: usize = 7 << 20;
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const STREAMS_MAX: u32 = 100;
 /// Timeout for the TLS handshake, the headers and the body. Matches the API server's webhook timeout.
@@ -145,7 +145,7 @@ impl WebhookServer {
         let body = match tokio::time::timeout(IO_TIMEOUT, body).await {
             Ok(Ok(body)) => body.to_bytes(),
             Ok(Err(error)) if error.is::<LengthLimitError>() => {
-                return build_text_response(StatusCode::PAYLOAD_TOO_LARGE, "the body is over 3 MiB");
+                return build_text_response(StatusCode::PAYLOAD_TOO_LARGE, "the body is over 7 MiB");
             }
             Ok(Err(_)) => return build_text_response(StatusCode::BAD_REQUEST, "the body is incomplete"),
             Err(_) => return build_text_response(StatusCode::REQUEST_TIMEOUT, "the body did not arrive within 10 s"),

@@ -197,7 +197,7 @@ async fn serves_reviews_over_http1_and_http2() {
     }
     let (status, _) = caller.send("http/1.1", Method::GET, Vec::new()).await;
     assert_eq!(status, StatusCode::METHOD_NOT_ALLOWED);
-    let (status, _) = caller.send("h2", Method::POST, vec![b' '; 3 * 1024 * 1024 + 1]).await;
+    let (status, _) = caller.send("h2", Method::POST, vec![b' '; (7 << 20) + 1]).await;
     assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE);
     let rule = json!({"apiVersion": "networking.istio.io/v1", "kind": "DestinationRule", "metadata": {"name": "pay"}});
     let body = build_admission_review(rule).to_string().into_bytes();

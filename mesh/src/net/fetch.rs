@@ -25,8 +25,8 @@ use super::{
 };
 use crate::{identity::CertVerifyError, model::ObjectId};
 
-/// Maximum size of a fetched document. A large JWKS has about ten keys of 1 to 2 KB each.
-const BYTES_MAX: usize = 256 * 1024;
+/// Maximum size of a fetched document. A JWKS with certificates has tens of kilobytes.
+const BYTES_MAX: usize = 4 << 20;
 /// Maximum redirects for one document.
 const REDIRECTS_MAX: usize = 10;
 

@@ -73,18 +73,24 @@ impl ServerVerifier {
         now: UnixTime,
     ) -> Result<ParsedCertificate<'a>, Error> {
         let parsed = ParsedCertificate::try_from(leaf)?;
-        let is_current = || {
-            let (_, leaf) = x509_parser::parse_x509_certificate(leaf).ok()?;
-            Some(
-                leaf.validity()
-                    .is_valid_at(ASN1Time::from_timestamp(now.as_secs().try_into().ok()?).ok()?),
-            )
-        };
-        if !self.digests.contains(&Sha256::digest(leaf).into()) || is_current() != Some(true) {
+
+        if !self.digests.contains(&Sha256::digest(leaf).into()) || !is_valid_now(leaf, now) {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
         }
         Ok(parsed)
     }
+}
+
+/// Whether `now` is within a certificate's validity period.
+#[must_use]
+pub fn is_valid_now(der: &[u8], now: UnixTime) -> bool {
+    let now = now
+        .as_secs()
+        .try_into()
+        .ok()
+        .and_then(|it| ASN1Time::from_timestamp(it).ok());
+    let both = x509_parser::parse_x509_certificate(der).ok().zip(now);
+    both.is_some_and(|((_, certificate), now)| certificate.validity().is_valid_at(now))
 }
 
 impl ServerCertVerifier for ServerVerifier {

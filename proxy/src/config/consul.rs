@@ -37,8 +37,8 @@ pub struct ConsulConfig {
     pub blocked_max: u16,
 }
 
-/// Leaves room in the labels for the tags of several services.
-const TAG_BYTES_MAX: usize = 2048;
+/// Leaves room in the labels for the workload's others.
+const TAG_BYTES_MAX: usize = 6144;
 
 impl ConsulConfig {
     pub(super) fn read(file: &ConfigSection, is_captured: bool) -> Option<Self> {

@@ -91,16 +91,27 @@ impl CertificateSnapshot {
     /// Joins the CAs that are loaded.
     pub(super) fn authorities(&self, names: &[CaCertificates]) -> Authorities {
         let mut all = Authorities::default();
-        for name in names {
+        for name in names.iter().filter(|name| !self.is_overridden(name, names)) {
             if let CaCertificates::Pem(pem) = name {
                 let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
                 all.certificates.extend(certificates.map_while(Result::ok));
             } else if let Some(loaded) = CredentialOrigin::of_authorities(name).and_then(|it| self.loaded.get(&it)) {
                 all.certificates.extend_from_slice(&loaded.authorities.certificates);
-                all.revocations.extend_from_slice(&loaded.authorities.revocations);
+                all.revocations.extend(loaded.authorities.revocations.iter().cloned());
             }
         }
         all
+    }
+
+    /// As in Istio, `<name>-cacert` replaces the `ca.crt` of `<name>`, which is often the issuer of the server's certificate.
+    fn is_overridden(&self, name: &CaCertificates, names: &[CaCertificates]) -> bool {
+        let CaCertificates::Secret(secret) = name else {
+            return false;
+        };
+        let separate = NamespacedName::new(secret.namespace.clone(), &format!("{}-cacert", secret.name));
+        let loaded = self.loaded.get(&CredentialOrigin::Secret(separate.clone()));
+        names.contains(&CaCertificates::Secret(separate))
+            && loaded.is_some_and(|it| !it.is_empty() || it.error.is_some())
     }
 
     /// Whether this is Istio's `<name>-cacert`, which need not exist if the Secret `<name>` has the CA.

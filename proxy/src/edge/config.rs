@@ -77,8 +77,8 @@ pub struct EdgeConfig {
     pub body_timeout: Duration,
     /// `ingress.write_timeout`: the longest time for which a client may accept none of a response. Default 60 s.
     pub write_timeout: Duration,
-    /// `ingress.idle_timeout`: an HTTP connection without requests is closed after this time. Default 75 s, longer than
-    /// the 60 s for which many load balancers reuse one.
+    /// `ingress.idle_timeout`: an HTTP connection without requests is closed after this time. Default 620 s, longer than
+    /// the 600 s for which Google's load balancer reuses one.
     pub idle_timeout: Duration,
 }
 
@@ -99,7 +99,7 @@ impl Default for EdgeConfig {
             head_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),
             write_timeout: Duration::from_secs(60),
-            idle_timeout: Duration::from_secs(75),
+            idle_timeout: Duration::from_secs(620),
         }
     }
 }

@@ -138,7 +138,8 @@ fn find_client_address(headers: &HeaderMap, peer: IpAddr, config: &EdgeConfig) -
     let parse = |entry: &[u8]| {
         let text = std::str::from_utf8(entry).ok()?;
         let with_port = || text.parse::<SocketAddr>().ok().map(|address| address.ip());
-        Some(text.parse::<IpAddr>().ok().or_else(with_port)?.to_canonical())
+        let bare = text.trim_matches(['[', ']']);
+        Some(bare.parse::<IpAddr>().ok().or_else(with_port)?.to_canonical())
     };
     let mut client = peer;
     for address in list_entries(headers, &FORWARDED_FOR).rev().map_while(parse) {

@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use arc_swap::ArcSwap;
-use axum::{Router, http::StatusCode, routing::get};
+use axum::{Router, http::StatusCode, routing::any};
 use mesh::{
     edge::EdgeListener,
     identity::LocalIdentity,
@@ -80,7 +80,7 @@ impl EdgeHealth {
             None => (StatusCode::OK, "ok\n".to_owned()),
             Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
         };
-        Router::new().route("/healthz", get(handle_health))
+        Router::new().route("/healthz", any(handle_health))
     }
 }
 

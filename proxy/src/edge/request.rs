@@ -9,7 +9,7 @@ use std::{
 };
 
 use http::{
-    HeaderValue, Method, StatusCode,
+    HeaderValue, Method, StatusCode, Version,
     header::{CONTENT_TYPE, HOST, LOCATION, UPGRADE},
     request::Parts,
     uri::{Authority, PathAndQuery},
@@ -168,6 +168,12 @@ impl EdgeHandler {
         respond: &mut EdgeResponder<'_, '_, impl ResponseWriter>,
         context: &mut RequestContext,
     ) -> Result<(), EdgeError> {
+        // The health checks of some load balancers name no host.
+        if call.head.version == Version::HTTP_10
+            && let Ok(own) = HeaderValue::try_from(self.connection.local.to_string())
+        {
+            call.head.headers.entry(HOST).or_insert(own);
+        }
         let authority = validate_request(call).map_err(bad_request)?;
         if !record_ingress_pass(&mut call.head.headers) {
             return Err(EdgeError::Forwarding(OutboundError::Loop.into()));

@@ -86,6 +86,10 @@ impl MemoryBudget {
         bytes as u32
     }
 
+    pub(crate) fn is_short_of_burst_windows(&self) -> bool {
+        self.burst_windows.load(Ordering::Relaxed) > PROCESS_BURST_BYTES_MAX / 4 * 3
+    }
+
     pub(crate) fn release_burst_window(&self, bytes: u32) {
         self.burst_windows.fetch_sub(bytes as usize, Ordering::Relaxed);
     }

@@ -23,7 +23,7 @@ use std::{
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
-use http::{Uri, header::HOST, request, uri::PathAndQuery};
+use http::{header::HOST, request};
 use mesh::{
     identity::SpiffeId,
     model::{Labels, Namespace, View},
@@ -279,8 +279,8 @@ impl InboundAuthorizer {
             return Ok(None);
         };
         if let Cow::Owned(path) = NormalizedPath::new(head.uri.path()).text {
-            head.uri =
-                replace_uri_target(&head.uri, &path, head.uri.query()).ok_or_else(DenialResponse::malformed_path)?;
+            head.uri = query::replace_uri_target(&head.uri, &path, head.uri.query())
+                .ok_or_else(DenialResponse::malformed_path)?;
         }
         // Same order as Istio: an external provider sees the original tokens, and any token that it adds is verified.
         if access.has_providers() {
@@ -494,11 +494,4 @@ fn request_host(head: &request::Parts) -> &str {
     let authority = head.uri.authority().map(|authority| authority.as_str());
     let host = authority.or_else(|| get_header_str(&head.headers, HOST));
     host.unwrap_or_default()
-}
-
-fn replace_uri_target(uri: &Uri, path: &str, query: Option<&str>) -> Option<Uri> {
-    let mut parts = uri.clone().into_parts();
-    let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    parts.path_and_query = Some(PathAndQuery::try_from(target).ok()?);
-    Uri::from_parts(parts).ok()
 }

@@ -21,11 +21,11 @@ use mesh::{
 use tonic::Status;
 use tracing::{debug, info};
 
-use crate::http::authority_header::AuthorityRewritingReader;
 use super::{
     decision::RateLimitService,
     messages::{decode_request, encode_frame},
 };
+use crate::http::authority_header::AuthorityRewritingReader;
 
 const NAME: &str = "rate-limit-service";
 const SHOULD_RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -33,7 +33,7 @@ const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// `SERVING`. A health check response is encoded like a wrapped integer.
 const HEALTH_SERVING: u32 = 1;
 /// Envoy opens one connection for each worker thread, and more when their streams run out.
-const CONNECTIONS_MAX: usize = 512;
+const CONNECTIONS_MAX: usize = 8_192;
 /// Envoy's default limit of concurrent requests to a cluster.
 const STREAMS_MAX: u32 = 1_024;
 /// The usual limit of gRPC servers. Far above Envoy's limit for headers, so that a long one cannot fail the call.
@@ -85,7 +85,9 @@ impl RateLimitServer {
         // Envoy resets each call that times out, and a pause of this process makes many do so at once.
         builder.max_pending_accept_reset_streams(STREAMS_MAX as usize);
         let service = service_fn(move |request: Request<Incoming>| Arc::clone(&self).respond(request));
-        let (reader, writer) = stream.into_split(); let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer)); let serving = Box::pin(builder.serve_connection(io, service));
+        let (reader, writer) = stream.into_split();
+        let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer));
+        let serving = Box::pin(builder.serve_connection(io, service));
         if let Some(Err(error)) = stop.run_until_triggered(serving).await {
             debug!(%peer, %error, "rate limit service connection ended");
         }
@@ -103,16 +105,23 @@ impl RateLimitServer {
     }
 
     async fn call(&self, request: Request<Incoming>) -> Result<Bytes, Status> {
-let (head, body) = request.into_parts();
-// Checked first, because the body of a streaming method may never end.
-if ![SHOULD_RATE_LIMIT, HEALTH_CHECK].contains(&head.uri.path()) { return Err(Status::unimplemented(format!("unknown method; call {SHOULD_RATE_LIMIT}"))); }
-let body = tokio::time::timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX)).await
-.map_err(|_| Status::deadline_exceeded("reading the call timed out"))?
-.ok_or_else(|| Status::invalid_argument("the call is incomplete or too large"))?;
-if head.uri.path() == HEALTH_CHECK { return Ok(encode_frame(&HEALTH_SERVING)); }
-let request = decode_request(&body.to_bytes())?;
-Ok(encode_frame(&self.service.decide(&self.views.load(), &request)?))
-}
+        let (head, body) = request.into_parts();
+        // Checked first, because the body of a streaming method may never end.
+        if ![SHOULD_RATE_LIMIT, HEALTH_CHECK].contains(&head.uri.path()) {
+            return Err(Status::unimplemented(format!(
+                "unknown method; call {SHOULD_RATE_LIMIT}"
+            )));
+        }
+        let body = tokio::time::timeout(BODY_TIMEOUT, read_limited_body(body, BODY_BYTES_MAX))
+            .await
+            .map_err(|_| Status::deadline_exceeded("reading the call timed out"))?
+            .ok_or_else(|| Status::invalid_argument("the call is incomplete or too large"))?;
+        if head.uri.path() == HEALTH_CHECK {
+            return Ok(encode_frame(&HEALTH_SERVING));
+        }
+        let request = decode_request(&body.to_bytes())?;
+        Ok(encode_frame(&self.service.decide(&self.views.load(), &request)?))
+    }
 }
 
 fn build_response(frame: Bytes) -> Response<Body> {

@@ -22,13 +22,14 @@ use tokio_stream::wrappers::WatchStream;
 use tonic::{Code, Status, body::Body};
 use tracing::{debug, warn};
 
-use super::{
-    FileAccess,  credentials::ApplicationCredentials, files, messages,
+use super::{FileAccess, credentials::ApplicationCredentials, files, messages};
+use crate::http::{
+    authority_header::AuthorityRewritingReader,
+    grpc::{encode_grpc_frame, set_grpc_status},
 };
-use crate::http::{authority_header::AuthorityRewritingReader, grpc::{encode_grpc_frame, set_grpc_status}};
 
 /// Enough for an application with one connection for each worker process.
-const CONNECTIONS_MAX: usize = 256;
+const CONNECTIONS_MAX: usize = 1_024;
 const STREAMS_MAX: u32 = 32;
 const BACKLOG: u32 = 128;
 const SERVED: &str = "this socket serves only FetchX509SVID and FetchX509Bundles of the SPIFFE Workload API";
@@ -118,8 +119,10 @@ async fn handle_call(
 ) -> Result<Response<Body>, Infallible> {
     let (head, body) = request.into_parts();
     // Calls of other services, such as Envoy's SDS, may be streams that never end.
-let Some(method) = head.uri.path().strip_prefix("/SpiffeWorkloadAPI/") else { return Ok(Status::unimplemented(SERVED).into_http()); };
-// Responding before the request has ended would reset the stream.
+    let Some(method) = head.uri.path().strip_prefix("/SpiffeWorkloadAPI/") else {
+        return Ok(Status::unimplemented(SERVED).into_http());
+    };
+    // Responding before the request has ended would reset the stream.
     let is_complete = read_limited_body(body, REQUEST_BYTES_MAX).await.is_some();
     let has_header = head
         .headers

@@ -174,7 +174,6 @@ mod tests {
                 "access-denied"
                 | "bad-token"
                 | "refused-by-provider"
-                | "provider-down"
                 | "egress-denied"
                 | "not-allowed"
                 | "not-exported" => FailureClass::Denied,

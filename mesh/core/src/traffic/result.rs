@@ -35,7 +35,7 @@ reasons! {
     ApplicationBrokeOff = "application-broke-off", "UC", "broken-off";
     OverLimit = "over-limit", "RL", "over-limit";
     RefusedByProvider = "refused-by-provider", "UAEX", "denied";
-    ProviderDown = "provider-down", "UAEX", "denied";
+    ProviderDown = "provider-down", "UAEX", "unreachable";
     NoUpgrade = "no-upgrade", "DPE", "bad-request";
     AccessDenied = "access-denied", "-", "denied";
     BadToken = "bad-token", "-", "denied";
@@ -92,7 +92,7 @@ impl Reason {
     /// Whether a policy or a rate limit rejected the client.
     #[must_use]
     pub fn is_denial(self) -> bool {
-        matches!(self.failure_name(), "denied" | "over-quota" | "over-limit") && self != Self::ProviderDown
+        matches!(self.failure_name(), "denied" | "over-quota" | "over-limit")
     }
 }
 
@@ -190,7 +190,10 @@ impl RequestResult {
             _ => reason.failure_name(),
         };
         // A response that was cut off may have a success status. An authorization provider may redirect to a login page.
-        let is_failed = matches!(self.status, 0 | 500..) || reason.response_flags() == "UC" || grpc_failure.is_some();
+        let is_failed = matches!(self.status, 0 | 500..)
+            || reason.response_flags() == "UC"
+            || reason == Reason::ProviderDown
+            || grpc_failure.is_some();
         let is_rejected = matches!(name, "denied" | "over-quota" | "over-limit");
         (is_failed || is_rejected && (self.status >= 400 || self.grpc.is_some())).then_some(name)
     }

@@ -17,6 +17,9 @@ use super::{
 };
 use crate::runtime::{ExitPolicy, Shutdown, TaskSupervisor};
 
+/// Maximum streams reset by the client before they are accepted. Exceeding it closes the connection (rapid reset
+/// defense).
+const RESET_PENDING_MAX: usize = 20;
 /// HTTP/2 keepalive interval and timeout.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(5));
 
@@ -108,8 +111,7 @@ impl CallDispatcher {
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(self.streams_max)
-            // All calls may time out together. More resets close the connection (rapid reset defense).
-            .max_pending_accept_reset_streams(self.streams_max as usize)
+            .max_pending_accept_reset_streams(RESET_PENDING_MAX)
             .max_local_error_reset_streams(RESET_LOCAL_MAX)
             .max_header_list_size(HEADERS_BYTES_MAX)
             .max_frame_size(FRAME_BYTES_MAX)

@@ -1,6 +1,9 @@
 //! Parses the PEM in a Secret. An invalid part leaves its last valid version in use. Deterministic, no I/O.
 
-use std::sync::{Arc, LazyLock};
+use std::{
+    collections::HashSet,
+    sync::{Arc, LazyLock},
+};
 
 use mesh::{input::separate_pem_sections, model::Timestamp};
 use rustls::{
@@ -47,7 +50,27 @@ pub(super) enum CredentialError {
 #[derive(Clone, Debug, Default)]
 pub(in crate::edge) struct Authorities {
     pub(in crate::edge) certificates: Vec<CertificateDer<'static>>,
-    pub(in crate::edge) revocations: Vec<CertificateRevocationListDer<'static>>,
+    /// Issuers and serial numbers. The lists come from the same Secret as the CAs, so their signatures add nothing.
+    pub(in crate::edge) revocations: HashSet<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Authorities {
+    /// Whether a certificate is revoked, or one of the listed CAs above it.
+    pub(in crate::edge) fn is_revoked(&self, der: &[u8]) -> bool {
+        if self.revocations.is_empty() {
+            return false;
+        }
+        let parse = |der| Some(x509_parser::parse_x509_certificate(der).ok()?.1);
+        let find_issuer = |below: &X509Certificate<'_>| {
+            let mut listed = self.certificates.iter().filter_map(|der| parse(der.as_ref()));
+            listed.find(|it| it.subject().as_raw() == below.issuer().as_raw() && it.subject() != it.issuer())
+        };
+        let mut path = std::iter::successors(parse(der), find_issuer).take(self.certificates.len() + 1);
+        path.any(|it| {
+            self.revocations
+                .contains(&(it.issuer().as_raw().to_vec(), it.raw_serial().to_vec()))
+        })
+    }
 }
 
 /// What is in use from one Secret or set of files.
@@ -188,10 +211,20 @@ fn parse_authorities(data: &SecretData) -> Result<Authorities, CredentialError> 
     let Some(certificates) = find_value(data, ["ca.crt", "cacert"]).filter(|pem| !pem.is_empty()) else {
         return Ok(Authorities::default());
     };
-    let revocations = find_value(data, ["ca.crl", "crl"]).map(|pem| parse_sections(pem, "ca.crl"));
+    let lists =
+        find_value(data, ["ca.crl", "crl"]).map(|pem| parse_sections::<CertificateRevocationListDer>(pem, "ca.crl"));
+    let mut revocations = HashSet::new();
+    for der in lists.transpose()?.unwrap_or_default() {
+        // Unlike webpki, this reads the version 1 lists of `openssl ca -gencrl`.
+        let (_, list) = x509_parser::parse_x509_crl(&der).map_err(|_| CredentialError::Pem("ca.crl"))?;
+        revocations.extend(
+            list.iter_revoked_certificates()
+                .map(|it| (list.issuer().as_raw().to_vec(), it.raw_serial().to_vec())),
+        );
+    }
     Ok(Authorities {
         certificates: parse_sections(certificates, "ca.crt")?,
-        revocations: revocations.transpose()?.unwrap_or_default(),
+        revocations,
     })
 }
 

@@ -183,6 +183,7 @@ impl CertificateLoader {
         let certificate = origin.to_string();
         match &loaded.error {
             Some(error) => warn!(certificate, %error, "invalid certificate; the last valid one, if any, stays in use"),
+            None if loaded.is_empty() && certificate.ends_with("-cacert") => info!(certificate, "no separate CA"),
             None if loaded.is_empty() => warn!(certificate, "certificate not found; TLS handshakes that need it fail"),
             None => info!(certificate, "certificate loaded"),
         }

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use mesh::edge::{ClientCertificateMode, ClientValidation};
+use mesh::{
+    edge::{ClientCertificateMode, ClientValidation},
+    net::roots::is_valid_now,
+};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
     client::danger::HandshakeSignatureValid,
@@ -21,23 +24,25 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
+    authorities: Authorities,
     validation: Arc<ClientValidation>,
 }
 
 impl ClientVerifier {
-    /// Fails if there is no usable CA, or a revocation list is malformed.
+    /// Fails if there is no usable CA.
     pub(super) fn new(
         validation: Arc<ClientValidation>,
         authorities: Authorities,
     ) -> Result<Self, VerifierBuilderError> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities.certificates);
-        let chains = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&CRYPTO_PROVIDER))
-            .with_crls(authorities.revocations)
-            // One CA having a revocation list does not require the others to have one.
-            .allow_unknown_revocation_status()
-            .build()?;
-        Ok(Self { chains, validation })
+        roots.add_parsable_certificates(authorities.certificates.iter().cloned());
+        let chains =
+            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&CRYPTO_PROVIDER)).build()?;
+        Ok(Self {
+            chains,
+            authorities,
+            validation,
+        })
     }
 
     /// Returns the leaf of the chain that a completed handshake accepted, unless it was accepted without being valid.
@@ -52,7 +57,13 @@ impl ClientVerifier {
     }
 
     fn verify(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
-        self.chains.verify_client_cert(leaf, issuers, now)?;
+        if issuers.iter().chain([leaf]).any(|it| self.authorities.is_revoked(it)) {
+            return Err(CertificateError::Revoked.into());
+        }
+        // A self-signed certificate is its own CA, which webpki refuses.
+        if !(self.authorities.certificates.contains(leaf) && is_valid_now(leaf, now)) {
+            self.chains.verify_client_cert(leaf, issuers, now)?;
+        }
         let allowed = &self.validation.subject_alt_names;
         if allowed.is_empty() || has_alt_name(leaf, allowed) {
             return Ok(());
@@ -61,10 +72,12 @@ impl ClientVerifier {
     }
 }
 
-/// Whether the certificate has one of these DNS names or URIs. A wildcard matches only itself.
+/// Whether the certificate has one of these names or addresses. A wildcard matches only itself.
 fn has_alt_name(leaf: &CertificateDer<'_>, allowed: &[Box<str>]) -> bool {
     let names = SubjectAltNames::parse(leaf);
-    allowed.iter().any(|it| names.has_dns_name(it) || names.has_uri(it))
+    allowed
+        .iter()
+        .any(|it| names.has_dns_name(it) || names.has_uri(it) || names.has_address(it))
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -103,7 +116,15 @@ impl ClientCertVerifier for ClientVerifier {
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.chains.verify_tls13_signature(message, leaf, signature)
+        // webpki cannot parse every certificate that a listener may admit, but it needs only the key.
+        let (_, leaf) = x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
+        let algorithms = &CRYPTO_PROVIDER.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature_with_raw_key(
+            message,
+            &leaf.public_key().raw.into(),
+            signature,
+            algorithms,
+        )
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -68,7 +68,7 @@ where
             connection.graceful_shutdown();
         }
         if let Some(growth) = &mut growth {
-            growth.adjust(&mut connection);
+            growth.adjust(cx, &mut connection);
         }
         let done = loop {
             let (request, mut respond) = match connection.poll_accept(cx) {
@@ -195,25 +195,50 @@ impl WriteBody for Http2Responder {
 
 #[cfg(test)]
 mod tests {
-use super::*;
+    use super::*;
 
-/// Sends batches of 100 requests that are reset at once, and then one that is not. Returns whether that is served.
-async fn is_served_after_resets(batches: u32) -> bool {
-use tokio::io::AsyncWriteExt;
+    /// Sends batches of 100 requests that are reset at once, and then one that is not. Returns whether that is served.
+    async fn is_served_after_resets(batches: u32) -> bool {
+        use tokio::io::AsyncWriteExt;
 
-let frame = |kind, flags, id: u32, payload: &[u8]| [&[0, 0, payload.len() as u8, kind, flags][..], &id.to_be_bytes(), payload].concat();
-let (get, reset) = (|id| frame(1, 5, id, &[0x82, 0x86, 0x84]), |id| frame(3, 0, id, &[0, 0, 0, 8]));
-let (mut client, io) = tokio::io::duplex(1 << 20);
-let sending = async move {
-client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
-let batch = |number| (0..100).map(|at| 200 * number + 2 * at + 1).flat_map(|id| [get(id), reset(id)].concat()).collect();
-for bytes in (0..batches).map(batch).chain([get(200 * batches + 1)]) { client.write_all(&bytes).await?; tokio::time::sleep(std::time::Duration::from_millis(1)).await; }
-std::io::Result::Ok(()) };
-let (windows, memory, mut served) = (FlowControlWindows::default(), MemoryBudget::default(), 0);
-let serving = serve_http2_connection(io, windows, 100, &memory, std::future::pending(), |_, _| served += 1);
-let _ = tokio::join!(sending, serving);
-served == 1 }
+        let frame = |kind, flags, id: u32, payload: &[u8]| {
+            [
+                &[0, 0, payload.len() as u8, kind, flags][..],
+                &id.to_be_bytes(),
+                payload,
+            ]
+            .concat()
+        };
+        let (get, reset) = (
+            |id| frame(1, 5, id, &[0x82, 0x86, 0x84]),
+            |id| frame(3, 0, id, &[0, 0, 0, 8]),
+        );
+        let (mut client, io) = tokio::io::duplex(1 << 20);
+        let sending = async move {
+            client
+                .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
+                .await?;
+            let batch = |number| {
+                (0..100)
+                    .map(|at| 200 * number + 2 * at + 1)
+                    .flat_map(|id| [get(id), reset(id)].concat())
+                    .collect()
+            };
+            for bytes in (0..batches).map(batch).chain([get(200 * batches + 1)]) {
+                client.write_all(&bytes).await?;
+                tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            }
+            std::io::Result::Ok(())
+        };
+        let (windows, memory, mut served) = (FlowControlWindows::default(), MemoryBudget::default(), 0);
+        let serving = serve_http2_connection(io, windows, 100, &memory, std::future::pending(), |_, _| served += 1);
+        let _ = tokio::join!(sending, serving);
+        served == 1
+    }
 
-#[tokio::test(start_paused = true)]
-async fn only_a_flood_of_resets_ends_the_connection() { assert!(is_served_after_resets(3).await); assert!(!is_served_after_resets(12).await); }
+    #[tokio::test(start_paused = true)]
+    async fn only_a_flood_of_resets_ends_the_connection() {
+        assert!(is_served_after_resets(3).await);
+        assert!(!is_served_after_resets(12).await);
+    }
 }

@@ -89,7 +89,13 @@ impl ExtAuthzChanges {
         let mut changes = Self::default();
         for name in headers.keys().filter(is_copied).filter(|name| is_editable_header(name)) {
             let edit = |value: &HeaderValue| HeaderEdit(AppendAction::Append, name.clone(), value.clone());
-            changes.headers.extend(headers.get_all(name).iter().map(edit));
+            // A provider that refreshes a session means the client.
+            let edits = if name == header::SET_COOKIE {
+                &mut changes.response_headers
+            } else {
+                &mut changes.headers
+            };
+            edits.extend(headers.get_all(name).iter().map(edit));
             changes.reserved_headers.push(name.clone());
         }
         let listed = allowed.iter().filter(|name| is_editable_header(name));

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Maximum size of a provider's response: enough for a few headers and a login page.
-pub(crate) const RESPONSE_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Why a check has no decision.
 #[derive(Debug, Error)]

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::check::{CheckError, CheckedRequest, ExtAuthzDecision, RESPONSE_BYTES_MAX, read_check_response};
-use crate::{client, http::headers::REASON};
+use crate::client;
 
 /// HTTP/2 keepalive interval and timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -141,11 +141,10 @@ async fn read_response(
     response: Response<Incoming>,
 ) -> Result<ExtAuthzDecision, ExtAuthzError> {
     let (head, body) = response.into_parts();
-    // The provider's proxy has responded in its place.
-    if head.status.is_server_error() && head.headers.contains_key(REASON) {
-        return Err(CheckError::InvalidResponse.into());
-    }
+
     let body = client::read_limited_body(body, RESPONSE_BYTES_MAX).await;
+    // Over HTTP the status decides. An error here would let `failOpen` allow what the provider has denied.
+    let body = body.or_else(|| (options.protocol == ExtAuthzProtocol::Http).then(Default::default));
     let body = body.ok_or(CheckError::InvalidResponse)?;
     let trailers = body.trailers().cloned().unwrap_or_default();
     Ok(read_check_response(options, &head, &body.to_bytes(), &trailers)?)

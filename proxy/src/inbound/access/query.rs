@@ -3,10 +3,8 @@
 
 use std::fmt::Write as _;
 
-use http::Uri;
+use http::{Uri, uri::PathAndQuery};
 use mesh::rules::access::percent_decode;
-
-use super::replace_uri_target;
 
 fn decode_query_text(text: &str) -> String {
     String::from_utf8_lossy(&percent_decode(text, |_| true)).into_owned()
@@ -48,4 +46,11 @@ pub(super) fn edit_query(uri: &mut Uri, set: &[(String, String)], remove: &[Stri
     if let Some(edited) = replace_uri_target(uri, uri.path(), Some(query.as_str()).filter(|query| !query.is_empty())) {
         *uri = edited;
     }
+}
+
+pub(super) fn replace_uri_target(uri: &Uri, path: &str, query: Option<&str>) -> Option<Uri> {
+    let mut parts = uri.clone().into_parts();
+    let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
+    parts.path_and_query = Some(PathAndQuery::try_from(target).ok()?);
+    Uri::from_parts(parts).ok()
 }

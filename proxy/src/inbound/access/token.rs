@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderValue, Method, Uri, header, request};
+use mesh::runtime::ExponentialBackoff;
 use mesh::{
     identity::jwt::{JwtError, KeySet},
     net::{
@@ -186,6 +187,7 @@ async fn refresh_keys(
     egress: Arc<ArcSwap<AuthServiceEgress>>,
     dialer: ServiceDialer,
 ) {
+    let mut backoff = ExponentialBackoff::new(Duration::from_millis(250), RETRY_INTERVAL);
     loop {
         let result = fetch_keys(&keys, timeout, &egress.load_full(), &dialer).await;
         let Some(slot) = slot.upgrade() else { return };
@@ -207,6 +209,12 @@ async fn refresh_keys(
                 warn!(?keys, error, "cannot fetch JWT issuer keys; keeping the last good keys");
                 RETRY_INTERVAL
             }
+        };
+        // Without keys, every token is refused.
+        let pause = if slot.current.borrow().is_none() {
+            backoff.next_wait()
+        } else {
+            pause
         };
         // Rate-limit refetches, however many tokens use unknown keys.
         tokio::time::sleep(RETRY_INTERVAL.min(pause)).await;
