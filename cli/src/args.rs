@@ -72,6 +72,28 @@ pub(crate) struct Cli {
     pub(crate) command: CliCommand,
 }
 
+impl Cli {
+    /// clap misses a conflict between options on both sides of the command's name.
+    pub(crate) fn check_credentials(self) -> Result<Self, clap::Error> {
+        let GlobalOptions {
+            credentials,
+            region,
+            context,
+            ..
+        } = &self.global;
+        let given = [
+            credentials.as_os_str() != DEFAULT_CREDENTIALS,
+            region.is_some(),
+            context.is_some(),
+        ];
+        if given.into_iter().filter(|is_given| *is_given).count() > 1 {
+            let text = "--credentials, --in and --context each select credentials; give only one\n";
+            return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, text));
+        }
+        Ok(self)
+    }
+}
+
 /// Options shared by all operator commands.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct GlobalOptions {

@@ -41,7 +41,7 @@ pub use crate::compat::root::*;
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let arguments = daemon::cni::expand_plugin_arguments(arguments.into_iter().collect());
     let matches = help::build_grouped_command().try_get_matches_from(arguments);
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)?.check_credentials()) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version output also arrive here and are not errors. A closed pipe is ignored.

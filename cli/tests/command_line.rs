@@ -486,3 +486,12 @@ fn inject_takes_its_file_with_or_without_the_flag() {
     assert_eq!(exit_code(&run(&[])), 2);
     assert_eq!(exit_code(&run(&[pod, "-f", pod])), 2);
 }
+
+#[test]
+fn credentials_conflict_with_a_region_on_the_other_side_of_the_command() {
+    for option in ["--in", "--context"] {
+        let output = run_isthmus(&["--credentials", "team", "init", "proxy", option, "eu"]);
+        assert_eq!(exit_code(&output), 2);
+        assert!(stderr_text(&output).contains("give only one"));
+    }
+}

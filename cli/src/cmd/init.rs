@@ -30,6 +30,8 @@ pub(super) fn run(args: &InitArgs, nodes: &[String]) -> CliResult {
     if let Some(host) = &args.advertise {
         text = set_config_values(&text, &build_advertise_values(args.daemon, host, nodes));
         validate_config(args.daemon, &text)?;
+    } else if !nodes.is_empty() {
+        text = set_config_values(&text, &[("registry", nodes.to_vec().into())]);
     }
     let Some(path) = &args.to else {
         return print_stdout(&text);
@@ -268,5 +270,21 @@ mod tests {
         let before = std::fs::read(&path).unwrap();
         assert_eq!(run(&args, &[]).unwrap_err().exit, CliExitCode::Refused);
         assert_eq!(std::fs::read(&path).unwrap(), before);
+    }
+
+    #[test]
+    fn registry_is_written_without_an_advertised_address() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("proxy.toml");
+        let args = InitArgs {
+            to: Some(path.clone()),
+            ..build_init_args(DaemonKind::Proxy)
+        };
+        run(&args, &["10.0.0.5:15012".to_owned()]).unwrap();
+        assert!(
+            std::fs::read_to_string(path)
+                .unwrap()
+                .contains(r#"registry = ["10.0.0.5:15012"]"#)
+        );
     }
 }
