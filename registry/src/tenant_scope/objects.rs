@@ -104,7 +104,22 @@ impl TenantScope {
         if let Some(spec) = new {
             self.check_spec(spec).map_err(refuse)?;
         }
-        let stored = self.load_object(kind, namespace, name);
+        let mut stored = self.load_object(kind, namespace, name);
+        if let Some(ParsedObject {
+            rule: Spec::Routes(RouteSet {
+                gateways: Some(binding),
+                ..
+            }),
+            ..
+        }) = &mut stored
+        {
+            binding.parents = binding
+                .parents
+                .iter()
+                .filter(|it| !self.is_dangling(it))
+                .cloned()
+                .collect();
+        }
         if stored.is_some_and(|it| !self.is_private(&it.rule) && self.check_spec(&it.rule).is_err()) {
             let problem =
                 "the stored version affects other tenants, so only an operator of the whole region may change it";
@@ -193,6 +208,16 @@ impl TenantScope {
             }
         }
         Ok(())
+    }
+
+    /// Whether a route's Gateway or listener is gone, so that it affects nobody there.
+    fn is_dangling(&self, parent: &GatewayParent) -> bool {
+        let stored = self.load_object("Gateway", parent.target.namespace.as_str(), &parent.target.name);
+        parent.kind == GatewayParentKind::Gateway
+            && match (stored.map(|it| it.rule), &parent.section) {
+                (Some(Spec::Gateway(gateway)), Some(section)) => gateway.listeners.iter().all(|it| it.name != *section),
+                (gateway, _) => gateway.is_none(),
+            }
     }
 
     /// Whether a shared Gateway reserves the named listener for the tenant. On a listener that also admits others, a

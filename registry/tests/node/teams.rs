@@ -468,5 +468,16 @@ async fn route_attaches_only_to_a_listener_that_is_reserved_for_the_tenant() {
             false => assert_refused(result, &format!("{namespaces} {section:?}")),
         }
     }
+    // The tenant can follow its listener to a new name.
+    let routes = json!({"namespaces": select("In", ["shop", "cart"])});
+    let listener = json!({"name": "new", "port": 80, "protocol": "HTTP", "allowedRoutes": routes});
+    let gateway = build_request(
+        "Gateway",
+        "edge",
+        json!({"gatewayClassName": "isthmus", "listeners": [listener]}),
+    );
+    region.connect_as_operator().await.apply(gateway).await.unwrap();
+    let route = json!({"parentRefs": [{"name": "pay", "namespace": "edge", "sectionName": "new"}]});
+    client.apply(build_request("HTTPRoute", "shop", route)).await.unwrap();
     region.shutdown().await;
 }
