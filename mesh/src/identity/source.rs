@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -52,6 +52,8 @@ struct IdentityState {
     changed: watch::Sender<u64>,
     /// The last generation that changed trust anchors, as opposed to revocations.
     anchors_generation: AtomicU64,
+    /// The registry refuses this process as revoked, and so never sends it that revocation.
+    is_refused: AtomicBool,
     /// Serializes writers. Readers never take it.
     write_lock: Mutex<()>,
 }
@@ -71,6 +73,7 @@ impl LocalIdentity {
             configs: ArcSwap::default(),
             changed: watch::Sender::new(0),
             anchors_generation: AtomicU64::new(0),
+            is_refused: AtomicBool::new(false),
             write_lock: Mutex::new(()),
         })))
     }
@@ -135,11 +138,17 @@ impl LocalIdentity {
         self.0.trust.revocations.load().find(id, name)
     }
 
+    pub(crate) fn set_refused(&self, is_refused: bool) {
+        self.0.is_refused.store(is_refused, Ordering::Relaxed);
+    }
+
     /// Whether this process's own certificate is neither expired nor revoked.
     #[must_use]
     pub fn is_usable(&self, now: Timestamp) -> bool {
         let svid = self.svid();
-        now < svid.not_after() && self.find_revocation(svid.id(), svid.name()).is_none()
+        now < svid.not_after()
+            && !self.0.is_refused.load(Ordering::Relaxed)
+            && self.find_revocation(svid.id(), svid.name()).is_none()
     }
 
     /// Replaces the SVID for all future handshakes.

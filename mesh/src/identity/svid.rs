@@ -46,7 +46,7 @@ pub enum SvidError {
         source: io::Error,
     },
     /// A file is not valid PEM.
-    #[error("{path} is not the expected kind of PEM file; remove both files in this directory to start over")]
+    #[error("{path} is not the expected kind of PEM file; restore or remove it")]
     Pem { path: PathBuf },
 }
 

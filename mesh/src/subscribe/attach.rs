@@ -256,6 +256,9 @@ impl LeaseTask {
         let mut backoff = ExponentialBackoff::new(self.config.retry.0, self.config.retry.1);
         while !self.changes.borrow().detach {
             let ended = self.run_session().await;
+            if matches!(&ended, Err(AttachError::Status(status)) if status.message().ends_with("is revoked")) {
+                self.identity.set_refused(true);
+            }
             if self.attached.swap(false, Ordering::Relaxed) {
                 self.gauge.set(0.0);
                 backoff.reset();
@@ -433,6 +436,7 @@ impl LeaseTask {
             is_news
         });
         self.attached.store(true, Ordering::Relaxed);
+        self.identity.set_refused(false);
         self.gauge.set(1.0);
         self.pending = None;
         // A third of the TTL, so that two heartbeats can be lost or late before the lease expires.

@@ -58,6 +58,7 @@ QUICK_CHECKS: dict[str, Check] = {
     "v1-client": mutual_tls.check_v1_client,
     "passthrough": tls.check_passthrough,
     "egress-gateway": egress.check_egress_gateway,
+    "revoked-ingress": requests.check_revoked_ingress,
 }
 CLIENT_CHECKS: dict[str, ClientCheck] = {
     "same-as-direct": request_checks.check_same_as_direct,

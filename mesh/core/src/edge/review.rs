@@ -150,7 +150,7 @@ impl<'a> GatewayReviewer<'a> {
             && routes.parents.is_empty()
         {
             let text = format!(
-                "an ingress responds with 503 for {}, which is not a service; use a WorkloadEntry",
+                "an ingress responds with 503 for {}, which is not a service; a WorkloadEntry can add its IP address to one",
                 to.host
             );
             findings.push(FieldFinding::warning("spec", text));

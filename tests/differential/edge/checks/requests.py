@@ -116,6 +116,17 @@ def check_health_methods(site: Site) -> None:
         site.curl(url, "--http1.0", method, "-H", "Host:").expect_status(200)
 
 
+def check_revoked_ingress(site: Site) -> None:
+    url, revoke = f"http://127.0.0.1:{site.ingress.admin}/healthz", ["revoke", "workload", "eu-public"]
+    site.lab.mesh.cli("eu", *revoke)
+    try:
+        site.wait_for_status(503, url)
+    finally:
+        site.lab.mesh.cli("eu", *revoke, "--undo")
+    site.wait_for_status(200, url)
+    site.wait_for_status(200, f"https://{SHOP}/")
+
+
 def check_forwarded_ipv6(site: Site) -> None:
     for entry in ("2001:db8::7", "[2001:db8::7]:4000", "[2001:db8::7]"):
         response = site.curl(f"https://{SHOP}/", "--interface", TRUSTED_ADDRESS, "-H", f"x-forwarded-for: {entry}")
