@@ -6,7 +6,8 @@ use mesh::identity::jwt::KeySet;
 
 use crate::{
     http::{
-        authority_header::AuthorityRewriter, body::BodyFrame,
+        authority_header::AuthorityRewriter,
+        body::BodyFrame,
         http1::{
             BodyFraming,
             framing::DecodeStep,
@@ -15,7 +16,6 @@ use crate::{
         mux,
     },
     outbound::routing::request_target,
-    
 };
 
 /// Rewrites `:authority` in the bytes of a Workload API client, which arrive `chunk_bytes` at a time.

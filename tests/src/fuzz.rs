@@ -212,7 +212,8 @@ fn build_query_context(from: &Locality) -> QueryContext<'_> {
         now: NOW,
         shuffle: 7,
         ttl: 5,
-        pods: None, search: None,
+        pods: None,
+        search: None,
     }
 }
 

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::{index::{LabelIndex, NameIndex}, 
+use crate::{
     detect::SourceMesh,
+    index::{LabelIndex, NameIndex},
     names::{LabelMap, ServiceRef, is_root_namespace, selects},
     options::MigrateOptions,
     source::{Field, Source},
@@ -18,7 +19,12 @@ pub(crate) struct Input<'a> {
     pub(crate) services: Vec<Service<'a>>,
     pub(crate) workloads: Vec<Workload<'a>>,
     /// The labels and annotations of objects and pod templates that belong to a mesh, with their keys.
-    pub(crate) mesh_metadata: Vec<(SourceMesh, &'a str, Field<'a>)>, by_kind: NameIndex<&'a Source>, pub(crate) by_name: NameIndex<&'a Source>, services_by_name: NameIndex<usize>, workloads_by_namespace: BTreeMap<&'a str, LabelIndex>, }
+    pub(crate) mesh_metadata: Vec<(SourceMesh, &'a str, Field<'a>)>,
+    by_kind: NameIndex<&'a Source>,
+    pub(crate) by_name: NameIndex<&'a Source>,
+    services_by_name: NameIndex<usize>,
+    workloads_by_namespace: BTreeMap<&'a str, LabelIndex>,
+}
 
 /// A Kubernetes Service.
 pub(crate) struct Service<'a> {
@@ -78,10 +84,21 @@ impl<'a> Input<'a> {
             .filter_map(|(key, field)| Some((SourceMesh::from_key(key)?, key, field)))
             .collect();
         let services: Vec<_> = services.collect();
-let mut workloads_by_namespace = BTreeMap::<_, LabelIndex>::new();
-for (position, workload) in workloads.iter().enumerate() { workloads_by_namespace.entry(workload.namespace).or_default().insert(&workload.labels, position); }
-Self { by_kind: NameIndex::new(sources.iter().map(|it| (it.kind(), it))), by_name: NameIndex::new(sources.iter().map(|it| (it.name(), it))),
-services_by_name: NameIndex::new(services.iter().map(|it| it.source.name()).zip(0..)), workloads_by_namespace, options, sources, services,
+        let mut workloads_by_namespace = BTreeMap::<_, LabelIndex>::new();
+        for (position, workload) in workloads.iter().enumerate() {
+            workloads_by_namespace
+                .entry(workload.namespace)
+                .or_default()
+                .insert(&workload.labels, position);
+        }
+        Self {
+            by_kind: NameIndex::new(sources.iter().map(|it| (it.kind(), it))),
+            by_name: NameIndex::new(sources.iter().map(|it| (it.name(), it))),
+            services_by_name: NameIndex::new(services.iter().map(|it| it.source.name()).zip(0..)),
+            workloads_by_namespace,
+            options,
+            sources,
+            services,
             workloads,
             mesh_metadata,
         }
@@ -115,18 +132,25 @@ services_by_name: NameIndex::new(services.iter().map(|it| it.source.name()).zip(
     }
 
     pub(crate) fn of_kind(&self, group: &str, kind: &str) -> Vec<&'a Source> {
-        let sources = self.by_kind.get(kind).iter().copied(); sources.filter(|source| source.group() == group)
-            .collect()
+        let sources = self.by_kind.get(kind).iter().copied();
+        sources.filter(|source| source.group() == group).collect()
     }
 
     pub(crate) fn find(&self, group: &str, kind: &str, namespace: &str, name: &str) -> Option<&'a Source> {
-        let mut sources = self.by_name.get(name).iter().copied(); sources.find(|source| source.kind() == kind && source.group() == group && source.namespace() == namespace)
+        let mut sources = self.by_name.get(name).iter().copied();
+        sources.find(|source| source.kind() == kind && source.group() == group && source.namespace() == namespace)
     }
 
     pub(crate) fn service(&self, id: &ServiceRef) -> Option<&Service<'a>> {
-        self.services_named(&id.name).find(|service| service.id == *id) }
+        self.services_named(&id.name).find(|service| service.id == *id)
+    }
 
-pub(crate) fn services_named(&self, name: &str) -> impl Iterator<Item = &Service<'a>> { self.services_by_name.get(name).iter().map(|position| &self.services[*position]) }
+    pub(crate) fn services_named(&self, name: &str) -> impl Iterator<Item = &Service<'a>> {
+        self.services_by_name
+            .get(name)
+            .iter()
+            .map(|position| &self.services[*position])
+    }
 
     /// Resolves a name from `--service`, or else a Kubernetes host name.
     pub(crate) fn resolve_host(&self, host: &str, own_namespace: &str) -> Option<ServiceRef> {
@@ -135,7 +159,11 @@ pub(crate) fn services_named(&self, name: &str) -> impl Iterator<Item = &Service
     }
 
     pub(crate) fn select_workloads(&self, namespace: &str, selector: &LabelMap) -> Vec<&Workload<'a>> {
-        let index = self.workloads_by_namespace.get(namespace).into_iter(); index.flat_map(|index| index.candidates(selector)).map(|position| &self.workloads[position]).filter(|workload| selects(selector, &workload.labels))
+        let index = self.workloads_by_namespace.get(namespace).into_iter();
+        index
+            .flat_map(|index| index.candidates(selector))
+            .map(|position| &self.workloads[position])
+            .filter(|workload| selects(selector, &workload.labels))
             .collect()
     }
 }

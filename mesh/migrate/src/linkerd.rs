@@ -38,7 +38,8 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     if routes.is_empty() && !names_core && input.find_mention(SourceMesh::Linkerd).is_none() {
         return;
     }
-    routes.extend(outbound); routes.sort_by_key(|route| route.index);
+    routes.extend(outbound);
+    routes.sort_by_key(|route| route.index);
     for source in input.of_mesh(SourceMesh::Linkerd) {
         let (kind, spec) = (source.root().get("kind"), source.spec());
         match (source.group(), source.kind()) {

@@ -75,8 +75,12 @@ impl Source {
         self.root().get("metadata").get("annotations")
     }
 
-    fn first_text(&self, paths: &[&[&str]]) -> Option<&str> { let values = paths.iter().map(|path| path.iter().fold(&*self.value, |value, key| &value[key]));
-values.filter_map(Value::as_str).find(|text| !text.is_empty()) }
+    fn first_text(&self, paths: &[&[&str]]) -> Option<&str> {
+        let values = paths
+            .iter()
+            .map(|path| path.iter().fold(&*self.value, |value, key| &value[key]));
+        values.filter_map(Value::as_str).find(|text| !text.is_empty())
+    }
 
     pub(crate) fn group(&self) -> &str {
         let version = self.first_text(&[&["apiVersion"]]).unwrap_or_default();

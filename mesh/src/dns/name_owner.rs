@@ -2,10 +2,7 @@
 
 use hickory_proto::rr::Name;
 
-use super::{
-    name::{DnsNameKind},
-    zone::QueryContext,
-};
+use super::{name::DnsNameKind, zone::QueryContext};
 use crate::{
     model::{Endpoint, EndpointState, Namespace, Service, ServiceEntry, View},
     rules::ServiceSelectorSpec,
@@ -49,8 +46,9 @@ pub(super) fn find_name_owner(
         return DnsNameOwner::Upstream;
     }
     let is_upstream_first = if labels.len() == 1 {
-// A bare name may be a host of the local network.
-true } else  if !labels.ends_with(&["svc", "cluster", "local"]) {
+        // A bare name may be a host of the local network.
+        true
+    } else if !labels.ends_with(&["svc", "cluster", "local"]) {
         // `www.example.com` looks like an endpoint of the service `example` in the namespace `com`.
         is_subdomain && !labels.ends_with(&["svc"]) && own != Some(name.namespace())
     } else if let Some(local) = local {

@@ -13,9 +13,9 @@ use hickory_proto::rr::{
 
 use super::name::{DnsNameKind, DnsZone, classify_dns_name};
 use crate::{
-    model::{Namespace, 
-        Endpoint, EndpointState, Locality, PodAddresses, RegionId, Service, ServiceEntry, ServiceName, Timestamp, View,
-        is_virtual_address,
+    model::{
+        Endpoint, EndpointState, Locality, Namespace, PodAddresses, RegionId, Service, ServiceEntry, ServiceName,
+        Timestamp, View, is_virtual_address,
     },
     route::{FailoverPolicies, rank_peer_region},
 };
@@ -41,15 +41,20 @@ pub struct QueryContext<'a> {
     pub ttl: u32,
     /// Virtual pod addresses of the client's proxy. With `None`, real pod addresses are returned.
     pub pods: Option<&'a PodAddresses>,
-/// The namespace in which a bare service name is looked up.
-pub search: Option<&'a Namespace>,
+    /// The namespace in which a bare service name is looked up.
+    pub search: Option<&'a Namespace>,
 }
 
 impl QueryContext<'_> {
-pub(super) fn classify(&self, labels: &[&str]) -> DnsNameKind { match (labels, self.search) {
-([bare], Some(namespace)) => match classify_dns_name(&[bare, namespace.as_str()]) { alias @ DnsNameKind::Alias(_) => alias, _ => classify_dns_name(labels) },
-_ => classify_dns_name(labels), } }
-
+    pub(super) fn classify(&self, labels: &[&str]) -> DnsNameKind {
+        match (labels, self.search) {
+            ([bare], Some(namespace)) => match classify_dns_name(&[bare, namespace.as_str()]) {
+                alias @ DnsNameKind::Alias(_) => alias,
+                _ => classify_dns_name(labels),
+            },
+            _ => classify_dns_name(labels),
+        }
+    }
 
     /// False for a virtual address in a family that the client has no route for.
     pub(super) fn can_reach(&self, address: IpAddr) -> bool {

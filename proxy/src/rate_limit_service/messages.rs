@@ -47,12 +47,24 @@ pub(super) struct RequestEntry {
 }
 
 /// Counts the descriptors of a request. A `Vec<()>` allocates nothing.
-#[derive(Message)] struct DescriptorCount { #[prost(message, repeated, tag = "2")] descriptors: Vec<()>, }
+#[derive(Message)]
+struct DescriptorCount {
+    #[prost(message, repeated, tag = "2")]
+    descriptors: Vec<()>,
+}
 
 /// Counts the entries of a request. Protobuf merges the repetitions of a singular field.
-#[derive(Message)] struct EntryCount { #[prost(message, required, tag = "2")] merged: MergedDescriptors, }
+#[derive(Message)]
+struct EntryCount {
+    #[prost(message, required, tag = "2")]
+    merged: MergedDescriptors,
+}
 
-#[derive(Message)] struct MergedDescriptors { #[prost(message, repeated, tag = "1")] entries: Vec<()>, }
+#[derive(Message)]
+struct MergedDescriptors {
+    #[prost(message, repeated, tag = "1")]
+    entries: Vec<()>,
+}
 
 /// A descriptor's override, which has no name, or the limit in a status.
 #[derive(PartialEq, Eq, Message)]
@@ -92,11 +104,12 @@ pub(crate) fn decode_request(body: &[u8]) -> Result<RateLimitRequest, Status> {
     match body.split_first_chunk::<5>() {
         Some((&[0, length @ ..], message)) if u32::from_be_bytes(length) as usize == message.len() => {
             let invalid = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
-let entries = EntryCount::decode(message).map_err(invalid)?.merged.entries;
-if DescriptorCount::decode(message).map_err(invalid)?.descriptors.len() + entries.len() > ITEMS_MAX {
-let text = format!("a call may have at most {ITEMS_MAX} descriptors and entries");
-return Err(Status::invalid_argument(text)); }
-RateLimitRequest::decode(message).map_err(invalid)
+            let entries = EntryCount::decode(message).map_err(invalid)?.merged.entries;
+            if DescriptorCount::decode(message).map_err(invalid)?.descriptors.len() + entries.len() > ITEMS_MAX {
+                let text = format!("a call may have at most {ITEMS_MAX} descriptors and entries");
+                return Err(Status::invalid_argument(text));
+            }
+            RateLimitRequest::decode(message).map_err(invalid)
         }
         Some((&[1, ..], _)) => Err(Status::unimplemented("compressed messages are not supported")),
         _ => Err(Status::invalid_argument("the body is not one gRPC message")),
@@ -110,13 +123,15 @@ pub(super) fn encode_frame(message: &impl Message) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-use super::*;
+    use super::*;
 
-#[test] fn too_many_descriptors_or_entries_are_refused_before_decoding() {
-let (empty, with_three_entries) = ([0x12, 0], [0x12, 6, 0x0a, 0, 0x0a, 0, 0x0a, 0]);
-for (descriptor, count) in [(&empty[..], ITEMS_MAX), (&with_three_entries, ITEMS_MAX / 4)] {
-let decode = |count| decode_request(&encode_grpc_frame(&descriptor.repeat(count)));
-assert_eq!(decode(count).unwrap().descriptors.len(), count);
-assert!(decode(count + 1).unwrap_err().message().contains("at most"));
-} }
+    #[test]
+    fn too_many_descriptors_or_entries_are_refused_before_decoding() {
+        let (empty, with_three_entries) = ([0x12, 0], [0x12, 6, 0x0a, 0, 0x0a, 0, 0x0a, 0]);
+        for (descriptor, count) in [(&empty[..], ITEMS_MAX), (&with_three_entries, ITEMS_MAX / 4)] {
+            let decode = |count| decode_request(&encode_grpc_frame(&descriptor.repeat(count)));
+            assert_eq!(decode(count).unwrap().descriptors.len(), count);
+            assert!(decode(count + 1).unwrap_err().message().contains("at most"));
+        }
+    }
 }

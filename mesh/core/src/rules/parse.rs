@@ -118,8 +118,15 @@ pub(super) fn read_object(object: &SpecField<'_>) -> Option<(ObjectMetadata, Spe
             _ => annotations().reject("has a dry run, which only an AuthorizationPolicy supports"),
         }
     }
-    if ObjectKind::find(&metadata.kind).is_some() { for (key, _) in metadata.annotations.iter() {
-if let Some(fix) = explain_ignored_annotation(key) { annotations().get(key).warn_keep_checking(format!("has no effect; {fix}")); } } }
+    if ObjectKind::find(&metadata.kind).is_some() {
+        for (key, _) in metadata.annotations.iter() {
+            if let Some(fix) = explain_ignored_annotation(key) {
+                annotations()
+                    .get(key)
+                    .warn_keep_checking(format!("has no effect; {fix}"));
+            }
+        }
+    }
     let mut rule = match definition {
         Some(definition) => (definition.parse)(object, &spec, &metadata)?,
         None if cluster_kinds::is_controller_kind(&metadata.group, &metadata.kind) => {
@@ -140,10 +147,17 @@ if let Some(fix) = explain_ignored_annotation(key) { annotations().get(key).warn
 
 /// Returns the fix for an annotation that looks as if it configured the mesh, but does not.
 fn explain_ignored_annotation(key: &str) -> Option<String> {
-match key.split_once('/')? {
-("isthmus.dev", name) if !ANNOTATIONS.contains(&name) => Some(format!("the supported isthmus.dev/ annotations are {}", ANNOTATIONS.join(", "))),
-(domain, _) if domain.ends_with(".linkerd.io") || domain == "consul.hashicorp.com" => Some("it belongs to another mesh, so convert the object with `isthmus migrate`".to_owned()),
-_ => None, } }
+    match key.split_once('/')? {
+        ("isthmus.dev", name) if !ANNOTATIONS.contains(&name) => Some(format!(
+            "the supported isthmus.dev/ annotations are {}",
+            ANNOTATIONS.join(", ")
+        )),
+        (domain, _) if domain.ends_with(".linkerd.io") || domain == "consul.hashicorp.com" => {
+            Some("it belongs to another mesh, so convert the object with `isthmus migrate`".to_owned())
+        }
+        _ => None,
+    }
+}
 
 /// Skips another system's object without validation, since its name and labels follow other rules.
 fn skip_foreign_object(object: &SpecField<'_>, warning: String) -> Option<(ObjectMetadata, Spec)> {

@@ -115,7 +115,8 @@ impl Callers {
             return Some(callers);
         }
         let service = entries.resolve(name, written, own)?;
-        let instances = ServiceInstances::find(entries, &service); let accounts = instances.accounts();
+        let instances = ServiceInstances::find(entries, &service);
+        let accounts = instances.accounts();
         for account in &accounts {
             add(account, instances.shares_account(account));
         }
@@ -132,7 +133,8 @@ impl Callers {
         }
         for other in find_namesakes(entries, &service).iter().filter(|_| written.is_none()) {
             name.note(describe_namesake(other));
-            let accounts = ServiceInstances::find(entries, other).accounts()
+            let accounts = ServiceInstances::find(entries, other)
+                .accounts()
                 .into_iter()
                 .chain(AccountRef::new(&other.namespace, &other.name));
             callers.possible.extend(accounts.map(|it| it.principal()));
@@ -149,8 +151,6 @@ pub(super) fn describe_wildcard(own: &str) -> String {
 pub(super) fn describe_namesake(other: &ServiceRef) -> String {
     format!("also stands for {other} where it denies; add a namespace if that is another service")
 }
-
-
 
 /// Repeats local principals for each trust domain.
 fn qualify(domains: &[String], principals: &[String]) -> Vec<String> {

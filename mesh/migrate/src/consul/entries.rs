@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::instances::index_workloads;
-use crate::{index::NameIndex, 
+use crate::{
     detect::SourceMesh,
+    index::NameIndex,
     input::{Input, Workload},
     names::{LabelMap, ServiceRef, is_dns_label},
     output::Output,
@@ -28,9 +29,10 @@ pub(super) struct ConfigEntry<'a> {
 
 pub(super) struct ConfigEntries<'a> {
     pub(super) input: &'a Input<'a>,
-    pub(super) all: Vec<ConfigEntry<'a>>, by_service: BTreeMap<ServiceRef, Vec<usize>>,
-/// Workloads by their own name, their account's, and those of the services in their annotations.
-pub(super) workloads: NameIndex<&'a Workload<'a>>,
+    pub(super) all: Vec<ConfigEntry<'a>>,
+    by_service: BTreeMap<ServiceRef, Vec<usize>>,
+    /// Workloads by their own name, their account's, and those of the services in their annotations.
+    pub(super) workloads: NameIndex<&'a Workload<'a>>,
     /// The Registrations or the `destination` of each service that has no sidecars.
     pub(super) external: BTreeMap<ServiceRef, Vec<Field<'a>>>,
     /// The Gateways of Consul's class.
@@ -68,7 +70,9 @@ impl<'a> ConfigEntries<'a> {
             .collect();
         let mut entries = Self {
             input,
-            all: Vec::new(), by_service: BTreeMap::new(), workloads: index_workloads(input),
+            all: Vec::new(),
+            by_service: BTreeMap::new(),
+            workloads: index_workloads(input),
             external: BTreeMap::new(),
             api_gateways,
         };
@@ -102,7 +106,10 @@ impl<'a> ConfigEntries<'a> {
         if let Some((service, definition)) = external {
             self.external.entry(service).or_default().push(definition);
         }
-        if let Some(service) = &entry.service { self.by_service.entry(service.clone()).or_default().push(self.all.len()); } self.all.push(entry);
+        if let Some(service) = &entry.service {
+            self.by_service.entry(service.clone()).or_default().push(self.all.len());
+        }
+        self.all.push(entry);
     }
 
     /// Reports a field that needs the service to be in the mesh if it is not.
@@ -150,7 +157,10 @@ impl<'a> ConfigEntries<'a> {
     }
 
     pub(super) fn find(&self, kind: &str, service: &ServiceRef) -> Option<&ConfigEntry<'a>> {
-        let positions = self.by_service.get(service)?.iter(); positions.map(|position| &self.all[*position]).find(|it| it.kind == kind)
+        let positions = self.by_service.get(service)?.iter();
+        positions
+            .map(|position| &self.all[*position])
+            .find(|it| it.kind == kind)
     }
 
     /// Returns the body of the entry that `name` refers to.

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::entries::ConfigEntries;
-use crate::{index::NameIndex, 
+use crate::{
     detect::SourceMesh,
+    index::NameIndex,
     input::{Input, Service, Workload},
     names::{AccountRef, LabelMap, ServiceRef, selects},
     output::{Output, match_labels},
@@ -24,8 +25,13 @@ fn read_service_names<'a>(workload: &Workload<'a>) -> Option<Vec<&'a str>> {
 }
 
 pub(super) fn index_workloads<'a>(input: &'a Input<'a>) -> NameIndex<&'a Workload<'a>> {
-NameIndex::new(input.workloads.iter().flat_map(|workload| { let services = read_service_names(workload).into_iter().flatten();
-services.chain([workload.source.name(), workload.account]).map(move |name| (name, workload)) })) }
+    NameIndex::new(input.workloads.iter().flat_map(|workload| {
+        let services = read_service_names(workload).into_iter().flatten();
+        services
+            .chain([workload.source.name(), workload.account])
+            .map(move |name| (name, workload))
+    }))
+}
 
 /// Without the annotation, it depends on a Helm value that no manifest shows.
 fn may_have_sidecar(workload: &Workload<'_>) -> bool {
@@ -53,32 +59,45 @@ pub(super) struct ServiceInstances<'a> {
     entries: &'a ConfigEntries<'a>,
     service: &'a ServiceRef,
     pub(super) own: Vec<&'a Workload<'a>>,
-    
 }
 
 impl<'a> ServiceInstances<'a> {
     pub(super) fn find(entries: &'a ConfigEntries<'a>, service: &'a ServiceRef) -> Self {
         let selector = entries.known_selector(service);
         let mut own = entries.workloads.get(&service.name).to_vec();
-own.retain(|workload| workload.namespace == service.namespace);
-own.extend(selector.into_iter().flat_map(|it| entries.input.select_workloads(&service.namespace, it)));
-own.sort_by_key(|workload| workload.source.index); own.dedup_by_key(|workload| workload.source.index);
-own.retain(|workload| match (read_service_names(workload), selector) {
-                (Some(names), _) => names.contains(&service.name.as_str()),
-                (None, Some(selector)) => selects(selector, &workload.labels),
-                (None, None) => workload.source.name() == service.name || workload.account == service.name,
-            });
-        Self {
-            entries,
-            service,
-            own } }
+        own.retain(|workload| workload.namespace == service.namespace);
+        own.extend(
+            selector
+                .into_iter()
+                .flat_map(|it| entries.input.select_workloads(&service.namespace, it)),
+        );
+        own.sort_by_key(|workload| workload.source.index);
+        own.dedup_by_key(|workload| workload.source.index);
+        own.retain(|workload| match (read_service_names(workload), selector) {
+            (Some(names), _) => names.contains(&service.name.as_str()),
+            (None, Some(selector)) => selects(selector, &workload.labels),
+            (None, None) => workload.source.name() == service.name || workload.account == service.name,
+        });
+        Self { entries, service, own }
+    }
 
-/// Whether a workload is in the service's namespace, but is no instance of it.
-fn is_other(&self, workload: &Workload<'_>) -> bool { workload.namespace == self.service.namespace && self.own.iter().all(|it| it.source.index != workload.source.index) }
+    /// Whether a workload is in the service's namespace, but is no instance of it.
+    fn is_other(&self, workload: &Workload<'_>) -> bool {
+        workload.namespace == self.service.namespace
+            && self.own.iter().all(|it| it.source.index != workload.source.index)
+    }
 
-pub(super) fn accounts(&self) -> BTreeSet<AccountRef> { self.own.iter().filter_map(|it| AccountRef::new(it.namespace, it.account)).collect() }
+    pub(super) fn accounts(&self) -> BTreeSet<AccountRef> {
+        self.own
+            .iter()
+            .filter_map(|it| AccountRef::new(it.namespace, it.account))
+            .collect()
+    }
 
-pub(super) fn shares_account(&self, account: &AccountRef) -> bool { let mut named = self.entries.workloads.get(&account.name).iter(); named.any(|it| it.account == account.name && self.is_other(it)) }
+    pub(super) fn shares_account(&self, account: &AccountRef) -> bool {
+        let mut named = self.entries.workloads.get(&account.name).iter();
+        named.any(|it| it.account == account.name && self.is_other(it))
+    }
 
     /// Selectors for all instances, and possibly for more. Empty if the input does not show them.
     pub(super) fn covering_selectors(&self) -> BTreeSet<LabelMap> {
@@ -99,7 +118,10 @@ pub(super) fn shares_account(&self, account: &AccountRef) -> bool { let mut name
         if selectors.is_empty() {
             selectors.insert(self.entries.selector(origin, self.service));
         }
-        let find_other = |selector: &LabelMap| { let selected = self.entries.input.select_workloads(&self.service.namespace, selector); selected.into_iter().find(|it| self.is_other(it)) };
+        let find_other = |selector: &LabelMap| {
+            let selected = self.entries.input.select_workloads(&self.service.namespace, selector);
+            selected.into_iter().find(|it| self.is_other(it))
+        };
         if !self.own.is_empty() && selectors.iter().any(|it| find_other(it).is_some()) {
             selectors = self.own.iter().map(|it| it.labels.clone()).collect();
         }

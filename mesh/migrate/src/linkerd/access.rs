@@ -13,7 +13,8 @@ use super::{
     selector::LabelSelector,
     server::{Server, read_servers},
 };
-use crate::{index::NameIndex, 
+use crate::{
+    index::NameIndex,
     input::{Input, peek_labels},
     output::Output,
     source::{Field, Source},
@@ -41,10 +42,17 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
         }
     }
     let authorizations = read_authorizations(input, output);
-    let mut public = Vec::new(); let routes_by_server = NameIndex::new(routes.iter().flat_map(|route| route.servers.iter().map(move |name| (*name, route))));
+    let mut public = Vec::new();
+    let routes_by_server = NameIndex::new(
+        routes
+            .iter()
+            .flat_map(|route| route.servers.iter().map(move |name| (*name, route))),
+    );
     for server in &servers {
         let (namespace, name, spec) = (server.source.namespace(), server.source.name(), server.source.spec());
-        let mut attached = routes_by_server.get(name).to_vec(); attached.retain(|route| route.source.namespace() == namespace); attached.dedup_by_key(|route| route.source.index);
+        let mut attached = routes_by_server.get(name).to_vec();
+        attached.retain(|route| route.source.namespace() == namespace);
+        attached.dedup_by_key(|route| route.source.index);
         check_route_kinds(server, &attached);
         let mut common = clients::default_clients(input, &spec.get("accessPolicy"), server.access_policy);
         common.extend_from_slice(clients_of(&authorizations, server.source));
@@ -57,7 +65,8 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
             output.allow(&spec, namespace, name, &port.selector, rules.unwrap_or_default());
         }
     }
-    convert_defaults(input, output, &servers); let candidates = input.of_kind(POLICY_GROUP, "Server");
+    convert_defaults(input, output, &servers);
+    let candidates = input.of_kind(POLICY_GROUP, "Server");
     for source in input.of_kind(POLICY_GROUP, "HTTPLocalRateLimitPolicy") {
         let reference = source.spec().get("targetRef");
         let targets = select_targets(input, &reference, &candidates);
@@ -176,7 +185,8 @@ fn read_authorizations(input: &Input<'_>, output: &mut Output) -> Authorizations
     for source in input.of_kind(POLICY_GROUP, "NetworkAuthentication") {
         clients::read_network_authentication(source);
     }
-    let mut candidates = [input.of_kind(POLICY_GROUP, "Server"), find_routes(input, "Server")].concat(); candidates.sort_by_key(|source| source.index);
+    let mut candidates = [input.of_kind(POLICY_GROUP, "Server"), find_routes(input, "Server")].concat();
+    candidates.sort_by_key(|source| source.index);
     let mut authorizations = Authorizations::new();
     for source in input.sources.iter().filter(|source| source.group() == POLICY_GROUP) {
         let spec = source.spec();
@@ -219,8 +229,14 @@ fn select_targets<'a>(input: &Input<'a>, reference: &Field<'_>, candidates: &[&'
         Some(selector) => selector.matches(&peek_labels(&target.root().peek()["metadata"]["labels"])),
         None => name == Some(target.name()),
     };
-    let named = name.filter(|_| kind != "Namespace").map_or(candidates, |name| input.by_name.get(name));
-named.iter().copied().filter(|target| candidates.binary_search_by_key(&target.index, |it| it.index).is_ok()).filter(|target| target.namespace() == namespace && is_target(target))
+    let named = name
+        .filter(|_| kind != "Namespace")
+        .map_or(candidates, |name| input.by_name.get(name));
+    named
+        .iter()
+        .copied()
+        .filter(|target| candidates.binary_search_by_key(&target.index, |it| it.index).is_ok())
+        .filter(|target| target.namespace() == namespace && is_target(target))
         .collect()
 }
 

@@ -11,8 +11,9 @@ use super::{
     find_routes,
     server::{Server, ServerPort, may_overlap},
 };
-use crate::{index::LabelIndex, 
+use crate::{
     detect::SourceMesh,
+    index::LabelIndex,
     input::{Input, Workload},
     names::{LabelMap, MESH_PRINCIPALS, selects},
     options::DefaultPolicy,
@@ -174,10 +175,17 @@ fn convert_namespace(
     scopes.sort_by_key(|(_, selector, policy)| (selector.len(), *policy == DefaultPolicy::Allow));
     let mut written: Vec<(&LabelMap, DefaultGrant)> = Vec::new();
     let (mut port_index, mut written_index) = (LabelIndex::default(), LabelIndex::default());
-for (position, port) in ports.iter().enumerate() { port_index.insert(&port.selector, position); }
-for (name, selector, policy) in scopes { let ports: Vec<_> = port_index.candidates(selector).map(|position| ports[position]).collect();
+    for (position, port) in ports.iter().enumerate() {
+        port_index.insert(&port.selector, position);
+    }
+    for (name, selector, policy) in scopes {
+        let ports: Vec<_> = port_index
+            .candidates(selector)
+            .map(|position| ports[position])
+            .collect();
         let wanted = DefaultGrant::new(policy, &ports, |other| selects(other, selector));
-        let wider = written_index.candidates(selector).map(|position| &written[position]); let wider = wider.filter(|(other, _)| selects(other, selector));
+        let wider = written_index.candidates(selector).map(|position| &written[position]);
+        let wider = wider.filter(|(other, _)| selects(other, selector));
         let inherited: Vec<&DefaultGrant> = wider.map(|(_, grant)| grant).collect();
         if inherited.is_empty() && wanted.policy == DefaultPolicy::Allow && wanted.excluded.is_empty() {
             continue;
@@ -202,7 +210,8 @@ for (name, selector, policy) in scopes { let ports: Vec<_> = port_index.candidat
                 .map(rule)
                 .collect();
             output.allow(origin, namespace, &format!("{name}-default"), selector, rules);
-            written_index.insert(selector, written.len()); written.push((selector, grant));
+            written_index.insert(selector, written.len());
+            written.push((selector, grant));
         }
     }
 }

@@ -5,7 +5,8 @@ use super::{
     clients::{denies_by_default, read_default_policy},
     selector::LabelSelector,
 };
-use crate::{index::LabelIndex, 
+use crate::{
+    index::LabelIndex,
     input::{Input, Workload},
     names::{LabelMap, is_root_namespace, selects},
     options::DefaultPolicy,
@@ -29,7 +30,8 @@ pub(super) struct ServerPort {
 
 /// Reads all Servers. One with an error has at least its real ports, and must allow nothing on them.
 pub(super) fn read_servers<'a>(input: &Input<'a>, output: &mut Output) -> Vec<Server<'a>> {
-    let mut servers: Vec<Server<'a>> = Vec::new(); let mut index = LabelIndex::default();
+    let mut servers: Vec<Server<'a>> = Vec::new();
+    let mut index = LabelIndex::default();
     for source in input.of_kind(POLICY_GROUP, "Server") {
         let spec = source.spec();
         if is_root_namespace(source.namespace()) {
@@ -41,7 +43,11 @@ pub(super) fn read_servers<'a>(input: &Input<'a>, output: &mut Output) -> Vec<Se
             access_policy: read_default_policy(&spec.get("accessPolicy")).unwrap_or(DefaultPolicy::Deny),
             ports: read_ports(input, source),
         };
-        let candidates = server.ports.iter().flat_map(|port| index.candidates(&port.selector)); for other in candidates.map(|position| &servers[position]).filter(|other| server.may_conflict(input, other)) {
+        let candidates = server.ports.iter().flat_map(|port| index.candidates(&port.selector));
+        for other in candidates
+            .map(|position| &servers[position])
+            .filter(|other| server.may_conflict(input, other))
+        {
             for (one, other) in [(source, other.source), (other.source, source)] {
                 one.spec().get("port").error(format!(
                     "may also belong to Server {}, so it allows nothing; add the workloads to the input, or make the \
@@ -50,7 +56,10 @@ pub(super) fn read_servers<'a>(input: &Input<'a>, output: &mut Output) -> Vec<Se
                 ));
             }
         }
-        for port in &server.ports { index.insert(&port.selector, servers.len()); } servers.push(server);
+        for port in &server.ports {
+            index.insert(&port.selector, servers.len());
+        }
+        servers.push(server);
     }
     servers
 }

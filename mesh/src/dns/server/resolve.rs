@@ -77,7 +77,8 @@ impl DnsServerState {
             now: clock::wall(),
             shuffle: fastrand::u64(..),
             ttl: self.ttl,
-            pods: self.pods.as_ref(), search: self.namespace.as_ref().filter(|_| self.is_captured()),
+            pods: self.pods.as_ref(),
+            search: self.namespace.as_ref().filter(|_| self.is_captured()),
         }
     }
 

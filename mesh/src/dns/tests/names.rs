@@ -12,7 +12,8 @@ pub(super) fn query_context(from: &Locality) -> QueryContext<'_> {
         now: Timestamp(0),
         shuffle: 0,
         ttl: 5,
-        pods: None, search: None,
+        pods: None,
+        search: None,
     }
 }
 

@@ -38,7 +38,8 @@ impl AdminHandler {
             now: clock::wall(),
             shuffle: 0,
             ttl: u32::try_from(config.dns.ttl.as_secs()).unwrap_or(u32::MAX),
-            pods: None, search: None,
+            pods: None,
+            search: None,
         };
         let resolved = dns::resolve_for_display(&view, &request.name, origin);
         let source = source_from_locality(&reading.state, from);

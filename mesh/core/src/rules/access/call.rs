@@ -184,8 +184,12 @@ fn claim_items(claim: Option<&Value>) -> &[Value] {
 
 /// As in Envoy, `https://api.test/` and `api.test` are the same audience.
 fn trim_audience(audience: &str) -> &str {
-let rest = audience.strip_prefix("https://").or_else(|| audience.strip_prefix("http://")).unwrap_or(audience);
-rest.strip_suffix('/').unwrap_or(rest) }
+    let rest = audience
+        .strip_prefix("https://")
+        .or_else(|| audience.strip_prefix("http://"))
+        .unwrap_or(audience);
+    rest.strip_suffix('/').unwrap_or(rest)
+}
 
 #[cfg(test)]
 mod tests {
@@ -196,7 +200,10 @@ mod tests {
     #[test]
     fn audience_is_a_string_or_a_list_of_strings() {
         for (audience, is_accepted) in [
-            (json!("7"), true), (json!("https://7/"), true), (json!("7//"), false), (json!("ftp://7"), false),
+            (json!("7"), true),
+            (json!("https://7/"), true),
+            (json!("7//"), false),
+            (json!("ftp://7"), false),
             (json!(["pay", "7"]), true),
             (json!("pay 7"), false),
             (json!(7), false),

@@ -409,7 +409,8 @@ mod tests {
             r".*\.(png|jpg|css)$",
             r"^[\w.-]+@example\.com$",
             r"/api/[\w-]+/[\w-]+/[\w-]+/[\w-]+/.*",
-            r"/orders/[^/]{1,255}", ".{1,1000}",
+            r"/orders/[^/]{1,255}",
+            ".{1,1000}",
             r"(?i).*(android|iphone|ipad|mobile|windows phone).*",
         ] {
             assert!(StringMatcher::regex(text).is_ok(), "{text}");

@@ -93,9 +93,12 @@ fn read_descriptor_node(item: &SpecField<'_>) -> Option<DescriptorNode> {
 }
 
 /// Envoy's service reads `value: 404` and `value: true` as text. A fraction needs quotes, or `1.10` would become `1.1`.
-fn read_scalar(field: &SpecField<'_>) -> Option<Box<str>> { match field.peek()? {
-value if value.is_i64() || value.is_boolean() => Some(value.to_string().into()),
-_ => field.text().map(Into::into), } }
+fn read_scalar(field: &SpecField<'_>) -> Option<Box<str>> {
+    match field.peek()? {
+        value if value.is_i64() || value.is_boolean() => Some(value.to_string().into()),
+        _ => field.text().map(Into::into),
+    }
+}
 
 fn read_domain_limit(item: &SpecField<'_>) -> Option<DomainLimit> {
     let shadow = item.get("shadow_mode");
