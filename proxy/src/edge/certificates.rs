@@ -91,12 +91,14 @@ impl CertificateSnapshot {
     /// Joins the CAs that are loaded.
     pub(super) fn authorities(&self, names: &[CaCertificates]) -> Authorities {
         let mut all = Authorities::default();
-        for name in names.iter().filter(|name| !self.is_overridden(name, names)) {
+        for name in names {
             if let CaCertificates::Pem(pem) = name {
                 let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
                 all.certificates.extend(certificates.map_while(Result::ok));
             } else if let Some(loaded) = CredentialOrigin::of_authorities(name).and_then(|it| self.loaded.get(&it)) {
-                all.certificates.extend_from_slice(&loaded.authorities.certificates);
+                if !self.is_overridden(name, names) {
+                    all.certificates.extend_from_slice(&loaded.authorities.certificates);
+                }
                 all.revocations.extend(loaded.authorities.revocations.iter().cloned());
             }
         }

@@ -210,7 +210,7 @@ impl TenantScope {
         Ok(())
     }
 
-    /// Whether a route's Gateway or listener is gone, so that it affects nobody there.
+    /// Whether a route's Gateway or listener does not exist, so that the reference has no effect.
     fn is_dangling(&self, parent: &GatewayParent) -> bool {
         let stored = self.load_object("Gateway", parent.target.namespace.as_str(), &parent.target.name);
         parent.kind == GatewayParentKind::Gateway

@@ -73,6 +73,8 @@ pub(super) enum PathSegment {
 #[derive(Debug, Default)]
 pub struct FindingCollector {
     pub(super) is_strict: bool,
+    /// Whether to report unread keys even where an error may have stopped the parser.
+    pub(super) is_exhaustive: bool,
     findings: RefCell<Vec<FieldFinding>>,
     seen: RefCell<HashSet<FieldFinding>>,
     /// The fields that a parser asked for, whether or not they exist.
@@ -164,7 +166,7 @@ impl FindingCollector {
         }
         match value {
             Value::Object(fields) => {
-                let is_cut_short = LazyCell::new(|| self.is_cut_short(field, path));
+                let is_cut_short = LazyCell::new(|| !self.is_exhaustive && self.is_cut_short(field, path));
                 for (key, value) in fields {
                     match self.key_id(field, key) {
                         Some(below) => self.find_unread(below, Some(field), &join_field_path(path, key), value, unread),

@@ -46,7 +46,18 @@ const ANNOTATIONS: [&str; 9] = [
 /// findings.
 #[must_use]
 pub fn parse_object(object: &Value) -> (Option<(ObjectMetadata, Spec)>, Vec<FieldFinding>) {
-    let (read, mut findings) = read_with_collector(FindingCollector::strict(), object);
+    parse_new_object(FindingCollector::strict(), object)
+}
+
+/// Like [`parse_object`], but reports every unread key. A fail-closed form must not drop one unseen.
+pub(super) fn parse_exhaustively(object: &Value) -> (Option<(ObjectMetadata, Spec)>, Vec<FieldFinding>) {
+    let mut notes = FindingCollector::strict();
+    notes.is_exhaustive = true;
+    parse_new_object(notes, object)
+}
+
+fn parse_new_object(notes: FindingCollector, object: &Value) -> (Option<(ObjectMetadata, Spec)>, Vec<FieldFinding>) {
+    let (read, mut findings) = read_with_collector(notes, object);
     if let (ObjectOwner::Isthmus, Some(kind)) = (ObjectOwner::classify(object), object["kind"].as_str()) {
         let mut lost = lost_values::find_lost_values(kind, &object["spec"]);
         lost.retain(|lost| !findings.iter().any(|known| known.is_error() && known.path == lost.path));

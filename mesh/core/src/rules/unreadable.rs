@@ -26,7 +26,7 @@ use crate::{
         FieldFinding, ObjectMetadata, Spec,
         access::policy::{DRY_RUN, parse_dry_run},
         guardrail::{self, Guardrail},
-        parse_object,
+        parse::parse_exhaustively,
     },
 };
 
@@ -87,7 +87,8 @@ pub fn describe_unreadable(row: &UnreadableObject) -> (String, &'static str) {
 /// security-relevant.
 #[must_use]
 pub fn fail_closed_object(body: &Value, findings: &[FieldFinding]) -> Option<Value> {
-    let (mut form, _, fallback) = build_fail_closed_form(body["kind"].as_str()?, body, findings)?;
+    let all = [findings, &parse_exhaustively(body).1].concat();
+    let (mut form, _, fallback) = build_fail_closed_form(body["kind"].as_str()?, body, &all)?;
     annotate_fallback(&mut form, findings, fallback);
     Some(form)
 }
@@ -128,7 +129,7 @@ pub(in crate::rules) fn parse_or_fall_back(
     previous: Option<(&Spec, &ConfigObject)>,
 ) -> (Spec, Option<UnreadableStatus>) {
     let (mut body, findings) = match body.filter(Value::is_object) {
-        Some(body) => match parse_object(&body) {
+        Some(body) => match parse_exhaustively(&body) {
             (Some((metadata, Spec::Elsewhere)), _) if metadata.group == SECURITY_GROUP => (body, Vec::new()),
             (Some((metadata, rule)), _) => return (rule, status_from_annotations(&metadata)),
             (None, findings) => (body, findings),
@@ -144,7 +145,8 @@ pub(in crate::rules) fn parse_or_fall_back(
     let kind = object.id.kind();
     let without = |is_dropped: fn(&str, &FieldWithErrors<'_>) -> bool| {
         let errors = FieldErrors::from_findings(&findings);
-        let (_, rule) = parse_object(&FieldWithErrors::root(&body, &errors).without_rejected_fields(is_dropped)).0?;
+        let (_, rule) =
+            parse_exhaustively(&FieldWithErrors::root(&body, &errors).without_rejected_fields(is_dropped)).0?;
         (rule != Spec::Elsewhere).then_some((rule, UnreadableFallback::Lenient, None))
     };
     let kept = || {
@@ -218,7 +220,7 @@ fn build_fail_closed_form(
     };
     let mut form =
         FieldWithErrors::root(body, &FieldErrors::from_findings(findings)).without_rejected_fields(is_absent);
-    let mut findings = match (form != *body).then(|| parse_object(&form)) {
+    let mut findings = match (form != *body).then(|| parse_exhaustively(&form)) {
         Some((Some((_, rule)), _)) => return Some((form, rule, UnreadableFallback::Lenient)),
         Some((None, remaining)) => remaining,
         None => findings.to_vec(),
@@ -237,7 +239,7 @@ fn build_fail_closed_form(
             metadata["annotations"] = json!({});
         }
         form = json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": metadata, "spec": spec});
-        findings = match parse_object(&form) {
+        findings = match parse_exhaustively(&form) {
             (Some(_), _) if form.to_string().len() > BODY_BYTES_MAX => vec![build_object_error("is too large")],
             (Some((parsed, rule)), _) => {
                 if let Some(mark) = Guardrail::from_metadata(&body["metadata"])

@@ -65,12 +65,13 @@ def expect_clients(site: Site, url: str, accepted: list[Path], refused: list[Pat
 def check_separate_ca(site: Site) -> None:
     bundled, separate = issue(site, "bundled-ca", CA), issue(site, "separate-ca", CA)
     old, new = issue(site, "under-bundled", LEAF, bundled), issue(site, "under-separate", LEAF, separate)
-    url = serve(site, "partners", [bundled])
+    lost = issue(site, "lost-partner", LEAF, separate)
+    url = serve(site, "partners", [bundled], revoke(separate, lost, 2))
     expect_clients(site, url, [old], [new])
     secret = site.shop_pair.certificate.parent.with_name("partners-cacert")
     secret.mkdir()
     shutil.copy(separate, secret / "cacert")
-    expect_clients(site, url, [new], [old])
+    expect_clients(site, url, [new], [old, lost])
 
 
 def check_revoked_client(site: Site) -> None:

@@ -8,7 +8,12 @@ use super::{
     misplaced_keys::{SamplePosition, list_maps, load_samples},
     parse_object,
 };
-use crate::rules::{Spec, join_field_path, notes::UNKNOWN_FIELD, testing::assert_finding};
+use crate::rules::{
+    Spec, join_field_path,
+    notes::UNKNOWN_FIELD,
+    testing::{assert_finding, build_test_object},
+    unreadable::fail_closed_object,
+};
 
 /// One field of a sample, which need not have it.
 struct SampleField<'a> {
@@ -168,4 +173,16 @@ fn annotation_of_another_mesh_gets_a_warning() {
         "metadata.annotations.timeout.linkerd.io/request",
         "isthmus migrate",
     );
+}
+
+#[test]
+fn another_mistake_does_not_hide_an_unknown_restriction_from_the_fail_closed_form() {
+    let rules = json!([{"to": [{"operation": {"paths": ["/admin"]}}]}, {"to": 7}]);
+    let policy = build_test_object(
+        "security.istio.io/v1",
+        "AuthorizationPolicy",
+        &json!({"onlyDuring": "night", "rules": rules}),
+    );
+    let form = fail_closed_object(&policy, &parse_object(&policy).1).unwrap();
+    assert!(!form["spec"].to_string().contains("/admin"), "{form}");
 }

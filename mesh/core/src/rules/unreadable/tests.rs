@@ -199,14 +199,14 @@ fn an_unreadable_condition_matches_in_a_deny_and_not_in_an_allow() {
         assert_eq!(summarize_decisions(&stored), expected, "{written}");
         let unreadable = stored.objects().next().unwrap().unreadable().unwrap();
         // The substitute that the Kubernetes controller stores has the same effect and the same reported status.
-        let form = fail_closed_object(&written, &parse_object(&written).1);
+        let form = fail_closed_object(&written, &crate::rules::parse_object(&written).1);
         assert_eq!(
             form.is_none(),
             unreadable.fallback == UnreadableFallback::Ignored,
             "{written}"
         );
         if let Some(form) = form {
-            assert!(parse_object(&form).0.is_some(), "{form}");
+            assert!(crate::rules::parse_object(&form).0.is_some(), "{form}");
             let substituted = build_view(&[form]);
             assert_eq!(summarize_decisions(&substituted), expected, "{written}");
             assert_eq!(substituted.objects().next().unwrap().unreadable(), Some(unreadable));
