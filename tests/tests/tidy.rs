@@ -2,6 +2,7 @@
 //! docs, dead links and rules for tests.
 
 mod tidy {
+    mod cycles;
     mod layers;
     mod paths;
     pub(crate) mod source;
