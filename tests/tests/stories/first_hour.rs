@@ -1,5 +1,7 @@
-//! Runs the README's commands as written, and checks their output. Only commands that need cargo, docker or kubectl are
-//! skipped. Any other code block that these tests cannot run fails them.
+//! Runs the commands of the README and the tutorial as written, and checks their output. Only commands that need cargo,
+//! docker or kubectl are skipped. Any other code block that these tests cannot run fails them.
+
+mod tutorial;
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +25,7 @@ const COMMANDS_MAX: usize = 8;
 
 /// Programs that need a toolchain, a container runtime or a cluster.
 const SKIPPED_PROGRAMS: [&str; 3] = ["cargo", "docker", "kubectl"];
-/// The heading of the first column of the table that `cargo run -- demo` prints. The README shows the table in a `text`
+/// The heading of the first column of the table that `cargo demo` prints. The README shows the table in a `text`
 /// block.
 const DEMO_TABLE_START: &str = "ACT ";
 /// For each command whose output the README omits, text that the output must contain. Column padding is ignored.
@@ -52,7 +54,10 @@ const OMITTED_OUTPUT: [(&str, &[&str]); 3] = [
     ),
 ];
 
-/// A fenced code block of the README.
+/// `isthmus up` takes the first free ports, which a region of another test may be about to use again.
+static DEFAULT_PORTS: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+
+/// A fenced code block.
 struct CodeBlock {
     language: String,
     /// The line number of the closing fence.
@@ -66,23 +71,23 @@ struct ReadmeStep {
     prints: Vec<String>,
 }
 
-/// Returns the README's code blocks. Panics on a block of a kind that no test runs.
-fn read_code_blocks() -> Vec<CodeBlock> {
-    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
-    let readme = fs::read_to_string(readme).unwrap();
-    let (mut blocks, mut lines) = (Vec::new(), readme.lines().zip(1..));
+/// Returns a page's code blocks. Panics on a block in none of these languages, since no test would run it.
+fn read_code_blocks(page: &str, languages: &[&str]) -> Vec<CodeBlock> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
+    let text = fs::read_to_string(path).unwrap();
+    let (mut blocks, mut lines) = (Vec::new(), text.lines().zip(1..));
     while let Some((line, number)) = lines.next() {
         let Some(language) = line.strip_prefix("```") else {
             let is_code = line.starts_with("    ") || line.contains("```") || line.contains("~~~");
-            assert!(!is_code, "README.md:{number}: use an unindented ``` fence for code");
+            assert!(!is_code, "{page}:{number}: use an unindented ``` fence for code");
             continue;
         };
         let body = lines.by_ref().map(|(line, _)| line).take_while(|line| *line != "```");
         let body: Vec<String> = body.map(str::to_owned).collect();
         let is_demo_table = language == "text" && body.first().is_some_and(|line| line.starts_with(DEMO_TABLE_START));
         assert!(
-            matches!(language, "console" | "sh") || is_demo_table,
-            "README.md:{number}: no test runs this code block; make it a `console` block"
+            languages.contains(&language) || is_demo_table,
+            "{page}:{number}: no test runs this code block; make it a `console` block"
         );
         blocks.push(CodeBlock {
             language: language.to_owned(),
@@ -95,7 +100,7 @@ fn read_code_blocks() -> Vec<CodeBlock> {
 
 /// Returns the commands of the first `console` block, which is the quick start, and those of all later ones.
 fn read_console_steps() -> (Vec<ReadmeStep>, Vec<ReadmeStep>) {
-    let mut blocks = read_code_blocks();
+    let mut blocks = read_code_blocks("README.md", &["console", "sh"]);
     blocks.retain(|block| block.language == "console");
     assert!(blocks[0].end <= 50, "the quick start does not fit on the first screen");
     let quick_start = parse_steps(&blocks[0]);
@@ -182,9 +187,9 @@ impl ShellSession {
         self.printed.lock().unwrap().clone()
     }
 
-    /// Waits until `lines` have been printed. Words with a digit or a slash vary between machines and match any such
-    /// word.
-    fn wait_for_lines(&self, lines: &[String]) {
+    /// The first of `lines` that has not been printed. Words with a digit or a slash vary between machines and match any
+    /// such word.
+    fn find_missing_line<'a>(&self, lines: &'a [String]) -> Option<&'a String> {
         let shape = |line: &str| -> Vec<String> {
             let words = line.split_whitespace().map(|word| {
                 let varies = word.contains(|c: char| c.is_ascii_digit() || c == '/');
@@ -192,16 +197,18 @@ impl ShellSession {
             });
             words.collect()
         };
+        let printed: Vec<_> = self.output().lines().map(shape).collect();
+        lines
+            .iter()
+            .find(|line| *line != "…" && !printed.contains(&shape(line)))
+    }
+
+    fn wait_for_lines(&self, lines: &[String]) {
         let begun = clock::now();
-        loop {
-            let printed: Vec<_> = self.output().lines().map(shape).collect();
-            let missing = lines
-                .iter()
-                .find(|line| *line != "…" && !printed.contains(&shape(line)));
-            let Some(missing) = missing else { return };
+        while let Some(missing) = self.find_missing_line(lines) {
             assert!(
                 begun.elapsed() < TEST_TIMEOUT,
-                "the README shows {missing:?}, which was not printed:\n{}",
+                "the page shows {missing:?}, which was not printed:\n{}",
                 self.output()
             );
             thread::sleep(Duration::from_millis(20));
@@ -305,7 +312,9 @@ fn check_install_command(command: &str, image: &str) {
 #[test]
 fn readme_install_commands_use_the_pushed_image() {
     let (mut repository, mut pushed, mut installs) = (String::new(), String::new(), 0);
-    let scripts = read_code_blocks().into_iter().filter(|block| block.language == "sh");
+    let scripts = read_code_blocks("README.md", &["console", "sh"])
+        .into_iter()
+        .filter(|block| block.language == "sh");
     for line in scripts.flat_map(|block| block.lines) {
         let line = strip_shell_comment(&line).replace("$IMAGE", &repository);
         let commands = line.split(['|', '&', ';']).map(str::trim);
@@ -332,6 +341,7 @@ fn readme_install_commands_use_the_pushed_image() {
 #[test]
 fn readme_quick_start_works_as_written() {
     test_support::require!(Tool("curl"), Tool("python3"));
+    let _ports = DEFAULT_PORTS.lock();
     let home = tempfile::tempdir().unwrap();
     fs::write(home.path().join("hello.txt"), "hello\n").unwrap();
     // Use a free port instead of the README's 8080, which may be in use.
