@@ -51,6 +51,7 @@ mod stories {
     mod selectors;
     mod shared;
     mod silence;
+    mod simulation;
     mod slow_requests;
     mod snapshot;
     mod status_watch;

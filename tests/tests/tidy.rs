@@ -4,6 +4,7 @@
 mod tidy {
     mod cycles;
     mod layers;
+    mod operating;
     mod paths;
     pub(crate) mod source;
     mod test_rules;

@@ -1,6 +1,8 @@
 //! The most important scenarios of the WAN lab. The bars are looser than the scoreboard's and apply only to the end of a run,
 //! so that they hold for a debug binary on a busy machine.
 
+use std::{sync::LazyLock, thread::available_parallelism};
+
 use lab::wan::{
     Check,
     Metric::{
@@ -12,11 +14,11 @@ use lab::wan::{
     Region::{Ap, Eu, Us},
     Scenario, drill_scenarios, generate_scenario, report, run_scenario, scenarios, simulate_scenario, with_tool_checks,
 };
-use parking_lot::Mutex;
 use test_support::require;
+use tokio::sync::Semaphore;
 
-/// Each run starts sixteen processes; concurrent starts would starve the runs that are measuring.
-static ONE_RUN_AT_A_TIME: Mutex<()> = Mutex::new(());
+/// Each run has sixteen processes, and needs about a core to measure them truly.
+static CORES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));
 
 /// Runs a scenario for this many seconds after its event, and fails with its timeline unless all checks pass.
 #[track_caller]
@@ -48,7 +50,8 @@ fn assert_tools(name: &str) {
 
 #[track_caller]
 fn assert_checks(scenario: &Scenario, checks: &[Check]) {
-    let _turn = ONE_RUN_AT_A_TIME.lock();
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    let _core = runtime.expect("a runtime starts").block_on(CORES.acquire());
     let dir = tempfile::tempdir().expect("the temporary directory is writable");
     let isthmus = ProxyUnderTest::Isthmus(tests::find_isthmus_binary());
     let recording = run_scenario(scenario, &isthmus, dir.path()).expect("the lab runs");

@@ -5,27 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::paths::{ModuleSource, read_crate};
+use super::paths::{ModuleSource, find_defining_module, read_crate};
 use crate::{assert_no_violations, read_source_files};
 
 /// For each file, the files that it imports, each with one of the imported names.
 type ImportGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a str>>;
-
-fn find_defining_module<'a>(modules: &'a [ModuleSource<'a>], path: &[&str]) -> &'a ModuleSource<'a> {
-    let enclosing = modules.iter().filter(|module| path.starts_with(&module.path));
-    let module = enclosing
-        .max_by_key(|module| module.path.len())
-        .expect("the root encloses every path");
-    let Some((name, rest)) = path[module.path.len()..].split_first() else {
-        return module;
-    };
-    let import = module.references.iter().find(|import| import.imported_as == Some(name));
-    // `use anyhow::anyhow` would lead back to itself.
-    match import.filter(|import| !import.path.starts_with(&path[..=module.path.len()])) {
-        Some(import) => find_defining_module(modules, &[&import.path, rest].concat()),
-        None => module,
-    }
-}
 
 fn build_import_graph<'a>(modules: &'a [ModuleSource<'a>]) -> ImportGraph<'a> {
     let mut graph = ImportGraph::new();

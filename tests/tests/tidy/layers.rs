@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::paths::{ModuleSource, read_crate};
+use super::paths::{find_defining_module, read_crate};
 use crate::{assert_no_violations, read_source_files};
 
-/// Each source directory with its modules, from the lowest layer to the highest.
+/// Each source directory with its modules, from the lowest layer to the highest. `folder/module` gives the modules of a
+/// folder layers of their own.
 const LAYERS: [(&str, &str); 10] = [
     (
         "mesh/core/src",
@@ -59,50 +60,44 @@ const LAYERS: [(&str, &str); 10] = [
 /// Skip the module of deprecated aliases: it refers to every layer, and every layer re-exports it.
 const EXEMPT: &str = "compat";
 
-/// Maps each name in `parent` to the child module that defines it.
-fn map_names_to_modules<'a>(parent: &ModuleSource<'a>) -> BTreeMap<&'a str, &'a str> {
-    let mut modules: BTreeMap<_, _> = parent.children.iter().map(|child| (*child, *child)).collect();
-    for reference in &parent.references {
-        let child = reference.path.strip_prefix(&*parent.path).and_then(<[_]>::first);
-        if let (Some(name), Some(child)) = (reference.imported_as, child)
-            && parent.children.contains(child)
-        {
-            modules.entry(name).or_insert(child);
-        }
-    }
-    modules
-}
-
 fn find_layer_violations(sources: &BTreeMap<String, String>, folder: &str, order: &str) -> Vec<String> {
     let (package, inner) = folder.split_once("/src").expect("the folder is in a crate's src");
     let prefix: Vec<_> = inner.split('/').skip(1).collect();
     let modules = read_crate(sources, &format!("{package}/src"));
-    let parent = modules.iter().find(|module| module.path == prefix);
-    let parent = parent.expect("the folder is a module");
-    let defined_in = map_names_to_modules(parent);
+
     let order: Vec<_> = order.split_whitespace().collect();
-    let rank = |name: &str| order.iter().position(|layer| *layer == name);
+    let layers: Vec<Vec<_>> = order
+        .iter()
+        .map(|layer| prefix.iter().copied().chain(layer.split('/')).collect())
+        .collect();
+    let rank = |path: &[&str]| layers.iter().position(|layer| path.starts_with(layer));
+    let holds_layers = |path: &[&str]| {
+        path.starts_with(&prefix) && rank(path).is_none() && layers.iter().any(|layer| layer.starts_with(path))
+    };
 
     let mut found = BTreeSet::new();
-    for child in &parent.children {
-        if *child != EXEMPT && rank(child).is_none() {
-            found.insert(format!("{folder}: {child} is missing from LAYERS"));
+    for (name, layer) in order.iter().zip(&layers) {
+        if !modules.iter().any(|module| module.path == *layer) {
+            found.insert(format!("{folder}: {name} is in LAYERS but is not a module"));
         }
     }
-    for layer in order.iter().filter(|layer| !parent.children.contains(layer)) {
-        found.insert(format!("{folder}: {layer} is in LAYERS but is not a module"));
-    }
     for module in &modules {
-        let from = module.path.strip_prefix(&*prefix).and_then(<[_]>::first);
-        let Some(from) = from.filter(|from| rank(from).is_some()) else {
+        let Some(from) = rank(&module.path) else {
+            if let Some((name, parent)) = module.path.split_last()
+                && *name != EXEMPT
+                && holds_layers(parent)
+                && !holds_layers(&module.path)
+            {
+                found.insert(format!("{folder}: {name} is missing from LAYERS"));
+            }
             continue;
         };
-        let paths = module.references.iter().map(|reference| &reference.path);
-        for name in paths.filter_map(|path| path.strip_prefix(&*prefix)?.first()) {
-            if *name == "*" {
-                found.insert(format!("{}: {from} imports all layers with *", module.file));
-            } else if let Some(to) = defined_in.get(name).filter(|to| rank(to) > rank(from)) {
-                found.insert(format!("{}: {from} refers to {to}", module.file));
+        for path in module.references.iter().map(|reference| &reference.path) {
+            let to = rank(path).or_else(|| rank(&find_defining_module(&modules, path).path));
+            if path.strip_suffix(&["*"]).is_some_and(holds_layers) {
+                found.insert(format!("{}: {} imports all layers with *", module.file, order[from]));
+            } else if let Some(to) = to.filter(|to| *to > from) {
+                found.insert(format!("{}: {} refers to {}", module.file, order[from], order[to]));
             }
         }
     }

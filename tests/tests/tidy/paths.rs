@@ -34,6 +34,23 @@ pub(crate) fn read_crate<'a>(sources: &'a BTreeMap<String, String>, src: &str) -
     modules
 }
 
+/// The file that defines what `path` names, however it is re-exported.
+pub(crate) fn find_defining_module<'a>(modules: &'a [ModuleSource<'a>], path: &[&str]) -> &'a ModuleSource<'a> {
+    let enclosing = modules.iter().filter(|module| path.starts_with(&module.path));
+    let module = enclosing
+        .max_by_key(|module| module.path.len())
+        .expect("the root encloses every path");
+    let Some((name, rest)) = path[module.path.len()..].split_first() else {
+        return module;
+    };
+    let import = module.references.iter().find(|import| import.imported_as == Some(name));
+    // `use anyhow::anyhow` would lead back to itself.
+    match import.filter(|import| !import.path.starts_with(&path[..=module.path.len()])) {
+        Some(import) => find_defining_module(modules, &[&import.path, rest].concat()),
+        None => module,
+    }
+}
+
 fn read_module<'a>(mut tokens: &[&'a str], file: String, path: Vec<&'a str>) -> ModuleSource<'a> {
     let (mut children, mut references) = (Vec::new(), Vec::new());
     // One entry per open brace, with the name if it opens an inline module.

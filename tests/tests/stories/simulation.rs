@@ -1,5 +1,4 @@
 //! Runs a few simulation seeds and checks determinism. `just sim` runs many more.
-#![allow(clippy::panic, reason = "a test stops where it fails")]
 
 use tests::sim::{SimPlan, run_simulation};
 

@@ -2,12 +2,9 @@
 //! a task, and every metric in an expression is documented. Only reads files.
 #![allow(clippy::panic, reason = "a test stops where it fails")]
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{collections::BTreeSet, fs, process::Command};
+
+use crate::find_workspace_root;
 
 const ALERTS: &str = "deploy/observability/alerts.yaml";
 const ALERT_TESTS: &str = "deploy/observability/alerts_test.yaml";
@@ -22,13 +19,6 @@ const SECTIONS: [&str; 5] = [
     "## What to do",
     "## How to prevent it",
 ];
-
-fn find_workspace_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .parent()
-        .expect("the package lies in the workspace")
-        .to_owned()
-}
 
 fn read_file(path: &str) -> String {
     fs::read_to_string(find_workspace_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
