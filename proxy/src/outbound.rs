@@ -145,10 +145,10 @@ impl OutboundProxy {
     /// Starts the forwarding path alone, for a workload without an application. No local process can call as it.
     pub(crate) fn without_listeners(settings: OutboundConfig, mut deps: OutboundDeps) -> Self {
         let address = settings.listen;
-        let (mut members, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
-        members.has_endpoint_addresses = settings.consul_names;
+        let (mut pods, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
+        pods.has_endpoint_addresses = settings.consul_names;
         let shared = Arc::new(build_outbound_state(settings, deps));
-        let egress = Arc::new(EgressState::new(Arc::clone(&shared), members, pod_dialer));
+        let egress = Arc::new(EgressState::new(Arc::clone(&shared), pods, pod_dialer));
         pool_metrics::register_pool_metrics(&shared);
         // Apply tenant limits before the first request arrives.
         maintenance::apply_latest_view(&egress);
@@ -157,7 +157,7 @@ impl OutboundProxy {
                 Arc::new(OutboundListenerWorker {
                     local: OutboundWorker::new(Arc::clone(&shared), at),
                     egress: Arc::clone(&egress),
-                    crew: TaskPool::new("outbound-request", shared.tasks.clone()),
+                    task_pool: TaskPool::new("outbound-request", shared.tasks.clone()),
                 })
             })
             .collect();
@@ -312,7 +312,7 @@ fn route_status(slot: &route::SharedRouteHandle) -> Value {
     let endpoints: Vec<_> = route
         .balancer
         .all_endpoints()
-        .map(|member| endpoint_status(member))
+        .map(|endpoint| endpoint_status(endpoint))
         .collect();
     json!({
         "target": route.label,
@@ -325,9 +325,9 @@ fn route_status(slot: &route::SharedRouteHandle) -> Value {
     })
 }
 
-fn endpoint_status(member: &RouteEndpoint) -> Value {
-    let upstream = &member.upstream;
-    let loads = member.pools.iter().map(|pool| pool.connections_and_requests());
+fn endpoint_status(endpoint: &RouteEndpoint) -> Value {
+    let upstream = &endpoint.upstream;
+    let loads = endpoint.pools.iter().map(|pool| pool.connections_and_requests());
     let (connections, requests) = loads.fold((0, 0), |sum, load| (sum.0 + load.0, sum.1 + load.1));
     json!({
         "endpoint": upstream.endpoint.id,

@@ -94,13 +94,13 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
             () = tokio::time::sleep(REFRESH_INTERVAL), if is_time_dependent || is_draining => {}
             () = wait_for_steering_change(&shared, &mut steering_tick, &mut activity) => {}
             _ = tidy.tick() => {
-                workers.iter().for_each(|worker| worker.crew.shrink());
+                workers.iter().for_each(|worker| worker.task_pool.shrink());
                 let used = find_active_routes(&shared, &mut counts);
                 maintain_pools(&shared, &mut standby, &used);
                 // `openUntil` passes without a new view.
                 egress.close_denied_connections(&shared.views.load());
                 let routed = used.iter().map(|route| route.target.service.clone());
-                shared.demand.refresh_usage(routed.chain(egress.members.take_used_services()));
+                shared.demand.refresh_usage(routed.chain(egress.pods.take_used_services()));
             }
         }
     }
@@ -149,7 +149,7 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
     let gateways = shared.routes.gateways();
     let gateways = gateways.iter().filter(|gateway| gateway.stats.is_ejected());
     let mut report: HealthReport = gateways.map(|gateway| (gateway.gateway.id.to_string(), None)).collect();
-    let id = |member: &RouteEndpoint| member.upstream.endpoint.id.to_string();
+    let id = |endpoint: &RouteEndpoint| endpoint.upstream.endpoint.id.to_string();
     let now = shared.health.started.elapsed();
     for route in shared.routes.all_route_handles().iter().map(|slot| slot.load()) {
         let tiers = &route.balancer.tiers;
@@ -158,9 +158,9 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
             && !route.degraded_endpoints.is_empty()
             && let Some(serving) = tiers.iter().find(|tier| tier.diverted.is_none())
         {
-            for member in &serving.members {
+            for endpoint in &serving.endpoints {
                 let condition = Some(EndpointCondition::ErrorsEverywhere);
-                report.entry(id(member)).or_insert(condition);
+                report.entry(id(endpoint)).or_insert(condition);
             }
         }
         for (id, cause) in &route.degraded_endpoints {
@@ -171,13 +171,13 @@ fn build_health_report(shared: &OutboundState) -> HealthReport {
             let condition = Some(EndpointCondition::Diverted(*cause));
             report.extend(ids.iter().map(|id| (id.to_string(), condition)));
         }
-        for member in route
+        for endpoint in route
             .balancer
             .all_endpoints()
-            .filter(|member| member.upstream.stats.is_ejected())
+            .filter(|endpoint| endpoint.upstream.stats.is_ejected())
         {
-            if let HealthState::Out { fault, .. } = member.upstream.stats.health_state(now, &shared.health.pace) {
-                report.insert(id(member), Some(EndpointCondition::Ejected(fault)));
+            if let HealthState::Out { fault, .. } = endpoint.upstream.stats.health_state(now, &shared.health.pace) {
+                report.insert(id(endpoint), Some(EndpointCondition::Ejected(fault)));
             }
         }
     }
@@ -219,11 +219,11 @@ fn start_due_probes(shared: &Arc<OutboundState>) {
         }
     }
     for route in shared.routes.all_route_handles().iter().map(|slot| slot.load()) {
-        for member in route.balancer.all_endpoints() {
-            if member.upstream.stats.try_start_probe(now) {
-                let (shared, route, member) = (Arc::clone(shared), Arc::clone(&route), Arc::clone(member));
+        for endpoint in route.balancer.all_endpoints() {
+            if endpoint.upstream.stats.try_start_probe(now) {
+                let (shared, route, endpoint) = (Arc::clone(shared), Arc::clone(&route), Arc::clone(endpoint));
                 let workers = shared.workers.clone();
-                workers.spawn("trial-endpoint", |at| run_endpoint_probe(shared, route, member, at));
+                workers.spawn("trial-endpoint", |at| run_endpoint_probe(shared, route, endpoint, at));
             }
         }
     }
@@ -242,16 +242,16 @@ async fn run_gateway_probe(shared: Arc<OutboundState>, gateway: TrackedGateway) 
 async fn run_endpoint_probe(
     shared: Arc<OutboundState>,
     route: Arc<OutboundRoute>,
-    member: Arc<RouteEndpoint>,
+    endpoint: Arc<RouteEndpoint>,
     at: usize,
 ) {
-    let (target, pool, upstream) = (&route.target, &shared.pool, &member.upstream);
+    let (target, pool, upstream) = (&route.target, &shared.pool, &endpoint.upstream);
     let answers = if target.protocol.is_http() {
         // A successful probe leaves its connection in the pool for the first requests.
-        let connected = member.pools[at].connect(pool, upstream).await;
+        let connected = endpoint.pools[at].connect(pool, upstream).await;
         matches!(connected, Ok(_) | Err(UpstreamDialError::Full(_)))
     } else {
-        probe_tunnel(&shared, &route, &member).await
+        probe_tunnel(&shared, &route, &endpoint).await
     };
     let now = shared.health.started.elapsed();
     if upstream.stats.finish_probe(answers, now, &shared.health.limits) {

@@ -83,7 +83,7 @@ where
             request,
             reply,
         };
-        client.worker.crew.submit(job);
+        client.worker.task_pool.submit(job);
     };
     // The application is on this machine, so the default windows are enough.
     let (windows, memory) = (FlowControlWindows::default(), &client.worker.local.shared.pool.memory);

@@ -34,7 +34,7 @@ pub(super) async fn resolve_consul_name(
         .ensure_loaded(&service)
         .await
         .map_err(OutboundError::EndpointsUnknown)?;
-    let (view, pods) = (shared.views.load(), &worker.egress.members);
+    let (view, pods) = (shared.views.load(), &worker.egress.pods);
     let mut instances = ServiceInstance::list(&view, &service, region.as_ref().unwrap_or(&params.locality.region));
     instances.retain(|instance| instance.is_usable() && instance.has_tag(&tag));
     fastrand::shuffle(&mut instances);

@@ -72,7 +72,7 @@ pub(crate) async fn resolve_captured_destination(
         return found.map(|slot| ConnectionDestination::Service(authority, slot));
     }
     let view = shared.views.load();
-    let known = egress.members.find(&view, to);
+    let known = egress.pods.find(&view, to);
     if let Some(dialer) = &egress.pod_dialer
         && matches!(found, Err(OutboundError::UnknownService(_)))
         && !is_virtual_pod(to.ip())

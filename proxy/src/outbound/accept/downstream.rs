@@ -21,7 +21,7 @@ pub(crate) struct OutboundListenerWorker {
     pub(crate) local: Arc<OutboundWorker>,
     pub(crate) egress: Arc<EgressState>,
     /// The task pool that runs HTTP/2 requests.
-    pub(crate) crew: Arc<TaskPool<OutboundRequestJob>>,
+    pub(crate) task_pool: Arc<TaskPool<OutboundRequestJob>>,
 }
 
 /// The request handler of one connection from the application.

@@ -55,7 +55,7 @@ type TlsConfigs = HashMap<(ClientTlsSettings, EgressAlpn), Arc<ClientConfig>>;
 pub(crate) struct EgressState {
     pub(crate) shared: Arc<OutboundState>,
     pub(crate) passing: PassthroughConnections,
-    pub(crate) members: PodDirectory,
+    pub(crate) pods: PodDirectory,
     /// `None` outside Kubernetes.
     pub(crate) pod_dialer: Option<PodAddressDialer>,
     pub(crate) budgets: ExternalRetryBudgets,
@@ -69,13 +69,13 @@ pub(crate) struct EgressState {
 }
 
 impl EgressState {
-    pub(crate) fn new(shared: Arc<OutboundState>, members: PodDirectory, pod_dialer: Option<PodAddressDialer>) -> Self {
+    pub(crate) fn new(shared: Arc<OutboundState>, pods: PodDirectory, pod_dialer: Option<PodAddressDialer>) -> Self {
         Self {
             rules: EgressRoutesCache::new(shared.routes.builder.client.clone()),
             gateway_routes: OutboundWorker::new(Arc::clone(&shared), 0),
             shared,
             passing: PassthroughConnections::default(),
-            members,
+            pods,
             pod_dialer,
             budgets: ExternalRetryBudgets::default(),
             failures: ConnectFailures::default(),

@@ -46,7 +46,7 @@ impl DirectDestination {
     ) -> Result<HttpOrRelayMode, OutboundError> {
         match self {
             Self::Host(host, port) => external::select_external_proxy_mode(egress, (host, *port), reader).await,
-            Self::Pod(pod) => pods::select_pod_proxy_mode(local, &egress.members, pod, reader).await,
+            Self::Pod(pod) => pods::select_pod_proxy_mode(local, &egress.pods, pod, reader).await,
         }
     }
 }

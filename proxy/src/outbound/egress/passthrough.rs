@@ -89,7 +89,7 @@ impl PassthroughPeer<'_> {
             Self::External { target, route, .. } => {
                 connect::connect_any_endpoint(egress, target, route, alpn, tried).await
             }
-            Self::Pod(pod) => Ok((pods::connect_to_pod(&egress.shared, &egress.members, pod).await?, 0)),
+            Self::Pod(pod) => Ok((pods::connect_to_pod(&egress.shared, &egress.pods, pod).await?, 0)),
         }
     }
 
@@ -271,7 +271,7 @@ impl<B: ReadBody> DirectRequest<'_, B> {
         let (egress, peer, call) = (self.egress, self.peer, self.call);
         let (is_bodiless, retries) = (self.body.is_end_stream(), self.retries.as_ref());
         let per_try = retries.and_then(|retries| retries.policy.per_try);
-        let tried = retries.map_or(&[][..], |retries| retries.tries.tried.as_slice());
+        let tried = retries.map_or(&[][..], |retries| retries.attempts.tried.as_slice());
         self.timeouts.per_try = RequestDeadline::new(per_try.unwrap_or_default(), &HeaderMap::new());
         if call.head.version == Version::HTTP_2 {
             let send = async {
@@ -333,9 +333,9 @@ impl<B: ReadBody> DirectRequest<'_, B> {
 
     /// Waits for the backoff and rewinds the body.
     async fn prepare_retry(&mut self, respond: &mut impl ResponseWriter) -> Result<(), OutboundRequestError> {
-        if let Some(ExternalRetries { tries, policy, .. }) = &self.retries {
+        if let Some(ExternalRetries { attempts, policy, .. }) = &self.retries {
             let (deadline, is_uploaded) = (&mut self.timeouts.request, self.body.is_end_stream());
-            let waited = tries.wait_backoff(policy, "", deadline, is_uploaded, respond).await;
+            let waited = attempts.wait_backoff(policy, "", deadline, is_uploaded, respond).await;
             if let Err(OutboundRequestError::Refused(OutboundError::TimedOut { waited, .. })) = waited {
                 return Err(self.peer.timeout_error(waited).into());
             }

@@ -210,7 +210,7 @@ fn resolve_target_port(service: &Service, port: &Port, selector: Option<&Service
 /// otherwise relayed as bytes.
 pub(crate) async fn select_pod_proxy_mode(
     local: &OutboundWorker,
-    members: &PodDirectory,
+    pods: &PodDirectory,
     pod: &PodPort,
     reader: &mut Http1Reader<impl AsyncRead + Unpin + Send>,
 ) -> Result<HttpOrRelayMode, OutboundError> {
@@ -227,17 +227,17 @@ pub(crate) async fn select_pod_proxy_mode(
             }
         }
     }
-    Ok(HttpOrRelayMode::Relay(connect_to_pod(shared, members, pod).await?))
+    Ok(HttpOrRelayMode::Relay(connect_to_pod(shared, pods, pod).await?))
 }
 
 /// Opens a mutual TLS connection to a pod.
 pub(crate) async fn connect_to_pod(
     shared: &OutboundState,
-    members: &PodDirectory,
+    pods: &PodDirectory,
     pod: &PodPort,
 ) -> Result<DirectConnection, OutboundError> {
     shared.charge_tenant()?;
-    let in_use = Arc::clone(members.active_services.lock().entry(pod.service.clone()).or_default());
+    let in_use = Arc::clone(pods.active_services.lock().entry(pod.service.clone()).or_default());
     let unreachable = |reason| OutboundError::Unreachable {
         target: pod.authority(),
         reason,

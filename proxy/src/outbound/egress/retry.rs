@@ -47,7 +47,7 @@ pub(crate) type TriedEndpoint = Option<usize>;
 pub(crate) struct ExternalRetries<'a> {
     shared: &'a OutboundState,
     pub(crate) policy: &'a RouteRetryPolicy,
-    pub(crate) tries: RetryState<'a, TriedEndpoint, response::Parts>,
+    pub(crate) attempts: RetryState<'a, TriedEndpoint, response::Parts>,
     limiter: RetryLimiter<'a>,
 }
 
@@ -61,7 +61,7 @@ impl<'a> ExternalRetries<'a> {
         Self {
             shared,
             policy,
-            tries: RetryState::new(call, 1, Some(policy), None, history),
+            attempts: RetryState::new(call, 1, Some(policy), None, history),
             limiter: RetryLimiter::new(budget, None, shared.health.started.elapsed()),
         }
     }
@@ -75,9 +75,11 @@ impl<'a> ExternalRetries<'a> {
     ) -> bool {
         let started = self.shared.health.started;
         let retries = self.shared.metrics.retries.for_error(result.as_ref().err());
-        self.tries.tried.push(endpoint);
+        self.attempts.tried.push(endpoint);
         // An error means that the request is over, which the caller reports in its own terms.
-        let next = self.tries.evaluate_attempt(result, "", started.elapsed(), can_replay);
+        let next = self
+            .attempts
+            .evaluate_attempt(result, "", started.elapsed(), can_replay);
         let is_allowed = next.is_ok_and(|next| next.is_allowed(|| self.limiter.try_acquire(started)));
         retries.increment(is_allowed.into());
         is_allowed

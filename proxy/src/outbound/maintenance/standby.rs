@@ -66,11 +66,11 @@ impl StandbyConnections {
                 let mut backoff = previous.get(&key).copied().unwrap_or_default();
                 // Proxies start at different endpoints, and each attempt takes the next one.
                 let turn = shared.routes.builder.seed.wrapping_add(backoff.attempts.into());
-                let member = pick_standby_endpoint(&tiers[at], turn);
-                warm.extend(member.pools.iter().map(Arc::as_ptr));
-                let is_connected = member.pools.iter().all(|pool| pool.open_count() > 0);
+                let endpoint = pick_standby_endpoint(&tiers[at], turn);
+                warm.extend(endpoint.pools.iter().map(Arc::as_ptr));
+                let is_connected = endpoint.pools.iter().all(|pool| pool.open_count() > 0);
                 if is_connected || backoff.is_due() {
-                    warm_endpoint(shared, member);
+                    warm_endpoint(shared, endpoint);
                 }
                 if !is_connected {
                     self.backoffs.insert(key, backoff);
@@ -83,8 +83,8 @@ impl StandbyConnections {
 
 /// The endpoints of a tier that could take over traffic now, if there are any.
 fn list_usable_endpoints(tier: &RouteTier) -> Option<Vec<&RouteEndpoint>> {
-    let members = tier.members.iter().map(Arc::as_ref);
-    let usable: Vec<_> = members.filter(|member| !member.upstream.is_ejected()).collect();
+    let endpoints = tier.endpoints.iter().map(Arc::as_ref);
+    let usable: Vec<_> = endpoints.filter(|endpoint| !endpoint.upstream.is_ejected()).collect();
     (tier.diverted.is_none() && !tier.is_evacuated && !usable.is_empty()).then_some(usable)
 }
 
@@ -95,16 +95,16 @@ fn select_standby_tiers<R: PartialEq>(regions: &[R]) -> impl Iterator<Item = usi
     next_tier.into_iter().chain(next_region.filter(|at| *at > 1))
 }
 
-/// Prefers an endpoint that is already connected. `members` is not empty.
-fn pick_standby_endpoint<'a>(members: &[&'a RouteEndpoint], turn: u64) -> &'a RouteEndpoint {
-    let mut all = members.iter().copied();
-    let connected = all.find(|member| member.pools.iter().any(|pool| pool.open_count() > 0));
-    connected.unwrap_or_else(|| members[(turn % members.len() as u64) as usize])
+/// Prefers an endpoint that is already connected. `endpoints` is not empty.
+fn pick_standby_endpoint<'a>(endpoints: &[&'a RouteEndpoint], turn: u64) -> &'a RouteEndpoint {
+    let mut all = endpoints.iter().copied();
+    let connected = all.find(|endpoint| endpoint.pools.iter().any(|pool| pool.open_count() > 0));
+    connected.unwrap_or_else(|| endpoints[(turn % endpoints.len() as u64) as usize])
 }
 
-fn warm_endpoint(shared: &OutboundState, member: &RouteEndpoint) {
-    for (at, endpoint_pool) in member.pools.iter().enumerate() {
-        let (pool, upstream) = (Arc::clone(&shared.pool), Arc::clone(&member.upstream));
+fn warm_endpoint(shared: &OutboundState, endpoint: &RouteEndpoint) {
+    for (at, endpoint_pool) in endpoint.pools.iter().enumerate() {
+        let (pool, upstream) = (Arc::clone(&shared.pool), Arc::clone(&endpoint.upstream));
         let endpoint_pool = Arc::clone(endpoint_pool);
         shared.workers.spawn_on(at, "outbound-warm", || async move {
             endpoint_pool.keep_warm(&pool, &upstream);

@@ -23,7 +23,7 @@ use crate::{
 /// The outcome of a request that may have been hedged.
 pub(crate) struct HedgeOutcome {
     /// The endpoint that produced `result`.
-    pub(crate) member: Arc<RouteEndpoint>,
+    pub(crate) endpoint: Arc<RouteEndpoint>,
     pub(crate) result: Result<UpstreamResponse, AttemptError>,
     /// The other endpoint, if the request was hedged.
     pub(crate) other: Option<Arc<RouteEndpoint>>,
@@ -39,12 +39,12 @@ pub(crate) async fn send_hedged(
     (deadline, per_try): (&mut RequestDeadline, Option<Duration>),
     respond: &mut impl ResponseWriter,
 ) -> HedgeOutcome {
-    let send_to = async |member: &Arc<RouteEndpoint>| {
+    let send_to = async |endpoint: &Arc<RouteEndpoint>| {
         let (mut empty_body, mut unlimited) = (ReplayBody::new(EmptyBody), RequestDeadline::default());
         let timeouts = (&mut unlimited, per_try);
         request::send_attempt(
             client,
-            (member, Sampling::Hedged),
+            (endpoint, Sampling::Hedged),
             call,
             &mut empty_body,
             timeouts,
@@ -59,7 +59,7 @@ pub(crate) async fn send_hedged(
         deadline.poll(cx, true).map(AttemptError::TimedOut)
     }));
     let unhedged = |result| HedgeOutcome {
-        member: Arc::clone(&first),
+        endpoint: Arc::clone(&first),
         result,
         other: None,
     };
@@ -82,7 +82,7 @@ pub(crate) async fn send_hedged(
     let (mut is_first, mut result) = tokio::select! {
         result = &mut one => (true, result),
         result = &mut two => (false, result),
-        failed = &mut aborted => return HedgeOutcome { member: Arc::clone(&first), result: Err(failed), other: Some(Arc::clone(&other)) },
+        failed = &mut aborted => return HedgeOutcome { endpoint: Arc::clone(&first), result: Err(failed), other: Some(Arc::clone(&other)) },
     };
     // Neither an error nor a request that was returned unprocessed wins the race.
     if !result.as_ref().is_ok_and(|response| !response.result.is_unprocessed()) {
@@ -106,7 +106,7 @@ pub(crate) async fn send_hedged(
         load.record_latency(u64::MAX, waited.max(Duration::from_micros(load.latency_us() as u64)));
     }
     HedgeOutcome {
-        member: Arc::clone(winner),
+        endpoint: Arc::clone(winner),
         result,
         other: Some(Arc::clone(loser)),
     }

@@ -28,7 +28,7 @@ struct TenantLimitState {
 
 /// Applies caps from the registry to the limiter until shutdown.
 pub(crate) async fn apply_rate_caps(meter: &TenantLimiter, started: Instant, stop: &Shutdown) {
-    let mut caps = meter.spending.watch_rate_cap();
+    let mut caps = meter.usage.watch_rate_cap();
     let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -51,14 +51,14 @@ pub(crate) async fn apply_rate_caps(meter: &TenantLimiter, started: Instant, sto
 /// Rate limiter for the tenant that owns this workload's namespace.
 pub(crate) struct TenantLimiter {
     tenant: ArcSwapOption<TenantLimitState>,
-    spending: Arc<UsageReporter>,
+    usage: Arc<UsageReporter>,
 }
 
 impl TenantLimiter {
-    pub(crate) fn new(spending: Arc<UsageReporter>) -> Self {
+    pub(crate) fn new(usage: Arc<UsageReporter>) -> Self {
         Self {
             tenant: ArcSwapOption::empty(),
-            spending,
+            usage,
         }
     }
 
@@ -67,7 +67,7 @@ impl TenantLimiter {
         let tenant = view.tenant_of(namespace);
         let tenant = tenant.filter(|tenant| tenant.quota.requests_per_second > 0.0);
         let limit = tenant.map_or(0.0, |tenant| tenant.quota.requests_per_second);
-        self.spending.set_tenant_limit(limit);
+        self.usage.set_tenant_limit(limit);
         let Some(tenant) = tenant else {
             return self.tenant.store(None);
         };
@@ -89,11 +89,11 @@ impl TenantLimiter {
         let Some(tenant) = tenant.as_ref() else { return Ok(()) };
         if let Err(after) = tenant.limiter.admit(started.elapsed()) {
             tenant.refused.increment(1);
-            self.spending.record_rejected();
+            self.usage.record_rejected();
             let tenant = tenant.id.to_string();
             return Err(OutboundError::OverQuota { after, tenant });
         }
-        self.spending.record_admitted();
+        self.usage.record_admitted();
         Ok(())
     }
 }

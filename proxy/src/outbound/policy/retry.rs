@@ -298,12 +298,12 @@ impl RetryState<'_> {
         self.offers_spillover = self.key.is_none() && call.upgrade.is_none() && (is_bodiless || fits());
     }
 
-    /// Tells the proxy of `member` where the request will go if it is shed.
-    pub(crate) fn announce_fallback(&self, balancer: &LoadBalancer, member: &RouteEndpoint, call: &mut ProxyRequest) {
+    /// Tells the proxy of `endpoint` where the request will go if it is shed.
+    pub(crate) fn announce_fallback(&self, balancer: &LoadBalancer, endpoint: &RouteEndpoint, call: &mut ProxyRequest) {
         if self.offers_spillover {
             call.head
                 .headers
-                .insert(SPILLOVER, spillover_value(balancer.fallback(member, self.tried)));
+                .insert(SPILLOVER, spillover_value(balancer.fallback(endpoint, self.tried)));
         }
     }
 

@@ -207,13 +207,17 @@ impl RouteBuilder {
         query: &RouteQuery<'_>,
         (plan, overflow_ranks): (&FailoverPlan, &[Option<u8>]),
         algorithm: Option<&LbAlgorithm>,
-        mut member: impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint>,
+        mut build_endpoint: impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint>,
     ) -> LoadBalancer {
         // Consistent hashing needs all proxies to use the same endpoints.
         let is_hashed = matches!(algorithm, Some(LbAlgorithm::Hash(_)));
         let limit = if is_hashed { usize::MAX } else { self.endpoints_max };
-        let mut members = |candidates| self.limit_candidates(candidates, limit).map(&mut member).collect();
-        let reserve = members(&plan.reserve);
+        let mut endpoints = |candidates| {
+            self.limit_candidates(candidates, limit)
+                .map(&mut build_endpoint)
+                .collect()
+        };
+        let reserve = endpoints(&plan.reserve);
         let absent = is_hashed.then(|| plan.absent_session_owners(query));
         let mut absent = absent.into_iter().flatten();
         let mut tiers = Vec::new();
@@ -221,7 +225,7 @@ impl RouteBuilder {
             let absent = absent.next().into_iter().flatten();
             tiers.push(RouteTier::new(
                 tier,
-                members(&tier.candidates),
+                endpoints(&tier.candidates),
                 absent,
                 algorithm,
                 *rank,

@@ -66,12 +66,12 @@ pub(crate) struct RequestContext {
     pub(crate) aborted_by: Option<AbortingPeer>,
 }
 
-/// Whether `member` has already returned a request for lack of capacity. A further wait there is a queue, not a hang.
-pub(super) fn has_shed(member: &RouteEndpoint, tried: &[Arc<RouteEndpoint>], shed_attempts: u32) -> bool {
+/// Whether `endpoint` has already returned a request for lack of capacity. A further wait there is a queue, not a hang.
+pub(super) fn has_shed(endpoint: &RouteEndpoint, tried: &[Arc<RouteEndpoint>], shed_attempts: u32) -> bool {
     shed_attempts != 0
         && (0..u32::BITS)
             .zip(tried)
-            .any(|(at, other)| shed_attempts & (1 << at) != 0 && other.is_same_endpoint(member))
+            .any(|(at, other)| shed_attempts & (1 << at) != 0 && other.is_same_endpoint(endpoint))
 }
 
 impl RequestContext {
@@ -95,7 +95,7 @@ impl RequestContext {
 
     pub(crate) fn edge_metrics<'a>(&'a self, telemetry: &'a ProxyTelemetry, is_tunnel: bool) -> &'a EdgeMetrics {
         match (self.tried.last(), &self.route) {
-            (Some(member), _) => &member.edge,
+            (Some(endpoint), _) => &endpoint.edge,
             (None, Some(route)) => &route.no_endpoint_edge,
             (None, None) if self.is_outside => telemetry.external_host_metrics(is_tunnel),
             (None, None) => telemetry.unrouted().1,
@@ -108,10 +108,10 @@ impl RequestContext {
             return;
         };
         let mut counted = vec![last];
-        for (at, member) in (0..u32::BITS).zip(&self.tried) {
-            if self.shed_attempts & (1 << at) != 0 && !counted.iter().any(|other| other.is_in_zone_of(member)) {
-                member.edge.record_spilled();
-                counted.push(member);
+        for (at, endpoint) in (0..u32::BITS).zip(&self.tried) {
+            if self.shed_attempts & (1 << at) != 0 && !counted.iter().any(|other| other.is_in_zone_of(endpoint)) {
+                endpoint.edge.record_spilled();
+                counted.push(endpoint);
             }
         }
     }
@@ -124,7 +124,7 @@ impl RequestContext {
     ) {
         telemetry.record_request(over, trace, || RequestDetails {
             service: self.route.as_ref().map_or(telemetry.unrouted().0, |route| &route.label),
-            upstream: self.tried.last().map(|member| &*member.upstream.endpoint),
+            upstream: self.tried.last().map(|endpoint| &*endpoint.upstream.endpoint),
             caller: telemetry.principal().into(),
             rule: self.rule.as_deref(),
             has_personal_data: self.rule_has_personal_data

@@ -185,8 +185,8 @@ pub(crate) fn report_request(
         response.mark_queued();
     }
     if is_failed
-        && let Some(member) = context.tried.last()
-        && let Some(cause) = connections.find_close(&member.upstream.endpoint.id, started.elapsed())
+        && let Some(endpoint) = context.tried.last()
+        && let Some(cause) = connections.find_close(&endpoint.upstream.endpoint.id, started.elapsed())
     {
         response.mark_closed_by(cause);
     }

@@ -84,8 +84,8 @@ impl OutboundRoute {
 
     /// Whether any endpoint of the route has a request in flight.
     pub(crate) fn is_busy(&self) -> bool {
-        let mut members = self.balancer.all_endpoints();
-        members.any(|endpoint| endpoint.upstream.stats.load.in_flight() > 0)
+        let mut endpoints = self.balancer.all_endpoints();
+        endpoints.any(|endpoint| endpoint.upstream.stats.load.in_flight() > 0)
     }
 }
 

@@ -156,9 +156,9 @@ impl RouteManager {
             if let Some(steering) = cache.steering.get_mut(target) {
                 steering.reset(self.builder.health.started.elapsed());
             }
-            for member in slot.load().balancer.all_endpoints() {
-                if member.upstream.endpoint.locality.region == self.builder.locality.region {
-                    member.upstream.stats.forget_bad_responses();
+            for endpoint in slot.load().balancer.all_endpoints() {
+                if endpoint.upstream.endpoint.locality.region == self.builder.locality.region {
+                    endpoint.upstream.stats.forget_bad_responses();
                 }
             }
         }
@@ -190,8 +190,8 @@ impl RouteManager {
     /// Drops the stats, pools and policy state that no route uses.
     fn prune_cache(&self, cache: &mut RouteCache, view: &View) {
         let routes: Vec<_> = cache.slots.values().map(|slot| slot.load()).collect();
-        let members = routes.iter().flat_map(|route| route.balancer.all_endpoints());
-        let used: HashSet<_> = members.map(|member| &member.upstream.endpoint.id).collect();
+        let endpoints = routes.iter().flat_map(|route| route.balancer.all_endpoints());
+        let used: HashSet<_> = endpoints.map(|endpoint| &endpoint.upstream.endpoint.id).collect();
         cache.steering.retain(|target, _| cache.slots.contains_key(target));
         cache.endpoints.retain(|id, _| used.contains(id));
         cache.pools.retain(|(id, _), _| used.contains(id));

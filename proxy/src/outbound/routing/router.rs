@@ -82,31 +82,34 @@ impl Router<'_> {
         let mut active = ActiveRequest::new(self, call, body, deadline, hash, now, context);
         active.attempt_with_retries(call, now, respond).await?;
         let response = active.take_response(call, cookie)?;
-        let Some(member) = active.tries.tried.last() else {
+        let Some(endpoint) = active.attempts.tried.last() else {
             return Err(active.build_error(None).into());
         };
-        let (client, watchers) = (&self.local.upstream, (&**member, self.waiting));
+        let (client, watchers) = (&self.local.upstream, (&**endpoint, self.waiting));
         request::forward_to_client(client, watchers, call, response, &mut active.body, respond).await
     }
 
-    /// Waits until the application behind `member` turns out to hang, and the request can go elsewhere.
+    /// Waits until the application behind `endpoint` turns out to hang, and the request can go elsewhere.
     async fn wait_for_stall(
         &self,
-        member: &Arc<RouteEndpoint>,
+        endpoint: &Arc<RouteEndpoint>,
         call: &ProxyRequest,
         began: MonotonicTime,
-        tries: &mut RetryState<'_>,
+        attempts: &mut RetryState<'_>,
     ) -> Option<AttemptError> {
-        let stall = &member.sampler.as_ref()?.stall;
+        let stall = &endpoint.sampler.as_ref()?.stall;
         loop {
             stall
                 .timed_out(|| call.kind(), self.local.shared.health.started + began)
                 .await;
-            if tries.choose_alternative(&self.route.balancer, member, began) {
+            if attempts.choose_alternative(&self.route.balancer, endpoint, began) {
                 break;
             }
         }
-        let reason = format!("endpoint {}: application does not respond", member.upstream.endpoint.id);
+        let reason = format!(
+            "endpoint {}: application does not respond",
+            endpoint.upstream.endpoint.id
+        );
         Some(AttemptError::Unresponsive(reason))
     }
 
@@ -129,7 +132,7 @@ impl Router<'_> {
 struct ActiveRequest<'a, B> {
     router: &'a Router<'a>,
     limiter: RetryLimiter<'a>,
-    tries: RetryState<'a>,
+    attempts: RetryState<'a>,
     tracer: AttemptTracer<'a>,
     deadline: RequestDeadline,
     body: ReplayBody<B>,
@@ -152,7 +155,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         context: &'a mut RequestContext,
     ) -> Self {
         let shared = &router.local.shared;
-        let tries_max = shared.settings.load().tries_max as usize;
+        let attempts_max = shared.settings.load().tries_max as usize;
         let breaker = router.route.traffic_policy.as_ref().map(|state| &state.breaker);
         if let Some(trace) = &mut context.trace {
             trace.has_personal_data = context.rule_has_personal_data || router.route.has_personal_data;
@@ -160,7 +163,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let history = (&mut context.tried, &mut context.last_error);
         Self {
             router,
-            tries: RetryState::new(call, tries_max, router.policy.retry(), hash, history),
+            attempts: RetryState::new(call, attempts_max, router.policy.retry(), hash, history),
             limiter: RetryLimiter::new(router.budget, breaker, now),
             tracer: AttemptTracer::new(context.trace.as_deref_mut()),
             deadline,
@@ -172,7 +175,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         }
     }
 
-    /// Makes attempts until the retry policy stops. The best response is left in `tries`.
+    /// Makes attempts until the retry policy stops. The best response is left in `attempts`.
     async fn attempt_with_retries(
         &mut self,
         call: &mut ProxyRequest,
@@ -180,7 +183,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         respond: &mut impl ResponseWriter,
     ) -> Result<(), OutboundRequestError> {
         if self.router.route.can_spill {
-            self.tries.offer_spillover(call, self.body.is_end_stream());
+            self.attempts.offer_spillover(call, self.body.is_end_stream());
             if call.is_grpc {
                 self.body.set_limit(UNREAD_BYTES_MAX);
             }
@@ -188,28 +191,29 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if self.router.local.shared.telemetry.serves_guest() {
             call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
         }
-        let mut next = self.tries.next_endpoint(&self.router.route.balancer, call);
-        while let Some(mut member) = next {
-            let previous = self.tries.tried.last().map(|member| &*member.upstream.endpoint);
-            self.tracer.on_attempt(call, previous, self.tries.reason.as_deref());
-            self.router.waiting.set_edge(&member.edge, call);
-            if has_shed(&member, self.tries.tried, *self.shed_attempts) {
+        let mut next = self.attempts.next_endpoint(&self.router.route.balancer, call);
+        while let Some(mut endpoint) = next {
+            let previous = self.attempts.tried.last().map(|endpoint| &*endpoint.upstream.endpoint);
+            self.tracer.on_attempt(call, previous, self.attempts.reason.as_deref());
+            self.router.waiting.set_edge(&endpoint.edge, call);
+            if has_shed(&endpoint, self.attempts.tried, *self.shed_attempts) {
                 self.router.waiting.pause();
             }
             self.announce_deadline(call);
-            self.tries.announce_fallback(&self.router.route.balancer, &member, call);
-            let result = self.attempt(&mut member, call, began, respond).await;
-            let Some(retries) = self.on_result(member, result, began)? else {
+            self.attempts
+                .announce_fallback(&self.router.route.balancer, &endpoint, call);
+            let result = self.attempt(&mut endpoint, call, began, respond).await;
+            let Some(retries) = self.on_result(endpoint, result, began)? else {
                 break;
             };
-            next = self.tries.next_endpoint(&self.router.route.balancer, call);
+            next = self.attempts.next_endpoint(&self.router.route.balancer, call);
             if next.is_none() {
                 break;
             }
-            if let Some(retry) = self.router.policy.retry().filter(|_| !self.tries.was_shed()) {
+            if let Some(retry) = self.router.policy.retry().filter(|_| !self.attempts.was_shed()) {
                 let (target, is_uploaded) = (&self.router.route.label, self.body.is_end_stream());
-                let (tries, deadline) = (&self.tries, &mut self.deadline);
-                Box::pin(tries.wait_backoff(retry, target, deadline, is_uploaded, respond)).await?;
+                let (attempts, deadline) = (&self.attempts, &mut self.deadline);
+                Box::pin(attempts.wait_backoff(retry, target, deadline, is_uploaded, respond)).await?;
             }
             self.body.rewind();
             retries.increment(1);
@@ -225,16 +229,16 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let has_rule = per_try.is_some() || policy.timeout().is_some_and(|timeout| !timeout.is_zero());
         // Earlier attempts have used up a part of the client's own deadline.
         let has_limit = self.deadline.has_limit();
-        if has_rule || has_limit || !self.tries.tried.is_empty() {
+        if has_rule || has_limit || !self.attempts.tried.is_empty() {
             let is_grpc = call.is_grpc && (has_rule || !has_limit);
             self.deadline.announce(per_try, is_grpc, &mut call.head.headers);
         }
     }
 
-    /// Makes one attempt, with fault injection and hedging. If a hedge wins, its endpoint replaces `member`.
+    /// Makes one attempt, with fault injection and hedging. If a hedge wins, its endpoint replaces `endpoint`.
     async fn attempt(
         &mut self,
-        member: &mut Arc<RouteEndpoint>,
+        endpoint: &mut Arc<RouteEndpoint>,
         call: &ProxyRequest,
         began: MonotonicTime,
         respond: &mut impl ResponseWriter,
@@ -245,28 +249,28 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             per_try = Box::pin(fault::inject_attempt_fault(fault, rule, timeouts, respond)).await?;
         }
         if let Some(delay) = self.hedge_delay(call) {
-            return Box::pin(self.attempt_hedged(member, delay, per_try, call, respond)).await;
+            return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
         }
         let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try));
-        let sampling = self.tries.sampling();
-        let may_leave = self.body.is_end_stream() && self.tries.may_leave_stalled(call);
+        let sampling = self.attempts.sampling();
+        let may_leave = self.body.is_end_stream() && self.attempts.may_leave_stalled(call);
         tokio::select! {
             biased; // A response wins over a stall.
-            result = request::send_attempt(client, (member, sampling), call, &mut self.body, timeouts, respond) => result,
-            Some(error) = self.router.wait_for_stall(member, call, began, &mut self.tries), if may_leave => Err(error),
+            result = request::send_attempt(client, (endpoint, sampling), call, &mut self.body, timeouts, respond) => result,
+            Some(error) = self.router.wait_for_stall(endpoint, call, began, &mut self.attempts), if may_leave => Err(error),
         }
     }
 
     /// Only the first attempt is hedged.
     fn hedge_delay(&self, call: &ProxyRequest) -> Option<Duration> {
         let state = self.router.route.traffic_policy.as_ref();
-        let state = state.filter(|_| self.tries.tried.is_empty())?;
+        let state = state.filter(|_| self.attempts.tried.is_empty())?;
         state.hedge_delay(call, &self.body)
     }
 
     async fn attempt_hedged(
         &mut self,
-        member: &mut Arc<RouteEndpoint>,
+        endpoint: &mut Arc<RouteEndpoint>,
         delay: Duration,
         per_try: Option<Duration>,
         call: &ProxyRequest,
@@ -274,41 +278,41 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     ) -> Result<UpstreamResponse, AttemptError> {
         let Router { local, route, .. } = self.router;
         let second = || {
-            let tried = std::slice::from_ref(member);
+            let tried = std::slice::from_ref(endpoint);
             let avoid = self
-                .tries
-                .avoidance(&route.balancer, member, RetryEndpointExclusion::Nothing);
-            let other = route.balancer.pick(self.tries.key, tried, avoid);
+                .attempts
+                .avoidance(&route.balancer, endpoint, RetryEndpointExclusion::Nothing);
+            let other = route.balancer.pick(self.attempts.key, tried, avoid);
             let other = other.filter(|_| self.limiter.try_acquire(local.shared.health.started))?;
             local.shared.metrics.hedges.increment(1);
             Some(Arc::clone(other))
         };
-        let (first, timeouts) = ((Arc::clone(member), delay), (&mut self.deadline, per_try));
+        let (first, timeouts) = ((Arc::clone(endpoint), delay), (&mut self.deadline, per_try));
         let hedged = hedge::send_hedged(&local.upstream, first, second, call, &mut self.body, timeouts, respond).await;
-        self.tries.tried.extend(hedged.other);
-        *member = hedged.member;
+        self.attempts.tried.extend(hedged.other);
+        *endpoint = hedged.endpoint;
         hedged.result
     }
 
     /// Records the result of an attempt. If a retry follows, returns the metric that counts it.
     fn on_result(
         &mut self,
-        member: Arc<RouteEndpoint>,
+        endpoint: Arc<RouteEndpoint>,
         result: Result<UpstreamResponse, AttemptError>,
         began: MonotonicTime,
     ) -> Result<Option<&'a Counter>, OutboundRequestError> {
         let (shared, route) = (&self.router.local.shared, self.router.route);
         match &result {
             // A short wait is no reason to leave the region.
-            Ok(response) if response.is_redirect() => self.tries.was_redirected = true,
+            Ok(response) if response.is_redirect() => self.attempts.was_redirected = true,
             Ok(response) => {
                 if let Some(state) = &route.traffic_policy {
                     state.record_latency(shared.health.started.elapsed().saturating_sub(began));
                 }
                 self.tracer.on_response(response);
-                self.record_response_head(&member, response.result, began);
+                self.record_response_head(&endpoint, response.result, began);
             }
-            Err(failed) => outcome::record_failed_attempt(&shared.health, &member, failed),
+            Err(failed) => outcome::record_failed_attempt(&shared.health, &endpoint, failed),
         }
         let status = result.as_ref().ok().map(|response| response.head.status);
         let retries = shared.metrics.retries.for_error(result.as_ref().err());
@@ -317,11 +321,13 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             .map_or_else(AttemptError::is_unprocessed, |it| it.result.is_unprocessed());
         *self.unprocessed_attempts += usize::from(is_unprocessed);
         if route.keeps_retries_in_region && result.is_ok() && !is_unprocessed {
-            self.tries.stay_in_region();
+            self.attempts.stay_in_region();
         }
-        self.tries.tried.push(member);
+        self.attempts.tried.push(endpoint);
         let can_replay = self.body.can_replay();
-        let next = self.tries.evaluate_attempt(result, &route.label, began, can_replay)?;
+        let next = self
+            .attempts
+            .evaluate_attempt(result, &route.label, began, can_replay)?;
         if !next.is_allowed(|| self.limiter.try_acquire(shared.health.started)) {
             return Ok(None);
         }
@@ -330,16 +336,16 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     }
 
     /// Records how long the response took to start, or that the endpoint had no capacity.
-    fn record_response_head(&mut self, member: &RouteEndpoint, result: RequestResult, began: MonotonicTime) {
+    fn record_response_head(&mut self, endpoint: &RouteEndpoint, result: RequestResult, began: MonotonicTime) {
         if result.outcome() == AttemptOutcome::Shed {
-            let at = u32::try_from(self.tries.tried.len()).unwrap_or(u32::MAX);
+            let at = u32::try_from(self.attempts.tried.len()).unwrap_or(u32::MAX);
             *self.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
         }
         // A successful response has just set this time, which saves reading the clock.
-        let headers_at = *self.headers_at.insert(member.upstream.stats.last_response_at());
+        let headers_at = *self.headers_at.insert(endpoint.upstream.stats.last_response_at());
         let waited = headers_at.saturating_sub(began);
         let is_success = || result.outcome() == AttemptOutcome::Succeeded;
-        member.edge.record_response_start(waited, is_success);
+        endpoint.edge.record_response_start(waited, is_success);
     }
 
     /// Returns the response for the client, with the route's response headers and the affinity `cookie`, or the error to reply with.
@@ -348,7 +354,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         call: &ProxyRequest,
         cookie: Option<Box<HeaderValue>>,
     ) -> Result<UpstreamResponse, OutboundError> {
-        let Some(mut response) = self.tries.last_response.take() else {
+        let Some(mut response) = self.attempts.last_response.take() else {
             return Err(self.build_error(None));
         };
         if let Some(reason) = proxy_refusal_reason(&response, call) {
@@ -359,7 +365,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             return Err(self.build_error(Some(reason)));
         }
         let upstream = || {
-            let endpoint = &self.tries.tried.last()?.upstream.endpoint;
+            let endpoint = &self.attempts.tried.last()?.upstream.endpoint;
             Some((endpoint.address, endpoint.inbound_port).into())
         };
         let policy = &self.router.policy;
@@ -373,7 +379,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     fn build_error(&mut self, reason: Option<String>) -> OutboundError {
         let route = self.router.route;
         let reason = reason.or_else(|| route.exclusion_reason.clone());
-        self.tries
+        self.attempts
             .final_error(&route.label, route.target.subset.as_deref(), route.level, reason)
     }
 }

@@ -84,9 +84,9 @@ impl RouteSteering {
 
     /// Forgets the endpoints that the rebuilt route does not use.
     pub(crate) fn retain_samplers(&mut self, balancer: &LoadBalancer) {
-        let sampled = balancer.all_endpoints().filter(|member| member.sampler.is_some());
+        let sampled = balancer.all_endpoints().filter(|endpoint| endpoint.sampler.is_some());
         self.samplers = sampled
-            .filter_map(|member| self.samplers.remove_entry(&member.upstream.endpoint.id))
+            .filter_map(|endpoint| self.samplers.remove_entry(&endpoint.upstream.endpoint.id))
             .collect();
     }
 
@@ -158,24 +158,24 @@ impl RouteSteering {
 
     /// Ends the ejections for errors that a whole tier has, and tells waiting requests which endpoints do not respond.
     fn update_endpoints(&mut self, route: &OutboundRoute, health: &HealthTracker, now: MonotonicTime) {
-        for member in route.balancer.all_endpoints() {
-            let (upstream, stats) = (&member.upstream, &member.upstream.stats);
+        for endpoint in route.balancer.all_endpoints() {
+            let (upstream, stats) = (&endpoint.upstream, &endpoint.upstream.stats);
             let ejection = match stats.is_ejected().then(|| stats.health_state(now, &health.pace)) {
                 Some(HealthState::Out { fault, .. }) => Some(fault),
                 _ => None,
             };
             let is_default_ejection = ejection == Some(FailureKind::Errors) && upstream.outliers.is_none();
-            if is_default_ejection && self.controller.has_shared_errors(&member.tier) {
+            if is_default_ejection && self.controller.has_shared_errors(&endpoint.tier) {
                 stats.uneject();
                 self.is_changed = true;
             }
             let is_left =
-                ejection == Some(FailureKind::Stalled) || self.controller.steering(&member.tier).diverted.is_some();
+                ejection == Some(FailureKind::Stalled) || self.controller.steering(&endpoint.tier).diverted.is_some();
             let timeouts = self
                 .controller
                 .stall_timeouts(&upstream.endpoint.id)
                 .filter(|_| is_left);
-            member.sampler.iter().for_each(|it| it.stall.set_timeouts(timeouts));
+            endpoint.sampler.iter().for_each(|it| it.stall.set_timeouts(timeouts));
         }
     }
 
@@ -208,7 +208,7 @@ fn apply_event(event: &OutcomeEvent, route: &OutboundRoute, health: &HealthTrack
             info!(service, %tier, cause = cause.as_str(), "traffic stays: no other tier does better");
         }
         OutcomeEvent::Outlier(id, cause) => {
-            let mut upstreams = route.balancer.all_endpoints().map(|member| &member.upstream);
+            let mut upstreams = route.balancer.all_endpoints().map(|endpoint| &endpoint.upstream);
             let Some(upstream) = upstreams.find(|upstream| upstream.endpoint.id == *id) else {
                 return;
             };

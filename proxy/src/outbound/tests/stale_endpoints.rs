@@ -84,7 +84,7 @@ async fn single_pod_does_not_fall_back() {
         }
     }
     let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
-    let pods = &client.workers[0].egress.members;
+    let pods = &client.workers[0].egress.pods;
     let pod = pods
         .find(&world.views.load(), (workload.endpoint.address, 80).into())
         .unwrap();

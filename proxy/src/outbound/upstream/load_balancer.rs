@@ -43,14 +43,16 @@ pub(crate) enum LbPolicy {
 
 impl LbPolicy {
     /// Returns `None` for the default policy, which picks the faster of two endpoints.
-    pub(crate) fn new(choice: &LbAlgorithm, members: &[Arc<RouteEndpoint>]) -> Option<Self> {
+    pub(crate) fn new(choice: &LbAlgorithm, endpoints: &[Arc<RouteEndpoint>]) -> Option<Self> {
         match choice {
             LbAlgorithm::LeastRequest => None,
             // Start at a random offset so that proxies do not all begin with the same endpoint.
             LbAlgorithm::RoundRobin => Some(Self::RoundRobin(AtomicUsize::new(fastrand::usize(..1 << 16)))),
             LbAlgorithm::Random => Some(Self::Random),
             LbAlgorithm::Hash(_) => {
-                let bidders = members.iter().map(|member| hash_bidder(&member.upstream.endpoint));
+                let bidders = endpoints
+                    .iter()
+                    .map(|endpoint| hash_bidder(&endpoint.upstream.endpoint));
                 Some(Self::ConsistentHash(bidders.collect()))
             }
         }
@@ -59,32 +61,32 @@ impl LbPolicy {
     /// Picks an endpoint for which `may_use` is true.
     pub(crate) fn choose<'a>(
         &self,
-        members: &'a [Arc<RouteEndpoint>],
+        endpoints: &'a [Arc<RouteEndpoint>],
         draw: &AliasTable,
         key: Option<u64>,
         may_use: impl Fn(&RouteEndpoint) -> bool,
     ) -> Option<&'a Arc<RouteEndpoint>> {
-        let usable = || members.iter().filter(|member| may_use(member));
+        let usable = || endpoints.iter().filter(|endpoint| may_use(endpoint));
         match (self, key) {
             (Self::RoundRobin(next), _) => {
-                let heaviest = usable().map(|member| member.weight).fold(0.0, f64::max);
+                let heaviest = usable().map(|endpoint| endpoint.weight).fold(0.0, f64::max);
                 // Slow start: skip a warming endpoint in proportion to its reduced weight.
                 let is_ready =
-                    |member: &&Arc<RouteEndpoint>| may_use(member) && fastrand::f64() * heaviest <= member.weight;
-                let turns = || next.fetch_add(1, Ordering::Relaxed) % members.len();
-                let in_turn = (0..members.len()).map(|_| &members[turns()]).find(is_ready);
+                    |endpoint: &&Arc<RouteEndpoint>| may_use(endpoint) && fastrand::f64() * heaviest <= endpoint.weight;
+                let turns = || next.fetch_add(1, Ordering::Relaxed) % endpoints.len();
+                let in_turn = (0..endpoints.len()).map(|_| &endpoints[turns()]).find(is_ready);
                 in_turn.or_else(|| usable().next())
             }
             (Self::ConsistentHash(bidders), Some(key)) => {
                 let score = |(name, weight): &(u64, f64)| rendezvous::rendezvous_score(key, *name, *weight);
-                let scored = members.iter().zip(bidders.iter().map(score));
-                let usable = scored.filter(|(member, _)| may_use(member));
+                let scored = endpoints.iter().zip(bidders.iter().map(score));
+                let usable = scored.filter(|(endpoint, _)| may_use(endpoint));
                 Some(usable.max_by(|one, other| one.1.total_cmp(&other.1))?.0)
             }
             // A request without a hash key is balanced randomly.
             (Self::Random | Self::ConsistentHash(_), _) => {
-                let mut drawn = (0..members.len()).filter_map(|_| members.get(draw.sample(fastrand::f64())?));
-                drawn.find(|member| may_use(member)).or_else(|| usable().next())
+                let mut drawn = (0..endpoints.len()).filter_map(|_| endpoints.get(draw.sample(fastrand::f64())?));
+                drawn.find(|endpoint| may_use(endpoint)).or_else(|| usable().next())
             }
         }
     }
@@ -145,8 +147,10 @@ impl LoadBalancer {
         let find_owner = |previous: &Self| {
             let hashed = || previous.session_tier(key)?.choose(Some(key), |_| true);
             let owner = &previous.pinned_endpoint().or_else(hashed)?.upstream.endpoint.id;
-            let mut members = self.session_tier(key)?.members.iter();
-            members.find(|member| member.upstream.endpoint.id == *owner).cloned()
+            let mut endpoints = self.session_tier(key)?.endpoints.iter();
+            endpoints
+                .find(|endpoint| endpoint.upstream.endpoint.id == *owner)
+                .cloned()
         };
         self.pinned = previous.and_then(find_owner);
         self.own_key = Some(key);
@@ -170,23 +174,23 @@ impl LoadBalancer {
             .tiers
             .iter()
             .filter(|tier| tier.is_local)
-            .flat_map(|tier| &tier.members);
-        fastrand::f64() >= self.leave_probability && local.any(|member| member.is_in_region_of(first))
+            .flat_map(|tier| &tier.endpoints);
+        fastrand::f64() >= self.leave_probability && local.any(|endpoint| endpoint.is_in_region_of(first))
     }
 
     /// All endpoints that may be used.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = &Arc<RouteEndpoint>> {
-        self.tiers.iter().flat_map(|tier| &tier.members).chain(&self.reserve)
+        self.tiers.iter().flat_map(|tier| &tier.endpoints).chain(&self.reserve)
     }
 
     /// Whether an endpoint can get ordinary requests, and is not only a last resort.
-    pub(crate) fn is_in_use(&self, member: &RouteEndpoint) -> bool {
+    pub(crate) fn is_in_use(&self, endpoint: &RouteEndpoint) -> bool {
         let tiers = self.tiers.iter().filter(|tier| tier.diverted.is_none());
-        !member.upstream.is_ejected()
-            && !member.is_stalled()
+        !endpoint.upstream.is_ejected()
+            && !endpoint.is_stalled()
             && tiers
-                .flat_map(|tier| &tier.members)
-                .any(|it| it.is_same_endpoint(member))
+                .flat_map(|tier| &tier.endpoints)
+                .any(|it| it.is_same_endpoint(endpoint))
     }
 
     /// Picks an endpoint that is not in `tried`. `key` is the consistent hashing key, if any.
@@ -196,13 +200,13 @@ impl LoadBalancer {
         tried: &[Arc<RouteEndpoint>],
         avoid: RetryEndpointExclusion,
     ) -> Option<&Arc<RouteEndpoint>> {
-        let was_tried = |member: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(member));
-        let is_good = |member: &RouteEndpoint| !member.upstream.is_ejected() && !was_tried(member);
+        let was_tried = |endpoint: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(endpoint));
+        let is_good = |endpoint: &RouteEndpoint| !endpoint.upstream.is_ejected() && !was_tried(endpoint);
         if let Some(key) = key
             && tried.is_empty()
-            && let Some(member) = self.pick_for_session(key).filter(|member| is_good(member))
+            && let Some(endpoint) = self.pick_for_session(key).filter(|endpoint| is_good(endpoint))
         {
-            return Some(member);
+            return Some(endpoint);
         }
         let die = key.map_or_else(fastrand::f64, rendezvous::hash_to_fraction);
         let first = self.shares.sample(die).unwrap_or(0);
@@ -211,9 +215,9 @@ impl LoadBalancer {
                 .tiers
                 .get(first)
                 .filter(|tier| tried.is_empty() || tier.diverted.is_none())
-            && let Some(member) = tier.choose(key, is_good)
+            && let Some(endpoint) = tier.choose(key, is_good)
         {
-            return Some(member);
+            return Some(endpoint);
         }
         self.search_all_tiers(key, first, tried, avoid)
     }
@@ -228,7 +232,7 @@ impl LoadBalancer {
             draw < 0.0
         };
         if let Some(tier) = self.tiers.iter().find(is_drawn) {
-            return tier.choose(Some(key), |member| !member.upstream.is_ejected());
+            return tier.choose(Some(key), |endpoint| !endpoint.upstream.is_ejected());
         }
         if self.own_key == Some(key) {
             if let Some(timer) = &self.session_timer {
@@ -251,20 +255,20 @@ impl LoadBalancer {
         (!is_inherited && is_ramped).then_some(owner)
     }
 
-    /// What [`Self::pick_spillover`] can offer a request that `member` sheds.
-    pub(crate) fn fallback(&self, member: &RouteEndpoint, tried: &[Arc<RouteEndpoint>]) -> Fallback {
+    /// What [`Self::pick_spillover`] can offer a request that `endpoint` sheds.
+    pub(crate) fn fallback(&self, endpoint: &RouteEndpoint, tried: &[Arc<RouteEndpoint>]) -> Fallback {
         let mut fallback = Fallback::Degraded;
         for tier in self
             .tiers
             .iter()
             .filter(|tier| tier.diverted.is_none() && !tier.is_evacuated)
         {
-            let Some(key) = tier.members.first().map(|first| &first.tier) else {
+            let Some(key) = tier.endpoints.first().map(|first| &first.tier) else {
                 continue;
             };
-            let used = tried.iter().filter(|it| it.tier == *key).count() + usize::from(member.tier == *key);
-            match (&member.tier, key) {
-                _ if used >= SPILLOVER_ATTEMPTS_PER_TIER.min(tier.members.len()) => {}
+            let used = tried.iter().filter(|it| it.tier == *key).count() + usize::from(endpoint.tier == *key);
+            match (&endpoint.tier, key) {
+                _ if used >= SPILLOVER_ATTEMPTS_PER_TIER.min(tier.endpoints.len()) => {}
                 (TierKey::Zone, TierKey::Region) => return Fallback::Nearby,
                 (TierKey::Zone, TierKey::Zone) => fallback = Fallback::Healthy,
                 _ => return Fallback::Healthy,
@@ -281,12 +285,13 @@ impl LoadBalancer {
         tried: &[Arc<RouteEndpoint>],
         avoid: RetryEndpointExclusion,
     ) -> Option<&Arc<RouteEndpoint>> {
-        let was_tried = |member: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(member));
-        let usable =
-            |member: &RouteEndpoint| !member.upstream.is_ejected() && !was_tried(member) && avoid.allows(member, tried);
+        let was_tried = |endpoint: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(endpoint));
+        let usable = |endpoint: &RouteEndpoint| {
+            !endpoint.upstream.is_ejected() && !was_tried(endpoint) && avoid.allows(endpoint, tried)
+        };
         let has_room = |tier: &&RouteTier| {
             !tier.is_evacuated
-                && tier.members.iter().filter(|member| was_tried(member)).count() < SPILLOVER_ATTEMPTS_PER_TIER
+                && tier.endpoints.iter().filter(|endpoint| was_tried(endpoint)).count() < SPILLOVER_ATTEMPTS_PER_TIER
         };
         // A diverted tier that has no share of its own gets its probes here.
         let rank = |tier: &RouteTier| match tier.diverted {
@@ -308,7 +313,7 @@ impl LoadBalancer {
             .into_iter()
             .chain(degraded)
             .min_by_key(|(rank, _)| *rank)
-            .map(|(_, member)| member)
+            .map(|(_, endpoint)| endpoint)
     }
 
     /// The slow path: searches all tiers with the evacuated and diverted ones last, then the reserve, and finally ejected endpoints.
@@ -320,28 +325,29 @@ impl LoadBalancer {
         tried: &[Arc<RouteEndpoint>],
         avoid: RetryEndpointExclusion,
     ) -> Option<&Arc<RouteEndpoint>> {
-        let was_tried = |member: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(member));
+        let was_tried = |endpoint: &RouteEndpoint| tried.iter().any(|other| other.is_same_endpoint(endpoint));
         let mut tiers: Vec<_> = self.tiers.iter().enumerate().collect();
         tiers.sort_by_key(|(at, tier)| (tier.diverted.is_some(), *at != first, tier.is_evacuated));
         let tiers = tiers.iter().map(|(_, tier)| *tier);
         for with_ejected in [false, true] {
-            let usable = |member: &RouteEndpoint| {
-                let is_out = member.upstream.is_ejected() || !tried.is_empty() && member.is_stalled();
-                (with_ejected || !is_out) && !was_tried(member) && avoid.allows(member, tried)
+            let usable = |endpoint: &RouteEndpoint| {
+                let is_out = endpoint.upstream.is_ejected() || !tried.is_empty() && endpoint.is_stalled();
+                (with_ejected || !is_out) && !was_tried(endpoint) && avoid.allows(endpoint, tried)
             };
             if let RetryEndpointExclusion::UnresponsiveSince(since) = avoid {
-                let alive = |member: &RouteEndpoint| usable(member) && member.upstream.stats.has_responded_since(since);
-                if let Some(member) = tiers.clone().find_map(|tier| tier.choose(key, alive)) {
-                    return Some(member);
+                let alive =
+                    |endpoint: &RouteEndpoint| usable(endpoint) && endpoint.upstream.stats.has_responded_since(since);
+                if let Some(endpoint) = tiers.clone().find_map(|tier| tier.choose(key, alive)) {
+                    return Some(endpoint);
                 }
             }
             let preferred = tiers
                 .clone()
                 .filter(|tier| avoid != RetryEndpointExclusion::Nothing && tier.diverted.is_none());
-            let preferred = preferred.filter(|tier| !tier.members.iter().any(|member| was_tried(member)));
+            let preferred = preferred.filter(|tier| !tier.endpoints.iter().any(|endpoint| was_tried(endpoint)));
             let found = preferred.chain(tiers.clone()).find_map(|tier| tier.choose(key, usable));
-            if let Some(member) = found.or_else(|| self.reserve.iter().find(|member| usable(member))) {
-                return Some(member);
+            if let Some(endpoint) = found.or_else(|| self.reserve.iter().find(|endpoint| usable(endpoint))) {
+                return Some(endpoint);
             }
         }
         None
@@ -350,7 +356,7 @@ impl LoadBalancer {
 
 /// The endpoints of a route at the same locality distance.
 pub(crate) struct RouteTier {
-    pub(crate) members: Vec<Arc<RouteEndpoint>>,
+    pub(crate) endpoints: Vec<Arc<RouteEndpoint>>,
     draw: AliasTable,
     /// The configured load balancing policy; `None` selects power of two choices.
     lb_policy: Option<LbPolicy>,
@@ -371,17 +377,17 @@ pub(crate) struct RouteTier {
 impl RouteTier {
     pub(crate) fn new<'a>(
         tier: &LocalityTier,
-        members: Vec<Arc<RouteEndpoint>>,
+        endpoints: Vec<Arc<RouteEndpoint>>,
         absent: impl Iterator<Item = &'a Endpoint>,
         choice: Option<&LbAlgorithm>,
         overflow_rank: Option<u8>,
     ) -> Self {
         let is_diverted = tier.steering.diverted.is_some();
-        let weights: Vec<_> = members.iter().map(|endpoint| endpoint.weight).collect();
+        let weights: Vec<_> = endpoints.iter().map(|endpoint| endpoint.weight).collect();
         Self {
             draw: AliasTable::new(&weights),
-            lb_policy: choice.and_then(|choice| LbPolicy::new(choice, &members)),
-            members,
+            lb_policy: choice.and_then(|choice| LbPolicy::new(choice, &endpoints)),
+            endpoints,
             is_local: !matches!(tier.key, TierKey::Peer(_)),
             diverted: tier.steering.diverted,
             keep: tier.steering.keep,
@@ -399,11 +405,11 @@ impl RouteTier {
     /// Picks an endpoint for which `may_use` is true, by the configured policy or power of two choices.
     fn choose(&self, key: Option<u64>, may_use: impl Fn(&RouteEndpoint) -> bool) -> Option<&Arc<RouteEndpoint>> {
         if let Some(lb_policy) = &self.lb_policy {
-            return lb_policy.choose(&self.members, &self.draw, key, may_use);
+            return lb_policy.choose(&self.endpoints, &self.draw, key, may_use);
         }
         let mut first: Option<&Arc<RouteEndpoint>> = None;
-        for _ in 0..DRAWS_MAX.min(self.members.len() * 2) {
-            let endpoint = &self.members[self.draw.sample(fastrand::f64())?];
+        for _ in 0..DRAWS_MAX.min(self.endpoints.len() * 2) {
+            let endpoint = &self.endpoints[self.draw.sample(fastrand::f64())?];
             if !may_use(endpoint) {
                 continue;
             }
@@ -416,7 +422,7 @@ impl RouteTier {
                 _ => first = Some(endpoint),
             }
         }
-        first.or_else(|| self.members.iter().find(|endpoint| may_use(endpoint)))
+        first.or_else(|| self.endpoints.iter().find(|endpoint| may_use(endpoint)))
     }
 }
 
@@ -434,7 +440,7 @@ pub(crate) enum RetryEndpointExclusion {
 }
 
 impl RetryEndpointExclusion {
-    fn allows(self, member: &RouteEndpoint, tried: &[Arc<RouteEndpoint>]) -> bool {
-        self != Self::OtherRegions || tried.first().is_none_or(|first| first.is_in_region_of(member))
+    fn allows(self, endpoint: &RouteEndpoint, tried: &[Arc<RouteEndpoint>]) -> bool {
+        self != Self::OtherRegions || tried.first().is_none_or(|first| first.is_in_region_of(endpoint))
     }
 }

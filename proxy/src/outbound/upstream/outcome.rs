@@ -60,14 +60,14 @@ impl AttemptError {
 /// Records the final result of an attempt that started at `began`.
 pub(crate) fn record_result(
     health: &HealthTracker,
-    member: &RouteEndpoint,
+    endpoint: &RouteEndpoint,
     result: RequestResult,
     began: MonotonicTime,
 ) {
-    let upstream = &member.upstream;
+    let upstream = &endpoint.upstream;
     match (result.outcome(), result.reason) {
         (AttemptOutcome::Failed | AttemptOutcome::Rejected, _) => match failure_kind(result) {
-            Some(kind) => record_failure(health, member, kind),
+            Some(kind) => record_failure(health, endpoint, kind),
             None => health.clear_errors(&upstream.stats, began),
         },
         // A client that gives up shows no recovery.
@@ -92,11 +92,11 @@ fn failure_kind(result: RequestResult) -> Option<FailureKind> {
     }
 }
 
-fn record_failure(health: &HealthTracker, member: &RouteEndpoint, kind: FailureKind) {
-    let upstream = &member.upstream;
+fn record_failure(health: &HealthTracker, endpoint: &RouteEndpoint, kind: FailureKind) {
+    let upstream = &endpoint.upstream;
     match &upstream.outliers {
         Some(outliers) => outliers.record_failure(health, &upstream.stats, kind),
-        None if member.ejects_for_errors => {
+        None if endpoint.ejects_for_errors => {
             health.record_failure(&upstream.stats, FailureKind::Errors, upstream.has_others)
         }
         None => {}
@@ -105,15 +105,15 @@ fn record_failure(health: &HealthTracker, member: &RouteEndpoint, kind: FailureK
 
 /// Records an attempt that got no response. Connect and keepalive failures were already recorded by the connection, and
 /// timeouts count only in comparison with other endpoints.
-pub(crate) fn record_failed_attempt(health: &HealthTracker, member: &RouteEndpoint, failed: &AttemptError) {
+pub(crate) fn record_failed_attempt(health: &HealthTracker, endpoint: &RouteEndpoint, failed: &AttemptError) {
     match failed {
         AttemptError::ClientDisconnected
         | AttemptError::Malformed(_)
         | AttemptError::HeadersTooLarge
         | AttemptError::Injected(_) => return,
-        AttemptError::BadResponse(_) => record_failure(health, member, FailureKind::Errors),
+        AttemptError::BadResponse(_) => record_failure(health, endpoint, FailureKind::Errors),
         AttemptError::Reset(_) | AttemptError::ConnectionLost(_) => {
-            record_failure(health, member, FailureKind::Unavailable);
+            record_failure(health, endpoint, FailureKind::Unavailable);
         }
         AttemptError::Unprocessed(_)
         | AttemptError::Refused(_)
@@ -121,7 +121,7 @@ pub(crate) fn record_failed_attempt(health: &HealthTracker, member: &RouteEndpoi
         | AttemptError::TimedOut(_)
         | AttemptError::PerTryTimeout(_) => {}
     }
-    member.metrics.failed.increment(1);
+    endpoint.metrics.failed.increment(1);
 }
 
 #[cfg(test)]

@@ -86,7 +86,7 @@ impl UpstreamResponse {
     fn record_headers(
         &mut self,
         health: &HealthTracker,
-        member: &RouteEndpoint,
+        endpoint: &RouteEndpoint,
         sampling: Sampling,
         began: MonotonicTime,
     ) {
@@ -94,7 +94,7 @@ impl UpstreamResponse {
             self.began = None;
             return SampledAttempt::finish(&mut self.sample, AttemptOutcome::Ignored);
         }
-        member.metrics.classes.count(self.head.status);
+        endpoint.metrics.classes.count(self.head.status);
         if let Some(gateway) = self.guards.0.gateway() {
             health.record_success(&gateway.stats, began);
         }
@@ -109,7 +109,7 @@ impl UpstreamResponse {
         }
         if outcome == AttemptOutcome::Succeeded {
             let now = health.started.elapsed();
-            member.upstream.stats.record_activity(now);
+            endpoint.upstream.stats.record_activity(now);
             // A replica that refuses everything at once must not look fast.
             if !self.head.status.is_client_error() {
                 self.guards.1.record_latency(now.saturating_sub(began));
@@ -118,7 +118,7 @@ impl UpstreamResponse {
         if outcome != AttemptOutcome::Succeeded || self.head.status == StatusCode::SWITCHING_PROTOCOLS {
             SampledAttempt::finish(&mut self.sample, outcome);
             if outcome != AttemptOutcome::Shed {
-                outcome::record_result(health, member, self.result, began);
+                outcome::record_result(health, endpoint, self.result, began);
             }
             self.began = None;
         }
@@ -138,19 +138,19 @@ impl UpstreamResponse {
 /// Sends a request to one endpoint.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
-    (member, sampling): (&RouteEndpoint, Sampling),
+    (endpoint, sampling): (&RouteEndpoint, Sampling),
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
     (deadline, per_try): (&mut RequestDeadline, Option<Duration>),
     respond: &mut impl ResponseWriter,
 ) -> Result<UpstreamResponse, AttemptError> {
-    let upstream = &member.upstream;
+    let upstream = &endpoint.upstream;
     let began = client.health().started.elapsed();
     let in_flight = upstream.stats.begin_request();
     let reason = |text: &str| format!("endpoint {}: {text}", upstream.endpoint.id);
     let mut has_reconnected = false;
     let (lease, mut response, mut to, is_upgrade) = loop {
-        let lease = member.pools[client.at].acquire(&client.pool, upstream).await;
+        let lease = endpoint.pools[client.at].acquire(&client.pool, upstream).await;
         let lease = lease.map_err(|fault| AttemptError::Unprocessed(fault.to_string()))?;
         let timeout = client.settings.load().connect_timeout;
         let is_upgrade = call.upgrade.is_some() && lease.transport().keeps_upgrade_method(&call.head.method);
@@ -171,7 +171,7 @@ pub(crate) async fn send_attempt(
             Err(error) => return Err(AttemptError::Unprocessed(reason(&format_error_chain(&error)))),
         }
     };
-    let mut sample = member
+    let mut sample = endpoint
         .sampler
         .as_ref()
         .and_then(|sampler| sampler.begin(client.health(), call, sampling, began));
@@ -230,7 +230,7 @@ pub(crate) async fn send_attempt(
         began: Some(began),
         sample,
     };
-    response.record_headers(client.health(), member, sampling, began);
+    response.record_headers(client.health(), endpoint, sampling, began);
     Ok(response)
 }
 
@@ -255,10 +255,10 @@ async fn wait_for_upgrade_support(lease: &ConnectionLease, timeout: Duration) ->
     lease.transport().supports_upgrades() || tokio::time::timeout(timeout, polling).await.is_ok()
 }
 
-/// Forwards a complete response of `member` to the application, and records how it ends.
+/// Forwards a complete response of `endpoint` to the application, and records how it ends.
 pub(crate) async fn forward_to_client(
     client: &UpstreamClient,
-    (member, waiting): (&RouteEndpoint, &WaitingGuard<'_>),
+    (endpoint, waiting): (&RouteEndpoint, &WaitingGuard<'_>),
     call: &ProxyRequest,
     mut response: UpstreamResponse,
     request: &mut ReplayBody<impl ReadBody>,
@@ -285,7 +285,7 @@ pub(crate) async fn forward_to_client(
         body: response.body,
         sample: response.sample,
         waiting,
-        request: (&member.edge, call),
+        request: (&endpoint.edge, call),
         phase: if has_length {
             AttemptPhase::Response
         } else {
@@ -315,11 +315,11 @@ pub(crate) async fn forward_to_client(
     };
     let outcome = result.outcome();
     SampledAttempt::finish(&mut body.sample, outcome);
-    outcome::record_result(client.health(), member, result, began);
+    outcome::record_result(client.health(), endpoint, result, began);
     if outcome == AttemptOutcome::Succeeded {
         response.guards.1.record_completion();
     } else if let Some(since) = body.pending_since {
-        waiting.record_abandoned_body(&member.edge, since.elapsed());
+        waiting.record_abandoned_body(&endpoint.edge, since.elapsed());
     }
     Ok(done?)
 }

@@ -92,13 +92,13 @@ impl<'a> TunnelConnector<'a> {
 
     /// Tries endpoints until the proxy of one completes the TLS handshake. Pass the result to [`Self::confirm_tunnel`].
     pub(crate) async fn dial_next(&mut self) -> Result<EndpointTunnel, OutboundError> {
-        let tries_max = self.shared.settings.load().tries_max as usize;
-        while self.tried.len() < tries_max {
+        let attempts_max = self.shared.settings.load().tries_max as usize;
+        while self.tried.len() < attempts_max {
             let draw = |first: &Arc<RouteEndpoint>| self.route.balancer.draw_stays_in_region(first);
             self.stays_in_region = self.stays_in_region.or_else(|| self.tried.first().map(draw));
             let avoid = if self.stays_in_region == Some(true) {
                 RetryEndpointExclusion::OtherRegions
-            } else if self.tried.len() + 1 == tries_max && tries_max > 1 {
+            } else if self.tried.len() + 1 == attempts_max && attempts_max > 1 {
                 RetryEndpointExclusion::TriedTiers
             } else {
                 RetryEndpointExclusion::Nothing

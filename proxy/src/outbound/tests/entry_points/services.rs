@@ -173,7 +173,7 @@ async fn request_addressed_to_a_pod_is_not_load_balanced() {
     let request = caller.request(ProxyEntryPoint::Upstream, "/admin", "");
     stream.write_all(request.as_bytes()).await.unwrap();
     crate::testing::eventually("a pod is connected", async || {
-        !caller.proxy.workers[0].egress.members.take_used_services().is_empty()
+        !caller.proxy.workers[0].egress.pods.take_used_services().is_empty()
     })
     .await;
     assert!(
@@ -228,8 +228,8 @@ async fn pod_in_two_services_resolves_to_the_headless_one() {
     let spec = json!({"selector": {"app": "api"}, "accounts": ["api"], "ports": [{"port": 8080}]});
     world.put_object("isthmus.dev/v1", "ServiceSelector", "api", &spec);
     let caller = EntryPointClient::start(&mut world, "api-headless.shop", 8080);
-    let members = &caller.proxy.workers[0].egress.members;
-    let pod = members.find(&world.views.load(), (LOOPBACK, 8080).into()).unwrap();
+    let pods = &caller.proxy.workers[0].egress.pods;
+    let pod = pods.find(&world.views.load(), (LOOPBACK, 8080).into()).unwrap();
     assert_eq!(pod.authority(), "api-headless.shop:8080");
     world.tasks.shutdown().trigger();
 }
