@@ -3,10 +3,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, header::CONTENT_TYPE};
 
-use super::headers::find_header;
+pub(crate) use super::headers::{GRPC_STATUS as STATUS, parse_grpc_status};
 
-/// The gRPC status, found in the trailers or in the headers of a trailers-only response.
-pub(crate) const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 pub(crate) const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// Frames a message: a zero compression flag, a 4-byte length, then the message.
@@ -16,11 +14,6 @@ pub(crate) fn encode_grpc_frame(message: &[u8]) -> Bytes {
     frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
     frame.extend_from_slice(message);
     frame.freeze()
-}
-
-/// Parses `grpc-status` from headers or trailers.
-pub(crate) fn parse_grpc_status(headers: &HeaderMap) -> Option<u8> {
-    find_header(headers, &STATUS)?.to_str().ok()?.parse().ok()
 }
 
 /// Sets `grpc-status` and `grpc-message`.

@@ -14,8 +14,6 @@ use mesh::{
     traffic::{Reason, RequestResult},
 };
 
-use super::grpc::parse_grpc_status;
-
 /// The client's identity. Only the server-side proxy sets it.
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 /// The request ID. A value set by the application is preserved.
@@ -39,6 +37,8 @@ pub(crate) const REASON: HeaderName = HeaderName::from_static("x-isthmus-reason"
 /// An error response whose cause lies further down a chain of services, where a proxy has already given up retrying.
 pub(crate) const GAVE_UP: HeaderName = HeaderName::from_static("x-isthmus-gave-up");
 
+/// The gRPC status, found in the trailers or in the headers of a trailers-only response.
+pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 /// Estimated memory that a parsed header takes besides its name and value.
@@ -91,6 +91,11 @@ pub(crate) fn read_fallback(headers: &HeaderMap) -> Fallback {
 /// The value of the [`REASON`] header.
 pub(crate) fn reason_value(reason: Reason) -> HeaderValue {
     HeaderValue::from_static(reason.code())
+}
+
+/// Parses `grpc-status` from headers or trailers.
+pub(crate) fn parse_grpc_status(headers: &HeaderMap) -> Option<u8> {
+    find_header(headers, &GRPC_STATUS)?.to_str().ok()?.parse().ok()
 }
 
 /// Classifies a response by its headers. The gRPC status of one that has messages follows in its trailers.

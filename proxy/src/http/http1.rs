@@ -2,6 +2,7 @@
 //! is accepted. Forwarded messages are always re-serialized, never copied, but keep their sender's spelling.
 
 mod client;
+mod fields;
 pub(crate) mod framing;
 pub(crate) mod head;
 pub(crate) mod reader;

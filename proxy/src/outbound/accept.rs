@@ -2,7 +2,6 @@
 //! hands it to `routing` or `egress`.
 
 pub(crate) mod connection_manager;
-mod consul;
 pub(crate) mod destination;
 pub(crate) mod downstream;
 pub(crate) mod listener;

@@ -26,7 +26,6 @@ use super::{
     party::{MetricReporter, UNKNOWN, WorkloadLabels, format_traffic_labels},
     tally::{TrafficReportCounters, TrafficReportKey},
     usual::UsualResponses,
-    waiting::EDGE_IDS,
 };
 use crate::http::relay::TcpTrafficCounters;
 
@@ -36,6 +35,8 @@ const EDGES_MIN: usize = 500;
 const REPORT_EDGES_MAX: usize = 500;
 /// Maximum distinct request outcomes per client-destination pair, since applications choose their own status codes.
 const OUTCOMES_MAX: usize = 100;
+/// Edge IDs wrap around at this value, to fit in the slot of a waiting request.
+pub(super) const EDGE_IDS: u32 = 1 << 21;
 
 /// Request counts by outcome. An append-only linked list, so it needs no lock; the common outcome is usually first.
 #[derive(Debug, Default)]

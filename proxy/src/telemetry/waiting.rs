@@ -13,7 +13,7 @@ use std::{
 use mesh::runtime::clock;
 use tokio::time::Instant;
 
-use super::EdgeMetrics;
+use super::{EdgeMetrics, edge::EDGE_IDS};
 use crate::http::{
     body::{BodyError, BodyFrame, ReadBody},
     call::ProxyRequest,
@@ -35,8 +35,7 @@ const AWAITS_CLIENT: u64 = 1 << 41;
 /// server stream sends its headers with its first message, and until then looks like a unary call that hangs.
 const MAY_BE_STREAM: u64 = 1 << 42;
 const EDGE_SHIFT: u32 = 43;
-/// Edge IDs wrap around at this value.
-pub(super) const EDGE_IDS: u32 = 1 << (u64::BITS - EDGE_SHIFT);
+const _: () = assert!(EDGE_IDS.ilog2() + EDGE_SHIFT == u64::BITS);
 
 /// Younger requests are not reported.
 const AGE_MIN: Duration = Duration::from_millis(100);

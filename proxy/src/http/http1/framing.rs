@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::{
     Http1ParseError,
-    head::{self, MessageKind},
+    fields::{self, MessageKind},
 };
 use crate::http::body::{BodyFrame, Trailers};
 
@@ -127,7 +127,7 @@ impl ChunkedState {
                     bytes.advance(2);
                     Self::Done
                 }
-                Self::End => match head::parse_trailers(bytes, side)? {
+                Self::End => match fields::parse_trailers(bytes, side)? {
                     Some(trailers) if trailers.is_empty() => Self::Done,
                     Some(trailers) => Self::Trailers(Box::new(trailers)),
                     None => return Ok(()),

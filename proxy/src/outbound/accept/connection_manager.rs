@@ -4,6 +4,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use http::uri::Authority;
+use mesh::model::Protocol;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
 
@@ -24,7 +25,7 @@ use crate::{
     },
     outbound::{
         egress::{
-            connect::{self, EgressAlpn},
+            connect,
             connection::{DirectConnection, HttpOrRelayMode},
             direct::DirectDestination,
             external::{self, DialedHost},
@@ -223,7 +224,7 @@ async fn serve_external_connect(
         return terminate_connect_tunnel(inside, body, respond).await;
     }
     let DirectConnection { io, guard: _guard, .. } =
-        connect::connect_external_host(egress, &target, &route, EgressAlpn::None).await?;
+        connect::connect_external_host(egress, &target, &route, Protocol::Tcp).await?;
     tunnel::accept_and_relay(&egress.shared, io, body, respond).await
 }
 

@@ -21,7 +21,6 @@ use crate::{
         inspector,
         local_reply::OutboundError,
         routing::{
-            forward,
             route::OutboundRoute,
             route_action,
             state::{OutboundState, OutboundWorker},
@@ -122,7 +121,7 @@ pub(crate) fn refuse_connection(local: &OutboundWorker, client: &TcpStream, refu
 /// Counts and logs a refused connection. The application sees only a reset, so this is a warning, unless there has just
 /// been one.
 pub(crate) fn log_refusal(local: &OutboundWorker, refusal: &OutboundError) {
-    let (_, reason) = forward::build_local_reply(&local.shared, refusal, false);
+    let (_, reason) = local.shared.build_local_reply(refusal, false);
     let now = local.shared.health.started.elapsed();
     let mut warned_at = local.shared.refusal_warned_at.lock();
     let is_recent = warned_at.is_some_and(|at| now.saturating_sub(at) < REFUSAL_WARNING_INTERVAL);

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mesh::{
-    model::View,
+    model::{Protocol, View},
     net::dial::{connect_any_address, dial_tcp},
     ops::format_error_chain,
     route::{EgressAddressFilter, EgressRoutes, EgressRoutesCache, ExternalRoute},
@@ -17,7 +17,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    connection::{DirectConnection, new_direct_stream},
+    connection::{DirectConnection, format_authority, new_direct_stream},
     failures::ConnectFailures,
     gateway::client::connect_through_gateway,
     loop_detection::PassthroughConnections,
@@ -30,6 +30,7 @@ use crate::{
     outbound::{
         local_reply::{DENIED_BY_RANGES, OutboundError},
         routing::state::{OutboundState, OutboundWorker},
+        upstream::direct::list_alpn_protocols,
     },
     roots,
 };
@@ -41,15 +42,7 @@ const ENDPOINT_ATTEMPTS_MAX: usize = 16;
 /// After this time no further endpoint is tried. Leaves room for three that do not respond.
 const NEXT_ENDPOINT_DEADLINE: Duration = Duration::from_secs(30);
 
-/// The ALPN protocol to offer when the proxy originates TLS to an external host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum EgressAlpn {
-    None,
-    Http1,
-    Http2,
-}
-
-type TlsConfigs = HashMap<(ClientTlsSettings, EgressAlpn), Arc<ClientConfig>>;
+type TlsConfigs = HashMap<(ClientTlsSettings, Protocol), Arc<ClientConfig>>;
 
 /// Caches the egress rules and the TLS configurations for hosts outside the mesh.
 pub(crate) struct EgressState {
@@ -104,7 +97,7 @@ impl EgressState {
         &self,
         stream: TcpStream,
         tls: &ClientTlsSettings,
-        alpn: EgressAlpn,
+        alpn: Protocol,
     ) -> Result<TlsStream<TcpStream>, String> {
         let name = tls.server_name.as_deref().unwrap_or_default().to_owned();
         let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
@@ -126,7 +119,7 @@ pub(crate) async fn connect_external_host(
     egress: &EgressState,
     target: &str,
     route: &ExternalRoute,
-    alpn: EgressAlpn,
+    alpn: Protocol,
 ) -> Result<DirectConnection, OutboundError> {
     Ok(connect_any_endpoint(egress, target, route, alpn, &[]).await?.0)
 }
@@ -136,7 +129,7 @@ pub(crate) async fn connect_any_endpoint(
     egress: &EgressState,
     target: &str,
     route: &ExternalRoute,
-    alpn: EgressAlpn,
+    alpn: Protocol,
     tried: &[TriedEndpoint],
 ) -> Result<(DirectConnection, usize), OutboundError> {
     let (mut connection, endpoint) = if let Some(gateway) = &route.gateway {
@@ -159,7 +152,7 @@ pub(super) async fn dial_any_endpoint(
     egress: &EgressState,
     target: &str,
     (route, filter): FilteredRoute<'_>,
-    alpn: EgressAlpn,
+    alpn: Protocol,
     tried: &[TriedEndpoint],
 ) -> Result<(DirectConnection, usize), OutboundError> {
     if let [only] = &route.endpoints[..] {
@@ -212,7 +205,7 @@ async fn connect_endpoint(
     target: &str,
     (host, port): &(String, u16),
     (route, filter): FilteredRoute<'_>,
-    alpn: EgressAlpn,
+    alpn: Protocol,
 ) -> Result<DirectConnection, OutboundError> {
     let failed = |reason| OutboundError::external_failed(target, reason);
     let authority = format_authority(host, *port);
@@ -231,13 +224,13 @@ async fn connect_endpoint(
 }
 
 /// Leaves out the server name. Under a wildcard rule clients choose it, so the cache would have no bound.
-fn build_config_key(tls: &ClientTlsSettings, alpn: EgressAlpn) -> (ClientTlsSettings, EgressAlpn) {
+fn build_config_key(tls: &ClientTlsSettings, alpn: Protocol) -> (ClientTlsSettings, Protocol) {
     let mut shared = tls.clone();
     shared.server_name = None;
     (shared, alpn)
 }
 
-fn build_tls_config(tls: &ClientTlsSettings, alpn: EgressAlpn) -> Result<ClientConfig, String> {
+fn build_tls_config(tls: &ClientTlsSettings, alpn: Protocol) -> Result<ClientConfig, String> {
     let builder = roots::client_config_builder(tls.roots.as_deref())?;
     let mut config = match &tls.client {
         None => builder.with_no_client_auth(),
@@ -253,20 +246,8 @@ fn build_tls_config(tls: &ClientTlsSettings, alpn: EgressAlpn) -> Result<ClientC
             config.map_err(|error| error.to_string())?
         }
     };
-    config.alpn_protocols = match alpn {
-        EgressAlpn::None => Vec::new(),
-        EgressAlpn::Http1 => vec![b"http/1.1".to_vec()],
-        EgressAlpn::Http2 => vec![b"h2".to_vec()],
-    };
+    config.alpn_protocols = list_alpn_protocols(alpn);
     Ok(config)
-}
-
-/// Formats `host:port`, with brackets around an IPv6 address.
-pub(crate) fn format_authority(host: &str, port: u16) -> String {
-    match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
-    }
 }
 
 #[cfg(test)]
@@ -281,7 +262,7 @@ mod tests {
                 roots: Some(roots.into()),
                 client: None,
             };
-            build_config_key(&tls, EgressAlpn::Http1)
+            build_config_key(&tls, Protocol::Http)
         };
         assert_eq!(key("a.example.com", "ca.pem"), key("b.example.com", "ca.pem"));
         assert_ne!(key("a.example.com", "ca.pem"), key("a.example.com", "other.pem"));

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use tokio::io::AsyncRead;
 
 use super::{
-    connect::{self, EgressState},
-    connection::HttpOrRelayMode,
+    connect::EgressState,
+    connection::{HttpOrRelayMode, format_authority},
     external,
     pods::{self, PodPort},
 };
@@ -32,7 +32,7 @@ impl DirectDestination {
     /// The destination's name and port, for requests that have no Host header.
     pub(crate) fn authority(&self) -> Arc<str> {
         match self {
-            Self::Host(host, port) => connect::format_authority(host, *port).into(),
+            Self::Host(host, port) => format_authority(host, *port).into(),
             Self::Pod(pod) => pod.authority().into(),
         }
     }

@@ -4,12 +4,12 @@
 use std::{net::IpAddr, time::Duration};
 
 use http::uri::Authority;
-use mesh::{route::ExternalRoute, runtime::clock};
+use mesh::{model::Protocol, route::ExternalRoute, runtime::clock};
 use tokio::{io::AsyncRead, time::timeout};
 
 use super::{
-    connect::{self, EgressAlpn, EgressState, format_authority},
-    connection::{DirectConnection, HttpOrRelayMode},
+    connect::{self, EgressState},
+    connection::{DirectConnection, HttpOrRelayMode, format_authority},
     passthrough::PassthroughPeer,
 };
 use crate::{
@@ -77,7 +77,7 @@ pub(crate) async fn select_external_proxy_mode(
     let mut early = None;
     match &unnamed {
         Ok(route) if !name_matters && !route.depends_on_protocol() => {
-            let connection = connect::connect_external_host(egress, &target, route, EgressAlpn::None).await?;
+            let connection = connect::connect_external_host(egress, &target, route, Protocol::Tcp).await?;
             return Ok(HttpOrRelayMode::Relay(connection));
         }
         Ok(route) => match wait_for_first_bytes(egress, &target, route, reader).await? {
@@ -104,7 +104,7 @@ pub(crate) async fn select_external_proxy_mode(
     }
     let connection = match early.filter(|_| unnamed.as_ref() == Ok(&route)) {
         Some(connection) => connection,
-        None => connect::connect_external_host(egress, &target, &route, EgressAlpn::None).await?,
+        None => connect::connect_external_host(egress, &target, &route, Protocol::Tcp).await?,
     };
     Ok(HttpOrRelayMode::Relay(connection))
 }
@@ -126,7 +126,7 @@ async fn wait_for_first_bytes(
 ) -> Result<FirstSendingPeer, OutboundError> {
     let connect = async {
         tokio::time::sleep(SERVER_FIRST_DELAY).await;
-        connect::connect_external_host(egress, target, route, EgressAlpn::None).await
+        connect::connect_external_host(egress, target, route, Protocol::Tcp).await
     };
     let connected = tokio::select! {
         biased; // the client's bytes decide the route

@@ -14,12 +14,12 @@ use http::{
     header::HOST,
     uri::{Authority, Scheme},
 };
-use mesh::{ops::format_error_chain, route::ExternalRoute, rules::RouteRule, runtime::ExitPolicy};
+use mesh::{model::Protocol, ops::format_error_chain, route::ExternalRoute, rules::RouteRule, runtime::ExitPolicy};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
 use super::{
-    connect::{self, EgressAlpn, EgressState},
+    connect::{self, EgressState},
     connection::DirectConnection,
     pods::{self, PodPort, PodPortKey},
     retry::{ExternalRetries, TriedEndpoint},
@@ -82,7 +82,7 @@ impl PassthroughPeer<'_> {
     async fn connect(
         &self,
         egress: &EgressState,
-        alpn: EgressAlpn,
+        alpn: Protocol,
         tried: &[TriedEndpoint],
     ) -> Result<(DirectConnection, usize), OutboundError> {
         match self {
@@ -98,7 +98,7 @@ impl PassthroughPeer<'_> {
         egress: &EgressState,
         tried: &[TriedEndpoint],
     ) -> Result<(http2::Http2Connection, usize), OutboundError> {
-        let (DirectConnection { io, guard, .. }, endpoint) = self.connect(egress, EgressAlpn::Http2, tried).await?;
+        let (DirectConnection { io, guard, .. }, endpoint) = self.connect(egress, Protocol::Http2, tried).await?;
         let windows = FlowControlWindows::for_round_trip(ROUND_TRIP_ASSUMED);
         let opened = http2::open_http2_connection(io, windows, None, &egress.shared.pool.memory, || {}).await;
         let (connection, drive) = opened.map_err(|error| self.failure_error(format_error_chain(&error)))?;
@@ -292,7 +292,7 @@ impl<B: ReadBody> DirectRequest<'_, B> {
                 .finish_exchange(*lease.endpoint(), (to, |_: &mut _| {}, response), respond)
                 .await;
         }
-        let connect = peer.connect(egress, EgressAlpn::Http1, tried);
+        let connect = peer.connect(egress, Protocol::Http, tried);
         let (connection, endpoint) = match self.timeouts.limit_connect(connect, is_bodiless).await {
             Ok(connected) => connected,
             Err(failed) => return self.on_failure(None, failed),

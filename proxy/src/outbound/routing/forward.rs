@@ -3,7 +3,7 @@
 
 use std::{future::poll_fn, pin::pin, sync::Arc};
 
-use http::{response, uri::Authority};
+use http::uri::Authority;
 use mesh::route::{RouteDecision, RouteTarget};
 
 use super::{
@@ -149,7 +149,7 @@ pub(crate) async fn finish_request(
             if matches!(refusal, OutboundError::BadRequest(_)) || !body.is_cheap_to_discard() {
                 respond.close_after_response();
             }
-            let (mut head, text) = build_local_reply(shared, &refusal, call.is_grpc);
+            let (mut head, text) = shared.build_local_reply(&refusal, call.is_grpc);
             if let Some(changes) = context.reply_changes.take() {
                 changes.apply(&mut head, &call.head, &context.exchange_info());
             }
@@ -205,16 +205,6 @@ pub(crate) fn report_request(
     completed.edge.record_attempts(context.tried.len());
     context.record_spillover();
     context.record_telemetry(&shared.telemetry, &completed, trace);
-}
-
-/// Counts a local reply and returns its headers and body.
-pub(crate) fn build_local_reply(
-    shared: &OutboundState,
-    refusal: &OutboundError,
-    is_grpc: bool,
-) -> (response::Parts, String) {
-    shared.metrics.record_refusal(refusal);
-    refusal.to_response(is_grpc, &shared.routes.builder.locality)
 }
 
 impl MirrorSender for OutboundWorker {

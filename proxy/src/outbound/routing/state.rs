@@ -63,14 +63,6 @@ impl OutboundMetrics {
             metrics,
         }
     }
-
-    /// Refused requests are rare, so the counter is looked up each time instead of being cached.
-    pub(crate) fn record_refusal(&self, refusal: &OutboundError) {
-        let label = [("reason", refusal.reason().code())];
-        let name = "isthmus_outbound_refused_total";
-        let help = "requests that the proxy refused or could not forward";
-        self.metrics.counter(name, help, &label).increment(1);
-    }
 }
 
 /// State shared by all outbound connections.
@@ -98,6 +90,15 @@ pub(crate) struct OutboundState {
 }
 
 impl OutboundState {
+    /// Counts a local reply and returns its headers and body. They are rare, so the counter is not cached.
+    pub(crate) fn build_local_reply(&self, refusal: &OutboundError, is_grpc: bool) -> (http::response::Parts, String) {
+        let label = [("reason", refusal.reason().code())];
+        let name = "isthmus_outbound_refused_total";
+        let help = "requests that the proxy refused or could not forward";
+        self.metrics.metrics.counter(name, help, &label).increment(1);
+        refusal.to_response(is_grpc, &self.routes.builder.locality)
+    }
+
     /// Charges this workload's tenant for one request or connection.
     pub(crate) fn charge_tenant(&self) -> Result<(), OutboundError> {
         self.tenant_limiter.charge(self.health.started)

@@ -12,7 +12,6 @@ use tracing::debug;
 pub(crate) use self::connector::{TunnelConnector, probe_tunnel};
 use super::{
     context::RequestContext,
-    forward,
     route::OutboundRoute,
     route_action::{self, MatchedRule},
     state::{OutboundState, OutboundWorker},
@@ -50,7 +49,7 @@ pub(crate) async fn serve_service_connect(
     flushed.map_err(|_| OutboundRequestError::ClientDisconnected)?;
     let tunnel = connector.confirm_tunnel(tunnel, &mut client).await.map_err(|refusal| {
         // Counts the refusal, although the 200 has been sent.
-        let (_, reason) = forward::build_local_reply(&local.shared, &refusal, false);
+        let (_, reason) = local.shared.build_local_reply(&refusal, false);
         OutboundRequestError::ResponseAborted(reason)
     })?;
     let mut tunnel = tunnel.ok_or(OutboundRequestError::ClientDisconnected)?;

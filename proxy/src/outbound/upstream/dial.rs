@@ -37,14 +37,17 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::{
-    direct::DirectTlsConfigs,
+    direct::{DirectTlsConfigs, DirectUpstream},
     health::{EndpointStats, HealthTracker},
     open_connections::ConnectionPath,
     outlier_detection::OutlierDetector,
 };
 use crate::http::{
-    http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, mux::MuxVersion, trust_watch::ServerTrustWatch,
-    tunnel::ALPN_TUNNEL_CLIENT,
+    http2::ReadAheadSocket,
+    multiplexed::NegotiatedProtocol,
+    mux::MuxVersion,
+    trust_watch::ServerTrustWatch,
+    tunnel::{ALPN_TUNNEL_CLIENT, TunnelTransport},
 };
 
 /// Maximum gateways to dial in one attempt.
@@ -234,6 +237,16 @@ impl UpstreamDialer {
         }
         let reason = "TLS: unrecognized name; the endpoint was replaced, or its service is not exported";
         Err(self.record_connect_failure(upstream, reason))
+    }
+
+    /// Like [`Self::open`], for an endpoint without a proxy.
+    pub(crate) async fn open_direct(
+        &self,
+        upstream: &UpstreamEndpoint,
+        direct: &DirectUpstream,
+    ) -> Result<TunnelTransport, UpstreamDialError> {
+        let connected = direct.connect(&self.direct_tls, self.timeout(upstream)).await;
+        connected.map_err(|error| self.record_connect_failure(upstream, &format_error_chain(&error)))
     }
 
     /// Counts a failed connection attempt against the endpoint and returns its error.

@@ -8,7 +8,6 @@ use std::{collections::HashMap, io, net::SocketAddr, sync::Arc, time::Duration};
 use mesh::{
     model::{DirectTls, Endpoint, Protocol},
     net::dial::{DialError, dial_address},
-    ops::format_error_chain,
     runtime::clock,
 };
 use parking_lot::Mutex;
@@ -17,10 +16,7 @@ use rustls_pki_types::ServerName;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 
-use super::{
-    backend_tls::BackendTlsClient,
-    dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
-};
+use super::backend_tls::BackendTlsClient;
 use crate::{http::tunnel::TunnelTransport, roots};
 
 /// A full cache of TLS configurations is cleared.
@@ -54,16 +50,6 @@ impl DirectUpstream {
         Self { policy, ..self }
     }
 
-    /// Opens a connection. A failure counts toward the endpoint's ejection.
-    pub(crate) async fn open(
-        &self,
-        dialer: &UpstreamDialer,
-        upstream: &UpstreamEndpoint,
-    ) -> Result<TunnelTransport, UpstreamDialError> {
-        let connected = self.connect(&dialer.direct_tls, dialer.timeout(upstream)).await;
-        connected.map_err(|error| dialer.record_connect_failure(upstream, &format_error_chain(&error)))
-    }
-
     /// `timeout` applies to TCP and to the TLS handshake.
     pub(crate) async fn connect(
         &self,
@@ -94,7 +80,7 @@ impl DirectUpstream {
     }
 }
 
-fn list_alpn_protocols(protocol: Protocol) -> Vec<Vec<u8>> {
+pub(crate) fn list_alpn_protocols(protocol: Protocol) -> Vec<Vec<u8>> {
     match protocol {
         Protocol::Tcp => Vec::new(),
         Protocol::Http => vec![b"http/1.1".to_vec()],

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesh::{
-    model::ServiceName,
+    model::{Protocol, ServiceName},
     route::{EGRESS_GATEWAY_PORT, EgressGatewayTarget},
 };
 
@@ -15,10 +15,7 @@ use super::protocol::{ConnectRequest, parse_response, read_head, write_head};
 use crate::{
     http::body::{BodyError, BodyFrame, ReadBody},
     outbound::{
-        egress::{
-            connect::EgressAlpn,
-            connection::{DirectConnection, new_direct_stream},
-        },
+        egress::connection::{DirectConnection, new_direct_stream},
         local_reply::OutboundError,
         routing::{state::OutboundWorker, tunnel::TunnelConnector},
     },
@@ -33,7 +30,7 @@ pub(crate) async fn connect_through_gateway(
     local: &OutboundWorker,
     (gateway, wanted): &(ServiceName, EgressGatewayTarget),
     target: &str,
-    tls: Option<EgressAlpn>,
+    tls: Option<Protocol>,
 ) -> Result<DirectConnection, OutboundError> {
     let request = ConnectRequest {
         target: wanted.clone(),

@@ -2,14 +2,11 @@
 
 use std::io;
 
-use mesh::{route::EgressGatewayTarget, rules::unreadable::sanitize_reason};
+use mesh::{model::Protocol, route::EgressGatewayTarget, rules::unreadable::sanitize_reason};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 
 use crate::outbound::{
-    egress::{
-        connect::{EgressAlpn, format_authority},
-        connection::DirectStream,
-    },
+    egress::connection::{DirectStream, format_authority},
     local_reply::OutboundError,
 };
 
@@ -25,10 +22,11 @@ const ORIGINATE_TLS: &str = "x-isthmus-originate-tls";
 /// Why the gateway opened no connection.
 const ERROR: &str = "x-isthmus-error";
 
-const ALPN_NAMES: [(EgressAlpn, &str); 3] = [
-    (EgressAlpn::None, "none"),
-    (EgressAlpn::Http1, "http/1.1"),
-    (EgressAlpn::Http2, "h2"),
+const ALPN_NAMES: [(Protocol, &str); 4] = [
+    (Protocol::Tcp, "none"),
+    (Protocol::Http, "http/1.1"),
+    (Protocol::Http2, "h2"),
+    (Protocol::Grpc, "h2"),
 ];
 
 /// A client's request to a gateway.
@@ -36,7 +34,7 @@ const ALPN_NAMES: [(EgressAlpn, &str); 3] = [
 pub(super) struct ConnectRequest {
     pub(super) target: EgressGatewayTarget,
     /// Set if the client sends plain text that the gateway must encrypt.
-    pub(super) tls: Option<EgressAlpn>,
+    pub(super) tls: Option<Protocol>,
 }
 
 impl ConnectRequest {
@@ -135,7 +133,7 @@ pub(super) async fn write_head(stream: &mut DirectStream, head: &str) -> io::Res
 mod tests {
     use super::*;
 
-    fn build_request(host: &str, server_name: Option<&str>, tls: Option<EgressAlpn>) -> ConnectRequest {
+    fn build_request(host: &str, server_name: Option<&str>, tls: Option<Protocol>) -> ConnectRequest {
         let target = EgressGatewayTarget {
             host: host.to_owned(),
             port: 443,
@@ -148,8 +146,8 @@ mod tests {
     fn requests_round_trip_and_invalid_names_are_rejected() {
         for request in [
             build_request("api.example.com", None, None),
-            build_request("api.example.com", None, Some(EgressAlpn::None)),
-            build_request("2001:db8::1", Some("api.example.com"), Some(EgressAlpn::Http2)),
+            build_request("api.example.com", None, Some(Protocol::Tcp)),
+            build_request("2001:db8::1", Some("api.example.com"), Some(Protocol::Http2)),
         ] {
             let head = request.encode().unwrap();
             assert_eq!(ConnectRequest::parse(head.as_bytes()), Some(request));

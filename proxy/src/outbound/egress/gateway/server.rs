@@ -10,7 +10,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use mesh::{
     identity::SpiffeId,
-    model::ServiceName,
+    model::{Protocol, ServiceName},
     route::{EgressAddressFilter, EgressGatewayTarget},
     runtime::clock,
 };
@@ -32,8 +32,8 @@ use crate::{
     inbound::{BuiltinService, TunnelClient},
     outbound::{
         egress::{
-            connect::{EgressAlpn, EgressState, dial_any_endpoint, format_authority},
-            connection::{DirectConnection, DirectStream, new_direct_stream},
+            connect::{EgressState, dial_any_endpoint},
+            connection::{DirectConnection, DirectStream, format_authority, new_direct_stream},
         },
         local_reply::OutboundError,
     },
@@ -140,7 +140,7 @@ impl EgressGatewayService {
         let routes = self.routes.load(&shared.views.load(), &namespace);
         let route = routes.route(&self.config.service, wanted, request.tls.is_some(), clock::wall());
         let route = route.map_err(|by| denied(by.to_string()))?;
-        let (alpn, filter) = (request.tls.unwrap_or(EgressAlpn::None), Some(&self.config.addresses));
+        let (alpn, filter) = (request.tls.unwrap_or(Protocol::Tcp), Some(&self.config.addresses));
         let (connection, _) = dial_any_endpoint(&self.egress, &target, (&route, filter), alpn, &[]).await?;
         Ok(connection)
     }

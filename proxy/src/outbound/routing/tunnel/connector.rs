@@ -222,7 +222,7 @@ async fn dial_tunnel(
     let (io, gateway) = match DirectUpstream::for_endpoint(&upstream.endpoint, target.port, Protocol::Tcp) {
         Some(direct) => {
             let direct = direct.with_policy(shared.routes.builder.backend_tls.lookup(&target.service, target.port));
-            (Box::pin(direct.open(dialer, upstream)).await?, None)
+            (Box::pin(dialer.open_direct(upstream, &direct)).await?, None)
         }
         None => {
             let opened = dialer.open(upstream, &target.service, target.port, UpstreamTrafficKind::Tunnel);

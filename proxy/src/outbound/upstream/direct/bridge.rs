@@ -84,7 +84,7 @@ pub(crate) async fn open_bridge(
         pool: Arc::clone(pool),
         upstream: direct.clone(),
         connect_timeout: dialer.timeout(upstream),
-        first: Mutex::new(Some((direct.open(dialer, upstream).await?, clock::now()))),
+        first: Mutex::new(Some((dialer.open_direct(upstream, direct).await?, clock::now()))),
         idle: Mutex::default(),
         http2: Http2ConnectionPool::default(),
     });
