@@ -11,4 +11,3 @@ mod open_connections;
 pub(crate) mod passthrough;
 pub(crate) mod pod_address;
 pub(crate) mod pods;
-pub(crate) mod retry;

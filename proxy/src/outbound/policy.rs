@@ -10,7 +10,7 @@ pub(crate) mod mirror;
 pub(crate) mod quota;
 pub(crate) mod retry;
 pub(crate) mod retry_budget;
+pub(crate) mod retry_limiter;
 pub(crate) mod retry_metrics;
 pub(crate) mod route_policy;
-pub(crate) mod trace;
 pub(crate) mod traffic_policy;

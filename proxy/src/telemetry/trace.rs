@@ -70,6 +70,7 @@ impl RequestTracer {
                 root_started: None,
                 clocks: (clock::now(), Duration::from_micros(clock::wall_clock_micros())),
                 open: None,
+                failed: None,
                 attempts: 0,
                 tags,
                 gateway: None,
@@ -106,6 +107,8 @@ pub(crate) struct RequestTrace {
     clocks: (Instant, Duration),
     /// The ID and start time of the current span.
     open: Option<(u64, Instant)>,
+    /// When the attempt that is being retried failed, and its status if it had a response.
+    failed: Option<(Instant, Option<StatusCode>)>,
     attempts: i64,
     /// Attributes added to every span.
     tags: OtlpAttributes,
@@ -152,15 +155,14 @@ impl RequestTrace {
         context.inject(headers);
     }
 
-    /// Ends the span of a failed attempt that is being retried. `at` is when it failed; `error` is used if there was no
-    /// status.
-    pub(crate) fn end_failed_attempt(
-        &mut self,
-        method: &Method,
-        to: &Endpoint,
-        (at, status): (Instant, Option<StatusCode>),
-        error: Option<&str>,
-    ) {
+    /// Notes that the current attempt has failed, and may be retried.
+    pub(crate) fn mark_failed(&mut self, status: Option<StatusCode>) {
+        self.failed = Some((clock::now(), status));
+    }
+
+    /// Ends the span of the attempt that is being retried. `error` is used if there was no status.
+    pub(crate) fn end_failed_attempt(&mut self, method: &Method, to: &Endpoint, error: Option<&str>) {
+        let Some((at, status)) = self.failed else { return };
         if self.parent.is_none() {
             self.root_started = self.open.map(|(_, began)| began);
             self.parent = Some(fastrand::u64(1..));

@@ -201,8 +201,8 @@ impl DirectDestination {
             }
         };
         context.rule_has_personal_data = peer.has_personal_data();
-        let connections = (&*client.worker.egress, &client.http2);
-        passthrough::forward_direct_request(connections, &peer, authority, call, body, respond).await
+        let egress = &client.worker.egress;
+        passthrough::forward_direct_request(egress, &client.http2, &peer, authority, call, body, respond).await
     }
 }
 

@@ -24,11 +24,11 @@ use super::{
     open_connections::OpenExternalConnections,
     pod_address::PodAddressDialer,
     pods::PodDirectory,
-    retry::{ExternalRetryBudgets, TriedEndpoint},
 };
 use crate::{
     outbound::{
         local_reply::{DENIED_BY_RANGES, OutboundError},
+        policy::retry_budget::RetryBudget,
         routing::state::{OutboundState, OutboundWorker},
         upstream::direct::list_alpn_protocols,
     },
@@ -41,6 +41,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const ENDPOINT_ATTEMPTS_MAX: usize = 16;
 /// After this time no further endpoint is tried. Leaves room for three that do not respond.
 const NEXT_ENDPOINT_DEADLINE: Duration = Duration::from_secs(30);
+/// Maximum hosts with a retry budget. A full table is cleared.
+const BUDGETS_MAX: usize = 1_024;
+
+/// The index of an attempt's endpoint in its route, or `None` if no connection was opened.
+pub(crate) type TriedEndpoint = Option<usize>;
 
 type TlsConfigs = HashMap<(ClientTlsSettings, Protocol), Arc<ClientConfig>>;
 
@@ -51,7 +56,8 @@ pub(crate) struct EgressState {
     pub(crate) pods: PodDirectory,
     /// `None` outside Kubernetes.
     pub(crate) pod_dialer: Option<PodAddressDialer>,
-    pub(crate) budgets: ExternalRetryBudgets,
+    /// The retry budget of each `host:port` that has a retry policy.
+    budgets: Mutex<HashMap<Box<str>, Arc<RetryBudget>>>,
     failures: ConnectFailures,
     open: OpenExternalConnections,
     /// Finds the routes to egress gateways.
@@ -70,7 +76,7 @@ impl EgressState {
             passing: PassthroughConnections::default(),
             pods,
             pod_dialer,
-            budgets: ExternalRetryBudgets::default(),
+            budgets: Mutex::default(),
             failures: ConnectFailures::default(),
             open: OpenExternalConnections::default(),
             configs: Mutex::default(),
@@ -91,6 +97,19 @@ impl EgressState {
 
     pub(crate) fn rules(&self, view: &Arc<View>) -> Arc<EgressRoutes> {
         self.rules.load(view)
+    }
+
+    pub(crate) fn retry_budget(&self, target: &str) -> Arc<RetryBudget> {
+        let mut budgets = self.budgets.lock();
+        if let Some(budget) = budgets.get(target) {
+            return Arc::clone(budget);
+        }
+        if budgets.len() >= BUDGETS_MAX {
+            budgets.clear();
+        }
+        let budget = Arc::new(RetryBudget::new(self.shared.routes.builder.retry_ratio));
+        budgets.insert(target.into(), Arc::clone(&budget));
+        budget
     }
 
     async fn originate_tls(

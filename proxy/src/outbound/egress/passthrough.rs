@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use http::{
     HeaderMap, Method, StatusCode, Version,
     header::HOST,
+    response,
     uri::{Authority, Scheme},
 };
 use mesh::{model::Protocol, ops::format_error_chain, route::ExternalRoute, rules::RouteRule, runtime::ExitPolicy};
@@ -19,17 +20,16 @@ use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
 use super::{
-    connect::{self, EgressState},
+    connect::{self, EgressState, TriedEndpoint},
     connection::DirectConnection,
     pods::{self, PodPort, PodPortKey},
-    retry::{ExternalRetries, TriedEndpoint},
 };
 use crate::{
     http::{
         body::{BodyTransfer, ReadBody, ResponseWriter, WriteBody},
         call::ProxyRequest,
         exchange::{self, ExchangeError, PendingResponse},
-        headers::REASON,
+        headers::{REASON, read_result},
         http1::{self, Http1Reader, Http1Writer},
         http2,
         memory::FlowControlWindows,
@@ -37,6 +37,7 @@ use crate::{
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
+        policy::retry_limiter::RetryLimiter,
         routing::request_target,
         upstream::{outcome::AttemptError, replay::ReplayBody, timeout::RequestDeadline},
     },
@@ -135,11 +136,11 @@ impl PassthroughPeer<'_> {
 #[derive(Default)]
 pub(crate) struct ClientHttp2Connections(Mutex<Option<Box<Http2PoolWithRoute>>>);
 
-type Http2PoolWithRoute = (
-    Option<ExternalRoute>,
-    Arc<http2::Http2ConnectionPool<usize>>,
-    Option<PodPortKey>,
-);
+struct Http2PoolWithRoute {
+    route: Option<ExternalRoute>,
+    pod: Option<PodPortKey>,
+    pool: Arc<http2::Http2ConnectionPool<usize>>,
+}
 
 impl ClientHttp2Connections {
     /// Returns the pool for the peer's route, without connections to `tried` endpoints if there are others.
@@ -151,9 +152,12 @@ impl ClientHttp2Connections {
         };
         let pool = {
             let mut slot = self.0.lock();
-            slot.take_if(|cached| cached.0.as_ref() != peer.route() || cached.2 != pod);
-            let cached = slot.get_or_insert_with(|| Box::new((peer.route().cloned(), Arc::default(), pod)));
-            Arc::clone(&cached.1)
+            slot.take_if(|cached| cached.route.as_ref() != peer.route() || cached.pod != pod);
+            let cached = slot.get_or_insert_with(|| {
+                let (route, pool) = (peer.route().cloned(), Arc::default());
+                Box::new(Http2PoolWithRoute { route, pod, pool })
+            });
+            Arc::clone(&cached.pool)
         };
         if !tried.is_empty() && peer.route().is_some_and(|route| route.endpoints.len() > 1) {
             pool.avoid_endpoints(|endpoint| tried.contains(&Some(*endpoint)));
@@ -164,7 +168,8 @@ impl ClientHttp2Connections {
 
 /// Sends a request, with the retries of its rule, and passes its response back.
 pub(crate) async fn forward_direct_request(
-    (egress, http2): (&EgressState, &ClientHttp2Connections),
+    egress: &EgressState,
+    http2: &ClientHttp2Connections,
     peer: &PassthroughPeer<'_>,
     authority: Authority,
     call: &mut ProxyRequest,
@@ -177,20 +182,16 @@ pub(crate) async fn forward_direct_request(
     // `Host` is regenerated from the URI.
     call.head.headers.remove(HOST);
     let retry = match peer {
-        PassthroughPeer::External {
-            target,
-            rule: Some(rule),
-            ..
-        } => rule.retry.as_ref().map(|retry| (target, retry)),
-        _ => None,
+        PassthroughPeer::External { target, rule, .. } => {
+            let policy = rule.as_ref().and_then(|rule| rule.retry.as_ref());
+            policy.map(|policy| (policy, egress.retry_budget(target)))
+        }
+        PassthroughPeer::Pod(_) => None,
     };
-    let ratio = egress.shared.routes.builder.retry_ratio;
-    let budget = retry.map(|(target, policy)| (policy, egress.budgets.get_or_create(target, ratio)));
-    let (mut tried, mut reason) = (Vec::new(), None);
-    let (retries, body) = match &budget {
+    let (limiter, body) = match &retry {
         Some((policy, budget)) => {
-            let retries = ExternalRetries::new(&egress.shared, call, (policy, budget), (&mut tried, &mut reason));
-            (Some(retries), ReplayBody::new(body))
+            let limiter = RetryLimiter::new(call, Some(policy), budget, None, egress.shared.health.started.elapsed());
+            (Some(limiter), ReplayBody::new(body))
         }
         None => (None, ReplayBody::unbuffered(body)),
     };
@@ -205,10 +206,18 @@ pub(crate) async fn forward_direct_request(
         call,
         body,
         timeouts,
-        retries,
+        limiter,
+        tried: Vec::new(),
     };
-    while request.attempt(http2, respond).await? == AttemptEnd::Retry {
-        request.prepare_retry(respond).await?;
+    while request.attempt(http2, respond).await? == AttemptEnd::Retry
+        && let Some(limiter) = &request.limiter
+    {
+        let (deadline, is_uploaded) = (&mut request.timeouts.request, request.body.is_end_stream());
+        let timed_out = |waited| peer.timeout_error(waited);
+        limiter
+            .wait_backoff(request.tried.len(), deadline, is_uploaded, respond, timed_out)
+            .await?;
+        request.body.rewind();
     }
     Ok(())
 }
@@ -259,7 +268,9 @@ struct DirectRequest<'a, B> {
     call: &'a ProxyRequest,
     body: ReplayBody<B>,
     timeouts: AttemptTimeouts<'a>,
-    retries: Option<ExternalRetries<'a>>,
+    /// `None` without a retry policy: a third party may count or bill each attempt.
+    limiter: Option<RetryLimiter<'a>>,
+    tried: Vec<TriedEndpoint>,
 }
 
 impl<B: ReadBody> DirectRequest<'_, B> {
@@ -269,9 +280,8 @@ impl<B: ReadBody> DirectRequest<'_, B> {
         respond: &mut impl ResponseWriter,
     ) -> Result<AttemptEnd, OutboundRequestError> {
         let (egress, peer, call) = (self.egress, self.peer, self.call);
-        let (is_bodiless, retries) = (self.body.is_end_stream(), self.retries.as_ref());
-        let per_try = retries.and_then(|retries| retries.policy.per_try);
-        let tried = retries.map_or(&[][..], |retries| retries.attempts.tried.as_slice());
+        let (is_bodiless, tried) = (self.body.is_end_stream(), &self.tried);
+        let per_try = self.limiter.as_ref().and_then(RetryLimiter::per_try_timeout);
         self.timeouts.per_try = RequestDeadline::new(per_try.unwrap_or_default(), &HeaderMap::new());
         if call.head.version == Version::HTTP_2 {
             let send = async {
@@ -319,30 +329,29 @@ impl<B: ReadBody> DirectRequest<'_, B> {
         ended
     }
 
+    /// Records the result of an attempt, and returns whether another one follows.
+    fn should_retry(&mut self, endpoint: TriedEndpoint, result: Result<&response::Parts, &AttemptError>) -> bool {
+        let Some(limiter) = &mut self.limiter else { return false };
+        let shared = &self.egress.shared;
+        self.tried.push(endpoint);
+        let decision = limiter.decide(result.map(|head| (head, read_result(head, false))));
+        let is_allowed = self.body.can_replay()
+            && self.tried.len() < limiter.attempts_max(1)
+            && limiter.try_acquire(decision, shared.health.started);
+        let retries = shared.metrics.retries.for_error(result.err());
+        retries.increment(is_allowed.into());
+        is_allowed
+    }
+
     fn on_failure(
         &mut self,
         endpoint: TriedEndpoint,
         (error, refusal): FailedAttempt,
     ) -> Result<AttemptEnd, OutboundRequestError> {
-        let (retries, can_replay) = (self.retries.as_mut(), self.body.can_replay());
-        match retries.is_some_and(|retries| retries.should_retry(endpoint, Err(error), can_replay)) {
+        match self.should_retry(endpoint, Err(&error)) {
             true => Ok(AttemptEnd::Retry),
             false => Err(refusal.into()),
         }
-    }
-
-    /// Waits for the backoff and rewinds the body.
-    async fn prepare_retry(&mut self, respond: &mut impl ResponseWriter) -> Result<(), OutboundRequestError> {
-        if let Some(ExternalRetries { attempts, policy, .. }) = &self.retries {
-            let (deadline, is_uploaded) = (&mut self.timeouts.request, self.body.is_end_stream());
-            let waited = attempts.wait_backoff(policy, "", deadline, is_uploaded, respond).await;
-            if let Err(OutboundRequestError::Refused(OutboundError::TimedOut { waited, .. })) = waited {
-                return Err(self.peer.timeout_error(waited).into());
-            }
-            waited?;
-        }
-        self.body.rewind();
-        Ok(())
     }
 
     /// Sends the request body to `to`, where the headers were already written, and forwards the response unless it is
@@ -369,8 +378,7 @@ impl<B: ReadBody> DirectRequest<'_, B> {
                 let reason = format_error_chain(&error);
                 let refusal = peer.failure_error(reason.clone());
                 let error = match error {
-                    // The server has processed the request, so a malformed response is never retried.
-                    error if error.is_malformed() => return Err(refusal.into()),
+                    error if error.is_malformed() => AttemptError::BadResponse(reason),
                     error if error.is_unprocessed() => AttemptError::Unprocessed(reason),
                     _ => AttemptError::Reset(reason),
                 };
@@ -381,12 +389,12 @@ impl<B: ReadBody> DirectRequest<'_, B> {
             // Only the mesh's own proxies may give a reason.
             head.headers.remove(REASON);
         }
-        if head.status != StatusCode::SWITCHING_PROTOCOLS {
-            if let Some(retries) = &mut self.retries
-                && retries.should_retry(Some(endpoint), Ok(head.clone()), body.can_replay())
-            {
-                return Ok(AttemptEnd::Retry);
-            }
+        let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
+        if !switches && self.should_retry(Some(endpoint), Ok(&head)) {
+            return Ok(AttemptEnd::Retry);
+        }
+        let body = &mut self.body;
+        if !switches {
             exchange::start_response(respond, body, head, response.is_end_stream())
                 .map_err(|_| OutboundRequestError::ClientDisconnected)?;
             exchange::forward_response(&mut upload, body, &mut to, &mut response, respond).await?;

@@ -1,25 +1,17 @@
-//! Retry policy: decides whether a failed attempt is retried, which endpoints the retry avoids, and which error the client gets.
+//! The attempts of a request to a mesh service: how many are left, which endpoints a retry avoids, and which error the client gets.
 
-use std::{future::poll_fn, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use http::{HeaderValue, header::CONTENT_LENGTH, response};
+use http::{HeaderValue, header::CONTENT_LENGTH};
 use mesh::{
     route::{PlanAvailability, eject::MonotonicTime},
-    rules::RouteRetryPolicy,
-    traffic::{AttemptOutcome, RequestResult},
+    traffic::AttemptOutcome,
 };
-use tokio::time::Instant;
 
-use super::{
-    circuit_breaker::{BoundedCounterGuard, CircuitBreaker},
-    retry_budget::RetryBudget,
-    route_policy,
-};
 use crate::{
     http::{
-        body::ResponseWriter,
         call::ProxyRequest,
-        headers::{GAVE_UP, RETRY, SPILLOVER, find_header, get_header_str, read_result, spillover_value},
+        headers::{RETRY, SPILLOVER, get_header_str, spillover_value},
     },
     outbound::{
         local_reply::{OutboundError, OutboundRequestError},
@@ -30,7 +22,6 @@ use crate::{
             replay::REPLAY_BYTES_MAX,
             request::UpstreamResponse,
             sampler::Sampling,
-            timeout::RequestDeadline,
         },
     },
 };
@@ -40,74 +31,28 @@ const SHED_MAX: usize = 16;
 /// How often a refused request is sent to the same endpoint again, before it counts as a failed attempt.
 const RESENDS_MAX: usize = 2;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetryDecision {
-    Stop,
-    /// Retry without charging the budget: the request was never processed, or its endpoint is dead.
-    Free,
-    /// Retry if the budget allows. The request may be processed twice.
-    Charged,
-}
-
-impl RetryDecision {
-    pub(crate) fn is_allowed(self, charge: impl FnOnce() -> bool) -> bool {
-        self == Self::Free || self == Self::Charged && charge()
-    }
-}
-
-/// The response to one attempt, as far as retries depend on it.
-pub(crate) trait AttemptResponse {
-    fn head(&self) -> &response::Parts;
-
-    fn result(&self) -> RequestResult {
-        read_result(self.head(), false)
-    }
-
-    /// Stops reading the request body, so that the next attempt can use it.
-    fn release_request_body(self) -> Self;
-}
-
-impl AttemptResponse for UpstreamResponse {
-    fn head(&self) -> &response::Parts {
-        &self.head
-    }
-
-    fn result(&self) -> RequestResult {
-        self.result
-    }
-
-    fn release_request_body(self) -> Self {
-        self.without_upload()
-    }
-}
-
-impl AttemptResponse for response::Parts {
-    fn head(&self) -> &response::Parts {
-        self
-    }
-
-    fn release_request_body(self) -> Self {
-        self
-    }
-}
-
-/// The attempts made so far for one request. `E` identifies an endpoint and `R` is a response: by default, those of a
-/// mesh service.
-pub(crate) struct RetryState<'a, E = Arc<RouteEndpoint>, R = UpstreamResponse> {
-    max: usize,
-    /// The route's retry policy. If `None`, only transient failures are retried.
-    retry: Option<&'a RouteRetryPolicy>,
-    /// Whether the request may be processed twice, because it is idempotent or the policy allows it.
-    is_repeatable: bool,
+/// The attempts made so far for one request.
+#[derive(Default)]
+pub(crate) struct RetryState {
+    pub(crate) max: usize,
     /// The consistent hashing key, if any.
     pub(crate) key: Option<u64>,
-    pub(crate) tried: &'a mut Vec<E>,
+    /// The endpoints tried, in order. Any response came from the last one.
+    pub(crate) tried: Vec<Arc<RouteEndpoint>>,
+    /// A bit for each of the first entries of `tried`, set if that endpoint had no capacity for the request.
+    pub(crate) shed_attempts: u32,
+    /// How many of them did not reach an application.
+    pub(crate) unprocessed_attempts: usize,
+    /// When the headers of the last response arrived.
+    pub(crate) headers_at: Option<MonotonicTime>,
+    /// Why the last failed attempt failed.
+    pub(crate) last_error: Option<String>,
     avoid: RetryEndpointExclusion,
     /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
     stays_in_region: Option<bool>,
     /// Attempts that were shed. They cost the application nothing, and do not count against `max`.
     shed: usize,
-    was_shed: bool,
+    pub(crate) was_shed: bool,
     /// One of them came from an endpoint that has room.
     pub(crate) was_redirected: bool,
     /// Attempts that were refused and sent again. They do not count against `max` either.
@@ -115,178 +60,105 @@ pub(crate) struct RetryState<'a, E = Arc<RouteEndpoint>, R = UpstreamResponse> {
     /// Whether the next attempt may go to the endpoint of the last one, which only refused the stream.
     may_resend: bool,
     /// The first endpoint that shed the request. The request waits there if no other endpoint takes it.
-    last_resort: Option<E>,
+    last_resort: Option<Arc<RouteEndpoint>>,
     /// The endpoint for which a stalled attempt was given up.
-    alternative: Option<E>,
+    alternative: Option<Arc<RouteEndpoint>>,
     /// Whether the current attempt lets the server's proxy shed the request.
     offers_spillover: bool,
     /// An endpoint may have processed the request.
     maybe_processed: bool,
-    /// Why the last failed attempt failed.
-    pub(crate) reason: &'a mut Option<String>,
+    has_response: bool,
     /// The per-try timeout, if the last attempt exceeded it.
     expired_per_try: Option<Duration>,
     /// The injected error, if the last attempt was aborted by fault injection.
     injected: Option<Box<OutboundError>>,
-    is_grpc: bool,
-    /// The latest response, returned if no retry produces another.
-    pub(crate) last_response: Option<R>,
 }
 
-impl<'a, E: Clone, R: AttemptResponse> RetryState<'a, E, R> {
-    pub(crate) fn new(
-        call: &ProxyRequest,
-        max: usize,
-        retry: Option<&'a RouteRetryPolicy>,
-        key: Option<u64>,
-        (tried, reason): (&'a mut Vec<E>, &'a mut Option<String>),
-    ) -> Self {
-        let is_repeatable = retry.map_or(call.head.method.is_idempotent(), route_policy::should_retry_reset);
-        Self {
-            max: retry.map_or(max, |retry| retry.attempts as usize + 1),
-            retry,
-            is_repeatable: is_repeatable && call.upgrade.is_none(),
-            key,
-            tried,
-            avoid: RetryEndpointExclusion::Nothing,
-            stays_in_region: None,
-            shed: 0,
-            was_shed: false,
-            was_redirected: false,
-            resent: 0,
-            may_resend: false,
-            last_resort: None,
-            alternative: None,
-            offers_spillover: false,
-            maybe_processed: false,
-            reason,
-            expired_per_try: None,
-            injected: None,
-            is_grpc: call.is_grpc,
-            last_response: None,
-        }
-    }
-
-    fn attempts_left(&self) -> usize {
+impl RetryState {
+    pub(crate) fn attempts_left(&self) -> usize {
         (self.max + self.shed + self.resent).saturating_sub(self.tried.len())
     }
 
-    /// Waits for the retry backoff. Ends early if the deadline passes or the client disconnects.
-    pub(crate) async fn wait_backoff(
-        &self,
-        retry: &RouteRetryPolicy,
-        target: &str,
-        deadline: &mut RequestDeadline,
-        is_uploaded: bool,
-        respond: &mut impl ResponseWriter,
-    ) -> Result<(), OutboundRequestError> {
-        let number = u32::try_from(self.tried.len()).unwrap_or(u32::MAX).saturating_sub(1);
-        let pause = route_policy::backoff_delay(retry, number, fastrand::f64());
-        tokio::select! {
-            () = tokio::time::sleep(pause) => Ok(()),
-            limit = poll_fn(|cx| deadline.poll(cx, is_uploaded)) => Err(OutboundError::timed_out(target, limit).into()),
-            () = poll_fn(|cx| respond.poll_disconnected(cx)) => Err(OutboundRequestError::ClientDisconnected),
-        }
+    pub(crate) fn can_retry(&self) -> bool {
+        self.attempts_left() > 0 || self.last_resort.is_some()
     }
 
-    pub(crate) fn evaluate_attempt(
-        &mut self,
-        tried: Result<R, AttemptError>,
-        target: &str,
-        began: MonotonicTime,
-        can_replay: bool,
-    ) -> Result<RetryDecision, OutboundRequestError> {
-        let is_returned =
-            |it: &R| it.result().outcome() == AttemptOutcome::Shed && it.head().headers.contains_key(SPILLOVER);
-        self.was_shed = self.offers_spillover && tried.as_ref().is_ok_and(is_returned);
+    /// Records the response of the endpoint that was tried last.
+    pub(crate) fn record_response(&mut self, response: &UpstreamResponse) {
+        let is_shed = response.result.outcome() == AttemptOutcome::Shed;
+        self.was_shed = self.offers_spillover && is_shed && response.head.headers.contains_key(SPILLOVER);
         self.shed += usize::from(self.was_shed);
         if self.was_shed && self.last_resort.is_none() {
             self.last_resort = self.tried.last().cloned();
         }
-        self.may_resend = matches!(tried, Err(AttemptError::Refused(_))) && self.resent < RESENDS_MAX;
+        self.maybe_processed |= !response.result.is_unprocessed();
+        self.has_response = true;
+        (self.may_resend, self.expired_per_try, self.injected) = (false, None, None);
+    }
+
+    /// Records why the last attempt got no response. Fails if that ends the request.
+    pub(crate) fn record_error(
+        &mut self,
+        error: AttemptError,
+        target: &str,
+        began: MonotonicTime,
+    ) -> Result<(), OutboundRequestError> {
+        self.may_resend = matches!(error, AttemptError::Refused(_)) && self.resent < RESENDS_MAX;
         self.resent += usize::from(self.may_resend);
-        let can_retry = can_replay && (self.attempts_left() > 0 || self.last_resort.is_some());
-        (self.expired_per_try, self.injected) = (None, None);
-        let next = match tried {
-            Ok(response) => {
-                let unprocessed = response.result().is_unprocessed();
-                self.maybe_processed |= !unprocessed;
-                if !can_retry || !self.is_retriable_response(response.head(), response.result()) {
-                    self.last_response = Some(response);
-                    return Ok(RetryDecision::Stop);
-                }
-                // Keep the response as a fallback but stop its upload, because the next attempt needs the rest of the
-                // request body.
-                self.last_response = Some(response.release_request_body());
-                if unprocessed {
-                    RetryDecision::Free
-                } else {
-                    RetryDecision::Charged
-                }
-            }
-            Err(AttemptError::Injected(refusal)) => {
-                let head = refusal.response_head(self.is_grpc, "");
-                let is_retriable = self.is_retriable_response(&head, head.result());
-                (*self.reason, self.maybe_processed) = (Some("fault injected".to_owned()), true);
-                self.injected = Some(refusal);
-                if is_retriable {
-                    RetryDecision::Charged
-                } else {
-                    RetryDecision::Stop
-                }
-            }
-            Err(AttemptError::ClientDisconnected) => return Err(OutboundRequestError::ClientDisconnected),
-            Err(AttemptError::Malformed(fault)) => return Err(OutboundError::BadRequest(fault.to_string()).into()),
-            Err(AttemptError::HeadersTooLarge) => return Err(OutboundError::HeadersTooLarge(target.to_owned()).into()),
-            Err(AttemptError::BadResponse(reason)) => {
+        self.maybe_processed |= !matches!(error, AttemptError::Unprocessed(_) | AttemptError::Refused(_));
+        (self.was_shed, self.expired_per_try, self.injected) = (false, None, None);
+        self.last_error = Some(match error {
+            AttemptError::ClientDisconnected => return Err(OutboundRequestError::ClientDisconnected),
+            AttemptError::Malformed(fault) => return Err(OutboundError::BadRequest(fault.to_string()).into()),
+            AttemptError::HeadersTooLarge => return Err(OutboundError::HeadersTooLarge(target.to_owned()).into()),
+            AttemptError::BadResponse(reason) => {
                 let target = target.to_owned();
                 return Err(OutboundError::BadResponse { target, reason }.into());
             }
-            Err(AttemptError::TimedOut(waited)) => return Err(OutboundError::timed_out(target, waited).into()),
-            Err(AttemptError::Unprocessed(reason) | AttemptError::Refused(reason)) => {
-                *self.reason = Some(reason);
-                RetryDecision::Free
+            AttemptError::TimedOut(waited) => return Err(OutboundError::timed_out(target, waited).into()),
+            AttemptError::Unprocessed(reason) | AttemptError::Refused(reason) => reason,
+            AttemptError::ConnectionLost(reason) | AttemptError::Reset(reason) => reason,
+            AttemptError::Injected(refusal) => {
+                self.injected = Some(refusal);
+                "fault injected".to_owned()
             }
-            // Only requests that may safely be processed twice give up on an unresponsive connection, so this retry is
-            // always safe.
-            Err(AttemptError::Unresponsive(reason)) => {
+            AttemptError::Unresponsive(reason) => {
                 self.avoid = RetryEndpointExclusion::UnresponsiveSince(began);
-                (*self.reason, self.maybe_processed) = (Some(reason), true);
-                RetryDecision::Free
+                reason
             }
-            Err(AttemptError::ConnectionLost(reason)) => self.record_ambiguous_failure(reason, RetryDecision::Free),
-            Err(AttemptError::Reset(reason)) => self.record_ambiguous_failure(reason, RetryDecision::Charged),
-            Err(AttemptError::PerTryTimeout(limit)) => {
+            AttemptError::PerTryTimeout(limit) => {
                 self.expired_per_try = Some(limit);
-                let reason = format!("no response within the per-try timeout of {limit:?}");
-                self.record_ambiguous_failure(reason, RetryDecision::Charged)
+                format!("no response within the per-try timeout of {limit:?}")
             }
-        };
-        Ok(if can_retry { next } else { RetryDecision::Stop })
+        });
+        Ok(())
     }
 
-    fn is_retriable_response(&self, head: &response::Parts, result: RequestResult) -> bool {
-        match self.retry {
-            // The request has had its effect, and would get the same response again.
-            _ if result.is_bad_response() => false,
-            Some(retry) => result.is_unprocessed() || route_policy::should_retry_response(retry, head),
-            None if !result.is_gateway_error() => false,
-            // Each proxy of a chain that repeated a request would multiply the work at its end.
-            None => result.is_unprocessed() || self.is_repeatable && find_header(&head.headers, &GAVE_UP).is_none(),
+    /// The endpoints that had no capacity for the request.
+    fn full_endpoints(&self) -> impl Iterator<Item = &Arc<RouteEndpoint>> {
+        let tried = (0..u32::BITS).zip(&self.tried);
+        tried.filter_map(|(at, endpoint)| (self.shed_attempts & (1 << at) != 0).then_some(endpoint))
+    }
+
+    /// Whether `endpoint` has already returned the request for lack of capacity. A further wait there is a queue, not a hang.
+    pub(crate) fn has_shed(&self, endpoint: &RouteEndpoint) -> bool {
+        self.shed_attempts != 0 && self.full_endpoints().any(|other| other.is_same_endpoint(endpoint))
+    }
+
+    /// Counts the request as spilled, once for each zone that had no capacity for it and did not serve it later.
+    pub(crate) fn record_spillover(&self) {
+        let Some(last) = self.tried.last().filter(|_| self.shed_attempts != 0) else {
+            return;
+        };
+        let mut counted = vec![last];
+        for endpoint in self.full_endpoints() {
+            if !counted.iter().any(|other| other.is_in_zone_of(endpoint)) {
+                endpoint.edge.record_spilled();
+                counted.push(endpoint);
+            }
         }
     }
 
-    /// Records a failed attempt that the endpoint may have processed. The request is then retried only if it may safely
-    /// be processed twice.
-    fn record_ambiguous_failure(&mut self, reason: String, next: RetryDecision) -> RetryDecision {
-        *self.reason = Some(reason);
-        self.maybe_processed = true;
-        if self.is_repeatable { next } else { RetryDecision::Stop }
-    }
-}
-
-/// Endpoint selection and errors for a mesh service.
-impl RetryState<'_> {
     /// Lets the server's proxy shed the request, if the request can then be sent elsewhere. A sticky
     /// session waits for its endpoint instead.
     pub(crate) fn offer_spillover(&mut self, call: &ProxyRequest, is_bodiless: bool) {
@@ -301,16 +173,9 @@ impl RetryState<'_> {
     /// Tells the proxy of `endpoint` where the request will go if it is shed.
     pub(crate) fn announce_fallback(&self, balancer: &LoadBalancer, endpoint: &RouteEndpoint, call: &mut ProxyRequest) {
         if self.offers_spillover {
-            call.head
-                .headers
-                .insert(SPILLOVER, spillover_value(balancer.fallback(endpoint, self.tried)));
+            let fallback = balancer.fallback(endpoint, &self.tried);
+            call.head.headers.insert(SPILLOVER, spillover_value(fallback));
         }
-    }
-
-    /// Whether the next attempt may be given up if its application hangs. A write may not, even an idempotent one: the
-    /// application could still apply it after the client's next write.
-    pub(crate) fn may_leave_stalled(&self, call: &ProxyRequest) -> bool {
-        self.is_repeatable && call.head.method.is_safe() && self.attempts_left() > 1
     }
 
     /// Chooses the endpoint for a retry after the stalled attempt to `current`. Returns `false` if no other is in use.
@@ -334,10 +199,6 @@ impl RetryState<'_> {
         } else {
             Sampling::Full
         }
-    }
-
-    pub(crate) fn was_shed(&self) -> bool {
-        self.was_shed
     }
 
     /// Keeps further attempts in the region of the first.
@@ -400,7 +261,7 @@ impl RetryState<'_> {
                 avoid
             };
             let other = balancer
-                .pick_spillover(self.key, self.tried, avoid)
+                .pick_spillover(self.key, &self.tried, avoid)
                 .filter(|_| left > 0 && self.shed < SHED_MAX);
             return other.cloned().or_else(|| {
                 call.head.headers.remove(SPILLOVER);
@@ -409,12 +270,12 @@ impl RetryState<'_> {
             });
         }
         // If every endpoint has been tried, reuse one that was reachable: it may have restarted.
-        let may_reuse = self.maybe_processed || self.last_response.is_some();
+        let may_reuse = self.maybe_processed || self.has_response;
         let reuse = || match avoid {
             RetryEndpointExclusion::OtherRegions => Some(&first),
             _ => balancer.pick(self.key, &[], RetryEndpointExclusion::Nothing),
         };
-        let mut other = balancer.pick(self.key, self.tried, avoid);
+        let mut other = balancer.pick(self.key, &self.tried, avoid);
         // An endpoint that has just failed the request is still a better bet than one that fails all of them.
         if self.maybe_processed && other.is_some_and(|other| other.is_tier_down) {
             other = self
@@ -440,7 +301,7 @@ impl RetryState<'_> {
         if let Some(waited) = self.expired_per_try {
             return OutboundError::TimedOut { target, waited };
         }
-        let reason = reason.or_else(|| self.reason.clone());
+        let reason = reason.or_else(|| self.last_error.clone());
         let reason = reason.unwrap_or_else(|| match subset {
             Some(subset) => format!("subset {subset} has no usable endpoint"),
             None => "it has no usable endpoint".to_owned(),
@@ -449,37 +310,6 @@ impl RetryState<'_> {
             OutboundError::UpstreamReset { target, reason }
         } else {
             OutboundError::Unreachable { target, reason }
-        }
-    }
-}
-
-/// Admits the retries and hedges of one request: by the circuit breaker if it limits retries, otherwise by the route's retry budget.
-pub(crate) struct RetryLimiter<'a> {
-    budget: &'a RetryBudget,
-    breaker: Option<&'a CircuitBreaker>,
-    /// The circuit breaker's retry permit, taken at the first retry and held until the request ends.
-    permit: Option<BoundedCounterGuard<'a>>,
-}
-
-impl<'a> RetryLimiter<'a> {
-    /// Creates the retry limiter for a new request, and counts that request toward the retry budget.
-    pub(crate) fn new(budget: &'a RetryBudget, breaker: Option<&'a CircuitBreaker>, now: MonotonicTime) -> Self {
-        budget.record_request(now);
-        Self {
-            budget,
-            breaker,
-            permit: None,
-        }
-    }
-
-    /// Returns whether one more attempt is allowed, and charges for it.
-    pub(crate) fn try_acquire(&mut self, started: Instant) -> bool {
-        match self.breaker.filter(|breaker| breaker.limits_retries()) {
-            Some(breaker) => {
-                self.permit = self.permit.take().or_else(|| breaker.try_acquire_retry());
-                self.permit.is_some()
-            }
-            None => self.budget.try_withdraw(started.elapsed()),
         }
     }
 }

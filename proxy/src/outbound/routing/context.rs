@@ -5,14 +5,11 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
-use mesh::{
-    route::{RouteEntry, eject::MonotonicTime},
-    rules::ExchangeInfo,
-};
+use mesh::{route::RouteEntry, rules::ExchangeInfo};
 
 use super::route::OutboundRoute;
 use crate::{
-    outbound::{policy::route_policy::LocalReplyChanges, upstream::endpoint::RouteEndpoint},
+    outbound::policy::{retry::RetryState, route_policy::LocalReplyChanges},
     telemetry::{
         AbortingPeer, CompletedRequest, EdgeMetrics, ProxyTelemetry, RequestArrival, RequestDetails, RequestTrace,
     },
@@ -39,18 +36,9 @@ pub(crate) struct RequestContext {
     /// The name of the matched rule.
     pub(crate) rule: Option<Arc<str>>,
     pub(crate) rule_has_personal_data: bool,
-    /// The endpoints tried, in order. Any response came from the last one.
-    pub(crate) tried: Vec<Arc<RouteEndpoint>>,
-    /// A bit for each of the first entries of `tried`, set if that endpoint had no capacity for the request.
-    pub(crate) shed_attempts: u32,
-    /// How many of them did not reach an application.
-    pub(crate) unprocessed_attempts: usize,
+    pub(crate) attempts: RetryState,
     /// The client left while the endpoint was silent in the middle of its response.
     pub(crate) is_body_abandoned: bool,
-    /// When the headers of the last response arrived.
-    pub(crate) headers_at: Option<MonotonicTime>,
-    /// Why the last failed attempt failed.
-    pub(crate) last_error: Option<String>,
     /// What the matched rule changes in the local reply. Set only when the request fails.
     pub(crate) reply_changes: Option<Box<LocalReplyChanges>>,
     pub(crate) trace: Option<Box<RequestTrace>>,
@@ -64,14 +52,6 @@ pub(crate) struct RequestContext {
     /// A CONNECT tunnel whose inner requests are counted individually.
     pub(crate) is_unpacked: bool,
     pub(crate) aborted_by: Option<AbortingPeer>,
-}
-
-/// Whether `endpoint` has already returned a request for lack of capacity. A further wait there is a queue, not a hang.
-pub(super) fn has_shed(endpoint: &RouteEndpoint, tried: &[Arc<RouteEndpoint>], shed_attempts: u32) -> bool {
-    shed_attempts != 0
-        && (0..u32::BITS)
-            .zip(tried)
-            .any(|(at, other)| shed_attempts & (1 << at) != 0 && other.is_same_endpoint(endpoint))
 }
 
 impl RequestContext {
@@ -94,25 +74,11 @@ impl RequestContext {
     }
 
     pub(crate) fn edge_metrics<'a>(&'a self, telemetry: &'a ProxyTelemetry, is_tunnel: bool) -> &'a EdgeMetrics {
-        match (self.tried.last(), &self.route) {
+        match (self.attempts.tried.last(), &self.route) {
             (Some(endpoint), _) => &endpoint.edge,
             (None, Some(route)) => &route.no_endpoint_edge,
             (None, None) if self.is_outside => telemetry.external_host_metrics(is_tunnel),
             (None, None) => telemetry.unrouted().1,
-        }
-    }
-
-    /// Counts the request as spilled, once for each zone that had no capacity for it and did not serve it later.
-    pub(crate) fn record_spillover(&self) {
-        let Some(last) = self.tried.last().filter(|_| self.shed_attempts != 0) else {
-            return;
-        };
-        let mut counted = vec![last];
-        for (at, endpoint) in (0..u32::BITS).zip(&self.tried) {
-            if self.shed_attempts & (1 << at) != 0 && !counted.iter().any(|other| other.is_in_zone_of(endpoint)) {
-                endpoint.edge.record_spilled();
-                counted.push(endpoint);
-            }
         }
     }
 
@@ -122,16 +88,17 @@ impl RequestContext {
         over: &CompletedRequest<'_>,
         trace: Option<Box<RequestTrace>>,
     ) {
+        let attempts = &self.attempts;
         telemetry.record_request(over, trace, || RequestDetails {
             service: self.route.as_ref().map_or(telemetry.unrouted().0, |route| &route.label),
-            upstream: self.tried.last().map(|endpoint| &*endpoint.upstream.endpoint),
+            upstream: attempts.tried.last().map(|endpoint| &*endpoint.upstream.endpoint),
             caller: telemetry.principal().into(),
             rule: self.rule.as_deref(),
             has_personal_data: self.rule_has_personal_data
                 || self.route.as_ref().is_some_and(|it| it.has_personal_data),
-            attempts: self.tried.len(),
-            repeats: self.tried.len().saturating_sub(self.unprocessed_attempts + 1),
-            last_error: self.last_error.as_deref(),
+            attempts: attempts.tried.len(),
+            repeats: attempts.tried.len().saturating_sub(attempts.unprocessed_attempts + 1),
+            last_error: attempts.last_error.as_deref(),
         });
     }
 }

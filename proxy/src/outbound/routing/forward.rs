@@ -7,7 +7,7 @@ use http::uri::Authority;
 use mesh::route::{RouteDecision, RouteTarget};
 
 use super::{
-    context::{RequestContext, has_shed},
+    context::RequestContext,
     request_target,
     route::{OutboundRoute, SharedRouteHandle},
     route_action::{self, MatchedRule, SelectedBackend},
@@ -175,17 +175,14 @@ pub(crate) fn report_request(
     context: &mut RequestContext,
 ) {
     let (connections, started) = (&shared.pool.connections, shared.health.started);
-    response.headers_at = context.headers_at.map(|at| (started, at));
+    let attempts = &context.attempts;
+    response.headers_at = attempts.headers_at.map(|at| (started, at));
     response.is_body_abandoned = context.is_body_abandoned;
-    if context
-        .tried
-        .last()
-        .is_some_and(|last| has_shed(last, &context.tried, context.shed_attempts))
-    {
+    if attempts.tried.last().is_some_and(|last| attempts.has_shed(last)) {
         response.mark_queued();
     }
     if is_failed
-        && let Some(endpoint) = context.tried.last()
+        && let Some(endpoint) = attempts.tried.last()
         && let Some(cause) = connections.find_close(&endpoint.upstream.endpoint.id, started.elapsed())
     {
         response.mark_closed_by(cause);
@@ -202,8 +199,8 @@ pub(crate) fn report_request(
         response,
         aborted_by: context.aborted_by,
     };
-    completed.edge.record_attempts(context.tried.len());
-    context.record_spillover();
+    completed.edge.record_attempts(attempts.tried.len());
+    attempts.record_spillover();
     context.record_telemetry(&shared.telemetry, &completed, trace);
 }
 

@@ -10,11 +10,7 @@ use mesh::{
 };
 use metrics::Counter;
 
-use super::{
-    context::{RequestContext, has_shed},
-    route::OutboundRoute,
-    state::OutboundWorker,
-};
+use super::{context::RequestContext, route::OutboundRoute, state::OutboundWorker};
 use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
@@ -28,10 +24,10 @@ use crate::{
             fault,
             hash::{self, AffinityKey},
             hedge,
-            retry::{RetryLimiter, RetryState},
+            retry::RetryState,
             retry_budget::RetryBudget,
+            retry_limiter::{RetryDecision, RetryLimiter},
             route_policy::RoutePolicy,
-            trace::AttemptTracer,
             traffic_policy::TrafficPolicyState,
         },
         upstream::{
@@ -43,7 +39,7 @@ use crate::{
             timeout::RequestDeadline,
         },
     },
-    telemetry::WaitingGuard,
+    telemetry::{RequestTrace, WaitingGuard},
 };
 
 /// Forwards requests over one route.
@@ -95,7 +91,7 @@ impl Router<'_> {
         endpoint: &Arc<RouteEndpoint>,
         call: &ProxyRequest,
         began: MonotonicTime,
-        attempts: &mut RetryState<'_>,
+        attempts: &mut RetryState,
     ) -> Option<AttemptError> {
         let stall = &endpoint.sampler.as_ref()?.stall;
         loop {
@@ -132,16 +128,14 @@ impl Router<'_> {
 struct ActiveRequest<'a, B> {
     router: &'a Router<'a>,
     limiter: RetryLimiter<'a>,
-    attempts: RetryState<'a>,
-    tracer: AttemptTracer<'a>,
+    attempts: &'a mut RetryState,
+    trace: Option<&'a mut RequestTrace>,
     deadline: RequestDeadline,
     body: ReplayBody<B>,
     /// The name of the route rule that matched.
     rule_name: Option<&'a Arc<str>>,
-    /// See [`RequestContext::shed_attempts`].
-    shed_attempts: &'a mut u32,
-    unprocessed_attempts: &'a mut usize,
-    headers_at: &'a mut Option<MonotonicTime>,
+    /// The latest response, returned if no retry produces another.
+    last_response: Option<UpstreamResponse>,
 }
 
 impl<'a, B: ReadBody> ActiveRequest<'a, B> {
@@ -154,70 +148,73 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         now: MonotonicTime,
         context: &'a mut RequestContext,
     ) -> Self {
-        let shared = &router.local.shared;
-        let attempts_max = shared.settings.load().tries_max as usize;
         let breaker = router.route.traffic_policy.as_ref().map(|state| &state.breaker);
         if let Some(trace) = &mut context.trace {
             trace.has_personal_data = context.rule_has_personal_data || router.route.has_personal_data;
         }
-        let history = (&mut context.tried, &mut context.last_error);
+        let limiter = RetryLimiter::new(call, router.policy.retry(), router.budget, breaker, now);
+        context.attempts.max = limiter.attempts_max(router.local.shared.settings.load().tries_max);
+        context.attempts.key = hash;
         Self {
             router,
-            attempts: RetryState::new(call, attempts_max, router.policy.retry(), hash, history),
-            limiter: RetryLimiter::new(router.budget, breaker, now),
-            tracer: AttemptTracer::new(context.trace.as_deref_mut()),
+            limiter,
+            attempts: &mut context.attempts,
+            trace: context.trace.as_deref_mut(),
             deadline,
             body: ReplayBody::new(body),
             rule_name: context.rule.as_ref(),
-            shed_attempts: &mut context.shed_attempts,
-            unprocessed_attempts: &mut context.unprocessed_attempts,
-            headers_at: &mut context.headers_at,
+            last_response: None,
         }
     }
 
-    /// Makes attempts until the retry policy stops. The best response is left in `attempts`.
+    /// Makes attempts until the retry policy stops. The best response is left in `last_response`.
     async fn attempt_with_retries(
         &mut self,
         call: &mut ProxyRequest,
         mut began: MonotonicTime,
         respond: &mut impl ResponseWriter,
     ) -> Result<(), OutboundRequestError> {
-        if self.router.route.can_spill {
+        let Router { local, route, .. } = self.router;
+        if route.can_spill {
             self.attempts.offer_spillover(call, self.body.is_end_stream());
             if call.is_grpc {
                 self.body.set_limit(UNREAD_BYTES_MAX);
             }
         }
-        if self.router.local.shared.telemetry.serves_guest() {
+        if local.shared.telemetry.serves_guest() {
             call.head.headers.insert(GUEST, HeaderValue::from_static("1"));
         }
-        let mut next = self.attempts.next_endpoint(&self.router.route.balancer, call);
+        let mut next = self.attempts.next_endpoint(&route.balancer, call);
         while let Some(mut endpoint) = next {
-            let previous = self.attempts.tried.last().map(|endpoint| &*endpoint.upstream.endpoint);
-            self.tracer.on_attempt(call, previous, self.attempts.reason.as_deref());
+            if let Some(trace) = &mut self.trace {
+                if let Some(previous) = self.attempts.tried.last() {
+                    let error = self.attempts.last_error.as_deref();
+                    trace.end_failed_attempt(&call.head.method, &previous.upstream.endpoint, error);
+                }
+                trace.start_span(&mut call.head.headers);
+            }
             self.router.waiting.set_edge(&endpoint.edge, call);
-            if has_shed(&endpoint, self.attempts.tried, *self.shed_attempts) {
+            if self.attempts.has_shed(&endpoint) {
                 self.router.waiting.pause();
             }
             self.announce_deadline(call);
-            self.attempts
-                .announce_fallback(&self.router.route.balancer, &endpoint, call);
+            self.attempts.announce_fallback(&route.balancer, &endpoint, call);
             let result = self.attempt(&mut endpoint, call, began, respond).await;
             let Some(retries) = self.on_result(endpoint, result, began)? else {
                 break;
             };
-            next = self.attempts.next_endpoint(&self.router.route.balancer, call);
+            next = self.attempts.next_endpoint(&route.balancer, call);
             if next.is_none() {
                 break;
             }
-            if let Some(retry) = self.router.policy.retry().filter(|_| !self.attempts.was_shed()) {
-                let (target, is_uploaded) = (&self.router.route.label, self.body.is_end_stream());
-                let (attempts, deadline) = (&self.attempts, &mut self.deadline);
-                Box::pin(attempts.wait_backoff(retry, target, deadline, is_uploaded, respond)).await?;
+            if self.router.policy.retry().is_some() && !self.attempts.was_shed {
+                let (attempts, is_uploaded) = (self.attempts.tried.len(), self.body.is_end_stream());
+                let (limiter, timed_out) = (&self.limiter, |waited| OutboundError::timed_out(&route.label, waited));
+                Box::pin(limiter.wait_backoff(attempts, &mut self.deadline, is_uploaded, respond, timed_out)).await?;
             }
             self.body.rewind();
             retries.increment(1);
-            began = self.router.local.shared.health.started.elapsed();
+            began = local.shared.health.started.elapsed();
         }
         Ok(())
     }
@@ -225,7 +222,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     /// Only a rule's timeout becomes a gRPC deadline, which also ends a stream. `outbound.request_timeout` does not.
     fn announce_deadline(&self, call: &mut ProxyRequest) {
         let policy = &self.router.policy;
-        let per_try = policy.retry().and_then(|retry| retry.per_try);
+        let per_try = self.limiter.per_try_timeout();
         let has_rule = per_try.is_some() || policy.timeout().is_some_and(|timeout| !timeout.is_zero());
         // Earlier attempts have used up a part of the client's own deadline.
         let has_limit = self.deadline.has_limit();
@@ -243,7 +240,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         began: MonotonicTime,
         respond: &mut impl ResponseWriter,
     ) -> Result<UpstreamResponse, AttemptError> {
-        let mut per_try = self.router.policy.retry().and_then(|retry| retry.per_try);
+        let mut per_try = self.limiter.per_try_timeout();
         if let Some((fault, rule)) = self.router.policy.fault().zip(self.rule_name) {
             let timeouts = (&mut self.deadline, per_try);
             per_try = Box::pin(fault::inject_attempt_fault(fault, rule, timeouts, respond)).await?;
@@ -253,11 +250,13 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         }
         let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try));
         let sampling = self.attempts.sampling();
-        let may_leave = self.body.is_end_stream() && self.attempts.may_leave_stalled(call);
+        // A write is not given up, even an idempotent one: the application could still apply it after the client's next write.
+        let is_read = self.limiter.is_repeatable && call.head.method.is_safe();
+        let may_leave = self.body.is_end_stream() && is_read && self.attempts.attempts_left() > 1;
         tokio::select! {
             biased; // A response wins over a stall.
             result = request::send_attempt(client, (endpoint, sampling), call, &mut self.body, timeouts, respond) => result,
-            Some(error) = self.router.wait_for_stall(endpoint, call, began, &mut self.attempts), if may_leave => Err(error),
+            Some(error) = self.router.wait_for_stall(endpoint, call, began, self.attempts), if may_leave => Err(error),
         }
     }
 
@@ -283,7 +282,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                 .attempts
                 .avoidance(&route.balancer, endpoint, RetryEndpointExclusion::Nothing);
             let other = route.balancer.pick(self.attempts.key, tried, avoid);
-            let other = other.filter(|_| self.limiter.try_acquire(local.shared.health.started))?;
+            let started = local.shared.health.started;
+            let other = other.filter(|_| self.limiter.try_acquire(RetryDecision::Charged, started))?;
             local.shared.metrics.hedges.increment(1);
             Some(Arc::clone(other))
         };
@@ -309,7 +309,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
                 if let Some(state) = &route.traffic_policy {
                     state.record_latency(shared.health.started.elapsed().saturating_sub(began));
                 }
-                self.tracer.on_response(response);
+                if let Some(trace) = &mut self.trace
+                    && let Some(gateway) = response.gateway()
+                {
+                    trace.set_gateway(gateway);
+                }
                 self.record_response_head(&endpoint, response.result, began);
             }
             Err(failed) => outcome::record_failed_attempt(&shared.health, &endpoint, failed),
@@ -319,19 +323,29 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let is_unprocessed = result
             .as_ref()
             .map_or_else(AttemptError::is_unprocessed, |it| it.result.is_unprocessed());
-        *self.unprocessed_attempts += usize::from(is_unprocessed);
+        self.attempts.unprocessed_attempts += usize::from(is_unprocessed);
         if route.keeps_retries_in_region && result.is_ok() && !is_unprocessed {
             self.attempts.stay_in_region();
         }
         self.attempts.tried.push(endpoint);
-        let can_replay = self.body.can_replay();
-        let next = self
-            .attempts
-            .evaluate_attempt(result, &route.label, began, can_replay)?;
-        if !next.is_allowed(|| self.limiter.try_acquire(shared.health.started)) {
+        let decision = self.limiter.decide(result.as_ref().map(|it| (&it.head, it.result)));
+        let mut may_retry = decision != RetryDecision::Stop && self.body.can_replay();
+        match result {
+            Ok(response) => {
+                self.attempts.record_response(&response);
+                may_retry &= self.attempts.can_retry();
+                // The response stays as a fallback, but the next attempt needs the rest of the request body.
+                self.last_response = Some(if may_retry { response.without_upload() } else { response });
+            }
+            Err(error) => {
+                self.attempts.record_error(error, &route.label, began)?;
+                may_retry &= self.attempts.can_retry();
+            }
+        }
+        if !may_retry || !self.limiter.try_acquire(decision, shared.health.started) {
             return Ok(None);
         }
-        self.tracer.on_retry(status);
+        self.trace.iter_mut().for_each(|trace| trace.mark_failed(status));
         Ok(Some(retries))
     }
 
@@ -339,10 +353,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
     fn record_response_head(&mut self, endpoint: &RouteEndpoint, result: RequestResult, began: MonotonicTime) {
         if result.outcome() == AttemptOutcome::Shed {
             let at = u32::try_from(self.attempts.tried.len()).unwrap_or(u32::MAX);
-            *self.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
+            self.attempts.shed_attempts |= 1_u32.checked_shl(at).unwrap_or(0);
         }
         // A successful response has just set this time, which saves reading the clock.
-        let headers_at = *self.headers_at.insert(endpoint.upstream.stats.last_response_at());
+        let headers_at = endpoint.upstream.stats.last_response_at();
+        self.attempts.headers_at = Some(headers_at);
         let waited = headers_at.saturating_sub(began);
         let is_success = || result.outcome() == AttemptOutcome::Succeeded;
         endpoint.edge.record_response_start(waited, is_success);
@@ -354,7 +369,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         call: &ProxyRequest,
         cookie: Option<Box<HeaderValue>>,
     ) -> Result<UpstreamResponse, OutboundError> {
-        let Some(mut response) = self.attempts.last_response.take() else {
+        let Some(mut response) = self.last_response.take() else {
             return Err(self.build_error(None));
         };
         if let Some(reason) = proxy_refusal_reason(&response, call) {

@@ -427,8 +427,9 @@ impl RouteTier {
 }
 
 /// Which endpoints a retry should avoid, in addition to those already tried.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RetryEndpointExclusion {
+    #[default]
     Nothing,
     /// Avoid the locality tiers of endpoints that were already tried.
     TriedTiers,
