@@ -23,9 +23,7 @@ use std::{
     sync::Arc,
 };
 
-pub(crate) use accept::tcp_proxy::{connect_and_relay, log_refusal};
 use arc_swap::ArcSwap;
-pub use egress::gateway::server::EgressGatewayConfig;
 use mesh::{
     identity::LocalIdentity,
     model::{Labels, Namespace, PodAddresses, ServiceName},
@@ -35,18 +33,12 @@ use mesh::{
     runtime::{DrainTracker, ExitPolicy, Shutdown, TaskSupervisor, WorkerPool, clock},
     subscribe::{EndpointLoader, UsageReporter, demand::EndpointsNotLoaded},
 };
-pub use routing::builder::RouteLookupError;
 use serde_json::{Value, json};
-pub use settings::{OutboundConfig, UpstreamListenerConfig};
-pub(crate) use upstream::direct::{DirectTlsConfigs, DirectUpstream};
 
 use self::{
     accept::{downstream::OutboundListenerWorker, listener},
     egress::{connect::EgressState, pod_address::PodAddressDialer, pods::PodDirectory},
-    policy::{
-        mirror::MirrorStats,
-        quota::{self, TenantLimiter},
-    },
+    policy::quota::{self, TenantLimiter},
     routing::{
         builder::RouteBuilder,
         route,
@@ -60,12 +52,18 @@ use self::{
         pool::ConnectionPoolContext,
     },
 };
-#[doc(hidden)]
-pub use crate::compat::outbound::*;
 use crate::{
     http::{keepalive::KeepAliveConfig, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
+pub(crate) use accept::tcp_proxy::{connect_and_relay, log_refusal};
+pub use egress::gateway::server::EgressGatewayConfig;
+pub use routing::builder::RouteLookupError;
+pub use settings::{OutboundConfig, UpstreamListenerConfig};
+pub(crate) use upstream::direct::{DirectTlsConfigs, DirectUpstream};
+
+#[doc(hidden)]
+pub use crate::compat::outbound::*;
 
 pub struct OutboundDeps {
     /// Subscribes to services on demand, as the application calls them.
@@ -401,7 +399,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         routes: RouteManager::new(views.clone(), builder),
         telemetry: deps.telemetry,
         applied_view: ArcSwap::default(),
-        mirrors: MirrorStats::new(&deps.metrics),
+        mirror_permits: Arc::new(tokio::sync::Semaphore::new(routing::mirror::IN_FLIGHT_MAX)),
         labels_changed: tokio::sync::Notify::new(),
         refusal_warned_at: parking_lot::Mutex::default(),
         pool: Arc::new(pool),

@@ -270,15 +270,36 @@ pub(crate) trait ResponseWriter: WriteBody {
     fn abort(&mut self) {}
 }
 
-/// A `ResponseWriter` that discards the response.
-pub(crate) struct DiscardingResponseWriter;
+/// Keeps a response in memory, and fails if its body is too large. The default discards the body.
+#[derive(Default)]
+pub(crate) struct CollectedResponse {
+    pub(crate) head: Option<response::Parts>,
+    pub(crate) body: Vec<u8>,
+    pub(crate) trailers: HeaderMap,
+    bytes_max: Option<usize>,
+}
 
-impl WriteBody for DiscardingResponseWriter {
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+impl CollectedResponse {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max: Some(bytes_max),
+            ..Self::default()
+        }
+    }
+}
+
+impl WriteBody for CollectedResponse {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         Poll::Ready(Ok(()))
     }
 
-    fn write_frame(&mut self, _frame: BodyFrame, _last: bool) -> Result<(), BodyError> {
+    fn write_frame(&mut self, frame: BodyFrame, _last: bool) -> Result<(), BodyError> {
+        let Some(bytes_max) = self.bytes_max else { return Ok(()) };
+        match frame {
+            BodyFrame::Data(data) if self.body.len() + data.len() > bytes_max => return Err(BodyError::Length),
+            BodyFrame::Data(data) => self.body.extend_from_slice(&data),
+            BodyFrame::Trailers(trailers) => self.trailers = trailers.headers,
+        }
         Ok(())
     }
 
@@ -286,21 +307,22 @@ impl WriteBody for DiscardingResponseWriter {
         Ok(())
     }
 
-    fn poll_flush(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+    fn poll_flush(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         Poll::Ready(Ok(()))
     }
 }
 
-impl ResponseWriter for DiscardingResponseWriter {
-    fn send_informational(&mut self, _head: response::Parts) -> Result<(), BodyError> {
+impl ResponseWriter for CollectedResponse {
+    fn send_informational(&mut self, _: response::Parts) -> Result<(), BodyError> {
         Ok(())
     }
 
-    fn send_head(&mut self, _head: response::Parts, _end_of_stream: bool) -> Result<(), BodyError> {
+    fn send_head(&mut self, head: response::Parts, _end_of_stream: bool) -> Result<(), BodyError> {
+        self.head = Some(head);
         Ok(())
     }
 
-    fn poll_disconnected(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_disconnected(&mut self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Pending
     }
 }

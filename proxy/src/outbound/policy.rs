@@ -1,4 +1,4 @@
-//! Traffic policies that the router applies: retries, hedging, fault injection, mirroring, circuit breaking, consistent hashing
+//! Traffic policies that the router applies: retries, hedging, fault injection, circuit breaking, consistent hashing
 //! and quotas. Each works without a route table.
 
 pub(crate) mod circuit_breaker;
@@ -6,7 +6,6 @@ pub(crate) mod fault;
 pub(crate) mod hash;
 pub(crate) mod hedge;
 pub(crate) mod latency_quantile;
-pub(crate) mod mirror;
 pub(crate) mod quota;
 pub(crate) mod retry;
 pub(crate) mod retry_budget;

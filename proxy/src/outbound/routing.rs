@@ -7,6 +7,7 @@ pub(crate) mod drill_drain;
 mod drill_streams;
 pub(crate) mod forward;
 pub(crate) mod ingress;
+pub(crate) mod mirror;
 pub(crate) mod request_target;
 pub(crate) mod route;
 pub(crate) mod route_action;

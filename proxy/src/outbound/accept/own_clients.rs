@@ -25,7 +25,7 @@ use crate::{
     },
     outbound::{
         local_reply::OutboundError,
-        routing::{forward, request_target, sanitize, state::OutboundWorker},
+        routing::{request_target, router::send_without_rules, sanitize, state::OutboundWorker},
     },
 };
 
@@ -112,7 +112,7 @@ impl RequestHandler for OwnRequestHandler {
             let authority =
                 request_target::parse_request_authority(&call.head, false, None).map_err(OutboundError::bad_request)?;
             sanitize::rewrite_for_forwarding(&mut call.head, authority)?;
-            forward::send_without_rules(&self.local, &self.target, &mut call, body, respond).await
+            send_without_rules(&self.local, &self.target, &mut call, body, respond).await
         };
         Box::pin(sent)
             .await

@@ -7,7 +7,7 @@ use mesh::runtime::clock;
 
 use crate::{
     http::{
-        body::{DiscardingResponseWriter, EmptyBody, ReadBody, ResponseWriter},
+        body::{CollectedResponse, EmptyBody, ReadBody, ResponseWriter},
         call::ProxyRequest,
     },
     outbound::upstream::{
@@ -48,7 +48,7 @@ pub(crate) async fn send_hedged(
             call,
             &mut empty_body,
             timeouts,
-            &mut DiscardingResponseWriter,
+            &mut CollectedResponse::default(),
         )
         .await
     };

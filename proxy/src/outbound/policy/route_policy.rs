@@ -1,62 +1,15 @@
-//! The per-request policy from a route rule: timeout, retries, fault injection and response header changes.
+//! Evaluates parts of a route rule: retry conditions, backoff, CORS and the header changes of local replies.
 //! Deterministic, no I/O.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue, StatusCode, request, response};
-use mesh::rules::{CorsPolicy, ExchangeInfo, FaultInjection, RetryOn, RouteBackend, RouteRetryPolicy, RouteRule};
+use mesh::rules::{CorsPolicy, ExchangeInfo, RetryOn, RouteBackend, RouteRetryPolicy, RouteRule};
 
 use crate::http::grpc;
 
 /// The backoff is capped at this multiple of its base.
 const BACKOFF_FACTOR_MAX: u32 = 10;
-
-/// The policy of the matched rule and backend. The default leaves everything to the proxy's configuration.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct RoutePolicy<'a> {
-    pub(crate) rule: Option<(&'a RouteRule, &'a RouteBackend)>,
-    /// The CORS policy and the request's allowed `Origin`.
-    pub(crate) cors_origin: Option<(&'a CorsPolicy, &'a HeaderValue)>,
-    /// Set if the header changes have variables.
-    pub(crate) exchange: Option<&'a ExchangeInfo>,
-}
-
-impl<'a> RoutePolicy<'a> {
-    /// The timeout across all attempts.
-    pub(crate) fn timeout(&self) -> Option<Duration> {
-        self.rule?.0.timeout
-    }
-
-    pub(crate) fn retry(&self) -> Option<&'a RouteRetryPolicy> {
-        self.rule?.0.retry.as_ref()
-    }
-
-    /// The fault to inject into each attempt.
-    pub(crate) fn fault(&self) -> Option<&'a FaultInjection> {
-        self.rule?.0.fault.as_ref().filter(|fault| fault.is_behind_retries)
-    }
-
-    /// Changes the headers of a response. `upstream` returns the address of the endpoint that sent it.
-    pub(crate) fn apply_response_headers(
-        &self,
-        head: &mut response::Parts,
-        request: &request::Parts,
-        upstream: impl FnOnce() -> Option<SocketAddr>,
-    ) {
-        if let Some((rule, backend)) = self.rule {
-            let info = self.exchange.map(|info| ExchangeInfo {
-                upstream: upstream(),
-                ..*info
-            });
-            let info = info.as_ref().unwrap_or(&ExchangeInfo::UNKNOWN);
-            let policies = [&rule.headers, &backend.headers];
-            backend.header_order.apply_to_response(policies, head, request, info);
-        }
-        if let Some((cors, origin)) = self.cors_origin {
-            add_cors_headers(cors, origin, &mut head.headers);
-        }
-    }
-}
 
 /// The header changes of a matched rule for a reply that the proxy generates, such as a timeout.
 pub(crate) struct LocalReplyChanges {

@@ -1,16 +1,16 @@
 //! Forwards a request to a resolved mesh service: route matching, quota, route actions and mirroring, then the router. Sends the local
 //! reply if that fails. Any listener that can resolve a request can call it.
 
-use std::{future::poll_fn, pin::pin, sync::Arc};
+use std::{future::poll_fn, sync::Arc};
 
 use http::uri::Authority;
-use mesh::route::{RouteDecision, RouteTarget};
+use mesh::route::RouteDecision;
 
 use super::{
     context::RequestContext,
-    request_target,
+    mirror, request_target,
     route::{OutboundRoute, SharedRouteHandle},
-    route_action::{self, MatchedRule, SelectedBackend},
+    route_action::{self, MatchedRule},
     router::Router,
     sanitize,
     state::{OutboundState, OutboundWorker},
@@ -18,19 +18,13 @@ use super::{
 };
 use crate::{
     http::{
-        body::{BodyFrame, DiscardingResponseWriter, ReadBody, ResponseWriter},
+        body::{BodyFrame, ReadBody, ResponseWriter},
         call::{ProxyRequest, ResponseOutcome},
         exchange,
         headers::{self, REQUEST_ID},
     },
-    outbound::{
-        local_reply::{self, OutboundError, OutboundRequestError},
-        policy::{
-            mirror::{self, BufferedMirrorBody, MirrorSender, MirrorStats},
-            route_policy::RoutePolicy,
-        },
-    },
-    telemetry::{AbortingPeer, CompletedRequest, ReporterSide, RequestArrival, ResponseSummary, WaitingGuard},
+    outbound::local_reply::{self, OutboundError, OutboundRequestError},
+    telemetry::{AbortingPeer, CompletedRequest, ReporterSide, RequestArrival, ResponseSummary},
 };
 
 /// A service port that a request was resolved to, with the version of its route that the request uses.
@@ -71,12 +65,11 @@ pub(crate) async fn forward_to_service(
     let other_route = backend.and_then(|backend| backend.other_route.as_ref());
     let (slot, route) = other_route.map_or((slot, route), |(slot, route)| (slot, route));
     let body = mirror::mirror_body(local, backend.map(|backend| backend.entry), call, body);
-    let policy = backend.map(SelectedBackend::route_policy).unwrap_or_default();
     let router = Router {
         local,
         budget: &slot.budget,
         route,
-        policy,
+        backend,
         waiting: &waiting,
     };
     let result = router.deliver(call, body, respond, context).await;
@@ -202,46 +195,4 @@ pub(crate) fn report_request(
     completed.edge.record_attempts(attempts.tried.len());
     attempts.record_spillover();
     context.record_telemetry(&shared.telemetry, &completed, trace);
-}
-
-impl MirrorSender for OutboundWorker {
-    fn mirror_stats(&self) -> &MirrorStats {
-        &self.shared.mirrors
-    }
-
-    fn spawn(self: Arc<Self>, target: RouteTarget, call: ProxyRequest, body: BufferedMirrorBody) {
-        let workers = self.shared.workers.clone();
-        workers.spawn_on(self.upstream.at, "outbound-mirror", || async move {
-            self.mirror_stats()
-                .run_mirrored_request(pin!(send_mirror(&self, target, call, body)))
-                .await;
-        });
-    }
-}
-
-/// Forwards the copy of a mirrored request and discards the response.
-async fn send_mirror(local: &OutboundWorker, target: RouteTarget, mut call: ProxyRequest, body: BufferedMirrorBody) {
-    let _ = send_without_rules(local, &target, &mut call, body, &mut DiscardingResponseWriter).await;
-}
-
-/// Sends a request that the proxy itself makes, which has an absolute URI.
-pub(crate) async fn send_without_rules(
-    local: &OutboundWorker,
-    target: &RouteTarget,
-    call: &mut ProxyRequest,
-    body: impl ReadBody,
-    respond: &mut impl ResponseWriter,
-) -> Result<(), OutboundRequestError> {
-    let slot = local.find_request_route(target, &call.head).await?;
-    slot.record_request();
-    let router = Router {
-        local,
-        budget: &slot.budget,
-        route: &slot.load(),
-        policy: RoutePolicy::default(),
-        waiting: &WaitingGuard::default(),
-    };
-    router
-        .deliver(call, body, respond, &mut RequestContext::default())
-        .await
 }

@@ -1,33 +1,28 @@
 //! Forwards the requests of an ingress, whose rules belong to a Gateway instead of a service. No tenant is charged,
 //! because the clients are not its workloads.
 
-use std::{
-    sync::{Arc, OnceLock},
-    task::{Context, Poll},
-};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use http::{HeaderMap, Request, Version, response, uri::Authority};
+use http::{Request, Version, uri::Authority};
 use mesh::route::RouteTarget;
 
 use super::{
     context::RequestContext,
-    forward,
+    mirror::{self, BufferedMirrorBody},
     route::OutboundRoute,
     route_action::{self, MatchedRule},
-    router::Router,
+    router::{Router, send_without_rules},
     sanitize,
     state::OutboundWorker,
 };
+pub(crate) use crate::http::body::CollectedResponse;
 use crate::{
     http::{
-        body::{BodyError, BodyFrame, ReadBody, ResponseWriter, WriteBody},
+        body::{BodyFrame, ReadBody, ResponseWriter},
         call::ProxyRequest,
     },
-    outbound::{
-        local_reply::OutboundRequestError,
-        policy::mirror::{self, BufferedMirrorBody},
-    },
+    outbound::local_reply::OutboundRequestError,
     telemetry::ReporterSide,
 };
 
@@ -58,7 +53,7 @@ pub(crate) async fn forward_by_rule(
         local,
         budget: &slot.budget,
         route,
-        policy: backend.route_policy(),
+        backend: Some(backend),
         waiting: &waiting,
     };
     let result = router.deliver(call, body, respond, context).await;
@@ -84,62 +79,5 @@ pub(crate) async fn call_service(
             .into_iter()
             .collect(),
     );
-    forward::send_without_rules(local, target, &mut ProxyRequest::new(head, None), body, response).await
-}
-
-/// Keeps a response in memory, and fails if its body is too large.
-pub(crate) struct CollectedResponse {
-    pub(crate) head: Option<response::Parts>,
-    pub(crate) body: Vec<u8>,
-    pub(crate) trailers: HeaderMap,
-    bytes_max: usize,
-}
-
-impl CollectedResponse {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self {
-            head: None,
-            body: Vec::new(),
-            trailers: HeaderMap::new(),
-            bytes_max,
-        }
-    }
-}
-
-impl WriteBody for CollectedResponse {
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn write_frame(&mut self, frame: BodyFrame, _last: bool) -> Result<(), BodyError> {
-        match frame {
-            BodyFrame::Data(data) if self.body.len() + data.len() > self.bytes_max => return Err(BodyError::Length),
-            BodyFrame::Data(data) => self.body.extend_from_slice(&data),
-            BodyFrame::Trailers(trailers) => self.trailers = trailers.headers,
-        }
-        Ok(())
-    }
-
-    fn finish(&mut self) -> Result<(), BodyError> {
-        Ok(())
-    }
-
-    fn poll_flush(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl ResponseWriter for CollectedResponse {
-    fn send_informational(&mut self, _: response::Parts) -> Result<(), BodyError> {
-        Ok(())
-    }
-
-    fn send_head(&mut self, head: response::Parts, _end_of_stream: bool) -> Result<(), BodyError> {
-        self.head = Some(head);
-        Ok(())
-    }
-
-    fn poll_disconnected(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        Poll::Pending
-    }
+    send_without_rules(local, target, &mut ProxyRequest::new(head, None), body, response).await
 }

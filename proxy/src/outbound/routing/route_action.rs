@@ -1,11 +1,12 @@
 //! Applies a matched route rule to a request: injects faults, responds directly or redirects, or picks a backend and
 //! rewrites the request. Services without rules bypass this module.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use http::{
     HeaderValue, Method, StatusCode, Uri,
     header::{self, LOCATION, ORIGIN},
+    request, response,
     uri::{Authority, PathAndQuery},
 };
 use mesh::{
@@ -27,7 +28,7 @@ use crate::{
         local_reply::{OutboundError, OutboundRequestError},
         policy::{
             fault,
-            route_policy::{self, LocalReplyChanges, RoutePolicy},
+            route_policy::{self, LocalReplyChanges},
         },
     },
 };
@@ -58,11 +59,20 @@ pub(crate) struct SelectedBackend<'a> {
 }
 
 impl SelectedBackend<'_> {
-    pub(crate) fn route_policy(&self) -> RoutePolicy<'_> {
-        RoutePolicy {
-            rule: Some((&self.entry.rule, self.backend)),
-            cors_origin: self.entry.rule.cors.as_ref().zip(self.origin.as_ref()),
-            exchange: self.exchange.as_deref(),
+    /// Changes the headers of the response that came from `upstream`.
+    pub(crate) fn apply_response_headers(
+        &self,
+        head: &mut response::Parts,
+        request: &request::Parts,
+        upstream: Option<SocketAddr>,
+    ) {
+        let (rule, backend) = (&self.entry.rule, self.backend);
+        let info = self.exchange.as_deref().map(|info| ExchangeInfo { upstream, ..*info });
+        let info = info.as_ref().unwrap_or(&ExchangeInfo::UNKNOWN);
+        let policies = [&rule.headers, &backend.headers];
+        backend.header_order.apply_to_response(policies, head, request, info);
+        if let (Some(cors), Some(origin)) = (&rule.cors, &self.origin) {
+            route_policy::add_cors_headers(cors, origin, &mut head.headers);
         }
     }
 
@@ -208,7 +218,7 @@ fn require_target<'a>(
 
 async fn respond_directly(
     respond: &mut impl ResponseWriter,
-    head: http::response::Parts,
+    head: response::Parts,
     text: &str,
 ) -> Result<Option<SelectedBackend<'static>>, OutboundRequestError> {
     let sent = Box::pin(exchange::send_local_reply(respond, head, text.to_owned())).await;
@@ -225,7 +235,7 @@ fn find_allowed_origin<'a>(cors: &CorsPolicy, call: &'a ProxyRequest) -> Option<
 }
 
 /// Adds the rule's CORS headers to a denial, so that a browser shows its status to the script.
-pub(crate) fn add_cors_to_denial(rule: &RouteRule, call: &ProxyRequest, head: &mut http::response::Parts) {
+pub(crate) fn add_cors_to_denial(rule: &RouteRule, call: &ProxyRequest, head: &mut response::Parts) {
     if let Some(cors) = &rule.cors
         && let Some(origin) = find_allowed_origin(cors, call)
     {
@@ -242,7 +252,7 @@ fn is_preflight(call: &ProxyRequest) -> bool {
     call.head.method == Method::OPTIONS && call.head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-fn build_preflight_response(cors: &CorsPolicy, origin: &HeaderValue, call: &ProxyRequest) -> http::response::Parts {
+fn build_preflight_response(cors: &CorsPolicy, origin: &HeaderValue, call: &ProxyRequest) -> response::Parts {
     let mut head = exchange::new_response_head(StatusCode::OK);
     route_policy::add_cors_headers(cors, origin, &mut head.headers);
     let request = &call.head.headers;

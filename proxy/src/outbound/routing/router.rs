@@ -4,13 +4,13 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{HeaderValue, header::SET_COOKIE};
 use mesh::{
-    route::{eject::MonotonicTime, outcome::AttemptOutcome},
-    rules::LbAlgorithm,
+    route::{RouteTarget, eject::MonotonicTime, outcome::AttemptOutcome},
+    rules::{LbAlgorithm, RouteRetryPolicy, RouteRule},
     traffic::RequestResult,
 };
 use metrics::Counter;
 
-use super::{context::RequestContext, route::OutboundRoute, state::OutboundWorker};
+use super::{context::RequestContext, route::OutboundRoute, route_action::SelectedBackend, state::OutboundWorker};
 use crate::{
     http::{
         body::{ReadBody, ResponseWriter},
@@ -27,7 +27,6 @@ use crate::{
             retry::RetryState,
             retry_budget::RetryBudget,
             retry_limiter::{RetryDecision, RetryLimiter},
-            route_policy::RoutePolicy,
             traffic_policy::TrafficPolicyState,
         },
         upstream::{
@@ -47,11 +46,20 @@ pub(crate) struct Router<'a> {
     pub(crate) local: &'a OutboundWorker,
     pub(crate) budget: &'a RetryBudget,
     pub(crate) route: &'a OutboundRoute,
-    pub(crate) policy: RoutePolicy<'a>,
+    /// The matched rule and its backend. Without one, the proxy's configuration decides.
+    pub(crate) backend: Option<&'a SelectedBackend<'a>>,
     pub(crate) waiting: &'a WaitingGuard<'a>,
 }
 
 impl Router<'_> {
+    fn rule(&self) -> Option<&RouteRule> {
+        Some(&self.backend?.entry.rule)
+    }
+
+    fn retry_policy(&self) -> Option<&RouteRetryPolicy> {
+        self.rule()?.retry.as_ref()
+    }
+
     /// Sends a request, with retries and hedging, and forwards the response to the client.
     pub(crate) async fn deliver(
         &self,
@@ -62,7 +70,7 @@ impl Router<'_> {
     ) -> Result<(), OutboundRequestError> {
         let route = self.route;
         let default_timeout = self.local.shared.settings.load().request_timeout;
-        let timeout = self.policy.timeout().unwrap_or(default_timeout);
+        let timeout = self.rule().and_then(|rule| rule.timeout).unwrap_or(default_timeout);
         let deadline = RequestDeadline::new(timeout, &call.head.headers);
         // The circuit breaker permit is held until the response ends.
         let _permit = match &route.traffic_policy {
@@ -132,8 +140,6 @@ struct ActiveRequest<'a, B> {
     trace: Option<&'a mut RequestTrace>,
     deadline: RequestDeadline,
     body: ReplayBody<B>,
-    /// The name of the route rule that matched.
-    rule_name: Option<&'a Arc<str>>,
     /// The latest response, returned if no retry produces another.
     last_response: Option<UpstreamResponse>,
 }
@@ -152,7 +158,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if let Some(trace) = &mut context.trace {
             trace.has_personal_data = context.rule_has_personal_data || router.route.has_personal_data;
         }
-        let limiter = RetryLimiter::new(call, router.policy.retry(), router.budget, breaker, now);
+        let limiter = RetryLimiter::new(call, router.retry_policy(), router.budget, breaker, now);
         context.attempts.max = limiter.attempts_max(router.local.shared.settings.load().tries_max);
         context.attempts.key = hash;
         Self {
@@ -162,7 +168,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             trace: context.trace.as_deref_mut(),
             deadline,
             body: ReplayBody::new(body),
-            rule_name: context.rule.as_ref(),
+
             last_response: None,
         }
     }
@@ -207,7 +213,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             if next.is_none() {
                 break;
             }
-            if self.router.policy.retry().is_some() && !self.attempts.was_shed {
+            if self.router.retry_policy().is_some() && !self.attempts.was_shed {
                 let (attempts, is_uploaded) = (self.attempts.tried.len(), self.body.is_end_stream());
                 let (limiter, timed_out) = (&self.limiter, |waited| OutboundError::timed_out(&route.label, waited));
                 Box::pin(limiter.wait_backoff(attempts, &mut self.deadline, is_uploaded, respond, timed_out)).await?;
@@ -221,9 +227,9 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
 
     /// Only a rule's timeout becomes a gRPC deadline, which also ends a stream. `outbound.request_timeout` does not.
     fn announce_deadline(&self, call: &mut ProxyRequest) {
-        let policy = &self.router.policy;
+        let timeout = self.router.rule().and_then(|rule| rule.timeout);
         let per_try = self.limiter.per_try_timeout();
-        let has_rule = per_try.is_some() || policy.timeout().is_some_and(|timeout| !timeout.is_zero());
+        let has_rule = per_try.is_some() || timeout.is_some_and(|timeout| !timeout.is_zero());
         // Earlier attempts have used up a part of the client's own deadline.
         let has_limit = self.deadline.has_limit();
         if has_rule || has_limit || !self.attempts.tried.is_empty() {
@@ -241,9 +247,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         respond: &mut impl ResponseWriter,
     ) -> Result<UpstreamResponse, AttemptError> {
         let mut per_try = self.limiter.per_try_timeout();
-        if let Some((fault, rule)) = self.router.policy.fault().zip(self.rule_name) {
+        if let Some(SelectedBackend { entry, .. }) = self.router.backend
+            && let Some(fault) = entry.rule.fault.as_ref().filter(|fault| fault.is_behind_retries)
+        {
             let timeouts = (&mut self.deadline, per_try);
-            per_try = Box::pin(fault::inject_attempt_fault(fault, rule, timeouts, respond)).await?;
+            per_try = Box::pin(fault::inject_attempt_fault(fault, &entry.name, timeouts, respond)).await?;
         }
         if let Some(delay) = self.hedge_delay(call) {
             return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
@@ -379,12 +387,11 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
             }
             return Err(self.build_error(Some(reason)));
         }
-        let upstream = || {
-            let endpoint = &self.attempts.tried.last()?.upstream.endpoint;
-            Some((endpoint.address, endpoint.inbound_port).into())
-        };
-        let policy = &self.router.policy;
-        policy.apply_response_headers(&mut response.head, &call.head, upstream);
+        if let Some(backend) = self.router.backend {
+            let endpoint = self.attempts.tried.last().map(|it| &it.upstream.endpoint);
+            let upstream = endpoint.map(|it| (it.address, it.inbound_port).into());
+            backend.apply_response_headers(&mut response.head, &call.head, upstream);
+        }
         if let Some(cookie) = cookie {
             response.head.headers.append(SET_COOKIE, *cookie);
         }
@@ -408,4 +415,26 @@ fn proxy_refusal_reason(response: &UpstreamResponse, call: &ProxyRequest) -> Opt
         .reason
         .filter(|_| call.is_grpc && response.result.grpc.is_none())?;
     Some(format!("its proxy returned {}", reason.code()))
+}
+
+/// Sends a request that the proxy itself makes, which has an absolute URI.
+pub(crate) async fn send_without_rules(
+    local: &OutboundWorker,
+    target: &RouteTarget,
+    call: &mut ProxyRequest,
+    body: impl ReadBody,
+    respond: &mut impl ResponseWriter,
+) -> Result<(), OutboundRequestError> {
+    let slot = local.find_request_route(target, &call.head).await?;
+    slot.record_request();
+    let router = Router {
+        local,
+        budget: &slot.budget,
+        route: &slot.load(),
+        backend: None,
+        waiting: &WaitingGuard::default(),
+    };
+    router
+        .deliver(call, body, respond, &mut RequestContext::default())
+        .await
 }

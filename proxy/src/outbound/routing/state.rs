@@ -18,7 +18,7 @@ use super::{builder::RouteLookupError, route::SharedRouteHandle, route_table::Ro
 use crate::{
     outbound::{
         local_reply::OutboundError,
-        policy::{mirror::MirrorStats, quota::TenantLimiter, retry_metrics::RetryCounters},
+        policy::{quota::TenantLimiter, retry_metrics::RetryCounters},
         settings::OutboundConfig,
         upstream::{health::HealthTracker, pool::ConnectionPoolContext, request::UpstreamClient},
     },
@@ -50,13 +50,19 @@ pub(crate) struct OutboundMetrics {
     pub(crate) retries: RetryCounters,
     pub(crate) outside: Counter,
     pub(crate) hedges: Counter,
+    pub(crate) mirrors_sent: Counter,
+    pub(crate) mirrors_skipped: Counter,
 }
 
 impl OutboundMetrics {
     pub(crate) fn new(metrics: MetricsRegistry) -> Self {
         let outside = "requests and tunnels to hosts outside the mesh";
         let hedges = "hedged reads: sent to a second endpoint because the first was slow";
+        let help = "requests mirrored by route rules";
+        let mirrored = |outcome| metrics.counter("isthmus_outbound_mirrored_total", help, &[("outcome", outcome)]);
         Self {
+            mirrors_sent: mirrored("sent"),
+            mirrors_skipped: mirrored("left-out"),
             retries: RetryCounters::new(&metrics),
             outside: metrics.counter("isthmus_outbound_outside_total", outside, &[]),
             hedges: metrics.counter("isthmus_outbound_hedges_total", hedges, &[]),
@@ -78,7 +84,7 @@ pub(crate) struct OutboundState {
     pub(crate) spending: Arc<UsageReporter>,
     pub(crate) metrics: OutboundMetrics,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
-    pub(crate) mirrors: MirrorStats,
+    pub(crate) mirror_permits: Arc<tokio::sync::Semaphore>,
     /// Tells the background task that the workload's labels have changed.
     pub(crate) labels_changed: tokio::sync::Notify,
     /// When a refused connection was last logged as a warning.

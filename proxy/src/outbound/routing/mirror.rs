@@ -4,69 +4,29 @@
 
 use std::{
     collections::VecDeque,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
-use mesh::{
-    ops::MetricsRegistry,
-    route::{RouteEntry, RouteTarget},
-};
-use metrics::Counter;
+use mesh::route::{RouteEntry, RouteTarget};
+use tokio::time::timeout;
 
+use super::{router::send_without_rules, state::OutboundWorker};
 use crate::http::{
-    body::{BodyError, BodyFrame, BodyObserver, ObservedBody, ReadBody},
+    body::{BodyError, BodyFrame, BodyObserver, CollectedResponse, ObservedBody, ReadBody},
     call::ProxyRequest,
 };
 
 /// Maximum mirrored requests in flight; at most 16 MiB of bodies.
-const IN_FLIGHT_MAX: u32 = 256;
+pub(crate) const IN_FLIGHT_MAX: usize = 256;
 /// Requests with a larger body are not mirrored.
 const BODY_BYTES_MAX: usize = 64 * 1024;
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The in-flight count and metrics of mirrored requests.
-pub(crate) struct MirrorStats {
-    in_flight: AtomicU32,
-    sent: Counter,
-    skipped: Counter,
-}
-
-impl MirrorStats {
-    pub(crate) fn new(metrics: &MetricsRegistry) -> Self {
-        let help = "requests mirrored by route rules";
-        let counter = |outcome| metrics.counter("isthmus_outbound_mirrored_total", help, &[("outcome", outcome)]);
-        Self {
-            in_flight: AtomicU32::new(0),
-            sent: counter("sent"),
-            skipped: counter("left-out"),
-        }
-    }
-
-    /// Sends one mirrored request with a timeout, then decrements the in-flight count.
-    pub(crate) async fn run_mirrored_request(&self, delivery: Pin<&mut impl Future<Output = ()>>) {
-        let _under_way = InFlightMirrorGuard(self);
-        // The result is ignored; failures still count toward the endpoint's health.
-        let _ = tokio::time::timeout(MIRROR_TIMEOUT, delivery).await;
-    }
-}
-
-/// Forwards the copies of mirrored requests.
-pub(crate) trait MirrorSender: Send + Sync {
-    fn mirror_stats(&self) -> &MirrorStats;
-
-    /// Forwards one copy in a background task, which must run it with [`MirrorStats::run_mirrored_request`].
-    fn spawn(self: Arc<Self>, target: RouteTarget, call: ProxyRequest, body: BufferedMirrorBody);
-}
-
 /// A request being buffered for its mirror targets.
 pub(crate) struct PendingMirrorRequest {
-    sender: Arc<dyn MirrorSender>,
+    local: Arc<OutboundWorker>,
     to: Vec<RouteTarget>,
     call: ProxyRequest,
     body: VecDeque<BodyFrame>,
@@ -75,7 +35,7 @@ pub(crate) struct PendingMirrorRequest {
 
 /// Wraps a request body and buffers it for mirroring as it is read. If no rule mirrors this request, the body passes through unbuffered.
 pub(crate) fn mirror_body<B: ReadBody>(
-    sender: &Arc<impl MirrorSender + 'static>,
+    local: &Arc<OutboundWorker>,
     entry: Option<&RouteEntry>,
     call: &ProxyRequest,
     body: B,
@@ -88,7 +48,7 @@ pub(crate) fn mirror_body<B: ReadBody>(
     let to: Vec<_> = drawn.filter_map(|(_, target)| target.clone()).collect();
     let mut observer = (!to.is_empty() && call.upgrade.is_none()).then(|| {
         Box::new(PendingMirrorRequest {
-            sender: Arc::clone(sender) as _,
+            local: Arc::clone(local),
             to,
             call: ProxyRequest::new(call.head.clone(), None),
             body: VecDeque::new(),
@@ -107,7 +67,7 @@ impl BodyObserver for Option<Box<PendingMirrorRequest>> {
         if let Some(frame) = frame {
             copy.bytes += frame.data_len();
             if copy.bytes > BODY_BYTES_MAX {
-                copy.sender.mirror_stats().skipped.increment(1);
+                copy.local.shared.metrics.mirrors_skipped.increment(1);
                 *self = None;
                 return;
             }
@@ -121,26 +81,25 @@ impl BodyObserver for Option<Box<PendingMirrorRequest>> {
 
 impl PendingMirrorRequest {
     fn send(self) {
-        let copies = self.sender.mirror_stats();
+        let (shared, at) = (&self.local.shared, self.local.upstream.at);
         for target in self.to {
-            if copies.in_flight.fetch_add(1, Ordering::Relaxed) >= IN_FLIGHT_MAX {
-                copies.in_flight.fetch_sub(1, Ordering::Relaxed);
-                copies.skipped.increment(1);
+            let Ok(permit) = Arc::clone(&shared.mirror_permits).try_acquire_owned() else {
+                shared.metrics.mirrors_skipped.increment(1);
                 continue;
-            }
-            copies.sent.increment(1);
-            let call = ProxyRequest::new(self.call.head.clone(), None);
-            Arc::clone(&self.sender).spawn(target, call, BufferedMirrorBody(self.body.clone()));
+            };
+            shared.metrics.mirrors_sent.increment(1);
+            let mut call = ProxyRequest::new(self.call.head.clone(), None);
+            let (local, body) = (Arc::clone(&self.local), BufferedMirrorBody(self.body.clone()));
+            shared.workers.spawn_on(at, "outbound-mirror", || async move {
+                let (_permit, discard) = (permit, &mut CollectedResponse::default());
+                // The result is ignored; failures still count toward the endpoint's health.
+                let _ = timeout(
+                    MIRROR_TIMEOUT,
+                    send_without_rules(&local, &target, &mut call, body, discard),
+                )
+                .await;
+            });
         }
-    }
-}
-
-/// Decrements the in-flight mirror count when dropped.
-struct InFlightMirrorGuard<'a>(&'a MirrorStats);
-
-impl Drop for InFlightMirrorGuard<'_> {
-    fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
