@@ -96,6 +96,16 @@ impl OutboundError {
         Self::NoBackend { status, detail }
     }
 
+    pub(crate) fn egress_denied(target: &str, by: impl ToString) -> Self {
+        let (target, by) = (target.to_owned(), by.to_string());
+        Self::EgressDenied { target, by }
+    }
+
+    pub(crate) fn unreachable(target: impl ToString, reason: impl ToString) -> Self {
+        let (target, reason) = (target.to_string(), reason.to_string());
+        Self::Unreachable { target, reason }
+    }
+
     pub(crate) fn external_failed(target: &str, reason: String) -> Self {
         let target = target.to_owned();
         Self::ExternalFailed { target, reason }

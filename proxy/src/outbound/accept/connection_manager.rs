@@ -4,7 +4,6 @@
 use std::{pin::Pin, sync::Arc};
 
 use http::uri::Authority;
-use mesh::model::Protocol;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tracing::debug;
 
@@ -223,8 +222,7 @@ async fn serve_external_connect(
         let inside = client.for_tunnel(target.into(), Some(DirectDestination::host(host, port)));
         return terminate_connect_tunnel(inside, body, respond).await;
     }
-    let DirectConnection { io, guard: _guard, .. } =
-        connect::connect_external_host(egress, &target, &route, Protocol::Tcp).await?;
+    let DirectConnection { io, guard: _guard, .. } = connect::connect_external_host(egress, &target, &route).await?;
     tunnel::accept_and_relay(&egress.shared, io, body, respond).await
 }
 

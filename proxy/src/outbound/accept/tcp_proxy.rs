@@ -20,6 +20,7 @@ use crate::{
     outbound::{
         inspector,
         local_reply::OutboundError,
+        policy::retry::RetryState,
         routing::{
             route::OutboundRoute,
             route_action,
@@ -62,9 +63,9 @@ pub(crate) async fn connect_and_relay(
     route: &OutboundRoute,
 ) -> Result<(), OutboundError> {
     begin_relay(client.socket());
-    let mut tried = Vec::new();
+    let mut attempts = RetryState::default();
     let mut connector =
-        TunnelConnector::new(shared, route, &mut tried).inspect_err(|full| record_refusal(route, full))?;
+        TunnelConnector::new(shared, route, &mut attempts).inspect_err(|full| record_refusal(route, full))?;
     let dialed = connector.dial_next().await;
     let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
     let Some(mut tunnel) = connector.confirm_tunnel(tunnel, &mut SocketBody(client)).await? else {

@@ -138,9 +138,8 @@ pub(crate) async fn connect_external_host(
     egress: &EgressState,
     target: &str,
     route: &ExternalRoute,
-    alpn: Protocol,
 ) -> Result<DirectConnection, OutboundError> {
-    Ok(connect_any_endpoint(egress, target, route, alpn, &[]).await?.0)
+    Ok(connect_any_endpoint(egress, target, route, Protocol::Tcp, &[]).await?.0)
 }
 
 /// Connects through the route's egress gateway if it has one, and otherwise like [`dial_any_endpoint`].
@@ -207,10 +206,7 @@ async fn dial_filtered(
         let resolved = resolved.map_err(|error| failed(format!("cannot resolve {authority}: {error}")))?;
         let allowed: Vec<_> = resolved.filter(|address| filter.allows(address.ip())).collect();
         if allowed.is_empty() {
-            return Err(OutboundError::EgressDenied {
-                target: target.to_owned(),
-                by: DENIED_BY_RANGES.to_owned(),
-            });
+            return Err(OutboundError::egress_denied(target, DENIED_BY_RANGES));
         }
         let connected = connect_any_address(allowed).await;
         connected.map_err(|error| failed(format!("cannot connect to {authority}: {error}")))

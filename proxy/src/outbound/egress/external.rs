@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use http::uri::Authority;
-use mesh::{model::Protocol, route::ExternalRoute, runtime::clock};
+use mesh::{route::ExternalRoute, runtime::clock};
 use tokio::{io::AsyncRead, time::timeout};
 
 use super::{
@@ -40,10 +40,7 @@ pub(crate) fn route_external_host(
     let target = format_authority(claimed.unwrap_or(host).trim_matches(['[', ']']), port);
     let rules = egress.rules(&view);
     let route = rules.route(host, claimed, port, clock::wall());
-    let route = route.map_err(|by| OutboundError::EgressDenied {
-        target: target.clone(),
-        by: by.to_string(),
-    });
+    let route = route.map_err(|by| OutboundError::egress_denied(&target, by));
     (target, route)
 }
 
@@ -77,7 +74,7 @@ pub(crate) async fn select_external_proxy_mode(
     let mut early = None;
     match &unnamed {
         Ok(route) if !name_matters && !route.depends_on_protocol() => {
-            let connection = connect::connect_external_host(egress, &target, route, Protocol::Tcp).await?;
+            let connection = connect::connect_external_host(egress, &target, route).await?;
             return Ok(HttpOrRelayMode::Relay(connection));
         }
         Ok(route) => match wait_for_first_bytes(egress, &target, route, reader).await? {
@@ -104,7 +101,7 @@ pub(crate) async fn select_external_proxy_mode(
     }
     let connection = match early.filter(|_| unnamed.as_ref() == Ok(&route)) {
         Some(connection) => connection,
-        None => connect::connect_external_host(egress, &target, &route, Protocol::Tcp).await?,
+        None => connect::connect_external_host(egress, &target, &route).await?,
     };
     Ok(HttpOrRelayMode::Relay(connection))
 }
@@ -126,7 +123,7 @@ async fn wait_for_first_bytes(
 ) -> Result<FirstSendingPeer, OutboundError> {
     let connect = async {
         tokio::time::sleep(SERVER_FIRST_DELAY).await;
-        connect::connect_external_host(egress, target, route, Protocol::Tcp).await
+        connect::connect_external_host(egress, target, route).await
     };
     let connected = tokio::select! {
         biased; // the client's bytes decide the route

@@ -146,11 +146,11 @@ impl PodAddressDialer {
     ) -> Result<(), OutboundError> {
         let has_connected = self.lookup.cache.lock().has_connected(to.ip());
         let is_lasting = match error {
-            PodDialError::Revoked(_) => return Err(unreachable_error(to, error)),
-            PodDialError::Handshake(_) if is_confirmed => return Err(unreachable_error(to, error)),
+            PodDialError::Revoked(_) => return Err(OutboundError::unreachable(to, error)),
+            PodDialError::Handshake(_) if is_confirmed => return Err(OutboundError::unreachable(to, error)),
             // The pod has accepted mutual TLS before, so the cause is neither a NetworkPolicy nor an earlier release.
             PodDialError::ConnectTimedOut | PodDialError::Closed if is_confirmed && has_connected => {
-                return Err(unreachable_error(to, error));
+                return Err(OutboundError::unreachable(to, error));
             }
             PodDialError::ConnectTimedOut | PodDialError::Closed => !has_connected,
             PodDialError::Unsupported => true,
@@ -198,13 +198,6 @@ impl PodAddressDialer {
             flow: Arc::clone(&edge.flow),
             guard: Box::new(edge),
         })
-    }
-}
-
-fn unreachable_error(to: SocketAddr, error: &PodDialError) -> OutboundError {
-    OutboundError::Unreachable {
-        target: to.to_string(),
-        reason: error.to_string(),
     }
 }
 

@@ -238,10 +238,7 @@ pub(crate) async fn connect_to_pod(
 ) -> Result<DirectConnection, OutboundError> {
     shared.charge_tenant()?;
     let in_use = Arc::clone(pods.active_services.lock().entry(pod.service.clone()).or_default());
-    let unreachable = |reason| OutboundError::Unreachable {
-        target: pod.authority(),
-        reason,
-    };
+    let unreachable = |reason| OutboundError::unreachable(pod.authority(), reason);
     pod.check_region(&shared.views.load()).map_err(unreachable)?;
     let cluster = &pod.endpoint.cluster;
     let gateways = shared.routes.gateways_for_cluster(cluster);

@@ -222,7 +222,27 @@ impl RetryState {
         }
     }
 
-    /// Picks the endpoint for the next attempt. The final attempt prefers a locality tier that has not been tried.
+    /// Returns what the next retry must avoid. The final attempt prefers a locality tier that has not been tried.
+    fn retry_avoidance(&mut self, balancer: &LoadBalancer, first: &RouteEndpoint) -> RetryEndpointExclusion {
+        let is_final = self.attempts_left() == 1 && self.max > 1;
+        let preference = match self.avoid {
+            RetryEndpointExclusion::Nothing if is_final => RetryEndpointExclusion::TriedTiers,
+            avoid => avoid,
+        };
+        self.avoidance(balancer, first, preference)
+    }
+
+    /// Picks the endpoint for the next attempt of a TCP connection.
+    pub(crate) fn next_untried_endpoint(&mut self, balancer: &LoadBalancer) -> Option<Arc<RouteEndpoint>> {
+        let avoid = match self.tried.first().cloned() {
+            _ if self.attempts_left() == 0 => return None,
+            Some(first) => self.retry_avoidance(balancer, &first),
+            None => RetryEndpointExclusion::Nothing,
+        };
+        balancer.pick(self.key, &self.tried, avoid).cloned()
+    }
+
+    /// Picks the endpoint for the next attempt of a request.
     pub(crate) fn next_endpoint(
         &mut self,
         balancer: &LoadBalancer,
@@ -249,11 +269,7 @@ impl RetryState {
         }
         // A hedged request counts as an attempt, so more endpoints than the maximum may have been tried.
         let left = self.attempts_left();
-        let preference = match self.avoid {
-            RetryEndpointExclusion::Nothing if left == 1 && self.max > 1 => RetryEndpointExclusion::TriedTiers,
-            avoid => avoid,
-        };
-        let avoid = self.avoidance(balancer, &first, preference);
+        let avoid = self.retry_avoidance(balancer, &first);
         if self.last_resort.is_some() && (self.was_shed || !self.maybe_processed) {
             let avoid = if self.was_redirected {
                 RetryEndpointExclusion::OtherRegions

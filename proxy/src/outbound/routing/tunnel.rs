@@ -42,7 +42,7 @@ pub(crate) async fn serve_service_connect(
         route = route_action::pick_backend_route(local, entry).await?;
         context.route = Some(Arc::clone(&route));
     }
-    let mut connector = TunnelConnector::new(&local.shared, &route, &mut context.attempts.tried)?;
+    let mut connector = TunnelConnector::new(&local.shared, &route, &mut context.attempts)?;
     let tunnel = connector.dial_next().await?;
     send_connect_response(respond)?;
     let flushed = poll_fn(|cx| respond.poll_flush(cx)).await;

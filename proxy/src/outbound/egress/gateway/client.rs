@@ -17,6 +17,7 @@ use crate::{
     outbound::{
         egress::connection::{DirectConnection, new_direct_stream},
         local_reply::OutboundError,
+        policy::retry::RetryState,
         routing::{state::OutboundWorker, tunnel::TunnelConnector},
     },
 };
@@ -56,17 +57,16 @@ pub(crate) async fn connect_through_gateway(
 async fn open_tunnel(local: &OutboundWorker, gateway: &ServiceName) -> Result<DirectConnection, OutboundError> {
     let slot = local.find_route(&format!("{gateway}:{EGRESS_GATEWAY_PORT}")).await?;
     slot.record_request();
-    let (route, mut tried) = (slot.load(), Vec::new());
-    let mut connector = TunnelConnector::new(&local.shared, &route, &mut tried)?;
+    let (route, mut attempts) = (slot.load(), RetryState::default());
+    let mut connector = TunnelConnector::new(&local.shared, &route, &mut attempts)?;
     let dialed = connector.dial_next().await;
     let tunnel = dialed.inspect_err(|error| connector.record_result(Err(error.reason())))?;
     let tunnel = connector.confirm_tunnel(tunnel, &mut SilentClient).await?;
     let tunnel = tunnel.expect("a silent client does not disconnect");
-    let (stream, in_flight) = tunnel.into_stream();
     Ok(DirectConnection {
-        io: new_direct_stream(stream),
+        io: new_direct_stream(tunnel.stream),
         flow: Arc::clone(&local.shared.telemetry.external_host_metrics(true).flow),
-        guard: Box::new(in_flight),
+        guard: Box::new(tunnel.in_flight),
     })
 }
 

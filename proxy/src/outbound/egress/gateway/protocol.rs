@@ -102,10 +102,7 @@ pub(super) fn parse_response(head: &[u8], target: &str) -> Result<(), OutboundEr
     let text = find_header(response.headers, ERROR).unwrap_or_else(|| "invalid response".to_owned());
     match response.code.filter(|_| is_complete) {
         Some(200) => Ok(()),
-        Some(403) => Err(OutboundError::EgressDenied {
-            target: target.to_owned(),
-            by: text,
-        }),
+        Some(403) => Err(OutboundError::egress_denied(target, text)),
         _ => Err(OutboundError::external_failed(
             target,
             format!("egress gateway: {text}"),

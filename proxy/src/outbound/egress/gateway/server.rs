@@ -128,10 +128,7 @@ impl EgressGatewayService {
     async fn connect(&self, caller: &SpiffeId, request: &ConnectRequest) -> Result<DirectConnection, OutboundError> {
         let (shared, wanted) = (&self.egress.shared, &request.target);
         let target = format_authority(wanted.server_name.as_ref().unwrap_or(&wanted.host), wanted.port);
-        let denied = |by: String| OutboundError::EgressDenied {
-            target: target.clone(),
-            by,
-        };
+        let denied = |by: String| OutboundError::egress_denied(&target, by);
         // EgressPolicies do not cross regions, so nothing is known about a peer's namespace of the same name.
         let is_local = caller.trust_domain() == shared.pool.dialer.identity.trust_domain();
         let Some((namespace, _)) = caller.workload().filter(|_| is_local) else {

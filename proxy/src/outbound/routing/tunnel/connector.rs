@@ -22,13 +22,13 @@ use crate::{
     },
     outbound::{
         local_reply::OutboundError,
+        policy::retry::RetryState,
         routing::{route::OutboundRoute, state::OutboundState},
         upstream::{
             dial::{TrackedGateway, UpstreamDialError, UpstreamTrafficKind},
             direct::DirectUpstream,
             endpoint::RouteEndpoint,
             health::InFlightGuard,
-            load_balancer::RetryEndpointExclusion,
         },
     },
 };
@@ -40,23 +40,14 @@ pub(crate) struct EndpointTunnel {
     /// The client's bytes that were sent before the relay started.
     pub(crate) early_bytes: usize,
     began: MonotonicTime,
-    in_flight: InFlightGuard,
-}
-
-impl EndpointTunnel {
-    /// Returns the stream, and a guard to hold for as long as it is open.
-    pub(crate) fn into_stream(self) -> (TunnelStream, InFlightGuard) {
-        (self.stream, self.in_flight)
-    }
+    pub(crate) in_flight: InFlightGuard,
 }
 
 /// The attempts for one client connection. Holds its place in the circuit breaker, so it must outlive the relay.
 pub(crate) struct TunnelConnector<'a> {
     shared: &'a OutboundState,
     route: &'a OutboundRoute,
-    tried: &'a mut Vec<Arc<RouteEndpoint>>,
-    /// Whether retries must stay in the region of the first attempt. Drawn at the first retry.
-    stays_in_region: Option<bool>,
+    attempts: &'a mut RetryState,
     last_error: String,
     /// The server's proxy has denied the connection.
     is_denied: bool,
@@ -65,20 +56,20 @@ pub(crate) struct TunnelConnector<'a> {
 }
 
 impl<'a> TunnelConnector<'a> {
-    /// Every endpoint that is dialed is added to `tried`.
+    /// Every endpoint that is dialed is added to `attempts`.
     pub(crate) fn new(
         shared: &'a OutboundState,
         route: &'a OutboundRoute,
-        tried: &'a mut Vec<Arc<RouteEndpoint>>,
+        attempts: &'a mut RetryState,
     ) -> Result<Self, OutboundError> {
         let policy = route.traffic_policy.as_ref();
         let permit = policy.map_or(Ok(None), |policy| policy.breaker.try_acquire_tunnel());
         let permit = permit.map_err(|full| OutboundError::circuit_breaker_overflow(&route.label, full))?;
+        attempts.key = route.balancer.own_key;
         Ok(Self {
             shared,
             route,
-            tried,
-            stays_in_region: None,
+            attempts,
             last_error: route
                 .exclusion_reason
                 .as_deref()
@@ -92,22 +83,9 @@ impl<'a> TunnelConnector<'a> {
 
     /// Tries endpoints until the proxy of one completes the TLS handshake. Pass the result to [`Self::confirm_tunnel`].
     pub(crate) async fn dial_next(&mut self) -> Result<EndpointTunnel, OutboundError> {
-        let attempts_max = self.shared.settings.load().tries_max as usize;
-        while self.tried.len() < attempts_max {
-            let draw = |first: &Arc<RouteEndpoint>| self.route.balancer.draw_stays_in_region(first);
-            self.stays_in_region = self.stays_in_region.or_else(|| self.tried.first().map(draw));
-            let avoid = if self.stays_in_region == Some(true) {
-                RetryEndpointExclusion::OtherRegions
-            } else if self.tried.len() + 1 == attempts_max && attempts_max > 1 {
-                RetryEndpointExclusion::TriedTiers
-            } else {
-                RetryEndpointExclusion::Nothing
-            };
-            let balancer = &self.route.balancer;
-            let Some(endpoint) = balancer.pick(balancer.own_key, self.tried, avoid).cloned() else {
-                break;
-            };
-            self.tried.push(Arc::clone(&endpoint));
+        self.attempts.max = self.shared.settings.load().tries_max as usize;
+        while let Some(endpoint) = self.attempts.next_untried_endpoint(&self.route.balancer) {
+            self.attempts.tried.push(Arc::clone(&endpoint));
             let began = self.shared.health.started.elapsed();
             let in_flight = endpoint.upstream.stats.begin_request();
             match dial_tunnel(self.shared, self.route, &endpoint).await {
@@ -126,7 +104,7 @@ impl<'a> TunnelConnector<'a> {
                 }
             }
         }
-        Err(self.unreachable_error())
+        Err(OutboundError::unreachable(&self.route.label, &self.last_error))
     }
 
     /// Forwards the client's first bytes until an application accepts the connection, and moves to another endpoint if
@@ -148,10 +126,8 @@ impl<'a> TunnelConnector<'a> {
 
     /// Counts the connection in the traffic report, for the endpoint that was tried last.
     pub(crate) fn record_result(&self, result: Result<(), Reason>) {
-        let edge = self
-            .tried
-            .last()
-            .map_or(&self.route.no_endpoint_edge, |endpoint| &endpoint.edge);
+        let last = self.attempts.tried.last();
+        let edge = last.map_or(&self.route.no_endpoint_edge, |endpoint| &endpoint.edge);
         edge.record_connect_result(result, self.shared.health.started.elapsed().saturating_sub(self.began));
     }
 
@@ -197,17 +173,10 @@ impl<'a> TunnelConnector<'a> {
             tunnel.endpoint.metrics.failed.increment(1);
             self.last_error = format!("endpoint {}: {reason}", upstream.endpoint.id);
             if !may_retry {
-                return Err(self.unreachable_error());
+                return Err(OutboundError::unreachable(&self.route.label, &self.last_error));
             }
             drop(tunnel);
             tunnel = self.dial_next().await?;
-        }
-    }
-
-    fn unreachable_error(&mut self) -> OutboundError {
-        OutboundError::Unreachable {
-            target: self.route.label.clone(),
-            reason: std::mem::take(&mut self.last_error),
         }
     }
 }
