@@ -30,7 +30,7 @@ fn render_pool_usage(shared: &OutboundState, text: &mut String) {
     let pools = shared.routes.pools();
     let mut fullest: BTreeMap<_, [usize; 3]> = BTreeMap::new();
     for pool in &pools {
-        let [connections, requests, draining] = fullest.entry(pool.service()).or_default();
+        let [connections, requests, draining] = fullest.entry(&pool.service).or_default();
         *connections = pool.open_count().max(*connections);
         *requests = (pool.connections_and_requests().1 as usize).max(*requests);
         *draining = pool.draining_count().max(*draining);

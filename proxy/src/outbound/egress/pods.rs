@@ -6,6 +6,7 @@ use std::{collections::HashMap, fs, net::SocketAddr, path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use mesh::{
+    identity::ALPN_TCP_CLIENT,
     model::{
         ClusterId, Endpoint, EndpointId, EndpointTransport, PodAddresses, Port, Protocol, Service, ServiceName, View,
     },
@@ -22,7 +23,7 @@ use crate::{
         inspector::{DetectedProtocol, detect_protocol},
         local_reply::OutboundError,
         routing::state::{OutboundState, OutboundWorker},
-        upstream::dial::{UpstreamEndpoint, UpstreamTrafficKind},
+        upstream::dial::UpstreamEndpoint,
     },
 };
 
@@ -257,7 +258,7 @@ pub(crate) async fn connect_to_pod(
         outliers: None,
     };
     let (dialer, telemetry) = (&shared.pool.dialer, &shared.telemetry);
-    let opened = dialer.open(&upstream, &pod.service, pod.port, UpstreamTrafficKind::Bytes);
+    let opened = dialer.open(&upstream, &pod.service, pod.port, ALPN_TCP_CLIENT);
     let opened = opened.await.map_err(|error| unreachable(error.to_string()))?;
     let edge = telemetry.outbound_metrics(&pod.service, Protocol::Tcp, Some(&pod.endpoint));
     let settings = shared.settings.load();

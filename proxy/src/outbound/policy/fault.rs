@@ -18,7 +18,7 @@ pub(crate) async fn inject_request_fault(
     rule: &str,
     respond: &mut impl ResponseWriter,
 ) -> Result<(), OutboundRequestError> {
-    match inject_attempt_fault(fault, rule, (&mut RequestDeadline::default(), None), respond).await {
+    match inject_attempt_fault(fault, rule, &mut RequestDeadline::default(), None, respond).await {
         Ok(_) => Ok(()),
         Err(AttemptError::Injected(refusal)) => Err((*refusal).into()),
         // No timeout is set, so any other error is a client disconnect.
@@ -31,7 +31,8 @@ pub(crate) async fn inject_request_fault(
 pub(crate) async fn inject_attempt_fault(
     fault: &FaultInjection,
     rule: &str,
-    (deadline, mut per_try): (&mut RequestDeadline, Option<Duration>),
+    deadline: &mut RequestDeadline,
+    mut per_try: Option<Duration>,
     respond: &mut impl ResponseWriter,
 ) -> Result<Option<Duration>, AttemptError> {
     if let Some((delay, _)) = fault.delay.filter(|(_, fraction)| fraction.includes(fastrand::f64())) {

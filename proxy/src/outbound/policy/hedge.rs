@@ -40,17 +40,9 @@ pub(crate) async fn send_hedged(
     respond: &mut impl ResponseWriter,
 ) -> HedgeOutcome {
     let send_to = async |endpoint: &Arc<RouteEndpoint>| {
-        let (mut empty_body, mut unlimited) = (ReplayBody::new(EmptyBody), RequestDeadline::default());
-        let timeouts = (&mut unlimited, per_try);
-        request::send_attempt(
-            client,
-            (endpoint, Sampling::Hedged),
-            call,
-            &mut empty_body,
-            timeouts,
-            &mut CollectedResponse::default(),
-        )
-        .await
+        let (body, discard) = (&mut ReplayBody::new(EmptyBody), &mut CollectedResponse::default());
+        let timeouts = (&mut RequestDeadline::default(), per_try);
+        request::send_attempt(client, endpoint, Sampling::Hedged, call, body, timeouts, discard).await
     };
     let mut aborted = pin!(poll_fn(|cx| {
         if request.poll_disconnected(cx).is_ready() || respond.poll_disconnected(cx).is_ready() {

@@ -24,7 +24,7 @@ use crate::{
             dial::{TrackedGateway, UpstreamEndpoint},
             direct::DirectUpstream,
             endpoint::{LocalityTierMetrics, RouteEndpoint},
-            health::{EndpointStats, HealthTracker},
+            health::HealthTracker,
             load_balancer::{LoadBalancer, RouteTier},
             outlier_detection::{self, OutlierDetector},
             pool::EndpointPool,
@@ -121,10 +121,7 @@ impl RouteBuilder {
                 EndpointArrival::Fresh => eject::OutlierDetector::slow_starting(now),
                 EndpointArrival::Back(since) => eject::OutlierDetector::recovering(since),
             };
-            match cache.endpoints.get(&id) {
-                Some(record) => record.reset(fresh),
-                None => drop(cache.endpoints.insert(id, Arc::new(EndpointStats::new(fresh)))),
-            }
+            cache.endpoints.entry(id).or_default().reset(fresh);
         }
         let policy = traffic_policy.as_deref();
         let algorithm = policy.map(TrafficPolicyState::lb_algorithm);
@@ -162,12 +159,8 @@ impl RouteBuilder {
             .iter()
             .map(|it| steering.controller.overflow_rank(&it.key))
             .collect();
-        let mut balancer = self.build_balancer(
-            &query,
-            (&plan, &ranks),
-            algorithm,
-            self.endpoint_factory(cache, &query, &target, &plan, (policy, outliers)),
-        );
+        let build_endpoint = self.endpoint_factory(cache, &query, &target, &plan, policy, outliers);
+        let mut balancer = self.build_balancer(&query, &plan, &ranks, algorithm, build_endpoint);
         if matches!(algorithm, Some(LbAlgorithm::Hash(ConsistentHashKey::Source))) {
             // Kubernetes moves no session when pods are added, which hashing alone would.
             let previous = last
@@ -176,11 +169,9 @@ impl RouteBuilder {
             let timeout = route::find_affinity_timeout(entry, view.region());
             balancer.assign_own_session(self.seed, timeout, previous.map(|previous| &previous.balancer));
         }
-        cache
-            .steering
-            .get_mut(&target)
-            .into_iter()
-            .for_each(|steering| steering.retain_samplers(&balancer));
+        if let Some(steering) = cache.steering.get_mut(&target) {
+            steering.retain_samplers(&balancer);
+        }
         Ok(OutboundRoute {
             label: format!("{}:{}", target.service, target.port),
             table: kept.map_or(newest, |kept| kept.table.clone()),
@@ -205,7 +196,8 @@ impl RouteBuilder {
     fn build_balancer(
         &self,
         query: &RouteQuery<'_>,
-        (plan, overflow_ranks): (&FailoverPlan, &[Option<u8>]),
+        plan: &FailoverPlan,
+        overflow_ranks: &[Option<u8>],
         algorithm: Option<&LbAlgorithm>,
         mut build_endpoint: impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint>,
     ) -> LoadBalancer {
@@ -274,7 +266,8 @@ impl RouteBuilder {
         query: &'a RouteQuery<'a>,
         target: &'a RouteTarget,
         plan: &FailoverPlan,
-        (policy, outliers): (Option<&'a TrafficPolicyState>, Option<Arc<OutlierDetector>>),
+        policy: Option<&'a TrafficPolicyState>,
+        outliers: Option<Arc<OutlierDetector>>,
     ) -> impl FnMut(&RouteCandidate) -> Arc<RouteEndpoint> + 'a {
         let mut gateways: BTreeMap<ClusterId, Arc<[TrackedGateway]>> = BTreeMap::new();
         let limits = policy.and_then(|state| state.policy.pool.as_ref());
@@ -319,7 +312,8 @@ impl RouteBuilder {
                     has_others,
                     allows_fallback: target.subset.is_none(),
                     connect_timeout: limits.and_then(|limits| limits.connect_timeout),
-                    connection_requests_max: limits.and_then(|limits| limits.connection_requests_max),
+                    connection_requests_max: limits
+                        .and_then(|limits| limits.connection_requests_max.filter(|max| *max > 0)),
                     outliers: outliers.clone(),
                 }),
                 pools: Arc::clone(pools),

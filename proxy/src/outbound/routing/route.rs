@@ -116,13 +116,13 @@ pub(crate) struct SharedRouteHandle {
 }
 
 impl SharedRouteHandle {
-    pub(crate) fn new(route: OutboundRoute, budget: RetryBudget) -> Self {
-        Self {
+    pub(crate) fn new(route: OutboundRoute, retry_ratio: f64) -> Arc<Self> {
+        Arc::new(Self {
             route: ArcSwap::from_pointee(route),
             is_stale: AtomicBool::new(false),
             requests: AtomicU64::new(0),
-            budget,
-        }
+            budget: RetryBudget::new(retry_ratio),
+        })
     }
 
     pub(crate) fn load(&self) -> Arc<OutboundRoute> {

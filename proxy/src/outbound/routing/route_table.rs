@@ -15,13 +15,10 @@ use parking_lot::Mutex;
 
 use super::{
     builder::{RouteBuilder, RouteLookupError},
-    route::{OutboundRoute, SharedRouteHandle},
+    route::SharedRouteHandle,
     route_cache::RouteCache,
 };
-use crate::outbound::{
-    policy::retry_budget::RetryBudget,
-    upstream::{dial::TrackedGateway, health::EndpointStats, pool::EndpointPool},
-};
+use crate::outbound::upstream::{dial::TrackedGateway, health::EndpointStats, pool::EndpointPool};
 
 fn require_loaded_endpoints(view: &View, target: RouteTarget) -> Result<RouteTarget, RouteLookupError> {
     match view.holds_endpoints_of(&target.service) {
@@ -76,19 +73,13 @@ impl RouteManager {
         self.cache.lock().endpoint_stats(id)
     }
 
-    fn new_route_handle(&self, route: OutboundRoute) -> Arc<SharedRouteHandle> {
-        Arc::new(SharedRouteHandle::new(
-            route,
-            RetryBudget::new(self.builder.retry_ratio),
-        ))
-    }
-
     fn get_or_build(&self, view: &View, target: RouteTarget) -> Result<Arc<SharedRouteHandle>, RouteLookupError> {
         let mut cache = self.cache.lock();
         if let Some(slot) = cache.slots.get(&target) {
             return Ok(Arc::clone(slot));
         }
-        let slot = self.new_route_handle(self.builder.build_route(&mut cache, view, target.clone())?);
+        let route = self.builder.build_route(&mut cache, view, target.clone())?;
+        let slot = SharedRouteHandle::new(route, self.builder.retry_ratio);
         cache.slots.insert(target, Arc::clone(&slot));
         Ok(slot)
     }
@@ -131,7 +122,8 @@ impl RouteManager {
                 Ok(new) if holds && new.matches_port_protocol() => {
                     any_time_dependent |= new.is_time_dependent;
                     slot.mark_stale();
-                    cache.slots.insert(target, self.new_route_handle(new));
+                    let handle = SharedRouteHandle::new(new, self.builder.retry_ratio);
+                    cache.slots.insert(target, handle);
                 }
                 _ => {
                     slot.mark_stale();

@@ -89,8 +89,8 @@ impl Router<'_> {
         let Some(endpoint) = active.attempts.tried.last() else {
             return Err(active.build_error(None).into());
         };
-        let (client, watchers) = (&self.local.upstream, (&**endpoint, self.waiting));
-        request::forward_to_client(client, watchers, call, response, &mut active.body, respond).await
+        let (client, body) = (&self.local.upstream, &mut active.body);
+        request::forward_to_client(client, endpoint, self.waiting, call, response, body, respond).await
     }
 
     /// Waits until the application behind `endpoint` turns out to hang, and the request can go elsewhere.
@@ -250,8 +250,8 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if let Some(SelectedBackend { entry, .. }) = self.router.backend
             && let Some(fault) = entry.rule.fault.as_ref().filter(|fault| fault.is_behind_retries)
         {
-            let timeouts = (&mut self.deadline, per_try);
-            per_try = Box::pin(fault::inject_attempt_fault(fault, &entry.name, timeouts, respond)).await?;
+            let inject = fault::inject_attempt_fault(fault, &entry.name, &mut self.deadline, per_try, respond);
+            per_try = Box::pin(inject).await?;
         }
         if let Some(delay) = self.hedge_delay(call) {
             return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
@@ -263,7 +263,7 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         let may_leave = self.body.is_end_stream() && is_read && self.attempts.attempts_left() > 1;
         tokio::select! {
             biased; // A response wins over a stall.
-            result = request::send_attempt(client, (endpoint, sampling), call, &mut self.body, timeouts, respond) => result,
+            result = request::send_attempt(client, endpoint, sampling, call, &mut self.body, timeouts, respond) => result,
             Some(error) = self.router.wait_for_stall(endpoint, call, began, self.attempts), if may_leave => Err(error),
         }
     }

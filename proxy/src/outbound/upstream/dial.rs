@@ -12,9 +12,7 @@ use std::{
 };
 
 use mesh::{
-    identity::{
-        ALPN_H2, ALPN_HTTP_CLIENT, ALPN_MUX, ALPN_TCP_CLIENT, Alpn, ExpectedPeer, LocalIdentity, SpiffeId, sni::MeshSni,
-    },
+    identity::{ALPN_H2, ALPN_HTTP_CLIENT, ALPN_MUX, Alpn, ExpectedPeer, LocalIdentity, SpiffeId, sni::MeshSni},
     model::{Endpoint, Gateway, ServiceName, View},
     net::{
         dial::dial_address,
@@ -43,11 +41,8 @@ use super::{
     outlier_detection::OutlierDetector,
 };
 use crate::http::{
-    http2::ReadAheadSocket,
-    multiplexed::NegotiatedProtocol,
-    mux::MuxVersion,
-    trust_watch::ServerTrustWatch,
-    tunnel::{ALPN_TUNNEL_CLIENT, TunnelTransport},
+    http2::ReadAheadSocket, multiplexed::NegotiatedProtocol, mux::MuxVersion, trust_watch::ServerTrustWatch,
+    tunnel::TunnelTransport,
 };
 
 /// Maximum gateways to dial in one attempt.
@@ -107,7 +102,7 @@ pub(crate) struct UpstreamEndpoint {
     pub(crate) allows_fallback: bool,
     /// `connectTimeout` of the service's DestinationRule.
     pub(crate) connect_timeout: Option<Duration>,
-    /// `maxRequestsPerConnection` of the service's DestinationRule.
+    /// `maxRequestsPerConnection` of the service's DestinationRule. Never 0.
     pub(crate) connection_requests_max: Option<u32>,
     /// `outlierDetection` of the service's DestinationRule.
     pub(crate) outliers: Option<Arc<OutlierDetector>>,
@@ -130,16 +125,6 @@ impl UpstreamEndpoint {
             || !self.gateways.is_empty() && self.gateways.iter().all(|gateway| gateway.stats.is_ejected());
         self.stats.is_ejected() && !is_ignored() || gateways_are_out()
     }
-}
-
-/// What a connection carries, which determines the ALPN offered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum UpstreamTrafficKind {
-    Http,
-    /// Opaque bytes, with nothing before them.
-    Bytes,
-    /// Opaque bytes after a status from the server, if it supports that.
-    Tunnel,
 }
 
 /// Why a connection could not be established. Nothing was sent, so the request can be retried elsewhere.
@@ -212,7 +197,7 @@ impl UpstreamDialer {
         upstream: &UpstreamEndpoint,
         service: &ServiceName,
         port: u16,
-        payload: UpstreamTrafficKind,
+        alpn: Alpn,
     ) -> Result<UpstreamTlsConnection, UpstreamDialError> {
         let id = &upstream.endpoint.id;
         // The view may be stale. Without an ID in the SNI, the other end picks the endpoint.
@@ -222,7 +207,7 @@ impl UpstreamDialer {
             let sni = MeshSni::new(service.clone(), port, subset);
             let sni = sni.map_err(|error| self.record_connect_failure(upstream, &error.to_string()))?;
             let (tcp, gateway) = self.connect_tcp(upstream).await?;
-            let handshake = self.tls_handshake(upstream, &sni, payload, tcp, gateway.as_ref());
+            let handshake = self.tls_handshake(upstream, &sni, alpn, tcp, gateway.as_ref());
             let limit = self.timeout(upstream);
             match tokio::time::timeout(limit, handshake).await {
                 Ok(Ok(opened)) => return Ok(opened),
@@ -298,7 +283,7 @@ impl UpstreamDialer {
         &self,
         upstream: &UpstreamEndpoint,
         sni: &MeshSni,
-        payload: UpstreamTrafficKind,
+        alpn: Alpn,
         tcp: TcpStream,
         gateway: Option<&TrackedGateway>,
     ) -> Result<UpstreamTlsConnection, HandshakeError> {
@@ -306,11 +291,6 @@ impl UpstreamDialer {
         let name = sni
             .server_name()
             .map_err(|error| HandshakeError::Other(error.to_string()))?;
-        let alpn = match payload {
-            UpstreamTrafficKind::Http => ALPN_HTTP_CLIENT,
-            UpstreamTrafficKind::Bytes => ALPN_TCP_CLIENT,
-            UpstreamTrafficKind::Tunnel => ALPN_TUNNEL_CLIENT,
-        };
         let began = clock::now();
         let stream = self.connect_mutual_tls(tcp, name, &endpoint.identity, alpn).await?;
         if let Some(gateway) = gateway {
@@ -318,9 +298,7 @@ impl UpstreamDialer {
         }
         let session = stream.get_ref().1;
         let negotiated = session.alpn_protocol();
-        if payload == UpstreamTrafficKind::Http
-            && !ALPN_H2.iter().chain(ALPN_MUX).any(|token| negotiated == Some(token))
-        {
+        if alpn == ALPN_HTTP_CLIENT && !ALPN_H2.iter().chain(ALPN_MUX).any(|token| negotiated == Some(token)) {
             return Err(HandshakeError::Other(
                 "speaks neither HTTP/2 nor the Isthmus protocol".to_owned(),
             ));

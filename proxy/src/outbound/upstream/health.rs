@@ -65,7 +65,7 @@ impl HealthTracker {
     #[inline]
     pub(crate) fn clear_errors(&self, stats: &EndpointStats, began: MonotonicTime) {
         let was_ejected = stats.is_ejected();
-        if !stats.clean.load(Ordering::Relaxed) || was_ejected {
+        if stats.has_errors.load(Ordering::Relaxed) || was_ejected {
             stats.update_health(|health| {
                 health.record_success();
                 health.record_last_resort_success(self.started.elapsed(), began, &self.pace);
@@ -84,15 +84,15 @@ impl HealthTracker {
 }
 
 /// Health, latency and load of one endpoint or gateway. The atomics are independent, so all use relaxed ordering.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct EndpointStats {
     pub(crate) load: EndpointLoad,
     /// Time of the last response, in microseconds since the proxy started.
     responded_at: AtomicU64,
-    /// Whether the endpoint is ejected. Like `clean` (no errors recorded), a copy of the state in `health` for
+    /// Whether the endpoint is ejected. Like `has_errors`, a copy of the state in `health` for
     /// lock-free reads on the request path.
     ejected: AtomicBool,
-    clean: AtomicBool,
+    has_errors: AtomicBool,
     /// A probe is in progress.
     probing: AtomicBool,
     /// Whether this gateway should be probed soon although it is not ejected, because an endpoint behind it timed out.
@@ -101,31 +101,13 @@ pub(crate) struct EndpointStats {
     health: Mutex<eject::OutlierDetector>,
 }
 
-impl Default for EndpointStats {
-    fn default() -> Self {
-        Self::new(eject::OutlierDetector::default())
-    }
-}
-
 impl EndpointStats {
-    pub(crate) fn new(health: eject::OutlierDetector) -> Self {
-        Self {
-            load: EndpointLoad::default(),
-            responded_at: AtomicU64::new(0),
-            ejected: AtomicBool::new(health.is_ejected()),
-            clean: AtomicBool::new(health.has_no_errors()),
-            probing: AtomicBool::new(false),
-            suspect: AtomicBool::new(false),
-            health: Mutex::new(health),
-        }
-    }
-
     /// Modifies the health state and updates the atomic flags that copy it.
     fn update_health<T>(&self, change: impl FnOnce(&mut eject::OutlierDetector) -> T) -> T {
         let mut health = self.health.lock();
         let result = change(&mut health);
         self.ejected.store(health.is_ejected(), Ordering::Relaxed);
-        self.clean.store(health.has_no_errors(), Ordering::Relaxed);
+        self.has_errors.store(!health.has_no_errors(), Ordering::Relaxed);
         result
     }
 

@@ -74,17 +74,12 @@ struct PendingDials {
 
 /// Connection pool for one endpoint port on one thread.
 pub(crate) struct EndpointPool {
-    service: ServiceName,
+    pub(crate) service: ServiceName,
     port: u16,
     /// Set if the endpoint has no proxy.
     pub(crate) direct: Option<Box<DirectUpstream>>,
     open: ArcSwap<Vec<Arc<PooledConnection>>>,
     dials: Mutex<PendingDials>,
-}
-
-/// `maxRequestsPerConnection` of the endpoint's DestinationRule.
-fn connection_request_limit(upstream: &UpstreamEndpoint) -> Option<u32> {
-    upstream.connection_requests_max.filter(|max| *max > 0)
 }
 
 impl EndpointPool {
@@ -96,10 +91,6 @@ impl EndpointPool {
             open: ArcSwap::default(),
             dials: Mutex::default(),
         }
-    }
-
-    pub(crate) fn service(&self) -> &ServiceName {
-        &self.service
     }
 
     /// Of the open connections with fewer than `below` requests, the one with the fewest. Avoids large transfers.
@@ -119,7 +110,7 @@ impl EndpointPool {
                     connection.status().requests_in_flight(),
                 )
             })?;
-        Some(ConnectionLease::new(best, connection_request_limit(upstream)))
+        Some(ConnectionLease::new(best, upstream.connection_requests_max))
     }
 
     /// Leases a request slot. If all connections are busy, opens another in the background; waits for a new one only if
@@ -139,7 +130,7 @@ impl EndpointPool {
         let overloaded = pool.requests_per_connection.saturating_mul(OVERLOAD_FACTOR);
         if let Some(lease) = self.lease_least_loaded(overloaded, upstream) {
             self.replace_if_aged(pool, upstream, &lease.0);
-            self.dial(pool, upstream);
+            self.enqueue(pool, upstream, None);
             return Ok(lease);
         }
         self.connect(pool, upstream).await
@@ -222,11 +213,6 @@ impl EndpointPool {
         });
     }
 
-    /// Opens one more connection in the background, unless one is being opened or the connection limit is reached.
-    fn dial(self: &Arc<Self>, pool: &Arc<ConnectionPoolContext>, upstream: &Arc<UpstreamEndpoint>) {
-        self.enqueue(pool, upstream, None);
-    }
-
     /// Queues a waiter, and starts a dial unless those in progress can take one more request. Returns `false` at the connection limit.
     fn enqueue(
         self: &Arc<Self>,
@@ -245,14 +231,14 @@ impl EndpointPool {
             return false;
         }
         dials.count += 1;
-        dials.capacity += u64::from(connection_request_limit(upstream).unwrap_or(u32::MAX));
+        dials.capacity += u64::from(upstream.connection_requests_max.unwrap_or(u32::MAX));
         dials.waiters.extend(waiter);
         drop(dials);
         let (endpoint_pool, pool, upstream) = (Arc::clone(self), Arc::clone(pool), Arc::clone(upstream));
         let tasks = pool.tasks.clone();
         tasks.spawn("outbound-connection", ExitPolicy::Ignore, async move {
             let opened = PooledConnection::open(&pool, &pool.dialer, &endpoint_pool, &upstream).await;
-            let running = endpoint_pool.finish_dial(opened, connection_request_limit(&upstream));
+            let running = endpoint_pool.finish_dial(opened, upstream.connection_requests_max);
             endpoint_pool.run_connection(&pool, &upstream, running).await;
         });
         true

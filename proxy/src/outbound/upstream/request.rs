@@ -138,7 +138,8 @@ impl UpstreamResponse {
 /// Sends a request to one endpoint.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
-    (endpoint, sampling): (&RouteEndpoint, Sampling),
+    endpoint: &RouteEndpoint,
+    sampling: Sampling,
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
     (deadline, per_try): (&mut RequestDeadline, Option<Duration>),
@@ -258,7 +259,8 @@ async fn wait_for_upgrade_support(lease: &ConnectionLease, timeout: Duration) ->
 /// Forwards a complete response of `endpoint` to the application, and records how it ends.
 pub(crate) async fn forward_to_client(
     client: &UpstreamClient,
-    (endpoint, waiting): (&RouteEndpoint, &WaitingGuard<'_>),
+    endpoint: &RouteEndpoint,
+    waiting: &WaitingGuard<'_>,
     call: &ProxyRequest,
     mut response: UpstreamResponse,
     request: &mut ReplayBody<impl ReadBody>,
@@ -285,7 +287,8 @@ pub(crate) async fn forward_to_client(
         body: response.body,
         sample: response.sample,
         waiting,
-        request: (&endpoint.edge, call),
+        edge: &endpoint.edge,
+        call,
         phase: if has_length {
             AttemptPhase::Response
         } else {

@@ -28,7 +28,8 @@ pub(super) struct WatchedResponseBody<'a> {
     pub(super) body: MultiplexedRecvBody,
     pub(super) sample: Option<Box<SampledAttempt>>,
     pub(super) waiting: &'a WaitingGuard<'a>,
-    pub(super) request: (&'a EdgeMetrics, &'a ProxyRequest),
+    pub(super) edge: &'a EdgeMetrics,
+    pub(super) call: &'a ProxyRequest,
     /// [`AttemptPhase::Stream`] unless the length is known.
     pub(super) phase: AttemptPhase,
     /// Since when the proxy has waited for the next part.
@@ -43,7 +44,7 @@ impl WatchedResponseBody<'_> {
     fn begin_wait(&mut self) {
         let now = clock::now();
         self.pending_since = Some(now);
-        self.waiting.await_body(self.request.0, self.request.1, now);
+        self.waiting.await_body(self.edge, self.call, now);
         self.sample.iter_mut().for_each(|it| it.record_progress(self.phase));
     }
 

@@ -18,14 +18,14 @@ use super::early_data::{EarlyData, StatusError};
 use crate::{
     http::{
         body::ReadBody,
-        tunnel::{TunnelStatus, TunnelStream, TunnelTransport},
+        tunnel::{ALPN_TUNNEL_CLIENT, TunnelStatus, TunnelStream, TunnelTransport},
     },
     outbound::{
         local_reply::OutboundError,
         policy::retry::RetryState,
         routing::{route::OutboundRoute, state::OutboundState},
         upstream::{
-            dial::{TrackedGateway, UpstreamDialError, UpstreamTrafficKind},
+            dial::{TrackedGateway, UpstreamDialError},
             direct::DirectUpstream,
             endpoint::RouteEndpoint,
             health::InFlightGuard,
@@ -194,7 +194,7 @@ async fn dial_tunnel(
             (Box::pin(dialer.open_direct(upstream, &direct)).await?, None)
         }
         None => {
-            let opened = dialer.open(upstream, &target.service, target.port, UpstreamTrafficKind::Tunnel);
+            let opened = dialer.open(upstream, &target.service, target.port, ALPN_TUNNEL_CLIENT);
             let opened = opened.await?;
             (TunnelTransport::Mesh(opened.stream.into()), opened.gateway)
         }

@@ -9,6 +9,7 @@ use std::{
 };
 
 use mesh::{
+    identity::ALPN_HTTP_CLIENT,
     ops::format_error_chain,
     route::eject::{FailureKind, MonotonicTime},
 };
@@ -21,7 +22,7 @@ use crate::{
         multiplexed::{ConnectionDriver, MultiplexedConnection},
     },
     outbound::upstream::{
-        dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint, UpstreamTrafficKind},
+        dial::{TrackedGateway, UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
         direct::bridge::open_bridge,
     },
 };
@@ -62,7 +63,7 @@ impl PooledConnection {
                 .add(upstream.path_via(None, Some(port)), transport.status());
             return Ok((Arc::new(Self::new(pool, transport, false)), drive));
         }
-        let opened = dialer.open(upstream, service, port, UpstreamTrafficKind::Http).await?;
+        let opened = dialer.open(upstream, service, port, ALPN_HTTP_CLIENT).await?;
         let on_unresponsive = {
             let (pool, upstream, gateway) = (Arc::clone(pool), Arc::clone(upstream), opened.gateway.clone());
             move || {
