@@ -26,13 +26,12 @@ mod zipkin;
 use std::{
     borrow::Cow,
     collections::BTreeMap,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use http::{HeaderMap, Version, request};
-pub(crate) use mesh::rules::telemetry::{AccessLogFilter, ReporterSide};
 use mesh::{
     identity::SpiffeId,
     model::{Endpoint, Labels, Namespace, Protocol, ServiceName, View, WorkloadId},
@@ -46,29 +45,31 @@ use mesh::{
 use proto::registry::v1 as pb;
 use tokio::time::Instant;
 
+use self::{
+    edge::TrafficMetricsTable, load::InboundLoadTable, log::AccessLogEntry, overdue::WaitingMonitor,
+    party::MetricReporter, plan::TelemetryPolicy, spool::TelemetryBuffer, tally::TrafficReportKey, taps::TapRecorder,
+    trace::RequestTracer,
+};
+use crate::http::{
+    body::ResponseWriter,
+    call::{ProxyRequest, request_kind},
+    headers::{PERSONAL_DATA, REQUEST_ID, find_header},
+};
+pub(crate) use mesh::rules::telemetry::{AccessLogFilter, ReporterSide};
+
 pub use self::settings::TelemetryConfig;
 pub(crate) use self::{
     chain::ServedGuest,
     edge::EdgeMetrics,
     load::InboundLoadCounter,
     observe::{CountingBody, DrillClose, ObservedResponder, ResponseSummary},
-    overdue::StreamGauges,
+    overdue::{StreamGauges, render_service_gauges},
     party::{DEPLOYMENT_LABEL, WorkloadLabels},
     trace::RequestTrace,
     waiting::WaitingGuard,
 };
-use self::{
-    edge::TrafficMetricsTable, load::InboundLoadTable, log::AccessLogEntry, outcome::RequestOutcome,
-    overdue::WaitingMonitor, party::MetricReporter, plan::TelemetryPolicy, spool::TelemetryBuffer,
-    tally::TrafficReportKey, taps::TapRecorder, trace::RequestTracer,
-};
 #[doc(hidden)]
 pub use crate::compat::telemetry::*;
-use crate::http::{
-    body::ResponseWriter,
-    call::{ProxyRequest, request_kind},
-    headers::{PERSONAL_DATA, REQUEST_ID, find_header},
-};
 
 /// Metrics, access logs, traces and taps, shared by the inbound and outbound proxies.
 pub struct ProxyTelemetry {
@@ -76,7 +77,8 @@ pub struct ProxyTelemetry {
     edges: Arc<TrafficMetricsTable>,
     waiting: Arc<WaitingMonitor>,
     load: InboundLoadTable,
-    guest: chain::GuestMark,
+    /// Whether the request that the application got last is a guest: one from another region that yields to local clients.
+    serves_guest: AtomicBool,
     plan: Arc<ArcSwap<TelemetryPolicy>>,
     log: Arc<TelemetryBuffer>,
     /// The metrics for requests whose destination is unknown.
@@ -117,7 +119,7 @@ impl ProxyTelemetry {
         }));
         let (shown, planned) = (Arc::clone(&edges), Arc::clone(&plan));
         metrics.add_renderer(move |text| shown.render(&planned.load_full().objects, text));
-        let waiting = Arc::new(WaitingMonitor::new());
+        let waiting = Arc::new(WaitingMonitor::default());
         let (shown, monitor) = (Arc::clone(&edges), Arc::clone(&waiting));
         metrics.add_renderer(move |text| monitor.render(&shown.all(), text));
         let unknown = WorkloadLabels::unknown();
@@ -132,7 +134,7 @@ impl ProxyTelemetry {
             taps,
             dialer: dialer.clone(),
             tapped,
-            guest: chain::GuestMark::default(),
+            serves_guest: AtomicBool::new(false),
             unknown_edge: to("unknown", Protocol::Http),
             local_replies: OnceLock::new(),
             outside: to("PassthroughCluster", Protocol::Http),
@@ -336,13 +338,13 @@ impl ProxyTelemetry {
         &self,
         request: &CompletedRequest<'_>,
         trace: Option<Box<RequestTrace>>,
-        parties: impl FnOnce() -> RequestDetails<'a>,
+        details: impl FnOnce() -> RequestDetails<'a>,
     ) {
         let (plan, side) = (self.plan.load(), request.side);
         let duration = request.began.at.elapsed();
         let (edge, received, response) = (request.edge, request.received, &request.response);
         let outcome = response.outcome(request.is_grpc, request.aborted_by);
-        let failure = request.failure(outcome);
+        let failure = response.failure_name(outcome.grpc, request.aborted_by);
         if request.is_tunnel && response.is_success() {
             edge.flow.record_connection(received, response.bytes);
         } else {
@@ -371,25 +373,26 @@ impl ProxyTelemetry {
         if !is_logged && !is_tapped && trace.is_none() {
             return;
         }
-        let parties = parties();
+        let details = details();
         let id = trace.as_deref().filter(|_| is_tapped || is_logged);
         let id = id.map(RequestTrace::id);
         if is_tapped {
-            self.taps.capture(request, outcome, duration, &parties, id.as_deref());
+            self.taps
+                .capture(request, outcome, is_failed, duration, &details, id.as_deref());
         }
         if is_logged {
             let entry = AccessLogEntry {
                 request,
                 outcome,
                 duration,
-                details: &parties,
+                details: &details,
                 trace: id.as_deref(),
-                destination_version: self.destination_version(side, parties.upstream),
+                destination_version: self.destination_version(side, details.upstream),
             };
             self.log.add(|line| entry.write(line));
         }
         if let Some(trace) = trace {
-            trace.finish(request, outcome, &parties);
+            trace.finish(request, outcome, &details);
         }
     }
 
@@ -458,18 +461,6 @@ pub(crate) struct CompletedRequest<'a> {
     pub(crate) response: observe::ResponseSummary,
     /// The side that aborted the request, if any.
     pub(crate) aborted_by: Option<AbortingPeer>,
-}
-
-impl CompletedRequest<'_> {
-    fn is_failed(&self, outcome: RequestOutcome, duration: Duration) -> bool {
-        self.failure(outcome)
-            .is_some_and(|reason| !self.edge.is_early_cancellation(reason, duration))
-    }
-
-    /// Why the request did not succeed, or `None` if it did.
-    fn failure(&self, outcome: RequestOutcome) -> Option<&'static str> {
-        self.response.failure_name(outcome.grpc, self.aborted_by)
-    }
 }
 
 /// The side that aborted a request.

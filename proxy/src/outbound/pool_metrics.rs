@@ -1,8 +1,9 @@
 //! Exports how full the connection pools are, read at each scrape.
 
-use std::{collections::BTreeMap, fmt::Write, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use super::routing::state::OutboundState;
+use crate::telemetry::render_service_gauges;
 
 /// Adds the pool gauges to the proxy's metrics.
 pub(super) fn register_pool_metrics(shared: &Arc<OutboundState>) {
@@ -49,11 +50,5 @@ fn render_pool_usage(shared: &OutboundState, text: &mut String) {
             "retired connections with requests in the service's fullest pool",
         ),
     ];
-    for (at, (name, help)) in gauges.into_iter().enumerate() {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (service, usage) in &fullest {
-            let _ = writeln!(text, "{name}{{service=\"{service}\"}} {}", usage[at]);
-        }
-    }
+    render_service_gauges(gauges, &fullest, text);
 }

@@ -1,13 +1,9 @@
 //! Relates the application's own requests to those that it serves. Both go by time, so the application has no header
 //! to pass on. With concurrent requests, a mark can land on the wrong one.
 
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::{ProxyTelemetry, RequestArrival};
-
-/// Whether the request that the application got last is a guest: one from another region that yields to local clients.
-#[derive(Default)]
-pub(super) struct GuestMark(AtomicBool);
 
 /// A guest to which the application has not responded yet.
 pub(crate) struct ServedGuest<'a>(&'a ProxyTelemetry);
@@ -26,7 +22,7 @@ impl ProxyTelemetry {
 
     /// Whether the application's next request is probably made for a guest.
     pub(crate) fn serves_guest(&self) -> bool {
-        self.guest.0.load(Relaxed)
+        self.serves_guest.load(Relaxed)
     }
 
     /// Notes that the application gets a request. A guest's mark ends when the result is dropped.
@@ -38,7 +34,7 @@ impl ProxyTelemetry {
     fn set_serves_guest(&self, is_guest: bool) {
         // A write would take the cache line from the other threads.
         if self.serves_guest() != is_guest {
-            self.guest.0.store(is_guest, Relaxed);
+            self.serves_guest.store(is_guest, Relaxed);
         }
     }
 }

@@ -158,7 +158,7 @@ impl EdgeMetrics {
     /// Counts a request that went to another region, because this edge's endpoints had no capacity for it.
     pub(crate) fn record_spilled(&self) {
         if let Some(tally) = &self.report {
-            tally.count_spilled();
+            tally.spilled.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -190,7 +190,8 @@ impl EdgeMetrics {
     /// Counts the retries of a request that took this many attempts.
     pub(crate) fn record_attempts(&self, attempts: usize) {
         if let (2.., Some(tally)) = (attempts, &self.report) {
-            tally.count_retries(u32::try_from(attempts - 1).unwrap_or(u32::MAX));
+            let retries = u32::try_from(attempts - 1).unwrap_or(u32::MAX);
+            tally.retries.fetch_add(retries, Ordering::Relaxed);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
-    fmt::Write,
+    fmt::{Display, Write},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -22,6 +22,7 @@ const STALLED_CONNECTION_AGE: Duration = Duration::from_secs(2);
 pub(crate) type StreamGauges = BTreeMap<TrafficCallee, WaitingRequests>;
 
 /// The waiting requests of a proxy, and what is usual for the services that it calls.
+#[derive(Default)]
 pub(super) struct WaitingMonitor {
     pub(super) table: WaitingTable,
     /// Only for services that have an edge. Like `reported`, never locked by a request.
@@ -33,15 +34,6 @@ pub(super) struct WaitingMonitor {
 }
 
 impl WaitingMonitor {
-    pub(super) fn new() -> Self {
-        Self {
-            table: WaitingTable::new(),
-            histories: Mutex::default(),
-            reported: Mutex::default(),
-            streams: Mutex::default(),
-        }
-    }
-
     /// Adds the latest responses to the histories, and returns the overdue limit of each service.
     fn update_limits(&self, edges: &[Arc<EdgeMetrics>], now: Duration) -> BTreeMap<ServiceName, Duration> {
         let mut histories = self.histories.lock();
@@ -133,12 +125,21 @@ impl WaitingMonitor {
                 "requests that have waited much longer than usual, and TCP connections whose path has stalled",
             ),
         ];
-        for (at, (name, help)) in gauges.into_iter().enumerate() {
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
-            for (service, counts) in &totals {
-                let _ = writeln!(text, "{name}{{service=\"{service}\"}} {}", counts[at]);
-            }
+        render_service_gauges(gauges, &totals, text);
+    }
+}
+
+/// Appends gauges in the Prometheus text format. Each has a name and a help text, and a value for every service.
+pub(crate) fn render_service_gauges<const N: usize>(
+    gauges: [(&str, &str); N],
+    totals: &BTreeMap<&ServiceName, [impl Display; N]>,
+    text: &mut String,
+) {
+    for (at, (name, help)) in gauges.into_iter().enumerate() {
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} gauge");
+        for (service, counts) in totals {
+            let _ = writeln!(text, "{name}{{service=\"{service}\"}} {}", counts[at]);
         }
     }
 }
@@ -165,7 +166,7 @@ mod tests {
         edges[3].record_response_start(Duration::ZERO, || true);
         edges[3].record_response_start(Duration::from_secs(60), || false);
         edges[2].record_response_start(Duration::from_secs(30), || true);
-        let monitor = WaitingMonitor::new();
+        let monitor = WaitingMonitor::default();
         let call = ProxyRequest::new(http::Request::new(()).into_parts().0, None);
         let begin = |edge: &Arc<EdgeMetrics>| monitor.table.begin(0, clock::now(), &call, edge);
         let guards: Vec<_> = edges[..3].iter().map(begin).collect();

@@ -50,8 +50,8 @@ pub(super) struct TrafficReportCounters {
     pub(super) key: TrafficReportKey,
     latency_buckets: Box<[AtomicU32]>,
     failed: [AtomicU32; FAILURE_REASONS.len()],
-    retries: AtomicU32,
-    spilled: AtomicU32,
+    pub(super) retries: AtomicU32,
+    pub(super) spilled: AtomicU32,
     /// The longest time to the headers of a successful response in milliseconds, plus 1; 0 if there was none.
     slowest_start: AtomicU32,
 }
@@ -74,14 +74,6 @@ impl TrafficReportCounters {
             let at = FAILURE_REASONS.iter().position(|known| *known == reason);
             self.failed[at.unwrap_or(FAILURE_REASONS.len() - 1)].fetch_add(1, Ordering::Relaxed);
         }
-    }
-
-    pub(super) fn count_retries(&self, retries: u32) {
-        self.retries.fetch_add(retries, Ordering::Relaxed);
-    }
-
-    pub(super) fn count_spilled(&self) {
-        self.spilled.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Usually costs one load: `is_success` is only called for a response that is the slowest so far.

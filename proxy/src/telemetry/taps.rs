@@ -127,6 +127,7 @@ impl TapRecorder {
         &self,
         request: &CompletedRequest<'_>,
         outcome: RequestOutcome,
+        has_failed: bool,
         duration: Duration,
         details: &RequestDetails<'_>,
         trace: Option<&str>,
@@ -167,7 +168,7 @@ impl TapRecorder {
             rule: sanitized(details.rule),
             request_id: sanitized(get_header_str(&request.head.headers, REQUEST_ID)),
             trace_id: trace.map(str::to_owned).or_else(given).unwrap_or_default(),
-            failed: request.is_failed(outcome, duration),
+            failed: has_failed,
             ..pb::Sighting::default()
         };
         let mut seen = TappedRequest {

@@ -50,15 +50,17 @@ pub(super) struct WaitingTable {
     failed_at: AtomicU64,
 }
 
-impl WaitingTable {
-    pub(super) fn new() -> Self {
+impl Default for WaitingTable {
+    fn default() -> Self {
         Self {
             origin: clock::now(),
             shards: Default::default(),
             failed_at: AtomicU64::new(0),
         }
     }
+}
 
+impl WaitingTable {
     /// The time since the table was created.
     pub(super) fn now(&self) -> Duration {
         self.origin.elapsed()
@@ -274,7 +276,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn requests_wait_at_their_latest_edge_until_they_finish() {
-        let (table, call, first) = (WaitingTable::new(), build_call(&[]), build_edge(1));
+        let (table, call, first) = (WaitingTable::default(), build_call(&[]), build_edge(1));
         let mut guards: Vec<_> = (0..1_000)
             .map(|_| table.begin(0, clock::now(), &call, &first))
             .collect();
@@ -303,7 +305,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_uploads_and_idle_grpc_streams_do_not_wait() {
-        let (table, grpc) = (WaitingTable::new(), ("content-type", "application/grpc"));
+        let (table, grpc) = (WaitingTable::default(), ("content-type", "application/grpc"));
         let begin = |id, headers: &[(&str, &str)]| table.begin(0, clock::now(), &build_call(headers), &build_edge(id));
         let (upload, _stream, _unary) = (
             begin(1, &[]),
@@ -324,7 +326,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn grpc_call_of_a_prompt_method_counts_for_as_long_as_it_waits() {
-        let (table, call) = (WaitingTable::new(), build_call(&[("content-type", "application/grpc")]));
+        let (table, call) = (
+            WaitingTable::default(),
+            build_call(&[("content-type", "application/grpc")]),
+        );
         let (known, unknown) = (build_edge(1), build_edge(2));
         known
             .usual
