@@ -327,11 +327,11 @@ impl ResponseWriter for CollectedResponse {
     }
 }
 
-/// A body transfer error, by the side that failed.
+/// A transfer error, by the side that failed.
 #[derive(Debug)]
-pub(crate) enum TransferError {
-    Read(BodyError),
-    Write(BodyError),
+pub(crate) enum TransferError<E = BodyError> {
+    Read(E),
+    Write(E),
 }
 
 /// State of copying one body from a reader to a writer. Polling can be paused and resumed.

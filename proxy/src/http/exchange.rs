@@ -17,12 +17,8 @@ use mesh::runtime::clock;
 
 use super::{
     body::{BodyError, BodyFrame, BodyTransfer, ReadBody, ResponseWriter, TransferError, WriteBody},
-    relay::DeferredWriteError,
+    relay::{DeferredWriteError, IDLE_CHECKS},
 };
-
-/// How many times per idle timeout a tunnel is checked for activity. An idle tunnel is detected at most one check
-/// interval late.
-const IDLE_CHECKS: u32 = 4;
 
 /// Maximum 1xx responses forwarded per request; the rest are dropped.
 pub(crate) const INFORMATIONAL_MAX: usize = 16;

@@ -23,12 +23,13 @@ pub(crate) use self::{
     pipe::RelayPipe,
     stream::{RelayStream, begin_relay, end_relay},
 };
+use super::body::TransferError;
 
 /// Large enough to amortize system calls on bulk transfers, small enough for many tunnels.
 const BUFFER_BYTES: usize = 32 * 1024;
 /// How many times per idle timeout a connection is checked for activity. An idle connection is detected at most one
 /// check interval late.
-const IDLE_CHECKS: u32 = 4;
+pub(super) const IDLE_CHECKS: u32 = 4;
 
 /// Connection and byte counters for opaque TCP traffic.
 #[derive(Debug, Default)]
@@ -155,11 +156,6 @@ impl<E> DeferredWriteError<E> {
     }
 }
 
-enum ByteTransferError {
-    Read(io::Error),
-    Write(io::Error),
-}
-
 /// One direction of a relay.
 struct ByteTransfer<'a> {
     buffer: Box<[u8]>,
@@ -201,8 +197,8 @@ impl<'a> ByteTransfer<'a> {
         let ended = self.poll_copy(cx, from, to);
         self.is_done = ended.is_ready();
         match ended {
-            Poll::Ready(Err(ByteTransferError::Read(error))) => Err(error),
-            Poll::Ready(Err(ByteTransferError::Write(error))) => Ok(Some(error)),
+            Poll::Ready(Err(TransferError::Read(error))) => Err(error),
+            Poll::Ready(Err(TransferError::Write(error))) => Ok(Some(error)),
             Poll::Ready(Ok(())) | Poll::Pending => Ok(None),
         }
     }
@@ -212,17 +208,17 @@ impl<'a> ByteTransfer<'a> {
         cx: &mut Context<'_>,
         from: &mut impl RelayStream,
         to: &mut impl RelayStream,
-    ) -> Poll<Result<(), ByteTransferError>> {
+    ) -> Poll<Result<(), TransferError<io::Error>>> {
         while !self.is_at_eof {
-            ready!(self.poll_write_buffer(cx, to)).map_err(ByteTransferError::Write)?;
+            ready!(self.poll_write_buffer(cx, to)).map_err(TransferError::Write)?;
             let mut buffer = ReadBuf::new(&mut self.buffer);
             match Pin::new(&mut *from).poll_read(cx, &mut buffer) {
                 Poll::Ready(Ok(())) => {}
                 Poll::Ready(Err(error)) if from.is_clean_close(&error) => {}
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(ByteTransferError::Read(error))),
+                Poll::Ready(Err(error)) => return Poll::Ready(Err(TransferError::Read(error))),
                 Poll::Pending => {
                     if self.needs_flush {
-                        ready!(Pin::new(&mut *to).poll_flush(cx)).map_err(ByteTransferError::Write)?;
+                        ready!(Pin::new(&mut *to).poll_flush(cx)).map_err(TransferError::Write)?;
                         self.needs_flush = false;
                     }
                     return Poll::Pending;
@@ -231,10 +227,10 @@ impl<'a> ByteTransfer<'a> {
             self.unwritten = 0..buffer.filled().len();
             self.is_at_eof = self.unwritten.is_empty();
             if self.is_at_eof && self.is_source_reset {
-                return Poll::Ready(Err(ByteTransferError::Read(io::ErrorKind::ConnectionReset.into())));
+                return Poll::Ready(Err(TransferError::Read(io::ErrorKind::ConnectionReset.into())));
             }
         }
-        ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(ByteTransferError::Write)?;
+        ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(TransferError::Write)?;
         // The data is complete, so the kernel must deliver the rest even if this process exits.
         to.socket().into_iter().for_each(deliver_on_close);
         Poll::Ready(Ok(()))

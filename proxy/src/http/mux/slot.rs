@@ -2,7 +2,6 @@
 
 use std::{
     collections::VecDeque,
-    hash::Hasher,
     task::{Context, Poll, Waker},
 };
 
@@ -14,24 +13,6 @@ use crate::http::{body::BodyFrame, error::ResetCode, memory::HeaderReservation};
 
 /// Queued data frames are coalesced up to this size.
 const COALESCE_BYTES_MAX: usize = 4096;
-
-/// A cheap hasher, sufficient because stream IDs are sequential.
-#[derive(Default)]
-pub(super) struct StreamIdHasher(u64);
-
-impl Hasher for StreamIdHasher {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.0 = self.0 << 8 | u64::from(*byte));
-    }
-
-    fn write_u32(&mut self, number: u32) {
-        self.0 = u64::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
-}
 
 /// The state of one request/response stream.
 #[derive(Default)]

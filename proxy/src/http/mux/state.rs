@@ -5,17 +5,17 @@ mod receive;
 
 use std::{
     collections::HashMap,
-    hash::BuildHasherDefault,
     sync::Arc,
     task::{Context, Poll, Waker},
 };
 
+use foldhash::fast::FixedState;
 use http::{HeaderValue, request, response};
 
 use super::{
     MuxError, MuxVersion, ResetReason,
     frame::{self, MuxFrameHeader, MuxFrameType},
-    slot::{MuxStreamState, StreamIdHasher, register_waker, take_and_wake},
+    slot::{MuxStreamState, register_waker, take_and_wake},
     window::BurstWindow,
 };
 use crate::http::{
@@ -47,7 +47,7 @@ enum FrameDecodeState {
 pub(super) struct MuxConnectionState {
     pub(super) version: MuxVersion,
     pub(super) out: WriteBuffer,
-    streams: HashMap<u32, MuxStreamState, BuildHasherDefault<StreamIdHasher>>,
+    streams: HashMap<u32, MuxStreamState, FixedState>,
     /// The highest stream ID opened so far.
     last_stream_id: u32,
     /// Maximum concurrent streams on a server; `None` on a client.

@@ -127,16 +127,6 @@ impl MuxSendBody {
         Ok(shared.lock_state().send_data(*stream_id, data, is_last)?)
     }
 
-    fn queue_response_head(&self, mut head: response::Parts, is_last: bool) -> Result<(), BodyError> {
-        let mut state = self.handle.shared.lock_state();
-        let version = state.version;
-        frame::check_response(version, &head)?;
-        let fill = |out: &mut Vec<u8>| frame::write_response(out, version, &head);
-        state.send_head(self.handle.stream_id, MuxFrameType::Response, is_last, fill)?;
-        OriginalHead::recycle(&mut head.extensions);
-        Ok(())
-    }
-
     fn poll_send_pending(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         while self.pending.is_some() {
             let window = ready!(self.handle.shared.lock_state().poll_window(self.handle.stream_id, cx))?;
@@ -189,15 +179,21 @@ impl WriteBody for MuxSendBody {
 
 impl ResponseWriter for MuxSendBody {
     fn send_informational(&mut self, head: response::Parts) -> Result<(), BodyError> {
-        match self.queue_response_head(head, false) {
+        match self.send_head(head, false) {
             // The final response does not depend on this one.
             Err(error) if error.is_head_too_large() => Ok(()),
             queued => queued,
         }
     }
 
-    fn send_head(&mut self, head: response::Parts, end_of_stream: bool) -> Result<(), BodyError> {
-        self.queue_response_head(head, end_of_stream)
+    fn send_head(&mut self, mut head: response::Parts, end_of_stream: bool) -> Result<(), BodyError> {
+        let mut state = self.handle.shared.lock_state();
+        let version = state.version;
+        frame::check_response(version, &head)?;
+        let fill = |out: &mut Vec<u8>| frame::write_response(out, version, &head);
+        state.send_head(self.handle.stream_id, MuxFrameType::Response, end_of_stream, fill)?;
+        OriginalHead::recycle(&mut head.extensions);
+        Ok(())
     }
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
