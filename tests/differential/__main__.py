@@ -1,4 +1,4 @@
-"""Runs one suite in its own network, mount and PID namespaces.
+"""Runs one suite in its own network, mount, IPC and PID namespaces.
 
 A suite is a subpackage whose `suite.py` has `add_arguments(parser)` and `run(args) -> int`. Besides the options,
 `args` has `suite` and `directory`, an empty directory for configuration and logs.
@@ -10,12 +10,11 @@ import importlib
 import os
 import resource
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from differential.mesh import HOST_ADDRESS, SetupError, require_tools
+from differential.mesh import HOST_ADDRESS, SetupError, require_tools, run_program
 
 # Set in the process that runs inside the namespaces.
 INSIDE = "ISTHMUS_DIFFERENTIAL_INSIDE"
@@ -42,13 +41,14 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def enter_namespaces() -> None:
-    """Replaces this process. The kernel kills everything in the PID namespace when the suite or `unshare` ends."""
-    require_tools("unshare", "ip")
+    """Replaces this process. The kernel kills everything in the PID namespace when the suite or its parent ends."""
+    require_tools("setpriv", "unshare", "ip", "mount")
     if os.geteuid() != 0:
         raise SetupError("namespaces need root; run the command with sudo")
     environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-    unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--fork", "--kill-child"]
-    os.execvpe("unshare", [*unshare, sys.executable, "-m", "differential", *sys.argv[1:]], environment | {INSIDE: "1"})
+    unshare = ["unshare", "--net", "--mount", "--ipc", "--pid", "--mount-proc", "--fork", "--kill-child"]
+    command = ["setpriv", "--pdeathsig", "KILL", *unshare, sys.executable, "-m", "differential", *sys.argv[1:]]
+    os.execvpe(command[0], command, environment | {INSIDE: "1"})
 
 
 def configure_network() -> None:
@@ -59,7 +59,7 @@ def configure_network() -> None:
         link set out up
         link set nowhere up
         route add default via 192.0.2.2"""
-    subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+    run_program("ip", "-batch", "-", input=commands)
 
 
 def run_suite(args: argparse.Namespace) -> int:

@@ -4,42 +4,54 @@ import argparse
 import http.client
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from typing import TypeVar
 
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Proxy, SetupError
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Proxy, SetupError, fetch_page
 
+T = TypeVar("T")
 M = TypeVar("M", bound=Mesh)
 Groups = Mapping[str, Mapping[str, Callable[[M], None]]]
 
 
-def add_check_arguments(parser: argparse.ArgumentParser, groups: Groups[M]) -> None:
-    parser.add_argument("--jobs", type=int, default=4, help="checks that run at once (default: %(default)s)")
+def add_check_arguments(parser: argparse.ArgumentParser, groups: Groups[M], jobs: int = 4) -> None:
+    parser.add_argument("--jobs", type=int, default=jobs, help="checks that run at once (default: %(default)s)")
+    describe_checks(parser, groups)
+
+
+def describe_checks(parser: argparse.ArgumentParser, groups: Mapping[str, Iterable[str]]) -> None:
     listed = "; ".join(f"{name}: {', '.join(group)}" for name, group in groups.items())
     parser.epilog = f"--only takes groups and checks, separated by commas. {listed}"
 
 
+def select_checks(only: str, groups: Mapping[str, Iterable[str]]) -> list[str]:
+    names = list(dict.fromkeys(name for item in only.split(",") for name in groups.get(item, [item])))
+    if unknown := set(names).difference(*groups.values()):
+        raise SetupError(f"unknown checks: {', '.join(unknown)}; see --help")
+    return names
+
+
+def run_check(name: str, check: Callable[[T], None], fixture: T) -> bool:
+    start = time.monotonic()
+    try:
+        check(fixture)
+    except Exception:
+        print(f"FAILED {name}\n{traceback.format_exc(chain=False)}", flush=True)
+        return False
+    print(f"ok     {name} ({time.monotonic() - start:.0f} s)", flush=True)
+    return True
+
+
 def run_checks(args: argparse.Namespace, groups: Groups[M], mesh_type: type[M]) -> int:
     checks = {name: check for group in groups.values() for name, check in group.items()}
-    names = [name for item in (args.only or "default").split(",") for name in groups.get(item, [item])]
-    if unknown := set(names) - set(checks):
-        raise SetupError(f"unknown checks: {', '.join(unknown)}; see --help")
 
-    def run_check(name: str) -> bool:
-        start = time.monotonic()
-        try:
-            with mesh_type(args.isthmus, args.directory / name) as mesh:
-                checks[name](mesh)
-        except Exception:
-            print(f"FAILED {name}\n{traceback.format_exc(chain=False)}", flush=True)
-            return False
-        print(f"ok     {name} ({time.monotonic() - start:.0f} s)", flush=True)
-        return True
+    def run_in_own_mesh(name: str) -> bool:
+        with mesh_type(args.isthmus, args.directory / name) as mesh:
+            return run_check(name, checks[name], mesh)
 
     with ThreadPoolExecutor(args.jobs) as pool:
-        return int(not all(list(pool.map(run_check, dict.fromkeys(names)))))
+        return int(not all(list(pool.map(run_in_own_mesh, select_checks(args.only or "default", groups)))))
 
 
 def expect(what: str, actual: object, expected: object) -> None:
@@ -70,10 +82,7 @@ def expect_refusal(action: Callable[[], object], text: str) -> None:
 
 def call(client: Proxy, url: str, headers: Mapping[str, str | bytes] = {}) -> tuple[int, str]:
     """Returns the status and body of a GET request through a proxy."""
-    with closing(http.client.HTTPConnection("127.0.0.1", client.outbound, timeout=SETUP_TIMEOUT_SECONDS)) as connection:
-        connection.request("GET", url, headers=headers)
-        response = connection.getresponse()
-        return response.status, response.read().decode()
+    return fetch_page(client.outbound, url, headers)
 
 
 def list_findings(mesh: Mesh, name: str) -> list[str]:

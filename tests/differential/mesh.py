@@ -5,10 +5,13 @@ import itertools
 import json
 import os
 import shutil
+import signal
+import socket
 import subprocess
 import time
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -49,15 +52,63 @@ def wait_until(what: str, condition: Callable[[], object], timeout: float = SETU
         time.sleep(0.05)
 
 
-def fetch_page(port: int, path: str) -> tuple[int, str]:
-    """Returns the status and body of an admin page."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=SETUP_TIMEOUT_SECONDS)
-    try:
-        connection.request("GET", path)
+def fetch_page(
+    port: int, path: str, headers: Mapping[str, str | bytes] = {}, host: str = "127.0.0.1"
+) -> tuple[int, str]:
+    """Returns the status and body of a GET request."""
+    with closing(http.client.HTTPConnection(host, port, timeout=SETUP_TIMEOUT_SECONDS)) as connection:
+        connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         return response.status, response.read().decode()
-    finally:
-        connection.close()
+
+
+def try_program(*command: object, **options: Any) -> subprocess.CompletedProcess[str]:
+    """Runs a program to its end, whatever its exit code. `options` are those of `subprocess.run`."""
+    require_tools(str(command[0]))
+    options.setdefault("input", "")
+    options.setdefault("timeout", 5 * SETUP_TIMEOUT_SECONDS)
+    return subprocess.run(list(map(str, command)), capture_output=True, text=True, errors="replace", **options)
+
+
+def run_program(*command: object, **options: Any) -> str:
+    """Returns the standard output of a program that must succeed."""
+    done = try_program(*command, **options)
+    if done.returncode:
+        line = " ".join([Path(done.args[0]).name, *done.args[1:]])
+        raise SetupError(f"{line} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+class Process(subprocess.Popen[bytes]):
+    """A program whose output is appended to `log`. At the latest, it ends with the PID namespace."""
+
+    def __init__(self, log: Path, *command: object, **options: Any) -> None:
+        require_tools(str(command[0]))
+        self.log = log
+        with log.open("ab") as output:
+            super().__init__(list(map(str, command)), stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options)
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def stop(self, how: signal.Signals = signal.SIGKILL) -> None:
+        self.send_signal(how)
+        self.wait()
+
+    def check_alive(self) -> None:
+        if self.poll() is not None:
+            tail = self.log.read_text(errors="replace")[-2000:]
+            raise SetupError(f"{self.log.stem} exited with {self.returncode}:\n{tail}")
+
+    def wait_ready(self, condition: Callable[[], object]) -> None:
+        def is_ready() -> object:
+            self.check_alive()
+            return condition()
+
+        wait_until(f"{self.log.stem} is ready", is_ready)
+
+    def wait_for_page(self, port: int, path: str = "/ready") -> None:
+        self.wait_ready(lambda: fetch_page(port, path)[0] == 200)
 
 
 def merge_tables(base: Mapping[str, Any], extra: Mapping[str, Any]) -> dict[str, Any]:
@@ -98,12 +149,12 @@ class Upstream:
     port: int
 
 
-@dataclass
+@dataclass(eq=False)
 class Daemon:
     """A running process. `admin` is the port of /ready and the other pages, `metrics` that of /metrics."""
 
     name: str
-    process: subprocess.Popen[bytes]
+    process: Process
     config: Path
     log: Path
     admin: int
@@ -113,13 +164,8 @@ class Daemon:
     def pid(self) -> int:
         return self.process.pid
 
-    def check_alive(self) -> None:
-        if self.process.poll() is not None:
-            log = self.log.read_text(errors="replace")[-2000:]
-            raise SetupError(f"{self.name} exited with {self.process.returncode}:\n{log}")
 
-
-@dataclass
+@dataclass(eq=False)
 class Proxy(Daemon):
     """A sidecar and its ports on 127.0.0.1."""
 
@@ -156,8 +202,7 @@ class Mesh:
 
     def __exit__(self, *_: object) -> None:
         for daemon in reversed(self.daemons):
-            daemon.process.kill()
-            daemon.process.wait()
+            daemon.process.stop()
 
     def start_region(
         self, name: str, *, registry_toml: str = "", gateway_toml: str = "", http_host: str = "127.0.0.1"
@@ -167,7 +212,7 @@ class Mesh:
         settings: dict[str, Any] = {"listen": {listener: f"127.0.0.1:{port}" for listener, port in ports.items()}}
         settings["listen"]["http"] = f"{http_host}:{ports['http']}"
         config = self._write_config(name, f"{name}-registry", settings, registry_toml)
-        self._run(["registry", "init", "--config", str(config)])
+        run_program(self.isthmus, "registry", "init", "--config", config, env=self._environment)
         registry = self._start_daemon("registry", config, ports["http"], ports["http"])
         gateway = self.start_gateway(name, "gateway", gateway_toml)
         self.regions[name] = Region(name, ports["api"], registry, gateway)
@@ -193,12 +238,14 @@ class Mesh:
 
     def cli(self, region: str, *args: str, stdin: str = "") -> str:
         """Runs a command as the region's operator, and returns its standard output."""
-        return self._run(["--timeout", "60s", *args], self.cli_environment(region), stdin)
+        return run_program(self.isthmus, "--timeout", "60s", *args, env=self.cli_environment(region), input=stdin)
+
+    def try_cli(self, region: str, *args: str, **options: Any) -> subprocess.CompletedProcess[str]:
+        return try_program(self.isthmus, "--timeout", "60s", *args, env=self.cli_environment(region), **options)
 
     def query(self, region: str, *args: str) -> Any:
         """Returns a command's output as JSON, also if its exit code reports a bad verdict."""
-        command = [str(self.isthmus), "--timeout", "60s", "--output", "json", *args]
-        done = subprocess.run(command, env=self.cli_environment(region), capture_output=True, text=True)
+        done = self.try_cli(region, "--output", "json", *args)
         if not done.stdout:
             raise SetupError(f"isthmus {' '.join(args)} exited with {done.returncode}:\n{done.stderr}")
         return json.loads(done.stdout)
@@ -254,7 +301,10 @@ class Mesh:
             ],
         }
         daemon = self._start_agent("proxy", region, name, namespace, account, settings, extra_toml)
-        return Proxy(**vars(daemon), outbound=outbound, inbound=inbound, dns=dns, upstreams=listeners)
+        proxy = Proxy(**vars(daemon), outbound=outbound, inbound=inbound, dns=dns, upstreams=listeners)
+        self.daemons.append(proxy)
+        self.daemons.remove(daemon)
+        return proxy
 
     def start_ingress(self, region: str, name: str, namespace: str, extra_toml: str) -> Daemon:
         """Starts the workload `<region>-<name>` with the account `<name>-isthmus`, and waits until it is ready."""
@@ -276,20 +326,37 @@ class Mesh:
         """Redirects a user's connections to a proxy that has `outbound.capture`, replacing earlier rules."""
         require_tools("nft")
         ports = ["--proxy-port", str(proxy.outbound), "--dns-port", str(proxy.dns)]
-        self._run(["capture", "apply", "--user", str(user), *ports])
+        run_program(self.isthmus, "capture", "apply", "--user", user, *ports, env=self._environment)
+
+    def start_program(self, name: str, port: int, config: str, *command: object) -> Daemon:
+        """Writes `config` to the file `name`, adds its path to `command`, and waits until `port` is open."""
+        file = self.directory / name
+        file.write_text(config)
+        process = Process(file.with_suffix(".log"), *command, file)
+        self.daemons.append(daemon := Daemon(file.stem, process, file, process.log, port, port))
+
+        def is_listening() -> bool:
+            with socket.create_connection(("127.0.0.1", port)):
+                return True
+
+        process.wait_ready(is_listening)
+        return daemon
+
+    def restart(self, daemon: Daemon) -> None:
+        """Stops a daemon if it runs, and starts it with the current binary. Does not wait until it is ready."""
+        daemon.process.stop(signal.SIGTERM)
+        assert isinstance(daemon.process.args, list)
+        daemon.process = self._spawn(daemon.process.args[1], daemon.config)
+
+    def kill(self, daemon: Daemon) -> None:
+        """Ends a daemon for good, so that `check_alive` ignores it."""
+        daemon.process.stop()
+        if daemon in self.daemons:
+            self.daemons.remove(daemon)
 
     def check_alive(self) -> None:
         for daemon in self.daemons:
-            daemon.check_alive()
-
-    def _run(self, args: Sequence[str], environment: Mapping[str, str] | None = None, stdin: str = "") -> str:
-        command = [str(self.isthmus), *args]
-        done = subprocess.run(
-            command, env=environment or self._environment, input=stdin, capture_output=True, text=True
-        )
-        if done.returncode:
-            raise SetupError(f"isthmus {' '.join(args)} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
-        return done.stdout
+            daemon.process.check_alive()
 
     def _write_config(self, region: str, name: str, settings: Mapping[str, Any], extra_toml: str) -> Path:
         settings = {"region": region, "data_dir": str(self.directory / name), **settings}
@@ -316,20 +383,13 @@ class Mesh:
     def _daemon_environment(self, name: str) -> dict[str, str]:
         return self._environment
 
-    def _spawn(self, command: str, config: Path, *options: str) -> subprocess.Popen[bytes]:
-        arguments = [str(self.isthmus), command, "--config", str(config), *options]
-        environment = self._daemon_environment(config.stem)
-        with config.with_suffix(".log").open("ab") as log:
-            return subprocess.Popen(arguments, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    def _spawn(self, command: str, config: Path, *options: str) -> Process:
+        arguments = [command, "--config", config, *options]
+        return Process(config.with_suffix(".log"), self.isthmus, *arguments, env=self._daemon_environment(config.stem))
 
     def _start_daemon(self, command: str, config: Path, admin: int, metrics: int, *options: str) -> Daemon:
         process = self._spawn(command, config, *options)
         daemon = Daemon(config.stem, process, config, config.with_suffix(".log"), admin, metrics)
         self.daemons.append(daemon)
-
-        def is_ready() -> bool:
-            daemon.check_alive()
-            return fetch_page(admin, "/ready")[0] == 200
-
-        wait_until(f"{daemon.name} is ready", is_ready)
+        process.wait_for_page(admin)
         return daemon

@@ -4,17 +4,21 @@ import contextlib
 import hashlib
 import json
 import socketserver
+import ssl
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 import grpc  # type: ignore[import-untyped]
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.server import ServerConnection, serve
 from websockets.typing import Subprotocol
+
+from differential.mesh import allocate_port
 
 # What the proxies add, and what describes one connection. See docs/reference/differences.md.
 PROXY_HEADERS = {"x-forwarded-client-cert", "x-isthmus-hops", "x-request-id"}
@@ -83,6 +87,24 @@ class HttpHandler(BaseHTTPRequestHandler):
 
 class HttpServer(ThreadingHTTPServer):
     request_queue_size = 128
+
+
+class BackgroundServer(HttpServer):
+    """Serves in a thread until the run ends. `tls` is a file with a key and its chain."""
+
+    # A proxy fetches the keys of all issuers at once.
+    request_queue_size = 256
+
+    def __init__(
+        self, handler: type[BaseHTTPRequestHandler], host: str = "127.0.0.1", port: int = 0, tls: Path | None = None
+    ) -> None:
+        self.port = port or allocate_port()
+        super().__init__((host, self.port), handler)
+        if tls:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(tls)
+            self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
+        threading.Thread(target=self.serve_forever, daemon=True).start()
 
 
 class EchoHandler(socketserver.BaseRequestHandler):

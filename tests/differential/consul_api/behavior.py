@@ -193,9 +193,7 @@ def check_outage(lab: Lab) -> None:
         list(pool.map(lambda workload: workload.register(workload.app.name, 503), (web, gone)))
     gone.put("service/deregister/gone")
     eventually(lambda: "Consul registration failed" in web.proxy.log.read_text(), True)
-    lab.mesh.daemons = [daemon for daemon in lab.mesh.daemons if daemon.pid != pay.proxy.pid]
-    pay.proxy.process.kill()
-    pay.proxy.process.wait()
+    lab.mesh.kill(pay.proxy)
     with lab.background(str(lab.mesh.isthmus), "proxy", "--config", str(pay.proxy.config)):
         eventually(lambda: list(pay.get("agent/services")), ["pay"])
         port = int(web.wait_for("pay", "passing")[0].split(":")[1])

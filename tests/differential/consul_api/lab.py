@@ -3,15 +3,23 @@
 import http.client
 import json
 import os
-import subprocess
-import threading
+import signal
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from typing import Any
 
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Proxy, allocate_port, require_tools, wait_until
+from differential.mesh import (
+    SETUP_TIMEOUT_SECONDS,
+    Mesh,
+    Process,
+    Proxy,
+    allocate_port,
+    run_program,
+    wait_until,
+)
+from differential.servers import BackgroundServer
 
 
 def expect(got: object, wanted: object) -> None:
@@ -26,16 +34,8 @@ def eventually(read: Callable[[], object], wanted: object) -> None:
         raise AssertionError(f"got {read()!r}, wanted {wanted!r}") from error
 
 
-def run_program(*command: str, **options: Any) -> str:
-    require_tools(command[0])
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, **options)
-    if done.returncode:
-        raise AssertionError(f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
-    return str(done.stdout).strip()
-
-
 def curl(*arguments: str, user: int | None = None) -> str:
-    return run_program("curl", "--silent", "--show-error", "--max-time", "60", *arguments, user=user)
+    return run_program("curl", "--silent", "--show-error", "--max-time", "60", *arguments, user=user).strip()
 
 
 class ApplicationHandler(BaseHTTPRequestHandler):
@@ -55,14 +55,13 @@ class ApplicationHandler(BaseHTTPRequestHandler):
         """Logs nothing: clients report what fails."""
 
 
-class Application(ThreadingHTTPServer):
+class Application(BackgroundServer):
     """Responds with its name, and on `/health` with the status `health`."""
 
     def __init__(self, name: str) -> None:
-        self.name, self.port, self.health = name, allocate_port(), 200
+        self.name, self.health = name, 200
         self.last_headers: dict[str, Any] = {}
-        super().__init__(("127.0.0.1", self.port), ApplicationHandler)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        super().__init__(ApplicationHandler)
 
 
 @dataclass
@@ -108,7 +107,7 @@ class Workload:
         return ["{Address}:{Port}".format(**entry["Service"]) for entry in self.get(route)]
 
     def dig(self, *query: str) -> str:
-        return run_program("dig", "@127.0.0.1", "-p", str(self.proxy.dns), *query)
+        return run_program("dig", "@127.0.0.1", "-p", str(self.proxy.dns), *query).strip()
 
 
 class Lab:
@@ -126,13 +125,9 @@ class Lab:
 
     @contextmanager
     def background(self, *command: str, **environment: str) -> Iterator[None]:
-        require_tools(command[0])
-        with (self.mesh.directory / f"{self.namespace}.log").open("ab") as log:
-            process = subprocess.Popen(
-                command, stdout=log, stderr=log, cwd=self.mesh.directory, env=os.environ | environment
-            )
+        log = self.mesh.directory / f"{self.namespace}.log"
+        process = Process(log, *command, cwd=self.mesh.directory, env=os.environ | environment)
         try:
             yield
         finally:
-            process.terminate()
-            process.wait()
+            process.stop(signal.SIGTERM)

@@ -8,8 +8,8 @@ from typing import Any
 
 from consul import Check, Consul  # type: ignore[import-untyped]
 
-from differential.consul_api.lab import Lab, curl, eventually, expect, run_program
-from differential.mesh import HOST_ADDRESS, allocate_port, fetch_page, wait_until
+from differential.consul_api.lab import Lab, curl, eventually, expect
+from differential.mesh import HOST_ADDRESS, allocate_port, fetch_page, run_program, wait_until
 
 CLIENTS = Path(__file__).parent / "clients"
 
@@ -36,7 +36,7 @@ def check_python(lab: Lab) -> None:
 def check_go(lab: Lab) -> None:
     go = lab.start("go")
     environment = os.environ | {"CONSUL_HTTP_ADDR": f"127.0.0.1:{go.port}", "GOPROXY": "off"}
-    expect(curl(run_program("go", "run", ".", str(go.app.port), cwd=CLIENTS / "go", env=environment)), "go")
+    expect(curl(run_program("go", "run", ".", str(go.app.port), cwd=CLIENTS / "go", env=environment).strip()), "go")
 
 
 def check_prometheus(lab: Lab) -> None:

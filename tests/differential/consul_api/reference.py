@@ -4,8 +4,8 @@ import json
 from functools import partial
 from urllib.parse import quote
 
-from differential.consul_api.lab import Lab, curl, eventually, expect, run_program
-from differential.mesh import fetch_page, wait_until
+from differential.consul_api.lab import Lab, curl, eventually, expect
+from differential.mesh import fetch_page, run_program, wait_until
 
 CONSUL_HTTP, CONSUL_DNS = 8500, 8600
 FILTERS = ["V1 in Service.Tags", "Service.Meta.k != v", "k not in Service.Meta or Service.Tags is empty"]

@@ -1,12 +1,12 @@
 """Tests Consul's API and names. `--only` takes checks and groups, separated by commas."""
 
 import argparse
-import traceback
 from concurrent.futures import ThreadPoolExecutor
 
+from differential.checks import describe_checks, run_check, select_checks
 from differential.consul_api import behavior, figures, programs, reference
 from differential.consul_api.lab import Lab
-from differential.mesh import Mesh, SetupError
+from differential.mesh import Mesh
 
 GROUPS = {
     "default": {
@@ -36,28 +36,16 @@ CHECKS = {name: check for group in GROUPS.values() for name, check in group.item
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = "; ".join(f"{name}: {', '.join(group)}" for name, group in GROUPS.items())
-
-
-def run_check(mesh: Mesh, name: str) -> bool:
-    try:
-        CHECKS[name](Lab(mesh, name))
-    except Exception:
-        print(f"FAILED {name}\n{traceback.format_exc(chain=False)}", flush=True)
-        return False
-    print(f"ok     {name}", flush=True)
-    return True
+    describe_checks(parser, GROUPS)
 
 
 def run(args: argparse.Namespace) -> int:
-    names = [name for item in (args.only or "default").split(",") for name in GROUPS.get(item, [item])]
-    if unknown := set(names) - set(CHECKS):
-        raise SetupError(f"unknown checks: {', '.join(unknown)}; see --help")
+    names = select_checks(args.only or "default", GROUPS)
     jobs = 1 if set(names) & set(GROUPS["figures"]) else 6
     with Mesh(args.isthmus, args.directory) as mesh, ThreadPoolExecutor(jobs) as pool:
         for region in ("eu", "us"):
             mesh.start_region(region)
         mesh.peer("eu", "us")
-        results = list(pool.map(lambda name: run_check(mesh, name), names))
+        results = list(pool.map(lambda name: run_check(name, CHECKS[name], Lab(mesh, name)), names))
         mesh.check_alive()
     return 0 if all(results) else 1

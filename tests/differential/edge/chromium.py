@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 from websockets.sync.client import ClientConnection, connect
 
-from differential.edge.lab import SHOP, Lab, run_program
+from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import Json
-from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError, allocate_port, fetch_page
+from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError, allocate_port, fetch_page, run_program
 
 CHROMIUM_COMMAND = [
     "chromium",

@@ -3,14 +3,13 @@
 import contextlib
 import socket
 import ssl
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 from differential.distance.link import FAR_ADDRESS
 from differential.edge.certificates import VALID_DAYS, Authority, KeyPair
 from differential.edge.objects import GATEWAY, NAMESPACE
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Daemon, Mesh, SetupError, allocate_port, wait_until
+from differential.mesh import Daemon, Mesh, allocate_port, run_program
 
 SHOP, WIKI, VAULT, UNKNOWN = "shop.example", "wiki.example", "vault.example", "unknown.example"
 # Chromium shares a connection only between hosts of one site.
@@ -48,25 +47,9 @@ def define_hosts(directory: Path) -> None:
         run_program("ip", "address", "add", f"{address}/32", "dev", "lo")
 
 
-def try_program(*command: object, timeout: float = SETUP_TIMEOUT_SECONDS) -> subprocess.CompletedProcess[str]:
-    arguments = [str(argument) for argument in command]
-    return subprocess.run(arguments, input="", capture_output=True, text=True, errors="replace", timeout=timeout)
-
-
-def run_program(*command: object) -> str:
-    """Returns the standard output of a program that must succeed."""
-    done = try_program(*command)
-    if done.returncode:
-        raise SetupError(f"{' '.join(done.args)} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
-    return done.stdout
-
-
-class Lab:
-    """The programs that it starts end with the mesh."""
-
-    def __init__(self, mesh: Mesh) -> None:
-        self.mesh = mesh
-        self.directory = mesh.directory
+class Lab(Mesh):
+    def __init__(self, isthmus: Path, directory: Path) -> None:
+        super().__init__(isthmus, directory)
         self.authority = Authority(self.directory / "servers.pem")
 
     def write_secret(
@@ -79,29 +62,10 @@ class Lab:
         context.set_alpn_protocols(protocols or ["http/1.1"])
         return context
 
-    def start_ingress(self, settings: str = "", *, top_level: str = "") -> Daemon:
+    def serve_gateway(self, settings: str = "", *, top_level: str = "") -> Daemon:
         """Serves the Gateway in `eu`. `settings` are lines of the `[ingress]` table."""
         table = f'[ingress]\ngateway = "{GATEWAY}"\ncertificates = "{self.directory / "secrets"}"\n{settings}'
-        return self.mesh.start_ingress("eu", GATEWAY, NAMESPACE, f"{top_level}\n{table}")
-
-    def start_program(self, name: str, port: int, config: str, *command: object) -> Daemon:
-        """Writes `config` to the file `name`, adds its path to `command`, and waits until `port` is open."""
-        file = self.directory / name
-        file.write_text(config)
-        log = file.with_suffix(".log")
-        with log.open("wb") as output:
-            arguments = [str(argument) for argument in (*command, file)]
-            process = subprocess.Popen(arguments, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-        daemon = Daemon(file.stem, process, file, log, port, port)
-        self.mesh.daemons.append(daemon)
-
-        def is_listening() -> bool:
-            daemon.check_alive()
-            socket.create_connection(("127.0.0.1", port)).close()
-            return True
-
-        wait_until(f"{daemon.name} listens", is_listening)
-        return daemon
+        return self.start_ingress("eu", GATEWAY, NAMESPACE, f"{top_level}\n{table}")
 
     def start_haproxy(self, name: str, port: int, sections: str) -> Daemon:
         return self.start_program(f"{name}.cfg", port, f"{HAPROXY_DEFAULTS}{sections}\n", "haproxy", "-db", "-f")
@@ -115,14 +79,9 @@ class Lab:
             http-request return status 200 content-type text/plain string {body}"""
         return self.start_haproxy(f"application-{port}", port, sections), port
 
-    def kill(self, daemon: Daemon) -> None:
-        daemon.process.kill()
-        daemon.process.wait()
-        self.mesh.daemons = [other for other in self.mesh.daemons if other.process is not daemon.process]
-
 
 @contextlib.contextmanager
 def open_lab(isthmus: Path, directory: Path) -> Iterator[Lab]:
-    with Mesh(isthmus, directory) as mesh:
-        yield Lab(mesh)
-        mesh.check_alive()
+    with Lab(isthmus, directory) as lab:
+        yield lab
+        lab.check_alive()

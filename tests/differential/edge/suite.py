@@ -6,28 +6,22 @@ The default is `quick`.
 
 import argparse
 import contextlib
-import http.client
-import subprocess
-import textwrap
-import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
-from websockets.exceptions import WebSocketException
-
+from differential.checks import describe_checks, run_check, select_checks
 from differential.edge.checks import authorization, egress, mutual_tls, programs, requests, tls
-from differential.edge.checks.site import CheckError, Site
+from differential.edge.checks.site import Site
 from differential.edge.clients import certificate_checks, change_checks, request_checks
 from differential.edge.clients.deployment import Deployment
 from differential.edge.clients.target import ALL_TRANSPORTS, QUICK_TRANSPORTS, Transport
 from differential.edge.figures import connections, cpu, failover, routes, upload
 from differential.edge.figures.common import Row
 from differential.edge.lab import Lab, define_hosts, open_lab
-from differential.mesh import SetupError, require_tools
+from differential.mesh import require_tools
 
 Check = Callable[[Site], None]
 ClientCheck = Callable[[Deployment], None]
-Fixture = TypeVar("Fixture")
+
 
 QUICK_CHECKS: dict[str, Check] = {
     "versions": requests.check_versions,
@@ -106,33 +100,11 @@ GROUPS = {
     "programs": list(PROGRAM_CHECKS),
     "figures": list(FIGURES),
 }
-# These fail one check or figure, and the others still run.
-FAILURES = (CheckError, SetupError, OSError, http.client.HTTPException, subprocess.TimeoutExpired, WebSocketException)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="factor for the figures' sizes and rates (default: 1)")
-    parser.epilog = "--only takes these, separated by commas: " + "; ".join(
-        f"{group} ({', '.join(names)})" for group, names in GROUPS.items()
-    )
-
-
-def select_names(only: str) -> list[str]:
-    names = list(dict.fromkeys(name for word in only.split(",") for name in GROUPS.get(word, [word])))
-    known = [name for group in GROUPS.values() for name in group]
-    if unknown := [name for name in names if name not in known]:
-        raise SetupError(f"--only {unknown[0]}: unknown name; use one of {', '.join([*GROUPS, *known])}")
-    return names
-
-
-def run_check(name: str, check: Callable[[Fixture], None], fixture: Fixture) -> bool:
-    started, failure = time.monotonic(), ""
-    try:
-        check(fixture)
-    except FAILURES as error:
-        failure = "\n" + textwrap.indent(f"{type(error).__name__}: {error}", "    ")
-    print(f"{'FAILED' if failure else 'ok'} {name} ({time.monotonic() - started:.1f} s){failure}", flush=True)
-    return not failure
+    describe_checks(parser, GROUPS)
 
 
 def run_checks(args: argparse.Namespace, names: list[str]) -> Iterator[bool]:
@@ -161,14 +133,14 @@ def run_figure(args: argparse.Namespace, name: str) -> bool:
                 verdict = ("met" if row.is_met else "**missed**") if row.bar else ""
                 print(f"| {row.figure} | {row.result} | {row.bar} | {verdict} |", flush=True)
                 is_met &= row.is_met
-    except FAILURES as error:
+    except Exception as error:
         print(f"FAILED {name}: {type(error).__name__}: {error}", flush=True)
         return False
     return is_met
 
 
 def run(args: argparse.Namespace) -> int:
-    names = select_names(args.only or "quick")
+    names = select_checks(args.only or "quick", GROUPS)
     tables = (CHECKS, CLIENT_CHECKS, MATRIX_CHECKS, FIGURES)
     checks, clients, matrix, figures = ([name for name in names if name in table] for table in tables)
     tools = {tool for name in figures for tool in FIGURES[name][1]} | (PROGRAM_CHECKS.keys() & checks)

@@ -1,8 +1,6 @@
 """The two meshes under comparison. Each is given a batch of scenarios, and tells when their objects are in effect."""
 
-import contextlib
 import functools
-import http.client
 import itertools
 import json
 from collections.abc import Sequence
@@ -22,8 +20,6 @@ from differential.envoy.topology import (
     Workload,
 )
 from differential.mesh import (
-    SETUP_TIMEOUT_SECONDS,
-    Daemon,
     Mesh,
     Proxy,
     Service,
@@ -135,16 +131,5 @@ class IsthmusMesh:
 
     def _sees_marker(self, proxy: Proxy, host: str, marker: str) -> bool:
         self._mesh.check_alive()
-        connection = http.client.HTTPConnection("127.0.0.1", proxy.outbound, timeout=SETUP_TIMEOUT_SECONDS)
-        with contextlib.closing(connection):
-            connection.request("GET", "/", headers={"host": host, marker: "not-a-token"})
-            response = connection.getresponse()
-            return response.status == 401 or response.read().decode() == marker
-
-
-def wait_for_envoy(envoy: Daemon) -> None:
-    def is_ready() -> bool:
-        envoy.check_alive()
-        return fetch_page(envoy.admin, "/ready")[0] == 200
-
-    wait_until("Envoy is ready", is_ready)
+        status, body = fetch_page(proxy.outbound, "/", {"host": host, marker: "not-a-token"})
+        return status == 401 or body == marker

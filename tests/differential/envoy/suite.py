@@ -20,9 +20,9 @@ from differential.envoy.experiments import observe, run_case
 from differential.envoy.generate.scenarios import SCENARIOS_PER_BATCH, generate_scenario
 from differential.envoy.istio.bootstrap import ADMIN_PORT, Bootstrap
 from differential.envoy.istio.routes import list_mirrors
-from differential.envoy.meshes import IsthmusMesh, wait_for_envoy
-from differential.envoy.process import start_envoy
+from differential.envoy.meshes import IsthmusMesh
 from differential.envoy.scenario import CASES_PER_SCENARIO, Outcome, Scenario
+from differential.envoy_config import spawn_envoy
 from differential.mesh import Mesh, SetupError
 
 
@@ -86,12 +86,10 @@ class Runner:
         await self._application.start()
         for batch in _plan_batches(self._args.seed, self._cases):
             bootstrap = Bootstrap(batch)
-            with start_envoy(
-                self._envoy, bootstrap.to_json(), self._args.directory / "envoy.json", ADMIN_PORT
-            ) as envoy:
+            with spawn_envoy(bootstrap.to_json(), self._args.directory / "envoy.json", self._envoy) as envoy:
                 # In threads, because proxies fetch keys from the application meanwhile.
                 rejected = await asyncio.to_thread(self._isthmus.load, batch)
-                await asyncio.to_thread(wait_for_envoy, envoy)
+                await asyncio.to_thread(envoy.wait_for_page, ADMIN_PORT)
                 accepted = [scenario for scenario in batch if scenario.number not in rejected]
                 results = await asyncio.gather(*(self._run_scenario(scenario, bootstrap) for scenario in accepted))
                 envoy.check_alive()

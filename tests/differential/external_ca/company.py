@@ -2,20 +2,18 @@
 
 import json
 import ssl
-import subprocess
 import urllib.request
 from pathlib import Path
 from typing import Any
 
-from differential.kubernetes.control_plane import run_command
-from differential.mesh import allocate_port, require_tools, wait_until
+from differential.mesh import Process, allocate_port, run_program
 
 CA_EXTENSIONS = "basicConstraints=critical,CA:TRUE\nkeyUsage=critical,keyCertSign,cRLSign\n"
 LOOPBACK_NAME = "subjectAltName=IP:127.0.0.1"
 
 
 def openssl(*arguments: object, stdin: str = "") -> str:
-    return run_command("openssl", *map(str, arguments), stdin=stdin)
+    return run_program("openssl", *arguments, input=stdin)
 
 
 def create_self_signed(path: Path) -> Path:
@@ -63,7 +61,6 @@ class Vault:
     """Serves HTTPS, and has an intermediate of `ca` at `pki`. It ends with the PID namespace."""
 
     def __init__(self, ca: OpenSslCa, *, self_signed: bool = False) -> None:
-        require_tools("vault")
         self._ca, self._token = ca, ""
         self.address = f"127.0.0.1:{allocate_port()}"
         # Vault also takes the next port, for its cluster.
@@ -92,9 +89,8 @@ class Vault:
         settings = {"disable_mlock": True, "storage": {"inmem": {}}, "listener": {"tcp": tcp}}
         config = self._ca.directory / "vault.json"
         config.write_text(json.dumps(settings, default=str))
-        with config.with_suffix(".log").open("wb") as log:
-            subprocess.Popen(["vault", "server", f"-config={config}"], stdout=log, stderr=log)
-        wait_until("Vault listens", lambda: "server started" in config.with_suffix(".log").read_text())
+        process = Process(config.with_suffix(".log"), "vault", "server", f"-config={config}")
+        process.wait_ready(lambda: "server started" in process.log.read_text())
         keys = self.put("sys/init", secret_shares=1, secret_threshold=1)
         self.put("sys/unseal", key=keys["keys"][0])
         self._token = keys["root_token"]

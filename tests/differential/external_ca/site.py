@@ -1,27 +1,19 @@
 """What an operator does with a region's CA."""
 
 import json
+import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from differential.external_ca.company import OpenSslCa, openssl
-from differential.mesh import Mesh, SetupError, wait_until
+from differential.mesh import Mesh, wait_until
 
 # The shortest times that the registry accepts.
 FAST_ROTATION = "[certificates]\nlifetime = '60s'\n[rotation]\npublish_wait = '8s'\nwithdraw_wait = '60s'\n"
 # About the shortest that goes with them. Renewal is due after about two minutes.
 SHORT_LIFETIME = "190s"
-
-
-def expect_error(text: str, action: Callable[[], object]) -> None:
-    try:
-        action()
-    except SetupError as error:
-        assert text in str(error), f"expected {text!r}: {error}"
-    else:
-        raise AssertionError(f"expected {text!r}, but it succeeded")
 
 
 def verify_chain(chain: Path, roots: Path) -> None:
@@ -45,10 +37,8 @@ class Site(Mesh):
 
     def doctor(self, region: str) -> str:
         """The report, also if it has faults."""
-        try:
-            return self.cli(region, "doctor")
-        except SetupError as error:
-            return str(error)
+        done = self.try_cli(region, "doctor")
+        return done.stdout + done.stderr
 
     def import_chain(self, region: str, chain: str, encoding: str = "ascii") -> str:
         file = self.directory / "signed.pem"
@@ -59,12 +49,11 @@ class Site(Mesh):
         return self.import_chain(region, self.ca.sign(self.cli(region, "ca", "request", *flags), days=days))
 
     def restart_registry(self, region: str, extra_toml: str = "") -> None:
-        old = self.regions[region].registry
-        old.process.terminate()
-        old.process.wait()
-        self.daemons.remove(old)
-        old.config.write_text(old.config.read_text() + extra_toml)
-        self.regions[region].registry = self._start_daemon("registry", old.config, old.admin, old.metrics)
+        node = self.regions[region].registry
+        node.process.stop(signal.SIGTERM)
+        node.config.write_text(node.config.read_text() + extra_toml)
+        self.restart(node)
+        node.process.wait_for_page(node.admin)
 
     def bundle(self, region: str) -> Path:
         return self.directory / f"{region}-registry/operator/bundle.pem"

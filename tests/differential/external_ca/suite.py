@@ -2,12 +2,11 @@
 
 import argparse
 import time
-import traceback
 
+from differential.checks import Groups, add_check_arguments, expect_refusal, run_checks
 from differential.external_ca.company import CA_EXTENSIONS, Vault, create_self_signed
-from differential.external_ca.site import FAST_ROTATION, SHORT_LIFETIME, Site, expect_error, verify_chain
+from differential.external_ca.site import FAST_ROTATION, SHORT_LIFETIME, Site, verify_chain
 from differential.external_ca.traffic import measure_handshakes
-from differential.mesh import SetupError, require_tools
 
 
 def check_files(site: Site) -> None:
@@ -18,9 +17,9 @@ def check_files(site: Site) -> None:
     assert request != canceled
     site.restart_registry("eu")
     assert site.cli("eu", "ca", "request") == request
-    expect_error("is not a CA", lambda: site.import_chain("eu", site.ca.sign(request, "")))
-    expect_error("this region's key", lambda: site.import_chain("eu", site.ca.issue("other").read_text()))
-    expect_error("private key", lambda: site.import_chain("eu", site.ca.root.with_suffix(".key").read_text()))
+    expect_refusal(lambda: site.import_chain("eu", site.ca.sign(request, "")), "is not a CA")
+    expect_refusal(lambda: site.import_chain("eu", site.ca.issue("other").read_text()), "this region's key")
+    expect_refusal(lambda: site.import_chain("eu", site.ca.root.with_suffix(".key").read_text()), "private key")
     chain = site.ca.sign(request, CA_EXTENSIONS + "nameConstraints=critical,permitted;URI:eu")
     site.import_chain("eu", f"Bag Attributes\n{chain}".replace("\n", "\r\n"), "utf-16")
     site.wait_for_status("eu", "signs under the company's CA", lambda it: it["issuer"] == "CN=Platform")
@@ -36,14 +35,14 @@ def check_creation(site: Site) -> None:
     vault = Vault(site.ca)
     vault.set_capability("deny")
     with_token = vault.signer_toml(vault.token_login)
-    expect_error("permission denied", lambda: site.start_region("eu", registry_toml=with_token))
+    expect_refusal(lambda: site.start_region("eu", registry_toml=with_token), "permission denied")
     vault.set_capability("update")
     settings = {"eu": with_token, "us": vault.signer_toml(vault.app_role_login), "ap": site.ca.authority_toml("ap")}
     for region, toml in settings.items():
         site.start_region(region, registry_toml=toml)
         site.verify_workload(region, "gateway")
         assert not list(site.directory.rglob("root-key.pem"))
-    expect_error("unable to get", lambda: verify_chain(site.chain("us", "gateway"), site.bundle("ap")))
+    expect_refusal(lambda: verify_chain(site.chain("us", "gateway"), site.bundle("ap")), "unable to get")
     assert "nothing to do" in site.sign_and_import("ap")
     ends = site.status("eu")["issuing_ends_ms"]
     site.cli("eu", "ca", "request")
@@ -56,8 +55,8 @@ def check_self_signed(site: Site) -> None:
     site.start_region("eu", registry_toml=vault.signer_toml(vault.token_login))
     site.verify_workload("eu", "gateway")
     vault.ca_file = create_self_signed(site.directory / "other.pem")
-    expect_error(
-        "invalid peer certificate", lambda: site.start_region("us", registry_toml=vault.signer_toml(vault.token_login))
+    expect_refusal(
+        lambda: site.start_region("us", registry_toml=vault.signer_toml(vault.token_login)), "invalid peer certificate"
     )
 
 
@@ -77,33 +76,15 @@ def check_expiry(site: Site) -> None:
     site.verify_workload("eu", "pay")
 
 
-CHECKS = {
-    "files": check_files,
-    "creation": check_creation,
-    "self-signed": check_self_signed,
-    "expiry": check_expiry,
-    "traffic": measure_handshakes,
+GROUPS: Groups[Site] = {
+    "default": {"files": check_files, "creation": check_creation, "self-signed": check_self_signed},
+    "slow": {"expiry": check_expiry, "traffic": measure_handshakes},
 }
-DEFAULT = "files,creation,self-signed"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.epilog = f"--only takes {', '.join(CHECKS)}, separated by commas (default: {DEFAULT})"
+    add_check_arguments(parser, GROUPS, jobs=1)
 
 
 def run(args: argparse.Namespace) -> int:
-    require_tools("openssl")
-    names, failed = (args.only or DEFAULT).split(","), 0
-    if unknown := set(names) - CHECKS.keys():
-        raise SetupError(f"--only {unknown.pop()}: unknown name; use one of {', '.join(CHECKS)}")
-    for name in names:
-        started = time.monotonic()
-        try:
-            with Site(args.isthmus, args.directory / name) as site:
-                CHECKS[name](site)
-            print(f"ok {name} ({time.monotonic() - started:.1f} s)", flush=True)
-        except (AssertionError, SetupError, OSError):
-            print(f"FAILED {name}\n{traceback.format_exc()}", flush=True)
-            failed += 1
-    print(f"external_ca: {len(names) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+    return run_checks(args, GROUPS, Site)

@@ -1,7 +1,7 @@
 """An egress guardrail also limits the authorization providers and JWT issuers that a namespace names."""
 
+from differential.checks import expect
 from differential.edge.checks.applications import DescribingServer
-from differential.edge.checks.site import expect
 from differential.edge.objects import Json, build_object
 from differential.guardrails.enforcement import SECURITY
 from differential.guardrails.shop import Shop, expect_text, fetch_status

@@ -6,7 +6,7 @@ import json
 import time
 from pathlib import Path
 
-from differential.edge.checks.site import CheckError, expect
+from differential.checks import expect
 from differential.edge.objects import NAMESPACE, Json, build_object
 from differential.guardrails.shop import Shop, expect_text, fetch_status
 from differential.mesh import SETUP_TIMEOUT_SECONDS, wait_until
@@ -76,7 +76,7 @@ def grant_exception(shop: Shop, tunnel: http.client.HTTPConnection) -> int:
                 with contextlib.suppress(OSError):
                     tunnel.connect()
                     return expiry
-    raise CheckError(f"the exception has no effect: {fetch_statuses(shop)}")
+    raise AssertionError(f"the exception has no effect: {fetch_statuses(shop)}")
 
 
 def check_expiry_without_registry(shop: Shop) -> None:

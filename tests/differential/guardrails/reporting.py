@@ -1,6 +1,6 @@
 """Personal data in access logs and spans, and the access report."""
 
-from differential.edge.checks.site import expect
+from differential.checks import expect
 from differential.edge.objects import build_object
 from differential.guardrails.shop import TAG, Shop, expect_text, fetch_status
 from differential.mesh import HOST_ADDRESS, wait_until

@@ -1,31 +1,22 @@
 """The mesh of the suite: `pay`, `blog` and an ingress in `eu`, and the client `web` in `us`."""
 
-import contextlib
-import http.client
 import json
-import threading
 
 from differential.edge.checks.applications import DescribingServer
-from differential.edge.checks.site import CheckError
 from differential.edge.objects import GATEWAY, NAMESPACE, Json, build_gateway, build_route, build_rule
-from differential.mesh import HOST_ADDRESS, SETUP_TIMEOUT_SECONDS, Mesh, Service, SetupError, allocate_port
-from differential.servers import HttpHandler, HttpServer
+from differential.mesh import HOST_ADDRESS, Mesh, Service, SetupError, fetch_page
+from differential.servers import BackgroundServer, HttpHandler
 
 TAG = "isthmus.dev/personal-data"
 
 
 def fetch_status(port: int, host: str, path: str = "/") -> int:
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=SETUP_TIMEOUT_SECONDS)
-    with contextlib.closing(connection):
-        connection.request("GET", f"http://{host}{path}")
-        response = connection.getresponse()
-        response.read()
-        return response.status
+    return fetch_page(port, f"http://{host}{path}")[0]
 
 
 def expect_text(output: str, text: str) -> None:
     if text not in output:
-        raise CheckError(f"expected {text!r} in:\n{output}")
+        raise AssertionError(f"expected {text!r} in:\n{output}")
 
 
 class ZipkinHandler(HttpHandler):
@@ -37,12 +28,10 @@ class ZipkinHandler(HttpHandler):
         self.end_headers()
 
 
-class ZipkinCollector(HttpServer):
+class ZipkinCollector(BackgroundServer):
     def __init__(self) -> None:
-        self.port = allocate_port()
         self.spans: list[Json] = []
-        super().__init__(("127.0.0.1", self.port), ZipkinHandler)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        super().__init__(ZipkinHandler)
 
 
 class Shop:
@@ -87,4 +76,4 @@ class Shop:
             output = self.mesh.cli(region, *args)
         except SetupError as error:
             return str(error)
-        raise CheckError(f"isthmus {' '.join(args)} succeeded:\n{output}")
+        raise AssertionError(f"isthmus {' '.join(args)} succeeded:\n{output}")

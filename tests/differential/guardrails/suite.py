@@ -3,7 +3,6 @@
 import argparse
 from pathlib import Path
 
-from differential.edge.checks.site import CheckError
 from differential.guardrails import auth_services, enforcement, reporting
 from differential.guardrails.shop import Shop
 from differential.mesh import Mesh
@@ -27,7 +26,7 @@ def run(args: argparse.Namespace) -> int:
                 enforcement.check_older_proxy(shop, args.previous)
             enforcement.check_expiry_without_registry(shop)
             reporting.check_unreachable_region(shop)
-        except CheckError as error:
+        except AssertionError as error:
             print(f"FAILED {error}")
             return 1
     print("all checks passed")

@@ -4,8 +4,7 @@ import contextlib
 import ipaddress
 import json
 import ssl
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +13,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from differential.jwt_library.issuers import Issuer
 from differential.jwt_library.keys import private_key, sign_certificate
-from differential.mesh import allocate_port
+from differential.servers import BackgroundServer
 
 PAYLOAD_HEADER = "x-payload"
-
-
-class Server(ThreadingHTTPServer):
-    # A proxy fetches the keys of all issuers at once.
-    request_queue_size = 256
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -45,15 +39,6 @@ class Handler(BaseHTTPRequestHandler):
         self.wfile.write(body.encode())
 
 
-def _serve(handler: type[Handler], tls: ssl.SSLContext | None = None) -> int:
-    port = allocate_port()
-    server = Server(("127.0.0.1", port), handler)
-    if tls:
-        server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    return port
-
-
 def start_application() -> int:
     """Starts an application that responds with the claims that the proxy verified, and returns its port."""
 
@@ -61,7 +46,7 @@ def start_application() -> int:
         def do_GET(self) -> None:
             self.respond(200, self.headers.get(PAYLOAD_HEADER, ""))
 
-    return _serve(ApplicationHandler)
+    return BackgroundServer(ApplicationHandler).port
 
 
 class KeyServer:
@@ -73,16 +58,18 @@ class KeyServer:
         key, key_file = private_key(seed, "P-256", 4), directory / "issuer.key"
         names = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
         self.certificate.write_bytes(sign_certificate(key, names).public_bytes(Encoding.PEM))
-        key_file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        tls.load_cert_chain(self.certificate, key_file)
+        pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        key_file.write_bytes(pem + self.certificate.read_bytes())
         respond = self._respond
 
         class KeyHandler(Handler):
             def do_GET(self) -> None:
                 respond(self)
 
-        self._ports = {"http": _serve(KeyHandler), "https": _serve(KeyHandler, tls)}
+        self._ports = {
+            "http": BackgroundServer(KeyHandler).port,
+            "https": BackgroundServer(KeyHandler, tls=key_file).port,
+        }
 
     def publish(self, issuer: Issuer) -> str:
         """Returns the issuer's `jwksUri`."""

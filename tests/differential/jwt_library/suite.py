@@ -2,8 +2,6 @@
 
 import argparse
 import base64
-import contextlib
-import http.client
 import itertools
 import json
 import os
@@ -19,7 +17,7 @@ from differential.jwt_library.keys import Json, private_key, write_jwk
 from differential.jwt_library.reference import Verdict, fetch_key_set, is_downgraded, name_difference, verify_token
 from differential.jwt_library.servers import PAYLOAD_HEADER, KeyServer, start_application
 from differential.jwt_library.tokens import generate_token
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service, SetupError, Upstream, wait_until
+from differential.mesh import Mesh, Service, SetupError, Upstream, fetch_page, wait_until
 
 CASES_PER_ISSUER = 8
 ISSUERS_PER_OBJECT = 50
@@ -81,11 +79,8 @@ class Comparison:
         wait_until("the proxy has the rules", lambda: self._send(token)[1] == token.split(".")[1])
 
     def _send(self, token: str) -> tuple[int, str]:
-        connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=SETUP_TIMEOUT_SECONDS)
-        with contextlib.closing(connection):
-            connection.request("GET", "/", headers={"authorization": f"Bearer {token}"})
-            response = connection.getresponse()
-            return response.status, response.read().decode().strip()
+        status, body = fetch_page(self._port, "/", {"authorization": f"Bearer {token}"})
+        return status, body.strip()
 
     def _compare(self, case: int, issuer: Issuer, key_set: Json) -> None:
         token = generate_token(self._seed, case, issuer)

@@ -5,11 +5,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from differential.kubernetes.api import ApiError, Object, build_object, build_path, pluralize
-from differential.kubernetes.control_plane import ControlPlane, run_command
+from differential.kubernetes.control_plane import ControlPlane
 from differential.kubernetes.kubelet import filesystem, network
 from differential.kubernetes.kubelet.node import NODE, Kubelet
 from differential.kubernetes.manifests import build_pod, build_template
-from differential.mesh import SetupError, require_tools, wait_until
+from differential.mesh import SetupError, require_tools, run_program, wait_until
 
 SYSTEM_NAMESPACE = "isthmus-system"
 TOOLS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-proxy", "kubectl", "coredns", "nsenter", "openssl")
@@ -60,7 +60,7 @@ class Cluster:
     def install(self, *values: str) -> None:
         """Installs or upgrades the chart, and waits until its pods are ready."""
         settings = [f"--set={value}" for value in ("gateway.replicas=1", *values)]
-        self.api.apply(run_command(self.isthmus, "install", "--region=eu", *settings))
+        self.api.apply(run_program(self.isthmus, "install", "--region=eu", *settings))
         self.wait_until("Isthmus is ready", SYSTEM_NAMESPACE, self.is_rolled_out)
         self.wait_until("the webhook injects sidecars", SYSTEM_NAMESPACE, lambda: self.is_injecting("default"))
 

@@ -1,11 +1,10 @@
 """Starts Kubernetes' own programs. They end with the PID namespace."""
 
 import json
-import subprocess
 from pathlib import Path
 
 from differential.kubernetes.api import ADMIN_TOKEN, KubernetesApi, build_object
-from differential.mesh import HOST_ADDRESS, SetupError, require_tools, wait_until
+from differential.mesh import HOST_ADDRESS, Process, run_program, wait_until
 
 SERVICE_NETWORK = "10.96.0.0/16"
 API_SERVICE_ADDRESS = "10.96.0.1"
@@ -31,39 +30,26 @@ COREFILE = """cluster.local:1053 {
 """
 
 
-def run_command(*command: str, stdin: str = "") -> str:
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True)
-    if done.returncode:
-        raise SetupError(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr}")
-    return done.stdout
-
-
 class ControlPlane:
     """Keeps configuration and logs in `directory`. Everything listens on HOST_ADDRESS."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._certificate = directory / "certificates/apiserver.crt"
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes: list[Process] = []
 
     def _start(self, program: str, *arguments: str) -> None:
-        require_tools(program)
-        with (self.directory / f"{program}.log").open("wb") as log:
-            self._processes[program] = subprocess.Popen(
-                [program, *arguments], cwd=self.directory, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        self._processes.append(Process(self.directory / f"{program}.log", program, *arguments, cwd=self.directory))
 
     def require_running(self) -> bool:
-        for program, process in self._processes.items():
-            if process.poll() is not None:
-                log = (self.directory / f"{program}.log").read_text()
-                raise SetupError(f"{program} exited with {process.returncode}:\n{log[-2000:]}")
+        for process in self._processes:
+            process.check_alive()
         return True
 
     def start_api_server(self, etcd_data: Path, *flags: str) -> KubernetesApi:
         self._start("etcd", f"--data-dir={etcd_data}")
         key = str(self.directory / "accounts.key")
-        run_command("openssl", "genrsa", "-out", key, "2048")
+        run_program("openssl", "genrsa", "-out", key, "2048")
         (self.directory / "tokens.csv").write_text(f"{ADMIN_TOKEN},admin,1,system:masters\n")
         self._start(
             "kube-apiserver",

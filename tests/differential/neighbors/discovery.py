@@ -3,8 +3,8 @@
 import subprocess
 
 from differential.checks import call, eventually, expect, list_findings
-from differential.consul_api.lab import Application, run_program
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service, Upstream, allocate_port, fetch_page
+from differential.consul_api.lab import Application
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service, Upstream, allocate_port, fetch_page, run_program
 from differential.neighbors.resolver import GATEWAY_HOST, Resolver
 from differential.neighbors.workloads import start_peers, start_server
 

@@ -5,11 +5,10 @@ import itertools
 import json
 import os
 import socket
-import subprocess
 from typing import Any
 
 from differential.checks import eventually, expect
-from differential.mesh import Mesh, Upstream, require_tools
+from differential.mesh import Mesh, Process, Upstream, require_tools, run_program
 
 REGIONS = ("eu", "us", "ap")
 FIRST_USER = 4100
@@ -50,9 +49,7 @@ class Member:
         proxy = self.mesh.start_proxy(self.region, "nats", "db", extra_toml=toml)
         options = f"--user {self.user} --proxy-port {proxy.outbound} --dns-port {proxy.dns} --dry-run"
         rules = self.mesh.cli(self.region, "capture", "apply", *options.split())
-        subprocess.run(
-            ["nft", "-f", "-"], input=rules.replace("isthmus", f"isthmus_{self.region}"), text=True, check=True
-        )
+        run_program("nft", "-f", "-", input=rules.replace("isthmus", f"isthmus_{self.region}"))
         self.mesh.export(self.region, "nats-members.db")
 
     def start(self) -> None:
@@ -60,12 +57,10 @@ class Member:
         command = f"""setpriv --reuid={self.user} nats-server --name {self.region} --addr {self.host} --http_port 8222
             --jetstream --store_dir . --cluster_name main --cluster nats://{self.host}:6222
             --cluster_advertise {format_route(self.region)} --routes {routes}"""
-        with self.directory.with_suffix(".log").open("ab") as log:
-            self.process = subprocess.Popen(command.split(), cwd=self.directory, stdout=log, stderr=log)
+        self.process = Process(self.directory.with_suffix(".log"), *command.split(), cwd=self.directory)
 
     def stop(self) -> None:
-        self.process.kill()
-        self.process.wait()
+        self.process.stop()
 
     def is_ready(self) -> bool:
         return "ready" in self.mesh.cli(self.region, "endpoints", "nats.db").split()

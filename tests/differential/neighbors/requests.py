@@ -2,15 +2,14 @@
 
 import queue
 import socket
-import threading
 
 import grpc  # type: ignore[import-untyped]
 
 from differential.checks import call, eventually, expect
 from differential.edge.objects import build_object
-from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service, allocate_port
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service
 from differential.neighbors.workloads import NETWORKING, start_server
-from differential.servers import HttpHandler, HttpServer
+from differential.servers import BackgroundServer, HttpHandler
 
 
 def check_sticky_cookie(mesh: Mesh) -> None:
@@ -40,8 +39,7 @@ class UpgradeHandler(HttpHandler):
 
 
 def check_upgrade_with_body(mesh: Mesh) -> None:
-    server = HttpServer(("127.0.0.1", allocate_port()), UpgradeHandler)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    server = BackgroundServer(UpgradeHandler)
     mesh.start_region("eu")
     mesh.start_proxy("eu", "pay", "shop", services=[Service("pay", 80, server.server_port)])
     web = mesh.start_proxy("eu", "web", "shop")

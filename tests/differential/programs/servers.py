@@ -1,14 +1,13 @@
 """The servers, each with the flags that `isthmus run` needs for it."""
 
 import shutil
-import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from differential.mesh import SetupError, require_tools
+from differential.mesh import SetupError, run_program
 
 NGINX_CONFIG = """
 daemon off;
@@ -50,13 +49,6 @@ class Server:
     prepare: Callable[[Path], list[str]]
 
 
-def run_setup(directory: Path, *command: str) -> None:
-    require_tools(command[0])
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True)
-    if done.returncode:
-        raise SetupError(f"{' '.join(command)} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
-
-
 def prepare_python(kind: str, port: int) -> Callable[[Path], list[str]]:
     return lambda _: [sys.executable, "-m", "differential.servers", kind, str(port)]
 
@@ -67,7 +59,7 @@ def prepare_nginx(directory: Path) -> list[str]:
     (directory / "files/large").write_bytes(Random(0).randbytes(3_000_000))
     (directory / "nginx.conf").write_text(NGINX_CONFIG % NGINX_SERVER)
     options = "-x509 -newkey ed25519 -nodes -subj /CN=nginx -keyout key.pem -out certificate.pem"
-    run_setup(directory, "openssl", "req", *options.split())
+    run_program("openssl", "req", *options.split(), cwd=directory)
     return ["nginx", "-p", str(directory), "-c", "nginx.conf", "-e", "stderr"]
 
 
@@ -79,7 +71,7 @@ def prepare_postgres(directory: Path) -> list[str]:
     shutil.chown(directory, "nobody")
     as_nobody = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
     options = "-D data -U postgres -A trust --no-sync --no-locale"
-    run_setup(directory, *as_nobody, str(server.with_name("initdb")), *options.split())
+    run_program(*as_nobody, str(server.with_name("initdb")), *options.split(), cwd=directory)
     return [*as_nobody, str(server), "-D", "data", "-k", "", "-h", "127.0.0.1", "-F"]
 
 

@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 from differential.differences import Differences
-from differential.mesh import SetupError, allocate_port, require_tools, wait_until
+from differential.mesh import Process, SetupError, allocate_port, require_tools, run_program, wait_until
 from differential.programs.cases import BUILDS, CASES, Case, Route
-from differential.programs.servers import SERVERS, run_setup
+from differential.programs.servers import SERVERS
 
 CLIENTS = Path(__file__).parent / "clients"
 TOOLS = (
@@ -52,30 +52,13 @@ class LocalMesh:
         return self.directory / name
 
     def cli(self, region: str, *arguments: str) -> str:
-        command = [self.isthmus, "--in", region, "--timeout", "60s", *arguments]
-        done = subprocess.run(command, env=self.environment, capture_output=True, text=True)
-        if done.returncode:
-            raise SetupError(f"isthmus {' '.join(arguments)} exited with {done.returncode}:\n{done.stderr}")
-        return done.stdout
+        return run_program(self.isthmus, "--in", region, "--timeout", "60s", *arguments, env=self.environment)
 
     def start(self, directory: Path, arguments: list[str], ready_text: str) -> None:
-        log = directory / "log"
-        with log.open("wb") as output:
-            process = subprocess.Popen(
-                [self.isthmus, *arguments],
-                cwd=directory,
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-            )
-
-        def is_ready() -> bool:
-            if process.poll() is not None:
-                raise SetupError(f"isthmus {' '.join(arguments)} exited with {process.returncode}:\n{log.read_text()}")
-            return ready_text in log.read_text()
-
-        wait_until(f'{log} says "{ready_text}"', is_ready)
+        process = Process(
+            directory / f"{directory.name}.log", self.isthmus, *arguments, cwd=directory, env=self.environment
+        )
+        process.wait_ready(lambda: ready_text in process.log.read_text())
 
     def start_regions(self) -> None:
         for region in ("eu", "us"):
@@ -125,7 +108,7 @@ class LocalMesh:
 def compare_case(mesh: LocalMesh, name: str, timeout: float, differences: Differences) -> None:
     case, directory = CASES[name], mesh.create_directory(f"client-{name}")
     if name in BUILDS:
-        run_setup(directory, *(word.format(clients=CLIENTS) for word in BUILDS[name]))
+        run_program(*(word.format(clients=CLIENTS) for word in BUILDS[name]), cwd=directory)
     direct, errors = mesh.run_client(case, "direct", directory, timeout)
     differences.count_case()
     if case.expected not in direct or not direct.endswith("exit code 0"):

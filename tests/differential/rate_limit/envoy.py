@@ -1,25 +1,22 @@
 """A stock Envoy that asks a rate limit service about each request, and answers 200 itself."""
 
-import contextlib
 import http.client
-from collections.abc import Iterator, Mapping
-from pathlib import Path
-from typing import Any
+from collections.abc import Mapping
 
-from differential.envoy.process import start_envoy
-from differential.mesh import SETUP_TIMEOUT_SECONDS, allocate_port, fetch_page, wait_until
+from differential.envoy_config import (
+    Json,
+    build_cluster,
+    build_extension,
+    build_http_manager,
+    build_listener,
+    build_route_config,
+    start_static_envoy,
+    typed,
+)
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, allocate_port
 
-Json = dict[str, Any]
 # A request gets a descriptor for each list of headers that it has.
 DESCRIPTORS = [["user"], ["plan", "user"], ["trial"], ["second"], ["minute"]]
-
-
-def typed(name: str, **fields: object) -> Json:
-    return {"@type": f"type.googleapis.com/envoy.extensions.{name}", **fields}
-
-
-def build_address(port: int) -> Json:
-    return {"socket_address": {"address": "127.0.0.1", "port_value": port}}
 
 
 def build_rate_limit(*headers: str, **fields: object) -> Json:
@@ -36,12 +33,13 @@ def build_route(prefix: str, cluster: str, **fields: object) -> Json:
         build_rate_limit("refund", hits_addend={"number": 1, "is_negative_hits": True}),
         build_rate_limit("override", limit={"rate_limit": {"requests_per_unit": 4, "unit": "DAY"}}),
     ]
-    own = typed("filters.http.ratelimit.v3.RateLimitPerRoute", rate_limits=limits, **fields)
+    own = typed("filters.http.ratelimit.v3.RateLimitPerRoute", {"rate_limits": limits, **fields})
     return {"match": {"prefix": prefix}, "route": {"cluster": cluster}, "typed_per_filter_config": {"limits": own}}
 
 
-def build_bootstrap(port: int, service_port: int, name: str) -> Json:
-    limits = typed(
+def build_manager(name: str) -> Json:
+    limits = build_extension(
+        "limits",
         "filters.http.ratelimit.v3.RateLimit",
         domain="edge",
         timeout="60s",
@@ -50,29 +48,10 @@ def build_bootstrap(port: int, service_port: int, name: str) -> Json:
         rate_limit_service={"grpc_service": {"envoy_grpc": {"cluster_name": name}}, "transport_api_version": "V3"},
     )
     # Envoy limits only routes that have a cluster, so a later filter stands in for the application.
-    answer = typed("filters.http.fault.v3.HTTPFault", abort={"http_status": 200, "percentage": {"numerator": 100}})
-    filters = {"limits": limits, "answer": answer, "router": typed("filters.http.router.v3.Router")}
-    routes = [build_route("/unknown", name, domain="typo"), build_route("/", name)]
-    manager = typed(
-        "filters.network.http_connection_manager.v3.HttpConnectionManager",
-        stat_prefix="edge",
-        route_config={"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
-        http_filters=[{"name": key, "typed_config": config} for key, config in filters.items()],
-    )
-    options = "upstreams.http.v3.HttpProtocolOptions"
-    http2 = typed(options, explicit_http_config={"http2_protocol_options": {}})
-    endpoints = [{"lb_endpoints": [{"endpoint": {"address": build_address(service_port)}}]}]
-    check = {"timeout": "60s", "interval": "5s", "unhealthy_threshold": 1, "healthy_threshold": 1}
-    cluster = {
-        "name": name,
-        "typed_extension_protocol_options": {f"envoy.extensions.{options}": http2},
-        "load_assignment": {"cluster_name": name, "endpoints": endpoints},
-        "health_checks": [{**check, "grpc_health_check": {}}],
-        "common_lb_config": {"healthy_panic_threshold": {"value": 0}},
-    }
-    chain = {"filters": [{"name": "http", "typed_config": manager}]}
-    listener = {"address": build_address(port), "filter_chains": [chain]}
-    return {"static_resources": {"listeners": [listener], "clusters": [cluster]}}
+    abort = {"http_status": 200, "percentage": {"numerator": 100}}
+    answer = build_extension("answer", "filters.http.fault.v3.HTTPFault", abort=abort)
+    routes = build_route_config("*", build_route("/unknown", name, domain="typo"), build_route("/", name))
+    return build_http_manager(routes, [limits, answer])
 
 
 class EnvoyClient(http.client.HTTPConnection):
@@ -83,15 +62,12 @@ class EnvoyClient(http.client.HTTPConnection):
         return response
 
 
-@contextlib.contextmanager
-def connect_new_envoy(directory: Path, service_port: int, cluster: str) -> Iterator[EnvoyClient]:
+def connect_new_envoy(mesh: Mesh, service_port: int, name: str) -> EnvoyClient:
     port = allocate_port()
-    bootstrap = build_bootstrap(port, service_port, cluster)
-    with start_envoy("envoy", bootstrap, directory / f"envoy-{port}.json", port) as daemon:
-
-        def is_ready() -> bool:
-            daemon.check_alive()
-            return fetch_page(port, "/")[0] == 200
-
-        wait_until("Envoy is ready", is_ready)
-        yield EnvoyClient("127.0.0.1", port, timeout=SETUP_TIMEOUT_SECONDS)
+    check = {"timeout": "60s", "interval": "5s", "unhealthy_threshold": 1, "healthy_threshold": 1}
+    cluster = build_cluster(name, "127.0.0.1", [service_port], http2=True)
+    cluster["health_checks"] = [{**check, "grpc_health_check": {}}]
+    cluster["common_lb_config"] = {"healthy_panic_threshold": {"value": 0}}
+    listener = build_listener("127.0.0.1", port, {"filters": [build_manager(name)]})
+    start_static_envoy(mesh, port, [listener], [cluster], f"envoy-{port}").process.wait_for_page(port, "/")
+    return EnvoyClient("127.0.0.1", port, timeout=SETUP_TIMEOUT_SECONDS)

@@ -4,7 +4,6 @@
 """
 
 import argparse
-import contextlib
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -122,7 +121,7 @@ def run(args: argparse.Namespace) -> int:
     if args.only not in (None, "bounds"):
         raise SetupError("--only takes `bounds`")
     require_tools("envoy")
-    with Mesh(args.isthmus, args.directory) as mesh, contextlib.ExitStack() as stack:
+    with Mesh(args.isthmus, args.directory) as mesh:
         mesh.start_region("eu")
         apply_limits(mesh, LIMITS)
         proxies, envoys = [], []
@@ -130,7 +129,7 @@ def run(args: argparse.Namespace) -> int:
             port = allocate_port()
             setting = f'rate_limit_service.listen = "127.0.0.1:{port}"'
             proxies.append(mesh.start_proxy("eu", name, "edge", account="envoy", extra_toml=setting))
-            envoys.append(stack.enter_context(connect_new_envoy(args.directory, port, cluster)))
+            envoys.append(connect_new_envoy(mesh, port, cluster))
         first, second = envoys
         if args.only:
             results = list(measure_bounds(mesh, first, second, args.seconds))

@@ -57,18 +57,15 @@ class Fleet(Mesh):
     def add_machine(self, name: str, toml: str = "", services: list[Service] | None = None) -> Proxy:
         proxy = self.start_proxy("eu", name, "shop", services=services or [], extra_toml=toml)
         proxy.config.with_suffix(".token").unlink()
-        self.daemons[-1] = proxy
         return proxy
 
     def turn_off(self, *machines: Daemon) -> None:
         for machine in machines:
-            machine.process.kill()
-            machine.process.wait()
+            machine.process.stop()
 
     def turn_on(self, *machines: Daemon) -> None:
         for machine in machines:
-            command = next((it for it in ("registry", "gateway") if it in machine.name), "proxy")
-            machine.process = self._spawn(command, machine.config)
+            self.restart(machine)
 
     def set_clock(self, name: str, error: int) -> Path:
         """Sets one machine's clock to `error` seconds after the correct time."""

@@ -1,11 +1,10 @@
 """Tests which machines come back by themselves after damaged files, time off and clock jumps."""
 
 import argparse
-import subprocess
 from functools import partial
 
 from differential.checks import Groups, add_check_arguments, run_checks
-from differential.mesh import require_tools
+from differential.mesh import require_tools, run_program
 from differential.recovery import clocks, expired, files, lockouts
 from differential.recovery.fleet import DAY, HOUR, Fleet, find_libfaketime
 
@@ -56,5 +55,5 @@ def run(args: argparse.Namespace) -> int:
     require_tools("curl", "mount", "openssl")
     find_libfaketime()
     # libfaketime names its shared memory by process ID, and leaves it behind when a process is killed.
-    subprocess.run(["mount", "--types", "tmpfs", "tmpfs", "/dev/shm"], check=True)
+    run_program("mount", "--types", "tmpfs", "tmpfs", "/dev/shm")
     return run_checks(args, GROUPS, Fleet)

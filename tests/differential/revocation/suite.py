@@ -4,17 +4,17 @@ import argparse
 import re
 import shutil
 import subprocess
-import threading
 import time
 import tomllib
 from functools import partial
 from pathlib import Path
 
+from differential.checks import select_checks
 from differential.edge.objects import GATEWAY, build_gateway, build_object, build_route, build_rule
-from differential.mesh import HOST_ADDRESS, Mesh, SetupError, allocate_port, wait_until
+from differential.mesh import HOST_ADDRESS, SetupError, allocate_port, wait_until
 from differential.revocation.site import REGIONS, Site, expect_open, expect_refused, open_streams, stop
 from differential.revocation.streams import Stream, dial, open_http, open_mutual_tls, request_events
-from differential.servers import HttpHandler, HttpServer
+from differential.servers import BackgroundServer, HttpHandler
 
 
 def count_connections(port: int) -> int:
@@ -23,7 +23,7 @@ def count_connections(port: int) -> int:
 
 def check_connections(site: Site) -> None:
     """`web` is both a client and a server of a workload in each region."""
-    svid, names = site.mesh.directory / "svid", ("pay", "cart", "stock")
+    svid, names = site.directory / "svid", ("pay", "cart", "stock")
     others = [site.start(region, name, "web", "pay") for region, name in zip(REGIONS, names, strict=True)]
     web = site.start("eu", "web", *names, extra_toml=f'spiffe.directory = "{svid}"')
     streams = [stream for name in names for stream in open_streams(web, name)]
@@ -51,7 +51,7 @@ def check_connections(site: Site) -> None:
             stream.reopen()
     expect_open(unrelated)
     site.run("events", "revoked: stolen", "no longer revoked")
-    assert 'to="revoked: stolen"' in site.mesh.regions["eu"].registry.log.read_text()
+    assert 'to="revoked: stolen"' in site.regions["eu"].registry.log.read_text()
 
 
 def has_one_connection_each(ports: list[int]) -> bool:
@@ -79,7 +79,7 @@ def check_operators(site: Site) -> None:
     for name in ("alice", "bob", "carol"):
         site.run("services", f"operator {name} is revoked", code=4, operator=name)
     site.run(f"peer join {token}", "unknown", code=4, region="us")
-    shutil.rmtree(site.mesh.directory / "alice")
+    shutil.rmtree(site.directory / "alice")
     site.run("operators add alice --role read", "is revoked", code=4)
     site.run("revoke operator bob --undo")
     site.run("revoke list", "revoked with operator alice", operator="bob")
@@ -88,19 +88,19 @@ def check_operators(site: Site) -> None:
 
 def check_theft(site: Site) -> None:
     """Follows docs/guides/stolen-credentials.md."""
-    mesh, run = site.mesh, partial(site.run, region="af")
-    node = mesh.start_region("af").registry
-    mesh.peer("af", "us")
+    run = partial(site.run, region="af")
+    node = site.start_region("af").registry
+    site.peer("af", "us")
     site.start("us", "bank")
-    svid = mesh.directory / "teller-svid"
+    svid = site.directory / "teller-svid"
     streams = open_streams(site.start("af", "teller", "bank", extra_toml=f'spiffe.directory = "{svid}"'), "bank")
     first_svid = (svid / "svid.pem").read_text()
-    own = mesh.directory / node.name / "operator"
+    own = site.directory / node.name / "operator"
 
     run("operators add rescue --role administer")
     run("operators add shared-admin-7 --role administer", "reserved", code=2)
     for name in ("shared-admin-1", "shared-admin-2"):
-        shutil.copytree(own, mesh.directory / name)
+        shutil.copytree(own, site.directory / name)
         run(f"operators add friend-of-{name} --role administer", operator=name)
         token = run("peer token --for ap", operator=f"friend-of-{name}").split()[0]
         run("revoke operator shared-admin", "is you", code=4)
@@ -108,7 +108,7 @@ def check_theft(site: Site) -> None:
         run("registry snapshot save stolen.snapshot", f"{name} is revoked", code=4, operator=name)
         run(f"peer join {token}", "unknown", code=4, region="ap")
         run(f"revoke operator {name} --undo", "cannot be undone", code=4, operator="rescue")
-        wait_until("the node has new credentials", partial(has_working_credentials, mesh, "af"))
+        wait_until("the node has new credentials", partial(has_working_credentials, site, "af"))
     run("revoke operator shared-admin-2", "friend-of-shared-admin-2 is revoked")
 
     # The proxy still has a certificate for an hour.
@@ -123,23 +123,20 @@ def check_theft(site: Site) -> None:
     assert "Withdraw" not in node.log.read_text()
     wait_until("the old root is withdrawn", lambda: (own / "bundle.pem").read_text().count("BEGIN") == 1)
     run("services", "replace bundle.pem", code=5, operator="rescue")
-    (mesh.directory / "rescue/bundle.pem").write_text(both_roots)
+    (site.directory / "rescue/bundle.pem").write_text(both_roots)
     run("registry snapshot save stolen.snapshot", code=5, operator="rescue")
     run("ca status", "1 anchor")
     for stream in streams:
         stream.reopen()
 
 
-def has_working_credentials(mesh: Mesh, region: str) -> bool:
-    return not subprocess.run(
-        [mesh.isthmus, "services"], env=mesh.cli_environment(region), capture_output=True
-    ).returncode
+def has_working_credentials(site: Site, region: str) -> bool:
+    return not site.try_cli(region, "services").returncode
 
 
 def check_edge(site: Site) -> None:
-    mesh, port = site.mesh, allocate_port()
-    outside = HttpServer((HOST_ADDRESS, 0), HttpHandler)
-    threading.Thread(target=outside.serve_forever, daemon=True).start()
+    port = allocate_port()
+    outside = BackgroundServer(HttpHandler, HOST_ADDRESS)
     policy = {"default": "allow", "gateway": "egress-gateway.isthmus-egress"}
     objects = [
         build_gateway({"name": "http", "port": port, "protocol": "HTTP"}),
@@ -147,9 +144,9 @@ def check_edge(site: Site) -> None:
         build_object("isthmus.dev/v1", "EgressPolicy", "default", policy),
     ]
     blog = site.start("eu", "blog")
-    mesh.apply("eu", objects)
-    mesh.start_ingress("eu", GATEWAY, "shop", f'ingress.gateway = "{GATEWAY}"')
-    mesh.start_egress_gateway("eu", "isthmus-egress", f'egress_gateway.allowed_ranges = ["{HOST_ADDRESS}/32"]')
+    site.apply("eu", objects)
+    site.start_ingress("eu", GATEWAY, "shop", f'ingress.gateway = "{GATEWAY}"')
+    site.start_egress_gateway("eu", "isthmus-egress", f'egress_gateway.allowed_ranges = ["{HOST_ADDRESS}/32"]')
     ingress = Stream("ingress", partial(open_http, port))
     egress = Stream(
         "egress", lambda: request_events(dial(blog.outbound), f"http://{HOST_ADDRESS}:{outside.server_port}")
@@ -165,8 +162,7 @@ def check_edge(site: Site) -> None:
 
 def check_outages(site: Site) -> None:
     """A partition, restarts, and the restore of a snapshot that predates the revocation."""
-    mesh = site.mesh
-    eu, us = mesh.regions["eu"].registry, mesh.regions["us"].registry
+    eu, us = site.regions["eu"].registry, site.regions["us"].registry
     server = site.start("us", "ledger")
     streams = open_streams(site.start("eu", "job", "ledger"), "ledger")
     site.run("registry snapshot save before.snapshot")
@@ -188,13 +184,13 @@ def check_outages(site: Site) -> None:
     site.restart(us)
 
     stop(eu)
-    shutil.rmtree(mesh.directory / eu.name)
+    shutil.rmtree(site.directory / eu.name)
     site.run(f"registry snapshot restore before.snapshot --config {eu.config}", "revocations")
     site.restart(eu)
-    wait_until("the loss is reported", lambda: "region us reports" in mesh.cli("eu", "revoke", "list"))
+    wait_until("the loss is reported", lambda: "region us reports" in site.cli("eu", "revoke", "list"))
     site.run("doctor", "revoke workload eu-job --force", code=1)
     expect_refused(streams)
-    wait_until("all peers are back", lambda: mesh.cli("eu", "peer", "list").split().count("connected") >= 2)
+    wait_until("all peers are back", lambda: site.cli("eu", "peer", "list").split().count("connected") >= 2)
     site.run("revoke workload eu-job --force")
     site.run("revoke workload eu-job --undo")
     for stream in streams:
@@ -203,21 +199,21 @@ def check_outages(site: Site) -> None:
 
 def check_upgrade(site: Site) -> None:
     """An older proxy and an older peer are reported, and learn of the revocation when they are upgraded."""
-    mesh, current = site.mesh, site.mesh.isthmus
+    current = site.isthmus
     if not site.previous:
         raise SetupError("upgrade needs --previous")
-    mesh.isthmus = site.previous
-    peer, server = mesh.start_region("sa").registry, site.start("eu", "old")
-    mesh.isthmus = current
-    mesh.peer("eu", "sa")
+    site.isthmus = site.previous
+    peer, server = site.start_region("sa").registry, site.start("eu", "old")
+    site.isthmus = current
+    site.peer("eu", "sa")
     streams = open_streams(site.start("eu", "batch", "old"), "old")
     site.run("revoke workload eu-batch", "proxy/eu-old runs an older", "region sa runs an older", code=1)
     site.run("doctor", "proxy/eu-old, region sa: runs an older", code=1)
     unrelated = open_streams(site.start("eu", "report", "old"), "old")
     for daemon in (peer, server):
         site.restart(daemon)
-    wait_until("sa has it", lambda: "eu-batch" in mesh.cli("sa", "revoke", "list"))
-    wait_until("no gap is left", lambda: "warning" not in mesh.cli("eu", "revoke", "list"))
+    wait_until("sa has it", lambda: "eu-batch" in site.cli("sa", "revoke", "list"))
+    wait_until("no gap is left", lambda: "warning" not in site.cli("eu", "revoke", "list"))
     for stream in unrelated:
         stream.reopen()
     expect_refused(streams)
@@ -240,13 +236,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    names = args.only.split(",")
-    if unknown := set(names) - set(CHECKS):
-        raise SetupError(f"unknown checks: {', '.join(unknown)}")
-    with Mesh(args.isthmus, args.directory) as mesh:
-        site = Site(mesh, args.previous)
+    names = select_checks(args.only, {"all": CHECKS})
+    with Site(args.isthmus, args.directory) as site:
+        site.set_up(args.previous)
         for name in filter(names.__contains__, CHECKS):
             CHECKS[name](site)
-            mesh.check_alive()
+            site.check_alive()
             print(f"ok: {name}", flush=True)
     return 0

@@ -2,7 +2,6 @@
 
 import json
 import select
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,8 +21,8 @@ class Partner:
     """A trust domain with go-spiffe's bundle endpoint."""
 
     def __init__(self, site: Site) -> None:
-        self._mesh, self._port = site.mesh, allocate_port()
-        self.roots = site.mesh.directory / "partner.pem"
+        self._mesh, self._port = site, allocate_port()
+        self.roots = site.directory / "partner.pem"
         self.authority = Authority(self.roots)
         self.server = site.start_go("serve", SERVER_ID, f"127.0.0.1:{self._port}", self.roots, self.issue(SERVER_ID))
         assert self.server.stdout
@@ -49,8 +48,8 @@ def check_endpoints(site: Site, partner: Partner) -> Iterator[Result]:
     registry = "spiffe://eu/ns/isthmus-system/sa/registry"
     roots, _ = site.start_go("fetch", registry, f"https://127.0.0.1:{site.bundle_port}", site.roots).communicate()
     yield "go-spiffe reads our bundle endpoint", roots == site.roots.read_text(), True
-    other = site.mesh.directory / "unfederated"
-    site.mesh.start_proxy("eu", other.name, "shop", extra_toml=f'spiffe.directory = "{other}"')
+    other = site.directory / "unfederated"
+    site.start_proxy("eu", other.name, "shop", extra_toml=f'spiffe.directory = "{other}"')
     bundle, ca_file = f"--bundle={partner.roots}", f"--ca-file={partner.roots}"
     for name, error, part in [
         ("no first bundle", partner.add(), "--bundle"),
@@ -70,7 +69,7 @@ def check_endpoints(site: Site, partner: Partner) -> Iterator[Result]:
 
 
 def report_access(site: Site) -> Json:
-    services: list[Json] = json.loads(site.mesh.cli("eu", "access", "report", "--output=json"))["services"]
+    services: list[Json] = json.loads(site.cli("eu", "access", "report", "--output=json"))["services"]
     return next(service for service in services if service["name"] == "pay.shop")
 
 
@@ -88,7 +87,7 @@ def check_access(site: Site, partner: Partner) -> Iterator[Result]:
         "metadata": {"name": "pay", "namespace": "shop"},
         "spec": {"rules": [{"from": [{"source": source} for source in sources]}]},
     }
-    site.mesh.apply("eu", [policy])
+    site.apply("eu", [policy])
     yield site.wait_for_response("its path matches no namespace", namesake, "403")
     node = partner.issue(f"spiffe://{DOMAIN}/ns/isthmus-system/sa/registry")
     yield "the registry serves it", site.is_served_by_registry(node, node), False
@@ -98,7 +97,7 @@ def check_access(site: Site, partner: Partner) -> Iterator[Result]:
     yield "its principal counts as unused", f"{DOMAIN}/jobs/batch" in report["callers"][0]["never_called"], False
     connection = site.connect(batch)
     yield "a policy names it", request_caller(connection), BATCH_ID
-    site.mesh.cli("eu", "trust-domains", "remove", DOMAIN)
+    site.cli("eu", "trust-domains", "remove", DOMAIN)
     select.select([connection.sock], [], [], SETUP_TIMEOUT_SECONDS)
     yield "removal closes its connection", request_caller(connection), "refused"
     yield "and refuses new ones", request_caller(site.connect(batch)), "refused"
@@ -107,7 +106,7 @@ def check_access(site: Site, partner: Partner) -> Iterator[Result]:
 def check_polling(site: Site, partner: Partner) -> Iterator[Result]:
     partner.add(f"--bundle={partner.roots}", "--may-call=pay.shop")
     old = partner.issue(f"spiffe://{DOMAIN}/old")
-    partner.authority = Authority(site.mesh.directory / "partner-next.pem")
+    partner.authority = Authority(site.directory / "partner-next.pem")
     with partner.roots.open("a") as roots:
         roots.write(partner.authority.file.read_text())
     new = partner.issue(BATCH_ID)
@@ -118,12 +117,10 @@ def check_polling(site: Site, partner: Partner) -> Iterator[Result]:
     partner.server.kill()
     wait_until(
         "a fetch fails",
-        lambda: json.loads(site.mesh.cli("eu", "trust-domains", "--output=json"))["trust_domains"][0]["error"],
+        lambda: json.loads(site.cli("eu", "trust-domains", "--output=json"))["trust_domains"][0]["error"],
     )
-    doctor = subprocess.run(
-        [site.mesh.isthmus, "doctor", "--output=json"], env=site.mesh.cli_environment("eu"), capture_output=True
-    )
-    yield "doctor reports a failed fetch", b"foreign-bundle-stale" in doctor.stdout, True
+    doctor = site.try_cli("eu", "doctor", "--output=json")
+    yield "doctor reports a failed fetch", "foreign-bundle-stale" in doctor.stdout, True
     yield "the last bundle stays in use", request_caller(site.connect(new)), BATCH_ID
     partner.add()
     yield site.wait_for_response("access can be withdrawn meanwhile", new, "refused")

@@ -5,10 +5,10 @@ import http.server
 import os
 import ssl
 import subprocess
-import threading
 from pathlib import Path
 
 from differential.mesh import SETUP_TIMEOUT_SECONDS, Mesh, Service, SetupError, allocate_port, wait_until
+from differential.servers import BackgroundServer
 
 PAY_ID = "spiffe://eu/ns/shop/sa/pay"
 WEB_ID = "spiffe://eu/ns/shop/sa/web"
@@ -38,12 +38,12 @@ def request_caller(connection: http.client.HTTPConnection) -> str:
         return "refused"
 
 
-class Site:
-    def __init__(self, mesh: Mesh, lifetime: str) -> None:
-        self.mesh, self.bundle_port = mesh, allocate_port()
-        self.socket, self.files = mesh.directory / "api.sock", mesh.directory / "svid"
+class Site(Mesh):
+    def set_up(self, lifetime: str) -> None:
+        self.bundle_port = allocate_port()
+        self.socket, self.files = self.directory / "api.sock", self.directory / "svid"
         self.roots = self.files / "svid_bundle.pem"
-        self.go_client = mesh.directory / "spiffeclient"
+        self.go_client = self.directory / "spiffeclient"
         if subprocess.run(
             ["go", "build", "-buildvcs=false", "-o", self.go_client],
             cwd=Path(__file__).parent / "go",
@@ -52,15 +52,13 @@ class Site:
             raise SetupError("cannot build the Go client; run `go mod download` in spiffe_clients/go")
         os.environ["SPIFFE_ENDPOINT_SOCKET"] = f"unix://{self.socket}"
         settings = f'listen.bundle = "127.0.0.1:{self.bundle_port}"\ncertificates.lifetime = "{lifetime}"'
-        self.region = mesh.start_region("eu", registry_toml=settings)
-        application = http.server.ThreadingHTTPServer(("127.0.0.1", 0), CallerHandler)
-        self.application_port = application.server_port
-        threading.Thread(target=application.serve_forever, daemon=True).start()
-        self.pay = mesh.start_proxy("eu", "pay", "shop", services=[Service("pay", 80, self.application_port)])
+        self.region = self.start_region("eu", registry_toml=settings)
+        self.application_port = BackgroundServer(CallerHandler).port
+        self.pay = self.start_proxy("eu", "pay", "shop", services=[Service("pay", 80, self.application_port)])
         settings = (
             f'spiffe = {{socket = "{self.socket}", directory = "{self.files}", federates_with = ["partner.example"]}}'
         )
-        self.web = mesh.start_proxy("eu", "web", "shop", extra_toml=settings)
+        self.web = self.start_proxy("eu", "web", "shop", extra_toml=settings)
 
     def start_go(self, *args: str | Path) -> subprocess.Popen[str]:
         return subprocess.Popen([self.go_client, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)

@@ -4,7 +4,7 @@ import argparse
 import contextlib
 from collections.abc import Iterator
 
-from differential.mesh import Mesh, SetupError, require_tools
+from differential.mesh import SetupError, require_tools
 from differential.spiffe_clients import federation, workload
 from differential.spiffe_clients.site import Result, Site
 
@@ -33,8 +33,9 @@ def run(args: argparse.Namespace) -> int:
         raise SetupError("--only takes `rotation`")
     require_tools("go", "curl", "nft")
     has_failed = False
-    with Mesh(args.isthmus, args.directory) as mesh:
-        for name, got, expected in run_checks(Site(mesh, lifetime="60s" if args.only else "1h"), args.only):
+    with Site(args.isthmus, args.directory) as site:
+        site.set_up(lifetime="60s" if args.only else "1h")
+        for name, got, expected in run_checks(site, args.only):
             print(
                 f"ok     {name}: {got!r}" if got == expected else f"FAILED {name}: {got!r}, not {expected!r}",
                 flush=True,

@@ -90,10 +90,10 @@ def check_api(site: Site) -> Iterator[Result]:
     yield "a path as the authority", call_method(site.socket, authority=str(site.socket)), "OK"
     yield "JWT", call_method(site.socket, "FetchJWTSVID"), "UNIMPLEMENTED"
     yield "no security header", call_method(site.socket, header="false"), "INVALID_ARGUMENT"
-    other = site.mesh.directory / "other.sock"
-    site.mesh.start_proxy("eu", "other", "shop", extra_toml=f'spiffe = {{socket = "{other}", users = [1000]}}')
+    other = site.directory / "other.sock"
+    site.start_proxy("eu", "other", "shop", extra_toml=f'spiffe = {{socket = "{other}", users = [1000]}}')
     yield "a user who is not listed", call_method(other), "PERMISSION_DENIED"
-    own, key = site.mesh.directory / "eu-web/identity", site.files / "svid_key.pem"
+    own, key = site.directory / "eu-web/identity", site.files / "svid_key.pem"
     yield "modes", {oct(path.stat().st_mode & 0o777) for path in (site.socket, key)}, {"0o600"}
     yield "the registry serves the proxy", site.is_served_by_registry(own / "svid.pem", own / "key.pem"), True
     yield "the registry serves the application", site.is_served_by_registry(site.files / "svid.pem", key), False
@@ -103,7 +103,7 @@ def check_captured_port(site: Site) -> Iterator[Result]:
     inbound, port = allocate_port(), site.application_port
     settings = f'workload.address = "{HOST_ADDRESS}"\ninbound.listen = "0.0.0.0:{inbound}"\n'
     settings += f'inbound.capture = true\ninbound.handshake_timeout = "{DETECTION_SECONDS}s"'
-    site.mesh.start_proxy("eu", "cart", "shop", services=[Service("cart", 80, port)], extra_toml=settings)
+    site.start_proxy("eu", "cart", "shop", services=[Service("cart", 80, port)], extra_toml=settings)
     # `isthmus capture` redirects only other machines' connections to the inbound port.
     rules = f"""add table ip spiffe
         add chain ip spiffe output {{ type nat hook output priority -100; }}
@@ -123,17 +123,16 @@ def check_captured_port(site: Site) -> Iterator[Result]:
 
 def check_revocation(site: Site) -> Iterator[Result]:
     pair = site.files / "svid.pem", site.files / "svid_key.pem"
-    site.mesh.cli("eu", "revoke", "workload", "eu-web")
+    site.cli("eu", "revoke", "workload", "eu-web")
     yield "a revoked workload's application", request_caller(site.connect(*pair)), "refused"
 
 
 def check_restart(site: Site) -> Iterator[Result]:
     """Stops the registry, so it runs last."""
     for process in (site.region.registry.process, site.web.process):
-        process.kill()
-        process.wait()
+        process.stop()
     command = [
-        str(site.mesh.isthmus),
+        str(site.isthmus),
         "proxy",
         "--log=off",
         f"--config={site.web.config}",

@@ -3,7 +3,6 @@
 import contextlib
 import hashlib
 import json
-import ssl
 import threading
 
 from websockets.sync.server import ServerConnection, serve
@@ -11,7 +10,7 @@ from websockets.sync.server import ServerConnection, serve
 from differential.edge.certificates import KeyPair
 from differential.edge.lab import BLOG
 from differential.mesh import allocate_port
-from differential.servers import HttpHandler, HttpServer
+from differential.servers import BackgroundServer, HttpHandler
 
 # For a browser: a page that loads a script from another host, and the script.
 FILES = {
@@ -48,18 +47,12 @@ class DescribingHandler(HttpHandler):
     do_GET = do_HEAD = do_OPTIONS = do_POST = describe
 
 
-class DescribingServer(HttpServer):
+class DescribingServer(BackgroundServer):
     """`targets` lists the requests that arrived whole."""
 
     def __init__(self, address: str = "127.0.0.1", tls: KeyPair | None = None) -> None:
-        self.port = allocate_port()
         self.targets: list[str] = []
-        super().__init__((address, self.port), DescribingHandler)
-        if tls:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(tls.bundle)
-            self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        super().__init__(DescribingHandler, address, tls=tls.bundle if tls else None)
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Prints nothing: h2spec and testssl.sh abandon many requests, and clients report what fails."""
@@ -83,9 +76,7 @@ class LoginHandler(HttpHandler):
 
 
 def start_login_service() -> int:
-    port = allocate_port()
-    threading.Thread(target=HttpServer(("127.0.0.1", port), LoginHandler).serve_forever, daemon=True).start()
-    return port
+    return BackgroundServer(LoginHandler).port
 
 
 def start_websocket_echo() -> int:

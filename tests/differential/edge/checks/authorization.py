@@ -1,7 +1,8 @@
 """External authorization over HTTP."""
 
+from differential.checks import expect
 from differential.edge.checks.applications import SESSION_COOKIES
-from differential.edge.checks.site import VERSIONS, Site, expect
+from differential.edge.checks.site import VERSIONS, Site
 from differential.edge.lab import BLOG, WIKI
 from differential.edge.objects import build_gateway_policy, build_object, build_route, build_rule
 
@@ -15,7 +16,7 @@ def check_authorizer_cookies(site: Site) -> None:
     for name, (http, cookies) in cases.items():
         authorization = {"protocol": "HTTP", "backendRef": {"name": "login", "port": 80}, "http": http}
         rule = build_rule(f"/{name}", "pay", {"type": "ExternalAuth", "externalAuth": authorization})
-        site.lab.mesh.apply("eu", [build_route("session", ["wiki"], rule)])
+        site.lab.apply("eu", [build_route("session", ["wiki"], rule)])
         site.wait_for_status(200, f"https://{WIKI}/{name}")
         for option in VERSIONS:
             response = site.curl(f"https://{WIKI}/{name}", option)
@@ -27,7 +28,7 @@ def check_large_denial(site: Site) -> None:
     provider = {"address": f"127.0.0.1:{site.login_port}", "protocol": "HTTP", "failOpen": True, "timeout": "20s"}
     rules = [{"to": [{"operation": {"ports": ["80"], "paths": ["/deny/*"]}}]}]
     policy = build_gateway_policy("AuthorizationPolicy", action="CUSTOM", provider={"name": "login"}, rules=rules)
-    site.lab.mesh.apply("eu", [build_object("isthmus.dev/v1", "ExternalAuthorization", "login", provider), policy])
+    site.lab.apply("eu", [build_object("isthmus.dev/v1", "ExternalAuthorization", "login", provider), policy])
     site.wait_for_status(401, f"http://{BLOG}/deny/10")
     for sent, received in {2_000_000: 0, 500_000: 500_000}.items():
         response = site.curl(f"http://{BLOG}/deny/{sent}").expect_status(401)

@@ -1,7 +1,8 @@
 """Calls to servers outside the mesh, which listen on addresses of the run's own namespace."""
 
+from differential.checks import expect
 from differential.edge.checks.applications import DescribingServer
-from differential.edge.checks.site import Response, Site, expect
+from differential.edge.checks.site import Response, Site
 from differential.edge.lab import INTRANET, INTRANET_ADDRESS, PARTNER, PARTNER_ADDRESS, STRANGER
 from differential.edge.objects import build_object
 from differential.mesh import wait_until
@@ -10,14 +11,14 @@ CLIENT_NAMESPACE, GATEWAY_NAMESPACE = "billing", "isthmus-egress"
 
 
 def check_egress_gateway(site: Site) -> None:
-    lab, mesh = site.lab, site.lab.mesh
+    lab = site.lab
     partner, intranet = DescribingServer(PARTNER_ADDRESS), DescribingServer(INTRANET_ADDRESS)
     secure = DescribingServer(PARTNER_ADDRESS, lab.authority.issue(lab.directory / "partner", PARTNER))
     spec = {"default": "deny", "allow": [PARTNER, INTRANET], "gateway": f"egress-gateway.{GATEWAY_NAMESPACE}"}
     policy = build_object("isthmus.dev/v1", "EgressPolicy", "default", spec)
     policy["metadata"]["namespace"] = CLIENT_NAMESPACE
-    mesh.apply("eu", [policy])
-    client = mesh.start_proxy("eu", "invoices", CLIENT_NAMESPACE)
+    lab.apply("eu", [policy])
+    client = lab.start_proxy("eu", "invoices", CLIENT_NAMESPACE)
     proxy = ["--proxy", f"http://127.0.0.1:{client.outbound}"]
     plain_url, secure_url = f"http://{PARTNER}:{partner.port}", f"https://{PARTNER}:{secure.port}"
 
@@ -31,7 +32,7 @@ def check_egress_gateway(site: Site) -> None:
 
     expect_failure_without_gateway()
     settings = f'egress_gateway.allowed_ranges = ["{PARTNER_ADDRESS}/32"]'
-    gateway = mesh.start_egress_gateway("eu", GATEWAY_NAMESPACE, settings)
+    gateway = lab.start_egress_gateway("eu", GATEWAY_NAMESPACE, settings)
     site.wait_for_status(200, f"{plain_url}/allowed", *proxy)
     site.curl(f"{secure_url}/allowed", *proxy).expect_status(200)
 

@@ -5,10 +5,11 @@ from pathlib import Path
 
 from cryptography import x509
 
-from differential.edge.checks.site import OPTIONAL_CERTIFICATE_PORT, REQUIRED_CERTIFICATE_PORT, Site, expect
-from differential.edge.lab import SHOP, run_program, try_program
+from differential.checks import expect
+from differential.edge.checks.site import OPTIONAL_CERTIFICATE_PORT, REQUIRED_CERTIFICATE_PORT, Site
+from differential.edge.lab import SHOP
 from differential.edge.objects import build_istio_objects
-from differential.mesh import allocate_port
+from differential.mesh import allocate_port, run_program, try_program
 
 CA, LEAF = "basicConstraints=critical,CA:TRUE", "basicConstraints=CA:FALSE"
 
@@ -50,7 +51,7 @@ def serve(site: Site, name: str, authorities: list[Path], crl: Path | None = Non
     if crl:
         shutil.copy(crl, secret / "ca.crl")
     port = allocate_port()
-    site.lab.mesh.apply("eu", build_istio_objects(name, port, "pay", mode="MUTUAL", credentialName=name, **tls))
+    site.lab.apply("eu", build_istio_objects(name, port, "pay", mode="MUTUAL", credentialName=name, **tls))
     site.ensure_istio_ingress()
     return f"https://{SHOP}:{port}/"
 

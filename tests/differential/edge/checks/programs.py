@@ -4,20 +4,19 @@ import hashlib
 import json
 import re
 
+from differential.checks import expect
 from differential.edge.checks.site import (
     BLOCKED_ADDRESS,
     CLIENT_ADDRESS,
     PROXY_PROTOCOL_PORT,
     TRUSTED_ADDRESS,
     VERSIONS,
-    CheckError,
     Site,
-    expect,
 )
 from differential.edge.chromium import CHROMIUM_COMMAND, trust_authority
-from differential.edge.lab import BLOG, SHOP, WIKI, run_program, try_program
+from differential.edge.lab import BLOG, SHOP, WIKI
 from differential.edge.objects import NAMESPACE, build_route, build_rule
-from differential.mesh import Service, SetupError, allocate_port
+from differential.mesh import Service, SetupError, allocate_port, run_program, try_program
 
 SCAN_TIMEOUT_SECONDS = 900
 # These judge the test's own certificate and root, not the server.
@@ -54,7 +53,7 @@ def check_opa(site: Site) -> None:
     port = allocate_port()
     command = ["opa", "run", "--server", "--skip-version-check", "--addr", f"127.0.0.1:{port}"]
     opa = site.lab.start_program("opa.rego", port, OPA_POLICY, *command)
-    site.lab.mesh.start_proxy("eu", "opa", NAMESPACE, services=[Service("opa", 80, port)])
+    site.lab.start_proxy("eu", "opa", NAMESPACE, services=[Service("opa", 80, port)])
     authorization = {
         "protocol": "HTTP",
         "backendRef": {"name": "opa", "port": 80},
@@ -62,7 +61,7 @@ def check_opa(site: Site) -> None:
         "forwardBody": {"maxSize": 1024},
     }
     rule = build_rule("/transfer", "pay", {"type": "ExternalAuth", "externalAuth": authorization})
-    site.lab.mesh.apply("eu", [build_route("transfer", ["wiki"], rule)])
+    site.lab.apply("eu", [build_route("transfer", ["wiki"], rule)])
     url, small, large = f"https://{WIKI}/transfer", '{"amount": 100}', '{"amount": 101}'
     site.wait_for_status(200, url, "--json", small)
     before = site.application.targets.count("/transfer")
@@ -92,7 +91,7 @@ def check_h2spec(site: Site) -> None:
         if int(totals[1]) > ("--tls" not in options and "Sends invalid connection preface" in details):
             failures.append(f"{' '.join(done.args)}:{details}")
     if failures:
-        raise CheckError("\n".join(failures))
+        raise AssertionError("\n".join(failures))
 
 
 def check_testssl(site: Site) -> None:

@@ -6,6 +6,7 @@ import re
 
 from websockets.sync.client import connect
 
+from differential.checks import expect
 from differential.edge.checks.site import (
     BLOCKED_ADDRESS,
     BODY_BYTES_MAX,
@@ -13,7 +14,6 @@ from differential.edge.checks.site import (
     TRUSTED_ADDRESS,
     VERSIONS,
     Site,
-    expect,
 )
 from differential.edge.lab import BLOG, PARTNER, SHOP, UNKNOWN, WIKI
 from differential.edge.objects import NAMESPACE, Json, build_istio_objects, build_object, build_route, build_rule
@@ -94,7 +94,7 @@ def check_paths(site: Site) -> None:
 def check_prefix_rewrite(site: Site) -> None:
     rewrite = {"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": "/new"}}
     rule = build_rule("/old", "pay", {"type": "URLRewrite", "urlRewrite": rewrite})
-    site.lab.mesh.apply("eu", [build_route("moved", ["wiki"], rule)])
+    site.lab.apply("eu", [build_route("moved", ["wiki"], rule)])
     site.wait_for_status(200, f"https://{WIKI}/old")
     for rest in ("", "/", "/?page=2", "/a", "/a/"):
         response = site.curl(f"https://{WIKI}/old{rest}")
@@ -102,7 +102,7 @@ def check_prefix_rewrite(site: Site) -> None:
 
 
 def check_missing_host(site: Site) -> None:
-    site.lab.mesh.apply("eu", [build_route("probe", ["http"], build_rule("/probe", "pay"))])
+    site.lab.apply("eu", [build_route("probe", ["http"], build_rule("/probe", "pay"))])
     url = "http://127.0.0.1/probe"
     site.wait_for_status(200, url)
     for method in ("GET", "OPTIONS"):
@@ -118,11 +118,11 @@ def check_health_methods(site: Site) -> None:
 
 def check_revoked_ingress(site: Site) -> None:
     url, revoke = f"http://127.0.0.1:{site.ingress.admin}/healthz", ["revoke", "workload", "eu-public"]
-    site.lab.mesh.cli("eu", *revoke)
+    site.lab.cli("eu", *revoke)
     try:
         site.wait_for_status(503, url)
     finally:
-        site.lab.mesh.cli("eu", *revoke, "--undo")
+        site.lab.cli("eu", *revoke, "--undo")
     site.wait_for_status(200, url)
     site.wait_for_status(200, f"https://{SHOP}/")
 
@@ -200,7 +200,7 @@ def check_istio_gateway(site: Site) -> None:
     rule = {"match": [{"uri": {"prefix": "/v1/"}}], "rewrite": {"uri": "/"}, "route": [{"destination": destination}]}
     routes = {"hosts": [SHOP], "gateways": ["old"], "http": [rule]}
     objects: dict[str, Json] = {"Gateway": gateway, "VirtualService": routes}
-    site.lab.mesh.apply("eu", [build_object("networking.istio.io/v1", kind, "old", objects[kind]) for kind in objects])
+    site.lab.apply("eu", [build_object("networking.istio.io/v1", kind, "old", objects[kind]) for kind in objects])
     site.ensure_istio_ingress()
     site.wait_for_status(200, f"https://{SHOP}:{ISTIO_PORT}/v1/cart")
     expect("rewritten path", site.curl(f"https://{SHOP}:{ISTIO_PORT}/v1/cart").received()["target"], "/cart")
@@ -214,6 +214,6 @@ def check_external_destination(site: Site) -> None:
     entry = build_object("networking.istio.io/v1", "ServiceEntry", "external", spec)
     site.ensure_istio_ingress()
     for destination, status in {"pay": 200, host: 503}.items():
-        output = site.lab.mesh.apply("eu", [entry, *build_istio_objects("external", port, destination)])
+        output = site.lab.apply("eu", [entry, *build_istio_objects("external", port, destination)])
         expect(f"a warning in {output!r}", f"responds with 503 for {destination}" in output, status == 503)
         site.wait_for_status(status, f"http://{SHOP}:{port}/")

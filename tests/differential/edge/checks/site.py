@@ -5,9 +5,10 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
+from differential.checks import expect
 from differential.edge.certificates import Authority
 from differential.edge.checks.applications import DescribingServer, start_login_service, start_websocket_echo
-from differential.edge.lab import BLOG, SHOP, VAULT, WIKI, Lab, try_program
+from differential.edge.lab import BLOG, SHOP, VAULT, WIKI, Lab
 from differential.edge.objects import (
     GATEWAY,
     GATEWAY_API,
@@ -21,21 +22,12 @@ from differential.edge.objects import (
     match_prefix,
     set_request_header,
 )
-from differential.mesh import Daemon, Service, wait_until
+from differential.mesh import Daemon, Service, try_program, wait_until
 
 REQUIRED_CERTIFICATE_PORT, OPTIONAL_CERTIFICATE_PORT, PROXY_PROTOCOL_PORT, TCP_PORT = 8443, 8444, 9443, 7000
 TRUSTED_ADDRESS, BLOCKED_ADDRESS, CLIENT_ADDRESS = "127.0.0.2", "127.0.0.66", "127.0.0.9"
 BODY_BYTES_MAX = 1 << 20
 VERSIONS = {"--http1.1": "1.1", "--http2": "2"}
-
-
-class CheckError(Exception):
-    """The product did not do what its documentation says."""
-
-
-def expect(what: str, actual: object, expected: object) -> None:
-    if actual != expected:
-        raise CheckError(f"{what}: expected {expected!r}, got {actual!r}")
 
 
 @dataclass(frozen=True)
@@ -51,7 +43,7 @@ class Response:
     def expect_status(self, status: int) -> "Response":
         if self.status != status:
             detail = self.facts["errormsg"] or self.body[:300]
-            raise CheckError(f"{self.command}: expected status {status}, got {self.status}: {detail}")
+            raise AssertionError(f"{self.command}: expected status {status}, got {self.status}: {detail}")
         return self
 
     def received(self) -> Json:
@@ -82,10 +74,10 @@ class Site:
             Service("chat", 80, start_websocket_echo()),
             Service("vault", 443, DescribingServer(tls=self.vault_pair).port, "tcp"),
         ]
-        lab.mesh.start_region("eu")
-        lab.mesh.start_proxy("eu", "pay", NAMESPACE, services=services)
-        lab.mesh.apply("eu", [*self._build_gateway(), *build_routes(), build_deny_policy()])
-        self.ingress = lab.start_ingress(
+        lab.start_region("eu")
+        lab.start_proxy("eu", "pay", NAMESPACE, services=services)
+        lab.apply("eu", [*self._build_gateway(), *build_routes(), build_deny_policy()])
+        self.ingress = lab.serve_gateway(
             f'trusted_ranges = ["{TRUSTED_ADDRESS}/32"]\nproxy_protocol_ports = [{PROXY_PROTOCOL_PORT}]\n'
             f"body_bytes_max = {BODY_BYTES_MAX}"
         )
@@ -95,7 +87,7 @@ class Site:
         """Starts the ingress for Istio's Gateways, unless it is running."""
         secrets = self.lab.directory / "secrets"
         settings = f'workload.labels = {{istio = "ingressgateway"}}\ningress.certificates = "{secrets}"'
-        self._istio_ingress = self._istio_ingress or self.lab.mesh.start_ingress("eu", "istio", NAMESPACE, settings)
+        self._istio_ingress = self._istio_ingress or self.lab.start_ingress("eu", "istio", NAMESPACE, settings)
 
     def curl(self, url: str, *options: object) -> Response:
         command = ["curl", *map(str, options), url]
@@ -107,7 +99,7 @@ class Site:
 
     def wait_for_status(self, status: int, url: str, *options: object) -> None:
         def has_status() -> bool:
-            self.lab.mesh.check_alive()
+            self.lab.check_alive()
             return self.curl(url, *options).status == status
 
         wait_until(f"{url} responds with {status}", has_status)

@@ -6,6 +6,7 @@ import re
 import socket
 import ssl
 
+from differential.checks import expect
 from differential.edge.checks.site import (
     BLOCKED_ADDRESS,
     OPTIONAL_CERTIFICATE_PORT,
@@ -13,10 +14,9 @@ from differential.edge.checks.site import (
     TCP_PORT,
     VERSIONS,
     Site,
-    expect,
 )
-from differential.edge.lab import BLOG, SHOP, UNKNOWN, VAULT, WIKI, try_program
-from differential.mesh import wait_until
+from differential.edge.lab import BLOG, SHOP, UNKNOWN, VAULT, WIKI
+from differential.mesh import try_program, wait_until
 
 
 def fetch_certificate(*options: str) -> bytes | None:

@@ -2,10 +2,9 @@
 
 import re
 import socket
-import subprocess
 
+from differential.checks import expect
 from differential.edge.certificates import Authority, KeyPair
-from differential.edge.checks.site import expect
 from differential.edge.clients.deployment import HOSTS, LISTENERS, SECRET, Deployment
 from differential.edge.clients.target import TIMEOUT_SECONDS
 from differential.edge.lab import SHOP, UNKNOWN
@@ -34,8 +33,8 @@ def apply_single_listener(deployment: Deployment) -> None:
 
 def read_reports(deployment: Deployment, ingress: Daemon) -> tuple[bool, bool]:
     """Returns whether the metric and `isthmus doctor` report the Secret."""
-    mesh, metrics = deployment.lab.mesh, fetch_page(ingress.metrics, "/metrics")[1]
-    doctor = subprocess.run([mesh.isthmus, "doctor"], env=mesh.cli_environment("eu"), capture_output=True, text=True)
+    metrics = fetch_page(ingress.metrics, "/metrics")[1]
+    doctor = deployment.lab.try_cli("eu", "doctor")
     is_zero = re.search(r"^isthmus_ingress_certificate_valid\S* 0", metrics, re.MULTILINE)
     return bool(is_zero), f"{NAMESPACE}/{SECRET}" in doctor.stdout
 
@@ -77,6 +76,7 @@ def expect_rejections(deployment: Deployment, *mistakes: str) -> None:
 
 
 def check_expired_certificate(deployment: Deployment) -> None:
+    """The good certificate stays in use, and the metric and `isthmus doctor` report the bad one."""
     expect_rejections(deployment, "expired")
 
 
@@ -85,6 +85,7 @@ def check_invalid_certificates(deployment: Deployment) -> None:
 
 
 def check_expired_at_start(deployment: Deployment) -> None:
+    """`/healthz` fails with only an expired certificate."""
     apply_single_listener(deployment)
     deployment.lab.write_secret(SECRET, *HOSTS, days=EXPIRED)
     deployment.start_ingress()

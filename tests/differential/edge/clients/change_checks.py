@@ -6,15 +6,15 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from differential.edge.checks.site import expect
+from differential.checks import expect
 from differential.edge.clients.certificate_checks import replace_certificate
 from differential.edge.clients.compare import expect_same_as_direct
 from differential.edge.clients.deployment import Deployment, build_grant, build_main_route
 from differential.edge.clients.streams import OpenStreams
 from differential.edge.clients.target import TIMEOUT_SECONDS
-from differential.edge.lab import SHOP, run_program, try_program
+from differential.edge.lab import SHOP
 from differential.edge.objects import build_gateway_policy
-from differential.mesh import wait_until
+from differential.mesh import run_program, try_program, wait_until
 
 GRACE_SECONDS = 2
 # How long the ingress may take to notice that a route is gone.
@@ -97,6 +97,7 @@ def check_replacement(deployment: Deployment) -> None:
 
 
 def check_removal(deployment: Deployment) -> None:
+    """Streams are cut after `drain.deadline` without their route or ReferenceGrant."""
     deployment.start_ingress(deadline=f"{GRACE_SECONDS}s")
     clients = deployment.open_clients(deployment.ingress)
 

@@ -5,7 +5,6 @@ import functools
 import re
 from collections.abc import Iterable, Iterator
 
-from differential.edge.checks.site import CheckError
 from differential.edge.clients.curl import Curl
 from differential.edge.clients.deployment import Deployment
 from differential.edge.clients.grpcio import GrpcClient
@@ -51,7 +50,7 @@ def find_differences(client: Client, actual: Json, expected: Json) -> Iterator[s
 
 def expect_no_differences(differences: Iterable[str]) -> None:
     if lines := list(differences):
-        raise CheckError("\n".join([f"{len(lines)} differences", *lines[:LINES_MAX]]))
+        raise AssertionError("\n".join([f"{len(lines)} differences", *lines[:LINES_MAX]]))
 
 
 @functools.cache

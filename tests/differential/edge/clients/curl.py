@@ -7,8 +7,9 @@ import subprocess
 from pathlib import Path
 
 from differential.edge.clients.target import TIMEOUT_SECONDS, Stream, Target
-from differential.edge.lab import Lab, try_program
+from differential.edge.lab import Lab
 from differential.edge.objects import Json
+from differential.mesh import try_program
 
 
 def write_body(lab: Lab, size: int) -> Path:

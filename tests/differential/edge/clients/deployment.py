@@ -70,10 +70,10 @@ class Deployment:
         WebServer(self.web.tls, self.feed, pair)
         resources.callback(start_grpc_application(self.grpc, self.feed, pair).stop, None)
         self.envoy = start_envoy(lab, pair, self.web.plain, self.grpc.plain)
-        lab.mesh.start_region("eu")
+        lab.start_region("eu")
         services = [Service(protocol, 80, self.grpc.plain, protocol) for protocol in ("grpc", "http2")]
         services.append(Service("web", 80, self.web.plain))
-        self.sidecar = lab.mesh.start_proxy("eu", "web", BACKEND_NAMESPACE, services=services)
+        self.sidecar = lab.start_proxy("eu", "web", BACKEND_NAMESPACE, services=services)
 
     @contextlib.contextmanager
     def isolate_check(self) -> Iterator[None]:
@@ -84,17 +84,17 @@ class Deployment:
             {"name": "https", "port": self.ingress.tls, "protocol": "HTTPS", "tls": tls},
         )
         self.lab.write_secret(SECRET, *HOSTS)
-        self.lab.mesh.apply("eu", [gateway, build_main_route(), build_grant()])
+        self.lab.apply("eu", [gateway, build_main_route(), build_grant()])
         with self._check_resources:
             self._check_resources.callback(self.feed.finish)
             yield
 
     def apply(self, *objects: Json) -> None:
-        self.lab.mesh.apply("eu", objects)
+        self.lab.apply("eu", objects)
         self._check_resources.callback(self.delete, *objects)
 
     def delete(self, *objects: Json) -> None:
-        self.lab.mesh.cli("eu", "delete", "-f", "-", stdin="\n---\n".join(map(json.dumps, objects)))
+        self.lab.cli("eu", "delete", "-f", "-", stdin="\n---\n".join(map(json.dumps, objects)))
 
     def start_ingress(self, delay: str = "0s", deadline: str = "10m") -> Daemon:
         """The arguments are the settings under `[drain]`."""
@@ -102,7 +102,7 @@ class Deployment:
         # A new data directory, because the last one has the previous check's objects.
         settings += f'data_dir = "{self.lab.directory}/ingress-{allocate_port()}"\n'
         settings += f'drain = {{delay = "{delay}", deadline = "{deadline}"}}'
-        ingress = self.lab.start_ingress(top_level=settings)
+        ingress = self.lab.serve_gateway(top_level=settings)
         self._check_resources.callback(self.lab.kill, ingress)
         return ingress
 

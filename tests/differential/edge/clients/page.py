@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from differential.edge.checks.site import expect
+from differential.checks import expect
 from differential.edge.chromium import Chromium
 from differential.edge.clients.target import Stream, Target
 from differential.edge.objects import Json

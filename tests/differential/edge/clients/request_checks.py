@@ -9,7 +9,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 from h2.connection import H2Connection
 
-from differential.edge.checks.site import expect
+from differential.checks import expect
 from differential.edge.clients.compare import expect_no_differences, expect_same_as_direct, find_differences
 from differential.edge.clients.curl import write_body
 from differential.edge.clients.deployment import (
@@ -30,6 +30,7 @@ ISSUER = "https://id.example"
 
 
 def check_same_as_direct(deployment: Deployment) -> None:
+    """Covers fetches, forms, CORS, WebSockets, server-sent events, uploads, downloads and gRPC calls."""
     deployment.start_ingress()
     for ports in (deployment.envoy, deployment.ingress):
         clients = deployment.open_clients(ports)
@@ -38,6 +39,7 @@ def check_same_as_direct(deployment: Deployment) -> None:
 
 
 def check_large_upload(deployment: Deployment) -> None:
+    """100 MB arrive with the default settings."""
     deployment.start_ingress()
     file = write_body(deployment.lab, 100_000_000)
     digest = hashlib.sha256(file.read_bytes()).hexdigest()
@@ -78,7 +80,7 @@ def start_grpc_web_port(deployment: Deployment, port: int) -> Daemon:
         "VirtualService": {"hosts": ["*"], "gateways": ["web"], "http": rules},
     }
     deployment.apply(*(build_object("networking.istio.io/v1", kind, "web", spec) for kind, spec in specs.items()))
-    return deployment.lab.mesh.start_ingress("eu", "istio", NAMESPACE, 'workload.labels = {istio = "ingressgateway"}')
+    return deployment.lab.start_ingress("eu", "istio", NAMESPACE, 'workload.labels = {istio = "ingressgateway"}')
 
 
 def check_grpc_web(deployment: Deployment) -> None:
@@ -136,8 +138,8 @@ def check_preflight(deployment: Deployment) -> None:
 def check_deadlines(deployment: Deployment) -> None:
     """Each proxy is paused in turn, as on a busy machine, so that it reads the calls together with their resets."""
     ingress, upstream = deployment.start_ingress(), Upstream(f"grpc.{BACKEND_NAMESPACE}", 80)
-    caller = deployment.lab.mesh.start_proxy("eu", "caller", NAMESPACE, upstreams=[upstream])
-    [envoy] = (daemon for daemon in deployment.lab.mesh.daemons if daemon.name == "envoy")
+    caller = deployment.lab.start_proxy("eu", "caller", NAMESPACE, upstreams=[upstream])
+    [envoy] = (daemon for daemon in deployment.lab.daemons if daemon.name == "envoy")
     sidecar = Target(Ports("a sidecar", caller.upstreams[upstream]), Transport(is_http2=True, is_tls=False))
     for proxy, channels in [
         (envoy, deployment.open_channels(deployment.envoy)),

@@ -4,8 +4,6 @@ import gzip
 import hashlib
 import json
 import random
-import ssl
-import threading
 from collections.abc import Iterable
 
 from websockets.frames import DATA_OPCODES, Frame
@@ -15,7 +13,7 @@ from websockets.typing import Subprotocol
 
 from differential.edge.certificates import KeyPair
 from differential.edge.clients.feed import Feed
-from differential.servers import HttpHandler, HttpServer
+from differential.servers import BackgroundServer, HttpHandler
 
 
 class WebHandler(HttpHandler):
@@ -110,18 +108,13 @@ class WebHandler(HttpHandler):
                     protocol.send_frame(frame)
 
 
-class WebServer(HttpServer):
+class WebServer(BackgroundServer):
     """`requests` has the method and path of each request that began."""
 
     def __init__(self, port: int, feed: Feed, tls: KeyPair | None = None) -> None:
-        super().__init__(("0.0.0.0", port), WebHandler)
         self.feed = feed
         self.requests: list[str] = []
-        if tls:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(tls.bundle)
-            self.socket = context.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)
-        threading.Thread(target=self.serve_forever, daemon=True).start()
+        super().__init__(WebHandler, "0.0.0.0", port, tls.bundle if tls else None)
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Prints nothing: checks cut streams on purpose, and clients report what fails."""

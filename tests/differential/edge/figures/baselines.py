@@ -4,15 +4,21 @@ They terminate TLS, normalize the path, route by host and path, replace the forw
 forward by HTTP/2 over mutual TLS to a sidecar.
 """
 
-import json
 from dataclasses import dataclass
 
 from differential.edge.certificates import KeyPair
 from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import Json
+from differential.envoy_config import (
+    TLS_INSPECTOR,
+    build_cluster,
+    build_http_manager,
+    build_listener,
+    build_route_config,
+    build_tls_socket,
+    start_static_envoy,
+)
 from differential.mesh import Daemon, allocate_port
-
-ENVOY_COMMAND = ["envoy", "--concurrency", "1", "--disable-hot-restart", "--log-level", "error", "-c"]
 
 
 @dataclass(frozen=True)
@@ -53,51 +59,22 @@ def start_haproxy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemo
     return lab.start_haproxy("haproxy", port, sections)
 
 
-def build_extension(type_name: str, **config: object) -> Json:
-    return {"@type": f"type.googleapis.com/envoy.extensions.{type_name}", **config}
-
-
-def build_address(port: int) -> Json:
-    return {"socket_address": {"address": "127.0.0.1", "port_value": port}}
-
-
-def build_tls_socket(side: str, pair: KeyPair, **context: object) -> Json:
+def build_pair_socket(side: str, pair: KeyPair, **context: object) -> Json:
     files = {"certificate_chain": {"filename": str(pair.certificate)}, "private_key": {"filename": str(pair.key)}}
     common = {"tls_certificates": [files], "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}, **context}
-    config = build_extension(f"transport_sockets.tls.v3.{side}TlsContext", common_tls_context=common)
-    return {"name": "tls", "typed_config": config}
-
-
-def build_envoy_listener(port: int, site: KeyPair) -> Json:
-    route = {"match": {"prefix": "/pay"}, "route": {"cluster": "pay", "append_x_forwarded_host": True}}
-    manager = build_extension(
-        "filters.network.http_connection_manager.v3.HttpConnectionManager",
-        stat_prefix="public",
-        use_remote_address=True,
-        normalize_path=True,
-        strip_any_host_port=True,
-        route_config={"virtual_hosts": [{"name": "shop", "domains": [SHOP], "routes": [route]}]},
-        http_filters=[{"name": "router", "typed_config": build_extension("filters.http.router.v3.Router")}],
-    )
-    chain = {
-        "filter_chain_match": {"server_names": [SHOP]},
-        "transport_socket": build_tls_socket("Downstream", site, alpn_protocols=["h2", "http/1.1"]),
-        "filters": [{"name": "http", "typed_config": manager}],
-    }
-    inspector = {"name": "sni", "typed_config": build_extension("filters.listener.tls_inspector.v3.TlsInspector")}
-    return {"address": build_address(port), "listener_filters": [inspector], "filter_chains": [chain]}
+    return build_tls_socket(side, common_tls_context=common)
 
 
 def start_envoy(lab: Lab, port: int, site: KeyPair, sidecar: Sidecar) -> Daemon:
-    options_type = "upstreams.http.v3.HttpProtocolOptions"
-    options = build_extension(options_type, explicit_http_config={"http2_protocol_options": {}})
-    roots = {"trusted_ca": {"filename": str(lab.authority.file)}}
-    endpoints = [{"lb_endpoints": [{"endpoint": {"address": build_address(sidecar.port)}}]}]
-    cluster = {
-        "name": "pay",
-        "load_assignment": {"cluster_name": "pay", "endpoints": endpoints},
-        "typed_extension_protocol_options": {f"envoy.extensions.{options_type}": options},
-        "transport_socket": build_tls_socket("Upstream", sidecar.pair, alpn_protocols=["h2"], validation_context=roots),
+    route = {"match": {"prefix": "/pay"}, "route": {"cluster": "pay", "append_x_forwarded_host": True}}
+    routes = build_route_config(SHOP, route)
+    chain = {
+        "filter_chain_match": {"server_names": [SHOP]},
+        "transport_socket": build_pair_socket("Downstream", site, alpn_protocols=["h2", "http/1.1"]),
+        "filters": [build_http_manager(routes, use_remote_address=True, normalize_path=True, strip_any_host_port=True)],
     }
-    config = {"static_resources": {"listeners": [build_envoy_listener(port, site)], "clusters": [cluster]}}
-    return lab.start_program("envoy.json", port, json.dumps(config), *ENVOY_COMMAND)
+    listener = build_listener("127.0.0.1", port, chain) | {"listener_filters": [TLS_INSPECTOR]}
+    roots = {"trusted_ca": {"filename": str(lab.authority.file)}}
+    tls = build_pair_socket("Upstream", sidecar.pair, alpn_protocols=["h2"], validation_context=roots)
+    cluster = build_cluster("pay", "127.0.0.1", [sidecar.port], http2=True) | {"transport_socket": tls}
+    return start_static_envoy(lab, port, [listener], [cluster])

@@ -22,14 +22,14 @@ class Row:
 
 def apply_gateway(lab: Lab, *routes: Json) -> None:
     lab.write_secret("site", SHOP)
-    lab.mesh.apply("eu", [build_gateway(build_https_listener(LISTENER, 443, SHOP, "site")), *routes])
+    lab.apply("eu", [build_gateway(build_https_listener(LISTENER, 443, SHOP, "site")), *routes])
 
 
 def start_replica(lab: Lab, region: str, service: str, number: int = 1) -> tuple[Daemon, Daemon]:
     """Returns an application that responds with the name of its region, and its proxy."""
     application, port = lab.start_fast_application(region)
     services = [Service(service, 80, port)]
-    proxy = lab.mesh.start_proxy(region, f"{service}-{number}", NAMESPACE, services=services, account=service)
+    proxy = lab.start_proxy(region, f"{service}-{number}", NAMESPACE, services=services, account=service)
     return application, proxy
 
 

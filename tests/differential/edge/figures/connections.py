@@ -74,10 +74,10 @@ def count_closed(connections: list[socket.socket]) -> int:
 
 
 def measure_connections(lab: Lab, scale: float) -> Iterator[Row]:
-    lab.mesh.start_region("eu")
+    lab.start_region("eu")
     start_replica(lab, "eu", "pay")
     apply_gateway(lab, build_route("pay", [LISTENER], build_rule("/pay", "pay")))
-    ingress = lab.start_ingress(SETTINGS)
+    ingress = lab.serve_gateway(SETTINGS)
     count, rate = round(CONNECTIONS * scale), REQUESTS_PER_SECOND * scale
     alone, memory_before = measure_p99_milliseconds(lab, rate), read_own_megabytes(ingress)
     contexts = {protocol: lab.build_client_context(protocol) for protocol in ("h2", "http/1.1")}

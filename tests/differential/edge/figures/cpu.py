@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from differential.edge.figures import baselines
 from differential.edge.figures.common import LISTENER, Row, apply_gateway
 from differential.edge.figures.h2load import run_h2load
-from differential.edge.lab import SHOP, Lab, run_program
+from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import NAMESPACE, build_route, build_rule
-from differential.mesh import Daemon, Service, allocate_port
+from differential.mesh import Daemon, Service, allocate_port, run_program
 
 ROUNDS = 3
 CONNECTIONS, REQUESTS_PER_SECOND, REQUESTS = 16, 4000, 8000
@@ -31,12 +31,12 @@ def measure_microseconds(daemon: Daemon, port: int, options: list[object]) -> fl
 
 
 def start_contenders(lab: Lab) -> dict[str, tuple[Daemon, int]]:
-    lab.mesh.start_region("eu")
+    lab.start_region("eu")
     _, application_port = lab.start_fast_application("eu")
-    lab.mesh.start_proxy("eu", "pay", NAMESPACE, services=[Service("pay", 80, application_port)])
+    lab.start_proxy("eu", "pay", NAMESPACE, services=[Service("pay", 80, application_port)])
     apply_gateway(lab, build_route("pay", [LISTENER], build_rule("/pay", "pay")))
     site, sidecar = lab.write_secret("site", SHOP), baselines.start_sidecar(lab, application_port)
-    contenders = {"Isthmus": (lab.start_ingress(top_level="threads = 1"), 443)}
+    contenders = {"Isthmus": (lab.serve_gateway(top_level="threads = 1"), 443)}
     for name, start in {"HAProxy": baselines.start_haproxy, "Envoy": baselines.start_envoy}.items():
         port = allocate_port()
         contenders[name] = start(lab, port, site, sidecar), port

@@ -43,19 +43,19 @@ def wait_for_remote_replica(client: Daemon, service: str) -> None:
 
 
 def measure_failover(lab: Lab, scale: float) -> Iterator[Row]:
-    mesh, rate = lab.mesh, REQUESTS_PER_SECOND * scale
-    mesh.start_region("eu")
-    mesh.start_region("us")
-    mesh.peer("eu", "us")
+    rate = REQUESTS_PER_SECOND * scale
+    lab.start_region("eu")
+    lab.start_region("us")
+    lab.peer("eu", "us")
     replicas = {service: [start_replica(lab, "eu", service, number) for number in (1, 2)] for service in FAULTS}
     for service in FAULTS:
         start_replica(lab, "us", service)
-        mesh.export("us", f"{service}.{NAMESPACE}")
+        lab.export("us", f"{service}.{NAMESPACE}")
     apply_gateway(lab, build_route("all", [LISTENER], *(build_rule(f"/{service}", service) for service in FAULTS)))
     # All requests come from one address, and each that hangs takes a connection.
-    ingress = lab.start_ingress("connections_per_source = 10000")
+    ingress = lab.serve_gateway("connections_per_source = 10000")
     upstreams = {service: Upstream(f"{service}.{NAMESPACE}", 80) for service in FAULTS}
-    sidecar = mesh.start_proxy("eu", "web", NAMESPACE, upstreams=list(upstreams.values()))
+    sidecar = lab.start_proxy("eu", "web", NAMESPACE, upstreams=list(upstreams.values()))
     for service, (name, fault_signal, includes_proxy) in FAULTS.items():
         for client in (ingress, sidecar):
             wait_for_remote_replica(client, service)

@@ -2,8 +2,8 @@
 
 import re
 
-from differential.edge.lab import SHOP, run_program
-from differential.mesh import SetupError
+from differential.edge.lab import SHOP
+from differential.mesh import SetupError, run_program
 
 
 def run_h2load(port: int, *options: object) -> int:

@@ -27,7 +27,7 @@ def measure_changes(lab: Lab, scale: float) -> Iterator[Row]:
         return build_route("pay", [LISTENER], rule)
 
     def change_route(version: int) -> None:
-        lab.mesh.apply("eu", [build_version(version)])
+        lab.apply("eu", [build_version(version)])
         wait_until(f"version {version} applies", lambda: probe.fetch("/").getheader("x-version") == str(version))
 
     def change_certificate() -> None:
@@ -36,11 +36,11 @@ def measure_changes(lab: Lab, scale: float) -> Iterator[Row]:
             change_route(next(versions))
         wait_until("the load gets the new certificate", lambda: der in load.certificates)
 
-    lab.mesh.start_region("eu")
+    lab.start_region("eu")
     for service in services:
         start_replica(lab, "eu", service)
     apply_gateway(lab, build_version(0))
-    lab.start_ingress()
+    lab.serve_gateway()
     probe, versions, started = Probe(lab), itertools.count(1), time.monotonic()
     with SteadyLoad(443, "/", REQUESTS_PER_SECOND * scale, lab.build_client_context()) as load:
         for _ in range(CERTIFICATE_CHANGES):
@@ -54,12 +54,12 @@ def measure_changes(lab: Lab, scale: float) -> Iterator[Row]:
 
 def start_services(lab: Lab, count: int) -> None:
     """Starts `eu` with the services s0, s1 and so on. Each has one endpoint, which it shares with others."""
-    lab.mesh.start_region("eu", registry_toml=f"limits.workload_services = {SERVICES_PER_WORKLOAD}")
+    lab.start_region("eu", registry_toml=f"limits.workload_services = {SERVICES_PER_WORKLOAD}")
     _, port = lab.start_fast_application("eu")
     for first in range(0, count, SERVICES_PER_WORKLOAD):
         numbers = range(first, min(first + SERVICES_PER_WORKLOAD, count))
         services = [Service(f"s{number}", 80, port) for number in numbers]
-        lab.mesh.start_proxy("eu", f"s{first}", NAMESPACE, services=services)
+        lab.start_proxy("eu", f"s{first}", NAMESPACE, services=services)
 
 
 def build_numbered_route(number: int) -> Json:
@@ -69,7 +69,7 @@ def build_numbered_route(number: int) -> Json:
 def apply_numbered_routes(lab: Lab, count: int) -> None:
     for first in range(0, count, ROUTES_PER_APPLY):
         numbers = range(first, min(first + ROUTES_PER_APPLY, count))
-        lab.mesh.apply("eu", [build_numbered_route(number) for number in numbers])
+        lab.apply("eu", [build_numbered_route(number) for number in numbers])
 
 
 def poll_until_ok(probe: Probe, path: str) -> tuple[float, set[int]]:
@@ -90,7 +90,7 @@ def measure_new_route(lab: Lab, scale: float) -> Iterator[Row]:
     start_services(lab, present + NEW_ROUTES)
     apply_gateway(lab)
     apply_numbered_routes(lab, present)
-    lab.start_ingress()
+    lab.serve_gateway()
     probe = Probe(lab)
     poll_until_ok(probe, f"/r{present - 1}")
     after_start, after_end, unexpected = [], [], set()
@@ -99,7 +99,7 @@ def measure_new_route(lab: Lab, scale: float) -> Iterator[Row]:
             time.sleep(0.2)
             polling = poller.submit(poll_until_ok, probe, f"/r{number}")
             started = time.monotonic()
-            lab.mesh.apply("eu", [build_numbered_route(number)])
+            lab.apply("eu", [build_numbered_route(number)])
             ended = time.monotonic()
             answered, statuses = polling.result()
             after_start.append(1000 * (answered - started))
@@ -121,7 +121,7 @@ def measure_memory(lab: Lab, scale: float) -> Iterator[Row]:
     count = round(MEMORY_ROUTES * scale)
     start_services(lab, count)
     apply_gateway(lab)
-    ingress = lab.start_ingress()
+    ingress = lab.serve_gateway()
 
     def read_settled_megabytes() -> float:
         # An idle process returns freed memory to the system.

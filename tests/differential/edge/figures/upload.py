@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from differential.edge.checks.site import expect
+from differential.checks import expect
 from differential.edge.clients.curl import Curl, write_body
 from differential.edge.clients.deployment import Deployment
 from differential.edge.clients.target import Target, Transport

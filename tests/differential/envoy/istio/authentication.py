@@ -3,9 +3,9 @@
 import json
 from collections.abc import Sequence
 
-from differential.envoy.istio.selection import typed
 from differential.envoy.scenario import Json
 from differential.envoy.tokens import ISSUERS, key_set
+from differential.envoy_config import typed
 
 
 def _translate_provider(rule: Json) -> Json:

@@ -4,9 +4,10 @@ import ipaddress
 import re
 from collections.abc import Sequence
 
-from differential.envoy.istio.selection import namespace_of, typed
+from differential.envoy.istio.selection import namespace_of
 from differential.envoy.scenario import Json
 from differential.envoy.topology import TRUST_DOMAIN
+from differential.envoy_config import build_extension, typed
 
 # What Go's strconv.ParseBool reads as true.
 TRUE_VALUES = ("1", "t", "T", "true", "True", "TRUE")
@@ -170,10 +171,7 @@ def _translate_policies(policies: Sequence[Json], action: str, is_tcp: bool) -> 
 def build_rbac_filters(policies: Sequence[Json], is_tcp: bool) -> list[Json]:
     kind, options = ("network", {"stat_prefix": "tcp"}) if is_tcp else ("http", {})
     return [
-        {
-            "name": f"envoy.filters.{kind}.rbac",
-            "typed_config": typed(f"filters.{kind}.rbac.v3.RBAC", {"rules": rules} | options),
-        }
+        build_extension(f"envoy.filters.{kind}.rbac", f"filters.{kind}.rbac.v3.RBAC", rules=rules, **options)
         for action in ("AUDIT", "DENY", "ALLOW")
         if (rules := _translate_policies(policies, action, is_tcp))
     ]

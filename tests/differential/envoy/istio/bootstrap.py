@@ -6,13 +6,7 @@ from dataclasses import dataclass
 from differential.envoy.istio.certificates import build_client_socket
 from differential.envoy.istio.delegates import resolve_http_rules
 from differential.envoy.istio.inbound import AUTHORIZER_CLUSTER, INBOUND_ADDRESS, build_inbound_listener, uses_tls
-from differential.envoy.istio.listeners import (
-    build_cluster,
-    build_connection_manager,
-    build_listener,
-    build_tcp_proxy,
-    socket_address,
-)
+from differential.envoy.istio.listeners import build_connection_manager, build_tcp_proxy
 from differential.envoy.istio.routes import applies_to, translate_action, translate_match
 from differential.envoy.istio.selection import (
     find_destination_rule,
@@ -23,6 +17,7 @@ from differential.envoy.istio.selection import (
 )
 from differential.envoy.scenario import Json, Outcome, Request, Scenario
 from differential.envoy.topology import AUTHORIZER_PORT, DOMAIN_SUFFIX, TCP_PORT, Endpoint, Workload, find_endpoints
+from differential.envoy_config import build_cluster, build_listener, socket_address
 
 ADMIN_PORT = 9901
 UNLIMITED = 2**32 - 1
@@ -81,9 +76,7 @@ class Bootstrap:
     def __init__(self, scenarios: Sequence[Scenario]) -> None:
         self._objects = [item for scenario in scenarios for item in scenario.objects]
         self._listeners: list[Json] = []
-        authorizer: Json = build_cluster(AUTHORIZER_CLUSTER, "127.0.0.1", [AUTHORIZER_PORT]) | {
-            "http2_protocol_options": {}
-        }
+        authorizer = build_cluster(AUTHORIZER_CLUSTER, "127.0.0.1", [AUTHORIZER_PORT], http2=True)
         self._clusters = {AUTHORIZER_CLUSTER: authorizer}
         self._endpoints: dict[str, list[Endpoint]] = {}
         self._ports: dict[Call, int] = {}

@@ -7,9 +7,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from differential.envoy.istio.selection import typed
 from differential.envoy.scenario import Json
 from differential.envoy.topology import Workload
+from differential.envoy_config import build_tls_socket
 
 _KEY = ec.generate_private_key(ec.SECP256R1())
 
@@ -41,11 +41,8 @@ def _common_context(workload: Workload) -> Json:
 
 
 def build_client_socket(workload: Workload, sni: str) -> Json:
-    context = typed("transport_sockets.tls.v3.UpstreamTlsContext", _common_context(workload) | {"sni": sni})
-    return {"name": "envoy.transport_sockets.tls", "typed_config": context}
+    return build_tls_socket("Upstream", **_common_context(workload), sni=sni)
 
 
 def build_server_socket(workload: Workload) -> Json:
-    config = _common_context(workload) | {"require_client_certificate": True}
-    context = typed("transport_sockets.tls.v3.DownstreamTlsContext", config)
-    return {"name": "envoy.transport_sockets.tls", "typed_config": context}
+    return build_tls_socket("Downstream", **_common_context(workload), require_client_certificate=True)

@@ -5,10 +5,11 @@ from collections.abc import Sequence
 from differential.envoy.istio.authentication import build_jwt_filters
 from differential.envoy.istio.authorization import build_custom_filters, build_rbac_filters
 from differential.envoy.istio.certificates import build_server_socket
-from differential.envoy.istio.listeners import build_connection_manager, build_listener, build_tcp_proxy
-from differential.envoy.istio.selection import select_for_workload, typed
+from differential.envoy.istio.listeners import build_connection_manager, build_tcp_proxy
+from differential.envoy.istio.selection import select_for_workload
 from differential.envoy.scenario import Json
 from differential.envoy.topology import TCP_PORT, TEAMS, Endpoint
+from differential.envoy_config import TLS_INSPECTOR, build_listener
 from differential.mesh import merge_tables
 
 # The listeners have the application's port, which policies match, on this address.
@@ -61,6 +62,5 @@ def build_inbound_listener(objects: Sequence[Json], endpoint: Endpoint, cluster:
     if not uses_tls(endpoint):
         return build_listener(INBOUND_ADDRESS, endpoint.app_port, {"filters": filters})
     chain = {"filters": filters, "transport_socket": build_server_socket(endpoint.workload)}
-    inspector = {"name": "tls_inspector", "typed_config": typed("filters.listener.tls_inspector.v3.TlsInspector", {})}
     listener = build_listener(INBOUND_ADDRESS, endpoint.app_port, chain)
-    return listener | {"listener_filters": [inspector], "listener_filters_timeout": "0s"}
+    return listener | {"listener_filters": [TLS_INSPECTOR], "listener_filters_timeout": "0s"}

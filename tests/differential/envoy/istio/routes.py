@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from differential.envoy.istio.selection import typed
 from differential.envoy.scenario import Json
 from differential.envoy.topology import Workload
+from differential.envoy_config import typed
 
 # Returns a destination's cluster name, and its consistentHash settings if any.
 ClusterLookup = Callable[[Json], tuple[str, Json]]

@@ -8,10 +8,6 @@ from differential.envoy.topology import DOMAIN_SUFFIX, ROOT_NAMESPACE, Workload
 POLICY_BLOCKS = ("loadBalancer", "connectionPool", "outlierDetection")
 
 
-def typed(type_name: str, config: Json) -> Json:
-    return {"@type": f"type.googleapis.com/envoy.extensions.{type_name}", **config}
-
-
 def namespace_of(item: Json) -> str:
     return str(item["metadata"]["namespace"])
 

@@ -11,8 +11,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from differential.kubernetes.control_plane import run_command
-from differential.mesh import SetupError
+from differential.mesh import SetupError, run_program
 
 STATE = Path("/run/kubelet")
 IMAGE = STATE / "image"
@@ -79,7 +78,7 @@ def build_image(isthmus: Path) -> None:
     # For HTTPS probes, which do not verify it.
     pem = IMAGE / "share/tls.pem"
     options = f"-x509 -newkey ed25519 -nodes -subj /CN=application -keyout {pem} -out {pem}"
-    run_command("openssl", "req", *options.split())
+    run_program("openssl", "req", *options.split())
     pem.chmod(0o644)
     for libraries in ("lib", "lib64"):
         if Path("/usr", libraries).exists():

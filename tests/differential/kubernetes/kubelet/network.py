@@ -8,9 +8,9 @@ import subprocess
 from pathlib import Path
 
 from differential.kubernetes.api import Object
-from differential.kubernetes.control_plane import POD_NETWORK, run_command
+from differential.kubernetes.control_plane import POD_NETWORK
 from differential.kubernetes.kubelet.filesystem import NODE_ROOT, bind, build_entry_command, create_root
-from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError, wait_until
+from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError, run_program, wait_until
 
 NETWORK = ipaddress.ip_network(POD_NETWORK)
 GATEWAY = NETWORK[1]
@@ -30,7 +30,7 @@ def create_node_network() -> None:
         link set pods address 02:00:00:00:00:01 up
         netns add unused"""
     # The first namespace makes /run/netns a shared mount, before pods mount it.
-    run_command("ip", "-batch", "-", stdin=commands)
+    run_program("ip", "-batch", "-", input=commands)
     # Replies between pods must pass the firewall, which undoes kube-proxy's translation.
     for setting in ("ipv4/ip_forward", "bridge/bridge-nf-call-iptables"):
         path = Path("/proc/sys/net", setting)
@@ -66,8 +66,8 @@ class PodNetwork:
             address add {self.address}/{NETWORK.prefixlen} dev eth0
             link set eth0 up
             route add default via {GATEWAY}"""
-        run_command("ip", "-batch", "-", stdin=outside)
-        run_command("nsenter", f"--net={self.namespace}", "ip", "-batch", "-", stdin=inside)
+        run_program("ip", "-batch", "-", input=outside)
+        run_program("nsenter", f"--net={self.namespace}", "ip", "-batch", "-", input=inside)
 
     def run_plugins(self, command: str) -> None:
         chain = json.loads(CNI_CONFIG.read_text())
@@ -109,4 +109,4 @@ class PodNetwork:
             return False
 
         wait_until(f"the CNI plugins have removed pod {self._metadata['name']}", has_deleted)
-        run_command("ip", "-batch", "-", stdin=f"link delete {self._name}\nnetns delete {self._name}")
+        run_program("ip", "-batch", "-", input=f"link delete {self._name}\nnetns delete {self._name}")

@@ -9,6 +9,7 @@ from differential.kubernetes.namespace import FAILED, PLAIN, Call, Namespace
 
 
 def override_permissive(space: Namespace) -> None:
+    """A STRICT guardrail overrides a namespace's PERMISSIVE, unless it has an exception."""
     api = space.cluster.api
     guardrail, loosening = (
         build_path(STRICT["kind"], namespace, "strict", STRICT["apiVersion"])

@@ -24,6 +24,7 @@ def expect_finding(space: Namespace, step: str, *phrases: str) -> None:
 
 
 def check_installation(space: Namespace) -> None:
+    """`isthmus check` finds a stopped controller, and a NetworkPolicy, quota or Pod Security that breaks sidecars."""
     cluster, api = space.cluster, space.cluster.api
     space.add_service()
     space.add_pod("a")

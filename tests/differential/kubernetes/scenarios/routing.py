@@ -104,6 +104,7 @@ def call_pod_addresses(space: Namespace) -> None:
 
 
 def stop_registry(space: Namespace) -> None:
+    """Makes first calls and lookups while the registry has no pods."""
     for name in ("web", "unused"):
         space.add_service(name, selector={"app": "web"})
     space.add_service("headless", selector={"app": "web"}, clusterIP="None")

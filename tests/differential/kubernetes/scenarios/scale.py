@@ -1,7 +1,6 @@
 """Measures the controller and a registry node in a large cluster whose pods keep changing. The pods do not run."""
 
 import copy
-import http.client
 import ipaddress
 import os
 import random
@@ -17,7 +16,7 @@ from differential.kubernetes.kubelet.node import OTHER_NODE, SIMULATED
 from differential.kubernetes.kubelet.pod import PodWorker
 from differential.kubernetes.manifests import HTTP_PORT, build_pod, build_template
 from differential.kubernetes.namespace import Namespace
-from differential.mesh import SETUP_TIMEOUT_SECONDS, SetupError
+from differential.mesh import SetupError, fetch_page
 
 PODS_PER_SERVICE = 5
 PODS_PER_NAMESPACE = 200
@@ -149,12 +148,7 @@ def find_component(cluster: Cluster, name: str) -> PodWorker:
 
 def count_endpoints(cluster: Cluster) -> float | None:
     address = find_component(cluster, "registry").address
-    connection = http.client.HTTPConnection(address, REGISTRY_METRICS_PORT, timeout=SETUP_TIMEOUT_SECONDS)
-    try:
-        connection.request("GET", "/metrics")
-        page = connection.getresponse().read().decode()
-    finally:
-        connection.close()
+    _, page = fetch_page(REGISTRY_METRICS_PORT, "/metrics", host=address)
     found = re.search(r"^isthmus_registry_endpoints(?:\{.*\})? (\S+)$", page, re.MULTILINE)
     return float(found[1]) if found else None
 
