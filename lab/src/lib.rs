@@ -2,8 +2,12 @@
 //! configuration, and starts, joins, kills and restarts processes. No process outlives it.
 
 pub mod app;
+#[doc(hidden)]
+pub mod child;
 mod compat;
 mod config;
+#[doc(hidden)]
+pub mod envoy;
 mod formation;
 mod ingress;
 pub mod kind;
@@ -25,10 +29,11 @@ use admin_client::failure::{CliError, CliResult, OrFail};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub use admin_client::join_token;
+pub use child::get;
 pub use formation::{export_to_all, fetch_view, set_tenant};
 pub use ingress::{LabCertificate, LabIngress, apply_objects};
 pub use ports::PortBlock;
-pub use process::{DaemonKind, LabProcess, get};
+pub use process::{DaemonKind, LabProcess};
 pub use region::{LabCaller, LabGateway, LabNode, LabRegion, LabSidecar};
 
 #[doc(hidden)]

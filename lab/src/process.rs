@@ -2,31 +2,21 @@
 //! file.
 
 use std::{
-    fmt,
-    fs::{self, OpenOptions},
+    fmt, fs,
     net::SocketAddr,
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::Command,
     time::Duration,
 };
 
-use admin_client::{
-    failure::{CliError, CliResult, OrFail},
-    http_request,
+use admin_client::failure::{CliError, CliResult, OrFail};
+use rustix::process::{Signal, kill_process_group};
+
+use super::{
+    LabSpec,
+    child::{LoggedChild, probe_page, read_log_tail, read_proc_kib},
 };
-use bytes::Bytes;
-use http::{Method, StatusCode};
-use mesh::runtime::clock;
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::process::{Child, Command};
-
-use super::LabSpec;
-
-/// Interval between readiness probes.
-const POLL: Duration = Duration::from_millis(20);
-/// Lines of a log that are shown with a failure.
-const TAIL_LINES: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DaemonKind {
@@ -66,7 +56,7 @@ pub struct LabProcess {
     log_filter: String,
     log: PathBuf,
     admin: SocketAddr,
-    child: Option<Child>,
+    child: Option<LoggedChild>,
 }
 
 impl LabProcess {
@@ -104,28 +94,26 @@ impl LabProcess {
         if self.is_running() {
             return Err(CliError::failed(format!("{} is already running", self.name)));
         }
-        let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
-        let mut process = std::process::Command::new(&self.executable);
+        let mut process = Command::new(&self.executable);
         process
             .args(["--die-with-parent", self.kind.as_str(), "--config"])
             .arg(&self.config)
             .args(["--log", &self.log_filter])
             .args(extra)
             .args(command)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
             // Use a separate process group, so that Ctrl-C reaches only the lab's owner, which shuts down in order. An
             // application shares its proxy's group, so that both can be paused together.
             .process_group(0);
-        let child = Command::from(process).kill_on_drop(true).spawn();
-        self.child = Some(child.or_fail_with(format!("cannot start {}", self.executable.display()))?);
+        self.child = Some(LoggedChild::spawn(process, &self.log)?);
         Ok(())
     }
 
     /// Whether the process was started and has not exited.
     pub fn is_running(&mut self) -> bool {
-        matches!(self.child.as_mut().map(Child::try_wait), Some(Ok(None)))
+        matches!(
+            self.child.as_mut().map(|child| child.process.try_wait()),
+            Some(Ok(None))
+        )
     }
 
     /// Whether the process exited without being killed by the lab.
@@ -136,14 +124,13 @@ impl LabProcess {
     /// Returns the process ID while the process runs.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.child.as_ref().and_then(Child::id)
+        self.child.as_ref()?.pid()
     }
 
     /// Sends SIGKILL and waits for the process to exit. Its application exits with it.
     pub async fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // The process may have exited already.
-            let _ = child.kill().await;
+        if let Some(child) = self.child.take() {
+            child.kill().await;
         }
     }
 
@@ -151,7 +138,7 @@ impl LabProcess {
     pub fn kill_now(&mut self) {
         if let Some(child) = &mut self.child {
             // The process may have exited already.
-            let _ = child.start_kill();
+            let _ = child.process.start_kill();
         }
     }
 
@@ -168,7 +155,7 @@ impl LabProcess {
 
     /// Sends a signal to the whole process group.
     fn send_signal(&self, signal: Signal) -> CliResult {
-        let pid = self.pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+        let pid = self.child.as_ref().and_then(LoggedChild::signal_target);
         let pid = pid.ok_or_else(|| CliError::failed(format!("{} is not running", self.name)))?;
         kill_process_group(pid, signal).or_fail_with(format!("cannot signal {}", self.name))
     }
@@ -178,62 +165,32 @@ impl LabProcess {
     /// # Errors
     /// Fails with the tail of the log if the process exits or is not ready within `timeout`.
     pub async fn wait_ready(&mut self, timeout: Duration) -> CliResult {
-        let begun = clock::now();
-        loop {
-            if !self.is_running() {
-                return Err(self.error_with_log("exited before it was ready"));
-            }
-            let is_registry = self.kind == DaemonKind::Registry;
-            let result = get(self.admin, if is_registry { "/readyz" } else { "/ready" }).await;
-            if matches!(result, Ok((StatusCode::OK, _))) {
-                return Ok(());
-            }
-            if begun.elapsed() > timeout {
-                let detail = match result {
-                    Ok((_, body)) => String::from_utf8_lossy(&body).trim().to_owned(),
-                    Err(failure) => failure.to_string(),
-                };
-                return Err(self.error_with_log(&format!("is not ready after {timeout:?}: {detail}")));
-            }
-            tokio::time::sleep(POLL).await;
-        }
+        let Some(child) = &mut self.child else {
+            return Err(self.error_with_log("exited before it was ready"));
+        };
+        let is_registry = self.kind == DaemonKind::Registry;
+        let probe = || probe_page(self.admin, if is_registry { "/readyz" } else { "/ready" });
+        let result = child.poll_ready(timeout, probe).await;
+        result.map_err(|what| self.error_with_log(&what))
     }
 
     /// Builds an error about this process that includes the tail of its log.
     #[must_use]
     pub fn error_with_log(&self, what: &str) -> CliError {
-        let (tail, log) = (self.log_tail(), self.log.display());
+        let (tail, log) = (read_log_tail(&self.log), self.log.display());
         let tail = if tail.is_empty() { "(no output)" } else { &tail };
         CliError::failed(format!("{} {what}\n{tail}", self.name)).with_hint(format!("see {log}"))
-    }
-
-    fn log_tail(&self) -> String {
-        let text = fs::read(&self.log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<_> = text.lines().rev().take(TAIL_LINES).collect();
-        lines.iter().rev().map(|line| format!("    {line}\n")).collect()
     }
 
     /// Resident memory in KiB while it runs, from the kernel.
     #[must_use]
     pub fn resident_kib(&self) -> Option<u64> {
-        self.read_kib("status", "VmRSS:")
+        read_proc_kib(self.pid()?, "status", "VmRSS:").ok()
     }
 
     /// Proportional set size in KiB: resident memory, with each shared page divided among the processes that map it.
     #[must_use]
     pub fn pss_kib(&self) -> Option<u64> {
-        self.read_kib("smaps_rollup", "Pss:")
+        read_proc_kib(self.pid()?, "smaps_rollup", "Pss:").ok()
     }
-
-    fn read_kib(&self, file: &str, field: &str) -> Option<u64> {
-        let text = fs::read_to_string(format!("/proc/{}/{file}", self.pid()?)).ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix(field))?;
-        line.trim().trim_end_matches("kB").trim().parse().ok()
-    }
-}
-
-/// Sends a plaintext HTTP GET request. Fails if there is no response within a second.
-pub async fn get(address: SocketAddr, path: &str) -> CliResult<(StatusCode, Bytes)> {
-    http_request(Method::GET, address, path, Duration::from_secs(1)).await
 }

@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::Output,
 };
 
 /// Returns the path of the `isthmus` binary. Panics with instructions if it has not been built.
@@ -26,7 +26,7 @@ where
     I: IntoIterator<Item = S>,
     S: AsRef<std::ffi::OsStr>,
 {
-    let mut command = Command::new(find_isthmus_binary());
+    let mut command = lab::child::die_with_parent(find_isthmus_binary());
     for name in ["ISTHMUS_REGISTRY", "ISTHMUS_CREDENTIALS", "ISTHMUS_LOG"] {
         command.env_remove(name);
     }

@@ -10,6 +10,7 @@
 
 mod admin;
 mod application;
+pub mod bench;
 mod binary;
 pub mod certs;
 mod component;

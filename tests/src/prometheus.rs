@@ -1,18 +1,12 @@
 //! Runs a real Prometheus (Debian package `prometheus`) that scrapes a test federation and evaluates the shipped
 //! alerts.
 
-use std::{
-    collections::BTreeMap,
-    fmt::Write as _,
-    fs,
-    net::SocketAddr,
-    path::Path,
-    process::{Child, Command, Stdio},
-};
+use std::{collections::BTreeMap, fmt::Write as _, fs, net::SocketAddr, path::Path};
 
+use lab::child::{LoggedChild, die_with_parent};
 use serde_json::Value;
 
-use crate::{eventually, http};
+use crate::{TEST_TIMEOUT, eventually, http};
 
 /// Scrapes every 500 ms, so that a test of a few seconds has many samples.
 const SETTINGS: &str = "global: {scrape_interval: 500ms, scrape_timeout: 500ms, evaluation_interval: 1s}\n";
@@ -22,16 +16,8 @@ pub type PrometheusSample = (BTreeMap<String, String>, f64);
 
 /// A Prometheus process that is killed on drop.
 pub struct PrometheusServer {
-    process: Child,
+    _process: LoggedChild,
     address: SocketAddr,
-}
-
-impl Drop for PrometheusServer {
-    fn drop(&mut self) {
-        // Prometheus may have exited already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }
 
 impl PrometheusServer {
@@ -50,15 +36,16 @@ impl PrometheusServer {
         }
         let file = dir.join("prometheus.yaml");
         fs::write(&file, settings).unwrap();
-        let process = Command::new("prometheus")
+        let mut command = die_with_parent("prometheus");
+        command
             .arg(format!("--config.file={}", file.display()))
             .arg(format!("--storage.tsdb.path={}", dir.join("prometheus").display()))
             .arg(format!("--web.listen-address={address}"))
-            .arg("--log.level=warn")
-            .stdin(Stdio::null())
-            .spawn();
+            .arg("--log.level=warn");
+        let mut process = LoggedChild::spawn(command, &file.with_extension("log")).unwrap();
+        process.wait_ready(address, "/-/ready", TEST_TIMEOUT).await.unwrap();
         let prometheus = Self {
-            process: process.unwrap(),
+            _process: process,
             address,
         };
         eventually("Prometheus scrapes every target", async || {

@@ -1,7 +1,7 @@
 //! Runs stock Envoy as the client's proxy, with every failover feature that it has. It dials the applications of all regions
 //! directly, without TLS, and knows the order of the regions in advance.
 
-use std::{fs, net::Ipv4Addr, path::Path, process::Command};
+use std::{fs, path::Path};
 
 use serde_json::{Value, json};
 
@@ -12,6 +12,10 @@ use super::{
     processes::ProcessSet,
     scenario::{RoutingRule, Scenario},
     topology::{APPLICATION_PORT, OUTBOUND_PORT, Protocol, Region, UPSTREAM_PORT},
+};
+use crate::{
+    child::die_with_parent,
+    envoy::{ARGUMENTS, bootstrap, connection_manager, extension, socket_address},
 };
 
 /// Starts the proxy of the scenario's client with this index.
@@ -24,12 +28,11 @@ pub(super) fn start_envoy(
 ) -> anyhow::Result<()> {
     let name = format!("envoy-{}", client + 1);
     let file = processes.path(&format!("{name}.json"));
-    let resources = json!({ "listeners": [listener(scenario, client)], "clusters": [cluster(scenario, client)] });
-    fs::write(&file, json!({ "static_resources": resources }).to_string())?;
-    let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL"]).arg(executable);
-    command.args(["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]);
-    processes.start(&name, namespace, command.arg("-c").arg(file))
+    let config = bootstrap(&[listener(scenario, client)], &[cluster(scenario, client)]);
+    fs::write(&file, config.to_string())?;
+    let mut command = die_with_parent(executable);
+    command.args(ARGUMENTS).arg(file);
+    processes.start(&name, namespace, command)
 }
 
 fn listener(scenario: &Scenario, client: usize) -> Value {
@@ -49,15 +52,9 @@ fn listener(scenario: &Scenario, client: usize) -> Value {
             route(get, "5xx,reset", &per_try_timeout),
             route(json!({ "prefix": "/" }), unprocessed, &per_try_timeout),
         ];
-        let config = json!({
-            "stat_prefix": "pay",
-            "route_config": { "virtual_hosts": [{ "name": "pay", "domains": ["*"], "routes": routes }] },
-            "http_filters": [extension("filters.http.router.v3.Router", json!({}))],
-        });
-        let manager = "filters.network.http_connection_manager.v3.HttpConnectionManager";
-        (OUTBOUND_PORT, extension(manager, config))
+        (OUTBOUND_PORT, connection_manager("pay", &routes, json!({})))
     };
-    let address = socket_address(spec.region.client_machine(client).loopback(), port);
+    let address = socket_address((spec.region.client_machine(client).loopback(), port));
     json!({ "address": address, "filter_chains": [{ "filters": [filter] }] })
 }
 
@@ -142,7 +139,7 @@ fn localities(scenario: &Scenario, client: usize) -> Vec<Value> {
             _ => (rank, 1),
         };
         let endpoints = scenario.replicas(region).into_iter().map(|replica| {
-            json!({ "endpoint": { "address": socket_address(replica.machine().address(), APPLICATION_PORT) } })
+            json!({ "endpoint": { "address": socket_address((replica.machine().address(), APPLICATION_PORT)) } })
         });
         let endpoints: Vec<Value> = endpoints.collect();
         localities.push(json!({
@@ -153,13 +150,4 @@ fn localities(scenario: &Scenario, client: usize) -> Vec<Value> {
         }));
     }
     localities
-}
-
-fn extension(type_name: &str, mut config: Value) -> Value {
-    config["@type"] = json!(format!("type.googleapis.com/envoy.extensions.{type_name}"));
-    json!({ "name": type_name, "typed_config": config })
-}
-
-fn socket_address(address: Ipv4Addr, port: u16) -> Value {
-    json!({ "socket_address": { "address": address.to_string(), "port_value": port } })
 }

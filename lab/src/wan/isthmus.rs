@@ -202,7 +202,7 @@ impl IsthmusDeployment<'_> {
         let file = self.write(&format!("{name}.toml"), config)?;
         let mut command = Command::new(self.executable(region, role));
         command.args(["--die-with-parent", daemon, "--config", &file]);
-        self.processes.start(name, self.network.namespace(region), &mut command)
+        self.processes.start(name, self.network.namespace(region), command)
     }
 
     async fn create_token(&self, region: Region, namespace: &str, account: &str) -> anyhow::Result<()> {

@@ -24,8 +24,8 @@ impl NetworkNamespace {
     }
 
     /// Sockets, devices and processes that `create` makes belong to this namespace.
-    pub(super) fn enter<T>(&self, create: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network))?;
+    pub(super) fn enter<T, E: From<io::Error>>(&self, create: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        move_into_link_name_space(self.0.as_fd(), Some(LinkNameSpaceType::Network)).map_err(io::Error::from)?;
         create()
     }
 

@@ -1,10 +1,14 @@
-//! What an operator in `eu` runs during a scenario, and measurements of whether the output is true. Deterministic, no I/O.
+//! Measures whether the output of an operator's commands is true. Deterministic, no I/O.
 
-use std::{fmt, time::Duration};
+use std::fmt;
 
 use serde_json::Value;
 
-use super::{recording::Recording, topology::Region};
+use super::{
+    operation::{Operation, OperationOutput, Tool},
+    recording::Recording,
+    topology::Region,
+};
 
 /// The causes that the tools can name.
 const CAUSES: [&str; 9] = [
@@ -18,73 +22,6 @@ const CAUSES: [&str; 9] = [
     "rate-limited",
     "evacuated",
 ];
-
-/// A source of information during an incident.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tool {
-    Top,
-    Why,
-    Doctor,
-    Status,
-    Events,
-    /// The registry's metric that the alerts use.
-    Metrics,
-    Dashboard,
-}
-
-impl Tool {
-    pub(super) const ALL: [Self; 7] = [
-        Self::Top,
-        Self::Why,
-        Self::Doctor,
-        Self::Status,
-        Self::Events,
-        Self::Metrics,
-        Self::Dashboard,
-    ];
-
-    /// Whether the output names this cause in this region.
-    fn names(self, text: &str, cause: &str, region: Region) -> bool {
-        if self != Self::Metrics {
-            return text.contains("pay.shop") && text.contains(&format!("{cause} in {region}"));
-        }
-        let labels = [("service", "pay.shop"), ("region", region.name()), ("cause", cause)];
-        let has_labels = |line: &&str| {
-            labels
-                .iter()
-                .all(|(key, value)| line.contains(&format!("{key}=\"{value}\"")))
-        };
-        text.lines().filter(has_labels).any(|line| !line.ends_with(" 0"))
-    }
-}
-
-/// Something that the operator does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Operation {
-    Ask(Tool),
-    /// Runs `isthmus` with these arguments, separated by spaces, and `--output=json`.
-    Run(&'static str),
-}
-
-impl Operation {
-    /// The delay after its second. Starting all tools at once would take the CPU from the proxies.
-    pub(super) fn offset(self) -> Duration {
-        match self {
-            Self::Ask(tool) => Duration::from_millis(200) * tool as u32,
-            Self::Run(_) => Duration::ZERO,
-        }
-    }
-}
-
-/// The result of an operation.
-#[derive(Clone, Debug)]
-pub(super) struct OperationOutput {
-    pub(super) operation: Operation,
-    /// When it returned.
-    pub(super) ended: f64,
-    pub(super) exit_code: Option<i32>,
-    pub(super) text: String,
-}
 
 /// A number that says how true an operator's output was. It is NaN if the output is missing.
 #[derive(Clone, Copy, Debug)]
@@ -184,12 +121,6 @@ fn measure_prediction_error(recording: &Recording, prediction: &Value, from: f64
         (predicted - 100.0 * real as f64 / served.len() as f64).abs()
     };
     Region::ALL.into_iter().map(error).reduce(f64::max)
-}
-
-impl fmt::Display for Tool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format!("{self:?}").to_lowercase())
-    }
 }
 
 impl fmt::Display for OutputMetric {

@@ -2,24 +2,21 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, OpenOptions},
     path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    process::Command,
     time::Duration,
 };
 
-use anyhow::{Context, bail};
 use mesh::runtime::clock;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::namespace::NetworkNamespace;
+use crate::child::LoggedChild;
 
 /// How long a start may take on a busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Lines of a log that are shown with a failure.
-const TAIL_LINES: usize = 8;
 
 /// Child processes that are killed when the set is dropped.
 pub(super) struct ProcessSet {
@@ -29,7 +26,7 @@ pub(super) struct ProcessSet {
 }
 
 struct ChildProcess {
-    child: Child,
+    child: LoggedChild,
     is_signaled: bool,
 }
 
@@ -47,15 +44,12 @@ impl ProcessSet {
     }
 
     /// Starts a process, after killing an earlier one of the same name.
-    pub(super) fn start(&self, name: &str, namespace: &NetworkNamespace, command: &mut Command) -> anyhow::Result<()> {
+    pub(super) fn start(&self, name: &str, namespace: &NetworkNamespace, command: Command) -> anyhow::Result<()> {
         let earlier = self.children.lock().remove(name);
         drop(earlier);
         let log = self.path(&format!("{name}.log"));
-        let log = OpenOptions::new().create(true).append(true).open(log)?;
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = namespace.enter(|| command.spawn());
         let process = ChildProcess {
-            child: child.with_context(|| format!("cannot start {name}"))?,
+            child: namespace.enter(|| LoggedChild::spawn(command, &log))?,
             is_signaled: false,
         };
         self.children.lock().insert(name.to_owned(), process);
@@ -65,24 +59,19 @@ impl ProcessSet {
     /// Signals the process with this name, if it is running.
     pub(super) fn signal(&self, name: &str, signal: Signal) -> anyhow::Result<()> {
         if let Some(process) = self.children.lock().get_mut(name)
-            && process.child.try_wait()?.is_none()
+            && process.child.check_running().is_ok()
         {
             process.is_signaled = true;
-            kill_process(Pid::from_child(&process.child), signal)?;
+            process.child.signal(signal)?;
         }
         Ok(())
     }
 
     /// Fails with the end of the log if a process has exited without a signal from the lab.
     pub(super) fn check_no_crashes(&self) -> anyhow::Result<()> {
-        for (name, process) in self.children.lock().iter_mut() {
-            if !process.is_signaled
-                && let Some(status) = process.child.try_wait()?
-            {
-                let log = fs::read_to_string(self.path(&format!("{name}.log")))?;
-                let lines: Vec<&str> = log.lines().collect();
-                let tail = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n");
-                bail!("{name} exited unexpectedly ({status}):\n{tail}");
+        for process in self.children.lock().values_mut() {
+            if !process.is_signaled {
+                process.child.check_running()?;
             }
         }
         Ok(())
@@ -99,13 +88,5 @@ impl ProcessSet {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
-    }
-}
-
-impl Drop for ChildProcess {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }

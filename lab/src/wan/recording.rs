@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{
     load::PlannedCall,
-    operator::OperationOutput,
+    operation::OperationOutput,
     topology::{Region, Replica},
 };
 

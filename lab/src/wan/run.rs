@@ -15,7 +15,7 @@ use anyhow::{Context, anyhow, ensure};
 use futures_util::future::{join_all, try_join_all, try_join3};
 use mesh::runtime::{TaskSupervisor, clock};
 use parking_lot::Mutex;
-use rustix::process::{Resource, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -25,7 +25,7 @@ use super::{
     isthmus::IsthmusDeployment,
     load::{ClientSpec, PlannedCall},
     network::WanNetwork,
-    operator::OperationOutput,
+    operation::OperationOutput,
     processes::ProcessSet,
     recording::{Recording, seconds_since},
     scenario::{Event, Replicas, Scenario},
@@ -61,9 +61,7 @@ pub fn run_scenario(scenario: &Scenario, proxy: &ProxyUnderTest, dir: &Path) -> 
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     ensure!(fs::read_dir(dir)?.next().is_none(), "{} is not empty", dir.display());
     let dir = dir.canonicalize()?;
-    let mut open_files = getrlimit(Resource::Nofile);
-    open_files.current = open_files.maximum;
-    setrlimit(Resource::Nofile, open_files)?;
+    crate::raise_file_limit().map_err(anyhow::Error::msg)?;
     let run = || -> anyhow::Result<Recording> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(Box::pin(async {

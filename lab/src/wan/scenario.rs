@@ -5,7 +5,7 @@ use super::{
     check::Check,
     link::Impairment,
     load::{ClientSpec, PlannedCall},
-    operator::Operation,
+    operation::Operation,
     topology::{Protocol, Region, Replica},
 };
 

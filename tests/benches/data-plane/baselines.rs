@@ -6,7 +6,6 @@ mod haproxy;
 use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use lab::PortBlock;
-use mesh::runtime::clock;
 use tokio::net::TcpStream;
 
 use crate::{
@@ -97,35 +96,14 @@ fn start_baseline_proxy(
     settings: &str,
 ) -> anyhow::Result<PinnedProcess> {
     let (ending, arguments): (_, &[&str]) = match program.contender {
-        ProxyImplementation::Envoy => (
-            "json",
-            &[
-                "--concurrency",
-                "1",
-                "--disable-hot-restart",
-                "--log-level",
-                "error",
-                "-c",
-            ],
-        ),
+        ProxyImplementation::Envoy => ("json", &lab::envoy::ARGUMENTS),
         _ => ("cfg", &["-db", "-f"]),
     };
     let file = dir.join(format!("{name}.{ending}"));
     fs::write(&file, settings)?;
-    let arguments = arguments.iter().map(|&argument| argument.to_owned());
-    let arguments: Vec<_> = arguments.chain([file.display().to_string()]).collect();
-    PinnedProcess::start(core, &program.path, &arguments, dir.join(format!("{name}.log")))
+    PinnedProcess::start(core, &program.path, arguments, &file)
 }
 
 async fn wait_until_listening(process: &mut PinnedProcess, at: SocketAddr) -> anyhow::Result<()> {
-    let until = clock::now() + LISTEN_TIMEOUT;
-    while TcpStream::connect(at).await.is_err() {
-        process.check_running()?;
-        anyhow::ensure!(
-            clock::now() < until,
-            process.error_with_log(&format!("does not listen on {at}"))
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    Ok(())
+    process.child.wait_for(LISTEN_TIMEOUT, || TcpStream::connect(at)).await
 }

@@ -8,33 +8,16 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
 use futures_util::{TryStreamExt, stream};
-use lab::{LabSpec, LocalFederation, PortBlock, export_to_all, get, join_token};
-use mesh::{
-    identity::{ExpectedPeer, LocalIdentity, SystemRole},
-    net::grpc::{self, ChannelTimeouts, ClientCredentials},
-    ops::MetricsRegistry,
-    renew::{ObtainIdentityOptions, obtain_identity},
-    runtime::{Shutdown, TaskSupervisor, clock},
-};
-use proto::registry::v1::{
-    self as pb, AgentMessage, EndpointState, agent_message, agent_reply, register_client::RegisterClient,
-};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
+use lab::{LocalFederation, PortBlock, export_to_all, join_token};
+use mesh::identity::LocalIdentity;
+use proto::registry::v1 as pb;
+pub(crate) use tests::bench::NAMESPACE;
+use tests::bench::{self, BenchAgent};
 
 use crate::{BenchContext, backend::BenchBackend, contender::ProxyBinary, process::PinnedProcess};
 
 const REGION: &str = "eu";
-/// The namespace of all benchmark workloads and services.
-pub(crate) const NAMESPACE: &str = "bench";
-/// Registry settings: limits that the benchmark never reaches, and leases that outlast the benchmark.
-const REGISTRY_SETTINGS: &str = "[limits]\nagents = 100000\nattaches_per_second = 100000\nconnections = 20000\n\
-                                 changes_per_caller = 10000000\ncalls_per_caller = 1000000\n\
-                                 handshakes_per_source = 1000000\nnewcomers_per_source = 20000\n\
-                                 streams_per_connection = 100000\nunnamed_workloads = true\n[lease]\nttl = \"600s\"\ngrace = \"600s\"\n";
 /// How long a daemon may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of workloads registered concurrently.
@@ -77,16 +60,7 @@ pub(crate) struct BenchRegion {
 impl BenchRegion {
     /// Starts the region's registry.
     pub(crate) async fn bootstrap(bench: &BenchContext, program: &ProxyBinary, dir: &Path) -> anyhow::Result<Self> {
-        let spec = LabSpec {
-            regions: vec![REGION.to_owned()],
-            nodes: 1,
-            workloads: 0,
-            callers: Vec::new(),
-            log: "warn".to_owned(),
-            settings: REGISTRY_SETTINGS.to_owned(),
-            ..LabSpec::three_regions(program.path.clone())
-        };
-        let mut lab = LocalFederation::plan(dir, &spec).map_err(anyhow::Error::msg)?;
+        let mut lab = bench::configure_bench_regions(&program.path, dir, &[REGION], 1)?;
         let region = lab.region(REGION).map_err(anyhow::Error::msg)?;
         region.bootstrap_registry().await.map_err(anyhow::Error::msg)?;
         Ok(Self {
@@ -106,7 +80,7 @@ impl BenchRegion {
     ) -> anyhow::Result<(SocketAddr, PinnedProcess)> {
         let common = self.prepare_daemon_config(id, NAMESPACE, id).await?;
         if serves.is_some() {
-            self.grant_services(id, &["pay"]).await?;
+            bench::grant_services(&self.lab.regions[0], id, ["pay"].iter()).await?;
         }
         let services = serves.map(|backend| {
             let service = |port: u16, protocol: &str, application: SocketAddr| {
@@ -139,7 +113,9 @@ impl BenchRegion {
         namespace: &str,
         account: &str,
     ) -> anyhow::Result<CommonDaemonConfig> {
-        let token = self.create_join_token(namespace, account).await?;
+        let admin = self.lab.regions[0].admin().await.map_err(anyhow::Error::msg)?;
+        let token = join_token(&admin, namespace, account).await;
+        let token = token.map_err(anyhow::Error::msg)?;
         let (ready, metrics, pages) = (self.allocate_port()?, self.allocate_port()?, self.allocate_port()?);
         let head = format!(
             "region = \"{REGION}\"\ncluster = \"{REGION}\"\nzone = \"a\"\nregistry = [\"{}\"]\ndata_dir = {:?}\n",
@@ -167,18 +143,9 @@ impl BenchRegion {
     ) -> anyhow::Result<PinnedProcess> {
         let file = self.lab.dir().join(format!("{}.toml", common.id));
         fs::write(&file, settings)?;
-        let arguments = [kind, "--log", "warn", "--config", &file.display().to_string()].map(str::to_owned);
-        let log = file.with_extension("log");
-        let mut process = PinnedProcess::start(self.core, &self.executable, &arguments, log)?;
-        let until = clock::now() + READY_TIMEOUT;
-        while !get(common.pages, "/ready")
-            .await
-            .is_ok_and(|(status, _)| status.is_success())
-        {
-            process.check_running()?;
-            anyhow::ensure!(clock::now() < until, process.error_with_log("is not ready"));
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let arguments = [kind, "--log", "warn", "--config"];
+        let mut process = PinnedProcess::start(self.core, &self.executable, &arguments, &file)?;
+        process.child.wait_ready(common.pages, "/ready", READY_TIMEOUT).await?;
         Ok(process)
     }
 
@@ -189,11 +156,6 @@ impl BenchRegion {
     /// The registry's API address.
     fn api_address(&self) -> SocketAddr {
         self.lab.regions[0].nodes[0].api
-    }
-
-    async fn create_join_token(&self, namespace: &str, account: &str) -> anyhow::Result<String> {
-        let admin = self.lab.regions[0].admin().await.map_err(anyhow::Error::msg)?;
-        join_token(&admin, namespace, account).await.map_err(anyhow::Error::msg)
     }
 
     /// Exports a service, so that gateways route to it.
@@ -215,28 +177,9 @@ impl BenchRegion {
         Ok(())
     }
 
-    /// Allows the workloads of a service account to serve these services.
-    async fn grant_services(&self, account: &str, services: &[&str]) -> anyhow::Result<()> {
-        let admin = self.lab.regions[0].admin().await.map_err(anyhow::Error::msg)?;
-        let services: Vec<_> = services.iter().map(|name| format!("{name}.{NAMESPACE}")).collect();
-        let account = format!("{NAMESPACE}/{account}");
-        tests::TestOperator::new(admin)
-            .grant_services(&account, &services)
-            .await;
-        Ok(())
-    }
-
     /// Obtains the identity shared by all workloads that the benchmark registers, and allows it to serve `services`.
     pub(crate) async fn issue_identity(&self, services: &[&str]) -> anyhow::Result<LocalIdentity> {
-        self.grant_services(NAMESPACE, services).await?;
-        let token = self.create_join_token(NAMESPACE, NAMESPACE).await?;
-        let tasks = TaskSupervisor::new(Shutdown::default());
-        Ok(obtain_identity(
-            ObtainIdentityOptions::new(None, Some(token), Vec::new()),
-            &tasks,
-            &MetricsRegistry::default(),
-        )
-        .await?)
+        bench::issue_serving_identity(&self.lab.regions[0], services.iter()).await
     }
 
     /// Registers workloads with inbound address `address`, each serving its services on port 80, then disconnects.
@@ -247,64 +190,26 @@ impl BenchRegion {
         address: SocketAddr,
         workloads: impl Iterator<Item = Vec<String>>,
     ) -> anyhow::Result<()> {
-        let expect = ExpectedPeer::System(SystemRole::Registry, identity.trust_domain());
-        let credentials = ClientCredentials::from(identity.clone());
-        let channel = grpc::dial_grpc(
-            &self.api_address().to_string(),
-            &credentials,
-            &expect,
-            ChannelTimeouts::default(),
-        )
-        .await?;
+        let channels = bench::open_channels(self.api_address(), identity, 1).await?;
         let attached = workloads.enumerate().map(|(at, services)| {
             let workload = build_workload(format!("w-{}-{at}", address.port()), address, services);
-            Ok(attach_workload(channel.clone(), workload))
+            Ok(BenchAgent::attach(&channels[0], workload))
         });
         stream::iter(attached)
             .try_buffer_unordered(CONCURRENCY)
+            .map_ok(drop)
             .try_collect()
             .await
     }
 }
 
-async fn attach_workload(channel: Channel, workload: pb::Workload) -> anyhow::Result<()> {
-    let (out, outgoing) = mpsc::channel(1);
-    let kind = Some(agent_message::Kind::Attach(workload));
-    out.send(AgentMessage { kind }).await?;
-    let mut replies = RegisterClient::new(channel)
-        .attach(ReceiverStream::new(outgoing))
-        .await?
-        .into_inner();
-    let reply = replies.message().await?.context("the agent's stream was closed")?;
-    let attached = matches!(reply.kind, Some(agent_reply::Kind::Attached(_)));
-    anyhow::ensure!(attached, "an attachment was not accepted");
-    Ok(())
-}
-
 fn build_workload(id: String, address: SocketAddr, services: Vec<String>) -> pb::Workload {
-    let service = |name: String| {
-        let port = pb::Port {
-            name: "http".to_owned(),
-            number: 80,
-            protocol: "http".to_owned(),
-        };
-        pb::WorkloadService {
-            name,
-            ports: vec![port],
-            headless: false,
-        }
-    };
     pb::Workload {
-        id,
-        namespace: NAMESPACE.to_owned(),
-        service_account: NAMESPACE.to_owned(),
         cluster: REGION.to_owned(),
-        zone: "a".to_owned(),
         address: address.ip().to_string(),
         inbound_port: address.port().into(),
-        services: services.into_iter().map(service).collect(),
-        state: EndpointState::Ready.into(),
-        weight: 100,
-        ..pb::Workload::default()
+        services: services.into_iter().map(bench::build_service).collect(),
+        labels: Default::default(),
+        ..bench::build_workload(id, "")
     }
 }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use ::tests::bench::compute_quantile;
 use anyhow::Context as _;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use mesh::runtime::clock;
@@ -20,7 +21,6 @@ use crate::{
     backend::BODY_BYTES,
     machine::{CpuInterference, CpuSnapshot},
     process::ThreadCpuTimes,
-    report::compute_quantile,
 };
 
 /// Unmeasured time for opening connections and filling caches.

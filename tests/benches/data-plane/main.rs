@@ -29,7 +29,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::Context as _;
 use clap::Parser;
 use mesh::runtime::{Shutdown, TaskSupervisor};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tokio::{
     runtime::Builder,
     signal::unix::{SignalKind, signal},
@@ -123,13 +123,7 @@ fn main() -> anyhow::Result<()> {
         println!("only one core: proxies and load generator share it, so that only processor times mean something");
     }
     let files = getrlimit(Resource::Nofile).maximum;
-    setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: files,
-            maximum: files,
-        },
-    )?;
+    lab::raise_file_limit().map_err(anyhow::Error::msg)?;
     if files.is_some_and(|files| files < FILES) {
         println!("only {files:?} open files are allowed: tunnels and endpoints need {FILES}, see `ulimit -Hn`");
     }

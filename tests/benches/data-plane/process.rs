@@ -1,60 +1,27 @@
 //! Starts the measured processes pinned to a core, and reads their CPU time and memory from `/proc`. They are killed
 //! when this program exits for any reason.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
-    process::Stdio,
-};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::Context as _;
-use tokio::process::{Child, Command};
-
-/// Number of log lines included in an error message.
-const TAIL_LINES: usize = 12;
+use lab::child::{LoggedChild, die_with_parent, read_proc_kib};
 
 /// A child process that is pinned to one CPU core.
 pub(crate) struct PinnedProcess {
     pub(crate) pid: u32,
-    child: Child,
-    log: PathBuf,
+    pub(crate) child: LoggedChild,
 }
 
 impl PinnedProcess {
-    /// Starts a program pinned to a CPU core, with its output in a log file.
-    pub(crate) fn start(core: usize, program: &Path, arguments: &[String], log: PathBuf) -> anyhow::Result<Self> {
-        let output = fs::File::create(&log)?;
+    /// `config` is the last argument. The log is next to that file.
+    pub(crate) fn start(core: usize, program: &Path, arguments: &[&str], config: &Path) -> anyhow::Result<Self> {
         // `setpriv` and `taskset` both exec, so the PID stays the same.
-        let child = Command::new("setpriv")
-            .args(["--pdeathsig", "KILL", "taskset", "--cpu-list", &core.to_string()])
-            .arg(program)
-            .args(arguments)
-            .stdin(Stdio::null())
-            .stdout(output.try_clone()?)
-            .stderr(output)
-            .kill_on_drop(true)
-            .spawn()
-            .context("cannot run setpriv; install util-linux")?;
-        let pid = child.id().context("setpriv has ended")?;
-        Ok(Self { pid, child, log })
-    }
-
-    /// Fails if the process has exited.
-    pub(crate) fn check_running(&mut self) -> anyhow::Result<()> {
-        match self.child.try_wait()? {
-            Some(status) => anyhow::bail!(self.error_with_log(&format!("{status}"))),
-            None => Ok(()),
-        }
-    }
-
-    /// Formats an error message with the tail of the process's log.
-    pub(crate) fn error_with_log(&self, what: &str) -> String {
-        let text = fs::read(&self.log).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let lines: Vec<_> = text.lines().collect();
-        let tail = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n    ");
-        format!("{} {what}:\n    {tail}", self.log.display())
+        let mut command = die_with_parent("taskset");
+        command.args(["--cpu-list", &core.to_string()]);
+        command.arg(program).args(arguments).arg(config);
+        let child = LoggedChild::spawn(command, &config.with_extension("log"))?;
+        let pid = child.pid().context("setpriv has ended")?;
+        Ok(Self { pid, child })
     }
 }
 
@@ -107,11 +74,10 @@ impl MemoryUsage {
     /// Reads the combined memory usage of these processes.
     pub(crate) fn read(pids: &[u32]) -> anyhow::Result<Self> {
         let mut memory = Self::default();
-        for pid in pids {
-            let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
-            memory.resident += parse_kib_field(&text, "Rss:")?;
-            memory.proportional += parse_kib_field(&text, "Pss:")?;
-            memory.own += parse_kib_field(&text, "Anonymous:")?;
+        for &pid in pids {
+            memory.resident += read_bytes(pid, "smaps_rollup", "Rss:")?;
+            memory.proportional += read_bytes(pid, "smaps_rollup", "Pss:")?;
+            memory.own += read_bytes(pid, "smaps_rollup", "Anonymous:")?;
         }
         Ok(memory)
     }
@@ -119,15 +85,13 @@ impl MemoryUsage {
 
 /// Returns a process's peak RSS since `reset_peak_rss`.
 pub(crate) fn read_peak_rss(pid: u32) -> anyhow::Result<f64> {
-    parse_kib_field(&fs::read_to_string(format!("/proc/{pid}/status"))?, "VmHWM:")
+    read_bytes(pid, "status", "VmHWM:")
 }
 
 pub(crate) fn reset_peak_rss(pid: u32) -> anyhow::Result<()> {
     Ok(fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
 }
 
-fn parse_kib_field(text: &str, field: &str) -> anyhow::Result<f64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(field));
-    let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<f64>().ok());
-    Ok(kib.with_context(|| format!("no {field} in /proc"))? * 1024.0)
+fn read_bytes(pid: u32, file: &str, field: &str) -> anyhow::Result<f64> {
+    Ok(read_proc_kib(pid, file, field)? as f64 * 1024.0)
 }

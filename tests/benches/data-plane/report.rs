@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
+use ::tests::bench::{compute_median, compute_quantile};
 use serde::Serialize;
 
 use crate::{contender::ProxyImplementation, load::BenchSample};
@@ -281,19 +282,6 @@ fn format_number(value: f64) -> String {
         10.0.. => format!("{value:.1}"),
         _ => format!("{value:.2}"),
     }
-}
-
-fn compute_median(values: &[f64]) -> f64 {
-    compute_quantile(values, 0.5)
-}
-
-/// Returns the quantile `share` of `values`, or NaN if there are none.
-pub(crate) fn compute_quantile(values: &[f64], share: f64) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let last = sorted.len().saturating_sub(1) as f64;
-    let at = (last * share).round() as usize;
-    sorted.get(at).copied().unwrap_or(f64::NAN)
 }
 
 #[cfg(test)]

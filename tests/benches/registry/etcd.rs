@@ -6,9 +6,12 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use lab::PortBlock;
+use lab::{
+    PortBlock,
+    child::{LoggedChild, die_with_parent},
+};
 use prost::Message;
-use tokio::{process::Child, sync::mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Streaming, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 use tonic_prost::ProstCodec;
@@ -19,7 +22,7 @@ use crate::{load::StoreWriter, process};
 const NODES: usize = 3;
 
 pub(crate) struct EtcdCluster {
-    nodes: Vec<Child>,
+    nodes: Vec<LoggedChild>,
     _ports: PortBlock,
     leader: SocketAddr,
     tls: Option<Arc<EtcdTls>>,
@@ -62,20 +65,14 @@ impl EtcdCluster {
             if !plain {
                 arguments.extend(EtcdTls::command_line_flags(dir));
             }
-            let arguments: Vec<_> = arguments
-                .iter()
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect();
-            nodes.push(process::spawn_logged_process(
-                Path::new("etcd"),
-                &arguments,
-                &dir.join(format!("n{at}.log")),
-            )?);
+            let mut command = die_with_parent("etcd");
+            command.args(arguments.iter().map(|(name, value)| format!("{name}={value}")));
+            nodes.push(LoggedChild::spawn(command, &data.with_extension("log"))?);
         }
         let clients: Vec<_> = addresses.iter().map(|(client, _)| *client).collect();
-        let leader = find_leader(&clients, tls.as_ref())
-            .await
-            .with_context(|| format!("see the logs in {}", dir.display()))?;
+        let leader = find_leader(&clients, tls.as_ref()).await;
+        nodes.iter_mut().try_for_each(LoggedChild::check_running)?;
+        let leader = leader.with_context(|| format!("see the logs in {}", dir.display()))?;
         Ok(Self {
             nodes,
             _ports: ports,
@@ -86,7 +83,10 @@ impl EtcdCluster {
 
     /// Total CPU time of all nodes, in seconds.
     pub(crate) fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        self.nodes.iter().map(|node| process::read_cpu_seconds(node.id())).sum()
+        self.nodes
+            .iter()
+            .map(|node| process::read_cpu_seconds(node.pid()))
+            .sum()
     }
 
     /// Opens `count` connections to the leader.

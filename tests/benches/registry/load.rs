@@ -3,9 +3,9 @@
 use std::{future::Future, time::Duration};
 
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
+use tests::bench::BenchAgent;
+use tests::bench::compute_quantile;
 use tokio::sync::mpsc;
-
-use crate::report::compute_quantile;
 
 const VALUE_BYTES: usize = 256;
 /// Unmeasured time for warming up connections and caches.
@@ -15,6 +15,12 @@ const WARMUP: Duration = Duration::from_secs(2);
 pub(crate) trait StoreWriter: Send + 'static {
     /// Returns once the write is durable.
     fn write(&mut self, value: &str) -> impl Future<Output = anyhow::Result<()>> + Send;
+}
+
+impl StoreWriter for BenchAgent {
+    async fn write(&mut self, value: &str) -> anyhow::Result<()> {
+        self.set_label(value).await
+    }
 }
 
 /// The results of one write load.

@@ -3,7 +3,6 @@
 #![allow(clippy::print_stdout, reason = "a report is what this program is for")]
 
 mod etcd;
-mod isthmus_setup;
 mod load;
 mod process;
 mod report;

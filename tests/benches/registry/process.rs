@@ -1,32 +1,14 @@
-//! Starts child processes that are killed on drop, and reads their resource usage from `/proc`.
+//! Reads the resource usage of processes from `/proc`.
 
-use std::{fs, path::Path, process::Stdio};
+use std::fs;
 
 use anyhow::Context as _;
-use tokio::process::{Child, Command};
-
-/// Starts a program with its output in a file.
-pub(crate) fn spawn_logged_process(program: &Path, arguments: &[String], log: &Path) -> anyhow::Result<Child> {
-    let log = fs::File::create(log)?;
-    let mut command = Command::new(program);
-    command
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .kill_on_drop(true);
-    command
-        .spawn()
-        .with_context(|| format!("cannot start {}", program.display()))
-}
+use lab::{LabRegion, child::read_proc_kib};
 
 /// Returns a process's resident memory in MB.
 pub(crate) fn read_resident_mb(pid: Option<u32>) -> anyhow::Result<f64> {
     let pid = pid.context("the process has ended")?;
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib: f64 = line.context("no VmRSS")?.trim().trim_end_matches("kB").trim().parse()?;
-    Ok(kib * 1024.0 / 1e6)
+    Ok(read_proc_kib(pid, "status", "VmRSS:")? as f64 * 1024.0 / 1e6)
 }
 
 /// Returns a process's CPU time in seconds. Unlike wall time, it is unaffected by other load.
@@ -46,4 +28,13 @@ pub(crate) fn read_cpu_seconds(pid: Option<u32>) -> anyhow::Result<f64> {
             .context("no times in stat")
     };
     Ok((ticks()? + ticks()?) / TICKS_PER_SECOND)
+}
+
+/// Total CPU time of all nodes, in seconds.
+pub(crate) fn sum_node_cpu(region: &LabRegion) -> anyhow::Result<f64> {
+    region
+        .nodes
+        .iter()
+        .map(|node| read_cpu_seconds(node.process.pid()))
+        .sum()
 }

@@ -3,6 +3,7 @@
 use std::{fmt, path::Path};
 
 use serde::Serialize;
+use tests::bench::{compute_median, compute_quantile};
 
 /// A bound that a result should meet.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -146,24 +147,6 @@ impl fmt::Display for RegistryBenchReport {
     }
 }
 
-fn sort_values(values: &[f64]) -> Vec<f64> {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    sorted
-}
-
-fn compute_median(values: &[f64]) -> f64 {
-    compute_quantile(values, 0.5)
-}
-
 fn find_min_max(values: &[f64]) -> [f64; 2] {
     [compute_quantile(values, 0.0), compute_quantile(values, 1.0)]
-}
-
-/// Returns the quantile `share` of `values`, or NaN if there are none.
-pub(crate) fn compute_quantile(values: &[f64], share: f64) -> f64 {
-    let sorted = sort_values(values);
-    let last = sorted.len().saturating_sub(1) as f64;
-    let at = (last * share).round() as usize;
-    sorted.get(at).copied().unwrap_or(f64::NAN)
 }

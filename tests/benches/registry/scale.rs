@@ -15,18 +15,21 @@ use std::{
 
 use anyhow::Context as _;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lab::{LabRegion, LocalFederation, PortBlock, export_to_all, get, join_token};
+use lab::{
+    LabRegion, LocalFederation, PortBlock,
+    child::{LoggedChild, die_with_parent},
+    export_to_all, get, join_token,
+};
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
+use tests::bench::{self, BenchAgent, NAMESPACE};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    process::Child,
 };
 
 use self::churn::measure_churn;
 use crate::{
     RegistryBenchArgs,
-    isthmus_setup::{self, BenchAgent, NAMESPACE},
     load::StoreWriter,
     process,
     report::{BenchTargetBound, RegistryBenchReport},
@@ -48,7 +51,7 @@ pub(crate) async fn bench_registry_scale(
     dir: &Path,
     report: &mut RegistryBenchReport,
 ) -> anyhow::Result<()> {
-    let mut lab = isthmus_setup::configure_bench_regions(args, dir, &["a", "b", "c"], 1)?;
+    let mut lab = bench::configure_bench_regions(&args.executable()?, dir, &["a", "b", "c"], 1)?;
     for region in &mut lab.regions {
         region.bootstrap_registry().await.map_err(anyhow::Error::msg)?;
     }
@@ -76,15 +79,14 @@ pub(crate) async fn bench_registry_scale(
 /// Registers the workloads and disconnects. Their leases outlast the run.
 async fn register_workloads(args: &RegistryBenchArgs, region: &LabRegion) -> anyhow::Result<()> {
     let identity =
-        isthmus_setup::issue_serving_identity(region, (0..SERVICES).map(format_service_name).chain(["big".to_owned()]))
-            .await?;
-    let channels = isthmus_setup::open_channels(region.nodes[0].api, &identity, 8).await?;
+        bench::issue_serving_identity(region, (0..SERVICES).map(format_service_name).chain(["big".to_owned()])).await?;
+    let channels = bench::open_channels(region.nodes[0].api, &identity, 8).await?;
     let attach = |at: usize| {
         let channel = channels[at % channels.len()].clone();
         async move {
             BenchAgent::attach(
                 &channel,
-                isthmus_setup::build_workload(format!("w-{at}"), &format_service_name(at)),
+                bench::build_workload(format!("w-{at}"), &format_service_name(at)),
             )
             .await
             .map(drop)
@@ -163,7 +165,7 @@ async fn measure_peer_sync(
 
 /// A real proxy process that is subscribed to ten services.
 struct SubscribedProxy {
-    child: Child,
+    child: LoggedChild,
     _ports: PortBlock,
 }
 
@@ -192,28 +194,10 @@ impl SubscribedProxy {
             dir.join("proxy"),
         );
         std::fs::write(&file, text)?;
-        let arguments = [
-            "--die-with-parent",
-            "proxy",
-            "--log",
-            "warn",
-            "--config",
-            &file.display().to_string(),
-        ];
-        let child = process::spawn_logged_process(
-            &args.executable()?,
-            &arguments.map(str::to_owned),
-            &dir.join("proxy.log"),
-        )?;
-        let until = clock::now() + WAIT_TIMEOUT;
-        while !get(pages, "/ready").await.is_ok_and(|(status, _)| status.is_success()) {
-            anyhow::ensure!(
-                clock::now() < until,
-                "the proxy is not ready; see {}",
-                dir.join("proxy.log").display()
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let mut command = die_with_parent(args.executable()?);
+        command.args(["proxy", "--log", "warn", "--config"]).arg(file);
+        let mut child = LoggedChild::spawn(command, &dir.join("proxy.log"))?;
+        child.wait_ready(pages, "/ready", WAIT_TIMEOUT).await?;
         for at in 0..SUBSCRIBED_SERVICES {
             // The request fails because there is no gateway, but it makes the proxy subscribe to the service.
             let mut call = TcpStream::connect(outbound).await?;
@@ -252,7 +236,7 @@ fn measure_memory(
         &[largest],
         BenchTargetBound::AtMost(300.0),
     );
-    let proxy = process::read_resident_mb(proxy.child.id())?;
+    let proxy = process::read_resident_mb(proxy.child.pid())?;
     report.add_registry_only_metric(
         &format!("memory of a proxy {when}"),
         "MB",
@@ -287,14 +271,12 @@ async fn measure_restart(
 async fn measure_update_size(region: &LabRegion, report: &mut RegistryBenchReport) -> anyhow::Result<()> {
     const ENDPOINTS: usize = 5000;
     const CHANGES: u64 = 50;
-    let identity = isthmus_setup::issue_identity(region).await?;
-    let channel = isthmus_setup::open_channels(region.nodes[0].api, &identity, 1)
-        .await?
-        .remove(0);
+    let identity = bench::issue_identity(region, NAMESPACE).await?;
+    let channel = bench::open_channels(region.nodes[0].api, &identity, 1).await?.remove(0);
     let attach = |at: usize| {
         let channel = channel.clone();
         async move {
-            BenchAgent::attach(&channel, isthmus_setup::build_workload(format!("big-{at}"), "big"))
+            BenchAgent::attach(&channel, bench::build_workload(format!("big-{at}"), "big"))
                 .await
                 .map(drop)
         }
@@ -306,9 +288,9 @@ async fn measure_update_size(region: &LabRegion, report: &mut RegistryBenchRepor
         .await?;
     let tasks = TaskSupervisor::new(Shutdown::default());
     let (relay, bytes) = start_counting_relay(region.nodes[0].api, &tasks).await?;
-    let through = isthmus_setup::open_channels(relay, &identity, 1).await?.remove(0);
-    let mut watch = isthmus_setup::BenchSubscriber::subscribe(&through, "big").await?;
-    let mut agent = BenchAgent::attach(&channel, isthmus_setup::build_workload("big-7".to_owned(), "big")).await?;
+    let through = bench::open_channels(relay, &identity, 1).await?.remove(0);
+    let mut watch = bench::BenchSubscriber::subscribe(&through, "big").await?;
+    let mut agent = BenchAgent::attach(&channel, bench::build_workload("big-7".to_owned(), "big")).await?;
     agent.write(&crate::load::generate_random_value()).await?;
     watch.next_changed_label().await?;
     let before = bytes.load(Ordering::Relaxed);

@@ -6,20 +6,17 @@ use std::{net::SocketAddr, path::Path, process::Stdio, time::Duration};
 use anyhow::Context as _;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Empty};
-use lab::{LabRegion, export_to_all, get, join_token};
+use lab::{LabRegion, export_to_all, get};
 use mesh::{
-    identity::LocalIdentity,
-    ops::MetricsRegistry,
-    renew::{ObtainIdentityOptions, obtain_identity},
-    runtime::{Shutdown, TaskSupervisor, clock},
+    runtime::clock,
     traffic::{RequestStats, TrafficCallee, encode_report},
 };
+use tests::bench::{self, BenchAgent, NAMESPACE};
 use tests::http::{ClientHttpVersion, send_http_request};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::{
     RegistryBenchArgs,
-    isthmus_setup::{self, BenchAgent, NAMESPACE},
     report::{BenchTargetBound, RegistryBenchReport},
 };
 
@@ -44,7 +41,7 @@ pub(crate) async fn bench_dashboard_load(
     dir: &Path,
     report: &mut RegistryBenchReport,
 ) -> anyhow::Result<()> {
-    let mut lab = isthmus_setup::configure_bench_regions(args, dir, &REGIONS, 1)?;
+    let mut lab = bench::configure_bench_regions(&args.executable()?, dir, &REGIONS, 1)?;
     for region in &mut lab.regions {
         region.bootstrap_registry().await.map_err(anyhow::Error::msg)?;
     }
@@ -57,10 +54,8 @@ pub(crate) async fn bench_dashboard_load(
     }
     let mut callers = Vec::new();
     for number in 0..CALLERS {
-        let identity = issue_caller_identity(home, number).await?;
-        let channel = isthmus_setup::open_channels(home.nodes[0].api, &identity, 1)
-            .await?
-            .remove(0);
+        let identity = bench::issue_identity(home, &format!("caller-{number}")).await?;
+        let channel = bench::open_channels(home.nodes[0].api, &identity, 1).await?.remove(0);
         callers.push(BenchAgent::attach(&channel, build_caller_workload(number)).await?);
     }
     let until = clock::now() + MINUTE;
@@ -75,8 +70,8 @@ pub(crate) async fn bench_dashboard_load(
 
 /// Registers all services and exports them to all peers.
 async fn register_services(region: &LabRegion) -> anyhow::Result<()> {
-    let identity = isthmus_setup::issue_serving_identity(region, (0..SERVICES).map(format_service_name)).await?;
-    let channels = isthmus_setup::open_channels(region.nodes[0].api, &identity, 8).await?;
+    let identity = bench::issue_serving_identity(region, (0..SERVICES).map(format_service_name)).await?;
+    let channels = bench::open_channels(region.nodes[0].api, &identity, 8).await?;
     let admin = region.admin().await.map_err(anyhow::Error::msg)?;
     let attach = |at: usize| {
         let (channel, admin) = (channels[at % channels.len()].clone(), admin.clone());
@@ -84,7 +79,7 @@ async fn register_services(region: &LabRegion) -> anyhow::Result<()> {
             for copy in 0..REPLICAS {
                 BenchAgent::attach(
                     &channel,
-                    isthmus_setup::build_workload(format!("w-{at}-{copy}"), &format_service_name(at)),
+                    bench::build_workload(format!("w-{at}-{copy}"), &format_service_name(at)),
                 )
                 .await?;
             }
@@ -99,25 +94,11 @@ async fn register_services(region: &LabRegion) -> anyhow::Result<()> {
         .await
 }
 
-async fn issue_caller_identity(region: &LabRegion, number: usize) -> anyhow::Result<LocalIdentity> {
-    let admin = region.admin().await.map_err(anyhow::Error::msg)?;
-    let account = format!("caller-{number}");
-    let token = join_token(&admin, NAMESPACE, &account).await;
-    let token = token.map_err(anyhow::Error::msg)?;
-    let tasks = TaskSupervisor::new(Shutdown::default());
-    Ok(obtain_identity(
-        ObtainIdentityOptions::new(None, Some(token), Vec::new()),
-        &tasks,
-        &MetricsRegistry::default(),
-    )
-    .await?)
-}
-
 fn build_caller_workload(number: usize) -> proto::registry::v1::Workload {
     proto::registry::v1::Workload {
         service_account: format!("caller-{number}"),
         services: Vec::new(),
-        ..isthmus_setup::build_workload(format!("caller-{number}"), "none")
+        ..bench::build_workload(format!("caller-{number}"), "none")
     }
 }
 
@@ -156,6 +137,7 @@ async fn measure_dashboard(
     report: &mut RegistryBenchReport,
 ) -> anyhow::Result<()> {
     let mut dashboard = tokio::process::Command::new(args.executable()?)
+        .arg("--die-with-parent")
         .args(["dashboard", "--registry", &region.nodes[0].api.to_string()])
         .arg("--credentials")
         .arg(region.credentials())

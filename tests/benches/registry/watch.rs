@@ -10,14 +10,14 @@ use std::{
 };
 
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
+use tests::bench::{self, BenchAgent, NAMESPACE, compute_quantile};
 use tokio::time::Instant;
 
 use crate::{
     RegistryBenchArgs,
     etcd::{self, EtcdCluster, EtcdWriter},
-    isthmus_setup::{self, BenchAgent},
     load::StoreWriter,
-    report::{BenchTargetBound, RegistryBenchReport, compute_quantile},
+    report::{BenchTargetBound, RegistryBenchReport},
 };
 
 const WATCHERS: usize = 1000;
@@ -76,7 +76,7 @@ impl StoreWatcher for etcd::EtcdWatch {
     }
 }
 
-impl StoreWatcher for isthmus_setup::BenchSubscriber {
+impl StoreWatcher for bench::BenchSubscriber {
     async fn next(&mut self) -> anyhow::Result<String> {
         self.next_changed_label().await
     }
@@ -131,11 +131,11 @@ pub(crate) async fn bench_watch_fanout(
     report: &mut RegistryBenchReport,
 ) -> anyhow::Result<()> {
     let etcd = EtcdCluster::start(&dir.join("etcd"), args.plain_etcd).await?;
-    let mut lab = isthmus_setup::configure_bench_regions(args, &dir.join("isthmus"), &["eu"], 3)?;
+    let mut lab = bench::configure_bench_regions(&args.executable()?, &dir.join("isthmus"), &["eu"], 3)?;
     let region = lab.region("eu").map_err(anyhow::Error::msg)?;
     region.bootstrap_registry().await.map_err(anyhow::Error::msg)?;
-    let identity = isthmus_setup::issue_identity(region).await?;
-    let leader = isthmus_setup::find_leader_address(region).await?;
+    let identity = bench::issue_identity(region, NAMESPACE).await?;
+    let leader = bench::find_leader_address(region).await?;
     let changes = usize::try_from(args.window_duration().as_millis() / PAUSE.as_millis())?;
     let mut rounds = Vec::new();
     for _ in 0..args.rounds {
@@ -148,12 +148,12 @@ pub(crate) async fn bench_watch_fanout(
         let key = "/bench".to_owned();
         let theirs = measure_fanout_latency(watchers, EtcdWriter { channel, key }, changes).await?;
 
-        let channel = isthmus_setup::open_channels(leader, &identity, 1).await?.remove(0);
-        let agent = BenchAgent::attach(&channel, isthmus_setup::build_workload("bench-1".to_owned(), "bench")).await?;
-        let channels = isthmus_setup::open_channels(leader, &identity, CONNECTIONS).await?;
+        let channel = bench::open_channels(leader, &identity, 1).await?.remove(0);
+        let agent = BenchAgent::attach(&channel, bench::build_workload("bench-1".to_owned(), "bench")).await?;
+        let channels = bench::open_channels(leader, &identity, CONNECTIONS).await?;
         let mut watchers = Vec::new();
         for at in 0..WATCHERS {
-            watchers.push(isthmus_setup::BenchSubscriber::subscribe(&channels[at % CONNECTIONS], "bench").await?);
+            watchers.push(bench::BenchSubscriber::subscribe(&channels[at % CONNECTIONS], "bench").await?);
         }
         rounds.push((measure_fanout_latency(watchers, agent, changes).await?, theirs));
     }

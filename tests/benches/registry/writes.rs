@@ -3,10 +3,11 @@
 
 use std::path::Path;
 
+use tests::bench::{self, BenchAgent, NAMESPACE};
+
 use crate::{
     RegistryBenchArgs,
     etcd::{EtcdCluster, EtcdWriter},
-    isthmus_setup::{self, BenchAgent},
     load::{self, WriteStats},
     report::{BenchTargetBound, RegistryBenchReport},
 };
@@ -19,13 +20,13 @@ pub(crate) async fn bench_durable_writes(
     report: &mut RegistryBenchReport,
 ) -> anyhow::Result<()> {
     let etcd = EtcdCluster::start(&dir.join("etcd"), args.plain_etcd).await?;
-    let mut lab = isthmus_setup::configure_bench_regions(args, &dir.join("isthmus"), &["eu"], 3)?;
+    let mut lab = bench::configure_bench_regions(&args.executable()?, &dir.join("isthmus"), &["eu"], 3)?;
     for region in &mut lab.regions {
         region.bootstrap_registry().await.map_err(anyhow::Error::msg)?;
     }
     let region = lab.region("eu").map_err(anyhow::Error::msg)?;
-    let identity = isthmus_setup::issue_identity(region).await?;
-    let leader = isthmus_setup::find_leader_address(region).await?;
+    let identity = bench::issue_identity(region, NAMESPACE).await?;
+    let leader = bench::find_leader_address(region).await?;
     for writers in [1, 64, 1000] {
         let mut rounds: Vec<(WriteStats, WriteStats)> = Vec::new();
         for _ in 0..args.rounds {
@@ -35,14 +36,14 @@ pub(crate) async fn bench_durable_writes(
                 key: format!("/registry/bench/{at}"),
             });
             let theirs = load::run_write_load(putters.collect(), args.window_duration(), || etcd.cpu_seconds()).await?;
-            let channels = isthmus_setup::open_channels(leader, &identity, CONNECTIONS.min(writers)).await?;
+            let channels = bench::open_channels(leader, &identity, CONNECTIONS.min(writers)).await?;
             let mut agents = Vec::new();
             for at in 0..writers {
-                let workload = isthmus_setup::build_workload(format!("bench-{at}"), "bench");
+                let workload = bench::build_workload(format!("bench-{at}"), "bench");
                 agents.push(BenchAgent::attach(&channels[at % channels.len()], workload).await?);
             }
             let ours =
-                load::run_write_load(agents, args.window_duration(), || isthmus_setup::sum_node_cpu(region)).await?;
+                load::run_write_load(agents, args.window_duration(), || crate::process::sum_node_cpu(region)).await?;
             rounds.push((ours, theirs));
         }
         let each = |of: &dyn Fn(&WriteStats) -> f64| {

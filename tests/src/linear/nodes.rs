@@ -3,7 +3,6 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Output, Stdio},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -12,16 +11,16 @@ use std::{
 };
 
 use admin_client::{RegistryAdminClient, load_credentials};
-use mesh::{identity::LocalIdentity, runtime::clock};
+use lab::child::LoggedChild;
+use mesh::identity::LocalIdentity;
 use proto::admin::v1::CreateNodeTokenRequest;
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
+use rustix::process::Signal;
+use tokio::process::Command;
 
 use super::{disk::LoopDisk, network::BridgeNetwork};
 
 pub(super) const NODES: u64 = 3;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
 
 /// The command that runs `isthmus`.
 #[derive(Clone, Debug)]
@@ -34,7 +33,6 @@ pub struct IsthmusCommand {
 
 /// One registry process with its disk and namespace.
 pub(super) struct RegistryProcess {
-    pub(super) number: u64,
     pub(super) disk: LoopDisk,
     /// Incremented on every start and exit, so that clients can detect restarts.
     pub(super) restart_counter: Arc<AtomicU64>,
@@ -43,7 +41,7 @@ pub(super) struct RegistryProcess {
     program: IsthmusCommand,
     config: PathBuf,
     log: PathBuf,
-    child: Option<Child>,
+    child: Option<LoggedChild>,
 }
 
 impl RegistryProcess {
@@ -63,14 +61,13 @@ impl RegistryProcess {
         let config = own.join("registry.toml");
         fs::write(&config, text).map_err(|error| error.to_string())?;
         Ok(Self {
-            number,
             disk,
             restart_counter: Arc::default(),
             address,
             namespace: BridgeNetwork::namespace_name(number),
             program: program.clone(),
             config,
-            log: own.join("log"),
+            log: own.with_extension("log"),
             child: None,
         })
     }
@@ -97,44 +94,32 @@ impl RegistryProcess {
             .args(arguments)
             .arg("--config")
             .arg(&self.config)
-            .stdin(Stdio::null())
             .kill_on_drop(true);
         command
     }
 
     pub(super) fn start(&mut self, join: Option<&str>) -> Result<(), String> {
-        let log = fs::File::options().create(true).append(true).open(&self.log);
-        let log = log.map_err(|error| error.to_string())?;
         let mut command = self.build_command(&["registry"]);
         if let Some(token) = join {
             command.args(["--join", token]);
         }
-        command
-            .stdout(log.try_clone().map_err(|error| error.to_string())?)
-            .stderr(log);
         self.restart_counter.fetch_add(1, Ordering::SeqCst);
-        self.child = Some(command.spawn().map_err(|error| error.to_string())?);
+        self.child = Some(LoggedChild::spawn(command, &self.log).map_err(|error| format!("{error:#}"))?);
         Ok(())
     }
 
     pub(super) fn signal(&self, signal: Signal) {
-        let pid = self.child.as_ref().and_then(Child::id);
-        let pid = pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-        if let Some(pid) = pid {
+        if let Some(child) = &self.child {
             // The process may have exited already.
-            let _ = kill_process(pid, signal);
+            let _ = child.signal(signal);
         }
     }
 
     /// Sends a terminating signal and waits for the process to exit.
     pub(super) async fn terminate(&mut self, signal: Signal) {
-        self.signal(signal);
-        if let Some(mut child) = self.child.take()
-            && tokio::time::timeout(Duration::from_secs(30), child.wait())
-                .await
-                .is_err()
-        {
-            let _ = child.kill().await; // a failed kill means that the process has already exited
+        if let Some(child) = self.child.take() {
+            // After an error, the process is gone too.
+            let _ = child.stop(signal, Duration::from_secs(30)).await;
         }
         self.restart_counter.fetch_add(1, Ordering::SeqCst);
     }
@@ -145,33 +130,17 @@ impl RegistryProcess {
 
     /// Returns the exit status and log tail if the process has exited unexpectedly.
     pub(super) fn crash_report(&mut self) -> Option<String> {
-        let status = self.child.as_mut()?.try_wait().ok()??;
+        let error = self.child.as_mut()?.check_running().err()?;
         self.child = None;
         self.restart_counter.fetch_add(1, Ordering::SeqCst);
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
-        let last: Vec<_> = log.lines().rev().take(3).collect();
-        Some(format!("{status}: {}", last.join(" | ")))
+        Some(error.to_string())
     }
 
     pub(super) async fn wait_until_ready(&mut self) -> Result<(), String> {
-        let begun = clock::now();
-        loop {
-            if let Some(how) = self.crash_report() {
-                return Err(format!("node {} ended before it was ready: {how}", self.number));
-            }
-            let detail = match lab::get(self.http_address(), "/readyz").await {
-                Ok((http::StatusCode::OK, _)) => return Ok(()),
-                Ok((status, body)) => format!("{status} {}", String::from_utf8_lossy(&body)),
-                Err(failure) => failure.to_string(),
-            };
-            if begun.elapsed() > START_TIMEOUT {
-                return Err(format!(
-                    "node {} is not ready after {START_TIMEOUT:?}: {detail}",
-                    self.number
-                ));
-            }
-            tokio::time::sleep(POLL).await;
-        }
+        let address = self.http_address();
+        let child = self.child.as_mut().ok_or("the node is not running")?;
+        let ready = child.wait_ready(address, "/readyz", START_TIMEOUT).await;
+        ready.map_err(|error| error.to_string())
     }
 }
 
@@ -185,7 +154,7 @@ pub(super) async fn bootstrap_region(
         nodes.push(RegistryProcess::prepare(number, program, dir)?);
     }
     let made = nodes[0].build_command(&["registry", "init"]).output().await;
-    let made: Output = made.map_err(|error| error.to_string())?;
+    let made = made.map_err(|error| error.to_string())?;
     if !made.status.success() {
         return Err(format!("registry init: {}", String::from_utf8_lossy(&made.stderr)));
     }

@@ -228,7 +228,7 @@ fn save_violating_histories(
 /// Copies the nodes' logs, which are stored next to the disk images, to the output directory.
 fn save_logs(disks: &Path, folder: &Path) {
     for number in 1..=nodes::NODES {
-        let log = disks.join(format!("node-{number}/log"));
+        let log = disks.join(format!("node-{number}.log"));
         // Best effort: a missing log is not an error.
         let _ = std::fs::copy(log, folder.join(format!("node-{number}.log")));
     }

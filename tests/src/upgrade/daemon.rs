@@ -1,26 +1,21 @@
 //! One daemon process, which can be stopped and started again with another binary. Its output goes to a log file.
 
 use std::{
-    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::Command,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
-use mesh::runtime::clock;
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::{Context, Result, ensure};
+use lab::child::LoggedChild;
+use rustix::process::Signal;
 use serde_json::Value;
-use tokio::process::{Child, Command};
 
-use super::POLL;
 use crate::http;
 
 /// Time limit for a start or a graceful stop.
 const LIFECYCLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of log lines included in an error.
-const LOG_LINES: usize = 3;
 
 /// A registry node, gateway or proxy.
 pub struct UpgradableDaemon {
@@ -36,14 +31,13 @@ pub struct UpgradableDaemon {
     pub(super) application: Vec<String>,
     /// The binary that the daemon was last started with.
     pub(super) binary: PathBuf,
-    pub(super) child: Option<Child>,
+    pub(super) child: Option<LoggedChild>,
 }
 
 impl UpgradableDaemon {
     /// Starts the process without waiting for readiness.
     pub fn start(&mut self, binary: &Path, flags: &[&str]) -> Result<()> {
         ensure!(self.child.is_none(), "{} is already running", self.name);
-        let log = fs::File::options().create(true).append(true).open(self.log_path())?;
         let mut command = Command::new(binary);
         command.args(["--die-with-parent", self.subcommand, "--config"]);
         command.arg(&self.config).args(flags);
@@ -51,10 +45,8 @@ impl UpgradableDaemon {
             command.arg("--").arg(binary);
             command.args(["--die-with-parent", "demo-app"]).args(&self.application);
         }
-        command.env_clear().kill_on_drop(true);
-        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let child = command.spawn();
-        self.child = Some(child.with_context(|| format!("cannot start {}", binary.display()))?);
+        command.env_clear();
+        self.child = Some(LoggedChild::spawn(command, &self.config.with_extension("log"))?);
         binary.clone_into(&mut self.binary);
         Ok(())
     }
@@ -62,17 +54,8 @@ impl UpgradableDaemon {
     /// Waits until the readiness endpoint returns 200.
     pub async fn wait_until_ready(&mut self) -> Result<()> {
         let path = if self.is_registry_node() { "/readyz" } else { "/ready" };
-        let start = clock::now();
-        loop {
-            self.check_alive()?;
-            match self.fetch_admin_page(path).await {
-                Ok(_) => return Ok(()),
-                Err(error) if start.elapsed() > LIFECYCLE_TIMEOUT => {
-                    bail!("{} is not ready: {error:#}{}", self.name, self.log_tail())
-                }
-                Err(_) => tokio::time::sleep(POLL).await,
-            }
-        }
+        let child = self.child.as_mut().context("the process is not running")?;
+        child.wait_ready(self.admin, path, LIFECYCLE_TIMEOUT).await
     }
 
     /// Starts the process and waits for readiness.
@@ -84,33 +67,25 @@ impl UpgradableDaemon {
     /// Sends SIGTERM, as a service manager does, and waits for the exit.
     pub async fn stop(&mut self) -> Result<()> {
         self.check_alive()?;
-        self.signal(Signal::TERM)?;
-        let mut child = self.child.take().context("the process is not running")?;
-        let exit = tokio::time::timeout(LIFECYCLE_TIMEOUT, child.wait()).await;
-        exit.with_context(|| format!("{} did not stop after SIGTERM{}", self.name, self.log_tail()))??;
-        Ok(())
+        let child = self.child.take().context("the process is not running")?;
+        child.stop(Signal::TERM, LIFECYCLE_TIMEOUT).await
     }
 
     /// Sends SIGKILL and waits for the exit.
     pub async fn kill(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill().await; // It may have exited already.
+        if let Some(child) = self.child.take() {
+            child.kill().await;
         }
     }
 
     pub(super) fn signal(&self, signal: Signal) -> Result<()> {
-        let id = self.child.as_ref().and_then(Child::id);
-        let pid = id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let pid = pid.with_context(|| format!("{} is not running", self.name))?;
-        Ok(kill_process(pid, signal)?)
+        let child = self.child.as_ref().context("the process is not running")?;
+        Ok(child.signal(signal)?)
     }
 
     /// Fails if the process exited without being stopped.
     pub(super) fn check_alive(&mut self) -> Result<()> {
-        match self.child.as_mut().map(Child::try_wait).transpose()?.flatten() {
-            Some(status) => bail!("{} exited ({status}){}", self.name, self.log_tail()),
-            None => Ok(()),
-        }
+        self.child.as_mut().map_or(Ok(()), LoggedChild::check_running)
     }
 
     pub(super) fn is_registry_node(&self) -> bool {
@@ -134,18 +109,6 @@ impl UpgradableDaemon {
         let values: Vec<f64> = parse_metric_series(&text, name).map(|(_, value)| value).collect();
         ensure!(!values.is_empty(), "{} has no metric {name}", self.name);
         Ok(values.iter().sum())
-    }
-
-    fn log_path(&self) -> PathBuf {
-        self.config.with_extension("log")
-    }
-
-    fn log_tail(&self) -> String {
-        let bytes = fs::read(self.log_path()).unwrap_or_default();
-        let text = String::from_utf8_lossy(&bytes);
-        let lines: Vec<_> = text.lines().collect();
-        let tail = &lines[lines.len().saturating_sub(LOG_LINES)..];
-        format!("\n{}", tail.join("\n"))
     }
 }
 

@@ -3,13 +3,12 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use tokio::process::Child;
+use lab::child::LoggedChild;
 
 use super::{
     CatalogListing, OperatorCli, UpgradeDeployment, UpgradeReport, UpgradeWorkload,
@@ -94,7 +93,7 @@ pub(super) struct MeshUnderTest {
     /// Number of failed requests that were already printed.
     pub(super) failures_reported: u64,
     /// The CLI process that keeps renewing the failover drill.
-    pub(super) drill: Option<Child>,
+    pub(super) drill: Option<LoggedChild>,
 }
 
 impl MeshUnderTest {
@@ -211,14 +210,9 @@ impl MeshUnderTest {
 
 /// Starts a failover drill that moves a fifth of the traffic away from `region`, and returns the CLI process that
 /// renews it.
-pub(super) async fn start_drill(operator: &OperatorCli, region: &str) -> Result<Child> {
+pub(super) async fn start_drill(operator: &OperatorCli, region: &str) -> Result<LoggedChild> {
     let line = format!("drill evacuate --region {region} --percent 20 --for 30m --force --reason upgrade-test");
-    let log = fs::File::create(operator.dir.join("drill.log"))?;
-    let drill = operator
-        .build_command(&line)
-        .stdout(log.try_clone()?)
-        .stderr(log)
-        .spawn()?;
+    let drill = LoggedChild::spawn(operator.build_command(&line), &operator.dir.join("drill.log"))?;
     retry_until_timeout(async || {
         let drills = operator.run("drill list").await?;
         ensure!(

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use lab::child::LoggedChild;
 use mesh::identity::Svid;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -11,7 +12,7 @@ use rcgen::{
 };
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 use super::{
     CatalogListing, UpgradeDeployment, UpgradeWorkload,
@@ -158,7 +159,7 @@ async fn populate_database(site: &mut UpgradeDeployment, binary: &Path) -> Resul
 }
 
 /// Creates the records that must be only in the Raft log, and returns the CLI process of a failover drill.
-async fn write_log_entries(site: &mut UpgradeDeployment, binary: &Path) -> Result<Child> {
+async fn write_log_entries(site: &mut UpgradeDeployment, binary: &Path) -> Result<LoggedChild> {
     let (eu, us) = (site.operator_cli("eu", binary), site.operator_cli("us", binary));
     eu.run("tenants set acme --namespaces acme,labs --requests-per-second 100 --burst 150 --services 7 --endpoints 70")
         .await?;

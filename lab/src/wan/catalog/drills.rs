@@ -7,10 +7,8 @@ use crate::wan::{
     behavior::Behavior,
     check::Metric::{FailedPercent, Output, PercentOutside, SecondsToReturn},
     load::ClientSpec,
-    operator::{
-        Operation::Run,
-        OutputMetric::{ExitCode, Predicted, PredictionError, ReportError, SecondsToAbort},
-    },
+    operation::Operation::Run,
+    operator::OutputMetric::{ExitCode, Predicted, PredictionError, ReportError, SecondsToAbort},
     scenario::{
         Event::{Behave, Kill, Rate},
         Replicas::In,

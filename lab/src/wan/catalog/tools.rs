@@ -2,11 +2,8 @@
 
 use crate::wan::{
     check::Metric::Output,
-    operator::{
-        Operation::Ask,
-        OutputMetric::{Findings, OtherFindings, SecondsToName},
-        Tool,
-    },
+    operation::{Operation::Ask, Tool},
+    operator::OutputMetric::{Findings, OtherFindings, SecondsToName},
     scenario::Scenario,
     topology::Region::{self, Eu, Us},
 };

@@ -6,7 +6,7 @@ use anyhow::Context;
 
 use super::{IsthmusDeployment, REGISTRY_HTTP_PORT};
 use crate::wan::{
-    operator::{Operation, Tool},
+    operation::{Operation, Tool},
     topology::Region::Eu,
 };
 
@@ -18,9 +18,8 @@ impl IsthmusDeployment<'_> {
         if !operations.any(|(_, operation)| *operation == Operation::Ask(Tool::Dashboard)) {
             return Ok(());
         }
-        let mut command = self.cli_command(Eu, &["dashboard", "--no-browser", &format!("--port={DASHBOARD_PORT}")]);
-        self.processes
-            .start("dashboard", self.network.namespace(Eu), &mut command)?;
+        let command = self.cli_command(Eu, &["dashboard", "--no-browser", &format!("--port={DASHBOARD_PORT}")]);
+        self.processes.start("dashboard", self.network.namespace(Eu), command)?;
         let probe = async || self.fetch_dashboard().await.map(drop);
         self.processes.wait_for("the dashboard", probe).await
     }

@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, path::Path};
 
+use lab::envoy::{bootstrap, connection_manager, extension, socket_address};
 use serde_json::{Value, json};
 
 use super::{GatewayRoutes, SidecarPairAddrs};
@@ -9,18 +10,6 @@ use crate::pki;
 
 /// Replaces Envoy's default circuit breaker limit of 1,024, which the benchmark would exceed.
 const CIRCUIT_BREAKER_LIMIT: u32 = 100_000;
-
-fn format_type_url(path: &str) -> String {
-    format!("type.googleapis.com/envoy.extensions.{path}")
-}
-
-fn build_socket_address(address: SocketAddr) -> Value {
-    json!({"socket_address": {"address": address.ip(), "port_value": address.port()}})
-}
-
-fn build_envoy_bootstrap(listeners: Vec<Value>, clusters: Vec<Value>) -> Value {
-    json!({"static_resources": {"listeners": listeners, "clusters": clusters}})
-}
 
 /// The window sizes that Envoy recommends for edge proxies. By default, one stream may buffer 16 MiB.
 fn build_http2_options() -> Value {
@@ -52,7 +41,7 @@ fn build_envoy_cluster(name: &str, to: SocketAddr, is_http2: bool) -> Value {
         "connect_timeout": "1s",
         "load_assignment": {
             "cluster_name": name,
-            "endpoints": [{"lb_endpoints": [{"endpoint": {"address": build_socket_address(to)}}]}],
+            "endpoints": [{"lb_endpoints": [{"endpoint": {"address": socket_address(to)}}]}],
         },
         "circuit_breakers": {
             "thresholds": [{"max_connections": CIRCUIT_BREAKER_LIMIT, "max_pending_requests": CIRCUIT_BREAKER_LIMIT, "max_requests": CIRCUIT_BREAKER_LIMIT}],
@@ -64,104 +53,63 @@ fn build_envoy_cluster(name: &str, to: SocketAddr, is_http2: bool) -> Value {
 }
 
 /// Builds an HTTP listener that routes to the Envoy cluster with the listener's name.
-fn build_http_listener(name: &str, listen: SocketAddr, more: &[(&str, Value)]) -> Value {
-    let router = json!({
-        "name": "envoy.filters.http.router",
-        "typed_config": {"@type": format_type_url("filters.http.router.v3.Router")},
-    });
-    let mut manager = json!({
-        "@type": format_type_url("filters.network.http_connection_manager.v3.HttpConnectionManager"),
-        "stat_prefix": name,
-        "http2_protocol_options": build_http2_options(),
-        "http_filters": [router],
-        "route_config": {"virtual_hosts": [{
-            "name": "all",
-            "domains": ["*"],
-            "routes": [{"match": {"prefix": "/"}, "route": {"cluster": name}}],
-        }]},
-    });
-    for (key, value) in more {
-        manager[key] = value.clone();
-    }
-    json!({
-        "name": name,
-        "address": build_socket_address(listen),
-        "filter_chains": [{
-            "filters": [{"name": "envoy.filters.network.http_connection_manager", "typed_config": manager}],
-        }],
-    })
+fn build_http_listener(name: &str, listen: SocketAddr, mut options: Value) -> Value {
+    options["http2_protocol_options"] = build_http2_options();
+    let route = json!({"match": {"prefix": "/"}, "route": {"cluster": name}});
+    let manager = connection_manager(name, &[route], options);
+    json!({"name": name, "address": socket_address(listen), "filter_chains": [{"filters": [manager]}]})
 }
 
 /// The client sidecar: HTTP/1.1 and gRPC in, HTTP/2 over mTLS out. Generates request IDs, as Envoy does by default.
 pub(super) fn build_client_config(plan: &SidecarPairAddrs, dir: &Path) -> Value {
-    let secured = json!({
-        "name": "envoy.transport_sockets.tls",
-        "typed_config": {
-            "@type": format_type_url("transport_sockets.tls.v3.UpstreamTlsContext"),
-            "common_tls_context": build_tls_context(dir, pki::CALLER_FILE, pki::CALLEE),
-        },
-    });
+    let context = json!({"common_tls_context": build_tls_context(dir, pki::CALLER_FILE, pki::CALLEE)});
+    let secured = extension("transport_sockets.tls.v3.UpstreamTlsContext", context);
     let ports = [
         ("http", plan.http, plan.inbound_http),
         ("grpc", plan.grpc, plan.inbound_grpc),
     ];
-    let clusters = ports.iter().map(|(name, _, far)| {
-        let mut cluster = build_envoy_cluster(name, *far, true);
+    let clusters = ports.map(|(name, _, far)| {
+        let mut cluster = build_envoy_cluster(name, far, true);
         cluster["transport_socket"] = secured.clone();
         cluster
     });
-    let listeners = ports
-        .iter()
-        .map(|(name, listen, _)| build_http_listener(name, *listen, &[]));
-    build_envoy_bootstrap(listeners.collect(), clusters.collect())
+    let listeners = ports.map(|(name, listen, _)| build_http_listener(name, listen, json!({})));
+    bootstrap(&listeners, &clusters)
 }
 
 /// The server sidecar, which passes the client's identity in `x-forwarded-client-cert`.
 pub(super) fn build_server_config(plan: &SidecarPairAddrs, dir: &Path) -> Value {
-    let secured = json!({
-        "name": "envoy.transport_sockets.tls",
-        "typed_config": {
-            "@type": format_type_url("transport_sockets.tls.v3.DownstreamTlsContext"),
-            "require_client_certificate": true,
-            "common_tls_context": build_tls_context(dir, pki::CALLEE_FILE, pki::CALLER),
-        },
-    });
-    let xfcc_options = [
-        ("forward_client_cert_details", json!("SANITIZE_SET")),
-        ("set_current_client_cert_details", json!({"uri": true})),
-    ];
+    let common = build_tls_context(dir, pki::CALLEE_FILE, pki::CALLER);
+    let context = json!({"require_client_certificate": true, "common_tls_context": common});
+    let secured = extension("transport_sockets.tls.v3.DownstreamTlsContext", context);
+    let xfcc = json!({"forward_client_cert_details": "SANITIZE_SET", "set_current_client_cert_details": {"uri": true}});
     let ports = [
         ("http", plan.inbound_http, plan.application_http, false),
         ("grpc", plan.inbound_grpc, plan.application_grpc, true),
     ];
-    let listeners = ports.iter().map(|(name, listen, ..)| {
-        let mut listener = build_http_listener(name, *listen, &xfcc_options);
+    let listeners = ports.map(|(name, listen, ..)| {
+        let mut listener = build_http_listener(name, listen, xfcc.clone());
         listener["filter_chains"][0]["transport_socket"] = secured.clone();
         listener
     });
-    let clusters = ports
-        .iter()
-        .map(|(name, _, application, is_http2)| build_envoy_cluster(name, *application, *is_http2));
-    build_envoy_bootstrap(listeners.collect(), clusters.collect())
+    let clusters = ports.map(|(name, _, application, is_http2)| build_envoy_cluster(name, application, is_http2));
+    bootstrap(&listeners, &clusters)
 }
 
 /// A gateway that passes TLS through, routed by SNI.
 pub(super) fn build_gateway_config(plan: &GatewayRoutes) -> Value {
     let name = |at: usize| format!("near-{at}");
     let chains = plan.routes.iter().enumerate().map(|(at, (server_name, _))| {
-        let proxy = json!({"@type": format_type_url("filters.network.tcp_proxy.v3.TcpProxy"), "stat_prefix": name(at), "cluster": name(at)});
+        let proxy = json!({"stat_prefix": name(at), "cluster": name(at)});
         json!({
             "filter_chain_match": {"server_names": [server_name]},
-            "filters": [{"name": "envoy.filters.network.tcp_proxy", "typed_config": proxy}],
+            "filters": [extension("filters.network.tcp_proxy.v3.TcpProxy", proxy)],
         })
     });
     let listener = json!({
         "name": "tunnels",
-        "address": build_socket_address(plan.listen),
-        "listener_filters": [{
-            "name": "envoy.filters.listener.tls_inspector",
-            "typed_config": {"@type": format_type_url("filters.listener.tls_inspector.v3.TlsInspector")},
-        }],
+        "address": socket_address(plan.listen),
+        "listener_filters": [extension("filters.listener.tls_inspector.v3.TlsInspector", json!({}))],
         "filter_chains": chains.collect::<Vec<_>>(),
     });
     let clusters = plan
@@ -169,5 +117,5 @@ pub(super) fn build_gateway_config(plan: &GatewayRoutes) -> Value {
         .iter()
         .enumerate()
         .map(|(at, (_, endpoint))| build_envoy_cluster(&name(at), *endpoint, false));
-    build_envoy_bootstrap(vec![listener], clusters.collect())
+    bootstrap(&[listener], &clusters.collect::<Vec<_>>())
 }

@@ -18,14 +18,14 @@ use mesh::{
 };
 use parking_lot::Mutex;
 use proto::registry::v1::EndpointState;
+use tests::bench::{self, BenchAgent, NAMESPACE, compute_quantile};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{SUBSCRIBED_SERVICES, WAIT_TIMEOUT, format_service_name};
 use crate::{
     RegistryBenchArgs,
-    isthmus_setup::{self, BenchAgent, NAMESPACE},
     load::StoreWriter,
-    report::{BenchTargetBound, RegistryBenchReport, compute_quantile},
+    report::{BenchTargetBound, RegistryBenchReport},
 };
 
 /// Number of agents that stay connected and change their endpoint ten times per second.
@@ -43,8 +43,8 @@ pub(super) async fn measure_churn(
     report: &mut RegistryBenchReport,
 ) -> anyhow::Result<()> {
     let (home, far) = (&lab.regions[0], &lab.regions[2]);
-    let identity = isthmus_setup::issue_identity(home).await?;
-    let channels = isthmus_setup::open_channels(home.nodes[0].api, &identity, 8).await?;
+    let identity = bench::issue_identity(home, NAMESPACE).await?;
+    let channels = bench::open_channels(home.nodes[0].api, &identity, 8).await?;
     let tasks = TaskSupervisor::new(Shutdown::default());
     let (committed, done) = (UnpropagatedCommits::default(), Arc::new(AtomicU64::new(0)));
     let view = subscribe_to_services(far, &tasks).await?;
@@ -63,7 +63,7 @@ pub(super) async fn measure_churn(
         let id = format!("w-{number}");
         let agent = BenchAgent::attach(
             &channels[at % channels.len()],
-            isthmus_setup::build_workload(id.clone(), &format_service_name(number)),
+            bench::build_workload(id.clone(), &format_service_name(number)),
         )
         .await?;
         let (committed, done) = (Arc::clone(&committed), Arc::clone(&done));
@@ -157,7 +157,7 @@ async fn subscribe_to_services(region: &LabRegion, tasks: &TaskSupervisor) -> an
         None,
     );
     let ready = Readiness::default();
-    let identity = isthmus_setup::issue_identity(region).await?;
+    let identity = bench::issue_identity(region, NAMESPACE).await?;
     let subscription = Subscription::spawn(settings, identity, tasks, &MetricsRegistry::default(), &ready);
     tokio::time::timeout(WAIT_TIMEOUT, ready.wait()).await?;
     Ok(subscription.views())

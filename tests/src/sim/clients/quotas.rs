@@ -66,15 +66,15 @@ async fn simulate_quota_proxy(
 ) {
     let (begun, tenant) = (clock::now(), demand.tenant());
     let proxy: WorkloadId = format!("p-{}-{number}", name(region)).parse().unwrap();
-    let (limiter, spending) = (CappedRateLimiter::new(tenant.quota), UsageReporter::default());
+    let (limiter, usage) = (CappedRateLimiter::new(tenant.quota), UsageReporter::default());
     let mut proxies = PROXIES;
     if limit_kind == SimRateLimitKind::Tenant {
-        spending.set_tenant_limit(LIMIT);
+        usage.set_tenant_limit(LIMIT);
         proxies *= sim.region_count();
     }
     let admit = |now| match limit_kind {
         SimRateLimitKind::Tenant => limiter.admit(now),
-        SimRateLimitKind::ServiceReplicas => spending.admit(
+        SimRateLimitKind::ServiceReplicas => usage.admit(
             ("limit", "caller"),
             &format!("{demand:?}"),
             DescriptorLimit::Shared(RATE),
@@ -85,18 +85,18 @@ async fn simulate_quota_proxy(
         tokio::time::sleep(STEP).await;
         let now = begun.elapsed();
         let turn = sim.now_ms() / TURN_MS % u64::from(proxies);
-        let tries = match demand {
+        let attempts = match demand {
             SimTenantDemand::Greedy => LIMIT,
             SimTenantDemand::Modest if turn == u64::from(region * PROXIES + number) => LIMIT / 3.0,
             SimTenantDemand::Modest => 0.0,
         } * STEP.as_secs_f64();
         let (mut served, mut refused) = (0, 0);
-        for _ in 0..tries as u32 {
+        for _ in 0..attempts as u32 {
             if admit(now).is_ok() {
-                spending.record_admitted();
+                usage.record_admitted();
                 served += 1;
             } else {
-                spending.record_rejected();
+                usage.record_rejected();
                 refused += 1;
             }
         }
@@ -108,11 +108,11 @@ async fn simulate_quota_proxy(
                 continue;
             };
             node = other;
-            drop(spending.take_heartbeat());
+            drop(usage.take_heartbeat());
         }
-        let is_due = spending.wait_until_due().now_or_never().is_some();
+        let is_due = usage.wait_until_due().now_or_never().is_some();
         if let Some(running) = sim.running_node(node).filter(|_| is_due) {
-            let (desk, mut heartbeat) = (running.replica.quota_coordinator(), spending.take_heartbeat());
+            let (desk, mut heartbeat) = (running.replica.quota_coordinator(), usage.take_heartbeat());
             if limit_kind == SimRateLimitKind::Tenant {
                 let count = UsageSample::new(heartbeat.used, heartbeat.refused, heartbeat.over_ms);
                 limiter.set_cap(desk.record_usage(tenant.id.clone().into(), &proxy, count), now);
@@ -122,7 +122,7 @@ async fn simulate_quota_proxy(
                 let count = UsageSample::new(usage.used, usage.refused, usage.over_ms);
                 usage.cap = desk.record_usage(limited, &proxy, count).unwrap_or_default();
             }
-            spending.apply_caps(&heartbeat);
+            usage.apply_caps(&heartbeat);
         }
     }
 }

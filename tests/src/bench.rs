@@ -1,6 +1,6 @@
-//! Regions of real registry processes, with agents and watchers that connect over mutual TLS.
+//! What the benchmarks share: regions of real registry processes, agents and watchers over mutual TLS, and quantiles.
 
-use std::{net::SocketAddr, path::Path, pin::Pin, time::Duration};
+use std::{fmt::Display, net::SocketAddr, path::Path, pin::Pin, time::Duration};
 
 use anyhow::Context as _;
 use lab::{LabRegion, LabSpec, LocalFederation, get, join_token};
@@ -19,10 +19,10 @@ use tokio::{sync::mpsc, time::Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
-use crate::{RegistryBenchArgs, load::StoreWriter};
+use crate::TestOperator;
 
 /// The name of both the namespace and the service account of all benchmark workloads.
-pub(crate) const NAMESPACE: &str = "bench";
+pub const NAMESPACE: &str = "bench";
 /// Registry settings: limits that the benchmark never reaches, and leases that outlast the benchmark.
 const SETTINGS: &str = "[limits]\nagents = 100000\nattaches_per_second = 100000\nconnections = 20000\n\
                         changes_per_caller = 10000000\ncalls_per_caller = 1000000\nhandshakes_per_source = 1000000\n\
@@ -31,8 +31,8 @@ const SETTINGS: &str = "[limits]\nagents = 100000\nattaches_per_second = 100000\
                         [lease]\nttl = \"600s\"\ngrace = \"600s\"\n";
 
 /// Configures regions of `nodes` registry nodes each, without starting them.
-pub(crate) fn configure_bench_regions(
-    args: &RegistryBenchArgs,
+pub fn configure_bench_regions(
+    executable: &Path,
     dir: &Path,
     regions: &[&str],
     nodes: usize,
@@ -44,15 +44,15 @@ pub(crate) fn configure_bench_regions(
         callers: Vec::new(),
         log: "warn".to_owned(),
         settings: SETTINGS.to_owned(),
-        ..LabSpec::three_regions(args.executable()?)
+        ..LabSpec::three_regions(executable.to_owned())
     };
     LocalFederation::plan(dir, &spec).map_err(anyhow::Error::msg)
 }
 
 /// Obtains a workload identity for the benchmark.
-pub(crate) async fn issue_identity(region: &LabRegion) -> anyhow::Result<LocalIdentity> {
+pub async fn issue_identity(region: &LabRegion, account: &str) -> anyhow::Result<LocalIdentity> {
     let admin = region.admin().await.map_err(anyhow::Error::msg)?;
-    let token = join_token(&admin, NAMESPACE, NAMESPACE)
+    let token = join_token(&admin, NAMESPACE, account)
         .await
         .map_err(anyhow::Error::msg)?;
     let tasks = TaskSupervisor::new(Shutdown::default());
@@ -65,19 +65,29 @@ pub(crate) async fn issue_identity(region: &LabRegion) -> anyhow::Result<LocalId
 }
 
 /// Obtains a workload identity that is allowed to serve the given services.
-pub(crate) async fn issue_serving_identity(
+pub async fn issue_serving_identity(
     region: &LabRegion,
-    serves: impl Iterator<Item = String>,
+    serves: impl Iterator<Item = impl Display>,
 ) -> anyhow::Result<LocalIdentity> {
+    grant_services(region, NAMESPACE, serves).await?;
+    issue_identity(region, NAMESPACE).await
+}
+
+/// Allows the workloads of a service account to serve these services.
+pub async fn grant_services(
+    region: &LabRegion,
+    account: &str,
+    serves: impl Iterator<Item = impl Display>,
+) -> anyhow::Result<()> {
     let admin = region.admin().await.map_err(anyhow::Error::msg)?;
     let serves: Vec<_> = serves.map(|name| format!("{name}.{NAMESPACE}")).collect();
-    let account = format!("{NAMESPACE}/{NAMESPACE}");
-    tests::TestOperator::new(admin).grant_services(&account, &serves).await;
-    issue_identity(region).await
+    let account = format!("{NAMESPACE}/{account}");
+    TestOperator::new(admin).grant_services(&account, &serves).await;
+    Ok(())
 }
 
 /// The API address of the leader.
-pub(crate) async fn find_leader_address(region: &LabRegion) -> anyhow::Result<SocketAddr> {
+pub async fn find_leader_address(region: &LabRegion) -> anyhow::Result<SocketAddr> {
     for _ in 0..200 {
         for node in &region.nodes {
             let metrics = get(node.http, "/metrics").await;
@@ -95,21 +105,8 @@ pub(crate) async fn find_leader_address(region: &LabRegion) -> anyhow::Result<So
     anyhow::bail!("{} has no leader after 20 s", region.name)
 }
 
-/// Total CPU time of all nodes, in seconds.
-pub(crate) fn sum_node_cpu(region: &LabRegion) -> anyhow::Result<f64> {
-    region
-        .nodes
-        .iter()
-        .map(|node| crate::process::read_cpu_seconds(node.process.pid()))
-        .sum()
-}
-
 /// Opens `count` connections to a node.
-pub(crate) async fn open_channels(
-    to: SocketAddr,
-    identity: &LocalIdentity,
-    count: usize,
-) -> anyhow::Result<Vec<Channel>> {
+pub async fn open_channels(to: SocketAddr, identity: &LocalIdentity, count: usize) -> anyhow::Result<Vec<Channel>> {
     let expect = ExpectedPeer::System(SystemRole::Registry, identity.trust_domain());
     let credentials = ClientCredentials::from(identity.clone());
     let mut channels = Vec::new();
@@ -119,18 +116,22 @@ pub(crate) async fn open_channels(
     Ok(channels)
 }
 
-/// Builds a workload with one single-port service and the labels that a rollout gives it.
-pub(crate) fn build_workload(id: String, service: &str) -> pb::Workload {
+/// Builds a service with HTTP on port 80.
+pub fn build_service(name: String) -> pb::WorkloadService {
     let port = pb::Port {
         name: "http".to_owned(),
         number: 80,
         protocol: "http".to_owned(),
     };
-    let service = pb::WorkloadService {
-        name: service.to_owned(),
+    pb::WorkloadService {
+        name,
         ports: vec![port],
         headless: false,
-    };
+    }
+}
+
+/// Builds a workload with one service and the labels that a rollout gives it.
+pub fn build_workload(id: String, service: &str) -> pb::Workload {
     let labels = [
         ("version", "v1.24.3".to_owned()),
         ("pod", format!("{id}-7d9f8b6c5-x2x9k")),
@@ -144,7 +145,7 @@ pub(crate) fn build_workload(id: String, service: &str) -> pb::Workload {
         zone: "a".to_owned(),
         address: "10.1.2.3".to_owned(),
         inbound_port: 15006,
-        services: vec![service],
+        services: vec![build_service(service.to_owned())],
         state: EndpointState::Ready.into(),
         weight: 100,
         ..pb::Workload::default()
@@ -152,7 +153,7 @@ pub(crate) fn build_workload(id: String, service: &str) -> pb::Workload {
 }
 
 /// The registration stream of one simulated workload.
-pub(crate) struct BenchAgent {
+pub struct BenchAgent {
     workload: pb::Workload,
     out: mpsc::Sender<AgentMessage>,
     replies: Streaming<AgentReply>,
@@ -160,11 +161,11 @@ pub(crate) struct BenchAgent {
 
 impl BenchAgent {
     /// Opens a registration stream and registers the workload.
-    pub(crate) async fn attach(channel: &Channel, workload: pb::Workload) -> anyhow::Result<Self> {
+    pub async fn attach(channel: &Channel, workload: pb::Workload) -> anyhow::Result<Self> {
         let (out, outgoing) = mpsc::channel(1);
         let mut client = RegisterClient::new(channel.clone());
-        out.send(wrap_agent_message(agent_message::Kind::Attach(workload.clone())))
-            .await?;
+        let kind = Some(agent_message::Kind::Attach(workload.clone()));
+        out.send(AgentMessage { kind }).await?;
         let mut agent = Self {
             workload,
             out,
@@ -172,6 +173,10 @@ impl BenchAgent {
         };
         agent.await_reply().await?;
         Ok(agent)
+    }
+
+    async fn send(&mut self, kind: agent_message::Kind) -> anyhow::Result<()> {
+        Ok(self.out.send(AgentMessage { kind: Some(kind) }).await?)
     }
 
     async fn await_reply(&mut self) -> anyhow::Result<()> {
@@ -187,45 +192,35 @@ impl BenchAgent {
     }
 
     /// Sends a heartbeat with traffic metrics.
-    pub(crate) async fn report_traffic(&mut self, traffic: Vec<pb::Traffic>) -> anyhow::Result<()> {
+    pub async fn report_traffic(&mut self, traffic: Vec<pb::Traffic>) -> anyhow::Result<()> {
         let heartbeat = pb::Heartbeat {
             traffic,
             ..pb::Heartbeat::default()
         };
-        Ok(self
-            .out
-            .send(wrap_agent_message(agent_message::Kind::Heartbeat(heartbeat)))
-            .await?)
+        self.send(agent_message::Kind::Heartbeat(heartbeat)).await
     }
 
     /// Changes the state of the workload's endpoints; returns once it is committed.
-    pub(crate) async fn set_state(&mut self, state: EndpointState) -> anyhow::Result<()> {
+    pub async fn set_state(&mut self, state: EndpointState) -> anyhow::Result<()> {
         let change = pb::StateChange { state: state.into() };
-        self.out
-            .send(wrap_agent_message(agent_message::Kind::State(change)))
-            .await?;
+        self.send(agent_message::Kind::State(change)).await?;
         self.await_reply().await
     }
-}
 
-impl StoreWriter for BenchAgent {
-    async fn write(&mut self, value: &str) -> anyhow::Result<()> {
+    /// Changes the `value` label; returns once it is committed.
+    pub async fn set_label(&mut self, value: &str) -> anyhow::Result<()> {
         self.workload.labels.insert("value".to_owned(), value.to_owned());
         let attach = agent_message::Kind::Attach(self.workload.clone());
-        self.out.send(wrap_agent_message(attach)).await?;
+        self.send(attach).await?;
         self.await_reply().await
     }
-}
-
-fn wrap_agent_message(kind: agent_message::Kind) -> AgentMessage {
-    AgentMessage { kind: Some(kind) }
 }
 
 /// Like a proxy, a simulated subscriber acknowledges an update after one to two times this delay.
 const ACK_AFTER: Duration = Duration::from_secs(1);
 
 /// The watch stream of one simulated subscriber.
-pub(crate) struct BenchSubscriber {
+pub struct BenchSubscriber {
     /// The pending acknowledgment and its timer.
     ack: Option<(pb::Ack, Pin<Box<Sleep>>)>,
     requests: mpsc::Sender<pb::WatchRequest>,
@@ -234,7 +229,7 @@ pub(crate) struct BenchSubscriber {
 
 impl BenchSubscriber {
     /// Watches one service, and returns once the initial snapshot has arrived.
-    pub(crate) async fn subscribe(channel: &Channel, service: &str) -> anyhow::Result<Self> {
+    pub async fn subscribe(channel: &Channel, service: &str) -> anyhow::Result<Self> {
         let (requests, outgoing) = mpsc::channel(8);
         let interest = pb::Interest {
             services: vec![format!("{service}.{NAMESPACE}")],
@@ -260,7 +255,7 @@ impl BenchSubscriber {
     }
 
     /// Returns the next update, and sends acknowledgments as they become due.
-    pub(crate) async fn next_update(&mut self) -> anyhow::Result<pb::Update> {
+    pub async fn next_update(&mut self) -> anyhow::Result<pb::Update> {
         loop {
             let due = async {
                 match &mut self.ack {
@@ -290,7 +285,7 @@ impl BenchSubscriber {
     }
 
     /// Waits for the next endpoint change, and returns that endpoint's `value` label.
-    pub(crate) async fn next_changed_label(&mut self) -> anyhow::Result<String> {
+    pub async fn next_changed_label(&mut self) -> anyhow::Result<String> {
         loop {
             let update = self.next_update().await?;
             for resource in update.upserts.into_iter().rev() {
@@ -302,4 +297,17 @@ impl BenchSubscriber {
             }
         }
     }
+}
+
+pub fn compute_median(values: &[f64]) -> f64 {
+    compute_quantile(values, 0.5)
+}
+
+/// Returns the quantile `share` of `values`, or NaN if there are none.
+pub fn compute_quantile(values: &[f64], share: f64) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let last = sorted.len().saturating_sub(1) as f64;
+    let at = (last * share).round() as usize;
+    sorted.get(at).copied().unwrap_or(f64::NAN)
 }
