@@ -41,6 +41,9 @@ use crate::{
 /// The result of an operation whose error is reported to an API client.
 pub(crate) type ApiResult<T> = Result<T, RegistryApiError>;
 
+/// Connections to the other nodes, by API address. A leaf lock.
+pub(crate) type NodeConnections = Mutex<BTreeMap<String, AdminClient<Channel>>>;
+
 /// The components and state shared across a registry node.
 pub(crate) struct NodeContext {
     pub(crate) config: Config,
@@ -57,8 +60,8 @@ pub(crate) struct NodeContext {
     pub(crate) loads: LoadStore,
     pub(crate) lockouts: LockoutTable,
     pub(crate) drill_traffic: DrillTrafficStore,
-    /// Connections to the other nodes by address, for collecting their `drill_traffic`. A leaf lock.
-    pub(crate) drill_connections: Mutex<BTreeMap<String, AdminClient<Channel>>>,
+    /// For collecting the `drill_traffic` of the other nodes.
+    pub(crate) drill_connections: NodeConnections,
     pub(crate) objectives: SloTracker,
     pub(crate) events: EventRecorder,
     pub(crate) health_cache: HealthCache,

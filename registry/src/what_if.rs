@@ -14,11 +14,10 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 use tokio::time::timeout;
-use tracing::debug;
 
 pub(crate) use self::peers::serve_peer_query;
 use crate::{
-    cluster_rpc::connect_to_leader,
+    cluster_rpc::query_leader,
     context::{ApiResult, NodeContext},
     error::check_parsed_field,
 };
@@ -34,23 +33,14 @@ pub(crate) async fn predict(parts: &NodeContext, request: &pb::WhatIfRequest) ->
     if parts.replica.position().is_leader {
         return predict_on_this_node(parts, request).await;
     }
-    let mut forwarded = Box::pin(forward_to_leader(parts, request));
+    let query = query_leader(parts, |mut admin| async move { admin.what_if(request.clone()).await });
+    let mut forwarded = Box::pin(async { timeout(LEADER_TIMEOUT, query).await.ok()? });
     let (of_leader, own) = match timeout(FALLBACK_DELAY, &mut forwarded).await {
         Ok(Some(prediction)) => return Ok(prediction),
         Ok(None) => (None, predict_on_this_node(parts, request).await),
         Err(_) => join(forwarded, predict_on_this_node(parts, request)).await,
     };
     of_leader.map_or(own, Ok)
-}
-
-async fn forward_to_leader(parts: &NodeContext, request: &pb::WhatIfRequest) -> Option<pb::Prediction> {
-    let call = async {
-        let reply = connect_to_leader(parts).await?.what_if(request.clone()).await;
-        reply.map_err(|status| status.message().to_owned())
-    };
-    let reply = timeout(LEADER_TIMEOUT, call).await.ok()?;
-    let log = |error: &String| debug!(error, "cannot get a prediction from the leader");
-    Some(reply.inspect_err(log).ok()?.into_inner())
 }
 
 /// On a follower, all peers are missing from the result.

@@ -1,10 +1,7 @@
 //! Queries the region's other nodes for their proxies' measurements. Unresponsive nodes are reported; their proxies
 //! reconnect to another node and are counted there.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use mesh::{
@@ -15,7 +12,10 @@ use proto::admin::v1::{TrafficReply, TrafficRequest, admin_client::AdminClient};
 use tonic::{Response, Status, transport::Channel};
 use tracing::debug;
 
-use crate::context::NodeContext;
+use crate::{
+    context::{NodeConnections, NodeContext},
+    raft::NodeStatus,
+};
 
 /// Connect and response timeout, kept short so a dead node does not delay queries.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Admin API clients for the region's other nodes. Connections to responsive nodes are reused.
 #[derive(Default)]
 pub(crate) struct NodeClients {
-    connections: BTreeMap<String, AdminClient<Channel>>,
+    connections: NodeConnections,
     /// Nodes that did not respond. They are skipped until [`NodeClients::retry_unresponsive_nodes`].
     pub(crate) unresponsive: BTreeSet<String>,
 }
@@ -46,51 +46,67 @@ impl NodeClients {
         parts: &NodeContext,
         call: impl Fn(AdminClient<Channel>) -> F,
     ) -> Vec<T> {
-        let mut nodes = parts.replica.nodes();
-        nodes.retain(|status| status.id != parts.node && !self.unresponsive.contains(&status.node.api_address));
-        let addresses: Vec<_> = nodes.into_iter().map(|status| status.node.api_address).collect();
-        let known = &self.connections;
-        let responses = join_all(addresses.iter().map(async |address| {
-            let asked = async {
-                let client = match known.get(address) {
-                    Some(client) => client.clone(),
-                    None => connect_to_node(parts, address, NODE_TIMEOUT).await?,
-                };
-                let response = call(client.clone()).await;
-                let response = response.map_err(|status| status.message().to_owned())?;
-                Ok((client, response.into_inner()))
-            };
-            let asked = tokio::time::timeout(NODE_TIMEOUT * 2, asked).await;
-            asked.unwrap_or_else(|_| Err("request timed out".to_owned()))
-        }))
-        .await;
-        self.connections.clear();
         let mut replies = Vec::new();
-        for (address, response) in addresses.into_iter().zip(responses) {
-            match response {
-                Ok((client, reply)) => {
-                    replies.push(reply);
-                    self.connections.insert(address, client);
-                }
-                Err(error) => {
-                    debug!(%address, error, "cannot fetch measurements from node");
-                    self.unresponsive.insert(address);
-                }
+        for (status, reply) in query_nodes(parts, &self.connections, &self.unresponsive, NODE_TIMEOUT * 2, call).await {
+            if reply.is_none() {
+                self.unresponsive.insert(status.node.api_address);
             }
+            replies.extend(reply);
         }
         replies
     }
 }
 
-/// Connects to the leader, if it is another node. Allows a longer timeout, because the leader queries other regions.
-pub(crate) async fn connect_to_leader(parts: &NodeContext) -> Result<AdminClient<Channel>, String> {
-    let mut nodes = parts.replica.nodes().into_iter();
-    let leader = nodes.find(|status| status.leader && status.id != parts.node);
-    let leader = leader.ok_or("no other node is the leader")?;
-    connect_to_node(parts, &leader.node.api_address, NODE_TIMEOUT * 3).await
+/// Calls the other nodes concurrently, except those whose API address is `skipped`. Returns each node with its reply,
+/// or with `None` if the call failed or took longer than `timeout`.
+pub(crate) async fn query_nodes<T, F: Future<Output = Result<Response<T>, Status>>>(
+    parts: &NodeContext,
+    connections: &NodeConnections,
+    skipped: &BTreeSet<String>,
+    timeout: Duration,
+    call: impl Fn(AdminClient<Channel>) -> F,
+) -> Vec<(NodeStatus, Option<T>)> {
+    let mut nodes: Vec<_> = parts.replica.other_nodes().collect();
+    nodes.retain(|status| !skipped.contains(&status.node.api_address));
+    let is_queried = |address: &String| nodes.iter().any(|status| status.node.api_address == *address);
+    connections.lock().retain(|address, _| is_queried(address));
+    let replies = nodes.into_iter().map(async |status| {
+        let address = &status.node.api_address;
+        let exchange = async {
+            let known = connections.lock().get(address).cloned();
+            let client = match known {
+                Some(client) => client,
+                None => connect_to_node(parts, address, NODE_TIMEOUT).await?,
+            };
+            connections.lock().insert(address.clone(), client.clone());
+            call(client).await.map_err(|error| error.message().to_owned())
+        };
+        let reply = tokio::time::timeout(timeout, exchange).await;
+        let reply = reply.unwrap_or_else(|_| Err("request timed out".to_owned()));
+        if let Err(error) = &reply {
+            debug!(%address, error, "cannot fetch measurements from node");
+            connections.lock().remove(address);
+        }
+        (status, reply.ok().map(Response::into_inner))
+    });
+    join_all(replies).await
 }
 
-pub(super) async fn connect_to_node(
+/// Calls the leader, if it is another node. Allows a longer timeout, because the leader queries other regions.
+pub(crate) async fn query_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
+    parts: &NodeContext,
+    call: impl FnOnce(AdminClient<Channel>) -> F,
+) -> Option<T> {
+    let leader = parts.replica.other_nodes().find(|status| status.leader)?;
+    let reply = match connect_to_node(parts, &leader.node.api_address, NODE_TIMEOUT * 3).await {
+        Ok(client) => call(client).await.map_err(|error| error.message().to_owned()),
+        Err(error) => Err(error),
+    };
+    let reply = reply.inspect_err(|error| debug!(error, "cannot forward a query to the leader"));
+    reply.ok().map(Response::into_inner)
+}
+
+async fn connect_to_node(
     parts: &NodeContext,
     address: &str,
     call_timeout: Duration,

@@ -4,7 +4,7 @@ use mesh::runtime::clock;
 use proto::admin::v1::{self as pb, admin_client::AdminClient};
 
 use super::NodeClients;
-use crate::{context::NodeContext, observe::load::complete_endpoint_loads};
+use crate::context::NodeContext;
 
 /// The load that this node's proxies report.
 pub(crate) fn node_loads(parts: &NodeContext, request: &pb::EndpointLoadRequest) -> pb::EndpointLoadList {
@@ -27,10 +27,4 @@ pub(crate) async fn region_loads(
         all.is_truncated |= list.is_truncated;
     }
     all
-}
-
-/// The inbound load of the region's endpoints, including ready ones that have reported none.
-pub(crate) async fn region_endpoint_loads(parts: &NodeContext, nodes: &mut NodeClients) -> Vec<pb::EndpointLoad> {
-    let reported = region_loads(parts, nodes, pb::EndpointLoadRequest::default()).await;
-    complete_endpoint_loads(&parts.replica.state(), reported.endpoints)
 }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     catalog::{CatalogCommand, CatalogState, CommandRejection, DRILL_RUNS_LEVEL, DrillPhase},
-    cluster_rpc::connect_to_leader,
+    cluster_rpc::query_leader,
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
     raft::propose::ProposeError,
@@ -217,11 +217,8 @@ pub(crate) async fn fetch_run(parts: &NodeContext, id: &OverrideId, may_forward:
         return Ok(run);
     }
     if may_forward && !parts.replica.position().is_leader {
-        let ask_leader = async {
-            let request = pb::GetDrillRunRequest { id: id.to_string() };
-            let response = connect_to_leader(parts).await.ok()?.get_drill_run(request).await;
-            Some(response.ok()?.into_inner())
-        };
+        let request = pb::GetDrillRunRequest { id: id.to_string() };
+        let ask_leader = query_leader(parts, |mut admin| async move { admin.get_drill_run(request).await });
         let live = tokio::time::timeout(LEADER_TIMEOUT, Box::pin(ask_leader)).await;
         return Ok(live.ok().flatten().unwrap_or(run));
     }

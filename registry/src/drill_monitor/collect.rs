@@ -3,23 +3,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
 use mesh::model::RegionId;
 use prost::Message;
 use proto::{
-    admin::v1 as pb,
+    admin::v1::{self as pb, admin_client::AdminClient},
     federation::v1::{DrillTrafficAnswer, DrillTrafficQuery, Question, ServiceLoad},
     registry::v1::Traffic,
 };
 
 use crate::{
     catalog::CatalogState,
-    cluster_rpc::{NodeClients, region_drill_traffic, region_endpoint_loads},
+    cluster_rpc::{NodeClients, query_nodes, region_loads},
     context::NodeContext,
-    observe::drill_traffic::ROWS_MAX,
+    observe::{drill_traffic::ROWS_MAX, load::complete_endpoint_loads},
 };
 
 /// How long a region waits for its nodes. The rest of `PEER_TIMEOUT` is for the round trip between regions.
@@ -79,7 +78,7 @@ fn iter_traffic_tables(answer: &mut DrillTrafficAnswer) -> impl Iterator<Item = 
 
 /// Responds to a peer about a drill that it runs.
 pub(crate) async fn serve_peer_query(
-    parts: &Arc<NodeContext>,
+    parts: &NodeContext,
     peer: &RegionId,
     mut query: DrillTrafficQuery,
 ) -> DrillTrafficAnswer {
@@ -101,17 +100,31 @@ pub(crate) async fn serve_peer_query(
     answer
 }
 
+/// The answer has no reports if no node knows the drill.
 pub(super) async fn fetch_own_region(parts: &NodeContext, query: &DrillTrafficQuery) -> DrillTrafficAnswer {
     let loads = async {
         query.wants_loads.then_some(())?;
         tokio::time::timeout(NODE_TIMEOUT, fetch_loads(parts, query)).await.ok()
     };
-    let (answer, loads) = tokio::join!(region_drill_traffic(parts, query, NODE_TIMEOUT), loads);
-    DrillTrafficAnswer {
+    let traffic = async {
+        let call = |mut admin: AdminClient<_>| async move { admin.get_drill_traffic(query.clone()).await };
+        let others = query_nodes(parts, &parts.drill_connections, &BTreeSet::new(), NODE_TIMEOUT, call).await;
+        (others, parts.report_drill_traffic(query))
+    };
+    let ((others, own), loads) = tokio::join!(traffic, loads);
+    let mut answer = DrillTrafficAnswer {
         has_loads: loads.is_some(),
         loads: loads.unwrap_or_default(),
-        ..answer
+        ..DrillTrafficAnswer::default()
+    };
+    let others = others.into_iter().map(|(status, report)| (status.id, report));
+    for (node, report) in others.chain([(parts.node, Some(own))]) {
+        match report.filter(|report| report.source != 0) {
+            Some(report) => answer.reports.push(report),
+            None => answer.silent_nodes += u32::from(parts.replica.state().leases_held_by(node) > 0),
+        }
     }
+    answer
 }
 
 /// Returns an empty answer if the peer is disconnected, slow, or of an older release.
@@ -155,7 +168,9 @@ fn sanitize_peer_answer(
 
 /// The recent load of this region's services.
 pub(super) async fn fetch_loads(parts: &NodeContext, query: &DrillTrafficQuery) -> Vec<ServiceLoad> {
-    let endpoints = Box::pin(region_endpoint_loads(parts, &mut NodeClients::default())).await;
+    let request = pb::EndpointLoadRequest::default();
+    let reported = Box::pin(region_loads(parts, &mut NodeClients::default(), request)).await;
+    let endpoints = complete_endpoint_loads(&parts.replica.state(), reported.endpoints);
     let mut services = BTreeMap::<&str, Vec<&pb::EndpointLoad>>::new();
     for endpoint in &endpoints {
         services.entry(&endpoint.service).or_default().push(endpoint);
@@ -188,6 +203,8 @@ pub(super) fn is_in_zone(scope: (&str, &str), (cluster, zone): (&str, &str)) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use proto::federation::v1::{DrillTrafficReport, TrafficWindow, ZoneRequests};
 
     use super::*;

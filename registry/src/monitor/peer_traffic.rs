@@ -17,17 +17,14 @@ use mesh::{
     },
 };
 use proto::{
-    admin::v1::{TakeVisitsRequest, TapReply, TapRequest, admin_client::AdminClient},
+    admin::v1::{TakeVisitsRequest, TapReply, admin_client::AdminClient},
     federation::v1::{Question, Visits, peer_message::Kind},
     registry::v1::{Sighting, Tap, Traffic},
 };
 use tracing::debug;
 
 use crate::{
-    cluster_rpc::{NodeClients, connect_to_leader},
-    context::NodeContext,
-    machine::delayed_interval,
-    observe::traffic::REPORT_EDGES_MAX,
+    cluster_rpc::NodeClients, context::NodeContext, machine::delayed_interval, observe::traffic::REPORT_EDGES_MAX,
 };
 
 /// How often client-side counts are sent to each peer.
@@ -108,20 +105,6 @@ pub(crate) async fn tap_all_peers(parts: &NodeContext, tap: &Tap) -> TapReply {
         reply.sightings.extend(sightings);
     }
     reply
-}
-
-/// Runs [`tap_all_peers`] on the leader. Returns `None` if the leader does not respond.
-pub(crate) async fn tap_peers_via_leader(parts: &NodeContext, tap: Tap) -> Option<TapReply> {
-    let asked = async {
-        let request = TapRequest {
-            tap: Some(tap),
-            ..TapRequest::default()
-        };
-        let reply = connect_to_leader(parts).await?.tap_peers(request).await;
-        reply.map_err(|status| status.message().to_owned())
-    };
-    let log = |error: &String| debug!(error, "cannot tap other regions through the leader");
-    Some(asked.await.inspect_err(log).ok()?.into_inner())
 }
 
 /// Validates and sanitizes a peer's tap results, converting their timestamps to the local clock.

@@ -8,7 +8,10 @@ use proto::{
 
 use super::{AdminHandler, ingresses::list_ingresses, lookup};
 use crate::{
-    api::fields::to_strings, cluster_rpc::NodeClients, context::ApiResult, error::check_parsed_field,
+    api::fields::to_strings,
+    cluster_rpc::{NodeClients, query_leader},
+    context::ApiResult,
+    error::check_parsed_field,
     monitor::peer_traffic,
 };
 
@@ -63,8 +66,13 @@ impl AdminHandler {
             return Ok(peer_traffic::tap_all_peers(&self.parts, &tap).await);
         }
         // Forward at most once: a forwarded request has `whole_region` unset.
+        let forwarded = pb::TapRequest {
+            tap: Some(tap),
+            ..pb::TapRequest::default()
+        };
+        let call = |mut admin: AdminClient<_>| async move { admin.tap_peers(forwarded).await };
         if request.whole_region
-            && let Some(reply) = peer_traffic::tap_peers_via_leader(&self.parts, tap).await
+            && let Some(reply) = query_leader(&self.parts, call).await
         {
             return Ok(reply);
         }
