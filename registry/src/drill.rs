@@ -21,5 +21,5 @@ pub(crate) use commands::build_override;
 pub(crate) use control::{end_run, fetch_run, generate_drill_id, renew_run, start_run};
 pub(crate) use evacuation::{order_evacuation, undo_evacuation};
 pub(crate) use list::{EVACUATION_KIND, describe_own_override, list_active_drills, list_runs};
-pub(crate) use runner::start_drill_runner;
+pub(crate) use runner::{run_unfinished_drills, run_upkeep};
 pub(crate) use validate::find_unknown_target;

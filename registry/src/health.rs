@@ -13,7 +13,7 @@ use mesh::{
 use proto::admin::v1 as pb;
 
 use self::{evidence::EvidenceSource, measure::measure_region};
-pub(crate) use self::{measure::summarize_node, monitor::start_health_monitor};
+pub(crate) use self::{measure::summarize_node, monitor::monitor_services};
 use crate::{
     cluster_rpc::NodeClients,
     context::NodeContext,

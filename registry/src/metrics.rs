@@ -46,6 +46,8 @@ metric_handles! {
             "endpoints that mass-loss protection keeps in service"),
         peers: gauge("isthmus_registry_peers", "peer regions"),
         peers_connected: gauge("isthmus_registry_peers_connected", "peers with an open federation stream"),
+        proxies_missing_policies: gauge("isthmus_registry_proxies_missing_policies",
+            "proxies on this node whose release cannot enforce a policy that selects them"),
         leases_held: gauge("isthmus_registry_leases_held", "leases whose streams this node holds"),
         lapses: counter("isthmus_registry_lapses_total", "leases that expired on this node"),
         lapses_held_back: counter("isthmus_registry_lapses_held_back_total",

@@ -5,4 +5,4 @@
 mod decide;
 mod run;
 
-pub(crate) use run::start_rollout_controller;
+pub(crate) use run::run_rollouts;

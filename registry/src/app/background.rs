@@ -19,8 +19,8 @@ use crate::{
     federation::PeerSideMessage,
     health,
     monitor::{
-        consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::GaugeUpdater, legacy_gaps,
-        objectives, peer_traffic, pod_watch, saving, workload_entries,
+        consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::update_gauges, legacy_gaps,
+        peer_traffic, pod_watch, saving, workload_entries,
     },
     node::{self, CaRotationTask, CertificateRenewalTask},
     rollout,
@@ -41,17 +41,21 @@ pub(super) fn spawn_background_tasks(
             stop.run_until_triggered(work).await;
         });
     };
-    ConsistencyChecker::start(parts, metrics);
+    let (home, hub) = (parts.local_region(), Arc::clone(&parts.hub));
+    let checker = ConsistencyChecker::new(home, hub, parts.node, parts.clock(), metrics);
+    spawn("audit", StopProcess, checker.run().boxed());
     let recorder = node();
     let recording = async move { recorder.events.watch_catalog(&recorder.hub).await };
     spawn("events", StopProcess, recording.boxed());
     CaRotationTask::start(parts);
-    rollout::start_rollout_controller(parts);
-    drill::start_drill_runner(parts);
-    objectives::start_slo_tracking(parts, metrics);
-    health::start_health_monitor(parts, metrics);
+    spawn("rollout", StopProcess, rollout::run_rollouts(node()).boxed());
+    spawn("drills", StopProcess, drill::run_unfinished_drills(node()).boxed());
+    spawn("drill-upkeep", StopProcess, drill::run_upkeep(node()).boxed());
+    tasks.spawn("objectives", Ignore, saving::track_objectives(node(), metrics.clone()));
+    let assessing = health::monitor_services(node(), metrics.clone());
+    spawn("health", StopProcess, assessing.boxed());
     saving::start_history_saving(parts);
-    legacy_gaps::start_enforcement_gap_monitor(parts, metrics);
+    spawn("legacy-gaps", StopProcess, legacy_gaps::monitor_gaps(node()).boxed());
     spawn("expiry", StopProcess, crate::api::expire_objects(node()).boxed());
     let entries = workload_entries::reconcile_workload_entries(node());
     spawn("workload-entries", StopProcess, entries.boxed());
@@ -59,18 +63,15 @@ pub(super) fn spawn_background_tasks(
     spawn("foreign-bundles", StopProcess, poll_foreign_bundles(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
     spawn("announce", Ignore, node::announce_addresses(node()).boxed());
-    tasks.spawn("gauges", StopProcess, GaugeUpdater::new(node(), metrics).run());
+    spawn("gauges", StopProcess, update_gauges(node(), metrics.clone()).boxed());
     let quotas = parts.replica.quota_coordinator().clone();
     let quotas = quotas.run(parts.replica.clone(), tasks.shutdown().clone());
     tasks.spawn("quotas", StopProcess, quotas);
     let pending = ready.hold("a leader, a vote and the region's catalogue");
     let first_read = wait_until_serving(node()).map(move |()| drop(pending));
     let sharing = node();
-    spawn(
-        "outcomes",
-        StopProcess,
-        async move { sharing.replica.broadcast_outcomes().await }.boxed(),
-    );
+    let sharing = async move { sharing.replica.broadcast_outcomes().await };
+    spawn("outcomes", StopProcess, sharing.boxed());
     spawn("first-read", Ignore, first_read.boxed());
     spawn("visits", StopProcess, peer_traffic::send_peer_reports(node()).boxed());
     let listening = peer_messages::handle_peer_messages(node(), words);

@@ -3,11 +3,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use mesh::{
     model::{ConfigObject, OverrideId, RegionId},
     rules::{drill::DrillScheduleSpec, drill_effect},
-    runtime::ExitPolicy,
 };
 use tracing::warn;
 
@@ -21,18 +20,6 @@ use crate::{
 /// The longest that an accepted drill, or one that has lost its leader, waits to be noticed.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Starts the tasks that run the region's drills while this node is the leader.
-pub(crate) fn start_drill_runner(parts: &Arc<NodeContext>) {
-    let spawn = |name, work: BoxFuture<'static, ()>| {
-        let stop = parts.tasks.shutdown().clone();
-        parts.tasks.spawn(name, ExitPolicy::StopProcess, async move {
-            stop.run_until_triggered(work).await;
-        });
-    };
-    spawn("drills", run_unfinished_drills(Arc::clone(parts)).boxed());
-    spawn("drill-upkeep", run_upkeep(Arc::clone(parts)).boxed());
-}
 
 /// Waits until `has_work` holds for the catalog, checking at most once per `interval`.
 async fn wait_for_work(parts: &NodeContext, interval: Duration, has_work: impl Fn(&CatalogState) -> bool) {
@@ -49,7 +36,7 @@ fn list_unfinished(state: &CatalogState) -> impl Iterator<Item = &OverrideId> {
     unfinished.map(|(id, _)| id)
 }
 
-async fn run_unfinished_drills(parts: Arc<NodeContext>) {
+pub(crate) async fn run_unfinished_drills(parts: Arc<NodeContext>) {
     let (mut workers, mut running) = (FuturesUnordered::new(), BTreeSet::new());
     let mut tick = delayed_interval(SCAN_INTERVAL);
     loop {
@@ -84,7 +71,7 @@ fn list_leftover_effects(state: &CatalogState, own: &RegionId) -> Vec<ConfigObje
     effects
 }
 
-async fn run_upkeep(parts: Arc<NodeContext>) {
+pub(crate) async fn run_upkeep(parts: Arc<NodeContext>) {
     let own = &parts.config.region;
     let has_work = |state: &CatalogState| {
         let has_schedule = state.objects_of_kind(DrillScheduleSpec::KIND).next().is_some();

@@ -2,11 +2,7 @@
 
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
-use mesh::{
-    health::is_dormant,
-    ops::MetricsRegistry,
-    runtime::{ExitPolicy, clock},
-};
+use mesh::{health::is_dormant, ops::MetricsRegistry, runtime::clock};
 use parking_lot::Mutex;
 use proto::admin::v1 as pb;
 
@@ -19,20 +15,13 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Limit on the time series of each metric. Those of the worst services come first.
 const SERIES_MAX: usize = 1_000;
 
-/// Spawns the monitor, which runs until shutdown.
-pub(crate) fn start_health_monitor(parts: &Arc<NodeContext>, metrics: &MetricsRegistry) {
+/// Runs until it is dropped.
+pub(crate) async fn monitor_services(parts: Arc<NodeContext>, metrics: MetricsRegistry) {
     // Rendered here, because the metrics registry cannot remove the series of a problem that has ended.
     let page = Arc::new(Mutex::new(render_metrics(&[])));
     let scraped = Arc::clone(&page);
     metrics.add_renderer(move |text| text.push_str(&scraped.lock()));
-    let node = Arc::clone(parts);
-    parts.tasks.spawn("health", ExitPolicy::StopProcess, async move {
-        let monitoring = Box::pin(monitor_services(&node, &page));
-        node.tasks.shutdown().run_until_triggered(monitoring).await;
-    });
-}
 
-async fn monitor_services(parts: &NodeContext, page: &Mutex<String>) {
     let (mut nodes, mut incidents) = (NodeClients::default(), IncidentTracker::default());
     let (started, mut assessed_revision, mut is_idle) = (clock::now(), None, true);
     loop {
@@ -40,12 +29,12 @@ async fn monitor_services(parts: &NodeContext, page: &Mutex<String>) {
         if incidents.is_empty() && parts.replica.state().service_count() == 0 {
             continue;
         }
-        let measurements = measure_region(parts, &mut nodes).await;
+        let measurements = measure_region(&parts, &mut nodes).await;
         let revision = Some(parts.replica.position().revision);
         let has_requests = !measurements.requests.is_empty();
         if has_requests || !incidents.is_empty() || revision != assessed_revision {
             assessed_revision = revision;
-            let services = assess_measurements(parts, &measurements, None);
+            let services = assess_measurements(&parts, &measurements, None);
             for event in incidents.update(&services, started.elapsed()) {
                 let events = &parts.events;
                 events.record_health_event(event.kind, &event.service, event.text, parts.now());

@@ -8,14 +8,13 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use mesh::{
     model::{NodeId, Timestamp},
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, Shutdown, WallClock},
+    runtime::WallClock,
 };
 use metrics::Gauge;
 use tracing::{debug, error, info};
 
 use crate::{
     catalog::{CatalogCommand, CatalogState, DigestCheckpoint, DivergenceFinding, DivergenceSubject, digest::SCHEME},
-    context::NodeContext,
     federation::LocalRegion,
     machine::delayed_interval,
     watch::WatchHub,
@@ -56,27 +55,16 @@ impl ConsistencyChecker {
         }
     }
 
-    /// Spawns the checker for a node.
-    pub(crate) fn start(parts: &NodeContext, metrics: &MetricsRegistry) {
-        let (home, hub) = (parts.local_region(), Arc::clone(&parts.hub));
-        let checker = Self::new(home, hub, parts.node, parts.clock(), metrics);
-        let run = checker.run(parts.tasks.shutdown().clone());
-        parts.tasks.spawn("audit", ExitPolicy::StopProcess, run);
-    }
-
-    pub(crate) async fn run(mut self, stop: Shutdown) {
+    /// Runs until it is dropped.
+    pub(crate) async fn run(mut self) {
         let mut moments = self.hub.watch_versions();
         let mut tick = delayed_interval(CHECKPOINT_INTERVAL);
         loop {
             let is_tick = tokio::select! {
                 biased;
-                () = stop.triggered() => return,
                 _ = tick.tick() => true,
-                changed = moments.changed() => match changed {
-                    Ok(()) => false,
-                    // The hub was dropped, so the process is shutting down.
-                    Err(_) => return stop.triggered().await,
-                },
+                // Cannot fail: the checker keeps the hub alive.
+                _ = moments.changed() => false,
             };
             let state = Arc::clone(&moments.borrow_and_update().state);
             self.update_gauges(&state);
@@ -85,12 +73,12 @@ impl ConsistencyChecker {
             }
             let finding = compare_with_checkpoint(&self.hub, &state, self.node, self.clock.wall());
             if let Some(command) = finding.or_else(|| is_tick.then(|| self.next_checkpoint())?) {
-                self.propose(command, &stop).await;
+                self.propose(command).await;
             }
         }
     }
 
-    async fn propose(&mut self, command: CatalogCommand, stop: &Shutdown) {
+    async fn propose(&mut self, command: CatalogCommand) {
         match &command {
             CatalogCommand::PutFinding { finding: Some(_), .. } => {
                 error!(node = %self.node, "this node's catalogue differs from the leader's; see isthmus status");
@@ -101,11 +89,10 @@ impl ConsistencyChecker {
             _ => {}
         }
         let requests_checkpoint = matches!(command, CatalogCommand::Checkpoint(None));
-        match stop.run_until_triggered(self.home.propose(command)).await {
-            Some(Ok(_)) if requests_checkpoint => self.is_unchecked = false,
-            Some(Ok(_)) | None => {}
+        match self.home.propose(command).await {
+            Ok(_) => self.is_unchecked &= !requests_checkpoint,
             // The proposal is retried on the next tick if it is still needed.
-            Some(Err(error)) => debug!(%error, "cannot commit the audit entry"),
+            Err(error) => debug!(%error, "cannot commit the audit entry"),
         }
     }
 
@@ -180,7 +167,7 @@ mod tests {
     use futures_util::{FutureExt, future::BoxFuture};
     use mesh::{
         model::{ExportAudience, Revision},
-        runtime::{TaskSupervisor, clock},
+        runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock},
     };
     use tokio::sync::watch;
 
@@ -301,7 +288,7 @@ mod tests {
             WallClock::system(),
             &MetricsRegistry::default(),
         );
-        tasks.spawn("audit", ExitPolicy::Ignore, checker.run(tasks.shutdown().clone()));
+        tasks.spawn("audit", ExitPolicy::Ignore, checker.run());
     }
 
     #[tokio::test(start_paused = true)]

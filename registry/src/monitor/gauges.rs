@@ -17,8 +17,7 @@ use crate::{catalog::CatalogState, context::NodeContext, drill, machine::delayed
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The task that periodically updates the registry's gauges.
-pub(crate) struct GaugeUpdater {
+struct GaugeUpdater {
     parts: Arc<NodeContext>,
     metrics: MetricsRegistry,
     /// The IDs of the running drills, with the time that this node first saw each.
@@ -27,30 +26,28 @@ pub(crate) struct GaugeUpdater {
     known_peers: BTreeSet<RegionId>,
 }
 
+/// Runs until it is dropped.
+pub(crate) async fn update_gauges(parts: Arc<NodeContext>, metrics: MetricsRegistry) {
+    let mut updater = GaugeUpdater {
+        parts: Arc::clone(&parts),
+        metrics,
+        drills: BTreeMap::new(),
+        known_peers: BTreeSet::new(),
+    };
+    let mut tick = delayed_interval(UPDATE_INTERVAL);
+    loop {
+        tick.tick().await;
+        let (state, now) = (parts.replica.state(), parts.now());
+        parts.metrics.clock.set(now.0 as f64 / 1e3);
+        updater.update_catalog_gauges(&state);
+        updater.update_peer_gauges(&state, now);
+        updater.update_drill_gauges(&state, now);
+        let lag = parts.hub.subscribers().lag_max(now);
+        parts.metrics.subscriber_lag.set(lag.as_secs_f64());
+    }
+}
+
 impl GaugeUpdater {
-    pub(crate) fn new(parts: Arc<NodeContext>, metrics: &MetricsRegistry) -> Self {
-        Self {
-            parts,
-            metrics: metrics.clone(),
-            drills: BTreeMap::new(),
-            known_peers: BTreeSet::new(),
-        }
-    }
-
-    pub(crate) async fn run(mut self) {
-        let stop = self.parts.tasks.shutdown().clone();
-        let mut tick = delayed_interval(UPDATE_INTERVAL);
-        while stop.run_until_triggered(tick.tick()).await.is_some() {
-            let (state, now) = (self.parts.replica.state(), self.parts.now());
-            self.parts.metrics.clock.set(now.0 as f64 / 1e3);
-            self.update_catalog_gauges(&state);
-            self.update_peer_gauges(&state, now);
-            self.update_drill_gauges(&state, now);
-            let lag = self.parts.hub.subscribers().lag_max(now);
-            self.parts.metrics.subscriber_lag.set(lag.as_secs_f64());
-        }
-    }
-
     fn update_catalog_gauges(&self, state: &CatalogState) {
         let meters = &self.parts.metrics;
         meters.services.set(state.service_count() as f64);

@@ -5,9 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh::{
     model::{Namespace, RegionId, ResourceKey, Tenant, View},
-    ops::MetricsRegistry,
     rules::{ParsedObject, Spec, access::is_root_namespace},
-    runtime::ExitPolicy,
 };
 use proto::admin::v1 as pb;
 use tracing::warn;
@@ -27,33 +25,23 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const NAMES_MAX: usize = 3;
 
 /// Keeps the metric current and logs when policies are not enforced.
-pub(crate) fn start_enforcement_gap_monitor(parts: &Arc<NodeContext>, metrics: &MetricsRegistry) {
-    let gauge = metrics.gauge(
-        "isthmus_registry_proxies_missing_policies",
-        "proxies on this node whose release cannot enforce a policy that selects them",
-        &[],
-    );
-    let node = Arc::clone(parts);
-    parts.tasks.spawn("legacy-gaps", ExitPolicy::StopProcess, async move {
-        let (mut interval, mut before) = (tokio::time::interval(CHECK_INTERVAL), 0);
-        let stop = node.tasks.shutdown();
-        while stop.run_until_triggered(interval.tick()).await.is_some() {
-            let exposed: Vec<_> = list_enforcement_gaps(&node)
-                .into_iter()
-                .filter(|gap| gap.protects)
-                .collect();
-            gauge.set(u32::try_from(exposed.len()).unwrap_or(u32::MAX));
-            if let Some(first) = exposed.first().filter(|_| exposed.len() > before) {
-                warn!(
-                    proxies = exposed.len(),
-                    first = first.who,
-                    what = first.what,
-                    "old proxies do not enforce policies; upgrade them"
-                );
-            }
-            before = exposed.len();
+pub(crate) async fn monitor_gaps(parts: Arc<NodeContext>) {
+    let (mut interval, mut before) = (tokio::time::interval(CHECK_INTERVAL), 0);
+    loop {
+        interval.tick().await;
+        let mut exposed = list_enforcement_gaps(&parts);
+        exposed.retain(|gap| gap.protects);
+        parts.metrics.proxies_missing_policies.set(exposed.len() as f64);
+        if let Some(first) = exposed.first().filter(|_| exposed.len() > before) {
+            warn!(
+                proxies = exposed.len(),
+                first = first.who,
+                what = first.what,
+                "old proxies do not enforce policies; upgrade them"
+            );
         }
-    });
+        before = exposed.len();
+    }
 }
 
 /// The configuration that this node's subscribers and peers of earlier releases fail to enforce.

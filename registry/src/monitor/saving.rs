@@ -1,18 +1,23 @@
-//! Saves a node's request counts and events in the background. They are not part of the catalog, so a full disk loses
-//! only what was recorded since the last save.
+//! Saves a node's request counts, events and SLO counters in the background. They are not part of the catalog, so a
+//! full disk loses only what was recorded since the last save.
 
 use std::{io, sync::Arc, time::Duration};
 
-use mesh::runtime::ExitPolicy;
+use mesh::{
+    ops::MetricsRegistry,
+    runtime::{ExitPolicy, clock},
+};
 use tracing::warn;
 
-use crate::context::NodeContext;
+use crate::{context::NodeContext, machine::delayed_interval};
 
 /// Minimum interval between saves.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Average write rate limit. Large files are saved less often.
 const BYTES_PER_SECOND: u64 = 100_000;
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(300);
+const SLO_COUNT_INTERVAL: Duration = Duration::from_secs(10);
+const SLO_SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Starts one save task per file, so the small events file does not wait for the large traffic file.
 pub(crate) fn start_history_saving(parts: &Arc<NodeContext>) {
@@ -24,9 +29,9 @@ pub(crate) fn start_history_saving(parts: &Arc<NodeContext>) {
 fn spawn_save_task(parts: &Arc<NodeContext>, record: &'static str, save: fn(&NodeContext) -> io::Result<u64>) {
     let (parts, stop, tasks) = (Arc::clone(parts), parts.tasks.shutdown().clone(), parts.tasks.clone());
     tasks.spawn(record, ExitPolicy::Ignore, async move {
-        let mut pause = SAVE_INTERVAL;
-        loop {
-            let is_stopping = stop.run_until_triggered(tokio::time::sleep(pause)).await.is_none();
+        let (mut pause, mut is_stopping) = (SAVE_INTERVAL, false);
+        while !is_stopping {
+            is_stopping = stop.run_until_triggered(tokio::time::sleep(pause)).await.is_none();
             let saving = Arc::clone(&parts);
             let saved = tokio::task::spawn_blocking(move || match saving.replica.has_disk_space() {
                 true => save(&saving),
@@ -41,9 +46,22 @@ fn spawn_save_task(parts: &Arc<NodeContext>, record: &'static str, save: fn(&Nod
                 // The runtime is shutting down.
                 Err(_) => return,
             };
-            if is_stopping {
-                return;
-            }
         }
     });
+}
+
+/// Counts traffic against the ServiceLevelObjectives and saves the counters, periodically and once more at shutdown.
+pub(crate) async fn track_objectives(parts: Arc<NodeContext>, metrics: MetricsRegistry) {
+    let (objectives, stop) = (&parts.objectives, parts.tasks.shutdown());
+    objectives.load(&parts.config.data_dir);
+    let mut tick = delayed_interval(SLO_COUNT_INTERVAL);
+    let (mut saved, mut is_stopping) = (clock::now(), false);
+    while !is_stopping {
+        is_stopping = stop.run_until_triggered(tick.tick()).await.is_none();
+        objectives.count_new_traffic(&parts.views.load(), parts.now(), &parts.traffic, &metrics);
+        if is_stopping || saved.elapsed() >= SLO_SAVE_INTERVAL {
+            saved = clock::now();
+            objectives.save(&parts.config.data_dir).await;
+        }
+    }
 }

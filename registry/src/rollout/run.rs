@@ -9,7 +9,6 @@ use mesh::{
         ParsedObject, Spec,
         rollout::{RolloutPhase, RolloutProgress, RolloutSpec},
     },
-    runtime::ExitPolicy,
     traffic::{RequestStats, TrafficEdge},
 };
 use proto::admin::v1::TrafficRequest;
@@ -28,21 +27,16 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 /// The author name under which the rollout controller's writes appear in an object's history.
 const AUTHOR: &str = "rollout";
 
-/// Starts the task that reconciles the region's rollouts.
-pub(crate) fn start_rollout_controller(parts: &Arc<NodeContext>) {
-    let (stop, tasks) = (parts.tasks.shutdown().clone(), parts.tasks.clone());
-    let mut controller = RolloutController {
-        parts: Arc::clone(parts),
-        node_clients: NodeClients::default(),
-    };
-    tasks.spawn("rollout", ExitPolicy::StopProcess, async move {
-        let mut tick = delayed_interval(RECONCILE_INTERVAL);
-        while stop.run_until_triggered(tick.tick()).await.is_some() {
-            if let Some(Err(error)) = stop.run_until_triggered(controller.reconcile_all()).await {
-                warn!(%error, "cannot reconcile rollouts; retrying");
-            }
+/// Reconciles the region's rollouts until it is dropped.
+pub(crate) async fn run_rollouts(parts: Arc<NodeContext>) {
+    let (node_clients, mut tick) = (NodeClients::default(), delayed_interval(RECONCILE_INTERVAL));
+    let mut controller = RolloutController { parts, node_clients };
+    loop {
+        tick.tick().await;
+        if let Err(error) = controller.reconcile_all().await {
+            warn!(%error, "cannot reconcile rollouts; retrying");
         }
-    });
+    }
 }
 
 struct RolloutController {
