@@ -247,16 +247,16 @@ impl DrillMonitor {
             }
         } else if let Some(fault) = spec.fault {
             let own = tally.iter_sources().filter(|(region, _)| *region == run.origin);
-            let rows = own.flat_map(|(_, source)| &source.inbound);
+            let rows = own.flat_map(|(_, source)| &source.total.inbound);
             let faults = rows.filter(|(key, _)| key.0 == fault.service).map(|(_, it)| it.1);
             EffectEvidence::Fault {
                 injected: faults.fold(0, u64::saturating_add),
                 service: fault.service,
             }
         } else if spec.gateway.is_some() {
-            let crossed = tally
-                .iter_sources()
-                .map(|(region, source)| count_crossed(region, &source.traffic, |[_, server]| server == run.origin));
+            let crossed = tally.iter_sources().map(|(region, source)| {
+                count_crossed(region, &source.total.traffic, |[_, server]| server == run.origin)
+            });
             EffectEvidence::GatewayOutage { crossed: crossed.sum() }
         } else {
             EffectEvidence::Evacuation(tally.evacuation.clone())

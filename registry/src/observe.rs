@@ -1,6 +1,7 @@
 //! What a node records outside the catalog: events, request counts and SLO counters. None of it is replicated. The
 //! tasks that update it are in `monitor`.
 
+pub(crate) mod counts;
 pub(crate) mod drill_traffic;
 pub(crate) mod events;
 pub(crate) mod health_cache;

@@ -12,7 +12,7 @@ use proto::{
 use super::NodeContext;
 use crate::{
     catalog::{CatalogState, WorkloadLease},
-    observe::drill_traffic::{CalleeCounts, find_or_add_row},
+    observe::counts::RequestTables,
 };
 
 impl NodeContext {
@@ -47,17 +47,15 @@ impl NodeContext {
 
     fn take_drill_baselines(&self, tags: &[String]) {
         self.drill_traffic.take_baselines(tags, clock::now(), |span| {
-            let mut counts = CalleeCounts::new();
+            let mut counts = RequestTables::default();
             // Clients in other regions are in the baselines of their own regions.
             let edges = self.traffic.counts_by_edge(span, None).1.into_iter();
             for (edge, mut stats) in edges.filter(|(edge, _)| matches!(edge.caller, TrafficCaller::Account(..))) {
                 stats.take_failures(|reason| reason == "denied");
                 let callee = TrafficCallee::new(edge.callee.service, "", &edge.callee.region);
-                if let Some(sum) = find_or_add_row(&mut counts, callee) {
-                    sum.merge(&stats);
-                }
+                counts.add_traffic(&callee, &stats);
             }
-            counts
+            counts.traffic
         });
     }
 }

@@ -18,7 +18,10 @@ use crate::{
     catalog::CatalogState,
     cluster_rpc::{NodeClients, query_nodes, region_loads},
     context::NodeContext,
-    observe::{drill_traffic::ROWS_MAX, load::complete_endpoint_loads},
+    observe::{
+        counts::{ROWS_MAX, is_known_region},
+        load::complete_endpoint_loads,
+    },
 };
 
 /// How long a region waits for its nodes. The rest of `PEER_TIMEOUT` is for the round trip between regions.
@@ -149,10 +152,8 @@ fn sanitize_peer_answer(
     mut answer: DrillTrafficAnswer,
 ) -> DrillTrafficAnswer {
     shared.restrict(&mut answer, &shared.imported);
-    let regions = state.peers().map(|peer| &peer.record.region).chain(state.region());
-    let regions: BTreeSet<_> = regions.map(RegionId::as_str).chain([""]).collect();
     for row in iter_traffic_tables(&mut answer).flatten() {
-        if !regions.contains(row.region.as_str()) {
+        if !is_known_region(state, &row.region) {
             OTHER_REGIONS.clone_into(&mut row.region);
         }
     }

@@ -5,11 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh::traffic::verdict::Movement;
 use proto::{admin::v1 as pb, federation::v1::ServiceLoad};
 
-use super::{
-    collect::is_in_zone,
-    source::{NewCounts, UNLISTED},
-};
-use crate::observe::drill_traffic::CalleeCounts;
+use super::{collect::is_in_zone, source::UNLISTED};
+use crate::observe::counts::{CalleeCounts, RequestTables};
 
 /// Where one service's requests went during a step.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -57,7 +54,7 @@ pub(super) struct PlacementContext<'a> {
 }
 
 impl PlacementContext<'_> {
-    pub(super) fn place(&self, new: &NewCounts) -> PlacementByService {
+    pub(super) fn place(&self, new: &RequestTables) -> PlacementByService {
         let (scope, mut placed, mut shares) = (self.scope, PlacementByService::new(), RegionShares::new());
         let is_selected = |service: &str| service != UNLISTED && ["", service].contains(&scope.service.as_str());
         let is_local = self.reporter == scope.region;

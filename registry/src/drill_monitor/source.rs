@@ -4,16 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
     model::ServiceName,
-    traffic::{RequestStats, TrafficCallee, decode_report, guard::BASELINE_WINDOWS},
+    traffic::{RequestStats, guard::BASELINE_WINDOWS},
 };
-use proto::{
-    federation::v1::{DrillTrafficReport, TrafficWindow},
-    registry::v1::Traffic,
-};
+use proto::federation::v1::{DrillTrafficReport, TrafficWindow};
 
-use crate::observe::drill_traffic::{
-    CalleeCounts, ROWS_MAX, ZoneCounts, encode_callee_counts, encode_zone_counts, find_or_add_row,
-};
+use crate::observe::counts::{CalleeCounts, ROWS_MAX, RequestTables, decode_callee_counts, encode_callee_counts};
 
 /// The service under which a checkpoint sums those that it has no room for. It counts only in the totals.
 pub(super) const UNLISTED: &str = "unlisted.isthmus-system";
@@ -29,9 +24,8 @@ pub(super) struct SourceCounters {
     pub(super) heard_at_ms: u64,
     /// When the last report that followed a silence arrived.
     pub(super) returned_at_ms: u64,
-    pub(super) traffic: CalleeCounts,
+    pub(super) total: RequestTables,
     pub(super) waiting: CalleeCounts,
-    pub(super) inbound: ZoneCounts,
     pub(super) baseline: Vec<CalleeCounts>,
     pub(super) untagged: BTreeSet<String>,
     pub(super) is_truncated: bool,
@@ -39,26 +33,24 @@ pub(super) struct SourceCounters {
     pub(super) is_restored: bool,
 }
 
-/// What a report added.
-#[derive(Default)]
-pub(super) struct NewCounts {
-    pub(super) traffic: CalleeCounts,
-    pub(super) inbound: ZoneCounts,
-}
-
 impl SourceCounters {
-    pub(super) fn apply_report(&mut self, report: &DrillTrafficReport, now_ms: u64) -> NewCounts {
-        let (mut traffic, mut inbound) = (decode_counts(&report.traffic), ZoneCounts::new());
-        traffic.values_mut().for_each(|it| it.waiting = Default::default());
+    /// Returns what the report added.
+    pub(super) fn apply_report(&mut self, report: &DrillTrafficReport, now_ms: u64) -> RequestTables {
+        let decode_counts = |rows| decode_callee_counts(rows, ROWS_MAX);
+        let mut new = RequestTables {
+            traffic: decode_counts(&report.traffic),
+            inbound: BTreeMap::new(),
+        };
+        new.traffic.values_mut().for_each(|it| it.waiting = Default::default());
         let rows = report.inbound.iter().take(ROWS_MAX);
         for row in rows.filter(|row| row.cluster.len().max(row.zone.len()) <= NAME_BYTES_MAX) {
             let key = (row.service.clone(), row.cluster.clone(), row.zone.clone());
-            inbound.insert(key, (row.requests, row.faults_injected));
+            new.inbound.insert(key, (row.requests, row.faults_injected));
         }
-        let new = match report.is_full {
-            true => self.replace_counts(traffic, inbound),
-            false => self.add_counts(NewCounts { traffic, inbound }),
-        };
+        match report.is_full {
+            true => self.replace_counts(&mut new),
+            false => self.add_counts(&new),
+        }
         if !report.baseline.is_empty() && now_ms.saturating_sub(report.age_ms) <= BASELINE_DELAY_MAX_MS {
             let windows = report.baseline.iter().take(BASELINE_WINDOWS.len());
             self.baseline = windows.map(|window| decode_counts(&window.traffic)).collect();
@@ -74,42 +66,31 @@ impl SourceCounters {
         new
     }
 
-    fn add_counts(&mut self, new: NewCounts) -> NewCounts {
+    fn add_counts(&mut self, new: &RequestTables) {
         for (callee, counts) in &new.traffic {
-            match find_or_add_row(&mut self.traffic, callee.clone()) {
-                Some(total) => total.merge(counts),
-                None => self.is_truncated = true,
-            }
+            self.is_truncated |= !self.total.add_traffic(callee, counts);
         }
         for (key, (requests, faults)) in &new.inbound {
-            match find_or_add_row(&mut self.inbound, key.clone()) {
-                Some(total) => *total = (total.0.saturating_add(*requests), total.1.saturating_add(*faults)),
-                None => self.is_truncated = true,
-            }
+            self.is_truncated |= !self.total.add_inbound(key.clone(), *requests, *faults);
         }
-        new
     }
 
-    fn replace_counts(&mut self, traffic: CalleeCounts, inbound: ZoneCounts) -> NewCounts {
-        let mut new = NewCounts {
-            traffic: traffic.clone(),
-            inbound: inbound.clone(),
-        };
+    /// Stores the totals of a full report, and reduces `new` to what they add.
+    fn replace_counts(&mut self, new: &mut RequestTables) {
+        let before = std::mem::replace(&mut self.total, new.clone());
         if self.is_restored {
-            let listed = self.traffic.keys().map(|callee| callee.service.to_string());
-            new.traffic = fold_unlisted(&traffic, &listed.collect());
+            let listed = before.traffic.keys().map(|callee| callee.service.to_string());
+            new.traffic = fold_unlisted(&new.traffic, &listed.collect());
         }
         for (callee, counts) in &mut new.traffic {
-            if let Some(known) = self.traffic.get(callee) {
+            if let Some(known) = before.traffic.get(callee) {
                 *counts = subtract_stats(counts, known);
             }
         }
         for (key, counts) in &mut new.inbound {
-            let known = self.inbound.get(key).copied().unwrap_or_default();
+            let known = before.inbound.get(key).copied().unwrap_or_default();
             *counts = (counts.0.saturating_sub(known.0), counts.1.saturating_sub(known.1));
         }
-        (self.traffic, self.inbound) = (traffic, inbound);
-        new
     }
 
     /// The counters as a full report, with details for the `listed` services only.
@@ -118,14 +99,14 @@ impl SourceCounters {
             let rows = counts.iter().filter(|(it, _)| listed.contains(&it.service.to_string()));
             encode_callee_counts(&rows.map(|(callee, it)| (callee.clone(), it.clone())).collect())
         };
-        let mut inbound = encode_zone_counts(&self.inbound);
+        let mut inbound = self.total.encode_inbound();
         inbound.retain(|row| listed.contains(&row.service));
         let baseline = self.baseline.iter().map(encode_listed);
         DrillTrafficReport {
             source,
             is_full: true,
             age_ms: self.heard_at_ms,
-            traffic: encode_callee_counts(&fold_unlisted(&self.traffic, listed)),
+            traffic: encode_callee_counts(&fold_unlisted(&self.total.traffic, listed)),
             waiting: encode_listed(&self.waiting),
             inbound,
             baseline: baseline.map(|traffic| TrafficWindow { traffic }).collect(),
@@ -142,16 +123,6 @@ impl SourceCounters {
         source.is_restored = true;
         source
     }
-}
-
-/// Skips invalid rows.
-fn decode_counts(rows: &[Traffic]) -> CalleeCounts {
-    let mut table = CalleeCounts::new();
-    for (callee, counts) in rows.iter().take(ROWS_MAX).filter_map(|row| decode_report(row).ok()) {
-        let callee = TrafficCallee::new(callee.service, "", &callee.region);
-        table.entry(callee).or_default().merge(&counts);
-    }
-    table
 }
 
 fn fold_unlisted(counts: &CalleeCounts, listed: &BTreeSet<String>) -> CalleeCounts {

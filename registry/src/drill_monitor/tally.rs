@@ -22,9 +22,9 @@ use proto::{
 use super::{
     placement::{PlacementByService, PlacementContext, RegionShares, add_placements, add_region_shares},
     series::DrillSeries,
-    source::{NewCounts, SourceCounters, UNLISTED},
+    source::{SourceCounters, UNLISTED},
 };
-use crate::observe::drill_traffic::CalleeCounts;
+use crate::observe::counts::{CalleeCounts, RequestTables};
 
 /// How often proxies report during a drill.
 pub(super) const REPORT_INTERVAL_MS: u64 = 1_000;
@@ -236,7 +236,7 @@ impl DrillTally {
         &mut self,
         run: &pb::DrillRun,
         (reporter, source): (&str, u64),
-        new: &NewCounts,
+        new: &RequestTables,
         step: usize,
     ) -> PlacementByService {
         let (Some(scope), Some(region)) = (evacuation_scope(run), self.regions.get(reporter)) else {
@@ -264,7 +264,7 @@ impl DrillTally {
         let (mut totals, mut latest) = (CalleeCounts::new(), CalleeCounts::new());
         let mut baseline = vec![StatsByService::new(); BASELINE_WINDOWS.len()];
         for (_, source) in self.iter_sources() {
-            merge_counts(&mut totals, &source.traffic);
+            merge_counts(&mut totals, &source.total.traffic);
             if source.heard_at_ms + SILENCE_MS >= horizon_ms {
                 merge_counts(&mut totals, &source.waiting);
             }

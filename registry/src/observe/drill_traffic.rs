@@ -8,20 +8,24 @@ use std::{
 
 use mesh::{
     model::{RegionId, ServiceName, WorkloadId},
-    traffic::{RequestStats, TrafficCallee, WaitingRequests, decode_report, encode_report, guard::BASELINE_WINDOWS},
+    traffic::{TrafficCallee, WaitingRequests, guard::BASELINE_WINDOWS},
 };
 use parking_lot::Mutex;
 use proto::{
-    federation::v1::{DrillTrafficQuery, DrillTrafficReport, TrafficWindow, ZoneRequests},
+    federation::v1::{DrillTrafficQuery, DrillTrafficReport, TrafficWindow},
     registry::v1 as pb,
 };
 use tokio::time::Instant;
 
-use super::traffic::REPORT_EDGES_MAX;
+use super::{
+    counts::{
+        CalleeCounts, ROWS_MAX, RequestTables, decode_callee_counts, encode_callee_counts, find_or_add_row,
+        is_known_region,
+    },
+    traffic::REPORT_EDGES_MAX,
+};
 use crate::catalog::{CatalogState, WorkloadLease};
 
-/// Maximum rows in each table of a drill: 2,000 services in four regions or zones.
-pub(crate) const ROWS_MAX: usize = 8_192;
 /// Maximum pairs of a proxy and a callee with waiting requests.
 const GAUGES_MAX: usize = 32_768;
 /// Maximum drills of one region. Finished ones are evicted first.
@@ -37,32 +41,6 @@ const UNTAGGED_INTERVAL: Duration = Duration::from_secs(6);
 /// A gauge that is not refreshed for this long belongs to a proxy that has stopped or moved to another node.
 const GAUGE_TTL: Duration = Duration::from_secs(4);
 
-/// Requests by service and serving region. The version is empty.
-pub(crate) type CalleeCounts = BTreeMap<TrafficCallee, RequestStats>;
-/// Inbound requests of mesh callers and injected faults, by service, cluster and zone.
-pub(crate) type ZoneCounts = BTreeMap<(String, String, String), (u64, u64)>;
-
-pub(crate) fn encode_callee_counts(counts: &CalleeCounts) -> Vec<pb::Traffic> {
-    counts.iter().map(|(callee, it)| encode_report(callee, it)).collect()
-}
-
-pub(crate) fn encode_zone_counts(counts: &ZoneCounts) -> Vec<ZoneRequests> {
-    let rows = counts.clone().into_iter();
-    let rows = rows.map(|((service, cluster, zone), (requests, faults_injected))| ZoneRequests {
-        service,
-        cluster,
-        zone,
-        requests,
-        faults_injected,
-    });
-    rows.collect()
-}
-
-/// A row of a table, or `None` if it is new and the table is full.
-pub(crate) fn find_or_add_row<K: Ord, V: Default>(table: &mut BTreeMap<K, V>, key: K) -> Option<&mut V> {
-    (table.len() < ROWS_MAX || table.contains_key(&key)).then(|| table.entry(key).or_default())
-}
-
 /// The counters of each drill that the catalog has, or recently had. The lock is a leaf.
 #[derive(Default)]
 pub(crate) struct DrillTrafficStore(Mutex<KnownDrills>);
@@ -71,12 +49,6 @@ pub(crate) struct DrillTrafficStore(Mutex<KnownDrills>);
 struct KnownDrills {
     refreshed_at: Option<Instant>,
     records: BTreeMap<(RegionId, String), DrillCounters>,
-}
-
-#[derive(Default)]
-struct RequestTables {
-    traffic: CalleeCounts,
-    inbound: ZoneCounts,
 }
 
 struct DrillCounters {
@@ -167,18 +139,8 @@ impl DrillTrafficStore {
         if self.0.lock().records.is_empty() {
             return;
         }
-        let is_region = |name: &str| {
-            let mut regions = state.peers().map(|peer| &peer.record.region).chain(state.region());
-            name.is_empty() || regions.any(|region| region.as_str() == name)
-        };
-        let mut traffic = CalleeCounts::new();
-        let reports = heartbeat.traffic.iter().take(REPORT_EDGES_MAX);
-        for (callee, counts) in reports.filter_map(|message| decode_report(message).ok()) {
-            if state.is_defined(&callee.service) && is_region(&callee.region) {
-                let callee = TrafficCallee::new(callee.service, "", &callee.region);
-                traffic.entry(callee).or_default().merge(&counts);
-            }
-        }
+        let mut traffic = decode_callee_counts(&heartbeat.traffic, REPORT_EDGES_MAX);
+        traffic.retain(|callee, _| state.is_defined(&callee.service) && is_known_region(state, &callee.region));
         let mut known = self.0.lock();
         let refreshed_at = known.refreshed_at;
         for ((_, id), record) in &mut known.records {
@@ -242,15 +204,9 @@ impl DrillCounters {
             } else {
                 self.is_truncated = true;
             }
-            if finished.requests() == 0 {
-                continue;
-            }
-            match find_or_add_row(&mut self.total.traffic, callee.clone()) {
-                Some(total) => {
-                    total.merge(&finished);
-                    self.unsent.traffic.entry(callee.clone()).or_default().merge(&finished);
-                }
-                None => self.is_truncated = true,
+            if finished.requests() > 0 {
+                let fits = self.total.add_traffic(callee, &finished) && self.unsent.add_traffic(callee, &finished);
+                self.is_truncated |= !fits;
             }
         }
     }
@@ -261,14 +217,10 @@ impl DrillCounters {
                 continue;
             };
             let key = (service, lease.cluster.to_string(), lease.zone.to_string());
-            let Some(total) = find_or_add_row(&mut self.total.inbound, key.clone()) else {
-                self.is_truncated = true;
-                continue;
-            };
-            for (requests, faults) in [total, self.unsent.inbound.entry(key).or_default()] {
-                *requests = requests.saturating_add(load.requests.saturating_sub(load.plaintext_requests));
-                *faults = faults.saturating_add(load.faults_injected);
-            }
+            let requests = load.requests.saturating_sub(load.plaintext_requests);
+            let fits = self.total.add_inbound(key.clone(), requests, load.faults_injected)
+                && self.unsent.add_inbound(key, requests, load.faults_injected);
+            self.is_truncated |= !fits;
         }
     }
 
@@ -281,7 +233,7 @@ impl DrillCounters {
         self.waiting.retain(|_, (at, _)| self.active_at < *at + GAUGE_TTL);
         let mut waiting = CalleeCounts::new();
         for ((_, callee), (_, gauge)) in &self.waiting {
-            match find_or_add_row(&mut waiting, callee.clone()) {
+            match find_or_add_row(&mut waiting, callee.clone(), ROWS_MAX) {
                 Some(sum) => sum.waiting.merge(gauge),
                 None => self.is_truncated = true,
             }
@@ -295,7 +247,7 @@ impl DrillCounters {
             age_ms: now.saturating_duration_since(self.created_at).as_millis() as u64,
             traffic: encode_callee_counts(&tables.traffic),
             waiting: encode_callee_counts(&waiting),
-            inbound: encode_zone_counts(&tables.inbound),
+            inbound: tables.encode_inbound(),
             baseline: baseline.cloned().unwrap_or_default(),
             untagged: self.untagged.iter().map(ToString::to_string).collect(),
             is_truncated: self.is_truncated,

@@ -16,7 +16,10 @@ use parking_lot::Mutex;
 use proto::{admin::v1 as admin_pb, registry::v1 as pb};
 
 use self::window::RateWindow;
-use super::traffic::REPORT_EDGES_MAX;
+use super::{
+    counts::{find_or_add_row, is_known_region},
+    traffic::REPORT_EDGES_MAX,
+};
 use crate::{
     catalog::{CatalogState, WorkloadLease},
     ejections::ProxyEjections,
@@ -72,15 +75,9 @@ impl LoadStore {
             }
         }
         for (service, counts) in outbound {
-            let key = (lease.id.clone(), service);
-            if tables.outbound.len() < CLIENT_LOADS_MAX || tables.outbound.contains_key(&key) {
-                tables
-                    .outbound
-                    .entry(key)
-                    .or_default()
-                    .record(Vec::from_iter(counts), now);
-            } else {
-                tables.overflowed_at = Some(now);
+            match find_or_add_row(&mut tables.outbound, (lease.id.clone(), service), CLIENT_LOADS_MAX) {
+                Some(window) => window.record(Vec::from_iter(counts), now),
+                None => tables.overflowed_at = Some(now),
             }
         }
     }
@@ -169,10 +166,6 @@ fn describe_idle_endpoint(lease: &WorkloadLease, service: &ServiceName) -> admin
 
 /// Counts requests by service and region. Denied and rate-limited ones take no capacity, wherever they go.
 fn count_outbound(state: &CatalogState, reports: &[pb::Traffic]) -> BTreeMap<ServiceName, BTreeMap<String, u64>> {
-    let is_region = |name: &str| {
-        let is_own = state.region().is_some_and(|own| own.as_str() == name);
-        name.is_empty() || is_own || state.peers().any(|peer| peer.record.region.as_str() == name)
-    };
     let is_rejection = |reason: &str| {
         let class = FailureClass::from_reason(reason);
         matches!(class, FailureClass::Denied | FailureClass::RateLimited)
@@ -183,7 +176,7 @@ fn count_outbound(state: &CatalogState, reports: &[pb::Traffic]) -> BTreeMap<Ser
         let rejected = report.failed.iter().filter(|(reason, _)| is_rejection(reason));
         let requests = finished.saturating_sub(rejected.map(|(_, count)| u64::from(*count)).sum());
         if requests > 0
-            && is_region(&report.region)
+            && is_known_region(state, &report.region)
             && let Ok(service) = ServiceName::parse(&report.service)
             && state.is_defined(&service)
         {

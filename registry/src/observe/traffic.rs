@@ -40,6 +40,7 @@ pub(crate) use self::{
     recent::{HEALTH_LOOK_BACK, HEALTH_WINDOW},
     taps::ActiveTaps,
 };
+use super::counts::is_known_region;
 use crate::catalog::{CatalogState, WorkloadLease};
 
 /// Maximum caller-callee pairs accepted per traffic report. A proxy sends at most half as many.
@@ -111,14 +112,10 @@ impl TrafficStore {
             return;
         };
         let caller = TrafficCaller::Account(namespace.clone(), account.clone());
-        let is_region = |name: &str| {
-            let is_own = state.region().is_some_and(|own| own.as_str() == name);
-            name.is_empty() || is_own || state.peers().any(|peer| peer.record.region.as_str() == name)
-        };
         let mut edges = Vec::new();
         for message in reports.iter().take(REPORT_EDGES_MAX) {
             match decode_report(message) {
-                Ok((callee, counts)) if state.is_defined(&callee.service) && is_region(&callee.region) => {
+                Ok((callee, counts)) if state.is_defined(&callee.service) && is_known_region(state, &callee.region) => {
                     let caller = caller.clone();
                     let edge = TrafficEdge { callee, caller };
                     if proxy.is_some()

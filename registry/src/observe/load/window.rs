@@ -15,14 +15,8 @@ const RETENTION: Duration = Duration::from_secs(17);
 const REPORTS_MAX: usize = 20;
 
 /// The recent reports that counted requests, each with its counts by key.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RateWindow<K>(VecDeque<(Instant, Vec<(K, u64)>)>);
-
-impl<K> Default for RateWindow<K> {
-    fn default() -> Self {
-        Self(VecDeque::new())
-    }
-}
 
 impl<K: Clone + Ord> RateWindow<K> {
     pub(super) fn record(&mut self, counts: Vec<(K, u64)>, now: Instant) {

@@ -11,6 +11,8 @@ use mesh::{
     traffic::{RequestStats, TrafficEdge, WaitingRequests},
 };
 
+use crate::observe::counts::find_or_add_row;
+
 /// How long a proxy's count of waiting requests stays valid: two reports, and some delay.
 const PROXY_VALIDITY: Duration = Duration::from_secs(12);
 /// The same for a peer, which reports every ten seconds.
@@ -57,12 +59,13 @@ impl RequestGauges {
                 GaugeReporter::Peer(_) => PEER_VALIDITY,
             };
             let edges = self.waiting.entry(reporter.clone()).or_default();
-            if edges.len() < WAITING_EDGES_MAX || edges.contains_key(edge) {
-                edges.insert(edge.clone(), (now + validity, counts.waiting.clone()));
+            if let Some(gauge) = find_or_add_row(edges, edge.clone(), WAITING_EDGES_MAX) {
+                *gauge = (now + validity, counts.waiting.clone());
             }
         }
-        if counts.spilled > 0 && (self.spills.len() < SPILL_EDGES_MAX || self.spills.contains_key(edge)) {
-            let spills = self.spills.entry(edge.clone()).or_default();
+        if counts.spilled > 0
+            && let Some(spills) = find_or_add_row(&mut self.spills, edge.clone(), SPILL_EDGES_MAX)
+        {
             match spills.back_mut().filter(|(at, _)| at.as_secs() == now.as_secs()) {
                 Some((_, count)) => *count = count.saturating_add(counts.spilled),
                 None => spills.push_back((now, counts.spilled)),

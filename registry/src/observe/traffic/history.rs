@@ -25,6 +25,7 @@ use self::{
     slots::PackedBuckets,
     window::PackedTrafficWindow,
 };
+use crate::observe::counts::find_or_add_row;
 
 /// Memory limit for the packed request counts. Amounts to about 80 MB including names and spare vector capacity.
 const BYTES_MAX: usize = 48 << 20;
@@ -88,12 +89,10 @@ struct ReporterMemoryUsage {
 fn add_to_bucket(sum: &mut TrafficBucket, callee: &TrafficCallee, counts: &RequestStats) {
     sum.counts.merge(counts);
     *sum.regions.entry(callee.region.clone()).or_default() += counts.requests();
-    if counts.failures() == 0 {
-        return;
-    }
-    let service = callee.service.to_string().into();
-    if sum.failing.len() < FAILING_MAX || sum.failing.contains_key(&service) {
-        *sum.failing.entry(service).or_default() += counts.failures();
+    if counts.failures() > 0
+        && let Some(failures) = find_or_add_row(&mut sum.failing, callee.service.to_string().into(), FAILING_MAX)
+    {
+        *failures += counts.failures();
     }
 }
 
