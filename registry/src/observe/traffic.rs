@@ -7,19 +7,20 @@ mod history;
 mod peer_outbox;
 mod questions;
 mod recent;
-mod saved;
 pub(crate) mod taps;
 mod unreadable;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io,
+    path::Path,
     time::Duration,
 };
 
 use mesh::{
     edge::GatewaySelector,
     identity::SpiffeId,
-    model::{Namespace, RegionId, ServiceName, WorkloadId},
+    model::{Namespace, RegionId, ServiceName, Timestamp, WorkloadId},
     runtime::clock,
     traffic::{RequestStats, TrafficBucket, TrafficCallee, TrafficCaller, TrafficEdge, WaitingRequests, decode_report},
 };
@@ -30,7 +31,10 @@ use tracing::debug;
 
 use self::{
     gauges::{GaugeReporter, RequestGauges},
-    history::TrafficHistory,
+    history::{
+        TrafficHistory,
+        saved::{CALLERS, VISITORS, load_history, save_history},
+    },
     peer_outbox::PeerTrafficOutbox,
     questions::PendingPeerQueries,
     recent::RecentTrafficWindow,
@@ -95,6 +99,29 @@ fn record_finished(history: &mut TrafficHistory, edge: TrafficEdge, mut counts: 
 }
 
 impl TrafficStore {
+    /// Loads the traffic history from a data directory. Blocks.
+    pub(crate) fn load(directory: &Path, wall: Timestamp) -> Self {
+        let now = Duration::from_millis(wall.0.max(0).unsigned_abs());
+        Self {
+            loaded_at: (clock::now(), now),
+            history: load_history(&directory.join(CALLERS), TrafficHistory::new, now),
+            external_callers: load_history(&directory.join(VISITORS), TrafficHistory::for_external_callers, now),
+            gauges: Mutex::default(),
+            recent: Mutex::default(),
+            outbox: Mutex::default(),
+            taps: ActiveTaps::default(),
+            pending_queries: PendingPeerQueries::default(),
+            unreadable: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of bytes written. Blocks.
+    pub(crate) fn save(&self, directory: &Path) -> io::Result<u64> {
+        let now = self.now();
+        Ok(save_history(directory, CALLERS, &self.history, now)?
+            + save_history(directory, VISITORS, &self.external_callers, now)?)
+    }
+
     fn now(&self) -> Duration {
         let (at, wall) = self.loaded_at;
         wall + at.elapsed()

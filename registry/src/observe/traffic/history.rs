@@ -2,7 +2,7 @@
 //! week. Over the memory limit the oldest are evicted, and queries report the span they cover. Times are Unix times.
 //! Deterministic, no I/O.
 
-mod export;
+pub(super) mod saved;
 mod scale;
 mod slots;
 mod window;
@@ -60,21 +60,21 @@ impl TrafficReporter {
 
 /// How far back the history goes.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct HistoryCoverage {
+struct HistoryCoverage {
     begun: Duration,
     /// The oldest retained bucket at each time resolution.
     first: [u32; 3],
 }
 
 #[derive(Default)]
-pub(super) struct TrafficHistory {
+pub(crate) struct TrafficHistory {
     /// Precomputed totals over all edges, so region-wide queries do not block reporting proxies.
     totals: [BTreeMap<u32, TrafficBucket>; 3],
     edges: BTreeMap<TrafficEdge, [PackedBuckets; 3]>,
     reporters: BTreeMap<TrafficReporter, ReporterMemoryUsage>,
     is_external: bool,
     bytes: [usize; 3],
-    pub(super) reach: HistoryCoverage,
+    reach: HistoryCoverage,
     /// Whether there are unsaved changes.
     has_changed: bool,
 }
@@ -302,20 +302,20 @@ impl TrafficHistory {
             return;
         }
         self.reach.first[scale] = first;
-        let (bytes, tellers, is_external) = (&mut self.bytes[scale], &mut self.reporters, self.is_external);
+        let (bytes, reporters, is_external) = (&mut self.bytes[scale], &mut self.reporters, self.is_external);
         self.edges.retain(|edge, scales| {
             let freed = scales[scale].evict_before(first);
             let is_used = scales.iter().any(|slots| slots.size_bytes() > 0);
             *bytes -= freed;
             if (freed > 0 || !is_used)
-                && let Some(used) = tellers.get_mut(&TrafficReporter::for_edge(edge, is_external))
+                && let Some(used) = reporters.get_mut(&TrafficReporter::for_edge(edge, is_external))
             {
                 used.bytes -= freed;
                 used.edges -= usize::from(!is_used);
             }
             is_used
         });
-        tellers.retain(|_, used| used.edges > 0);
+        reporters.retain(|_, used| used.edges > 0);
     }
 }
 

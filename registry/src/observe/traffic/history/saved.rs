@@ -3,31 +3,31 @@
 use std::{
     fs::File,
     io::{self, BufReader},
+    ops::Bound::{Excluded, Unbounded},
     path::Path,
     time::Duration,
 };
 
-use mesh::{identity::replace_private_file, model::Timestamp, runtime::clock};
+use mesh::{identity::replace_private_file, traffic::TrafficEdge};
 use parking_lot::Mutex;
 use tracing::warn;
 
-use super::{
-    ActiveTaps, TrafficStore,
-    history::{HistoryCoverage, TrafficHistory},
-    questions::PendingPeerQueries,
-};
+use super::{HistoryCoverage, TrafficHistory, TrafficReporter, slots::PackedBuckets};
 use crate::observe::record_file::{check_file_version, read_chunk, read_chunked_list, write_chunk, write_chunked_list};
 
 /// Names of the traffic history files in the node's data directory.
-const CALLERS: &str = "traffic";
-const VISITORS: &str = "traffic-of-visitors";
+pub(crate) const CALLERS: &str = "traffic";
+pub(crate) const VISITORS: &str = "traffic-of-visitors";
 /// File format version. A file of any other version is treated as corrupt.
 const VERSION: u8 = 1;
 /// Edges are copied and written in chunks of about this size, to avoid stalling proxies and Raft log flushes.
 const CHUNK_BYTES: usize = 512 << 10;
 
+/// A caller-callee pair and its request counts at each time resolution.
+type EdgeHistory = (TrafficEdge, [PackedBuckets; 3]);
+
 /// Loads a history, or starts an empty one if the file is missing or unreadable.
-fn load_history(path: &Path, new: fn(Duration) -> TrafficHistory, now: Duration) -> Mutex<TrafficHistory> {
+pub(crate) fn load_history(path: &Path, new: fn(Duration) -> TrafficHistory, now: Duration) -> Mutex<TrafficHistory> {
     let history = read_history_file(path, new, now).unwrap_or_else(|error| {
         if error.kind() != io::ErrorKind::NotFound {
             let path = path.display();
@@ -48,28 +48,50 @@ fn read_history_file(path: &Path, new: fn(Duration) -> TrafficHistory, now: Dura
     }
     let mut history = new(now);
     history.reach = reach;
-    read_chunked_list(&mut file, |sum| history.restore_total(sum))?;
-    read_chunked_list(&mut file, |told| history.restore_edge(told))?;
+    read_chunked_list(&mut file, |(scale, slot, sum): (usize, _, _)| {
+        if let Some(slots) = history.totals.get_mut(scale) {
+            slots.insert(slot, sum);
+        }
+    })?;
+    read_chunked_list(&mut file, |(edge, scales): EdgeHistory| {
+        let reporter = TrafficReporter::for_edge(&edge, history.is_external);
+        let used = history.reporters.entry(reporter).or_default();
+        used.edges += 1;
+        for (scale, slots) in scales.iter().enumerate() {
+            used.bytes += slots.size_bytes();
+            history.bytes[scale] += slots.size_bytes();
+        }
+        history.edges.insert(edge, scales);
+    })?;
     Ok(history)
 }
 
 /// Writes the history if it changed, and returns the number of bytes written. Blocks.
-fn save_history(directory: &Path, name: &str, record: &Mutex<TrafficHistory>, now: Duration) -> io::Result<u64> {
-    let Some(reach) = record.lock().take_if_changed() else {
+pub(crate) fn save_history(
+    directory: &Path,
+    name: &str,
+    record: &Mutex<TrafficHistory>,
+    now: Duration,
+) -> io::Result<u64> {
+    if !std::mem::take(&mut record.lock().has_changed) {
         return Ok(0);
-    };
+    }
+    let reach = record.lock().reach;
     let mut written = 0;
     replace_private_file(directory, name, |file| {
         written += write_chunk(file, &(VERSION, now, reach))?;
-        let sums = record.lock().bucket_totals();
+        let mut sums = Vec::new();
+        for (scale, slots) in record.lock().totals.iter().enumerate() {
+            sums.extend(slots.iter().map(|(slot, sum)| (scale, *slot, sum.clone())));
+        }
         written += write_chunked_list(file, &sums)?;
         let mut last = None;
         loop {
-            let told = record.lock().edges_after(last.as_ref(), CHUNK_BYTES);
-            written += write_chunk(file, &told)?;
+            let edges = copy_edges_after(&record.lock(), last.as_ref());
+            written += write_chunk(file, &edges)?;
             // Sync each chunk, or the Raft log's next flush would wait for the whole file.
             file.sync_data()?;
-            match told.into_iter().next_back() {
+            match edges.into_iter().next_back() {
                 Some((edge, _)) => last = Some(edge),
                 None => return Ok(()),
             }
@@ -78,29 +100,16 @@ fn save_history(directory: &Path, name: &str, record: &Mutex<TrafficHistory>, no
     Ok(written)
 }
 
-impl TrafficStore {
-    /// Loads the traffic history from a data directory. Blocks.
-    pub(crate) fn load(directory: &Path, wall: Timestamp) -> Self {
-        let now = Duration::from_millis(wall.0.max(0).unsigned_abs());
-        Self {
-            loaded_at: (clock::now(), now),
-            history: load_history(&directory.join(CALLERS), TrafficHistory::new, now),
-            external_callers: load_history(&directory.join(VISITORS), TrafficHistory::for_external_callers, now),
-            gauges: Mutex::default(),
-            recent: Mutex::default(),
-            outbox: Mutex::default(),
-            taps: ActiveTaps::default(),
-            pending_queries: PendingPeerQueries::default(),
-            unreadable: Mutex::default(),
-        }
-    }
-
-    /// Returns the number of bytes written. Blocks.
-    pub(crate) fn save(&self, directory: &Path) -> io::Result<u64> {
-        let now = self.now();
-        Ok(save_history(directory, CALLERS, &self.history, now)?
-            + save_history(directory, VISITORS, &self.external_callers, now)?)
-    }
+/// Copies about [`CHUNK_BYTES`] of the edges after `last`, and at least one edge if any remain.
+fn copy_edges_after(history: &TrafficHistory, last: Option<&TrafficEdge>) -> Vec<EdgeHistory> {
+    let mut bytes = 0;
+    let rest = history.edges.range((last.map_or(Unbounded, Excluded), Unbounded));
+    let chunk = rest.take_while(|(_, scales)| {
+        let has_room = bytes < CHUNK_BYTES;
+        bytes += scales.iter().map(PackedBuckets::size_bytes).sum::<usize>();
+        has_room
+    });
+    chunk.map(|(edge, scales)| (edge.clone(), scales.clone())).collect()
 }
 
 #[cfg(test)]
