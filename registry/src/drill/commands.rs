@@ -33,7 +33,8 @@ pub(super) fn lease_length(drill: &StoredDrill) -> Duration {
 /// A traffic override with the usual lease. The catalog sets its expiry.
 pub(crate) fn build_override(
     id: OverrideId,
-    (region, percent): (RegionId, u32),
+    region: RegionId,
+    percent: u32,
     origin: &RegionId,
     reason: &str,
     ends_at: Timestamp,
@@ -63,10 +64,15 @@ pub(super) fn remove_effect_command(id: ObjectId, generation: u64) -> CatalogCom
 
 /// The commands for one drill, given the catalog that it was read from.
 pub(super) struct DrillCommands<'a> {
-    pub(super) state: &'a CatalogState,
-    pub(super) origin: &'a RegionId,
+    state: &'a CatalogState,
     /// The drill as it should be stored.
     pub(super) drill: &'a StoredDrill,
+}
+
+impl StoredDrill {
+    pub(super) fn commands<'a>(&'a self, state: &'a CatalogState) -> DrillCommands<'a> {
+        DrillCommands { state, drill: self }
+    }
 }
 
 impl DrillCommands<'_> {
@@ -150,14 +156,15 @@ impl DrillCommands<'_> {
 
     fn start_override(&self) -> Option<CatalogCommand> {
         let StoredDrill { id, spec, run, .. } = self.drill;
-        let evacuated = (evacuated_region(spec)?, run.percent);
-        let order = build_override(id.clone(), evacuated, self.origin, &spec.reason, self.drill.ends_at());
+        let (region, origin) = (evacuated_region(spec)?, self.state.region()?);
+        let ends_at = self.drill.ends_at();
+        let order = build_override(id.clone(), region, run.percent, origin, &spec.reason, ends_at);
         Some(CatalogCommand::StartDrill(order))
     }
 
     fn object_id(&self) -> Option<ObjectId> {
         let (namespace, name) = (drill_effect::NAMESPACE.parse().ok()?, self.drill.id.as_str());
-        ObjectId::new(drill_effect::KIND, namespace, name, self.origin.clone()).ok()
+        ObjectId::new(drill_effect::KIND, namespace, name, self.state.region()?.clone()).ok()
     }
 
     /// The ID and generation of the drill's DrillEffect, if it exists.
@@ -170,7 +177,7 @@ impl DrillCommands<'_> {
     /// Writes the DrillEffect; `None` if the traffic override is enough.
     fn write_object(&self, expires_at: Timestamp) -> Option<CatalogCommand> {
         let StoredDrill { id, spec, run, .. } = self.drill;
-        let body = drill_effect::build_object(id.as_str(), spec, self.origin, run.percent, expires_at)?;
+        let body = drill_effect::build_object(id.as_str(), spec, self.state.region()?, run.percent, expires_at)?;
         Some(CatalogCommand::ChangeObject(Box::new(ObjectChange {
             id: self.object_id()?,
             body: Some(body.to_string().into()),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh::{
-    model::{OverrideId, RegionId, Revision, Timestamp},
+    model::{OverrideId, Revision, Timestamp},
     rules::drill::describe_drill,
 };
 use proto::admin::v1 as pb;
@@ -11,8 +11,8 @@ use tracing::info;
 
 use super::{
     admit::check_drill,
-    commands::{DrillCommands, START_TIMEOUT},
-    list::describe_run,
+    commands::START_TIMEOUT,
+    list::{describe_run, list_stored_runs},
     report::{DrillEnding, FAILED, INCONCLUSIVE, INTERRUPTED, LEASE, SKIPPED, SUCCEEDED, StoredDrill},
 };
 use crate::{
@@ -71,8 +71,7 @@ pub(crate) async fn start_run(parts: &NodeContext, request: pb::RunDrillRequest,
 
 /// Stores a checked drill. The leader starts it, because only the leader can ask the peers for the baseline.
 pub(super) async fn accept_drill(parts: &NodeContext, state: &CatalogState, drill: &StoredDrill) -> ApiResult<()> {
-    let origin = &parts.config.region;
-    parts.propose(DrillCommands { state, origin, drill }.accept()).await?;
+    parts.propose(drill.commands(state).accept()).await?;
     let (changed, to) = (format!("drill {}", drill.id), describe_drill(&drill.spec));
     info!(target: "audit", operator = %drill.run.by, changed, from = "none", to);
     Ok(())
@@ -136,11 +135,11 @@ fn inactive_error(id: &OverrideId) -> RegistryApiError {
 /// Renews an attached drill. A detached one needs no renewal, and is returned as it is.
 pub(crate) async fn renew_run(parts: &NodeContext, id: &OverrideId) -> ApiResult<pb::Drill> {
     let (_, renewed) = commit_with_retries(parts, |state| {
-        let (origin, now) = (&parts.config.region, parts.now());
+        let now = parts.now();
         let is_leased = state.drill_lease(id).is_some_and(|expiry| now < expiry);
         let drill = StoredDrill::load(state, id).filter(|drill| is_leased && drill.phase == DrillPhase::InEffect);
         let drill = &drill.ok_or_else(|| inactive_error(id))?;
-        let commands = DrillCommands { state, origin, drill };
+        let commands = drill.commands(state);
         let command = match drill.is_attached() {
             _ if !commands.has_effect() => return Err(inactive_error(id)),
             true => commands.renew(now),
@@ -154,15 +153,14 @@ pub(crate) async fn renew_run(parts: &NodeContext, id: &OverrideId) -> ApiResult
 
 /// Ends an active drill as INTERRUPTED. Returns the command and the drill as it will be stored.
 pub(super) fn build_interruption(
-    (origin, now): (&RegionId, Timestamp),
     state: &CatalogState,
+    now: Timestamp,
     id: &OverrideId,
     text: &str,
 ) -> Option<(CatalogCommand, StoredDrill)> {
     let mut ended = StoredDrill::load(state, id).filter(|drill| drill.phase.is_active())?;
     ended.mark_ended(now, Some(DrillEnding::new(INTERRUPTED, "ended", text)));
-    let drill = &ended;
-    Some((DrillCommands { state, origin, drill }.end(), ended))
+    Some((ended.commands(state).end(), ended))
 }
 
 /// Ends a drill for an operator, and returns the revision from which it has no effect.
@@ -172,12 +170,7 @@ pub(crate) async fn end_run(parts: &NodeContext, id: &OverrideId, by: &str) -> A
         record.ok_or_else(|| inactive_error(id))?;
         // A drill that has already ended by itself keeps its own verdict and end time.
         let is_leased = state.drill_lease(id).is_some_and(|expiry| parts.now() < expiry);
-        let interruption = build_interruption(
-            (&parts.config.region, parts.now()),
-            state,
-            id,
-            &format!("{by} ended the drill"),
-        );
+        let interruption = build_interruption(state, parts.now(), id, &format!("{by} ended the drill"));
         Ok(match interruption.filter(|_| is_leased) {
             Some((command, drill)) => (command, Some(drill)),
             None => (CatalogCommand::Noop, None),
@@ -197,9 +190,14 @@ pub(super) fn log_interruption(parts: &NodeContext, drill: &StoredDrill, by: &st
 }
 
 /// Catches up with the leader if it responds in time. Reports stay readable without a quorum.
-pub(super) async fn try_linearize(parts: &NodeContext) {
+async fn try_linearize(parts: &NodeContext) {
     // On failure, the caller reads this node's copy.
     let _ = tokio::time::timeout(LEADER_TIMEOUT, parts.replica.linearize()).await;
+}
+
+pub(crate) async fn list_runs(parts: &NodeContext) -> pb::DrillRunList {
+    try_linearize(parts).await;
+    list_stored_runs(&parts.replica.state())
 }
 
 /// A drill's report, with the newest measurements if it is running. With `may_forward`, a follower asks the leader.

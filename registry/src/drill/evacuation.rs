@@ -45,14 +45,14 @@ pub(crate) async fn order_evacuation(
     );
     let evacuation = FailoverDrill {
         lease: HOLD_TIME,
-        ..build_override(id, (region.clone(), 100), own, &reason, parts.now().plus(HOLD_TIME))
+        ..build_override(id, region.clone(), 100, own, &reason, parts.now().plus(HOLD_TIME))
     };
     let text = format!("{by} ordered the evacuation of {region}");
     let (_, (drill, interrupted)) = commit_with_retries(parts, |state| {
         if let Some(existing) = find_evacuation(state, &region, parts.now()) {
             return Ok((CatalogCommand::Noop, (existing, Vec::new())));
         }
-        let (commands, interrupted) = end_all_drills(state, (own, parts.now()), &text);
+        let (commands, interrupted) = end_all_drills(state, parts.now(), &text);
         let start = CatalogCommand::StartDrill(evacuation.clone());
         // A single command also works at the feature levels before `Together`.
         let command = match commands.is_empty() {
@@ -73,11 +73,11 @@ pub(crate) async fn order_evacuation(
 /// evacuated traffic needs.
 pub(super) fn end_all_drills(
     state: &CatalogState,
-    (own, now): (&RegionId, Timestamp),
+    now: Timestamp,
     text: &str,
 ) -> (Vec<CatalogCommand>, Vec<StoredDrill>) {
     let runs = state.drill_runs().filter(|(_, record)| record.run.phase.is_active());
-    let runs = runs.filter_map(|(id, _)| build_interruption((own, now), state, id, text));
+    let runs = runs.filter_map(|(id, _)| build_interruption(state, now, id, text));
     let (mut commands, interrupted): (Vec<_>, Vec<_>) = runs.unzip();
     let orders = state.drills().map(|drill| &drill.order);
     let others = orders.filter(|order| !order.is_evacuation() && state.drill_run(&order.id).is_none());

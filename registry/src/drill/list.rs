@@ -11,14 +11,8 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use super::{
-    control::try_linearize,
-    report::{LEASE, StoredDrill},
-};
-use crate::{
-    catalog::{CatalogState, DrillPhase, FailoverDrill, parse_drill_effect},
-    context::NodeContext,
-};
+use super::report::{LEASE, StoredDrill};
+use crate::catalog::{CatalogState, DrillPhase, FailoverDrill, parse_drill_effect};
 
 /// The `kind` of an evacuation that holds until it is undone.
 pub(crate) const EVACUATION_KIND: &str = "evacuation";
@@ -119,11 +113,9 @@ pub(super) fn describe_run(StoredDrill { spec, run, .. }: &StoredDrill) -> pb::D
 }
 
 /// The stored drills without their details, and when this region was last proven.
-pub(crate) async fn list_runs(parts: &NodeContext) -> pb::DrillRunList {
-    try_linearize(parts).await;
-    let state = parts.replica.state();
+pub(super) fn list_stored_runs(state: &CatalogState) -> pb::DrillRunList {
     let runs = state.newest_drill_runs().into_iter().filter_map(|(id, _)| {
-        let mut run = StoredDrill::load(&state, id)?.to_proto();
+        let mut run = StoredDrill::load(state, id)?.to_proto();
         run.prediction = None;
         if let Some(measurements) = &mut run.measurements {
             (measurements.services, measurements.series) = (Vec::new(), Vec::new());

@@ -70,8 +70,7 @@ impl DrillFixture {
 
     /// Returns whether the catalog accepted the command.
     fn commit(&mut self, drill: &StoredDrill, build: impl Fn(&DrillCommands<'_>) -> CatalogCommand) -> bool {
-        let (state, origin) = (&self.world.state, &parse_id("eu"));
-        let command = build(&DrillCommands { state, origin, drill });
+        let command = build(&drill.commands(&self.world.state));
         self.world.apply_command(command) == CommandReply::Done
     }
 
@@ -82,11 +81,11 @@ impl DrillFixture {
 
     fn action_at(&mut self, ms: i64) -> Option<DrillAction> {
         self.world.at = START + ms;
-        let (state, origin, drill) = (&self.world.state, &parse_id("eu"), &self.drill());
+        let (state, drill) = (&self.world.state, &self.drill());
         next_action(&DrillInputs {
             drill,
             lease_expiry: state.drill_lease(&drill.id).unwrap_or_default(),
-            has_effect: DrillCommands { state, origin, drill }.has_effect(),
+            has_effect: drill.commands(state).has_effect(),
             observed: Some(&self.observed),
             term: self.term,
             leading_since: Timestamp(START + self.leading_since),
@@ -270,7 +269,7 @@ fn set_connected(connected: bool) -> CatalogCommand {
 
 fn evacuate(world: &mut TestCatalog, region: &str) {
     let (id, own) = (parse_id(&format!("evacuation-{region}")), parse_id("eu"));
-    let order = build_override(id, (parse_id(region), 100), &own, "", Timestamp(i64::MAX));
+    let order = build_override(id, parse_id(region), 100, &own, "", Timestamp(i64::MAX));
     world.apply_command(CatalogCommand::StartDrill(order));
 }
 
@@ -394,7 +393,8 @@ fn undo_selects_one_evacuation_or_says_where_to_run_it() {
     assert_eq!(select(&world, "us"), "evacuation-us");
     let foreign = build_override(
         parse_id("evacuation-1"),
-        (parse_id("ap"), 100),
+        parse_id("ap"),
+        100,
         &parse_id("us"),
         "",
         Timestamp(i64::MAX),

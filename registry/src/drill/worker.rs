@@ -7,7 +7,6 @@ use tokio::sync::watch;
 use tracing::{debug, warn};
 
 use super::{
-    commands::DrillCommands,
     control::log_verdict,
     decide::{DrillAction, DrillInputs, DrillObservation, find_new_shift, has_settled, needs_checkpoint, next_action},
     report::{DrillEnding, FAILED, INCONCLUSIVE, SKIPPED, SUCCEEDED, StoredDrill},
@@ -76,7 +75,7 @@ impl DrillWorker<'_> {
             let inputs = DrillInputs {
                 drill: &drill,
                 lease_expiry: state.drill_lease(self.id).unwrap_or_default(),
-                has_effect: self.commands(&state, &drill).has_effect(),
+                has_effect: drill.commands(&state).has_effect(),
                 observed: observed.as_deref(),
                 term: self.term,
                 leading_since: self.leading_since,
@@ -97,11 +96,6 @@ impl DrillWorker<'_> {
             }
             tokio::time::sleep(DECIDE_INTERVAL).await;
         }
-    }
-
-    fn commands<'a>(&'a self, state: &'a CatalogState, drill: &'a StoredDrill) -> DrillCommands<'a> {
-        let origin = &self.parts.config.region;
-        DrillCommands { state, origin, drill }
     }
 
     async fn commit(&self, state: &CatalogState, inputs: &DrillInputs<'_>, action: DrillAction) -> ApiResult<()> {
@@ -141,9 +135,9 @@ impl DrillWorker<'_> {
         let command = match action {
             DrillAction::Start => {
                 drill.mark_started(now, self.term);
-                self.commands(state, &drill).start(now)
+                drill.commands(state).start(now)
             }
-            DrillAction::Renew => self.commands(state, &drill).renew(now),
+            DrillAction::Renew => drill.commands(state).renew(now),
             DrillAction::Resume => {
                 drill.term = self.term;
                 let text = format!("leader changed; node {} continues the drill", self.parts.node);
@@ -153,12 +147,12 @@ impl DrillWorker<'_> {
             DrillAction::Step(percent) => {
                 drill.run.percent = percent;
                 drill.add_event(now, &format!("next step: {percent} %"));
-                self.commands(state, &drill).change_step()
+                drill.commands(state).change_step()
             }
             DrillAction::Checkpoint => drill.to_command(),
             DrillAction::End(at, ending) => {
                 drill.mark_ended(at, ending);
-                self.commands(state, &drill).end()
+                drill.commands(state).end()
             }
             DrillAction::Finish(judged) => {
                 drill.mark_finished(judged);

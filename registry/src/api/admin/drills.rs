@@ -43,7 +43,7 @@ impl AdminHandler {
         drill::check_drill(&self.parts, &state, &mut spec).await?;
         let (id, own) = (drill::generate_drill_id("drill"), &self.parts.config.region);
         let ends_at = self.parts.now().plus(drill_length(&spec));
-        let order = drill::build_override(id, (region, percent), own, &spec.reason, ends_at);
+        let order = drill::build_override(id, region, percent, own, &spec.reason, ends_at);
         self.commit_drill(CatalogCommand::StartDrill(order)).await
     }
 

@@ -69,7 +69,7 @@ fn truncated_prediction_keeps_the_services_that_stay_by_policy() {
 fn evacuation_ends_drills_of_other_targets_but_no_other_evacuation() {
     let mut fixture = DrillFixture::start(&json!({"gateway": {"id": "gw-1"}}), 0);
     evacuate(&mut fixture.world, "ap");
-    let (commands, interrupted) = end_all_drills(&fixture.world.state, (&parse_id("eu"), Timestamp(START)), "outage");
+    let (commands, interrupted) = end_all_drills(&fixture.world.state, Timestamp(START), "outage");
     assert_eq!(interrupted[0].run.outcome, INTERRUPTED);
     fixture.world.apply(commands);
     assert_eq!(fixture.listed_at(0), ["evacuate ap until undone"]);
