@@ -35,10 +35,7 @@ use crate::{
     node::{
         ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
     },
-    observe::{
-        events::EventRecorder, health_cache::HealthCache, load::LoadStore, objectives::SloTracker,
-        traffic::TrafficStore,
-    },
+    observe::{events::EventRecorder, traffic::TrafficStore},
     raft::{GrpcTransport, RaftReplica, ReplicaCheck, ReplicaEnv, storage::ReplicaStorage},
     registration::DuplicateIdDetector,
     watch::WatchHub,
@@ -160,7 +157,7 @@ async fn assemble_node(
         clock: machine.clock,
     };
     let replica = RaftReplica::open_checked(seams, settings, check, hub.clone(), &metrics, &tasks).await?;
-    refresh_identity_from_catalog(&config, (&identity, certificate_kind), &replica, &disk)?;
+    refresh_identity_from_catalog(&config, &identity, certificate_kind, &replica, &disk)?;
 
     let bound = BoundListeners::bind(&config)?;
     let views = hub.local_views(&tasks);
@@ -185,13 +182,13 @@ async fn assemble_node(
         federation,
         duplicate_ids: DuplicateIdDetector::default(),
         traffic: TrafficStore::load(&config.data_dir, wall),
-        loads: LoadStore::default(),
+        loads: Default::default(),
         lockouts: Default::default(),
         drill_traffic: Default::default(),
         drill_connections: Default::default(),
-        objectives: SloTracker::default(),
+        objectives: Default::default(),
         events: EventRecorder::load(&config.data_dir, record.node.0, wall),
-        health_cache: HealthCache::default(),
+        health_cache: Default::default(),
         live_drills: parking_lot::Mutex::default(),
         metrics: meters,
         tasks: tasks.clone(),

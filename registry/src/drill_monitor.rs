@@ -32,7 +32,7 @@ use proto::{
 pub(crate) use self::collect::serve_peer_query;
 use self::{
     collect::SharedServices,
-    tally::{DrillTally, REPORT_INTERVAL_MS, count_crossed, evacuation_scope, since_start},
+    tally::{DrillTally, REPORT_INTERVAL_MS, count_crossed, evacuation_scope, injected_fault, link_cut, since_start},
 };
 use crate::{catalog::CatalogState, context::NodeContext};
 
@@ -92,20 +92,16 @@ impl DrillMonitor {
         let mut peers = Vec::new();
         for peer in state.peers().map(|peer| &peer.record.region) {
             let shared = SharedServices::with_peer(&state, peer);
-            let is_relevant = self.is_peer_relevant(parts, run, peer, &shared);
-            let receives = run
-                .spec
-                .as_ref()
-                .is_some_and(|spec| receives_effect(&state, spec, peer));
+            let is_relevant = self.is_peer_relevant(context, run, peer, &shared);
+            let receives = run.spec.as_ref().is_some_and(|it| receives_effect(&state, it, peer));
             // The clients of a peer feel a fault without learning of it.
-            let is_faulted = is_relevant && run.spec.as_ref().is_some_and(|spec| spec.fault.is_some());
+            let is_faulted = is_relevant && injected_fault(run).is_some();
             if receives || is_faulted {
                 self.tally.regions.entry(peer.to_string()).or_default().is_relevant = is_relevant;
             }
-            if !receives {
-                continue;
+            if receives {
+                peers.push((peer, shared, self.build_query(run, peer.as_str(), now_ms)));
             }
-            peers.push((peer, shared, self.build_query(run, peer.as_str(), now_ms)));
         }
         self.tally.regions.entry(own.clone()).or_default().is_relevant = true;
         let from_peers = join_all(peers.into_iter().map(|(peer, shared, query)| async move {
@@ -136,8 +132,7 @@ impl DrillMonitor {
 
     /// Whether the verdict needs the counts of a peer that the drill disconnected, and they have not arrived yet.
     pub(crate) fn is_awaiting_peer(&self, run: &pb::DrillRun) -> bool {
-        let cut = run.spec.as_ref().and_then(|spec| spec.cut_link.as_ref());
-        let peer = cut.and_then(|cut| self.tally.regions.get(&cut.peer));
+        let peer = link_cut(run).and_then(|cut| self.tally.regions.get(&cut.peer));
         peer.is_some_and(|peer| peer.is_relevant && peer.complete_at_ms < Some(self.tally.horizon_ms(run)))
     }
 
@@ -177,7 +172,7 @@ impl DrillMonitor {
 
     /// Whether the drill can change what the clients of a service experience.
     fn is_affected(&self, run: &pb::DrillRun, service: &str) -> bool {
-        match run.spec.as_ref().and_then(|spec| spec.fault.as_ref()) {
+        match injected_fault(run) {
             Some(fault) => fault.service == service,
             None => evacuation_scope(run).is_none() || self.tally.scoped.contains(service),
         }
@@ -192,11 +187,10 @@ impl DrillMonitor {
         shared: &SharedServices,
     ) -> bool {
         // Peers never learn of a fault, so only those whose clients call the service count as unmeasured.
-        if let Some(fault) = run.spec.as_ref().and_then(|spec| spec.fault.as_ref()) {
+        if let Some(fault) = injected_fault(run) {
             return has_called(parts, peer, &fault.service);
         }
-        let cut = run.spec.as_ref().and_then(|spec| spec.cut_link.as_ref());
-        match cut.filter(|cut| cut.peer == peer.as_str()) {
+        match link_cut(run).filter(|cut| cut.peer == peer.as_str()) {
             // A checkpoint may lack the service that made the peer relevant.
             Some(cut) => {
                 let was_relevant = self.tally.regions.get(&cut.peer).is_some_and(|it| it.is_relevant);
@@ -284,8 +278,7 @@ fn has_called(parts: &NodeContext, peer: &RegionId, service: &str) -> bool {
 
 /// False for drills of other kinds.
 fn is_cut_link_up(parts: &NodeContext, run: &pb::DrillRun) -> bool {
-    let cut = run.spec.as_ref().and_then(|spec| spec.cut_link.as_ref());
-    let peer = cut.and_then(|cut| cut.peer.parse().ok());
+    let peer = link_cut(run).and_then(|cut| cut.peer.parse().ok());
     peer.is_some_and(|peer| parts.federation.status(&peer).connected)
 }
 

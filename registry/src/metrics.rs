@@ -24,6 +24,7 @@ macro_rules! metric_handles {
     (@type histogram) => { ::metrics::Histogram };
     ($vis:vis struct $name:ident { $($field:ident: $kind:ident($metric:expr, $help:expr $(, $label:expr)*),)* }) => {
         /// Metric handles. Their help texts describe them.
+        #[derive(Debug)]
         $vis struct $name {
             $(pub(crate) $field: $crate::metrics::metric_handles!(@type $kind),)*
         }

@@ -71,7 +71,8 @@ pub(super) enum StartupCertificate {
 /// connection is made.
 pub(super) fn refresh_identity_from_catalog(
     config: &Config,
-    (identity, certificate_kind): (&LocalIdentity, StartupCertificate),
+    identity: &LocalIdentity,
+    certificate_kind: StartupCertificate,
     replica: &RaftReplica,
     disk: &NodeDataDir,
 ) -> Result<(), RegistryNodeError> {

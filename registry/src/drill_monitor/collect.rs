@@ -178,7 +178,7 @@ pub(super) async fn fetch_loads(parts: &NodeContext, query: &DrillTrafficQuery) 
     }
     let is_evacuated = |it: &pb::EndpointLoad| {
         let is_selected = !query.cluster.is_empty() || !query.zone.is_empty();
-        is_selected && is_in_zone((&query.cluster, &query.zone), (&it.cluster, &it.zone))
+        is_selected && matches_scope(&query.cluster, &it.cluster) && matches_scope(&query.zone, &it.zone)
     };
     let loads = services.into_iter().take(ROWS_MAX).map(|(service, endpoints)| {
         let (evacuated, others): (Vec<_>, Vec<_>) = endpoints.into_iter().partition(|it| is_evacuated(it));
@@ -197,9 +197,9 @@ pub(super) async fn fetch_loads(parts: &NodeContext, query: &DrillTrafficQuery) 
     loads.collect()
 }
 
-/// Whether a cluster and zone match those of a scope, in which an empty name matches all.
-pub(super) fn is_in_zone(scope: (&str, &str), (cluster, zone): (&str, &str)) -> bool {
-    ["", cluster].contains(&scope.0) && ["", zone].contains(&scope.1)
+/// Whether a name matches a field of a scope. An empty field matches all.
+pub(super) fn matches_scope(field: &str, name: &str) -> bool {
+    field.is_empty() || field == name
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh::traffic::verdict::Movement;
 use proto::{admin::v1 as pb, federation::v1::ServiceLoad};
 
-use super::{collect::is_in_zone, source::UNLISTED};
+use super::{collect::matches_scope, source::UNLISTED};
 use crate::observe::counts::{CalleeCounts, RequestTables};
 
 /// Where one service's requests went during a step.
@@ -56,7 +56,7 @@ pub(super) struct PlacementContext<'a> {
 impl PlacementContext<'_> {
     pub(super) fn place(&self, new: &RequestTables) -> PlacementByService {
         let (scope, mut placed, mut shares) = (self.scope, PlacementByService::new(), RegionShares::new());
-        let is_selected = |service: &str| service != UNLISTED && ["", service].contains(&scope.service.as_str());
+        let is_selected = |service: &str| service != UNLISTED && matches_scope(&scope.service, service);
         let is_local = self.reporter == scope.region;
         add_region_shares(&mut shares, &new.traffic, &scope.region);
         shares.retain(|service, _| is_selected(service) && !self.untagged.contains(service));
@@ -87,7 +87,7 @@ impl PlacementContext<'_> {
             if is_local && is_selected(service) {
                 let placement = placed.entry(service.clone()).or_default();
                 placement.region_load += *requests as f64;
-                if is_in_zone((&scope.cluster, &scope.zone), (cluster, zone)) {
+                if matches_scope(&scope.cluster, cluster) && matches_scope(&scope.zone, zone) {
                     placement.scope_load += *requests as f64;
                 }
             }

@@ -24,7 +24,7 @@ use super::{
     series::DrillSeries,
     source::{SourceCounters, UNLISTED},
 };
-use crate::observe::counts::{CalleeCounts, RequestTables};
+use crate::observe::counts::CalleeCounts;
 
 /// How often proxies report during a drill.
 pub(super) const REPORT_INTERVAL_MS: u64 = 1_000;
@@ -78,6 +78,14 @@ pub(super) struct DrillTally {
 
 pub(super) fn evacuation_scope(run: &pb::DrillRun) -> Option<&pb::EndpointScope> {
     run.spec.as_ref()?.evacuate.as_ref()?.scope.as_ref()
+}
+
+pub(super) fn link_cut(run: &pb::DrillRun) -> Option<&pb::LinkCut> {
+    run.spec.as_ref()?.cut_link.as_ref()
+}
+
+pub(super) fn injected_fault(run: &pb::DrillRun) -> Option<&pb::FaultInjection> {
+    run.spec.as_ref()?.fault.as_ref()
 }
 
 pub(super) fn since_start(run: &pb::DrillRun, at_ms: i64) -> u64 {
@@ -199,21 +207,29 @@ impl DrillTally {
         if was_restored {
             return;
         }
-        let placed = self.place_requests(run, (name, report.source), &new, step_at(run, earliest_ms));
-        let cut = run.spec.as_ref().and_then(|spec| spec.cut_link.as_ref());
-        if let Some(cut) = cut.filter(|cut| cut.data && earliest_ms >= TRANSITION.as_millis() as u64) {
+        let mut placed = PlacementByService::new();
+        if let Some(scope) = evacuation_scope(run) {
+            let step = step_at(run, earliest_ms);
+            let context = PlacementContext {
+                scope,
+                reporter: name,
+                baseline: &region.shares,
+                scoped: &self.scoped,
+                untagged: &region.sources[&report.source].untagged,
+                percent: step_percents(run)[step],
+            };
+            placed = context.place(&new);
+            self.steps.resize_with(self.steps.len().max(step + 1), BTreeMap::new);
+            add_placements(&mut self.steps[step], &placed);
+        }
+        if let Some(cut) = link_cut(run).filter(|cut| cut.data && earliest_ms >= TRANSITION.as_millis() as u64) {
             let is_cut = |ends: [&str; 2]| ends.contains(&run.origin.as_str()) && ends.contains(&cut.peer.as_str());
             // Near the end, some proxies already use the link again.
             if now_ms <= horizon_ms && now_ms < since_start(run, run.ends_at_ms) {
                 self.leaked += count_crossed(name, &new.traffic, is_cut);
             }
         }
-        if let Some(fault) = run
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.fault.as_ref())
-            .filter(|_| is_current)
-        {
+        if let Some(fault) = injected_fault(run).filter(|_| is_current) {
             // A fault has a prediction only if a rule keeps clients from leaving.
             let place = (run.origin.as_str(), run.prediction.is_none());
             let time = [earliest_ms, since_start(run, run.ends_at_ms)].map(Duration::from_millis);
@@ -230,30 +246,6 @@ impl DrillTally {
             }
             self.recent.push_back((now_ms, new.traffic, placed));
         }
-    }
-
-    fn place_requests(
-        &mut self,
-        run: &pb::DrillRun,
-        (reporter, source): (&str, u64),
-        new: &RequestTables,
-        step: usize,
-    ) -> PlacementByService {
-        let (Some(scope), Some(region)) = (evacuation_scope(run), self.regions.get(reporter)) else {
-            return PlacementByService::new();
-        };
-        let context = PlacementContext {
-            scope,
-            reporter,
-            baseline: &region.shares,
-            scoped: &self.scoped,
-            untagged: &region.sources[&source].untagged,
-            percent: step_percents(run)[step],
-        };
-        let placed = context.place(new);
-        self.steps.resize_with(self.steps.len().max(step + 1), BTreeMap::new);
-        add_placements(&mut self.steps[step], &placed);
-        placed
     }
 
     /// Recomputes the sums over all sources.

@@ -98,10 +98,7 @@ pub(crate) fn guardrail_warning(parts: &NodeContext) -> Option<String> {
 
 /// A warning for operators while proxies without any support for policies are connected to this node.
 pub(crate) fn legacy_proxy_warning(parts: &NodeContext) -> Option<String> {
-    let subscribers = parts.hub.subscribers().list(parts.now()).into_iter();
-    let old = subscribers
-        .filter(|it| it.name.starts_with("proxy/") && ClientVersion::detect(&it.version, false) == ClientVersion::V0_1);
-    let names = summarize_names(old.map(|it| it.name))?;
+    let names = summarize_proxies_before(parts, ClientVersion::V0_2)?;
     Some(format!(
         "proxies of release 0.1.0 enforce no policies: {names}; upgrade them"
     ))
@@ -110,14 +107,16 @@ pub(crate) fn legacy_proxy_warning(parts: &NodeContext) -> Option<String> {
 /// A warning for operators while proxies of release 0.2.0 or earlier, which ignore FailoverPolicies, are connected to
 /// this node. Later releases report the objects that they cannot read.
 pub(crate) fn failover_policy_warning(parts: &NodeContext) -> Option<String> {
-    let subscribers = parts.hub.subscribers().list(parts.now()).into_iter();
-    let old = subscribers.filter(|it| {
-        it.name.starts_with("proxy/") && ClientVersion::detect(&it.version, false) < ClientVersion::Current
-    });
-    let names = summarize_names(old.map(|it| it.name))?;
+    let names = summarize_proxies_before(parts, ClientVersion::Current)?;
     Some(format!(
         "proxies of earlier releases do not enforce a FailoverPolicy: {names}; upgrade them"
     ))
+}
+
+fn summarize_proxies_before(parts: &NodeContext, release: ClientVersion) -> Option<String> {
+    let mut old = parts.hub.subscribers().list(parts.now());
+    old.retain(|it| it.name.starts_with("proxy/") && ClientVersion::detect(&it.version, false) < release);
+    summarize_names(old.into_iter().map(|it| it.name))
 }
 
 /// The objects that a release receives modified or not at all.

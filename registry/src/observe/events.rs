@@ -48,14 +48,13 @@ impl EventRecorder {
     pub(crate) async fn watch_catalog(&self, hub: &WatchHub) {
         let mut moments = hub.watch_versions();
         let mut seen = Arc::clone(&moments.borrow_and_update());
-        // Fails only if the hub was dropped, which means shutdown.
+        // Cannot fail while the hub is borrowed.
         while moments.changed().await.is_ok() {
             let next = Arc::clone(&moments.borrow_and_update());
             self.record_changes(&seen, &next);
             seen = next;
             tokio::time::sleep_until(clock::now() + POLL_INTERVAL).await;
         }
-        std::future::pending().await
     }
 
     /// Records the events between two catalog versions.

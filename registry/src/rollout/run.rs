@@ -159,9 +159,8 @@ impl RolloutController {
         if before.as_ref() == Some(&next) {
             return Ok(());
         }
-        let body = next.to_object(objects.id.namespace(), objects.id.name()).to_string();
         let id = objects.id_for_kind("RolloutState");
-        self.write_if_unchanged(objects.state, id, Some((&next, body))).await?;
+        self.write_if_unchanged(objects.state, id, Some(&next)).await?;
         info!(rollout = %objects.id, phase = next.phase.as_str(), weight = next.weight, reason = next.reason, "rollout");
         Ok(())
     }
@@ -171,14 +170,13 @@ impl RolloutController {
         &self,
         seen: &CatalogState,
         id: ObjectId,
-        state: Option<(&RolloutProgress, String)>,
+        state: Option<&RolloutProgress>,
     ) -> ApiResult<()> {
         let expected = seen.object_history(&id).map_or(0, |hold| hold.newest().number);
-        let about = state.as_ref().map(|(progress, _)| progress.service.clone());
         let change = ObjectChange {
+            about: state.iter().map(|it| it.service.clone()).collect(),
+            body: state.map(|it| it.to_object(id.namespace(), id.name()).to_string().into()),
             id,
-            about: about.into_iter().collect(),
-            body: state.map(|(_, body)| body.into()),
             by: AUTHOR.to_owned(),
             expected: Some(expected),
         };

@@ -8,7 +8,6 @@ use mesh::{
     runtime::{ExitPolicy, TaskSupervisor, clock},
     subscribe::{ViewPublisher, ViewReader},
 };
-use metrics::{Gauge, Histogram};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -36,8 +35,6 @@ pub struct WatchHub {
     _wake_on_drop: WakeOnDrop,
     pub(super) update_cache: Arc<WatchUpdateCache>,
     subscribers: Arc<SubscriberTable>,
-    revision: Gauge,
-    publish: Histogram,
     /// Reads the catalog view that this node's DNS and admin API use. Created on first use.
     views: Mutex<Option<ViewReader>>,
     digests: Mutex<RecentCatalogDigests>,
@@ -59,16 +56,6 @@ impl WatchHub {
             wakers,
             update_cache: Arc::default(),
             subscribers: SubscriberTable::new(metrics),
-            revision: metrics.gauge(
-                "isthmus_registry_revision",
-                "revision of the catalogue on this node",
-                &[],
-            ),
-            publish: metrics.histogram(
-                "isthmus_watch_commit_to_published_seconds",
-                "time from the proposal of a change to its publication on this node; compares the clocks of two nodes",
-                &[],
-            ),
             views: Mutex::new(None),
             digests: Mutex::default(),
         })
@@ -194,10 +181,11 @@ impl CatalogPublisher for WatchHub {
             });
         });
         self.wakers.wake_all();
+        let metrics = &self.subscribers.metrics;
         #[expect(clippy::cast_precision_loss, reason = "a gauge; exact up to 2^53 entries")]
-        self.revision.set(revision.0 as f64);
+        metrics.revision.set(revision.0 as f64);
         if !published.reset && at.0 > 0 {
-            self.publish.record(clock::wall().since(at).as_secs_f64());
+            metrics.published.record(clock::wall().since(at).as_secs_f64());
         }
     }
 }

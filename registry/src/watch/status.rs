@@ -13,8 +13,9 @@ use mesh::{
     model::{Cursor, Revision, Timestamp},
     ops::MetricsRegistry,
 };
-use metrics::{Counter, Gauge, Histogram};
 use parking_lot::Mutex;
+
+use crate::metrics::metric_handles;
 
 /// Maximum subscribers per node. Each holds a stream and a few kilobytes.
 const SUBSCRIBERS_MAX: usize = 10_000;
@@ -40,13 +41,25 @@ pub struct SubscriberTable {
     /// The subscribers, by registration number. The lock guards nothing else.
     table: Mutex<BTreeMap<u64, Arc<SubscriberEntry>>>,
     next: AtomicU64,
-    count: Gauge,
-    sent: Histogram,
-    applied: Histogram,
-    cut: Counter,
+    pub(super) metrics: WatchMetrics,
 }
 
-#[derive(Debug)]
+metric_handles! {
+    pub(super) struct WatchMetrics {
+        revision: gauge("isthmus_registry_revision", "revision of the catalogue on this node"),
+        subscribers: gauge("isthmus_watch_subscribers", "open subscriptions on this node"),
+        published: histogram("isthmus_watch_commit_to_published_seconds",
+            "time from the proposal of a change to its publication on this node; compares the clocks of two nodes"),
+        sent: histogram("isthmus_watch_commit_to_sent_seconds",
+            "time from the proposal of a change until it is sent to a subscriber; compares the clocks of two nodes"),
+        applied: histogram("isthmus_watch_commit_to_applied_seconds",
+            "time from the proposal of a change until a subscriber applied it; compares the clocks of two machines"),
+        cut: counter("isthmus_watch_cut_total",
+            "subscriptions closed because the subscriber did not read an update in time"),
+    }
+}
+
+#[derive(Debug, Default)]
 struct SubscriberEntry {
     name: String,
     version: String,
@@ -76,28 +89,13 @@ impl SubscriberTable {
         Arc::new(Self {
             table: Mutex::default(),
             next: AtomicU64::new(1),
-            count: metrics.gauge("isthmus_watch_subscribers", "open subscriptions on this node", &[]),
-            sent: metrics.histogram(
-                "isthmus_watch_commit_to_sent_seconds",
-                "time from the proposal of a change until it is sent to a subscriber; compares the clocks of two nodes",
-                &[],
-            ),
-            applied: metrics.histogram(
-                "isthmus_watch_commit_to_applied_seconds",
-                "time from the proposal of a change until a subscriber applied it; compares the clocks of two machines",
-                &[],
-            ),
-            cut: metrics.counter(
-                "isthmus_watch_cut_total",
-                "subscriptions closed because the subscriber did not read an update in time",
-                &[],
-            ),
+            metrics: WatchMetrics::new(metrics, &[]),
         })
     }
 
     /// Counts a subscription that was closed because the subscriber stopped reading.
     pub fn count_slow_disconnect(&self) {
-        self.cut.increment(1);
+        self.metrics.cut.increment(1);
     }
 
     /// Registers a subscriber until the returned handle is dropped. Returns `None` at the subscriber limit.
@@ -112,12 +110,10 @@ impl SubscriberTable {
             // The name and version are only displayed, so they can be truncated.
             name: name.chars().take(128).collect(),
             version: version.chars().take(32).collect(),
-            ignores_guardrails: AtomicBool::new(false),
-            ignores_revocations: AtomicBool::new(false),
-            progress: Mutex::default(),
+            ..SubscriberEntry::default()
         });
         table.insert(id, Arc::clone(&row));
-        self.count.set(table.len() as f64);
+        self.metrics.subscribers.set(table.len() as f64);
         let subscribers = Arc::clone(self);
         Some(SubscriberRegistration { subscribers, id, row })
     }
@@ -193,7 +189,8 @@ impl SubscriberRegistration {
 
     pub fn record_sent(&self, held: Cursor, sent_at: Timestamp, committed_at: Option<Timestamp>) {
         if let Some(committed_at) = committed_at {
-            self.subscribers.sent.record(sent_at.since(committed_at).as_secs_f64());
+            let latency = sent_at.since(committed_at);
+            self.subscribers.metrics.sent.record(latency.as_secs_f64());
         }
         let mut progress = self.row.progress.lock();
         // A lower revision means that the catalog was restored, so earlier updates will never be acknowledged.
@@ -221,7 +218,7 @@ impl SubscriberRegistration {
         drop(progress);
         if let Some(committed_at) = newest.and_then(|newest| newest.committed_at) {
             let latency = applied_at.since(committed_at);
-            self.subscribers.applied.record(latency.as_secs_f64());
+            self.subscribers.metrics.applied.record(latency.as_secs_f64());
         }
     }
 }
@@ -230,6 +227,6 @@ impl Drop for SubscriberRegistration {
     fn drop(&mut self) {
         let mut table = self.subscribers.table.lock();
         table.remove(&self.id);
-        self.subscribers.count.set(table.len() as f64);
+        self.subscribers.metrics.subscribers.set(table.len() as f64);
     }
 }

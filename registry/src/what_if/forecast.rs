@@ -123,13 +123,8 @@ pub(super) async fn query_peer(
         what_if: Some(WhatIfQuery { request, access }),
         ..Question::default()
     };
-    Some(
-        parts
-            .query_peer(peer, query, timeout)
-            .await?
-            .what_if
-            .unwrap_or_default(),
-    )
+    let answer = parts.query_peer(peer, query, timeout).await?;
+    Some(answer.what_if.unwrap_or_default())
 }
 
 /// Planning thousands of services must not delay the heartbeats and Raft messages of this thread.

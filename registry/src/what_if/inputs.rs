@@ -68,13 +68,14 @@ pub(super) async fn collect_inputs(parts: &NodeContext, scenario: Scenario) -> (
     for service in health.iter().flat_map(|list| &list.services) {
         add_failing_regions(&mut faults, &state, service);
     }
+    let any_lease = state.workloads().next().map(|(_, record)| &*record.lease);
     let inputs = ForecastInputs {
         view: (*parts.views.load()).clone(),
         scenario,
         faults,
         clients: group_clients(parts, &state, loads.clients),
         loads: index_endpoint_loads(&state, loads.endpoints),
-        idle_client: build_idle_client(parts, &state),
+        idle_client: build_route_source(parts, any_lease, ClientAttributes::default()),
         now: parts.now(),
     };
     (inputs, missing)
@@ -125,14 +126,16 @@ fn find_lease<'a>(state: &'a CatalogState, workload: &str) -> Option<&'a Workloa
     Some(&state.workload(&WorkloadId::parse(workload).ok()?)?.lease)
 }
 
-fn build_route_source(parts: &NodeContext, lease: &WorkloadLease) -> RouteSource {
+/// Without a lease, a client in this node's zone and in a cluster without endpoints.
+fn build_route_source(parts: &NodeContext, lease: Option<&WorkloadLease>, client: ClientAttributes) -> RouteSource {
+    let placeholder = || ClusterId::parse("no-cluster").expect("a valid label");
     RouteSource {
         locality: Locality {
             region: parts.config.region.clone(),
-            zone: lease.zone.clone(),
+            zone: lease.map_or(&parts.config.node.zone, |lease| &lease.zone).clone(),
         },
-        cluster: lease.cluster.clone(),
-        client: read_client_attributes(lease),
+        cluster: lease.map_or_else(placeholder, |lease| lease.cluster.clone()),
+        client,
     }
 }
 
@@ -156,20 +159,6 @@ pub(super) fn compile_ingresses(state: &CatalogState, view: &View) -> Vec<Ingres
     state.workloads().filter_map(|(_, it)| compile(&it.lease)).collect()
 }
 
-/// A client next to any workload, or in a cluster without endpoints if the region has no workload.
-fn build_idle_client(parts: &NodeContext, state: &CatalogState) -> RouteSource {
-    let lease = state.workloads().next().map(|(_, record)| &record.lease);
-    let placeholder = || ClusterId::parse("no-cluster").expect("a valid label");
-    RouteSource {
-        locality: Locality {
-            region: parts.config.region.clone(),
-            zone: lease.map_or(&parts.config.node.zone, |lease| &lease.zone).clone(),
-        },
-        cluster: lease.map_or_else(placeholder, |lease| lease.cluster.clone()),
-        client: ClientAttributes::default(),
-    }
-}
-
 fn group_clients(
     parts: &NodeContext,
     state: &CatalogState,
@@ -179,7 +168,7 @@ fn group_clients(
     for load in loads {
         if let (Some(lease), Ok(service)) = (find_lease(state, &load.workload), ServiceName::parse(&load.service)) {
             clients.entry(service).or_default().push(ClientDemand {
-                source: build_route_source(parts, lease),
+                source: build_route_source(parts, Some(lease), read_client_attributes(lease)),
                 caller: format!("{}/{}", lease.namespace, lease.service_account),
                 current_rps: load.requests_per_second,
             });

@@ -29,15 +29,8 @@ impl AdminHandler {
                     .ok_or(unknown)?;
             }
         }
-        let found = self.parts.traffic.taps.poll_tap(tap, &request.peer)?;
-        let mut reply = pb::TapReply {
-            position: Some(reading.position),
-            sightings: found.sightings,
-            left_out: found.left_out,
-            proxies: found.proxies as u64,
-            heard: found.heard as u64,
-            ..pb::TapReply::default()
-        };
+        let mut reply = self.parts.traffic.taps.poll_tap(tap, &request.peer)?;
+        reply.position = Some(reading.position);
         for seen in &mut reply.sightings {
             self.parts.config.region.as_str().clone_into(&mut seen.proxy_region);
         }

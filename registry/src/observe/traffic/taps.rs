@@ -8,7 +8,7 @@ use std::{
 
 use mesh::{model::WorkloadId, runtime::clock, traffic::sight};
 use parking_lot::Mutex;
-use proto::registry::v1 as pb;
+use proto::{admin::v1::TapReply, registry::v1 as pb};
 use tokio::{sync::watch, time::Instant};
 use tracing::debug;
 
@@ -56,15 +56,6 @@ struct BufferedTapRecord {
     delivered_at: Option<Instant>,
 }
 
-#[derive(Default)]
-pub(crate) struct TapPollResult {
-    pub(crate) sightings: Vec<pb::Sighting>,
-    pub(crate) left_out: u64,
-    /// Number of connected proxies, and of those that acknowledged the tap.
-    pub(crate) proxies: usize,
-    pub(crate) heard: usize,
-}
-
 impl ActiveTaps {
     /// Watches the set of taps that a lease stream must send to its proxy.
     pub(crate) fn subscribe(&self) -> watch::Receiver<pb::Taps> {
@@ -78,8 +69,8 @@ impl ActiveTaps {
 
     /// Creates or renews a tap and returns its buffered requests. `peer` is the requesting region, empty for this one.
     /// Fails if the tap limit is reached.
-    pub(crate) fn poll_tap(&self, tap: pb::Tap, peer: &str) -> Result<TapPollResult, RegistryApiError> {
-        let (now, proxies) = (clock::now(), self.tap_updates.receiver_count());
+    pub(crate) fn poll_tap(&self, tap: pb::Tap, peer: &str) -> Result<TapReply, RegistryApiError> {
+        let (now, proxies) = (clock::now(), self.tap_updates.receiver_count() as u64);
         let mut taps = self.open.lock();
         taps.retain(|_, open| open.expires_at > now);
         if let Some(open) = taps.get_mut(&tap.id) {
@@ -90,11 +81,12 @@ impl ActiveTaps {
                 held.delivered_at.get_or_insert(now);
                 held.sighting.clone()
             });
-            let found = TapPollResult {
+            let found = TapReply {
                 sightings: sightings.collect(),
                 left_out: std::mem::take(&mut open.dropped),
                 proxies,
-                heard: open.acknowledged_by.len(),
+                heard: open.acknowledged_by.len() as u64,
+                ..TapReply::default()
             };
             open.expires_at = now + TAP_TTL;
             if now.saturating_duration_since(open.broadcast_at) > TAP_TTL / 2 {
@@ -132,9 +124,9 @@ impl ActiveTaps {
         };
         taps.insert(open.tap.id, open);
         self.broadcast_taps(&taps);
-        Ok(TapPollResult {
+        Ok(TapReply {
             proxies,
-            ..TapPollResult::default()
+            ..TapReply::default()
         })
     }
 
