@@ -100,10 +100,10 @@ warn!("not replaced; start the other nodes. If no majority of them is left, rest
         },
     };
     if let Some(signer) = signer {
-        signer.start(&running.parts);
+        signer.start(&running.context);
     }
-    let tasks = &running.parts.tasks;
-    let farewell = transfer_leadership_and_stop(stop, running.parts.replica.clone(), tasks.shutdown().clone());
+    let tasks = &running.context.tasks;
+    let farewell = transfer_leadership_and_stop(stop, running.context.replica.clone(), tasks.shutdown().clone());
     tasks.spawn("farewell", ExitPolicy::Ignore, farewell);
     Ok(running)
 }
@@ -172,7 +172,7 @@ async fn assemble_node(
         metrics: metrics.clone(),
     });
     let wall = replica.clock().wall();
-    let parts = Arc::new(NodeContext {
+    let context = Arc::new(NodeContext {
         trust_domain: record.trust_domain,
         node: record.node,
         identity,
@@ -200,15 +200,15 @@ async fn assemble_node(
         addresses: OnceLock::new(),
         diagnose_permits: Semaphore::new(api::DIAGNOSES_MAX),
     });
-    let dns = serve_dns(&parts, &metrics).await?;
-    let addresses = bound.serve(&parts, &metrics, &ready, dns)?;
+    let dns = serve_dns(&context, &metrics).await?;
+    let addresses = bound.serve(&context, &metrics, &ready, dns)?;
     // Cannot fail: the addresses are set only here.
-    let _ = parts.addresses.set(addresses);
-    spawn_background_tasks(&parts, &ready, &metrics, heard);
+    let _ = context.addresses.set(addresses);
+    spawn_background_tasks(&context, &ready, &metrics, heard);
     Ok(Running {
         addresses,
         node: record.node,
         ready,
-        parts,
+        context,
     })
 }

@@ -66,25 +66,25 @@ pub(crate) struct DrillMonitor {
 
 impl DrillMonitor {
     /// Call this before the effect starts. Each node takes the baseline of its own clients when it learns of the drill.
-    pub(crate) async fn prepare(parts: &NodeContext, run: &pb::DrillRun) -> Self {
+    pub(crate) async fn prepare(context: &NodeContext, run: &pb::DrillRun) -> Self {
         let mut monitor = Self::default();
-        monitor.load_catalog(parts, run);
-        monitor.link.was_up_before = is_cut_link_up(parts, run);
-        let own = parts.config.region.to_string();
-        let loads = collect::fetch_loads(parts, &monitor.build_query(run, &own, 0)).await;
+        monitor.load_catalog(context, run);
+        monitor.link.was_up_before = is_cut_link_up(context, run);
+        let own = context.config.region.to_string();
+        let loads = collect::fetch_loads(context, &monitor.build_query(run, &own, 0)).await;
         monitor.tally.regions.entry(own).or_default().set_loads(&loads);
         monitor
     }
 
     /// Collects new counts, within a second. Returns a verdict if the drill must end now, as failed.
-    pub(crate) async fn poll(&mut self, parts: &NodeContext, run: &pb::DrillRun) -> Option<pb::DrillVerdict> {
+    pub(crate) async fn poll(&mut self, context: &NodeContext, run: &pb::DrillRun) -> Option<pb::DrillVerdict> {
         if self.guards.is_none() {
-            self.load_catalog(parts, run);
+            self.load_catalog(context, run);
         }
-        let (state, own) = (parts.replica.state(), parts.config.region.to_string());
-        let now_ms = since_start(run, parts.now().0);
+        let (state, own) = (context.replica.state(), context.config.region.to_string());
+        let now_ms = since_start(run, context.now().0);
         if run.ended_at_ms == 0 {
-            let is_up = is_cut_link_up(parts, run);
+            let is_up = is_cut_link_up(context, run);
             let is_ending = now_ms + REPORT_INTERVAL_MS >= since_start(run, run.ends_at_ms);
             self.link.came_back |= self.link.went_down && is_up && !is_ending;
             self.link.went_down |= !is_up;
@@ -105,14 +105,17 @@ impl DrillMonitor {
         }
         self.tally.regions.entry(own.clone()).or_default().is_relevant = true;
         let from_peers = join_all(peers.into_iter().map(|(peer, shared, query)| async move {
-            (peer.to_string(), collect::fetch_peer(parts, peer, &shared, query).await)
+            (
+                peer.to_string(),
+                collect::fetch_peer(context, peer, &shared, query).await,
+            )
         }));
         let query = self.build_query(run, &own, now_ms);
-        let (own_answer, mut answers) = tokio::join!(Box::pin(collect::fetch_own_region(parts, &query)), from_peers);
+        let (own_answer, mut answers) = tokio::join!(Box::pin(collect::fetch_own_region(context, &query)), from_peers);
         let has_heartbeats = own_answer.reports.iter().any(|report| report.has_heartbeats);
         let is_measured = has_heartbeats || state.workloads().next().is_none();
         answers.push((own, own_answer));
-        self.add_answers(run, since_start(run, parts.now().0), &answers, is_measured)
+        self.add_answers(run, since_start(run, context.now().0), &answers, is_measured)
     }
 
     /// For a drill that ran to its planned end: its outcome, and why.
@@ -140,14 +143,16 @@ impl DrillMonitor {
         self.guards.as_deref().unwrap_or_default()
     }
 
-    fn load_catalog(&mut self, parts: &NodeContext, run: &pb::DrillRun) {
+    fn load_catalog(&mut self, context: &NodeContext, run: &pb::DrillRun) {
         let flags = run.spec.as_ref().and_then(|spec| spec.guards.as_ref());
         let mut guards = flags.map(build_flag_guards).unwrap_or_default();
-        let objectives = parts.objectives.list(&parts.views.load(), parts.now(), &parts.traffic);
+        let objectives = context
+            .objectives
+            .list(&context.views.load(), context.now(), &context.traffic);
         guards.extend(objectives.iter().map(DrillGuard::from));
         self.guards = Some(guards);
         if let Some(scope) = evacuation_scope(run) {
-            let state = parts.replica.state();
+            let state = context.replica.state();
             let ready = state.all_endpoints().filter(|it| it.state == EndpointState::Ready);
             let scoped = ready.filter(|endpoint| scope_contains(scope, endpoint));
             self.tally.scoped = scoped.map(|endpoint| endpoint.service.to_string()).collect();
@@ -181,14 +186,14 @@ impl DrillMonitor {
     /// Whether a verdict needs the counts of a peer.
     fn is_peer_relevant(
         &self,
-        parts: &NodeContext,
+        context: &NodeContext,
         run: &pb::DrillRun,
         peer: &RegionId,
         shared: &SharedServices,
     ) -> bool {
         // Peers never learn of a fault, so only those whose clients call the service count as unmeasured.
         if let Some(fault) = injected_fault(run) {
-            return has_called(parts, peer, &fault.service);
+            return has_called(context, peer, &fault.service);
         }
         match link_cut(run).filter(|cut| cut.peer == peer.as_str()) {
             // A checkpoint may lack the service that made the peer relevant.
@@ -265,21 +270,21 @@ fn receives_effect(state: &CatalogState, spec: &pb::DrillSpec, peer: &RegionId) 
 }
 
 /// Whether a peer has reported requests to this region's endpoints of a service in the last minute.
-fn has_called(parts: &NodeContext, peer: &RegionId, service: &str) -> bool {
-    let state = parts.replica.state();
+fn has_called(context: &NodeContext, peer: &RegionId, service: &str) -> bool {
+    let state = context.replica.state();
     let (Some(peer), Ok(service)) = (state.peer(peer), ServiceName::parse(service)) else {
         return false;
     };
-    let (_, edges) = parts.traffic.counts_by_edge(BASELINE_WINDOWS[0], Some(&service));
+    let (_, edges) = context.traffic.counts_by_edge(BASELINE_WINDOWS[0], Some(&service));
     let domain = peer.record.bundle.trust_domain();
     let is_peer = |caller: &TrafficCaller| matches!(caller, TrafficCaller::Foreign(id) if id.trust_domain() == *domain);
     edges.iter().any(|(edge, _)| is_peer(&edge.caller))
 }
 
 /// False for drills of other kinds.
-fn is_cut_link_up(parts: &NodeContext, run: &pb::DrillRun) -> bool {
+fn is_cut_link_up(context: &NodeContext, run: &pb::DrillRun) -> bool {
     let peer = link_cut(run).and_then(|cut| cut.peer.parse().ok());
-    peer.is_some_and(|peer| parts.federation.status(&peer).connected)
+    peer.is_some_and(|peer| context.federation.status(&peer).connected)
 }
 
 #[cfg(test)]

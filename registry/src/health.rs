@@ -21,11 +21,11 @@ use crate::{
 };
 
 /// Assesses one service or all, by measurements that are at most a second old. Leaves `position` unset.
-pub(crate) async fn assess_services(parts: &NodeContext, service: Option<&ServiceName>) -> pb::ServiceHealthList {
-    let measurements = measure_region(parts, &mut NodeClients::default()).await;
+pub(crate) async fn assess_services(context: &NodeContext, service: Option<&ServiceName>) -> pb::ServiceHealthList {
+    let measurements = measure_region(context, &mut NodeClients::default()).await;
     pb::ServiceHealthList {
         position: None,
-        services: assess_measurements(parts, &measurements, service),
+        services: assess_measurements(context, &measurements, service),
         over_ms: HEALTH_WINDOW.as_secs() * 1_000,
         measured_at_ms: measurements.measured_at.0,
         unanswered: measurements.unanswered.clone(),
@@ -33,23 +33,23 @@ pub(crate) async fn assess_services(parts: &NodeContext, service: Option<&Servic
 }
 
 /// The IDs of the gateways that proxies of this region have ejected.
-pub(crate) async fn list_unreachable_gateways(parts: &NodeContext) -> Vec<String> {
-    let state = parts.replica.state();
+pub(crate) async fn list_unreachable_gateways(context: &NodeContext) -> Vec<String> {
+    let state = context.replica.state();
     let mut ids: Vec<_> = state.gateways().map(|gateway| gateway.id.to_string()).collect();
     if !ids.is_empty() {
-        let measurements = measure_region(parts, &mut NodeClients::default()).await;
+        let measurements = measure_region(context, &mut NodeClients::default()).await;
         ids.retain(|id| measurements.conditions.contains_key(id));
     }
     ids
 }
 
 fn assess_measurements(
-    parts: &NodeContext,
+    context: &NodeContext,
     measurements: &HealthMeasurements,
     service: Option<&ServiceName>,
 ) -> Vec<pb::ServiceHealth> {
-    let (state, view) = (parts.replica.state(), parts.views.load());
-    let source = EvidenceSource::new(&state, &view, measurements, parts.now());
+    let (state, view) = (context.replica.state(), context.views.load());
+    let source = EvidenceSource::new(&state, &view, measurements, context.now());
     let services: Vec<_> = match service {
         Some(name) => state.service(name).into_iter().collect(),
         None => state.services().collect(),

@@ -28,34 +28,34 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(2_800);
 const FALLBACK_DELAY: Duration = Duration::from_millis(1_500);
 
 /// Predicts on any node. Only the leader can ask peers, so followers forward the request to it.
-pub(crate) async fn predict(parts: &NodeContext, request: &pb::WhatIfRequest) -> ApiResult<pb::Prediction> {
+pub(crate) async fn predict(context: &NodeContext, request: &pb::WhatIfRequest) -> ApiResult<pb::Prediction> {
     validate_request(request)?;
-    if parts.replica.position().is_leader {
-        return predict_on_this_node(parts, request).await;
+    if context.replica.position().is_leader {
+        return predict_on_this_node(context, request).await;
     }
-    let query = query_leader(parts, |mut admin| async move { admin.what_if(request.clone()).await });
+    let query = query_leader(context, |mut admin| async move { admin.what_if(request.clone()).await });
     let mut forwarded = Box::pin(async { timeout(LEADER_TIMEOUT, query).await.ok()? });
     let (of_leader, own) = match timeout(FALLBACK_DELAY, &mut forwarded).await {
         Ok(Some(prediction)) => return Ok(prediction),
-        Ok(None) => (None, predict_on_this_node(parts, request).await),
-        Err(_) => join(forwarded, predict_on_this_node(parts, request)).await,
+        Ok(None) => (None, predict_on_this_node(context, request).await),
+        Err(_) => join(forwarded, predict_on_this_node(context, request)).await,
     };
     of_leader.map_or(own, Ok)
 }
 
 /// On a follower, all peers are missing from the result.
 pub(crate) async fn predict_on_this_node(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::WhatIfRequest,
 ) -> ApiResult<pb::Prediction> {
-    let own = Box::pin(forecast::forecast_own_region(parts, request, None));
-    let (own, of_peers) = join(own, Box::pin(peers::fetch_forecasts(parts, request))).await;
+    let own = Box::pin(forecast::forecast_own_region(context, request, None));
+    let (own, of_peers) = join(own, Box::pin(peers::fetch_forecasts(context, request))).await;
     let mut forecasts = BTreeMap::from_iter(of_peers);
-    forecasts.insert(parts.config.region.clone(), own?);
+    forecasts.insert(context.config.region.clone(), own?);
     Ok(pb::Prediction {
         request: Some(request.clone()),
-        predicted_at_ms: parts.now().0,
-        ..combine_forecasts(&Scenario::from_request(request), &parts.config.region, &forecasts)
+        predicted_at_ms: context.now().0,
+        ..combine_forecasts(&Scenario::from_request(request), &context.config.region, &forecasts)
     })
 }
 

@@ -28,12 +28,12 @@ use crate::{
 
 /// Spawns the tasks that run for the node's lifetime.
 pub(super) fn spawn_background_tasks(
-    parts: &Arc<NodeContext>,
+    context: &Arc<NodeContext>,
     ready: &Readiness,
     metrics: &MetricsRegistry,
     words: mpsc::Receiver<PeerSideMessage>,
 ) {
-    let (tasks, node) = (&parts.tasks, || Arc::clone(parts));
+    let (tasks, node) = (&context.tasks, || Arc::clone(context));
     // These tasks do not watch for shutdown themselves, so they are dropped when it starts.
     let spawn = |name, on_exit, work: BoxFuture<'static, ()>| {
         let stop = tasks.shutdown().clone();
@@ -41,20 +41,20 @@ pub(super) fn spawn_background_tasks(
             stop.run_until_triggered(work).await;
         });
     };
-    let (home, hub) = (parts.local_region(), Arc::clone(&parts.hub));
-    let checker = ConsistencyChecker::new(home, hub, parts.node, parts.clock(), metrics);
+    let (home, hub) = (context.local_region(), Arc::clone(&context.hub));
+    let checker = ConsistencyChecker::new(home, hub, context.node, context.clock(), metrics);
     spawn("audit", StopProcess, checker.run().boxed());
     let recorder = node();
     let recording = async move { recorder.events.watch_catalog(&recorder.hub).await };
     spawn("events", StopProcess, recording.boxed());
-    CaRotationTask::start(parts);
+    CaRotationTask::start(context);
     spawn("rollout", StopProcess, rollout::run_rollouts(node()).boxed());
     spawn("drills", StopProcess, drill::run_unfinished_drills(node()).boxed());
     spawn("drill-upkeep", StopProcess, drill::run_upkeep(node()).boxed());
     tasks.spawn("objectives", Ignore, saving::track_objectives(node(), metrics.clone()));
     let assessing = health::monitor_services(node(), metrics.clone());
     spawn("health", StopProcess, assessing.boxed());
-    saving::start_history_saving(parts);
+    saving::start_history_saving(context);
     spawn("legacy-gaps", StopProcess, legacy_gaps::monitor_gaps(node()).boxed());
     spawn("expiry", StopProcess, crate::api::expire_objects(node()).boxed());
     let entries = workload_entries::reconcile_workload_entries(node());
@@ -64,8 +64,8 @@ pub(super) fn spawn_background_tasks(
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
     spawn("announce", Ignore, node::announce_addresses(node()).boxed());
     spawn("gauges", StopProcess, update_gauges(node(), metrics.clone()).boxed());
-    let quotas = parts.replica.quota_coordinator().clone();
-    let quotas = quotas.run(parts.replica.clone(), tasks.shutdown().clone());
+    let quotas = context.replica.quota_coordinator().clone();
+    let quotas = quotas.run(context.replica.clone(), tasks.shutdown().clone());
     tasks.spawn("quotas", StopProcess, quotas);
     let pending = ready.hold("a leader, a vote and the region's catalogue");
     let first_read = wait_until_serving(node()).map(move |()| drop(pending));
@@ -81,11 +81,11 @@ pub(super) fn spawn_background_tasks(
 }
 
 /// Waits until this node is a voter and has completed a linearizable read of an initialized catalog.
-async fn wait_until_serving(parts: Arc<NodeContext>) {
+async fn wait_until_serving(context: Arc<NodeContext>) {
     let mut tick = tokio::time::interval(Duration::from_millis(100));
     loop {
         tick.tick().await;
-        let replica = &parts.replica;
+        let replica = &context.replica;
         if replica.linearize().await.is_ok() && replica.is_voter() && replica.state().region().is_some() {
             return;
         }

@@ -66,7 +66,7 @@ impl BoundListeners {
 
     pub(super) fn serve(
         self,
-        parts: &Arc<NodeContext>,
+        context: &Arc<NodeContext>,
         metrics: &MetricsRegistry,
         ready: &Readiness,
         dns: SocketAddr,
@@ -79,10 +79,10 @@ impl BoundListeners {
             federation: address(&self.federation, "listen.federation")?,
             dns,
         };
-        let joins = Arc::new(NodeJoinHandler(Arc::clone(parts)));
+        let joins = Arc::new(NodeJoinHandler(Arc::clone(context)));
         let grpc = |name, listener, routes| {
-            let limits = parts.config.limits;
-            let gate = AdmissionInterceptor::new(name, parts.trust_domain.clone(), limits, metrics);
+            let limits = context.config.limits;
+            let gate = AdmissionInterceptor::new(name, context.trust_domain.clone(), limits, metrics);
             let options = GrpcServerOptions {
                 connections_max: limits.connections,
                 newcomers: limits.unauthenticated_limits(),
@@ -90,81 +90,87 @@ impl BoundListeners {
                 streams_max: limits.streams_per_connection,
                 age: limits.connection_age,
                 gate: Arc::new(gate),
-                drain: parts.config.stop_deadline,
+                drain: context.config.stop_deadline,
                 // Client certificates are optional, because callers with a join token have none yet. The interceptor
                 // authorizes each call.
                 ..GrpcServerOptions::new(name, ClientAuth::Optional)
             };
-            let (identity, tasks) = (parts.identity.clone(), parts.tasks.clone());
+            let (identity, tasks) = (context.identity.clone(), context.tasks.clone());
             let served = grpc::serve_grpc(listener, identity, options, routes, tasks, metrics.clone());
-            parts.tasks.spawn(name, ExitPolicy::StopProcess, served);
+            context.tasks.spawn(name, ExitPolicy::StopProcess, served);
         };
-        let raft = parts.replica.service(parts.identity.clone(), joins);
+        let raft = context.replica.service(context.identity.clone(), joins);
         grpc("raft", self.raft, Routes::new(raft));
-        grpc("federation", self.federation, Routes::new(parts.federation.server()));
-        grpc("api", self.api, build_api_routes(parts));
-        let (admin, requests_max) = (AdminHandler::new(Arc::clone(parts)), parts.config.limits.http_requests);
+        grpc("federation", self.federation, Routes::new(context.federation.server()));
+        grpc("api", self.api, build_api_routes(context));
+        let (admin, requests_max) = (
+            AdminHandler::new(Arc::clone(context)),
+            context.config.limits.http_requests,
+        );
         let pages = api::build_http_router(admin, ready.clone(), metrics.clone(), requests_max);
         let probes = mesh::admin::readiness_routes(ready.clone()).merge(mesh::admin::metrics_routes(metrics.clone()));
         let pages = [(Some(self.http), "http", pages), (self.probes, "probes", probes)];
         for (listener, name, pages) in pages {
             let Some(listener) = listener else { continue };
-            let served = mesh::admin::serve_admin(listener, pages, parts.tasks.shutdown().clone());
-            parts.tasks.spawn(name, ExitPolicy::StopProcess, served);
+            let served = mesh::admin::serve_admin(listener, pages, context.tasks.shutdown().clone());
+            context.tasks.spawn(name, ExitPolicy::StopProcess, served);
         }
         if let Some(listener) = self.bundle {
-            let routes = api::build_bundle_router(Arc::clone(parts));
-            let (tls, stop) = (parts.identity.public_server_config(), parts.tasks.shutdown().clone());
+            let routes = api::build_bundle_router(Arc::clone(context));
+            let (tls, stop) = (
+                context.identity.public_server_config(),
+                context.tasks.shutdown().clone(),
+            );
             let served = mesh::admin::serve_https(listener, tls, routes, stop);
-            parts.tasks.spawn("bundle", ExitPolicy::StopProcess, served);
+            context.tasks.spawn("bundle", ExitPolicy::StopProcess, served);
         }
         Ok(addresses)
     }
 }
 
-fn build_api_routes(parts: &Arc<NodeContext>) -> Routes {
-    let message_bytes = parts.config.limits.message_bytes;
+fn build_api_routes(context: &Arc<NodeContext>) -> Routes {
+    let message_bytes = context.config.limits.message_bytes;
     let leases = ingest::LocalLeases::default();
-    let agents = AgentStreams::new(Arc::clone(parts), leases.clone());
+    let agents = AgentStreams::new(Arc::clone(context), leases.clone());
     let watch = ingest::LeaseExpiryDeps {
-        replica: parts.replica.clone(),
-        node: parts.node,
+        replica: context.replica.clone(),
+        node: context.node,
         leases,
         times: ingest::LeaseTimeouts {
-            ttl: parts.config.lease.ttl,
-            grace: parts.config.lease.grace,
+            ttl: context.config.lease.ttl,
+            grace: context.config.lease.grace,
         },
-        stop: parts.tasks.shutdown().clone(),
+        stop: context.tasks.shutdown().clone(),
     };
-    let expiry = ingest::run_lease_expiry(watch, parts.metrics.clone());
-    parts.tasks.spawn("expiry", ExitPolicy::StopProcess, expiry);
-    let admin = AdminServer::new(AdminApi(AdminHandler::new(Arc::clone(parts))))
+    let expiry = ingest::run_lease_expiry(watch, context.metrics.clone());
+    context.tasks.spawn("expiry", ExitPolicy::StopProcess, expiry);
+    let admin = AdminServer::new(AdminApi(AdminHandler::new(Arc::clone(context))))
         .max_decoding_message_size(message_bytes.max(grpc::MESSAGE_BYTES_MAX))
         .max_encoding_message_size(mesh::limits::ADMIN_RESPONSE_BYTES_MAX);
-    let certificates = CertificatesServer::new(CertificateApi(Arc::clone(parts)));
-    let applications = ApplicationCertificatesServer::new(api::ApplicationCertificateApi(Arc::clone(parts)));
+    let certificates = CertificatesServer::new(CertificateApi(Arc::clone(context)));
+    let applications = ApplicationCertificatesServer::new(api::ApplicationCertificateApi(Arc::clone(context)));
     let pod_addresses = PodAddressesServer::new(PodAddressApi {
-        cluster: parts.config.node.cluster.clone(),
-        directory: parts.pod_directory.clone(),
+        cluster: context.config.node.cluster.clone(),
+        directory: context.pod_directory.clone(),
     });
     Routes::new(RegisterServer::new(RegisterApi(agents)).max_decoding_message_size(message_bytes))
         .add_service(certificates.max_decoding_message_size(message_bytes))
         .add_service(applications.max_decoding_message_size(message_bytes))
         .add_service(pod_addresses.max_decoding_message_size(message_bytes))
         .add_service(admin)
-        .add_service(WatchService::new(Arc::clone(&parts.hub), parts.tasks.clone()))
+        .add_service(WatchService::new(Arc::clone(&context.hub), context.tasks.clone()))
 }
 
 pub(super) async fn serve_dns(
-    parts: &Arc<NodeContext>,
+    context: &Arc<NodeContext>,
     metrics: &MetricsRegistry,
 ) -> Result<SocketAddr, RegistryNodeError> {
-    let config = &parts.config;
+    let config = &context.config;
     let from = Locality {
         region: config.region.clone(),
         zone: config.node.zone.clone(),
     };
-    let (settings, views) = (config.dns.clone(), parts.views.clone());
-    let serving = dns::start_dns_server(settings, config.listen.dns, views, from, &parts.tasks, metrics);
+    let (settings, views) = (config.dns.clone(), context.views.clone());
+    let serving = dns::start_dns_server(settings, config.listen.dns, views, from, &context.tasks, metrics);
     Ok(serving.await.map_err(wrap_listen_error("listen.dns"))?.address)
 }

@@ -35,19 +35,20 @@ impl NodeClients {
     }
 
     /// Fetches the traffic statistics of all other nodes.
-    pub(crate) async fn query_traffic(&mut self, parts: &NodeContext, request: &TrafficRequest) -> Vec<TrafficReply> {
+    pub(crate) async fn query_traffic(&mut self, context: &NodeContext, request: &TrafficRequest) -> Vec<TrafficReply> {
         let call = |mut admin: AdminClient<_>| async move { admin.get_traffic(request.clone()).await };
-        self.query_all(parts, call).await
+        self.query_all(context, call).await
     }
 
     /// Calls all other nodes concurrently and returns the successful responses.
     pub(crate) async fn query_all<T, F: Future<Output = Result<Response<T>, Status>>>(
         &mut self,
-        parts: &NodeContext,
+        context: &NodeContext,
         call: impl Fn(AdminClient<Channel>) -> F,
     ) -> Vec<T> {
         let mut replies = Vec::new();
-        for (status, reply) in query_nodes(parts, &self.connections, &self.unresponsive, NODE_TIMEOUT * 2, call).await {
+        for (status, reply) in query_nodes(context, &self.connections, &self.unresponsive, NODE_TIMEOUT * 2, call).await
+        {
             if reply.is_none() {
                 self.unresponsive.insert(status.node.api_address);
             }
@@ -60,13 +61,13 @@ impl NodeClients {
 /// Calls the other nodes concurrently, except those whose API address is `skipped`. Returns each node with its reply,
 /// or with `None` if the call failed or took longer than `timeout`.
 pub(crate) async fn query_nodes<T, F: Future<Output = Result<Response<T>, Status>>>(
-    parts: &NodeContext,
+    context: &NodeContext,
     connections: &NodeConnections,
     skipped: &BTreeSet<String>,
     timeout: Duration,
     call: impl Fn(AdminClient<Channel>) -> F,
 ) -> Vec<(NodeStatus, Option<T>)> {
-    let mut nodes: Vec<_> = parts.replica.other_nodes().collect();
+    let mut nodes: Vec<_> = context.replica.other_nodes().collect();
     nodes.retain(|status| !skipped.contains(&status.node.api_address));
     let is_queried = |address: &String| nodes.iter().any(|status| status.node.api_address == *address);
     connections.lock().retain(|address, _| is_queried(address));
@@ -76,7 +77,7 @@ pub(crate) async fn query_nodes<T, F: Future<Output = Result<Response<T>, Status
             let known = connections.lock().get(address).cloned();
             let client = match known {
                 Some(client) => client,
-                None => connect_to_node(parts, address, NODE_TIMEOUT).await?,
+                None => connect_to_node(context, address, NODE_TIMEOUT).await?,
             };
             connections.lock().insert(address.clone(), client.clone());
             call(client).await.map_err(|error| error.message().to_owned())
@@ -94,11 +95,11 @@ pub(crate) async fn query_nodes<T, F: Future<Output = Result<Response<T>, Status
 
 /// Calls the leader, if it is another node. Allows a longer timeout, because the leader queries other regions.
 pub(crate) async fn query_leader<T, F: Future<Output = Result<Response<T>, Status>>>(
-    parts: &NodeContext,
+    context: &NodeContext,
     call: impl FnOnce(AdminClient<Channel>) -> F,
 ) -> Option<T> {
-    let leader = parts.replica.other_nodes().find(|status| status.leader)?;
-    let reply = match connect_to_node(parts, &leader.node.api_address, NODE_TIMEOUT * 3).await {
+    let leader = context.replica.other_nodes().find(|status| status.leader)?;
+    let reply = match connect_to_node(context, &leader.node.api_address, NODE_TIMEOUT * 3).await {
         Ok(client) => call(client).await.map_err(|error| error.message().to_owned()),
         Err(error) => Err(error),
     };
@@ -107,7 +108,7 @@ pub(crate) async fn query_leader<T, F: Future<Output = Result<Response<T>, Statu
 }
 
 async fn connect_to_node(
-    parts: &NodeContext,
+    context: &NodeContext,
     address: &str,
     call_timeout: Duration,
 ) -> Result<AdminClient<Channel>, String> {
@@ -115,8 +116,8 @@ async fn connect_to_node(
         connect: NODE_TIMEOUT,
         call: Some(call_timeout),
     };
-    let expect = ExpectedPeer::System(SystemRole::Registry, parts.trust_domain.clone());
-    let own = ClientCredentials::from(parts.identity.clone());
+    let expect = ExpectedPeer::System(SystemRole::Registry, context.trust_domain.clone());
+    let own = ClientCredentials::from(context.identity.clone());
     let channel = grpc::dial_grpc(address, &own, &expect, timeouts).await;
     let channel = channel.map_err(|error| error.to_string())?;
     Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))

@@ -7,20 +7,20 @@ use super::NodeClients;
 use crate::context::NodeContext;
 
 /// The load that this node's proxies report.
-pub(crate) fn node_loads(parts: &NodeContext, request: &pb::EndpointLoadRequest) -> pb::EndpointLoadList {
+pub(crate) fn node_loads(context: &NodeContext, request: &pb::EndpointLoadRequest) -> pb::EndpointLoadList {
     let now = clock::now().into_std();
-    parts.loads.list(&parts.replica.state(), parts.node, request, now)
+    context.loads.list(&context.replica.state(), context.node, request, now)
 }
 
 /// The load that the proxies of all responding nodes report.
 pub(crate) async fn region_loads(
-    parts: &NodeContext,
+    context: &NodeContext,
     nodes: &mut NodeClients,
     request: pb::EndpointLoadRequest,
 ) -> pb::EndpointLoadList {
     let call = |mut admin: AdminClient<_>| async move { admin.list_endpoint_load(request).await };
-    let others = nodes.query_all(parts, call).await;
-    let mut all = node_loads(parts, &request);
+    let others = nodes.query_all(context, call).await;
+    let mut all = node_loads(context, &request);
     for list in others {
         all.endpoints.extend(list.endpoints);
         all.clients.extend(list.clients);

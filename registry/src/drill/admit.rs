@@ -26,18 +26,18 @@ const NAMED_MAX: usize = 20;
 /// Runs every check that precedes a drill, and shortens its reason. Returns the prediction for an evacuation, and
 /// for a fault whose target a rule keeps from failing over.
 pub(crate) async fn check_drill(
-    parts: &NodeContext,
+    context: &NodeContext,
     state: &CatalogState,
     spec: &mut pb::DrillSpec,
 ) -> ApiResult<Option<pb::Prediction>> {
     spec.reason = shorten_reason(&spec.reason);
-    validate_drill(state, spec, parts.now())?;
+    validate_drill(state, spec, context.now())?;
     if let Some(evacuation) = &spec.evacuate {
         let request = pb::WhatIfRequest {
             scope: evacuation.scope.clone(),
             percent: planned_percent(spec, Duration::MAX),
         };
-        let predicted = what_if::predict(parts, &request).await;
+        let predicted = what_if::predict(context, &request).await;
         if spec.force {
             return Ok(predicted.ok());
         }
@@ -45,11 +45,11 @@ pub(crate) async fn check_drill(
         reject_blocked_services(&request.scope.unwrap_or_default().region, &prediction.services)?;
         return Ok(Some(prediction));
     }
-    let own = parts.config.region.as_str();
+    let own = context.config.region.as_str();
     if let Some(fault) = &spec.fault {
         // Clients leave failing endpoints as they leave evacuated ones. A fault may also be meant to reach them, so
         // nothing blocks it.
-        let prediction = predict_region(parts, own, &fault.service, 100).await.ok();
+        let prediction = predict_region(context, own, &fault.service, 100).await.ok();
         let has_rule = |service: &pb::ServicePrediction| service.problems.iter().any(is_caused_by_rule);
         return Ok(prediction.filter(|it| it.services.iter().any(has_rule)));
     }
@@ -59,9 +59,9 @@ pub(crate) async fn check_drill(
         (_, Some(link)) if link.data => {
             // For the clients on each side, the cut is an outage of the other side.
             let (health, here, there) = Box::pin(join3(
-                health::assess_services(parts, None),
-                predict_region(parts, own, "", 0),
-                predict_region(parts, &link.peer, "", 0),
+                health::assess_services(context, None),
+                predict_region(context, own, "", 0),
+                predict_region(context, &link.peer, "", 0),
             ))
             .await;
             let (here, mut there) = (here?.services, there?.services);
@@ -76,7 +76,7 @@ pub(crate) async fn check_drill(
 }
 
 pub(super) async fn predict_region(
-    parts: &NodeContext,
+    context: &NodeContext,
     region: &str,
     service: &str,
     percent: u32,
@@ -86,7 +86,7 @@ pub(super) async fn predict_region(
         service: service.to_owned(),
         ..pb::EndpointScope::default()
     });
-    what_if::predict(parts, &pb::WhatIfRequest { scope, percent }).await
+    what_if::predict(context, &pb::WhatIfRequest { scope, percent }).await
 }
 
 /// Fails if any of the services has a blocking problem.

@@ -35,16 +35,26 @@ pub(crate) fn generate_drill_id(prefix: &'static str) -> OverrideId {
 }
 
 /// Checks a drill and, unless it is a dry run, returns once the leader has committed its effect.
-pub(crate) async fn start_run(parts: &NodeContext, request: pb::RunDrillRequest, by: &str) -> ApiResult<pb::DrillRun> {
-    parts.replica.linearize().await?;
-    let state = parts.replica.state();
+pub(crate) async fn start_run(
+    context: &NodeContext,
+    request: pb::RunDrillRequest,
+    by: &str,
+) -> ApiResult<pb::DrillRun> {
+    context.replica.linearize().await?;
+    let state = context.replica.state();
     let (method, needs, level) = ("RunDrill", DRILL_RUNS_LEVEL, state.level());
     if level < needs {
         return Err(RegistryApiError::Unsupported { method, needs, level });
     }
     let mut spec = request.spec.unwrap_or_default();
-    let prediction = check_drill(parts, &state, &mut spec).await?;
-    let mut drill = StoredDrill::new(generate_drill_id("drill"), spec, &parts.config.region, by, parts.now());
+    let prediction = check_drill(context, &state, &mut spec).await?;
+    let mut drill = StoredDrill::new(
+        generate_drill_id("drill"),
+        spec,
+        &context.config.region,
+        by,
+        context.now(),
+    );
     if request.attached {
         drill.run.lease_ms = LEASE.as_secs() * 1_000;
     }
@@ -59,8 +69,8 @@ pub(crate) async fn start_run(parts: &NodeContext, request: pb::RunDrillRequest,
     if let Some(prediction) = prediction {
         drill.set_prediction(prediction);
     }
-    accept_drill(parts, &state, &drill).await?;
-    let started = tokio::time::timeout(START_TIMEOUT, wait_for_start(parts, &drill.id)).await;
+    accept_drill(context, &state, &drill).await?;
+    let started = tokio::time::timeout(START_TIMEOUT, wait_for_start(context, &drill.id)).await;
     let waited = START_TIMEOUT;
     let drill = started.ok().flatten().ok_or(ProposeError::Unknown { waited })?;
     match drill.phase {
@@ -70,17 +80,17 @@ pub(crate) async fn start_run(parts: &NodeContext, request: pb::RunDrillRequest,
 }
 
 /// Stores a checked drill. The leader starts it, because only the leader can ask the peers for the baseline.
-pub(super) async fn accept_drill(parts: &NodeContext, state: &CatalogState, drill: &StoredDrill) -> ApiResult<()> {
-    parts.propose(drill.commands(state).accept()).await?;
+pub(super) async fn accept_drill(context: &NodeContext, state: &CatalogState, drill: &StoredDrill) -> ApiResult<()> {
+    context.propose(drill.commands(state).accept()).await?;
     let (changed, to) = (format!("drill {}", drill.id), describe_drill(&drill.spec));
     info!(target: "audit", operator = %drill.run.by, changed, from = "none", to);
     Ok(())
 }
 
-async fn wait_for_start(parts: &NodeContext, id: &OverrideId) -> Option<StoredDrill> {
-    let mut versions = parts.hub.watch_versions();
+async fn wait_for_start(context: &NodeContext, id: &OverrideId) -> Option<StoredDrill> {
+    let mut versions = context.hub.watch_versions();
     loop {
-        let state = parts.hub.state();
+        let state = context.hub.state();
         if state
             .drill_run(id)
             .is_some_and(|it| it.run.phase != DrillPhase::Preparing)
@@ -92,7 +102,7 @@ async fn wait_for_start(parts: &NodeContext, id: &OverrideId) -> Option<StoredDr
 }
 
 /// Writes a drill's verdict to the audit log and counts it. Does nothing if the drill has none yet.
-pub(super) fn log_verdict(parts: &NodeContext, drill: &StoredDrill) {
+pub(super) fn log_verdict(context: &NodeContext, drill: &StoredDrill) {
     let Some(verdict) = drill.run.verdict.as_ref().filter(|_| drill.phase.is_final()) else {
         return;
     };
@@ -102,25 +112,25 @@ pub(super) fn log_verdict(parts: &NodeContext, drill: &StoredDrill) {
     );
     info!(target: "audit", operator = %drill.run.by, changed, from = describe_drill(&drill.spec), to);
     match drill.run.outcome.as_str() {
-        SUCCEEDED => parts.metrics.drills_succeeded.increment(1),
-        FAILED => parts.metrics.drills_failed.increment(1),
-        INCONCLUSIVE => parts.metrics.drills_inconclusive.increment(1),
-        INTERRUPTED => parts.metrics.drills_interrupted.increment(1),
-        SKIPPED => parts.metrics.drills_skipped.increment(1),
+        SUCCEEDED => context.metrics.drills_succeeded.increment(1),
+        FAILED => context.metrics.drills_failed.increment(1),
+        INCONCLUSIVE => context.metrics.drills_inconclusive.increment(1),
+        INTERRUPTED => context.metrics.drills_interrupted.increment(1),
+        SKIPPED => context.metrics.drills_skipped.increment(1),
         _ => {}
     }
 }
 
 /// Builds a command from the latest catalog and commits it, again if another writer came first.
 pub(super) async fn commit_with_retries<T>(
-    parts: &NodeContext,
+    context: &NodeContext,
     build: impl Fn(&CatalogState) -> ApiResult<(CatalogCommand, T)>,
 ) -> ApiResult<(Revision, T)> {
     let mut attempts = 1;
     loop {
-        parts.replica.linearize().await?;
-        let (command, value) = build(&parts.replica.state())?;
-        match parts.propose(command).await {
+        context.replica.linearize().await?;
+        let (command, value) = build(&context.replica.state())?;
+        match context.propose(command).await {
             Err(RegistryApiError::Refused(_)) if attempts < ATTEMPTS_MAX => attempts += 1,
             result => return Ok((result?.revision, value)),
         }
@@ -133,9 +143,9 @@ fn inactive_error(id: &OverrideId) -> RegistryApiError {
 }
 
 /// Renews an attached drill. A detached one needs no renewal, and is returned as it is.
-pub(crate) async fn renew_run(parts: &NodeContext, id: &OverrideId) -> ApiResult<pb::Drill> {
-    let (_, renewed) = commit_with_retries(parts, |state| {
-        let now = parts.now();
+pub(crate) async fn renew_run(context: &NodeContext, id: &OverrideId) -> ApiResult<pb::Drill> {
+    let (_, renewed) = commit_with_retries(context, |state| {
+        let now = context.now();
         let is_leased = state.drill_lease(id).is_some_and(|expiry| now < expiry);
         let drill = StoredDrill::load(state, id).filter(|drill| is_leased && drill.phase == DrillPhase::InEffect);
         let drill = &drill.ok_or_else(|| inactive_error(id))?;
@@ -164,13 +174,13 @@ pub(super) fn build_interruption(
 }
 
 /// Ends a drill for an operator, and returns the revision from which it has no effect.
-pub(crate) async fn end_run(parts: &NodeContext, id: &OverrideId, by: &str) -> ApiResult<Revision> {
-    let (revision, ended) = commit_with_retries(parts, |state| {
+pub(crate) async fn end_run(context: &NodeContext, id: &OverrideId, by: &str) -> ApiResult<Revision> {
+    let (revision, ended) = commit_with_retries(context, |state| {
         let record = state.drill_run(id).filter(|record| !record.run.phase.is_final());
         record.ok_or_else(|| inactive_error(id))?;
         // A drill that has already ended by itself keeps its own verdict and end time.
-        let is_leased = state.drill_lease(id).is_some_and(|expiry| parts.now() < expiry);
-        let interruption = build_interruption(state, parts.now(), id, &format!("{by} ended the drill"));
+        let is_leased = state.drill_lease(id).is_some_and(|expiry| context.now() < expiry);
+        let interruption = build_interruption(state, context.now(), id, &format!("{by} ended the drill"));
         Ok(match interruption.filter(|_| is_leased) {
             Some((command, drill)) => (command, Some(drill)),
             None => (CatalogCommand::Noop, None),
@@ -178,34 +188,34 @@ pub(crate) async fn end_run(parts: &NodeContext, id: &OverrideId, by: &str) -> A
     })
     .await?;
     if let Some(drill) = ended {
-        log_interruption(parts, &drill, by);
+        log_interruption(context, &drill, by);
     }
     Ok(revision)
 }
 
-pub(super) fn log_interruption(parts: &NodeContext, drill: &StoredDrill, by: &str) {
+pub(super) fn log_interruption(context: &NodeContext, drill: &StoredDrill, by: &str) {
     let (changed, from) = (format!("drill {}", drill.id), describe_drill(&drill.spec));
     info!(target: "audit", operator = %by, changed, from, to = "none");
-    log_verdict(parts, drill);
+    log_verdict(context, drill);
 }
 
 /// Catches up with the leader if it responds in time. Reports stay readable without a quorum.
-async fn try_linearize(parts: &NodeContext) {
+async fn try_linearize(context: &NodeContext) {
     // On failure, the caller reads this node's copy.
-    let _ = tokio::time::timeout(LEADER_TIMEOUT, parts.replica.linearize()).await;
+    let _ = tokio::time::timeout(LEADER_TIMEOUT, context.replica.linearize()).await;
 }
 
-pub(crate) async fn list_runs(parts: &NodeContext) -> pb::DrillRunList {
-    try_linearize(parts).await;
-    list_stored_runs(&parts.replica.state())
+pub(crate) async fn list_runs(context: &NodeContext) -> pb::DrillRunList {
+    try_linearize(context).await;
+    list_stored_runs(&context.replica.state())
 }
 
 /// A drill's report, with the newest measurements if it is running. With `may_forward`, a follower asks the leader.
-pub(crate) async fn fetch_run(parts: &NodeContext, id: &OverrideId, may_forward: bool) -> ApiResult<pb::DrillRun> {
-    if parts.replica.state().drill_run(id).is_none() {
-        try_linearize(parts).await;
+pub(crate) async fn fetch_run(context: &NodeContext, id: &OverrideId, may_forward: bool) -> ApiResult<pb::DrillRun> {
+    if context.replica.state().drill_run(id).is_none() {
+        try_linearize(context).await;
     }
-    let drill = StoredDrill::load(&parts.replica.state(), id).ok_or_else(|| RegistryApiError::NotFound {
+    let drill = StoredDrill::load(&context.replica.state(), id).ok_or_else(|| RegistryApiError::NotFound {
         what: "drill",
         id: id.to_string(),
         hint: "only the region that ran a drill has its report, and old reports are dropped",
@@ -214,13 +224,13 @@ pub(crate) async fn fetch_run(parts: &NodeContext, id: &OverrideId, may_forward:
     if drill.phase.is_final() {
         return Ok(run);
     }
-    if may_forward && !parts.replica.position().is_leader {
+    if may_forward && !context.replica.position().is_leader {
         let request = pb::GetDrillRunRequest { id: id.to_string() };
-        let ask_leader = query_leader(parts, |mut admin| async move { admin.get_drill_run(request).await });
+        let ask_leader = query_leader(context, |mut admin| async move { admin.get_drill_run(request).await });
         let live = tokio::time::timeout(LEADER_TIMEOUT, Box::pin(ask_leader)).await;
         return Ok(live.ok().flatten().unwrap_or(run));
     }
-    if let Some(live) = parts.live_drills.lock().get(id) {
+    if let Some(live) = context.live_drills.lock().get(id) {
         run.measurements = Some(live.clone());
     }
     Ok(run)

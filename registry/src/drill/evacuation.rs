@@ -26,18 +26,18 @@ const HOLD_TIME: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Evacuates a region. Ends all of this region's drills in the same commit. If the region is already evacuated, returns
 /// that evacuation.
 pub(crate) async fn order_evacuation(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::EvacuateRequest,
     by: &str,
 ) -> ApiResult<pb::Drill> {
-    parts.replica.linearize().await?;
-    let (state, own) = (parts.replica.state(), &parts.config.region);
+    context.replica.linearize().await?;
+    let (state, own) = (context.replica.state(), &context.config.region);
     let region = parse_known_region(&state, &request.region)?;
-    if let Some(existing) = find_evacuation(&state, &region, parts.now()) {
+    if let Some(existing) = find_evacuation(&state, &region, context.now()) {
         return Ok(existing);
     }
     if !request.force {
-        check_takeover(parts, &state, &region).await?;
+        check_takeover(context, &state, &region).await?;
     }
     let (id, reason) = (
         generate_drill_id(TrafficOverride::EVACUATION_PREFIX),
@@ -45,14 +45,14 @@ pub(crate) async fn order_evacuation(
     );
     let evacuation = FailoverDrill {
         lease: HOLD_TIME,
-        ..build_override(id, region.clone(), 100, own, &reason, parts.now().plus(HOLD_TIME))
+        ..build_override(id, region.clone(), 100, own, &reason, context.now().plus(HOLD_TIME))
     };
     let text = format!("{by} ordered the evacuation of {region}");
-    let (_, (drill, interrupted)) = commit_with_retries(parts, |state| {
-        if let Some(existing) = find_evacuation(state, &region, parts.now()) {
+    let (_, (drill, interrupted)) = commit_with_retries(context, |state| {
+        if let Some(existing) = find_evacuation(state, &region, context.now()) {
             return Ok((CatalogCommand::Noop, (existing, Vec::new())));
         }
-        let (commands, interrupted) = end_all_drills(state, parts.now(), &text);
+        let (commands, interrupted) = end_all_drills(state, context.now(), &text);
         let start = CatalogCommand::StartDrill(evacuation.clone());
         // A single command also works at the feature levels before `Together`.
         let command = match commands.is_empty() {
@@ -63,7 +63,7 @@ pub(crate) async fn order_evacuation(
     })
     .await?;
     for drill in &interrupted {
-        log_interruption(parts, drill, by);
+        log_interruption(context, drill, by);
     }
     info!(target: "audit", operator = %by, changed = format!("evacuation of {region}"), from = "off", to = "on");
     Ok(drill)
@@ -93,11 +93,11 @@ fn find_evacuation(state: &CatalogState, region: &RegionId, now: Timestamp) -> O
 
 /// Rejects an evacuation that would cause a blocking problem. Traffic that the region already does not serve cannot
 /// get worse.
-async fn check_takeover(parts: &NodeContext, state: &CatalogState, region: &RegionId) -> ApiResult<()> {
+async fn check_takeover(context: &NodeContext, state: &CatalogState, region: &RegionId) -> ApiResult<()> {
     if state.region_statuses().any(|it| it.region == *region && !it.connected) {
         return Ok(());
     }
-    let mut services = predict_region(parts, region.as_str(), "", 100).await?.services;
+    let mut services = predict_region(context, region.as_str(), "", 100).await?.services;
     services.retain(|predicted| is_served_in(state, region, predicted));
     reject_blocked_services(region.as_str(), &services)
 }
@@ -113,13 +113,13 @@ pub(super) fn is_served_in(state: &CatalogState, region: &RegionId, predicted: &
 }
 
 /// Ends this region's evacuation of `region`, or its only one if `region` is empty.
-pub(crate) async fn undo_evacuation(parts: &NodeContext, region: &str, by: &str) -> ApiResult<pb::Drill> {
-    parts.replica.linearize().await?;
-    let order = select_evacuation(&parts.replica.state(), region, parts.now())?;
-    parts.propose(CatalogCommand::EndDrill(order.id.clone())).await?;
+pub(crate) async fn undo_evacuation(context: &NodeContext, region: &str, by: &str) -> ApiResult<pb::Drill> {
+    context.replica.linearize().await?;
+    let order = select_evacuation(&context.replica.state(), region, context.now())?;
+    context.propose(CatalogCommand::EndDrill(order.id.clone())).await?;
     info!(target: "audit", operator = %by, changed = format!("evacuation of {}", order.region), from = "on", to = "off");
     Ok(pb::Drill {
-        ends_at_ms: parts.now().0,
+        ends_at_ms: context.now().0,
         ..describe_order(&order)
     })
 }

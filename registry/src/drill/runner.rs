@@ -22,10 +22,10 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(200);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Waits until `has_work` holds for the catalog, checking at most once per `interval`.
-async fn wait_for_work(parts: &NodeContext, interval: Duration, has_work: impl Fn(&CatalogState) -> bool) {
-    let mut versions = parts.hub.watch_versions();
-    while !has_work(&parts.hub.state()) {
-        // Cannot fail: `parts` keeps the hub alive.
+async fn wait_for_work(context: &NodeContext, interval: Duration, has_work: impl Fn(&CatalogState) -> bool) {
+    let mut versions = context.hub.watch_versions();
+    while !has_work(&context.hub.state()) {
+        // Cannot fail: `context` keeps the hub alive.
         let _ = versions.changed().await;
         tokio::time::sleep(interval).await;
     }
@@ -36,12 +36,12 @@ fn list_unfinished(state: &CatalogState) -> impl Iterator<Item = &OverrideId> {
     unfinished.map(|(id, _)| id)
 }
 
-pub(crate) async fn run_unfinished_drills(parts: Arc<NodeContext>) {
+pub(crate) async fn run_unfinished_drills(context: Arc<NodeContext>) {
     let (mut workers, mut running) = (FuturesUnordered::new(), BTreeSet::new());
     let mut tick = delayed_interval(SCAN_INTERVAL);
     loop {
         if workers.is_empty() {
-            wait_for_work(&parts, SCAN_INTERVAL, |state| list_unfinished(state).next().is_some()).await;
+            wait_for_work(&context, SCAN_INTERVAL, |state| list_unfinished(state).next().is_some()).await;
         }
         tokio::select! {
             biased; // running drills outrank new ones
@@ -49,10 +49,10 @@ pub(crate) async fn run_unfinished_drills(parts: Arc<NodeContext>) {
                 running.remove(&id);
             }
             _ = tick.tick() => {
-                let (state, is_leader) = (parts.replica.state(), parts.replica.position().is_leader);
+                let (state, is_leader) = (context.replica.state(), context.replica.position().is_leader);
                 for id in list_unfinished(&state) {
                     if is_leader && running.insert(id.clone()) {
-                        workers.push(run_drill(Arc::clone(&parts), id.clone()).boxed());
+                        workers.push(run_drill(Arc::clone(&context), id.clone()).boxed());
                     }
                 }
             }
@@ -71,22 +71,22 @@ fn list_leftover_effects(state: &CatalogState, own: &RegionId) -> Vec<ConfigObje
     effects
 }
 
-pub(crate) async fn run_upkeep(parts: Arc<NodeContext>) {
-    let own = &parts.config.region;
+pub(crate) async fn run_upkeep(context: Arc<NodeContext>) {
+    let own = &context.config.region;
     let has_work = |state: &CatalogState| {
         let has_schedule = state.objects_of_kind(DrillScheduleSpec::KIND).next().is_some();
         has_schedule || !list_leftover_effects(state, own).is_empty()
     };
     loop {
-        wait_for_work(&parts, UPKEEP_INTERVAL, has_work).await;
-        if parts.replica.position().is_leader {
-            for object in list_leftover_effects(&parts.replica.state(), own) {
+        wait_for_work(&context, UPKEEP_INTERVAL, has_work).await;
+        if context.replica.position().is_leader {
+            for object in list_leftover_effects(&context.replica.state(), own) {
                 let command = remove_effect_command(object.id.clone(), object.generation);
-                if let Err(error) = parts.propose(command).await {
+                if let Err(error) = context.propose(command).await {
                     warn!(object = %object.id, %error, "cannot remove leftover drill effect; retrying");
                 }
             }
-            start_due_drills(&parts).await;
+            start_due_drills(&context).await;
         }
         tokio::time::sleep(UPKEEP_INTERVAL).await;
     }

@@ -56,39 +56,39 @@ fn parse_schedule(object: &ConfigObject) -> Option<Arc<DrillScheduleSpec>> {
 }
 
 /// Starts or skips each drill that is due.
-pub(super) async fn start_due_drills(parts: &NodeContext) {
-    let state = parts.replica.state();
+pub(super) async fn start_due_drills(context: &NodeContext) {
+    let state = context.replica.state();
     let mut objects: Vec<_> = state.objects_of_kind(DrillScheduleSpec::KIND).collect();
-    objects.retain(|object| *object.id.region() == parts.config.region && state.level() >= DRILL_RUNS_LEVEL);
+    objects.retain(|object| *object.id.region() == context.config.region && state.level() >= DRILL_RUNS_LEVEL);
     for object in objects {
         if let Some(schedule) = parse_schedule(&object)
-            && ScheduleHistory::load(&state, &object.id).is_due(&schedule, parts.now())
-            && let Err(error) = start_or_skip(parts, &object.id, &schedule).await
+            && ScheduleHistory::load(&state, &object.id).is_due(&schedule, context.now())
+            && let Err(error) = start_or_skip(context, &object.id, &schedule).await
         {
             warn!(schedule = %object.id, %error, "cannot start scheduled drill; retrying");
         }
     }
 }
 
-async fn start_or_skip(parts: &NodeContext, name: &ObjectId, schedule: &DrillScheduleSpec) -> ApiResult<()> {
+async fn start_or_skip(context: &NodeContext, name: &ObjectId, schedule: &DrillScheduleSpec) -> ApiResult<()> {
     // A new leader may not know its predecessor's last run yet.
-    parts.replica.linearize().await?;
-    let state = parts.replica.state();
+    context.replica.linearize().await?;
+    let state = context.replica.state();
     let history = ScheduleHistory::load(&state, name);
-    if !history.is_due(schedule, parts.now()) {
+    if !history.is_due(schedule, context.now()) {
         return Ok(());
     }
     let mut spec = schedule.drill.clone();
-    let services = health::assess_services(parts, None).await.services;
-    let checked = match find_incident(&state, &list_active_drills(&state, parts.now()), &services) {
+    let services = health::assess_services(context, None).await.services;
+    let checked = match find_incident(&state, &list_active_drills(&state, context.now()), &services) {
         Some(text) => Err(DrillEnding::new(SKIPPED, "incident", &text)),
         None => {
-            let checked = check_drill(parts, &state, &mut spec).await;
+            let checked = check_drill(context, &state, &mut spec).await;
             checked.map_err(|error| DrillEnding::new(SKIPPED, "rejected", &error.to_string()))
         }
     };
-    let (now, by) = (parts.now(), format!("DrillSchedule {}", name.name()));
-    let mut drill = StoredDrill::new(generate_drill_id("drill"), spec, &parts.config.region, &by, now);
+    let (now, by) = (context.now(), format!("DrillSchedule {}", name.name()));
+    let mut drill = StoredDrill::new(generate_drill_id("drill"), spec, &context.config.region, &by, now);
     (drill.schedule, drill.run.schedule) = (Some(name.clone()), name.name().to_owned());
     match checked {
         // The checks take a moment, in which the window may have closed.
@@ -97,7 +97,7 @@ async fn start_or_skip(parts: &NodeContext, name: &ObjectId, schedule: &DrillSch
             if let Some(prediction) = prediction {
                 drill.set_prediction(prediction);
             }
-            accept_drill(parts, &state, &drill).await?;
+            accept_drill(context, &state, &drill).await?;
         }
         Err(ending) => {
             // Consecutive skips share one record, so that they do not displace the reports.
@@ -106,8 +106,8 @@ async fn start_or_skip(parts: &NodeContext, name: &ObjectId, schedule: &DrillSch
                 (drill.run.id, drill.run.timeline) = (earlier.run.id, earlier.run.timeline);
             }
             drill.mark_ended(now, Some(ending));
-            parts.propose(drill.to_command()).await?;
-            log_verdict(parts, &drill);
+            context.propose(drill.to_command()).await?;
+            log_verdict(context, &drill);
         }
     }
     Ok(())

@@ -27,30 +27,30 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 type LatestObservation = Option<Arc<DrillObservation>>;
 
 /// Runs a drill until it has its verdict or this node's term as the leader ends. Returns the drill's ID.
-pub(super) async fn run_drill(parts: Arc<NodeContext>, id: OverrideId) -> OverrideId {
-    let term = parts.replica.position().term;
+pub(super) async fn run_drill(context: Arc<NodeContext>, id: OverrideId) -> OverrideId {
+    let term = context.replica.position().term;
     // A new leader may not have applied all of its predecessor's commits yet.
-    if parts.replica.linearize().await.is_err() {
+    if context.replica.linearize().await.is_err() {
         return id;
     }
     let (sender, observed) = watch::channel(None);
     let worker = DrillWorker {
-        parts: &parts,
+        context: &context,
         id: &id,
         term,
-        leading_since: parts.now(),
+        leading_since: context.now(),
     };
     tokio::select! {
         biased; // renewals outrank measurements
         () = Box::pin(worker.commit_actions(&observed)) => {}
         _ = Box::pin(worker.poll_monitor(&sender)) => {}
     }
-    parts.live_drills.lock().remove(&id);
+    context.live_drills.lock().remove(&id);
     id
 }
 
 struct DrillWorker<'a> {
-    parts: &'a NodeContext,
+    context: &'a NodeContext,
     id: &'a OverrideId,
     term: u64,
     leading_since: Timestamp,
@@ -59,7 +59,7 @@ struct DrillWorker<'a> {
 impl DrillWorker<'_> {
     /// Updates `drill` if its record has changed, and returns the catalog. `None` means that there is nothing left to run.
     fn reload(&self, drill: &mut StoredDrill) -> Option<Arc<CatalogState>> {
-        let (state, position) = (self.parts.replica.state(), self.parts.replica.position());
+        let (state, position) = (self.context.replica.state(), self.context.replica.position());
         if Some(state.drill_run(self.id)?.revision) != drill.revision {
             *drill = StoredDrill::load(&state, self.id)?;
         }
@@ -67,7 +67,7 @@ impl DrillWorker<'_> {
     }
 
     async fn commit_actions(&self, observed: &watch::Receiver<LatestObservation>) {
-        let Some(mut drill) = StoredDrill::load(&self.parts.replica.state(), self.id) else {
+        let Some(mut drill) = StoredDrill::load(&self.context.replica.state(), self.id) else {
             return;
         };
         while let Some(state) = self.reload(&mut drill) {
@@ -79,7 +79,7 @@ impl DrillWorker<'_> {
                 observed: observed.as_deref(),
                 term: self.term,
                 leading_since: self.leading_since,
-                now: self.parts.now(),
+                now: self.context.now(),
             };
             let result = match next_action(&inputs) {
                 Some(action) => self.commit(&state, &inputs, action).await,
@@ -101,16 +101,16 @@ impl DrillWorker<'_> {
     async fn commit(&self, state: &CatalogState, inputs: &DrillInputs<'_>, action: DrillAction) -> ApiResult<()> {
         let is_start = action == DrillAction::Start;
         let (mut drill, command) = self.apply_action(state, inputs, action);
-        match self.parts.propose(command).await {
+        match self.context.propose(command).await {
             // For example, a peer has begun to evacuate the same region since the drill was accepted.
             Err(RegistryApiError::Refused(CommandRejection::Conflict(text))) if is_start => {
                 drill = inputs.drill.clone();
                 drill.mark_ended(inputs.now, Some(DrillEnding::new(SKIPPED, "rejected", &text)));
-                self.parts.propose(drill.to_command()).await?
+                self.context.propose(drill.to_command()).await?
             }
             result => result?,
         };
-        log_verdict(self.parts, &drill);
+        log_verdict(self.context, &drill);
         Ok(())
     }
 
@@ -140,7 +140,7 @@ impl DrillWorker<'_> {
             DrillAction::Renew => drill.commands(state).renew(now),
             DrillAction::Resume => {
                 drill.term = self.term;
-                let text = format!("leader changed; node {} continues the drill", self.parts.node);
+                let text = format!("leader changed; node {} continues the drill", self.context.node);
                 drill.add_event(self.leading_since, &text);
                 drill.to_command()
             }
@@ -164,26 +164,30 @@ impl DrillWorker<'_> {
 
     /// Publishes what the monitor finds. Returns `None` when there is nothing left to run.
     async fn poll_monitor(&self, sender: &watch::Sender<LatestObservation>) -> Option<()> {
-        let parts = self.parts;
-        let mut drill = StoredDrill::load(&parts.replica.state(), self.id)?;
+        let context = self.context;
+        let mut drill = StoredDrill::load(&context.replica.state(), self.id)?;
         let is_new = drill.phase == DrillPhase::Preparing;
         let resumed = (!is_new).then(|| DrillMonitor::resume(&drill.checkpoint)).flatten();
         let has_baseline = is_new || resumed.is_some();
         let mut monitor = match resumed {
             Some(monitor) => monitor,
-            None => DrillMonitor::prepare(parts, &drill.to_proto()).await,
+            None => DrillMonitor::prepare(context, &drill.to_proto()).await,
         };
         let (mut tick, mut breach) = (delayed_interval(POLL_INTERVAL), None);
         loop {
             tick.tick().await;
-            let (state, now) = (self.reload(&mut drill)?, parts.now());
+            let (state, now) = (self.reload(&mut drill)?, context.now());
             if state.drill_lease(self.id).is_some_and(|expiry| expiry <= now) {
                 // The effect is over, but the report does not say so yet.
                 continue;
             }
             let run = drill.to_proto();
             if drill.phase != DrillPhase::Preparing {
-                breach = monitor.poll(parts, &run).await.filter(|_| breach.is_none()).or(breach);
+                breach = monitor
+                    .poll(context, &run)
+                    .await
+                    .filter(|_| breach.is_none())
+                    .or(breach);
             }
             let has_settled = has_settled(&drill, monitor.is_awaiting_peer(&run), now);
             let mut observed = DrillObservation {
@@ -204,7 +208,7 @@ impl DrillWorker<'_> {
             };
             observed.checkpoint = needs_checkpoint(&drill, &observed, now).then(|| monitor.checkpoint());
             let live = observed.measurements.clone();
-            parts.live_drills.lock().insert(self.id.clone(), live);
+            context.live_drills.lock().insert(self.id.clone(), live);
             sender.send_replace(Some(Arc::new(observed)));
         }
     }

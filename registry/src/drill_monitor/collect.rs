@@ -81,16 +81,16 @@ fn iter_traffic_tables(answer: &mut DrillTrafficAnswer) -> impl Iterator<Item = 
 
 /// Responds to a peer about a drill that it runs.
 pub(crate) async fn serve_peer_query(
-    parts: &NodeContext,
+    context: &NodeContext,
     peer: &RegionId,
     mut query: DrillTrafficQuery,
 ) -> DrillTrafficAnswer {
     query.origin = peer.to_string();
-    let mut answer = Box::pin(fetch_own_region(parts, &query)).await;
+    let mut answer = Box::pin(fetch_own_region(context, &query)).await;
     if answer.reports.is_empty() {
         return DrillTrafficAnswer::default();
     }
-    let shared = SharedServices::with_peer(&parts.replica.state(), peer);
+    let shared = SharedServices::with_peer(&context.replica.state(), peer);
     shared.restrict(&mut answer, &shared.exported);
     // A report that is left out is sent in full next time, when the others are short.
     let (mut bytes, reports) = (0, answer.reports.len());
@@ -104,15 +104,24 @@ pub(crate) async fn serve_peer_query(
 }
 
 /// The answer has no reports if no node knows the drill.
-pub(super) async fn fetch_own_region(parts: &NodeContext, query: &DrillTrafficQuery) -> DrillTrafficAnswer {
+pub(super) async fn fetch_own_region(context: &NodeContext, query: &DrillTrafficQuery) -> DrillTrafficAnswer {
     let loads = async {
         query.wants_loads.then_some(())?;
-        tokio::time::timeout(NODE_TIMEOUT, fetch_loads(parts, query)).await.ok()
+        tokio::time::timeout(NODE_TIMEOUT, fetch_loads(context, query))
+            .await
+            .ok()
     };
     let traffic = async {
         let call = |mut admin: AdminClient<_>| async move { admin.get_drill_traffic(query.clone()).await };
-        let others = query_nodes(parts, &parts.drill_connections, &BTreeSet::new(), NODE_TIMEOUT, call).await;
-        (others, parts.report_drill_traffic(query))
+        let others = query_nodes(
+            context,
+            &context.drill_connections,
+            &BTreeSet::new(),
+            NODE_TIMEOUT,
+            call,
+        )
+        .await;
+        (others, context.report_drill_traffic(query))
     };
     let ((others, own), loads) = tokio::join!(traffic, loads);
     let mut answer = DrillTrafficAnswer {
@@ -121,10 +130,10 @@ pub(super) async fn fetch_own_region(parts: &NodeContext, query: &DrillTrafficQu
         ..DrillTrafficAnswer::default()
     };
     let others = others.into_iter().map(|(status, report)| (status.id, report));
-    for (node, report) in others.chain([(parts.node, Some(own))]) {
+    for (node, report) in others.chain([(context.node, Some(own))]) {
         match report.filter(|report| report.source != 0) {
             Some(report) => answer.reports.push(report),
-            None => answer.silent_nodes += u32::from(parts.replica.state().leases_held_by(node) > 0),
+            None => answer.silent_nodes += u32::from(context.replica.state().leases_held_by(node) > 0),
         }
     }
     answer
@@ -132,7 +141,7 @@ pub(super) async fn fetch_own_region(parts: &NodeContext, query: &DrillTrafficQu
 
 /// Returns an empty answer if the peer is disconnected, slow, or of an older release.
 pub(super) async fn fetch_peer(
-    parts: &NodeContext,
+    context: &NodeContext,
     peer: &RegionId,
     shared: &SharedServices,
     query: DrillTrafficQuery,
@@ -141,9 +150,9 @@ pub(super) async fn fetch_peer(
         drill_traffic: Some(query),
         ..Question::default()
     };
-    let answer = parts.query_peer(peer, question, PEER_TIMEOUT).await;
+    let answer = context.query_peer(peer, question, PEER_TIMEOUT).await;
     let answer = answer.and_then(|answer| answer.drill_traffic);
-    sanitize_peer_answer(&parts.replica.state(), shared, answer.unwrap_or_default())
+    sanitize_peer_answer(&context.replica.state(), shared, answer.unwrap_or_default())
 }
 
 fn sanitize_peer_answer(
@@ -168,10 +177,10 @@ fn sanitize_peer_answer(
 }
 
 /// The recent load of this region's services.
-pub(super) async fn fetch_loads(parts: &NodeContext, query: &DrillTrafficQuery) -> Vec<ServiceLoad> {
+pub(super) async fn fetch_loads(context: &NodeContext, query: &DrillTrafficQuery) -> Vec<ServiceLoad> {
     let request = pb::EndpointLoadRequest::default();
-    let reported = Box::pin(region_loads(parts, &mut NodeClients::default(), request)).await;
-    let endpoints = complete_endpoint_loads(&parts.replica.state(), reported.endpoints);
+    let reported = Box::pin(region_loads(context, &mut NodeClients::default(), request)).await;
+    let endpoints = complete_endpoint_loads(&context.replica.state(), reported.endpoints);
     let mut services = BTreeMap::<&str, Vec<&pb::EndpointLoad>>::new();
     for endpoint in &endpoints {
         services.entry(&endpoint.service).or_default().push(endpoint);

@@ -20,15 +20,15 @@ use crate::{
 const CACHE_VALIDITY: Duration = Duration::from_secs(1);
 
 /// Returns the region's measurements, from the cache if they are fresh.
-pub(super) async fn measure_region(parts: &NodeContext, nodes: &mut NodeClients) -> Arc<HealthMeasurements> {
-    let mut cache = parts.health_cache.lock().await;
+pub(super) async fn measure_region(context: &NodeContext, nodes: &mut NodeClients) -> Arc<HealthMeasurements> {
+    let mut cache = context.health_cache.lock().await;
     if let Some((_, measurements)) = cache.as_ref().filter(|(at, _)| at.elapsed() < CACHE_VALIDITY) {
         return Arc::clone(measurements);
     }
     nodes.retry_unresponsive_nodes();
-    let members = parts.replica.nodes().into_iter();
-    let down = members.filter(|member| member.reachable == Some(false));
-    nodes.unresponsive.extend(down.map(|member| member.node.api_address));
+    let statuses = context.replica.nodes().into_iter();
+    let down = statuses.filter(|status| status.reachable == Some(false));
+    nodes.unresponsive.extend(down.map(|status| status.node.api_address));
     let request = pb::TrafficRequest {
         recent_only: true,
         // An older node responds with its finished requests of the same period.
@@ -36,13 +36,13 @@ pub(super) async fn measure_region(parts: &NodeContext, nodes: &mut NodeClients)
         callees: true,
         ..pb::TrafficRequest::default()
     };
-    let replies = Box::pin(nodes.query_traffic(parts, &request)).await;
+    let replies = Box::pin(nodes.query_traffic(context, &request)).await;
     let mut measurements = HealthMeasurements {
-        measured_at: parts.now(),
+        measured_at: context.now(),
         unanswered: nodes.unresponsive.iter().cloned().collect(),
         ..HealthMeasurements::default()
     };
-    add_node_report(&mut measurements, summarize_node(parts));
+    add_node_report(&mut measurements, summarize_node(context));
     for reply in replies {
         let legacy = pb::RecentTraffic {
             local: reply.traffic,
@@ -56,12 +56,12 @@ pub(super) async fn measure_region(parts: &NodeContext, nodes: &mut NodeClients)
 }
 
 /// This node's recent requests and endpoint conditions, without the conditions that only idle proxies repeat.
-pub(crate) fn summarize_node(parts: &NodeContext) -> pb::RecentTraffic {
-    let (mut recent, mut reports) = (parts.traffic.summarize_recent(), parts.replica.ejections().list());
+pub(crate) fn summarize_node(context: &NodeContext) -> pb::RecentTraffic {
+    let (mut recent, mut reports) = (context.traffic.summarize_recent(), context.replica.ejections().list());
     if !reports.is_empty() {
         let mut outdated: BTreeSet<_> = reports.iter().flat_map(|report| report.ids.clone()).collect();
-        let loads = node_loads(parts, &pb::EndpointLoadRequest { clients: true });
-        keep_current_reports(&parts.replica.state(), &loads.clients, &mut reports);
+        let loads = node_loads(context, &pb::EndpointLoadRequest { clients: true });
+        keep_current_reports(&context.replica.state(), &loads.clients, &mut reports);
         for entry in reports.iter().flat_map(|report| &report.ids) {
             outdated.remove(entry);
         }

@@ -16,7 +16,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const SERIES_MAX: usize = 1_000;
 
 /// Runs until it is dropped.
-pub(crate) async fn monitor_services(parts: Arc<NodeContext>, metrics: MetricsRegistry) {
+pub(crate) async fn monitor_services(context: Arc<NodeContext>, metrics: MetricsRegistry) {
     // Rendered here, because the metrics registry cannot remove the series of a problem that has ended.
     let page = Arc::new(Mutex::new(render_metrics(&[])));
     let scraped = Arc::clone(&page);
@@ -26,18 +26,18 @@ pub(crate) async fn monitor_services(parts: Arc<NodeContext>, metrics: MetricsRe
     let (started, mut assessed_revision, mut is_idle) = (clock::now(), None, true);
     loop {
         tokio::time::sleep(if is_idle { IDLE_INTERVAL } else { INTERVAL }).await;
-        if incidents.is_empty() && parts.replica.state().service_count() == 0 {
+        if incidents.is_empty() && context.replica.state().service_count() == 0 {
             continue;
         }
-        let measurements = measure_region(&parts, &mut nodes).await;
-        let revision = Some(parts.replica.position().revision);
+        let measurements = measure_region(&context, &mut nodes).await;
+        let revision = Some(context.replica.position().revision);
         let has_requests = !measurements.requests.is_empty();
         if has_requests || !incidents.is_empty() || revision != assessed_revision {
             assessed_revision = revision;
-            let services = assess_measurements(&parts, &measurements, None);
+            let services = assess_measurements(&context, &measurements, None);
             for event in incidents.update(&services, started.elapsed()) {
-                let events = &parts.events;
-                events.record_health_event(event.kind, &event.service, event.text, parts.now());
+                let events = &context.events;
+                events.record_health_event(event.kind, &event.service, event.text, context.now());
             }
             let text = render_metrics(&services);
             *page.lock() = text;

@@ -25,35 +25,35 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Polls until dropped. The schedule is in the catalog, so a new leader continues it.
-pub(crate) async fn poll_foreign_bundles(parts: Arc<NodeContext>) {
+pub(crate) async fn poll_foreign_bundles(context: Arc<NodeContext>) {
     let mut tick = delayed_interval(CHECK_INTERVAL);
     loop {
         tick.tick().await;
-        if !parts.replica.position().is_leader {
+        if !context.replica.position().is_leader {
             continue;
         }
         let mut polls = Vec::new();
-        for record in parts.replica.state().foreign_domains() {
-            if record.is_due(parts.now()) {
-                polls.push(Box::pin(poll_endpoint(&parts, Arc::clone(record))));
+        for record in context.replica.state().foreign_domains() {
+            if record.is_due(context.now()) {
+                polls.push(Box::pin(poll_endpoint(&context, Arc::clone(record))));
             }
         }
         join_all(polls).await;
     }
 }
 
-async fn poll_endpoint(parts: &NodeContext, record: Arc<TrustDomainRecord>) {
+async fn poll_endpoint(context: &NodeContext, record: Arc<TrustDomainRecord>) {
     let name = record.domain.name();
-    let fetched = fetch_bundle(parts, name, &record.endpoint, None).await;
-    let mut next = record.after_poll(fetched, parts.now());
+    let fetched = fetch_bundle(context, name, &record.endpoint, None).await;
+    let mut next = record.after_poll(fetched, context.now());
     // Stored roots also expire while the endpoint is down.
-    if let Ok(kept) = remove_expired_roots(&next.domain.bundle, parts.now()) {
+    if let Ok(kept) = remove_expired_roots(&next.domain.bundle, context.now()) {
         next.domain.bundle = kept;
     }
     if !next.error.is_empty() {
         warn!(trust_domain = %name, error = ?next.error, "cannot refresh a foreign bundle; keeping the last one");
     }
-    if let Err(error) = parts.propose(CatalogCommand::PutTrustDomain(next.into())).await {
+    if let Err(error) = context.propose(CatalogCommand::PutTrustDomain(next.into())).await {
         warn!(trust_domain = %name, %error, "cannot store a foreign bundle");
         // The poll is still due, so spare the endpoint.
         tokio::time::sleep(FETCH_TIMEOUT).await;
@@ -63,16 +63,16 @@ async fn poll_endpoint(parts: &NodeContext, record: Arc<TrustDomainRecord>) {
 /// Fetches the bundle of `name`. An `https_spiffe` server is verified with `bootstrap`, or else with the stored bundle
 /// of its own trust domain.
 pub(crate) async fn fetch_bundle(
-    parts: &NodeContext,
+    context: &NodeContext,
     name: &TrustDomain,
     endpoint: &BundleEndpoint,
     bootstrap: Option<TrustBundle>,
 ) -> Result<TrustBundle, String> {
-    let region = &parts.config.region;
+    let region = &context.config.region;
     let tls = match &endpoint.spiffe_id {
         Some(id) => {
             let domain = id.trust_domain();
-            let bundle = bootstrap.or_else(|| find_stored_bundle(parts, &domain));
+            let bundle = bootstrap.or_else(|| find_stored_bundle(context, &domain));
             let bundle = bundle.ok_or_else(|| format!("no bundle of {domain} to verify {id}; add it with --bundle"))?;
             let trust = BootstrapTrust::new(domain, region, bundle.anchors().map(|der| der.to_vec()).collect());
             let trust = trust.map_err(|error| error.to_string())?;
@@ -92,7 +92,7 @@ pub(crate) async fn fetch_bundle(
         .check(document.len())
         .map_err(|error| error.to_string())?;
     let bundle = TrustBundle::parse_json(name.clone(), region.clone(), &String::from_utf8_lossy(&document));
-    let bundle = bundle.and_then(|bundle| remove_expired_roots(&bundle, parts.now()));
+    let bundle = bundle.and_then(|bundle| remove_expired_roots(&bundle, context.now()));
     let bundle = bundle.map_err(|error| format_error_chain(&error))?;
     // A bundle that proxies cannot decode would stop all their updates.
     TrustBundle::try_from(pb::TrustBundle::from(bundle.clone())).map_err(|error| error.to_string())?;
@@ -114,9 +114,9 @@ fn remove_expired_roots(bundle: &TrustBundle, now: Timestamp) -> Result<TrustBun
     Ok(kept.with_refresh_hint(bundle.refresh_hint()))
 }
 
-fn find_stored_bundle(parts: &NodeContext, domain: &TrustDomain) -> Option<TrustBundle> {
-    let of_region = parts.identity.bundle(domain).map(Arc::unwrap_or_clone);
-    of_region.or_else(|| Some(parts.replica.state().foreign_domain(domain)?.domain.bundle.clone()))
+fn find_stored_bundle(context: &NodeContext, domain: &TrustDomain) -> Option<TrustBundle> {
+    let of_region = context.identity.bundle(domain).map(Arc::unwrap_or_clone);
+    of_region.or_else(|| Some(context.replica.state().foreign_domain(domain)?.domain.bundle.clone()))
 }
 
 #[cfg(test)]

@@ -25,13 +25,13 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const NAMES_MAX: usize = 3;
 
 /// Keeps the metric current and logs when policies are not enforced.
-pub(crate) async fn monitor_gaps(parts: Arc<NodeContext>) {
+pub(crate) async fn monitor_gaps(context: Arc<NodeContext>) {
     let (mut interval, mut before) = (tokio::time::interval(CHECK_INTERVAL), 0);
     loop {
         interval.tick().await;
-        let mut exposed = list_enforcement_gaps(&parts);
+        let mut exposed = list_enforcement_gaps(&context);
         exposed.retain(|gap| gap.protects);
-        parts.metrics.proxies_missing_policies.set(exposed.len() as f64);
+        context.metrics.proxies_missing_policies.set(exposed.len() as f64);
         if let Some(first) = exposed.first().filter(|_| exposed.len() > before) {
             warn!(
                 proxies = exposed.len(),
@@ -45,8 +45,8 @@ pub(crate) async fn monitor_gaps(parts: Arc<NodeContext>) {
 }
 
 /// The configuration that this node's subscribers and peers of earlier releases fail to enforce.
-pub(crate) fn list_enforcement_gaps(parts: &NodeContext) -> Vec<pb::EnforcementGap> {
-    let (state, view) = (parts.replica.state(), parts.views.load());
+pub(crate) fn list_enforcement_gaps(context: &NodeContext) -> Vec<pb::EnforcementGap> {
+    let (state, view) = (context.replica.state(), context.views.load());
     let unsupported = BTreeMap::new();
     let mut finder = EnforcementGapFinder {
         state: &state,
@@ -54,22 +54,22 @@ pub(crate) fn list_enforcement_gaps(parts: &NodeContext) -> Vec<pb::EnforcementG
         unsupported,
     };
     let mut gaps = Vec::new();
-    for subscriber in parts.hub.subscribers().list(parts.now()) {
+    for subscriber in context.hub.subscribers().list(context.now()) {
         let id = subscriber.name.strip_prefix("proxy/").and_then(|id| id.parse().ok());
         if let Some(hold) = id.and_then(|id| state.workload(&id)) {
             gaps.extend(finder.proxy_gaps(&hold.lease, ClientVersion::detect(&subscriber.version, false)));
         }
     }
     for peer in state.peers().map(|peer| &peer.record.region) {
-        let version = parts.federation.status(peer).version;
+        let version = context.federation.status(peer).version;
         gaps.extend(finder.peer_gaps(peer, ClientVersion::detect(&version, false)));
     }
-    gaps.extend(list_guardrail_gaps(parts, &view));
+    gaps.extend(list_guardrail_gaps(context, &view));
     gaps
 }
 
 /// Older proxies read a guardrail as an ordinary policy: namespaces can override it, and a DENY has no exceptions.
-fn list_guardrail_gaps(parts: &NodeContext, view: &View) -> Vec<pb::EnforcementGap> {
+fn list_guardrail_gaps(context: &NodeContext, view: &View) -> Vec<pb::EnforcementGap> {
     let guardrails = view.guardrails().map(|it| &**it);
     let (mut denies, others): (Vec<&ParsedObject>, Vec<_>) =
         guardrails.partition(|it| matches!(it.rule, Spec::Policy(_)));
@@ -82,23 +82,23 @@ fn list_guardrail_gaps(parts: &NodeContext, view: &View) -> Vec<pb::EnforcementG
         ),
         (denies.map(|names| format!("ignores the exceptions of {names}")), false),
     ];
-    let proxies = parts.hub.subscribers().list_ignoring_guardrails().into_iter();
+    let proxies = context.hub.subscribers().list_ignoring_guardrails().into_iter();
     proxies
         .flat_map(|who| build_enforcement_gaps(&who, gaps.clone()))
         .collect()
 }
 
 /// A warning for operators while proxies that do not know guardrails are connected to this node.
-pub(crate) fn guardrail_warning(parts: &NodeContext) -> Option<String> {
-    let names = summarize_names(parts.hub.subscribers().list_ignoring_guardrails())?;
+pub(crate) fn guardrail_warning(context: &NodeContext) -> Option<String> {
+    let names = summarize_names(context.hub.subscribers().list_ignoring_guardrails())?;
     Some(format!(
         "is an ordinary policy for proxies of earlier releases: {names}; upgrade them"
     ))
 }
 
 /// A warning for operators while proxies without any support for policies are connected to this node.
-pub(crate) fn legacy_proxy_warning(parts: &NodeContext) -> Option<String> {
-    let names = summarize_proxies_before(parts, ClientVersion::V0_2)?;
+pub(crate) fn legacy_proxy_warning(context: &NodeContext) -> Option<String> {
+    let names = summarize_proxies_before(context, ClientVersion::V0_2)?;
     Some(format!(
         "proxies of release 0.1.0 enforce no policies: {names}; upgrade them"
     ))
@@ -106,15 +106,15 @@ pub(crate) fn legacy_proxy_warning(parts: &NodeContext) -> Option<String> {
 
 /// A warning for operators while proxies of release 0.2.0 or earlier, which ignore FailoverPolicies, are connected to
 /// this node. Later releases report the objects that they cannot read.
-pub(crate) fn failover_policy_warning(parts: &NodeContext) -> Option<String> {
-    let names = summarize_proxies_before(parts, ClientVersion::Current)?;
+pub(crate) fn failover_policy_warning(context: &NodeContext) -> Option<String> {
+    let names = summarize_proxies_before(context, ClientVersion::Current)?;
     Some(format!(
         "proxies of earlier releases do not enforce a FailoverPolicy: {names}; upgrade them"
     ))
 }
 
-fn summarize_proxies_before(parts: &NodeContext, release: ClientVersion) -> Option<String> {
-    let mut old = parts.hub.subscribers().list(parts.now());
+fn summarize_proxies_before(context: &NodeContext, release: ClientVersion) -> Option<String> {
+    let mut old = context.hub.subscribers().list(context.now());
     old.retain(|it| it.name.starts_with("proxy/") && ClientVersion::detect(&it.version, false) < release);
     summarize_names(old.into_iter().map(|it| it.name))
 }

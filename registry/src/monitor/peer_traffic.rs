@@ -34,39 +34,39 @@ const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const SIGHTINGS_MAX: usize = 200;
 
 /// On the leader, periodically sends each peer the counts of local calls to its services.
-pub(crate) async fn send_peer_reports(parts: Arc<NodeContext>) {
+pub(crate) async fn send_peer_reports(context: Arc<NodeContext>) {
     let (mut others, mut tick) = (NodeClients::default(), delayed_interval(REPORT_INTERVAL));
     // The peers whose counts have been held back. Every node tracks them, because it may become the leader.
     let mut delayed_peers = BTreeSet::new();
     loop {
         tick.tick().await;
-        let state = parts.replica.state();
+        let state = context.replica.state();
         let disconnected = state
             .region_statuses()
             .filter(|status| !status.connected && status.round_trip.is_some());
         let were_delayed = std::mem::replace(&mut delayed_peers, disconnected.map(|it| it.region.clone()).collect());
-        if !parts.replica.position().is_leader {
+        if !context.replica.position().is_leader {
             continue;
         }
         others.retry_unresponsive_nodes();
         for peer in state.peers().map(|peer| &peer.record.region) {
             // Counts stay queued until the peer reconnects.
-            if !parts.federation.status(peer).connected {
+            if !context.federation.status(peer).connected {
                 continue;
             }
             let ask = |mut admin: AdminClient<_>| {
                 let region = peer.to_string();
                 async move { admin.take_visits(TakeVisitsRequest { region }).await }
             };
-            let told = others.query_all(&parts, ask).await;
-            let mut traffic = parts.traffic.take_peer_reports(peer, &state);
+            let told = others.query_all(&context, ask).await;
+            let mut traffic = context.traffic.take_peer_reports(peer, &state);
             traffic.extend(told.into_iter().flat_map(|reply| reply.traffic));
             for part in sum_by_edge(&traffic).chunks(REPORT_EDGES_MAX) {
                 let report = Kind::Visits(Visits {
                     traffic: part.to_vec(),
                     delayed: were_delayed.contains(peer),
                 });
-                if !parts.federation.send_to_peer(peer, report).await {
+                if !context.federation.send_to_peer(peer, report).await {
                     debug!(%peer, "cannot send the traffic report to the peer");
                 }
             }
@@ -84,14 +84,14 @@ fn sum_by_edge(reports: &[Traffic]) -> Vec<Traffic> {
 }
 
 /// Sends a tap query from the leader to all peers. The reply lists those that did not respond.
-pub(crate) async fn tap_all_peers(parts: &NodeContext, tap: &Tap) -> TapReply {
-    let state = parts.replica.state();
+pub(crate) async fn tap_all_peers(context: &NodeContext, tap: &Tap) -> TapReply {
+    let state = context.replica.state();
     let peers: Vec<_> = state.peers().map(|peer| &peer.record.region).collect();
     let query = Question {
         tap: Some(tap.clone()),
         ..Question::default()
     };
-    let ask = |peer| parts.query_peer(peer, query.clone(), PEER_QUERY_TIMEOUT);
+    let ask = |peer| context.query_peer(peer, query.clone(), PEER_QUERY_TIMEOUT);
     let answers = join_all(peers.iter().copied().map(ask));
     let mut reply = TapReply::default();
     for (peer, answer) in peers.iter().zip(answers.await) {
@@ -100,7 +100,7 @@ pub(crate) async fn tap_all_peers(parts: &NodeContext, tap: &Tap) -> TapReply {
             continue;
         };
         reply.partial |= answer.partial;
-        let ahead = parts.federation.status(peer).clock_ahead_ms.unwrap_or(0);
+        let ahead = context.federation.status(peer).clock_ahead_ms.unwrap_or(0);
         let sightings = sanitize_peer_tap_results(peer, tap, ahead, answer.sightings);
         reply.sightings.extend(sightings);
     }

@@ -49,10 +49,10 @@ pub(crate) fn newest_revision(state: &CatalogState) -> Revision {
 }
 
 /// The gaps up to `revision` among this node's proxies and, on the leader, the peers.
-pub(crate) fn list_gaps(parts: &NodeContext, revision: Revision) -> Vec<RevocationGap> {
-    let (state, mut gaps) = (parts.replica.state(), Vec::new());
+pub(crate) fn list_gaps(context: &NodeContext, revision: Revision) -> Vec<RevocationGap> {
+    let (state, mut gaps) = (context.replica.state(), Vec::new());
     if revision.0 > 0 || state.revocations().next().is_some() {
-        for (who, enforced) in parts.hub.subscribers().list_revocation_progress() {
+        for (who, enforced) in context.hub.subscribers().list_revocation_progress() {
             match enforced {
                 None => gaps.push(GapCause::Outdated.at(who)),
                 Some(enforced) if enforced < revision => gaps.push(GapCause::Pending.at(who)),
@@ -60,9 +60,9 @@ pub(crate) fn list_gaps(parts: &NodeContext, revision: Revision) -> Vec<Revocati
             }
         }
     }
-    if parts.replica.position().is_leader {
+    if context.replica.position().is_leader {
         for peer in state.peers().map(|peer| &peer.record.region) {
-            gaps.extend(list_peer_gaps(&state, peer, &parts.federation.status(peer), revision));
+            gaps.extend(list_peer_gaps(&state, peer, &context.federation.status(peer), revision));
         }
     }
     gaps

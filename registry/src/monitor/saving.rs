@@ -20,19 +20,25 @@ const SLO_COUNT_INTERVAL: Duration = Duration::from_secs(10);
 const SLO_SAVE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Starts one save task per file, so the small events file does not wait for the large traffic file.
-pub(crate) fn start_history_saving(parts: &Arc<NodeContext>) {
-    spawn_save_task(parts, "events-record", |node| node.events.save(&node.config.data_dir));
-    spawn_save_task(parts, "traffic-record", |node| node.traffic.save(&node.config.data_dir));
+pub(crate) fn start_history_saving(context: &Arc<NodeContext>) {
+    spawn_save_task(context, "events-record", |node| node.events.save(&node.config.data_dir));
+    spawn_save_task(context, "traffic-record", |node| {
+        node.traffic.save(&node.config.data_dir)
+    });
 }
 
 /// Saves periodically, and once more at shutdown.
-fn spawn_save_task(parts: &Arc<NodeContext>, record: &'static str, save: fn(&NodeContext) -> io::Result<u64>) {
-    let (parts, stop, tasks) = (Arc::clone(parts), parts.tasks.shutdown().clone(), parts.tasks.clone());
+fn spawn_save_task(context: &Arc<NodeContext>, record: &'static str, save: fn(&NodeContext) -> io::Result<u64>) {
+    let (context, stop, tasks) = (
+        Arc::clone(context),
+        context.tasks.shutdown().clone(),
+        context.tasks.clone(),
+    );
     tasks.spawn(record, ExitPolicy::Ignore, async move {
         let (mut pause, mut is_stopping) = (SAVE_INTERVAL, false);
         while !is_stopping {
             is_stopping = stop.run_until_triggered(tokio::time::sleep(pause)).await.is_none();
-            let saving = Arc::clone(&parts);
+            let saving = Arc::clone(&context);
             let saved = tokio::task::spawn_blocking(move || match saving.replica.has_disk_space() {
                 true => save(&saving),
                 false => Err(io::ErrorKind::StorageFull.into()),
@@ -51,17 +57,17 @@ fn spawn_save_task(parts: &Arc<NodeContext>, record: &'static str, save: fn(&Nod
 }
 
 /// Counts traffic against the ServiceLevelObjectives and saves the counters, periodically and once more at shutdown.
-pub(crate) async fn track_objectives(parts: Arc<NodeContext>, metrics: MetricsRegistry) {
-    let (objectives, stop) = (&parts.objectives, parts.tasks.shutdown());
-    objectives.load(&parts.config.data_dir);
+pub(crate) async fn track_objectives(context: Arc<NodeContext>, metrics: MetricsRegistry) {
+    let (objectives, stop) = (&context.objectives, context.tasks.shutdown());
+    objectives.load(&context.config.data_dir);
     let mut tick = delayed_interval(SLO_COUNT_INTERVAL);
     let (mut saved, mut is_stopping) = (clock::now(), false);
     while !is_stopping {
         is_stopping = stop.run_until_triggered(tick.tick()).await.is_none();
-        objectives.count_new_traffic(&parts.views.load(), parts.now(), &parts.traffic, &metrics);
+        objectives.count_new_traffic(&context.views.load(), context.now(), &context.traffic, &metrics);
         if is_stopping || saved.elapsed() >= SLO_SAVE_INTERVAL {
             saved = clock::now();
-            objectives.save(&parts.config.data_dir).await;
+            objectives.save(&context.config.data_dir).await;
         }
     }
 }

@@ -19,13 +19,13 @@ use crate::{
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reconciles until dropped.
-pub(crate) async fn reconcile_workload_entries(parts: Arc<NodeContext>) {
+pub(crate) async fn reconcile_workload_entries(context: Arc<NodeContext>) {
     let mut reconciler = WorkloadEntryReconciler::default();
     let mut tick = delayed_interval(RECONCILE_INTERVAL);
     loop {
         tick.tick().await;
-        if parts.replica.position().is_leader {
-            reconciler.reconcile(&parts).await;
+        if context.replica.position().is_leader {
+            reconciler.reconcile(&context).await;
         } else {
             reconciler = WorkloadEntryReconciler::default();
         }
@@ -43,8 +43,8 @@ struct WorkloadEntryReconciler {
 }
 
 impl WorkloadEntryReconciler {
-    async fn reconcile(&mut self, parts: &NodeContext) {
-        let (state, view) = (parts.replica.state(), parts.views.load());
+    async fn reconcile(&mut self, context: &NodeContext) {
+        let (state, view) = (context.replica.state(), context.views.load());
         let has_entries = state.objects_of_kind("WorkloadEntry").next().is_some();
         if state.level() < DIRECT_ENDPOINTS_LEVEL
             || self.settled_at == Some(view.cursor())
@@ -54,7 +54,7 @@ impl WorkloadEntryReconciler {
             return;
         }
         // The node's own cluster counts without a lease, so that its first or only proxy finds the endpoints at once.
-        let mut clusters = BTreeSet::from([parts.config.node.cluster.clone()]);
+        let mut clusters = BTreeSet::from([context.config.node.cluster.clone()]);
         for (_, record) in state.workloads() {
             if !clusters.contains(&record.lease.cluster) {
                 clusters.insert(record.lease.cluster.clone());
@@ -70,9 +70,9 @@ impl WorkloadEntryReconciler {
         self.is_unused = sets.is_empty() && !has_entries;
         let (mut errors, mut is_settled) = (BTreeMap::new(), true);
         for (set, declared) in sets {
-            let error = match plan_direct_change(&parts.replica.state(), &set, &declared) {
+            let error = match plan_direct_change(&context.replica.state(), &set, &declared) {
                 Ok(None) => continue,
-                Ok(Some(command)) => match parts.propose(command).await {
+                Ok(Some(command)) => match context.propose(command).await {
                     Ok(_) => continue,
                     Err(error) => {
                         is_settled = false;

@@ -220,7 +220,7 @@ impl QuotaCoordinator {
             }
         }
         let Some(own) = state.region() else { return Vec::new() };
-        let (mut grants, mut parts, mut capped) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
+        let (mut grants, mut shares, mut capped) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
         let is_sweep = now.saturating_sub(quotas.swept_at) >= SWEEP_INTERVAL;
         if is_sweep {
             quotas.swept_at = now;
@@ -240,7 +240,7 @@ impl QuotaCoordinator {
                 // its own burst.
                 cap = cap.filter(|cap| *cap < terms.rate);
                 if let Some(part) = caps.region.filter(|_| tenant_home_region(state, id) == Some(own)) {
-                    parts.insert(id.clone(), part);
+                    shares.insert(id.clone(), part);
                 }
                 uses = account.usage_by_region(own);
             } else if cap.is_some() {
@@ -252,7 +252,7 @@ impl QuotaCoordinator {
             }
             !account.is_idle()
         });
-        (quotas.region_shares, quotas.capped) = (parts, capped);
+        (quotas.region_shares, quotas.capped) = (shares, capped);
         // Count the tenants over their limit. Only tenant grants list usage by region in `uses`.
         let over = grants.iter().filter(|it| it.cap.is_some() && !it.uses.is_empty());
         self.inner.tenants_over_limit.set(over.count() as f64);

@@ -28,9 +28,9 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(2);
 const AUTHOR: &str = "rollout";
 
 /// Reconciles the region's rollouts until it is dropped.
-pub(crate) async fn run_rollouts(parts: Arc<NodeContext>) {
+pub(crate) async fn run_rollouts(context: Arc<NodeContext>) {
     let (node_clients, mut tick) = (NodeClients::default(), delayed_interval(RECONCILE_INTERVAL));
-    let mut controller = RolloutController { parts, node_clients };
+    let mut controller = RolloutController { context, node_clients };
     loop {
         tick.tick().await;
         if let Err(error) = controller.reconcile_all().await {
@@ -40,7 +40,7 @@ pub(crate) async fn run_rollouts(parts: Arc<NodeContext>) {
 }
 
 struct RolloutController {
-    parts: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     node_clients: NodeClients,
 }
 
@@ -97,8 +97,8 @@ impl RolloutController {
             service: service.to_string(),
             ..TrafficRequest::default()
         };
-        let responses = self.node_clients.query_traffic(&self.parts, &request).await;
-        let (_, mut edges) = self.parts.traffic.counts_by_edge(span, Some(service));
+        let responses = self.node_clients.query_traffic(&self.context, &request).await;
+        let (_, mut edges) = self.context.traffic.counts_by_edge(span, Some(service));
         let reported = responses.iter().flat_map(|reply| &reply.traffic);
         edges.extend(reported.filter_map(|message| TrafficEdge::from_proto(message).ok()));
         let mut sums = BTreeMap::<_, RequestStats>::new();
@@ -110,9 +110,9 @@ impl RolloutController {
     }
 
     async fn reconcile_all(&mut self) -> ApiResult<()> {
-        let replica = &self.parts.replica;
+        let replica = &self.context.replica;
         let is_of_rollouts =
-            |id: &ObjectId| id.kind().starts_with("Rollout") && *id.region() == self.parts.config.region;
+            |id: &ObjectId| id.kind().starts_with("Rollout") && *id.region() == self.context.config.region;
         if !replica.position().is_leader || !replica.state().object_histories().any(|(id, _)| is_of_rollouts(id)) {
             return Ok(());
         }
@@ -154,7 +154,7 @@ impl RolloutController {
             state: before.as_ref(),
             command: ordered.as_ref(),
             observed: &seen,
-            now: self.parts.now(),
+            now: self.context.now(),
         });
         if before.as_ref() == Some(&next) {
             return Ok(());
@@ -181,7 +181,7 @@ impl RolloutController {
             expected: Some(expected),
         };
         let command = CatalogCommand::ChangeObject(Box::new(change));
-        self.parts.propose(command).await.map(drop)
+        self.context.propose(command).await.map(drop)
     }
 
     async fn collect_observations(
@@ -190,18 +190,18 @@ impl RolloutController {
         plan: &RolloutSpec,
         before: Option<&RolloutProgress>,
     ) -> RolloutObservations {
-        let parts = Arc::clone(&self.parts);
-        let view = parts.views.load();
+        let context = Arc::clone(&self.context);
+        let view = context.views.load();
         let labels = |name: &str| -> Labels {
             let entry = view.entry_of(&plan.service);
-            let (own, anybody) = (Some(&parts.config.region), route::ClientAttributes::default());
+            let (own, anybody) = (Some(&context.config.region), route::ClientAttributes::default());
             let subset = entry.and_then(|entry| route::find_subset(entry, own, &plan.service, &anybody, name));
             let by_version = || [("version", name)].into_iter().collect();
             subset.map_or_else(by_version, |subset| subset.labels.clone())
         };
         let (from, to) = (labels(&plan.from), labels(&plan.to));
         // In a region-by-region rollout, only local endpoints of the new version count.
-        let own = Some(&parts.config.region).filter(|_| !plan.regions.is_empty());
+        let own = Some(&context.config.region).filter(|_| !plan.regions.is_empty());
         let count_ready = |labels: &Labels, region: Option<&RegionId>| {
             let endpoints = objects.state.endpoints(&plan.service);
             let ready = endpoints.filter(|it| it.state == EndpointState::Ready && it.labels.has_all(labels));
@@ -210,7 +210,7 @@ impl RolloutController {
                 .count()
         };
         let mut seen = RolloutObservations {
-            preceding_region: preceding_region_progress(&view, plan, &parts.config.region),
+            preceding_region: preceding_region_progress(&view, plan, &context.config.region),
             blocked: route::explain_blocked_rollout(&view, &plan.service, objects.id),
             ready: (count_ready(&from, None), count_ready(&to, own)),
             ..RolloutObservations::default()
@@ -226,7 +226,7 @@ impl RolloutController {
             state.step > 0 && matches!(state.phase, RolloutPhase::Progressing | RolloutPhase::Paused)
         };
         if let Some(state) = before.filter(is_measured) {
-            let span = parts.now().since(state.since);
+            let span = context.now().since(state.since);
             seen.by_region = self.fetch_request_counts(&plan.service, version, span).await;
             seen.by_region.values().for_each(|counts| seen.step.merge(counts));
             if span > RECENT_WINDOW {

@@ -29,12 +29,12 @@ const ACCESS_CHECKS_MAX: usize = 20_000;
 
 /// Covers all services or, for a peer, those that it shares with this region.
 pub(super) async fn forecast_own_region(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::WhatIfRequest,
     peer: Option<RegionId>,
 ) -> ApiResult<RegionForecast> {
-    let (inputs, missing) = Box::pin(collect_inputs(parts, Scenario::from_request(request))).await;
-    let state = parts.replica.state();
+    let (inputs, missing) = Box::pin(collect_inputs(context, Scenario::from_request(request))).await;
+    let state = context.replica.state();
     let (mut forecast, checks) = run_blocking(move || {
         let is_included = |name: &ServiceName| peer.as_ref().is_none_or(|peer| is_shared(&inputs.view, name, peer));
         what_if::forecast_with_ingresses(&inputs, &compile_ingresses(&state, &inputs.view), is_included)
@@ -49,10 +49,10 @@ pub(super) async fn forecast_own_region(
     }
     let mut queries = Vec::new();
     for (region, callers) in by_region {
-        queries.push(fetch_verdicts(parts, request, region, callers));
+        queries.push(fetch_verdicts(context, request, region, callers));
     }
     let answers = join_all(queries).await.into_iter().flatten().collect();
-    what_if::add_denials(&mut forecast, &parts.config.region, &checks, &answers);
+    what_if::add_denials(&mut forecast, &context.config.region, &checks, &answers);
     Ok(forecast)
 }
 
@@ -67,7 +67,7 @@ pub(super) fn is_exported(view: &View, name: &ServiceName, peer: &RegionId) -> b
 }
 
 async fn fetch_verdicts(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::WhatIfRequest,
     region: RegionId,
     callers: BTreeSet<(String, String)>,
@@ -81,11 +81,11 @@ async fn fetch_verdicts(
             verdict,
         });
     }
-    let verdicts = if region == parts.config.region {
-        let domain = parts.trust_domain.clone();
-        evaluate_access(parts, request, access, domain, None).await.ok()?
+    let verdicts = if region == context.config.region {
+        let domain = context.trust_domain.clone();
+        evaluate_access(context, request, access, domain, None).await.ok()?
     } else {
-        query_peer(parts, &region, request, access, ACCESS_TIMEOUT)
+        query_peer(context, &region, request, access, ACCESS_TIMEOUT)
             .await?
             .access?
             .callers
@@ -95,14 +95,14 @@ async fn fetch_verdicts(
 
 /// Evaluates this region's policies for callers of `domain`. For a peer, covers only the services exported to it.
 pub(super) async fn evaluate_access(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::WhatIfRequest,
     mut access: Vec<CallerAccess>,
     domain: TrustDomain,
     peer: Option<RegionId>,
 ) -> ApiResult<Vec<CallerAccess>> {
     access.truncate(ACCESS_CHECKS_MAX);
-    let (view, scenario) = ((*parts.views.load()).clone(), Scenario::from_request(request));
+    let (view, scenario) = ((*context.views.load()).clone(), Scenario::from_request(request));
     run_blocking(move || {
         let is_included = |name: &ServiceName| peer.as_ref().is_none_or(|peer| is_exported(&view, name, peer));
         what_if::evaluate_access(&view, &scenario, &domain, &access, is_included)
@@ -112,7 +112,7 @@ pub(super) async fn evaluate_access(
 
 /// Returns `None` if the peer does not respond in time, and an empty answer if it is too old to know the query.
 pub(super) async fn query_peer(
-    parts: &NodeContext,
+    context: &NodeContext,
     peer: &RegionId,
     request: &pb::WhatIfRequest,
     access: Vec<CallerAccess>,
@@ -123,7 +123,7 @@ pub(super) async fn query_peer(
         what_if: Some(WhatIfQuery { request, access }),
         ..Question::default()
     };
-    let answer = parts.query_peer(peer, query, timeout).await?;
+    let answer = context.query_peer(peer, query, timeout).await?;
     Some(answer.what_if.unwrap_or_default())
 }
 

@@ -33,14 +33,14 @@ const PROBES_MAX: usize = 256;
 const FAILING_PERCENT_MIN: u64 = 10;
 
 /// Returns the inputs of this region's forecast, and what is missing from them.
-pub(super) async fn collect_inputs(parts: &NodeContext, scenario: Scenario) -> (ForecastInputs, Vec<String>) {
-    let (state, own) = (parts.replica.state(), &parts.config.region);
+pub(super) async fn collect_inputs(context: &NodeContext, scenario: Scenario) -> (ForecastInputs, Vec<String>) {
+    let (state, own) = (context.replica.state(), &context.config.region);
     let service = ServiceName::parse(&scenario.scope.service).ok();
     let (mut nodes, request) = (NodeClients::default(), pb::EndpointLoadRequest { clients: true });
     let (loads, health, mut ejections, unreachable) = join4(
-        timeout(COLLECT_TIMEOUT, Box::pin(region_loads(parts, &mut nodes, request))),
-        timeout(COLLECT_TIMEOUT, Box::pin(assess_services(parts, service.as_ref()))),
-        parts.replica.region_ejections(),
+        timeout(COLLECT_TIMEOUT, Box::pin(region_loads(context, &mut nodes, request))),
+        timeout(COLLECT_TIMEOUT, Box::pin(assess_services(context, service.as_ref()))),
+        context.replica.region_ejections(),
         find_unreachable_gateways(&state),
     )
     .await;
@@ -51,7 +51,7 @@ pub(super) async fn collect_inputs(parts: &NodeContext, scenario: Scenario) -> (
             "a registry node of {own} did not respond, so the requests of its proxies are missing"
         ));
     }
-    let loads = loads.unwrap_or_else(|_| node_loads(parts, &request));
+    let loads = loads.unwrap_or_else(|_| node_loads(context, &request));
     if loads.is_truncated {
         missing.push(format!(
             "{own} has too many pairs of clients and services to measure all of them"
@@ -70,13 +70,13 @@ pub(super) async fn collect_inputs(parts: &NodeContext, scenario: Scenario) -> (
     }
     let any_lease = state.workloads().next().map(|(_, record)| &*record.lease);
     let inputs = ForecastInputs {
-        view: (*parts.views.load()).clone(),
+        view: (*context.views.load()).clone(),
         scenario,
         faults,
-        clients: group_clients(parts, &state, loads.clients),
+        clients: group_clients(context, &state, loads.clients),
         loads: index_endpoint_loads(&state, loads.endpoints),
-        idle_client: build_route_source(parts, any_lease, ClientAttributes::default()),
-        now: parts.now(),
+        idle_client: build_route_source(context, any_lease, ClientAttributes::default()),
+        now: context.now(),
     };
     (inputs, missing)
 }
@@ -127,12 +127,12 @@ fn find_lease<'a>(state: &'a CatalogState, workload: &str) -> Option<&'a Workloa
 }
 
 /// Without a lease, a client in this node's zone and in a cluster without endpoints.
-fn build_route_source(parts: &NodeContext, lease: Option<&WorkloadLease>, client: ClientAttributes) -> RouteSource {
+fn build_route_source(context: &NodeContext, lease: Option<&WorkloadLease>, client: ClientAttributes) -> RouteSource {
     let placeholder = || ClusterId::parse("no-cluster").expect("a valid label");
     RouteSource {
         locality: Locality {
-            region: parts.config.region.clone(),
-            zone: lease.map_or(&parts.config.node.zone, |lease| &lease.zone).clone(),
+            region: context.config.region.clone(),
+            zone: lease.map_or(&context.config.node.zone, |lease| &lease.zone).clone(),
         },
         cluster: lease.map_or_else(placeholder, |lease| lease.cluster.clone()),
         client,
@@ -160,7 +160,7 @@ pub(super) fn compile_ingresses(state: &CatalogState, view: &View) -> Vec<Ingres
 }
 
 fn group_clients(
-    parts: &NodeContext,
+    context: &NodeContext,
     state: &CatalogState,
     loads: Vec<pb::ClientLoad>,
 ) -> BTreeMap<ServiceName, Vec<ClientDemand>> {
@@ -168,7 +168,7 @@ fn group_clients(
     for load in loads {
         if let (Some(lease), Ok(service)) = (find_lease(state, &load.workload), ServiceName::parse(&load.service)) {
             clients.entry(service).or_default().push(ClientDemand {
-                source: build_route_source(parts, Some(lease), read_client_attributes(lease)),
+                source: build_route_source(context, Some(lease), read_client_attributes(lease)),
                 caller: format!("{}/{}", lease.namespace, lease.service_account),
                 current_rps: load.requests_per_second,
             });

@@ -27,21 +27,21 @@ const SERVICES_MAX: usize = 20_000;
 const ITEMS_MAX: usize = 64;
 
 /// Responds to a peer's query. An invalid query gets an empty response.
-pub(crate) async fn serve_peer_query(parts: &Arc<NodeContext>, peer: &RegionId, query: WhatIfQuery) -> WhatIfAnswer {
+pub(crate) async fn serve_peer_query(context: &Arc<NodeContext>, peer: &RegionId, query: WhatIfQuery) -> WhatIfAnswer {
     let (request, mut answer) = (query.request.unwrap_or_default(), WhatIfAnswer::default());
-    let state = parts.replica.state();
+    let state = context.replica.state();
     let Some(known) = state.peer(peer).filter(|_| validate_request(&request).is_ok()) else {
         return answer;
     };
     if query.access.is_empty() {
-        let forecast = Box::pin(forecast_own_region(parts, &request, Some(peer.clone()))).await;
+        let forecast = Box::pin(forecast_own_region(context, &request, Some(peer.clone()))).await;
         answer.forecast = forecast.ok();
         if let Some(forecast) = &mut answer.forecast {
-            hide_capacities(forecast, &parts.views.load(), &parts.config.region, peer);
+            hide_capacities(forecast, &context.views.load(), &context.config.region, peer);
         }
     } else {
         let domain = known.record.bundle.trust_domain().clone();
-        let verdicts = evaluate_access(parts, &request, query.access, domain, Some(peer.clone())).await;
+        let verdicts = evaluate_access(context, &request, query.access, domain, Some(peer.clone())).await;
         answer.access = verdicts.ok().map(|callers| CallerAccessList { callers });
     }
     answer
@@ -57,10 +57,10 @@ fn hide_capacities(forecast: &mut RegionForecast, view: &View, own: &RegionId, p
 
 /// Asks each peer that shares a service of the request. If one gives no forecast, its `missing` says why.
 pub(super) async fn fetch_forecasts(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::WhatIfRequest,
 ) -> Vec<(RegionId, RegionForecast)> {
-    let (state, view) = (parts.replica.state(), parts.views.load());
+    let (state, view) = (context.replica.state(), context.views.load());
     let scope = request.scope.clone().unwrap_or_default();
     let only = ServiceName::parse(&scope.service).ok();
     let mut queries = Vec::new();
@@ -71,29 +71,29 @@ pub(super) async fn fetch_forecasts(
             None => view.services().any(|(name, _)| is_shared(&view, name, peer)),
         };
         if is_concerned {
-            queries.push(fetch_forecast(parts, request, peer.clone()));
+            queries.push(fetch_forecast(context, request, peer.clone()));
         }
     }
     join_all(queries).await
 }
 
 async fn fetch_forecast(
-    parts: &NodeContext,
+    context: &NodeContext,
     request: &pb::WhatIfRequest,
     peer: RegionId,
 ) -> (RegionId, RegionForecast) {
-    let answer = query_peer(parts, &peer, request, Vec::new(), FORECAST_TIMEOUT).await;
+    let answer = query_peer(context, &peer, request, Vec::new(), FORECAST_TIMEOUT).await;
     let reason = match answer.map(|answer| answer.forecast) {
         Some(Some(forecast)) => {
-            let view = parts.views.load();
+            let view = context.views.load();
             let forecast = sanitize_forecast(forecast, &peer, |name| is_shared(&view, name, &peer));
             return (peer, forecast);
         }
         Some(None) => "runs a release without what-if",
-        None if !parts.replica.position().is_leader => {
+        None if !context.replica.position().is_leader => {
             "can be asked only by the registry's leader, which did not respond"
         }
-        None if !parts.federation.status(&peer).connected => "is disconnected",
+        None if !context.federation.status(&peer).connected => "is disconnected",
         None => "did not respond",
     };
     let forecast = RegionForecast {
