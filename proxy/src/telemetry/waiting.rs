@@ -254,6 +254,10 @@ impl<B: ReadBody> ReadBody for WatchedRequestBody<'_, B> {
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.body.poll_disconnected(cx)
     }
+
+    fn on_write_error(&mut self, error: &BodyError) {
+        self.body.on_write_error(error);
+    }
 }
 
 #[cfg(test)]
@@ -339,5 +343,26 @@ mod tests {
         assert_eq!(Vec::from_iter(table.scan(hour)), [(1, hour)]);
         guards[1].set_edge(&known, &call);
         assert_eq!(table.scan(hour).count(), 2);
+    }
+
+    #[test]
+    fn watched_body_learns_of_a_failed_write() {
+        struct WriteErrorCount(u32);
+        impl ReadBody for WriteErrorCount {
+            fn poll_frame(&mut self, _: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyError>> {
+                Poll::Pending
+            }
+            fn is_end_stream(&self) -> bool {
+                false
+            }
+            fn on_write_error(&mut self, _: &BodyError) {
+                self.0 += 1;
+            }
+        }
+        let (waiting, mut count) = (WaitingGuard::default(), WriteErrorCount(0));
+        waiting
+            .watch_body(&mut count)
+            .on_write_error(&BodyError::Io(std::io::ErrorKind::ConnectionReset.into()));
+        assert_eq!(count.0, 1);
     }
 }
