@@ -73,7 +73,7 @@ pub(crate) async fn forward_to_service(
         waiting: &waiting,
     };
     let result = router.deliver(call, body, respond, context).await;
-    context.is_body_abandoned = waiting.is_body_abandoned();
+
     if let (Err(OutboundRequestError::Refused(_)), Some(backend)) = (&result, backend) {
         context.reply_changes = Some(backend.reply_changes());
     }

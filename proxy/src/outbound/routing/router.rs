@@ -90,7 +90,10 @@ impl Router<'_> {
             return Err(active.build_error(None).into());
         };
         let (client, body) = (&self.local.upstream, &mut active.body);
-        request::forward_to_client(client, endpoint, self.waiting, call, response, body, respond).await
+        let result = request::forward_to_client(client, endpoint, self.waiting, call, response, body, respond).await;
+        drop(active);
+        context.is_body_abandoned = self.waiting.is_body_abandoned();
+        result
     }
 
     /// Waits until the application behind `endpoint` turns out to hang, and the request can go elsewhere.
