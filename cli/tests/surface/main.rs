@@ -7,6 +7,7 @@
 mod command_line;
 mod config_keys;
 mod endpoints;
+mod invocations;
 mod region;
 mod scenario;
 mod sources;

@@ -1,5 +1,4 @@
 //! Tests the output and exit codes of the `isthmus` binary.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a test stops where it fails")]
 
 use std::{
     fs,
