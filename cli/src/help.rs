@@ -1,8 +1,11 @@
-//! The top-level help, with the commands grouped by task. Descriptions come from the clap definitions in `args`.
+//! The top-level help, which describes the common commands and names the others by task.
 
 use clap::{Command, CommandFactory, builder::StyledStr};
 
 use crate::args::Cli;
+
+/// In the order in which a new user needs them.
+const COMMON_COMMANDS: &str = "demo up run install apply peer export status top why doctor drill";
 
 /// The title of each group, and its space-separated commands in the order shown. Every visible command is in exactly
 /// one group.
@@ -40,18 +43,19 @@ pub(crate) fn find_group_commands<'a>(root: &'a Command, names: &'a str) -> impl
 
 fn render_command_groups(root: &Command) -> StyledStr {
     let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
-    let names = root.get_subcommands().map(Command::get_name);
-    let width = names.map(str::len).max().unwrap_or_default();
-    let mut text = String::new();
-    for (title, names) in COMMAND_GROUPS {
-        text += &format!("{header}{title} Commands:{header:#}\n");
-        for command in find_group_commands(root, names) {
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            text += &format!("  {literal}{:width$}{literal:#}  {about}\n", command.get_name());
-        }
-        text.push('\n');
+    let mut text = format!("{header}Common Commands:{header:#}\n");
+    for command in find_group_commands(root, COMMON_COMMANDS) {
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let summary = about.split(['.', ':']).next().unwrap_or_default();
+        text += &format!("  {literal}{:8}{literal:#} {summary}\n", command.get_name());
     }
-    (text + "Run `isthmus help COMMAND` for the options of a command.").into()
+    text += &format!("\n{header}More Commands:{header:#}\n");
+    for (title, names) in COMMAND_GROUPS {
+        let mut names: Vec<_> = names.split(' ').collect();
+        names.retain(|name| COMMON_COMMANDS.split(' ').all(|common| common != *name));
+        text += &format!("  {title:16} {literal}{}{literal:#}\n", names.join(", "));
+    }
+    (text + "\nRun `isthmus help COMMAND` for the description and options of a command.").into()
 }
 
 #[cfg(test)]
@@ -74,11 +78,23 @@ mod tests {
         let help = build_grouped_command().render_help().to_string();
         assert_eq!(help.lines().filter(|line| line.starts_with("  doctor ")).count(), 1);
         for part in [
-            "\nTroubleshooting Commands:\n  doctor ",
+            "\nCommon Commands:\n  demo ",
+            "\n  Troubleshooting  tap, trace\n",
             "\nOptions:\n",
             "--in <REGION>",
         ] {
             assert!(help.contains(part), "{part:?} is not in:\n{help}");
         }
+    }
+
+    #[test]
+    fn help_describes_a_dozen_commands_and_fits_all_on_one_screen() {
+        let root = Cli::command();
+        assert_eq!(find_group_commands(&root, COMMON_COMMANDS).count(), 12);
+        let text = render_command_groups(&root).to_string();
+        assert!(
+            text.lines().count() <= 30 && text.lines().all(|line| line.len() <= 120),
+            "{text}"
+        );
     }
 }

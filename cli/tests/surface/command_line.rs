@@ -25,8 +25,8 @@ pub(crate) fn list_cli_entries(binary: &IsthmusBinary) -> PublicInterfaceItems {
 }
 
 #[derive(Default)]
-struct ParsedHelp {
-    subcommands: Vec<String>,
+pub(crate) struct ParsedHelp {
+    pub(crate) subcommands: Vec<String>,
     arguments: PublicInterfaceItems,
 }
 
@@ -35,6 +35,10 @@ impl ParsedHelp {
         let output = binary.command().args(path).arg("-h").output().unwrap();
         assert!(output.status.success(), "{path:?} has no help");
         let text = String::from_utf8(output.stdout).unwrap();
+        Self::parse(&text)
+    }
+
+    pub(crate) fn parse(text: &str) -> Self {
         let (mut help, mut heading, mut current, mut positionals) = (Self::default(), "", String::new(), 0);
         for line in text.lines().filter(|line| !line.is_empty()) {
             let item = line.trim_start();
@@ -42,6 +46,10 @@ impl ParsedHelp {
             let indent = line.len() - item.len();
             match (indent, heading) {
                 (0, _) => heading = line,
+                (2, "More Commands:") => {
+                    let names = item.split_whitespace().skip(1).map(|name| name.replace(',', ""));
+                    help.subcommands.extend(names);
+                }
                 (2, _) if heading.ends_with("Commands:") && first != "help" => help.subcommands.push(first.to_owned()),
                 (2, "Arguments:") => {
                     positionals += 1;

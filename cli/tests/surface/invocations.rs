@@ -15,6 +15,8 @@ use mesh::{
 };
 use registry::authority::IssuingCa;
 
+use crate::command_line::ParsedHelp;
+
 fn run_isthmus(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
     for name in ["ISTHMUS_REGISTRY", "ISTHMUS_CREDENTIALS", "ISTHMUS_LOG"] {
@@ -115,11 +117,9 @@ fn help_names_every_command_and_what_exit_codes_mean() {
         "completion",
         "demo",
     ];
+    let listed = ParsedHelp::parse(&stdout_text(&output)).subcommands;
     for command in commands {
-        let listed = stdout_text(&output)
-            .lines()
-            .any(|line| line.trim_start().starts_with(&format!("{command} ")));
-        assert!(listed, "{command} is not listed");
+        assert!(listed.iter().any(|name| name == command), "{command} is not listed");
         assert_eq!(exit_code(&run_isthmus(&[command, "--help"])), 0, "{command} --help");
     }
     assert!(stdout_text(&output).contains("Exit codes: 0 done"));
@@ -133,6 +133,7 @@ fn mistyped_command_is_a_usage_error() {
         &["status", "--registry"],
         &["drill", "evacuate"],
         &["endpoints"],
+        &["why"],
         &["registry"],
     ] {
         let output = run_isthmus(arguments);
