@@ -284,7 +284,7 @@ pub(crate) enum CliCommand {
     Rollout(RolloutCommand),
     /// Diagnose a region from this machine and from its nodes. Exits with 1 if a check fails; warnings do not count
     Doctor,
-    /// Explain where requests from SOURCE go, and why
+    /// Explain where requests to a service go, and why
     Why(WhyArgs),
     /// Predict where traffic would go if a region, cluster, zone or service failed. Exits with 1 if a service would not
     /// fail over

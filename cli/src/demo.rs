@@ -99,9 +99,8 @@ async fn hold_until_shutdown(lab: &LocalFederation, global: &GlobalOptions, disp
     if let Some(region) = lab.regions.first() {
         display.print_line(&format!(
             "\nthe regions keep running until Ctrl-C, and so do the requests. In another terminal:\n  \
-             export ISTHMUS_CREDENTIALS={}\n  isthmus tap pay.shop\n  isthmus why {} pay.shop",
-            region.credentials().display(),
-            region.name
+             export ISTHMUS_CREDENTIALS={}\n  isthmus tap pay.shop\n  isthmus why pay.shop",
+            region.credentials().display()
         ));
         if let Some(ingress) = &lab.ingress {
             display.print_line(&format!("pay.shop through the ingress: http://{}/", ingress.http));

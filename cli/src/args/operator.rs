@@ -236,11 +236,14 @@ pub(crate) struct ResolveArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(override_usage = "isthmus why [OPTIONS] [SOURCE] <DESTINATION>")]
 pub(crate) struct WhyArgs {
-    /// Where the request comes from: a workload's id, or REGION[/ZONE]
+    /// Where the request comes from: a workload's id, or REGION[/ZONE]. A single argument is the destination, and the
+    /// source is then the connected region
+    // With clap's `allow_missing_positional`, no option could stand between the two arguments.
     pub(crate) source: String,
     /// The destination: <name>.<namespace>[:port], any name that DNS resolves, or the URL of a request to an ingress
-    pub(crate) destination: String,
+    pub(crate) destination: Option<String>,
     /// The request's method [default: GET]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) method: String,

@@ -43,6 +43,10 @@ pub(crate) async fn fetch_status(client: &RegistryAdminClient) -> CliResult<Stat
     rpc!(client.get_status(StatusRequest { read })).await
 }
 
+pub(crate) async fn fetch_region_name(client: &RegistryAdminClient) -> CliResult<String> {
+    Ok(fetch_status(client).await?.position.unwrap_or_default().region)
+}
+
 fn render_status(StatusReport { status, health }: &StatusReport) -> String {
     let position = status.position.clone().unwrap_or_default();
     let consistency = if position.linearizable { "linearizable" } else { "local" };

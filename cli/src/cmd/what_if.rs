@@ -180,6 +180,7 @@ fn suggest_next_commands(prediction: &pb::Prediction) -> String {
     let command = match first.problems.first() {
         Some(problem) if problem.cause == "denied" => format!("isthmus access report in {}", problem.region),
         Some(problem) if matches!(&*problem.cause, "unreachable" | "failing") => "isthmus doctor".to_owned(),
+        Some(problem) if problem.blocks && !prediction.shared_only => format!("isthmus why {service}"),
         Some(problem) if problem.blocks => format!("isthmus why {} {service}", scope.region),
         _ if worst.is_some() => "isthmus doctor".to_owned(),
         None if !prediction.missing.is_empty() => "isthmus doctor".to_owned(),
@@ -289,7 +290,7 @@ mod tests {
             (
                 build_prediction(60.0, overloaded, &[]),
                 "1 of 1 service would not fail over",
-                "why eu pay.shop",
+                "why pay.shop",
             ),
             (
                 build_prediction(60.0, unproven, &[]),

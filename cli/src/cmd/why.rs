@@ -8,7 +8,7 @@ use proto::admin::v1::{ServiceHealth, WhyReply, WhyRequest};
 use serde::Serialize;
 
 use self::live::LiveTrafficSplit;
-use super::{CommandContext, services};
+use super::{CommandContext, services, status};
 use crate::{
     args::WhyArgs,
     connect::{RegistryAdminClient, rpc},
@@ -28,22 +28,26 @@ struct RouteExplanation {
 
 pub(super) async fn run(context: &CommandContext, args: WhyArgs) -> CliResult {
     let client = context.connect_client().await?;
+    let (source, destination) = match args.destination {
+        Some(destination) => (args.source, destination),
+        None => (status::fetch_region_name(&client).await?, args.source),
+    };
     let request = WhyRequest {
         read: client.read_options(),
-        source: args.source.clone(),
-        destination: args.destination.clone(),
+        source: source.clone(),
+        destination: destination.clone(),
         method: args.method,
         path: args.path,
         headers: args.headers,
         caller: args.caller,
     };
     let reply = rpc!(client.why(request)).await?;
-    let (live, health) = match live::is_peer_source(&client, &args.source, &reply).await {
+    let (live, health) = match live::is_peer_source(&client, &source, &reply).await {
         // Only a peer's requests to this region are known, and not where its others went.
         Some(true) => (Some(LiveTrafficSplit::default()), Vec::new()),
         Some(false) => tokio::join!(
             live::fetch_live_split(&client, &reply),
-            observed::fetch_destination_health(&client, &args.destination, &reply)
+            observed::fetch_destination_health(&client, &destination, &reply)
         ),
         None => (None, Vec::new()),
     };

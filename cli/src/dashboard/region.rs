@@ -64,9 +64,8 @@ impl DashboardRegionClient {
             ..global.clone()
         };
         let connection = RegionConnection::open(&global).await?;
-        let status = status::fetch_status(&connection.client).await?;
         Ok(Self {
-            name: status.position.unwrap_or_default().region,
+            name: status::fetch_region_name(&connection.client).await?,
             global,
             connection: Mutex::new(Some(Arc::new(connection))),
             doctor: watch::Sender::default(),

@@ -124,12 +124,12 @@ pub(super) fn require_success(run: &pb::DrillRun) -> CliResult {
         _ => {
             let verdict = run.verdict.clone().unwrap_or_default();
             let error = CliError::failed(format!("drill {id} {outcome}: {}", verdict.text));
-            Err(error.with_hint(suggest_next_command(run, &verdict)))
+            Err(error.with_hint(suggest_next_command(&verdict)))
         }
     }
 }
 
-fn suggest_next_command(run: &pb::DrillRun, verdict: &pb::DrillVerdict) -> String {
+fn suggest_next_command(verdict: &pb::DrillVerdict) -> String {
     match (verdict.cause.as_str(), verdict.service.as_str()) {
         ("no-traffic", _) => "run the drill for longer, and under load; `isthmus top` shows the traffic".to_owned(),
         ("lease-expired" | "registry-unavailable", _) => {
@@ -139,7 +139,7 @@ fn suggest_next_command(run: &pb::DrillRun, verdict: &pb::DrillVerdict) -> Strin
         ("ended", _) => "`isthmus drill list` shows the drills that are still running".to_owned(),
         ("not-moved", "") => "`isthmus top --regions` shows where requests are served".to_owned(),
         (_, "") | ("no-measurements" | "no-effect" | "incident", _) => "isthmus doctor".to_owned(),
-        ("not-moved", service) => format!("isthmus why {} {service}", run.origin),
+        ("not-moved", service) => format!("isthmus why {service}"),
         (_, service) if verdict.limit_ms > 0 => format!("isthmus top {service} --edges --last 10m"),
         (_, service) => format!("isthmus tap {service} --failed --last 10m"),
     }
