@@ -38,7 +38,7 @@ use crate::{
     cmd::CommandContext,
     daemon,
     failure::{CliError, CliExitCode, CliResult},
-    render::print_stdout,
+    render::{print_stdout, suggest_next},
 };
 
 pub(super) struct DashboardState {
@@ -57,9 +57,8 @@ pub(super) async fn run(context: &CommandContext, args: DashboardArgs) -> CliRes
             // If no browser opens, the user can copy the printed URL.
             redirect_file = open_browser(url).ok();
         }
-        print_stdout(&format!(
-            "dashboard of region {region}: {url}\nCtrl-C stops it and ends the drills started from it\n"
-        ))
+        let text = format!("dashboard of region {region}: {url}\nCtrl-C stops it and ends the drills started from it");
+        print_stdout(&context.printer.hints.add_to_hints(&suggest_next(text, "doctor")))
     })
     .await
 }

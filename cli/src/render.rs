@@ -181,6 +181,14 @@ pub(crate) fn non_empty_or<'a>(text: &'a str, fallback: &'a str) -> &'a str {
     if text.is_empty() { fallback } else { text }
 }
 
+/// Ends a diagnostic command's output with the command to run next, unless it already suggests one.
+pub(crate) fn suggest_next(text: String, command: &str) -> String {
+    if text.lines().any(|line| line.trim_start().starts_with("next: ")) {
+        return text;
+    }
+    format!("{}\n\nnext: isthmus {command}", text.trim_end())
+}
+
 /// Formats the items with `separator` between them.
 pub(crate) fn join_items(items: impl IntoIterator<Item = impl Display>, separator: &str) -> String {
     let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
@@ -306,5 +314,12 @@ mod tests {
         let printed = escape_control_chars(&value.to_string());
         assert!(printed.is_ascii() && !printed.contains('\u{7f}'), "{printed:?}");
         assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).unwrap(), value);
+    }
+
+    #[test]
+    fn specific_next_step_replaces_the_general_one() {
+        assert_eq!(suggest_next("ok\n".into(), "top"), "ok\n\nnext: isthmus top");
+        let specific = "fault\n  next: start it\n";
+        assert_eq!(suggest_next(specific.into(), "top"), specific);
     }
 }

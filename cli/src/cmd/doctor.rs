@@ -13,9 +13,13 @@ use std::collections::BTreeSet;
 use proto::admin::v1::Certificate;
 use serde::Serialize;
 
-pub(crate) use self::finding::{DoctorFinding, FindingSeverity};
 use super::CommandContext;
-use crate::failure::{CliError, CliResult};
+use crate::{
+    failure::{CliError, CliResult},
+    render::suggest_next,
+};
+
+pub(crate) use self::finding::{DoctorFinding, FindingSeverity};
 
 /// The JSON or YAML output of `isthmus doctor`.
 #[derive(Serialize)]
@@ -69,7 +73,7 @@ pub(super) async fn run(context: &CommandContext) -> CliResult {
     let worst = findings.iter().map(|finding| finding.level).max();
     let verdict = worst.unwrap_or(FindingSeverity::Ok);
     let report = DoctorReport { verdict, findings };
-    context.print_output(&report, |report| render_findings(&report.findings))?;
+    context.print_output(&report, |report| suggest_next(render_findings(&report.findings), "top"))?;
     let faults = report.findings.iter().filter(|one| one.level == FindingSeverity::Fault);
     let mut names: Vec<&str> = faults.map(|finding| finding.name).collect();
     let count = names.len();

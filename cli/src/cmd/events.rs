@@ -21,7 +21,7 @@ use crate::{
     args::EventsArgs,
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_duration, format_named_counts, join_items, saturating_millis},
+    render::{TextTable, format_duration, format_named_counts, join_items, saturating_millis, suggest_next},
 };
 
 /// Maximum services named in one event.
@@ -142,7 +142,8 @@ fn render_timeline(events: &EventTimeline) -> String {
     let (region, since) = (&events.region, format_utc(events.since_ms));
     let rows = build_event_table(&events.events).render_or("no changes, and no failed requests\n");
     let missing = format_missing_nodes(&events.unanswered);
-    format!("{rows}\nregion {region}; this node has recorded changes since {since}{missing}")
+    let text = format!("{rows}\nregion {region}; this node has recorded changes since {since}{missing}");
+    suggest_next(text, "doctor")
 }
 
 /// Formats Unix milliseconds as UTC: `2026-12-22 17:31:02`.

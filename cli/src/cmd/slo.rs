@@ -15,7 +15,7 @@ use super::{
 use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_millis},
+    render::{TextTable, format_millis, suggest_next},
 };
 
 /// The output of `isthmus slo`.
@@ -67,7 +67,9 @@ pub(super) async fn run(context: &CommandContext, service: Option<&str>) -> CliR
         return context.print_output(&objectives, render_slo_report);
     };
     let report = detail::fetch_service_report(&client, objectives, service).await?;
-    context.print_output(&report, detail::render_service_report)
+    context.print_output(&report, |report| {
+        suggest_next(detail::render_service_report(report), &format!("top {service}"))
+    })
 }
 
 pub(crate) async fn fetch_slo_report(client: &RegistryAdminClient) -> CliResult<SloReport> {
@@ -161,7 +163,7 @@ fn render_slo_report(objectives: &SloReport) -> String {
             text += &format!("\n! {trouble}\n  next: {}\n", row.detail_command());
         }
     }
-    text + &format_missing_nodes(&objectives.unanswered)
+    suggest_next(text + &format_missing_nodes(&objectives.unanswered), "top")
 }
 
 #[cfg(test)]

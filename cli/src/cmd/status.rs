@@ -9,7 +9,7 @@ use super::{CommandContext, health, peer};
 use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_millis, pluralize},
+    render::{TextTable, format_millis, pluralize, suggest_next},
 };
 
 /// The output of `isthmus status`.
@@ -80,7 +80,8 @@ fn render_status(StatusReport { status, health }: &StatusReport) -> String {
     for warning in &status.warnings {
         text += &format!("\n! {warning}");
     }
-    text
+    let is_healthy = status.warnings.is_empty() && health.iter().all(|it| it.services.is_empty());
+    suggest_next(text, if is_healthy { "top" } else { "doctor" })
 }
 
 pub(crate) fn build_node_table(status: &Status) -> TextTable {
@@ -197,5 +198,6 @@ mod tests {
         assert!(row("1 ").contains("leader") && row("1 ").contains("up"), "{text}");
         assert!(row("2 ").contains("voter") && row("2 ").contains("down"), "{text}");
         assert!(text.contains("! node 2 is down"), "{text}");
+        assert!(text.ends_with("next: isthmus doctor"), "{text}");
     }
 }

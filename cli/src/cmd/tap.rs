@@ -19,7 +19,7 @@ use crate::{
     args::{OutputFormat, TapArgs},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult, OrFail},
-    render::{TextTable, pluralize, print_stderr, print_stdout, sanitize_text},
+    render::{TextTable, pluralize, print_stderr, print_stdout, sanitize_text, suggest_next},
 };
 
 /// How often the registry is polled for new requests.
@@ -135,6 +135,10 @@ pub(super) async fn run(context: &CommandContext, args: TapArgs) -> CliResult {
             header_printed = true;
             warn_unresponsive(&reply);
             print_stderr(&format!("watching {}; Ctrl-C stops", format_proxy_count(reply.heard)));
+            if !hint_printed {
+                let hint = "next: `isthmus trace ID` follows a failed or slow request by its x-request-id";
+                print_stderr(&context.printer.hints.add_to_hints(hint));
+            }
         }
         let shown = &reply.sightings[..reply.sightings.len().min(left)];
         left -= shown.len();
@@ -340,7 +344,10 @@ fn render_trace(trace: &RequestTrace) -> String {
     for region in &trace.silent {
         text += &format!("\n! {}\n", format_unresponsive_region(region, &trace.id));
     }
-    text
+    match trace.hops.iter().find(|hop| !hop.service.is_empty()) {
+        Some(hop) => suggest_next(text, &format!("why {}", hop.service)),
+        None => suggest_next(text, "doctor"),
+    }
 }
 
 #[cfg(test)]
@@ -374,5 +381,19 @@ mod tests {
                 ("ledger-1", 1_006)
             ]
         );
+    }
+
+    #[test]
+    fn trace_suggests_explaining_the_route() {
+        let hop = Sighting {
+            service: "pay.shop".into(),
+            ..Sighting::default()
+        };
+        let text = render_trace(&RequestTrace {
+            id: "1".into(),
+            hops: vec![hop],
+            silent: Vec::new(),
+        });
+        assert!(text.ends_with("next: isthmus why pay.shop"), "{text}");
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     failure::CliResult,
     render::{
         TextTable, format_millis, format_named_counts, join_items, non_empty_or, print_stderr, redraw_terminal,
-        saturating_millis,
+        saturating_millis, suggest_next,
     },
 };
 
@@ -279,7 +279,10 @@ fn render_top_report(top: &TopReport) -> String {
              are counted"
         );
     }
-    text
+    match top.rows.iter().find(|row| !row.service.is_empty()) {
+        Some(busiest) => suggest_next(text, &format!("why {}", busiest.service)),
+        None => suggest_next(text, "services"),
+    }
 }
 
 /// Formats the warning for a disconnected peer region.

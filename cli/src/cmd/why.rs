@@ -13,7 +13,7 @@ use crate::{
     args::WhyArgs,
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, non_empty_or},
+    render::{TextTable, format_millis, non_empty_or, suggest_next},
 };
 
 /// The output of `isthmus why`.
@@ -103,13 +103,15 @@ fn render_explanation(RouteExplanation { reply, live, health }: &RouteExplanatio
     let callers = render_authorization(reply);
     let live = live::render_live_split(live.as_ref(), &position.region);
     let observed = observed::render_observed_traffic(health);
-    format!(
-        "{observed}{rule}{}\n{callers}\n{rows}{live}as region {} sees it at revision {}, {} old",
-        reply.verdict,
-        position.region,
-        position.revision,
-        crate::render::format_millis(position.age_ms)
-    )
+    let (region, revision, age) = (position.region, position.revision, format_millis(position.age_ms));
+    let text = format!(
+        "{observed}{rule}{}\n{callers}\n{rows}{live}catalog of region {region}: revision {revision}, {age} old",
+        reply.verdict
+    );
+    match reply.candidates.iter().find_map(|it| it.endpoint.as_ref()) {
+        Some(endpoint) => suggest_next(text, &format!("tap {}.{}", endpoint.service, endpoint.namespace)),
+        None => suggest_next(text, "doctor"),
+    }
 }
 
 /// Formats the authorization verdict for the caller, or the applicable policies if no caller is given. Names the

@@ -151,6 +151,9 @@ async fn diversion_of_an_idle_proxy_is_no_finding() {
         assert!(!route.contains("diverted"), "{route}");
         wait_for_output(west, "why pay.shop", 0, "served by west").await;
         wait_for_output(west, "why west --path / pay.shop", 0, "served by west").await;
+        for command in ["status", "doctor", "top", "slo", "events", "why pay.shop"] {
+            wait_for_output(west, command, 0, "next: ").await;
+        }
         let prediction = run_command(west, "what-if --region west down -o json").await.1;
         let prediction: Value = serde_json::from_str(&prediction).unwrap();
         assert!(prediction["services"][0]["affected_requests_per_second"].as_f64() > Some(1.0));

@@ -13,6 +13,7 @@ use crate::{
     cmd::CommandContext,
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult, OrFail},
+    hint::HintConnectionFlags,
     render::{print_stdout, redraw_terminal},
 };
 
@@ -41,6 +42,7 @@ const VOLATILE_FIELDS: [&str; 16] = [
 pub(super) async fn run(context: &CommandContext) -> CliResult {
     let mut screen = StatusPrinter {
         redraws: std::io::stdout().is_terminal() && !context.printer.is_json(),
+        hints: context.printer.hints.clone(),
         ..StatusPrinter::default()
     };
     let mut client = None;
@@ -92,6 +94,7 @@ fn first_error_line(failure: &CliError) -> String {
 #[derive(Default)]
 struct StatusPrinter {
     redraws: bool,
+    hints: HintConnectionFlags,
     last: Option<StatusReport>,
     /// The last JSON line printed, without volatile fields.
     shown: Option<Value>,
@@ -102,7 +105,7 @@ impl StatusPrinter {
     fn show(&mut self, status: StatusReport) -> CliResult {
         self.unreachable_since = None;
         if self.redraws {
-            redraw_terminal(&render_status(&status))?;
+            redraw_terminal(&self.hints.add_to_hints(&render_status(&status)))?;
             self.last = Some(status);
             return Ok(());
         }
@@ -121,6 +124,7 @@ impl StatusPrinter {
         let why = first_error_line(failure);
         if self.redraws {
             let above = self.last.as_ref().map(render_status).unwrap_or_default();
+            let above = self.hints.add_to_hints(&above);
             let seconds = since.elapsed().as_secs();
             return redraw_terminal(&format!(
                 "{above}\n! no response for {seconds} s; this is the last known state: {why}"
