@@ -49,7 +49,7 @@ const REPORT_REGIONS: [&str; 3] = ["eu", "us", "ap"];
 pub(crate) async fn run(args: &DemoArgs, global: &GlobalOptions) -> CliResult {
     let printer = OutputPrinter::new(global.output);
     if args.duration < DURATION_MIN {
-        let text = format!("--duration {:?}: the acts need at least 30s", args.duration);
+        let text = format!("--duration {:?}: the scenarios need at least 30s", args.duration);
         return Err(CliError::usage(text));
     }
     let executable = std::env::current_exe()?;
@@ -90,8 +90,8 @@ pub(crate) async fn run(args: &DemoArgs, global: &GlobalOptions) -> CliResult {
     if broken.is_empty() {
         return Ok(());
     }
-    let broken: String = broken.iter().map(|promise| format!("\n  {promise}")).collect();
-    Err(CliError::failed(format!("broken promises:{broken}")))
+    let broken: String = broken.iter().map(|check| format!("\n  {check}")).collect();
+    Err(CliError::failed(format!("failed checks:{broken}")))
 }
 
 /// Keeps the regions and the load running for inspection until shutdown.
@@ -139,7 +139,7 @@ async fn run_demo(
         lab.regions.first().map_or(0, |region| region.workloads.len()),
     ));
     display.print_line(&format!("configurations, data and logs: {}", lab.dir().display()));
-    display.begin_scenario("forming", "as an operator would, with tokens");
+    display.begin_scenario("setup", "as an operator would, with tokens");
     lab.bootstrap(|step| display.print_line(&format!("  {step}"))).await?;
     for (tenant, rate) in [(MAIN_TENANT, MAIN_TENANT_QUOTA), (LIMITED_TENANT, LIMITED_TENANT_QUOTA)] {
         lab.set_tenant(tenant, rate.into()).await?;

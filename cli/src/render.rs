@@ -1,9 +1,9 @@
 //! Output formatting for all commands: aligned tables, JSON or YAML. A closed pipe ends the output without an error.
 
-use std::{fmt::Display, io::Write as _, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, io::Write as _, time::Duration};
 
 use mesh::input::{escape_chars, is_unprintable};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use crate::{
     args::OutputFormat,
@@ -250,6 +250,19 @@ pub(crate) fn format_limit(value: f64) -> String {
     } else {
         format!("{value:.2}")
     }
+}
+
+/// The empty region stands for requests that found no endpoint.
+pub(crate) fn format_serving_region(region: &str) -> &str {
+    non_empty_or(region, "no endpoint")
+}
+
+/// Serializes counts by serving region. Scripts know the empty region as `nobody`.
+pub(crate) fn serialize_regions<S: Serializer>(regions: &BTreeMap<String, u64>, to: S) -> Result<S::Ok, S::Error> {
+    let named = regions
+        .iter()
+        .map(|(name, count)| (non_empty_or(name, "nobody"), count));
+    BTreeMap::from_iter(named).serialize(to)
 }
 
 #[cfg(test)]

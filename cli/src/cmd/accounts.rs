@@ -39,7 +39,7 @@ pub(super) async fn run(context: &CommandContext, args: AccountsArgs) -> CliResu
 }
 
 fn render_account_list(list: &AccountList) -> String {
-    let mut table = TextTable::new("ACCOUNT | MAY SERVE | WEIGHT UP TO | WORKLOADS");
+    let mut table = TextTable::new("ACCOUNT | MAY SERVE | MAX WEIGHT | WORKLOADS");
     for row in &list.accounts {
         table.add_row(&[&row.account, &row.serves.join(","), &row.weight_max, &row.workloads]);
     }

@@ -73,7 +73,7 @@ pub(super) async fn check_cluster(context: &CommandContext) -> CliResult {
 }
 
 fn render_check_table(findings: &[InstallFinding]) -> String {
-    let mut table = TextTable::new("CHECK | LEVEL | SEEN | NEXT");
+    let mut table = TextTable::new("CHECK | LEVEL | FINDING | NEXT");
     for finding in findings {
         let level = format!("{:?}", finding.level).to_lowercase();
         table.add_row(&[&finding.check, &level, &finding.seen, &finding.next]);

@@ -95,7 +95,8 @@ fn render_peer_list(list: &PeerList) -> String {
 
 /// Builds the peer table, which `status` also shows.
 pub(crate) fn build_peer_table(peers: &[Peer]) -> TextTable {
-    let mut table = TextTable::new("PEER | TRUST DOMAIN | LINK | RTT | HEARD | HOLDS | IMPORTED | TAKES | SAME MESH");
+    let mut table =
+        TextTable::new("PEER | TRUST DOMAIN | LINK | RTT | LAST SEEN | REVISION | ENDPOINTS | IMPORTS | SAME MESH");
     for peer in peers {
         let mut link = match (peer.connected, peer.last_error.as_str()) {
             (true, _) => "connected".to_owned(),
@@ -105,14 +106,14 @@ pub(crate) fn build_peer_table(peers: &[Peer]) -> TextTable {
         if !peer.divergence.is_empty() {
             link += &format!(", differs: {}", peer.divergence);
         }
-        let heard = peer.age_ms.map(|age| format!("{} ago", format_millis(age)));
+        let last_seen = peer.age_ms.map(|age| format!("{} ago", format_millis(age)));
         table.add_row(&[
             &peer.region,
             &peer.trust_domain,
             &link,
             &format_round_trip(peer.round_trip_us),
-            &heard.as_deref().unwrap_or("never"),
-            &format!("r{}", peer.held_revision),
+            &last_seen.as_deref().unwrap_or("never"),
+            &peer.held_revision,
             &peer.imported_endpoints,
             &peer.import.as_ref().map(format_import_policy).unwrap_or_default(),
             &if peer.same_mesh { "yes" } else { "no" },
@@ -131,8 +132,8 @@ fn format_round_trip(us: u64) -> String {
 
 fn format_import_policy(policy: &ImportPolicy) -> String {
     match (policy.all, policy.services.as_slice()) {
-        (true, _) => "everything".to_owned(),
-        (false, []) => "nothing".to_owned(),
+        (true, _) => "all services".to_owned(),
+        (false, []) => "no services".to_owned(),
         (false, services) => services.join(","),
     }
 }
@@ -158,7 +159,7 @@ mod tests {
         };
         let text = build_peer_table(&[peer]).render_or("none");
         assert!(text.contains("down: connection refused"), "{text}");
-        assert!(text.contains("4.2s ago") && text.contains("everything"), "{text}");
+        assert!(text.contains("4.2s ago") && text.contains("all services"), "{text}");
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(super) fn format_service_name(service: &Service) -> String {
 }
 
 pub(crate) fn build_service_table(services: &[ServiceRow]) -> TextTable {
-    let mut table = TextTable::new("SERVICE | PORTS | READY | ENDPOINTS | ORIGINS | EXPORTED TO | ADDRESS");
+    let mut table = TextTable::new("SERVICE | PORTS | READY | ENDPOINTS | REGIONS | EXPORTED TO | ADDRESS");
     for row in services {
         let Some(service) = &row.service else { continue };
         let ports = service.ports.iter();

@@ -134,7 +134,7 @@ impl SloRow {
 }
 
 pub(crate) fn build_slo_table(rows: &[SloRow]) -> TextTable {
-    let mut table = TextTable::new("OBJECTIVE | SERVICE | PROMISE | LAST HOUR | BUDGET LEFT | PACE | STATE");
+    let mut table = TextTable::new("OBJECTIVE | SERVICE | TARGET | LAST HOUR | BUDGET LEFT | BURN RATE | STATE");
     for row in rows {
         let hour = row.objective.spans.iter().find(|span| span.over_ms == 3_600_000);
         let hour = hour.filter(|span| span.requests > 0);

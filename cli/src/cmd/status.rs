@@ -125,9 +125,9 @@ pub(crate) fn build_gateway_table(status: &Status) -> TextTable {
 }
 
 pub(crate) fn build_subscriber_table(status: &Status) -> TextTable {
-    let mut table = TextTable::new("SUBSCRIBER | HOLDS | LAG");
+    let mut table = TextTable::new("SUBSCRIBER | REVISION | LAG");
     for subscriber in &status.subscribers {
-        let revision = format!("r{}", subscriber.acknowledged_revision);
+        let revision = subscriber.acknowledged_revision;
         table.add_row(&[&subscriber.name, &revision, &format_millis(subscriber.lag_ms)]);
     }
     table

@@ -281,7 +281,7 @@ fn format_routing(seen: &Sighting) -> String {
         parts.push(format!("{} in {}", seen.endpoint, seen.region));
     }
     if seen.tries > 1 {
-        parts.push(format!("{} tries", seen.tries));
+        parts.push(format!("{} attempts", seen.tries));
     }
     parts.extend([seen.fault.clone(), seen.rule.clone()]);
     parts.retain(|part| !part.is_empty());
@@ -309,7 +309,7 @@ fn format_request_line(seen: &Sighting) -> String {
 
 /// Builds a table with one row per request.
 pub(crate) fn build_request_table<'a>(seen: impl Iterator<Item = &'a Sighting>) -> TextTable {
-    let mut table = TextTable::new("TIME | PROXY OF | CALL | ANSWER | TOOK | SERVED BY | REQUEST ID");
+    let mut table = TextTable::new("TIME | PROXY | REQUEST | STATUS | LATENCY | SERVED BY | REQUEST ID");
     for seen in seen {
         let side = if seen.inbound { "callee" } else { "caller" };
         let proxy = match seen.proxy_region.as_str() {

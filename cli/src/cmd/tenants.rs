@@ -55,7 +55,7 @@ fn render_tenant_list(list: &TenantList) -> String {
 
 pub(crate) fn build_tenant_table(list: &TenantList) -> TextTable {
     let mut table = TextTable::new(
-        "TENANT | NAMESPACES | HOME | REQUESTS/S | BURST | SERVICES | ENDPOINTS | PROXIES | SENDS/S | REFUSED/S | LIMITED TO",
+        "TENANT | NAMESPACES | HOME | REQUESTS/S | BURST | SERVICES | ENDPOINTS | PROXIES | SENT/S | REJECTED/S | LIMITED TO",
     );
     for row in &list.tenants {
         let Some(tenant) = &row.tenant else { continue };

@@ -18,8 +18,8 @@ use crate::{
     args::TopArgs,
     failure::CliResult,
     render::{
-        TextTable, format_millis, format_named_counts, join_items, non_empty_or, print_stderr, redraw_terminal,
-        saturating_millis, suggest_next,
+        TextTable, format_millis, format_named_counts, format_serving_region, join_items, non_empty_or, print_stderr,
+        redraw_terminal, saturating_millis, suggest_next,
     },
 };
 
@@ -86,6 +86,7 @@ pub(crate) struct TrafficRow {
     p99_ms: Option<f64>,
     /// Requests by the version and by the region of the endpoints that served them.
     versions: BTreeMap<String, u64>,
+    #[serde(serialize_with = "crate::render::serialize_regions")]
     regions: BTreeMap<String, u64>,
     /// Failures by reason.
     failed: BTreeMap<String, u32>,
@@ -180,9 +181,9 @@ fn aggregate_traffic_row(edges: &[(TrafficEdge, TrafficStats)], by_edge: bool) -
         row.service = callee.service.to_string();
         row.caller = by_edge.then(|| caller.to_string());
         let requests = measured.counts.requests();
-        let named = |name: &str, none: &str| non_empty_or(name, none).to_owned();
-        *row.versions.entry(named(&callee.version, "-")).or_default() += requests;
-        *row.regions.entry(named(&callee.region, "nobody")).or_default() += requests;
+        let version = non_empty_or(&callee.version, "-");
+        *row.versions.entry(version.to_owned()).or_default() += requests;
+        *row.regions.entry(callee.region.to_string()).or_default() += requests;
         sum.add(measured);
     }
     let differ = |pair: &[(TrafficEdge, _)]| pair[0].0.callee.service != pair[1].0.callee.service;
@@ -216,15 +217,15 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
         let [p50, p95, p99] = [row.p50_ms, row.p95_ms, row.p99_ms].map(format_latency_ms);
         let service = non_empty_or(&row.service, "several");
         let success = format_success(row.success_percent);
+        let [versions, regions] = [&row.versions, &row.regions].map(|parts| format_shares(parts, row.requests));
         if by_edge {
             let caller = row.caller.as_deref().unwrap_or_default();
-            let [versions, regions] = [&row.versions, &row.regions].map(|parts| join_items(parts.keys(), ","));
+
             let (retries, failed) = (format_retries(row), format_named_counts(&row.failed));
             table.add_row(&[
                 &caller, &service, &versions, &regions, &rate, &success, &p50, &p95, &p99, &retries, &failed,
             ]);
         } else {
-            let [versions, regions] = [&row.versions, &row.regions].map(|parts| format_shares(parts, row.requests));
             table.add_row(&[&service, &rate, &success, &p50, &p95, &p99, &versions, &regions]);
         }
     }
@@ -313,14 +314,14 @@ pub(crate) fn latency_percentile_ms(counts: &RequestStats, quantile: f64) -> Opt
 /// Formats shares as `v1 90%, v2 10%`, or just the name if there is only one.
 pub(crate) fn format_shares(parts: &BTreeMap<String, u64>, all: u64) -> String {
     if let (1, Some((name, _))) = (parts.len(), parts.first_key_value()) {
-        return name.clone();
+        return format_serving_region(name).to_owned();
     }
     let mut parts: Vec<_> = parts.iter().collect();
     parts.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
     let share = |count: u64| format_percent(count as f64 / all.max(1) as f64 * 100.0);
     let more = parts.len().saturating_sub(PARTS_MAX);
     let shown = parts.into_iter().take(PARTS_MAX);
-    let shown = shown.map(|(name, count)| format!("{name} {}", share(*count)));
+    let shown = shown.map(|(name, count)| format!("{} {}", format_serving_region(name), share(*count)));
     join_items(shown.chain((more > 0).then(|| format!("{more} more"))), ", ")
 }
 
@@ -459,5 +460,15 @@ mod tests {
         ] {
             assert_eq!(format_percent(value), shown);
         }
+    }
+
+    #[test]
+    fn requests_without_an_endpoint_keep_their_json_name() {
+        let mut traffic = RegionTraffic::default();
+        let reply = build_node_reply(60_000, &[("web", "v1", "", 0, 7)]);
+        traffic.add_reply(&reply).unwrap();
+        let top = build_top_report(traffic, TrafficGrouping::Service);
+        assert!(render_top_report(&top).contains("no endpoint"));
+        assert_eq!(serde_json::json!(top)["rows"][0]["regions"]["nobody"], 7);
     }
 }

@@ -66,7 +66,7 @@ pub(crate) async fn explain_route(client: &RegistryAdminClient, region: &str, se
 }
 
 pub(crate) fn build_candidate_table(reply: &WhyReply) -> TextTable {
-    let mut table = TextTable::new("SHARE | TIER | ENDPOINT | OF | LOCALITY | STATE | VIA GATEWAY | REASON");
+    let mut table = TextTable::new("SHARE | TIER | ENDPOINT | DESTINATION | LOCALITY | STATE | VIA GATEWAY | REASON");
     for candidate in &reply.candidates {
         let Some(endpoint) = &candidate.endpoint else { continue };
         let tier = candidate.tier.map(|tier| tier.to_string());

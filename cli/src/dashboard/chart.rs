@@ -11,7 +11,7 @@ use proto::admin::v1::{Event, EventList, RequestOutcomes};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    health::{RegionColors, count_failures_by_class, format_serving_region},
+    health::{RegionColors, count_failures_by_class},
     page,
 };
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
     },
     connect::RegistryAdminClient,
     failure::CliResult,
+    render::format_serving_region,
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);

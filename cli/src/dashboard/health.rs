@@ -9,7 +9,7 @@ use proto::admin::v1::{Event, HealthProblem, Peer, RequestOutcomes, ServiceHealt
 use super::page;
 use crate::{
     cmd::top::{FAILURE_COLUMNS, format_percent, format_success},
-    render::{format_millis, format_named_counts, format_thousands, join_items, non_empty_or},
+    render::{format_millis, format_named_counts, format_serving_region, format_thousands, join_items},
 };
 
 /// The number of `--region-N` colors in the style sheet.
@@ -118,11 +118,6 @@ impl RegionColors {
             None => HealthState::NoData.class().to_owned(),
         }
     }
-}
-
-/// The empty region stands for requests that found no endpoint.
-pub(super) fn format_serving_region(region: &str) -> &str {
-    non_empty_or(region, "no endpoint")
 }
 
 pub(super) fn format_rate(per_second: f64) -> String {

@@ -14,12 +14,12 @@ use proto::admin::v1::{Drill, Peer, ServiceHealth};
 
 use super::{
     frame::is_standing_evacuation,
-    health::{HealthState, format_rate, format_serving_region},
+    health::{HealthState, format_rate},
     page,
 };
 use crate::{
     cmd::top::{format_percent, format_success, gather::RegionTraffic},
-    render::{format_millis, pluralize},
+    render::{format_millis, format_serving_region, pluralize},
 };
 
 /// The period whose requests the map and the graph show: three reports of the proxies.

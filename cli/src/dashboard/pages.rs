@@ -84,7 +84,7 @@ pub(super) async fn serve_certificates_page(State(state): DashboardStateExtracto
 
 /// Lists certificates, soonest to expire first.
 fn render_certificates(doctor: Option<&DoctorRun>) -> Markup {
-    let mut table = TextTable::new("ENDS IN | ENDS (UTC) | USE | OF | NODE | IF IT ENDS");
+    let mut table = TextTable::new("EXPIRES IN | EXPIRES (UTC) | USE | SUBJECT | NODE | IF IT EXPIRES");
     let mut all: Vec<_> = doctor.iter().flat_map(|run| &run.results.certificates).collect();
     all.sort_by_key(|(node, certificate)| (certificate.not_after_ms, *node));
     let now = clock::wall().0;

@@ -39,7 +39,7 @@ use crate::{
     },
     connect::RegistryAdminClient,
     failure::{CliError, CliExitCode, CliResult},
-    render::{TextTable, format_millis},
+    render::{TextTable, format_millis, format_serving_region},
 };
 
 const PROBLEMS_MAX: usize = 10;
@@ -143,7 +143,7 @@ fn build_region_table(service: &ServiceHealth) -> TextTable {
     let mut table = TextTable::new("REGION | SHARE | SUCCESS | P99 | READY | FAILED");
     for region in &service.regions {
         table.add_row(&[
-            &health::format_serving_region(&region.region),
+            &format_serving_region(&region.region),
             &top::format_percent(region.percent),
             &format_success(region.outcomes.as_ref().and_then(success_percent)),
             &format_latency(region.p99_ms),

@@ -103,7 +103,8 @@ impl DemoReport {
 
     /// Formats the final summary table.
     pub(crate) fn render_summary(&self, regions: &[String]) -> String {
-        let mut table = TextTable::new("ACT | REQUESTS | FAILED | TIME TO SHIFT | P50 | P99 | SLOWEST | ANSWERED BY");
+        let mut table =
+            TextTable::new("SCENARIO | REQUESTS | FAILED | TIME TO SHIFT | P50 | P99 | SLOWEST | SERVED BY");
         for act in &self.acts {
             let shares = regions.iter().filter_map(|region| {
                 let share = act.share.get(region)?;
@@ -124,7 +125,7 @@ impl DemoReport {
         let memory = self.memory_mb.iter().map(|(kind, mb)| format!("{kind} {mb:.1} MB"));
         format!(
             "{}\n{} requests, {} failed\nnew endpoint seen in the other regions: p50 {:.0}ms, p99 {:.0}ms\nmemory, idle: {}",
-            table.render_or("no acts"),
+            table.render_or("no scenarios"),
             self.requests,
             self.failed,
             self.convergence_ms.p50,

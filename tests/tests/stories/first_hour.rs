@@ -27,7 +27,7 @@ const COMMANDS_MAX: usize = 8;
 const SKIPPED_PROGRAMS: [&str; 3] = ["cargo", "docker", "kubectl"];
 /// The heading of the first column of the table that `cargo demo` prints. The README shows the table in a `text`
 /// block.
-const DEMO_TABLE_START: &str = "ACT ";
+const DEMO_TABLE_START: &str = "SCENARIO ";
 /// For each command whose output the README omits, text that the output must contain. Column padding is ignored.
 const OMITTED_OUTPUT: [(&str, &[&str]); 3] = [
     (

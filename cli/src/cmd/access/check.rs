@@ -53,7 +53,7 @@ pub(super) fn run_policy_tests(context: &CommandContext, files: &[PathBuf]) -> C
     }
     let failed = results.iter().filter(|result| !result.passed).count();
     context.print_output(&results, |results| {
-        let mut table = TextTable::new(" | CALL | EXPECTED | VERDICT | BECAUSE");
+        let mut table = TextTable::new(" | CALL | EXPECTED | VERDICT | REASON");
         for result in results {
             let word = if result.passed { "ok" } else { "FAILED" };
             table.add_row(&[&word, &result.call, &result.expected, &result.verdict, &result.because]);

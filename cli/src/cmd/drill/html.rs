@@ -10,9 +10,9 @@ use proto::admin::v1 as pb;
 use self::chart::{ChartSeries, ChartStyle, TimeAxis};
 use super::{
     FAILED, SUCCEEDED,
-    report::{self, format_share, name_region},
+    report::{self, format_share},
 };
-use crate::render::{TextTable, format_millis, join_items};
+use crate::render::{TextTable, format_millis, format_serving_region, join_items};
 
 const STYLE: &str = include_str!("html/report.css");
 /// The Okabe-Ito palette, which readers with color blindness can tell apart, without the color of failures.
@@ -98,8 +98,11 @@ fn render_charts(run: &pb::DrillRun, samples: &[pb::DrillSample]) -> Markup {
     };
     let regions: BTreeSet<_> = samples.iter().flat_map(|sample| sample.regions.keys()).collect();
     let served = regions.into_iter().zip(REGION_COLORS.into_iter().cycle());
-    let served =
-        served.map(|(region, color)| series(name_region(region), color, &|it| it.regions.get(region).copied()));
+    let served = served.map(|(region, color)| {
+        series(format_serving_region(region), color, &|it| {
+            it.regions.get(region).copied()
+        })
+    });
     let served: Vec<_> = served.collect();
     let failed = [series("failed", FAILURE_COLOR, &|it| Some(it.failed_per_second))];
     let waiting = [series("overdue, without a response", FAILURE_COLOR, &|it| {
@@ -137,7 +140,7 @@ fn build_comparison_table(prediction: &pb::Prediction, measured: &pb::DrillMeasu
             let problems = problems.filter(|it| it.region == **region || (row == 0 && !regions.contains(&it.region)));
             table.add_row(&[
                 &service.service,
-                &name_region(region),
+                &format_serving_region(region),
                 &describe(&predicted.regions),
                 &describe(&service.regions),
                 &join_items(problems.map(|problem| &problem.text), "; "),

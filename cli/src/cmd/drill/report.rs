@@ -1,6 +1,6 @@
 //! The contents of a drill's report, which the text and the HTML share, and its text.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::cmp::Reverse;
 
 use mesh::{
     route::what_if::list_pinned,
@@ -13,7 +13,9 @@ use proto::admin::v1 as pb;
 use super::{RUNNING, SKIPPED};
 use crate::{
     cmd::{events::format_utc, top::format_latency_ms},
-    render::{TextTable, format_millis, format_named_counts, format_thousands, join_items, non_empty_or, pluralize},
+    render::{
+        TextTable, format_millis, format_named_counts, format_serving_region, format_thousands, join_items, pluralize,
+    },
 };
 
 /// Maximum services and guards in the text.
@@ -168,7 +170,7 @@ pub(super) fn build_service_table(measured: &pb::DrillMeasurements) -> TextTable
 }
 
 fn describe_load(load: &pb::PredictedLoad) -> String {
-    let (region, rate) = (name_region(&load.region), load.requests_per_second);
+    let (region, rate) = (format_serving_region(&load.region), load.requests_per_second);
     match load.capacity_rps {
         Some(capacity) => format!("{region} {rate:.1}/s of {capacity:.0}/s"),
         None if load.region.is_empty() => format!("{region} {rate:.1}/s"),
@@ -216,17 +218,21 @@ pub(super) fn describe_failures(outcomes: &pb::RequestOutcomes) -> String {
 
 /// Formats each region's share of all requests, and says so where `moved` covers fewer.
 pub(super) fn describe_regions(run: &pb::DrillRun, measured: &pb::DrillMeasurements) -> String {
-    let mut regions = Vec::from_iter(count_by_region(measured));
-    regions.sort_by_key(|(_, count)| Reverse(*count));
+    let regions = measured
+        .regions
+        .iter()
+        .map(|(name, count)| (format_serving_region(name), *count));
+    let mut regions: Vec<_> = regions.collect();
+    regions.sort_by_key(|(name, count)| (Reverse(*count), *name));
     let total: u64 = regions.iter().map(|(_, count)| count).sum();
-    let describe = |(name, count): &(String, u64)| {
+    let describe = |(name, count): &(&str, u64)| {
         // No region of several has all or none.
         let percent = (100.0 * *count as f64 / total.max(1) as f64).clamp(0.1, 99.9);
         format!("{name} {percent:.1}%")
     };
     let shares = match regions.as_slice() {
         [] => return "no region".to_owned(),
-        [(only, _)] => only.clone(),
+        [(only, _)] => (*only).to_owned(),
         several => join_items(several.iter().map(describe), ", "),
     };
     let evacuation = run.spec.as_ref().and_then(|spec| spec.evacuate.as_ref());
@@ -241,18 +247,6 @@ pub(super) fn describe_regions(run: &pb::DrillRun, measured: &pb::DrillMeasureme
     shares + label
 }
 
-pub(super) fn count_by_region(measured: &pb::DrillMeasurements) -> BTreeMap<String, u64> {
-    let regions = measured.regions.iter();
-    regions
-        .map(|(region, count)| (name_region(region).to_owned(), *count))
-        .collect()
-}
-
-/// Requests for which no endpoint was found have no region.
-pub(super) fn name_region(region: &str) -> &str {
-    non_empty_or(region, "nobody")
-}
-
 /// Rounds down, so that `100%` means all.
 pub(super) fn format_share(percent: f64) -> String {
     format!("{:.0}%", percent.floor())
@@ -261,6 +255,7 @@ pub(super) fn format_share(percent: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::{super::testing::build_failed_run, *};
+    use std::collections::BTreeMap;
 
     #[test]
     fn text_has_the_verdict_losses_capacity_guards_timeline_and_gaps() {

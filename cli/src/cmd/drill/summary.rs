@@ -6,10 +6,7 @@ use mesh::traffic::{count_failed, count_total};
 use proto::admin::v1 as pb;
 use serde::Serialize;
 
-use super::{
-    INTERRUPTED, RUNNING, SUCCEEDED,
-    report::{count_by_region, measure_held_ms},
-};
+use super::{INTERRUPTED, RUNNING, SUCCEEDED, report::measure_held_ms};
 use crate::failure::{CliError, CliResult};
 
 #[derive(Debug, Serialize)]
@@ -45,6 +42,7 @@ struct TrafficTotals {
     failed: u64,
     p99_ms: Option<f64>,
     /// Requests by the region that served them.
+    #[serde(serialize_with = "crate::render::serialize_regions")]
     regions: BTreeMap<String, u64>,
     /// Registry nodes that did not respond at the drill's end. Only the command that ran the drill knows them; a stored
     /// report lists its gaps in `run.measurements.missing`.
@@ -105,7 +103,7 @@ impl TrafficTotals {
             requests: count_total(&outcomes),
             failed: count_failed(&outcomes),
             p99_ms: measured.p99_ms,
-            regions: count_by_region(measured),
+            regions: measured.regions.clone().into_iter().collect(),
             unanswered: None,
         }
     }

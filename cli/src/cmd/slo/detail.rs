@@ -14,7 +14,7 @@ use crate::{
     },
     connect::RegistryAdminClient,
     failure::{CliError, CliResult},
-    render::{TextTable, format_millis, format_named_counts, non_empty_or, saturating_millis},
+    render::{TextTable, format_millis, format_named_counts, format_serving_region, saturating_millis},
 };
 
 /// Window for the per-caller breakdown. A longer one would let old failures hide current ones.
@@ -114,7 +114,7 @@ pub(super) fn render_service_report(detail: &ServiceSloReport) -> String {
         let (service, promise, days) = (row.service(), format_slo_target(objective), objective.days);
         let state = &row.state;
         text += &format!("{service}: {promise} over {days} days; {left:.0}% of the budget left, {state}\n\n");
-        let mut spans = TextTable::new("LAST | REQUESTS | MISSED | KEPT | PACE");
+        let mut spans = TextTable::new("WINDOW | REQUESTS | MISSED | MET | BURN RATE");
         let (mut covered, whole) = (0, objective.spans.last().map_or(0, |span| span.over_ms));
         for span in &objective.spans {
             // Windows longer than the recorded history would all show the same requests.
@@ -132,9 +132,9 @@ pub(super) fn render_service_report(detail: &ServiceSloReport) -> String {
             let pace = format!("{:.1}x", part / (1.0 - objective.percent / 100.0));
             spans.add_row(&[&window, &span.requests, &span.missed, &kept, &pace]);
         }
-        let mut edges = TextTable::new("CALLER | VERSION | SERVED BY | MISSED | REQUESTS | WHY");
+        let mut edges = TextTable::new("CALLER | VERSION | SERVED BY | MISSED | REQUESTS | REASON");
         for one in missed_by {
-            let region = non_empty_or(&one.region, "nobody");
+            let region = format_serving_region(&one.region);
             edges.add_row(&[&one.caller, &one.version, &region, &one.missed, &one.requests, &one.why]);
         }
         let (spans, edges) = (spans.render_or(""), edges.render_or("none\n"));

@@ -17,7 +17,7 @@ use crate::{
     },
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_thousands, non_empty_or},
+    render::{TextTable, format_serving_region, format_thousands},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -115,7 +115,7 @@ pub(super) fn render_live_split(live: Option<&LiveTrafficSplit>, region: &str) -
     for share in &live.shares {
         let [planned, live] = [share.planned_percent, share.live_percent].map(|percent| format!("{percent:.1}%"));
         let (callee, requests) = (&share.callee, format_thousands(share.requests));
-        let region = non_empty_or(&callee.region, "nobody");
+        let region = format_serving_region(&callee.region);
         table.add_row(&[&planned, &live, &requests, &callee.service, &callee.version, &region]);
     }
     let mut text = format!("all requests of callers in {region}, last minute:\n");

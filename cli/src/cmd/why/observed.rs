@@ -12,7 +12,7 @@ use crate::{
         top::format_percent,
     },
     connect::RegistryAdminClient,
-    render::{join_items, non_empty_or},
+    render::{format_serving_region, join_items},
 };
 
 /// Fetches the health of the services that the plan leads to or, if it has no endpoints, of the destination.
@@ -46,7 +46,7 @@ fn describe_traffic(service: &ServiceHealth) -> String {
     let Some(success) = service.success_percent.map(format_percent) else {
         return format!("{name} has no data: no recent requests");
     };
-    let share = |it: &RegionHealth| format!("{} {}", non_empty_or(&it.region, "nobody"), format_percent(it.percent));
+    let share = |it: &RegionHealth| format!("{} {}", format_serving_region(&it.region), format_percent(it.percent));
     let shares = join_items(service.regions.iter().filter(|it| it.percent > 0.0).map(share), ", ");
     format!("{name} is served by {shares}; {success} of recent requests succeeded")
 }
