@@ -189,19 +189,20 @@ fn print_report(args: &DemoArgs, printer: OutputPrinter, report: &DemoReport) ->
         let json = serde_json::to_string_pretty(report).or_fail()?;
         fs::write(path, json + "\n").or_fail_with(format!("cannot write {}", path.display()))?;
     }
-    printer.show(report, |report| {
-        let regions = REPORT_REGIONS.map(str::to_owned);
-        format!("\n{}\n\n{}", report.render_summary(&regions), format_next_steps(args))
-    })
+    printer.show(report, |report| render_results(report, args.dir.as_deref()))
 }
 
-fn format_next_steps(args: &DemoArgs) -> String {
-    let dir = match args.dir.as_deref().map(Path::display) {
+fn render_results(report: &DemoReport, dir: Option<&Path>) -> String {
+    let mut summary = report.render_summary(&REPORT_REGIONS.map(str::to_owned));
+    if cfg!(debug_assertions) {
+        summary += "\nnote: these latencies are not those of a release; `cargo run --release -- demo` gives those";
+    }
+    let dir = match dir.map(Path::display) {
         None => "isthmus demo --dir DIR      keeps every configuration and log of what you just saw".to_owned(),
         Some(dir) => format!("{dir}      every configuration and log of what you just saw"),
     };
     format!(
-        "where to look next\n  isthmus demo --hold         leaves the regions running, so that you can look around\n  {dir}\n  isthmus init registry       a commented configuration to begin with\n  \
+        "\n{summary}\n\nwhere to look next\n  isthmus demo --hold         leaves the regions running, so that you can look around\n  {dir}\n  isthmus init registry       a commented configuration to begin with\n  \
          isthmus drill --help        cause a failure on purpose, and get a report\n  \
          README.md, ARCHITECTURE.md  first steps, and how a request is routed"
     )
@@ -234,5 +235,16 @@ impl DemoDir {
             Self::Given(path) => Some(path),
             Self::Temporary(work_dir) => keep.then(|| work_dir.keep()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_debug_build_qualifies_its_latencies() {
+        let text = render_results(&DemoReport::default(), None);
+        assert_eq!(text.contains("cargo run --release -- demo"), cfg!(debug_assertions));
     }
 }
