@@ -1,13 +1,14 @@
 //! Generates the reference pages for commands and configuration, and fails when one is stale.
 //! To rewrite them: `UPDATE_DOCS=1 cargo test -p cli --lib reference`.
 
-use std::{env, fs, path::Path};
+use std::{collections::BTreeMap, env, fs, path::Path};
 
 use clap::{Arg, Command, CommandFactory};
 
 use crate::{
     args::Cli,
     help::{COMMAND_GROUPS, find_group_commands},
+    render::join_items,
 };
 
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p cli --lib reference";
@@ -77,45 +78,71 @@ fn render_commands_page() -> String {
         page += &format!("| {title} | {} |\n", links.join(", "));
     }
     page += "\n## Global options\n";
-    page += &render_arguments(root.get_arguments());
+    let mut described = DescribedOptions::new();
+    page += &render_arguments("isthmus", root.get_arguments(), &mut described);
     let exit_codes = root.get_after_help().unwrap().to_string();
     page += &format!("\n```text\n{}\n```\n", exit_codes.trim_end());
     for (title, names) in COMMAND_GROUPS {
         page += &format!("\n## {title} commands\n");
         for command in find_group_commands(&root, names) {
-            page += &render_command("isthmus", command);
+            page += &render_command("isthmus", command, &mut described);
         }
     }
     page
 }
 
+/// For each option with its description, the first command that has it.
+type DescribedOptions = BTreeMap<String, String>;
+
 /// A section for the command, followed by one for each of its subcommands.
-fn render_command(parent: &str, command: &Command) -> String {
+fn render_command(parent: &str, command: &Command, described: &mut DescribedOptions) -> String {
     let path = format!("{parent} {}", command.get_name());
     let about = command.get_long_about().or(command.get_about());
     let about = escape_markdown(&about.map(ToString::to_string).unwrap_or_default());
     let usage = command.clone().render_usage().to_string();
     let usage: Vec<_> = usage.trim_start_matches("Usage:").lines().map(str::trim).collect();
-    let mut text = format!("\n### {path}\n\n{about}\n\n```text\n{}\n```\n", usage.join("\n"));
-    text += &render_arguments(command.get_arguments().filter(|argument| !argument.is_global_set()));
+    let mut text = format!("\n### {path}\n\n{about}\n");
+    if usage != [format!("{path} [OPTIONS]")] {
+        text += &format!("\n`{}`\n", usage.join("` or `"));
+    }
+    let arguments = command.get_arguments().filter(|argument| !argument.is_global_set());
+    text += &render_arguments(&path, arguments, described);
     for subcommand in command.get_subcommands().filter(|command| !command.is_hide_set()) {
-        text += &render_command(&path, subcommand);
+        text += &render_command(&path, subcommand, described);
     }
     text
 }
 
-fn render_arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+/// Lists the arguments. Several options that an earlier command also has become one link to it.
+fn render_arguments<'a>(
+    path: &str,
+    arguments: impl Iterator<Item = &'a Arg>,
+    described: &mut DescribedOptions,
+) -> String {
     let is_built_in = |argument: &Arg| matches!(argument.get_short(), Some('h' | 'V'));
-    let mut rows = String::new();
+    let mut items = Vec::new();
     for argument in arguments.filter(|argument| !argument.is_hide_set() && !is_built_in(argument)) {
         let short = argument.get_short().map(|short| format!("-{short}, "));
-        let name = format!("`{}{argument}`", short.unwrap_or_default());
-        rows += &render_table_row(&[&name, &describe_argument(argument)]);
+        let description = describe_argument(argument).replace('\n', " ");
+        let line = format!("* `{}{argument}`: {description}\n", short.unwrap_or_default());
+        let first = described.entry(line.clone()).or_insert_with(|| path.to_owned());
+        let earlier = (first != path && !argument.is_positional()).then(|| first.clone());
+        items.push((
+            earlier,
+            format!("`--{}`", argument.get_long().unwrap_or_default()),
+            line,
+        ));
     }
-    if rows.is_empty() {
-        return rows;
+    let mut text = String::from(if items.is_empty() { "" } else { "\n" });
+    for run in items.chunk_by(|(one, ..), (other, ..)| one == other) {
+        if let [(Some(earlier), ..), _, ..] = run {
+            let names = join_items(run.iter().map(|(_, name, _)| name), ", ");
+            text += &format!("* {names}: as for [{earlier}](#{})\n", earlier.replace(' ', "-"));
+        } else {
+            text.extend(run.iter().map(|(.., line)| line.as_str()));
+        }
     }
-    format!("\n| Argument | Description |\n|---|---|\n{rows}")
+    text
 }
 
 fn describe_argument(argument: &Arg) -> String {

@@ -37,7 +37,7 @@ pub(crate) struct OtherRegionArgs {
     /// Like --also-in, for kubectl contexts
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     also_context: Vec<String>,
-    /// Like --also-in, for the region of an operator's credentials; can be given several times
+    /// Like --also-in, for the region of an operator's credentials; repeatable
     #[arg(long, value_name = "DIR")]
     also_credentials: Vec<PathBuf>,
 }

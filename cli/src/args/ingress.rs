@@ -11,7 +11,7 @@ pub(crate) struct IngressArgs {
     /// The Gateway to serve [default: the region's only Gateway of class isthmus]
     #[arg(long, value_name = "[NAMESPACE/]NAME", conflicts_with_all = ["config", "kubernetes"])]
     pub(crate) gateway: Option<String>,
-    /// Serve the Istio Gateways that select this label, for example istio=ingressgateway; can be given several times
+    /// Serve the Istio Gateways that select this label, for example istio=ingressgateway; repeatable
     #[arg(
         long = "label",
         value_name = "KEY=VALUE",

@@ -10,7 +10,7 @@ pub(crate) struct InstallArgs {
     /// For production: three registry nodes, and pods spread over nodes and zones
     #[arg(long)]
     pub(crate) ha: bool,
-    /// Change a value of the chart, for example gateway.service.type=NodePort; can be given several times.
+    /// Change a value of the chart, for example gateway.service.type=NodePort; repeatable.
     /// deploy/helm/isthmus/values.yaml explains all of them
     #[arg(long, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,

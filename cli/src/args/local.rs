@@ -29,20 +29,17 @@ pub(crate) struct RunArgs {
     /// The service that the command serves; without it, the command only calls others
     #[arg(long, value_name = "NAME.NAMESPACE", requires = "port")]
     pub(crate) service: Option<ServiceName>,
-    /// A port on 127.0.0.1 that the command serves, for example 8080, 5432/tcp or 9090:50051/grpc; can be given several
-    /// times. The protocol is http (default), http2, grpc or tcp. The service port is 80 for the first HTTP port, and
+    /// A port on 127.0.0.1 that the command serves, for example 8080, 5432/tcp or 9090:50051/grpc; repeatable. The protocol is http (default), http2, grpc or tcp. The service port is 80 for the first HTTP port, and
     /// otherwise the same number
     #[arg(long, value_name = "[SERVICE_PORT:]PORT[/PROTOCOL]", requires = "service")]
     pub(crate) port: Vec<PortArg>,
-    /// A health check: a path such as /healthz for an http port, or grpc[:SERVICE] for a grpc port; can be given several
-    /// times [default: the port accepts connections]
+    /// A health check: a path such as /healthz for an http port, or grpc[:SERVICE] for a grpc port; repeatable [default: the port accepts connections]
     #[arg(long, value_name = "CHECK", requires = "service")]
     pub(crate) health: Vec<HealthArg>,
     /// Requests per second that the command can handle; the excess goes to other endpoints [default: unlimited]
     #[arg(long, value_name = "RPS", requires = "service", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) capacity: Option<u32>,
-    /// Forward a port on 127.0.0.1 to a service, for example db.shop:5432 or 15432:db.shop:5432; can be given several
-    /// times
+    /// Forward a port on 127.0.0.1 to a service, for example db.shop:5432 or 15432:db.shop:5432; repeatable
     #[arg(long = "upstream", value_name = "[LOCAL_PORT:]SERVICE:PORT")]
     pub(crate) upstreams: Vec<UpstreamArg>,
     /// Serve Consul's discovery API on 127.0.0.1, and set CONSUL_HTTP_ADDR [default: a free port]
@@ -58,7 +55,7 @@ pub(crate) struct RunArgs {
     /// Serve the SPIFFE Workload API to the command, and set SPIFFE_ENDPOINT_SOCKET
     #[arg(long)]
     pub(crate) spiffe: bool,
-    /// A label for rules to match, for example version=v2; can be given several times
+    /// A label for rules to match, for example version=v2; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub(crate) labels: Vec<(String, String)>,
     #[command(flatten)]

@@ -250,7 +250,7 @@ pub(crate) struct WhyArgs {
     /// The request's path, including any query [default: /]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) path: String,
-    /// A request header; can be given several times
+    /// A request header; repeatable
     #[arg(long = "header", short = 'H', value_name = "NAME:VALUE")]
     pub(crate) headers: Vec<String>,
     /// The caller to evaluate the destination's policies for: an account of the source's region, a SPIFFE ID, or `none`
