@@ -1,5 +1,8 @@
 //! Output formatting for all commands: aligned tables, JSON or YAML. A closed pipe ends the output without an error.
 
+pub(crate) mod chart;
+pub(crate) mod report;
+
 use std::{collections::BTreeMap, fmt::Display, io::Write as _, time::Duration};
 
 use mesh::input::{escape_chars, is_unprintable};
@@ -121,10 +124,9 @@ impl TextTable {
         &self.rows
     }
 
-    /// Keeps the first `most` rows that contain `text` in any cell.
-    pub(crate) fn retain_matching(&mut self, text: &str, most: usize) {
-        self.rows.retain(|row| row.iter().any(|cell| cell.contains(text)));
-        self.rows.truncate(most);
+    /// Keeps the first `most` rows, and returns how many it removed.
+    pub(crate) fn truncate(&mut self, most: usize) -> usize {
+        self.rows.drain(most.min(self.rows.len())..).len()
     }
 
     /// Renders the table, or returns the placeholder text `none` if it has no rows.

@@ -7,12 +7,11 @@ mod compare;
 mod exceptions;
 mod guardrails;
 mod index;
-mod page;
+mod layout;
 mod personal_data;
 mod report;
 #[cfg(test)]
 mod testing;
-mod text;
 mod trust_domains;
 mod words;
 
@@ -30,6 +29,7 @@ use proto::{
     },
     registry::v1::Endpoint,
 };
+use serde::Serialize;
 
 use super::{
     CommandContext, doctor,
@@ -42,7 +42,10 @@ use crate::{
     args::{AccessCommand, GlobalOptions},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult, OrFail},
-    render::print_stderr,
+    render::{
+        print_stderr,
+        report::{ReportBlock, render_report_text},
+    },
 };
 
 /// Pause between the per-service calls that a registry older than 0.3.0 needs. Uses half of its default limit of 1,000
@@ -55,33 +58,35 @@ pub(super) async fn run(context: &CommandContext, command: AccessCommand) -> Cli
     match command {
         AccessCommand::Test { files } => check::run_policy_tests(context, &files),
         AccessCommand::Report { html, last, others } => {
-            let (first, others) = (
-                fetch_access_report(context, last).await?,
-                others.list_options(&context.global),
-            );
-            if others.is_empty() {
-                write_page(html, || page::render_html(&first.0))?;
-                return context.print_output(&first.0, text::render_access_report);
+            let mut regions = vec![fetch_access_report(context, last).await?];
+            Box::pin(add_regions(&mut regions, others.list_options(&context.global), last)).await?;
+            if let [(report, _)] = regions.as_slice() {
+                return print_report(context, report, &layout::build_blocks(report), html);
             }
-            let report = Box::pin(compare_regions(first, others, last)).await?;
-            write_page(html, || page::render_regions(&report))?;
-            context.print_output(&report, text::render_regions)
+            let report = compare::MultiRegionReport::new(regions);
+            print_report(context, &report, &layout::build_comparison_blocks(&report), html)
         }
     }
 }
 
-fn write_page(file: Option<PathBuf>, render: impl FnOnce() -> String) -> CliResult {
-    let Some(file) = file else { return Ok(()) };
-    std::fs::write(&file, render()).or_fail_with(format!("cannot write {}", file.display()))
+fn print_report<T: Serialize>(
+    context: &CommandContext,
+    report: &T,
+    blocks: &[ReportBlock],
+    html: Option<PathBuf>,
+) -> CliResult {
+    if let Some(file) = html {
+        std::fs::write(&file, layout::render_html(blocks)).or_fail_with(format!("cannot write {}", file.display()))?;
+    }
+    context.print_output(report, |_| render_report_text(blocks))
 }
 
 /// Fails unless every region responds, so that a partial comparison is never taken for a complete one.
-async fn compare_regions(
-    first: (report::AccessReport, View),
+async fn add_regions(
+    regions: &mut Vec<(report::AccessReport, View)>,
     others: Vec<(String, GlobalOptions)>,
     last: Duration,
-) -> CliResult<compare::MultiRegionReport> {
-    let mut regions = vec![first];
+) -> CliResult {
     for (flag, options) in others {
         let fetched = fetch_access_report(&CommandContext::new(&options), last).await;
         let (report, view) = fetched.map_err(|error| {
@@ -94,7 +99,7 @@ async fn compare_regions(
         }
         regions.push((report, view));
     }
-    Ok(compare::MultiRegionReport::new(regions))
+    Ok(())
 }
 
 /// Fetches the objects, services and traffic, and builds the report.

@@ -24,7 +24,7 @@ use crate::{
     },
     connect::RegistryAdminClient,
     failure::CliResult,
-    render::format_serving_region,
+    render::{chart::ChartSeries, format_serving_region},
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -90,13 +90,6 @@ struct Chart {
     kind: &'static str,
     empty: &'static str,
     series: Vec<ChartSeries>,
-}
-
-#[derive(Serialize)]
-struct ChartSeries {
-    label: String,
-    color: String,
-    values: Vec<Option<f64>>,
 }
 
 impl TrafficHistory {
@@ -174,13 +167,9 @@ fn build_charts(traffic: &RegionTraffic, events: &[Event], colors: &RegionColors
         .next()
         .map_or(0, |bucket| bucket.age.as_millis() as i64 % step_ms);
     let start_ms = now_ms - phase_ms - (count as i64 - 1) * step_ms;
-    let series = |label: &str, color: &str, value: &dyn Fn(&TrafficBucket) -> Option<f64>| ChartSeries {
-        label: label.to_owned(),
-        color: color.to_owned(),
-        values: buckets
-            .iter()
-            .map(|bucket| Some((value((*bucket)?)? * 1e3).round() / 1e3))
-            .collect(),
+    let series = |label: &str, color: &str, value: &dyn Fn(&TrafficBucket) -> Option<f64>| {
+        let values = buckets.iter().map(|bucket| bucket.and_then(value));
+        ChartSeries::new(label, color, values.map(|value| Some((value? * 1e3).round() / 1e3)))
     };
     let rate = |bucket: &TrafficBucket, requests: u64| Some(requests as f64 / bucket.age.min(step).as_secs_f64());
     let regions: BTreeSet<_> = buckets

@@ -29,16 +29,15 @@ use super::{
     exceptions::ServicePolicies,
     guardrails::{self, GuardrailReport},
     index::SelectorIndex,
-    personal_data::{self, PersonalDataReport},
-    trust_domains, words,
+    personal_data::PersonalDataReport,
+    words,
 };
 use crate::{
     cmd::{
-        events::format_utc,
         services::{format_export_targets, format_service_name},
-        top::{format_missing_node, gather::RegionTraffic},
+        top::gather::RegionTraffic,
     },
-    render::{self, TextTable, join_items},
+    render::join_items,
 };
 
 /// Describes the allowed callers when no ALLOW policy restricts them. Scripts match this exact text in the JSON report.
@@ -61,34 +60,6 @@ pub(super) struct AccessReport {
     pub(super) personal_data: Vec<PersonalDataReport>,
 }
 
-impl AccessReport {
-    /// The sections that appear only if they have rows, with their titles.
-    pub(super) fn build_optional_tables(&self) -> Vec<(&'static str, TextTable)> {
-        let [guardrails, exceptions] = guardrails::build_tables(&self.guardrails);
-        let mut not_enforced = TextTable::new("NOT ENFORCED");
-        for gap in &self.not_enforced {
-            not_enforced.add_row(&[gap]);
-        }
-        let tables = [
-            ("Foreign trust domains", trust_domains::build_table(&self.services)),
-            ("Guardrails", guardrails),
-            ("Guardrail exceptions", exceptions),
-            ("Not enforced", not_enforced),
-            ("Personal data", personal_data::build_table(&self.personal_data)),
-        ];
-        tables.into_iter().filter(|(_, it)| !it.rows().is_empty()).collect()
-    }
-
-    /// Describes the period that the request counts cover, and any registry nodes that did not respond.
-    pub(super) fn describe_counted_period(&self) -> String {
-        let mut text = format!("requests are counted since {}", format_utc(self.counted_since_ms));
-        for node in &self.unanswered {
-            text += &format!("; {}", format_missing_node(node));
-        }
-        text
-    }
-}
-
 /// One service's section of the report.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ServiceAccessReport {
@@ -107,21 +78,6 @@ pub(super) struct ServiceAccessReport {
     pub(super) exported_to: String,
     /// The trust domains outside the mesh that may connect. The rules apply to them too.
     pub(super) foreign_trust_domains: Vec<String>,
-}
-
-impl ServiceAccessReport {
-    /// Table rows of callers and request counts.
-    pub(super) fn caller_rows(&self) -> impl Iterator<Item = (String, String)> {
-        let called = self.called.iter().map(|called| {
-            let caller = match called.caller.as_str() {
-                "none" => "callers without mutual TLS".to_owned(),
-                caller => caller.to_owned(),
-            };
-            (caller, render::format_thousands(called.requests))
-        });
-        let uncounted = self.uncounted.iter();
-        called.chain(uncounted.map(|port| (format!("port {port} is opaque TCP"), "not counted".to_owned())))
-    }
 }
 
 /// One policy rule: which callers it allows or denies.

@@ -15,6 +15,10 @@ use crate::{
     cmd::{events::format_utc, top::format_latency_ms},
     render::{
         TextTable, format_millis, format_named_counts, format_serving_region, format_thousands, join_items, pluralize,
+        report::{
+            ReportBlock::{self, Facts, Paragraph, Table, Warnings},
+            render_report_text,
+        },
     },
 };
 
@@ -29,27 +33,29 @@ pub(super) fn render_text(run: &pb::DrillRun) -> String {
         _ => format!("drill {id} {outcome} after {held}"),
     };
     let verdict = run.verdict.as_ref().map_or("", |verdict| &verdict.text);
-    let facts = list_facts(run).into_iter();
-    let facts = facts.map(|(label, value)| format!("{label:<15}{value}"));
-    let mut sections = vec![format!("{head}\n{verdict}"), join_items(facts, "\n")];
-    if let Some(measured) = &run.measurements {
-        sections.push(build_loss_table(measured).render_or(""));
-        sections.push(render_first_rows(build_service_table(measured)));
-        sections.push(render_first_rows(build_guard_table(measured)));
-    }
-    sections.push(build_timeline_table(run).render_or(""));
-    sections.push(join_items(list_gaps(run).iter().map(|gap| format!("! {gap}")), "\n"));
-    let sections = sections.iter().map(|section| section.trim_end());
-    join_items(sections.filter(|section| !section.is_empty()), "\n\n")
+    let head = format!("{head}\n{verdict}");
+    let body = render_report_text(&build_blocks(run, ROWS_MAX));
+    format!("{}\n\n{body}", head.trim_end())
 }
 
-fn render_first_rows(mut table: TextTable) -> String {
-    let more = table.rows().len().saturating_sub(ROWS_MAX);
-    table.retain_matching("", ROWS_MAX);
-    match more {
-        0 => table.render_or(""),
-        _ => format!("{}and {more} more, in the JSON and HTML reports", table.render_or("")),
+/// `rows_max` limits the services and the guards.
+pub(super) fn build_blocks(run: &pb::DrillRun, rows_max: usize) -> Vec<ReportBlock> {
+    let mut blocks = vec![Facts(list_facts(run)), Warnings(list_gaps(run))];
+    if let Some(measured) = &run.measurements {
+        blocks.push(Table("Lost requests", build_loss_table(measured), ""));
+        for (title, mut table) in [
+            ("Services", build_service_table(measured)),
+            ("Guards", build_guard_table(measured)),
+        ] {
+            let more = table.truncate(rows_max);
+            blocks.push(Table(title, table, ""));
+            if more > 0 {
+                blocks.push(Paragraph(format!("and {more} more, in the JSON and HTML reports")));
+            }
+        }
     }
+    blocks.push(Table("Timeline", build_timeline_table(run), ""));
+    blocks
 }
 
 /// How long the drill was in effect, or has been so far.
@@ -62,7 +68,7 @@ pub(super) fn measure_held_ms(run: &pb::DrillRun) -> u64 {
 }
 
 /// What was done and by whom, and the totals.
-pub(super) fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
+fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
     let spec = run.spec.clone().unwrap_or_default();
     let mut facts = vec![
         ("drill", describe_drill(&spec)),
@@ -113,7 +119,7 @@ pub(super) fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
 }
 
 /// What the report does not cover.
-pub(super) fn list_gaps(run: &pb::DrillRun) -> Vec<String> {
+fn list_gaps(run: &pb::DrillRun) -> Vec<String> {
     let Some(measured) = &run.measurements else {
         return vec!["no requests were measured".to_owned()];
     };
@@ -131,7 +137,7 @@ pub(super) fn list_gaps(run: &pb::DrillRun) -> Vec<String> {
     gaps
 }
 
-pub(super) fn build_loss_table(measured: &pb::DrillMeasurements) -> TextTable {
+fn build_loss_table(measured: &pb::DrillMeasurements) -> TextTable {
     let mut reasons: Vec<_> = measured.failed.iter().collect();
     reasons.sort_by_key(|(_, count)| Reverse(**count));
     let mut table = TextTable::new("LOST | REASON | MEANING");
@@ -152,7 +158,7 @@ pub(super) fn build_loss_table(measured: &pb::DrillMeasurements) -> TextTable {
     table
 }
 
-pub(super) fn build_service_table(measured: &pb::DrillMeasurements) -> TextTable {
+fn build_service_table(measured: &pb::DrillMeasurements) -> TextTable {
     let mut table = TextTable::new("SERVICE | REQUESTS | LOST | P99 | MOVED | LOAD AND CAPACITY | PROBLEM");
     for service in &measured.services {
         let outcomes = service.outcomes.unwrap_or_default();
@@ -178,7 +184,7 @@ fn describe_load(load: &pb::PredictedLoad) -> String {
     }
 }
 
-pub(super) fn build_guard_table(measured: &pb::DrillMeasurements) -> TextTable {
+fn build_guard_table(measured: &pb::DrillMeasurements) -> TextTable {
     let mut guards: Vec<_> = measured.guards.iter().collect();
     guards.sort_by_key(|guard| guard.state != "breached");
     let mut table = TextTable::new("GUARD | STATE | MEASURED");
@@ -189,7 +195,7 @@ pub(super) fn build_guard_table(measured: &pb::DrillMeasurements) -> TextTable {
 }
 
 /// The charts refer to the events by their numbers.
-pub(super) fn build_timeline_table(run: &pb::DrillRun) -> TextTable {
+fn build_timeline_table(run: &pb::DrillRun) -> TextTable {
     let mut table = TextTable::new("# | TIME (UTC) | AFTER | EVENT");
     for (number, event) in (1..).zip(&run.timeline) {
         let after = u64::try_from(event.at_ms.saturating_sub(run.started_at_ms)).unwrap_or(0);

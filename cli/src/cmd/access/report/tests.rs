@@ -8,9 +8,15 @@ use proto::registry::v1 as pb;
 use serde_json::json;
 
 use super::*;
-use crate::cmd::{
-    access::{testing::build_test_object, text::render_access_report},
-    top::gather::TrafficStats,
+use crate::{
+    cmd::{
+        access::{
+            layout::{build_blocks, render_html},
+            testing::build_test_object,
+        },
+        top::gather::TrafficStats,
+    },
+    render::report::render_report_text,
 };
 
 fn build_test_policy(at: i64, name: &str, spec: &Value) -> ConfigObject {
@@ -71,7 +77,10 @@ fn report_for_remote_service_only_names_the_region_to_query() {
         ),
         (&json!(ask), &Value::Null, &json!([]), &json!([]))
     );
-    for shown in [render_access_report(&report), super::super::page::render_html(&report)] {
+    for shown in [
+        render_report_text(&build_blocks(&report)),
+        render_html(&build_blocks(&report)),
+    ] {
         assert!(shown.contains(ask), "{shown}");
         assert!(!shown.contains("STRICT") && !shown.contains("rule 1"), "{shown}");
     }
@@ -88,7 +97,10 @@ fn report_for_remote_service_only_names_the_region_to_query() {
     );
     assert_eq!(report.services[0].callers.len(), 1, "of the copies here");
     let ask = "only us knows who may call the replicas there: isthmus --in us access report";
-    for shown in [render_access_report(&report), super::super::page::render_html(&report)] {
+    for shown in [
+        render_report_text(&build_blocks(&report)),
+        render_html(&build_blocks(&report)),
+    ] {
         assert!(shown.contains(ask) && shown.contains("rule 1"), "{shown}");
     }
 }
@@ -144,7 +156,7 @@ fn each_rule_has_a_row_and_unmatched_selectors_are_reported() {
     assert_eq!(changed.collect::<Vec<_>>(), [4_000], "not when it was created");
     assert_eq!(report.without_effect, ["AuthorizationPolicy shop/lost"]);
     assert_eq!((service.called.len(), report.counted_since_ms), (2, 3_000));
-    let text = render_access_report(&report);
+    let text = render_report_text(&build_blocks(&report));
     assert!(text.contains("12,400") && text.contains("since 1970-01-01"), "{text}");
     assert!(
         text.contains("OBJECT CHANGED")
@@ -165,6 +177,6 @@ fn each_rule_has_a_row_and_unmatched_selectors_are_reported() {
     );
     let open = &report.services[0].callers[1];
     assert!(open.by.contains("1 of its 2 endpoints"), "{open:?}");
-    let page = super::super::page::render_html(&report);
+    let page = render_html(&build_blocks(&report));
     assert!(page.contains("shop/readers") && !page.contains("<script"), "{page}");
 }

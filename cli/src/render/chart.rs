@@ -1,6 +1,7 @@
 //! Time charts as inline SVG, with axes, a legend and numbered events.
 
 use maud::{Markup, html};
+use serde::Serialize;
 
 use crate::render::join_items;
 
@@ -15,23 +16,35 @@ const BOTTOM: f64 = HEIGHT - 36.0;
 const LABEL_WIDTH: f64 = 28.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ChartStyle {
+pub(crate) enum ChartStyle {
     Stacked,
     Line,
 }
 
-pub(super) struct ChartSeries {
-    pub(super) name: String,
-    pub(super) color: &'static str,
+/// Also the form in which the dashboard sends a series to `charts.js`.
+#[derive(Serialize)]
+pub(crate) struct ChartSeries {
+    pub(crate) label: String,
+    pub(crate) color: String,
     /// One value per sample. A line has a gap where there is none.
-    pub(super) values: Vec<Option<f64>>,
+    pub(crate) values: Vec<Option<f64>>,
+}
+
+impl ChartSeries {
+    pub(crate) fn new(label: &str, color: &str, values: impl Iterator<Item = Option<f64>>) -> Self {
+        Self {
+            label: label.to_owned(),
+            color: color.to_owned(),
+            values: values.collect(),
+        }
+    }
 }
 
 /// Times since the drill's start.
-pub(super) struct TimeAxis {
+pub(crate) struct TimeAxis {
     /// Each sample covers the time since the previous one.
-    pub(super) sample_ends_ms: Vec<u64>,
-    pub(super) events_ms: Vec<u64>,
+    pub(crate) sample_ends_ms: Vec<u64>,
+    pub(crate) events_ms: Vec<u64>,
 }
 
 impl TimeAxis {
@@ -68,7 +81,7 @@ impl TimeAxis {
     }
 }
 
-pub(super) fn render_chart(
+pub(crate) fn render_chart(
     title: &str,
     unit: &str,
     style: ChartStyle,
@@ -88,7 +101,7 @@ pub(super) fn render_chart(
         figure {
             figcaption {
                 strong { (title) }
-                @for one in series { span { i style={ "background:" (one.color) } {} (one.name) } }
+                @for one in series { span { i style={ "background:" (one.color) } {} (one.label) } }
             }
             svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } role="img" aria-label=(title) {
                 @for value in (0..=tick_count as u32).map(|tick| f64::from(tick) * step) {
