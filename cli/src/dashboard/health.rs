@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use proto::admin::v1::{Event, HealthProblem, Peer, RequestOutcomes, ServiceHealth};
+use proto::admin::v1::{Event, HealthProblem, Peer, RequestOutcomes, ServiceHealth, ServiceHealthList};
 
 use super::page;
 use crate::{
-    cmd::top::{FAILURE_COLUMNS, format_percent, format_success},
+    cmd::top::{FAILURE_COLUMNS, format_missing_node, format_percent, format_success},
     render::{format_millis, format_named_counts, format_serving_region, format_thousands, join_items},
 };
 
@@ -17,6 +17,8 @@ const REGION_COLORS: usize = 6;
 /// Maximum regions named in one table cell.
 const SHARES_MAX: usize = 3;
 const SHARE_BAR_WIDTH: f64 = 80.0;
+/// A node that has not heard from the leader for longer may not know the current endpoints.
+const CATALOG_AGE_MS_MAX: u64 = 10_000;
 /// The kinds of events with which a problem begins, and those with which it ends.
 const PROBLEM_EVENTS: [&str; 5] = ["failover", "spill", "ejection", "failing", "degraded"];
 const END_EVENTS: [&str; 4] = ["failback", "recovered", "removed", "removed-failing"];
@@ -170,6 +172,19 @@ pub(super) fn render_shares<'a>(shares: impl Iterator<Item = (&'a str, f64)>, co
             (join_items(texts, ", ")) @if shares.len() > SHARES_MAX { ", …" }
         }
     }
+}
+
+/// Why an assessment may have missed a problem.
+pub(super) fn list_data_gaps(health: &ServiceHealthList) -> Vec<String> {
+    let age_ms = health.position.as_ref().map_or(0, |position| position.age_ms);
+    let outdated = (age_ms > CATALOG_AGE_MS_MAX).then(|| {
+        format!(
+            "this registry node last heard from the leader {} ago: endpoints may have changed",
+            format_millis(age_ms)
+        )
+    });
+    let missing = health.unanswered.iter().map(|node| format_missing_node(node));
+    missing.chain(outdated).collect()
 }
 
 /// Says what a problem means for clients. It claims only what requests show.

@@ -11,7 +11,7 @@ use super::{
     DashboardStateExtractor,
     chart::{TimeRangeQuery, TrafficHistory},
     frame::{self, PageContext},
-    health::{self, HealthState},
+    health::{self, HealthState, list_data_gaps},
     map::{FLOW_WINDOW, RegionMap},
     page::{self, PageShell},
     region::DoctorRun,
@@ -35,8 +35,6 @@ const FINDINGS_MAX: usize = 10;
 const SERVICES_MAX: usize = 15;
 /// With more services, the map does not tell the clients' regions apart, which takes a count per caller.
 const CALLERS_UP_TO_SERVICES: u64 = 500;
-/// A node that has not heard from the leader for longer may not know the current endpoints.
-const CATALOG_AGE_MS_MAX: u64 = 10_000;
 
 pub(super) async fn serve_overview_page(
     State(state): DashboardStateExtractor,
@@ -138,19 +136,6 @@ fn count_services(health: &ServiceHealthList, state: HealthState) -> u64 {
     services
         .filter(|service| HealthState::of_service(service) == state)
         .count() as u64
-}
-
-/// Why an assessment may have missed a problem.
-pub(super) fn list_data_gaps(health: &ServiceHealthList) -> Vec<String> {
-    let age_ms = health.position.as_ref().map_or(0, |position| position.age_ms);
-    let outdated = (age_ms > CATALOG_AGE_MS_MAX).then(|| {
-        format!(
-            "this registry node last heard from the leader {} ago: endpoints may have changed",
-            format_millis(age_ms)
-        )
-    });
-    let missing = health.unanswered.iter().map(|node| top::format_missing_node(node));
-    missing.chain(outdated).collect()
 }
 
 fn describe_absent_problems(health: &ServiceHealthList) -> String {

@@ -22,9 +22,8 @@ use super::{
     DashboardStateExtractor,
     chart::{TimeRangeQuery, TrafficHistory},
     frame::{self, PageContext},
-    health::{self, HealthState, format_latency},
+    health::{self, HealthState, format_latency, list_data_gaps},
     map::{FLOW_WINDOW, RegionMap},
-    now::list_data_gaps,
     page::{self, PageShell},
 };
 use crate::{

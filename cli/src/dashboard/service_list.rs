@@ -13,8 +13,7 @@ use serde::Deserialize;
 use super::{
     DashboardStateExtractor,
     frame::{self, PageContext},
-    health::{self, RegionColors},
-    now::list_data_gaps,
+    health::{self, RegionColors, list_data_gaps},
     page::{self, PageShell},
 };
 use crate::{

@@ -7,7 +7,7 @@ use proto::admin::v1 as pb;
 use serde::Serialize;
 use tonic::{Code, Response};
 
-use super::{build_outdated_registry_error, start::list_warnings};
+use super::build_outdated_registry_error;
 use crate::{
     cmd::{
         CommandContext,
@@ -18,6 +18,9 @@ use crate::{
     failure::{CliError, CliExitCode, CliResult},
     render::{join_items, print_stderr},
 };
+
+/// Maximum predicted problems that are printed at the start.
+const WARNINGS_MAX: usize = 10;
 
 #[derive(Debug, Default, Serialize)]
 struct DryRunReport {
@@ -155,6 +158,21 @@ fn list_stuck_services(prediction: &pb::Prediction) -> Vec<StuckService> {
     stuck
 }
 
+/// The predicted problems that did not keep the drill from starting, and the gaps in the prediction.
+pub(super) fn list_warnings(prediction: &pb::Prediction) -> Vec<String> {
+    let problems = prediction.services.iter().flat_map(|one| {
+        let problems = one.problems.iter();
+        problems.map(|problem| format!("! predicted for {}: {}", one.service, problem.text))
+    });
+    let missing = prediction.missing.iter().map(|text| format!("! not predicted: {text}"));
+    let mut lines: Vec<_> = problems.chain(missing).collect();
+    if lines.len() > WARNINGS_MAX {
+        let more = lines.split_off(WARNINGS_MAX).len();
+        lines.push(format!("! and {more} more; --dry-run shows the whole prediction"));
+    }
+    lines
+}
+
 #[cfg(test)]
 mod tests {
     use super::{super::testing::build_failed_run, *};
@@ -173,5 +191,16 @@ mod tests {
         (problem.cause, problem.blocks) = ("unproven".into(), false);
         assert!(list_stuck_services(&prediction).is_empty());
         assert!(check_prediction(&prediction).is_ok());
+    }
+
+    #[test]
+    fn predicted_problems_are_listed_up_to_a_limit() {
+        let mut prediction = build_failed_run().prediction.unwrap();
+        assert_eq!(
+            list_warnings(&prediction),
+            ["! predicted for pay.shop: us would be overloaded"]
+        );
+        prediction.missing = vec!["ap did not respond".into(); 12];
+        assert!(list_warnings(&prediction)[WARNINGS_MAX].contains("3 more"));
     }
 }

@@ -6,7 +6,8 @@ use mesh::rules::drill::describe_drill;
 use proto::admin::v1 as pb;
 
 use super::{
-    build_outdated_registry_error, dry_run,
+    build_outdated_registry_error,
+    dry_run::{self, list_warnings},
     follow::{FollowRole, ReconnectingRegistry, follow_drill},
     leased::{self, LeasedDrill},
     print_report,
@@ -21,9 +22,6 @@ use crate::{
     failure::{CliError, CliResult},
     render::{format_millis, print_stderr, sanitize_text, saturating_millis},
 };
-
-/// Maximum predicted problems that are printed at the start.
-const WARNINGS_MAX: usize = 10;
 
 pub(super) async fn start_drill(context: &CommandContext, client: RegistryAdminClient, kind: DrillKind) -> CliResult {
     let (spec, options) = build_spec(kind);
@@ -85,21 +83,6 @@ fn print_start(run: &pb::DrillRun, note: &str) {
         lines.push("no guards: the drill continues even if requests fail".to_owned());
     }
     print_stderr(&sanitize_text(&lines.join("\n")));
-}
-
-/// The predicted problems that did not keep the drill from starting, and the gaps in the prediction.
-pub(super) fn list_warnings(prediction: &pb::Prediction) -> Vec<String> {
-    let problems = prediction.services.iter().flat_map(|one| {
-        let problems = one.problems.iter();
-        problems.map(|problem| format!("! predicted for {}: {}", one.service, problem.text))
-    });
-    let missing = prediction.missing.iter().map(|text| format!("! not predicted: {text}"));
-    let mut lines: Vec<_> = problems.chain(missing).collect();
-    if lines.len() > WARNINGS_MAX {
-        let more = lines.split_off(WARNINGS_MAX).len();
-        lines.push(format!("! and {more} more; --dry-run shows the whole prediction"));
-    }
-    lines
 }
 
 fn build_spec(kind: DrillKind) -> (pb::DrillSpec, DrillOptions) {
@@ -169,7 +152,7 @@ fn to_millis_or_zero(duration: Option<Duration>) -> u64 {
 mod tests {
     use clap::Parser;
 
-    use super::{super::testing::build_failed_run, *};
+    use super::*;
     use crate::args::{Cli, CliCommand, DrillCommand};
 
     fn parse_spec(line: &str) -> Option<pb::DrillSpec> {
@@ -207,16 +190,5 @@ mod tests {
         ] {
             assert_eq!(parse_spec(line), None, "{line}");
         }
-    }
-
-    #[test]
-    fn predicted_problems_are_listed_up_to_a_limit() {
-        let mut prediction = build_failed_run().prediction.unwrap();
-        assert_eq!(
-            list_warnings(&prediction),
-            ["! predicted for pay.shop: us would be overloaded"]
-        );
-        prediction.missing = vec!["ap did not respond".into(); 12];
-        assert!(list_warnings(&prediction)[WARNINGS_MAX].contains("3 more"));
     }
 }
