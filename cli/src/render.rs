@@ -39,9 +39,7 @@ impl OutputPrinter {
         match self.output {
             OutputFormat::Table => print_stdout(&sanitize_text(&self.hints.add_to_hints(&render(value)))),
             OutputFormat::Json => print_stdout(&serde_json::to_string_pretty(value).or_fail()?),
-            OutputFormat::Yaml => {
-                print_stdout(&yaml::to_yaml_string(&serde_json::to_value(value).or_fail()?).or_fail()?)
-            }
+            OutputFormat::Yaml => print_stdout(&yaml::to_yaml_string(&serde_json::to_value(value).or_fail()?)?),
         }
     }
 

@@ -1,64 +1,40 @@
 //! Writes values as YAML that kubectl and `mesh::yaml` read as the same values. Deterministic, no I/O.
 
-use std::fmt;
-
-use mesh::{
-    input::escape_chars,
-    yaml::{needs_double_quotes, needs_escape},
-};
-use saphyr::{Scalar, ScalarStyle, Yaml, YamlEmitter};
+use mesh::yaml::needs_double_quotes;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+use serde_saphyr::{DoubleQuoted, ser_options};
+
+use crate::failure::{CliResult, OrFail};
 
 /// Writes a value as YAML, with a line end.
-pub(crate) fn to_yaml_string(value: &Value) -> Result<String, fmt::Error> {
-    let mut text = String::new();
-    let mut emitter = YamlEmitter::new(&mut text);
-    emitter.multiline(true);
-    emitter.dump(&to_yaml_node(value)).map_err(|_| fmt::Error)?;
-    let text = text.strip_prefix("---\n").unwrap_or(&text);
-    Ok(format!("{}\n", text.trim_end_matches('\n')))
+pub(crate) fn to_yaml_string(value: &Value) -> CliResult<String> {
+    let options = ser_options! { folded_wrap_chars: usize::MAX, compact_list_indent: false };
+    serde_saphyr::to_string_with_options(&KubectlSafeYaml(value), options).or_fail()
 }
 
-fn to_yaml_node(value: &Value) -> Yaml<'_> {
-    match value {
-        Value::Null => Yaml::Value(Scalar::Null),
-        Value::Bool(flag) => Yaml::Value(Scalar::Boolean(*flag)),
-        Value::Number(number) => Yaml::Value(match number.as_i64() {
-            Some(number) => Scalar::Integer(number),
-            None => Scalar::FloatingPoint(number.as_f64().unwrap_or_default().into()),
-        }),
-        Value::String(text) => to_yaml_scalar(text),
-        Value::Array(items) => Yaml::Sequence(items.iter().map(to_yaml_node).collect()),
-        Value::Object(fields) => {
-            let fields = fields
-                .iter()
-                .map(|(name, value)| (to_yaml_key(name), to_yaml_node(value)));
-            Yaml::Mapping(fields.collect())
+pub(crate) fn to_yaml_documents(values: &[Value]) -> CliResult<String> {
+    let documents: CliResult<Vec<_>> = values.iter().map(to_yaml_string).collect();
+    Ok(documents?.join("---\n"))
+}
+
+/// Serializes a value with double quotes around each string that kubectl would otherwise read as something else.
+struct KubectlSafeYaml<'a>(&'a Value);
+
+impl Serialize for KubectlSafeYaml<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::String(text) if needs_double_quotes(text) => DoubleQuoted(text).serialize(serializer),
+            Value::Array(items) => serializer.collect_seq(items.iter().map(Self)),
+            Value::Object(fields) => serializer.collect_map(fields.iter().map(|(key, value)| (key, Self(value)))),
+            value => value.serialize(serializer),
         }
     }
 }
 
-fn to_yaml_key(text: &str) -> Yaml<'_> {
-    match text.contains('\n') {
-        true => to_quoted_scalar(text),
-        false => to_yaml_scalar(text),
-    }
-}
-
-fn to_yaml_scalar(text: &str) -> Yaml<'_> {
-    match needs_double_quotes(text) {
-        true => to_quoted_scalar(text),
-        false => Yaml::Value(Scalar::String(text.into())),
-    }
-}
-
-fn to_quoted_scalar(text: &str) -> Yaml<'static> {
-    let json = escape_chars(&Value::from(text).to_string(), needs_escape);
-    Yaml::Representation(json.into(), ScalarStyle::Plain, None)
-}
-
 #[cfg(test)]
 mod tests {
+    use mesh::yaml::needs_escape;
     use serde_json::json;
 
     use super::*;

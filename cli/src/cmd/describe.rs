@@ -64,7 +64,7 @@ pub(super) async fn run(context: &CommandContext, args: ObjectArgs) -> CliResult
     } else {
         Vec::new()
     };
-    let manifest = yaml::to_yaml_string(&object).or_fail()?;
+    let manifest = yaml::to_yaml_string(&object)?;
     let description = ObjectDescription {
         warnings: find_warnings(&all, &local_region, row, &object)?,
         object,

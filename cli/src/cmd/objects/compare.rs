@@ -28,7 +28,7 @@ fn json_to_yaml(body: &str) -> CliResult<String> {
         return Ok(String::new());
     }
     let value: Value = serde_json::from_str(body).or_fail()?;
-    yaml::to_yaml_string(&value).or_fail()
+    yaml::to_yaml_string(&value)
 }
 
 /// Formats all lines of both versions, each prefixed with `-`, `+` or a space.

@@ -48,10 +48,7 @@ pub(crate) async fn get_objects(context: &CommandContext, args: GetArgs) -> CliR
     let objects = list.objects.iter().map(|row| serde_json::from_str(&row.body));
     let objects: Vec<Value> = objects.collect::<Result<_, _>>().or_fail()?;
     match (context.printer.output, objects.as_slice()) {
-        (OutputFormat::Yaml, objects) => {
-            let texts = objects.iter().map(yaml::to_yaml_string).collect::<Result<Vec<_>, _>>();
-            render::print_stdout(&texts.or_fail()?.join("---\n"))
-        }
+        (OutputFormat::Yaml, objects) => render::print_stdout(&yaml::to_yaml_documents(objects)?),
         (_, [only]) if args.name.is_some() => context.print_output(only, Value::to_string),
         (_, objects) => {
             let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});

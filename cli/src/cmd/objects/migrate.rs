@@ -14,9 +14,9 @@ use super::{ApplyReport, files, lint, walk};
 use crate::{
     args::{MigrateArgs, OutputFormat},
     cmd::CommandContext,
-    failure::{CliError, CliResult, OrFail},
+    failure::{CliError, CliResult},
     render::{pluralize, print_stderr, print_stdout},
-    yaml::to_yaml_string,
+    yaml::to_yaml_documents,
 };
 
 /// The documents of one migration. A syntax error ends it, since the unreadable file could restrict access.
@@ -102,8 +102,7 @@ pub(crate) async fn migrate_objects(context: &CommandContext, args: MigrateArgs)
 }
 
 fn render_and_lint(migration: &Migration) -> CliResult<String> {
-    let documents: Result<Vec<_>, _> = migration.objects.iter().map(to_yaml_string).collect();
-    let yaml = documents.or_fail()?.join("---\n");
+    let yaml = to_yaml_documents(&migration.objects)?;
     if yaml.is_empty() {
         return Ok(yaml);
     }

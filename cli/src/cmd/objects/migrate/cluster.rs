@@ -42,7 +42,7 @@ pub(super) async fn read_cluster(context: &str, input: &mut MigrationInput) -> C
             if !(is_owned && ["jobs", "replicasets", "pods"].contains(&resource)) {
                 let parts = [&object["kind"], &metadata["namespace"], &metadata["name"]];
                 let parts: Vec<&str> = parts.into_iter().filter_map(Value::as_str).collect();
-                input.add_text(&parts.join("/"), &to_yaml_string(object).or_fail()?)?;
+                input.add_text(&parts.join("/"), &to_yaml_string(object)?)?;
             }
         }
     }
