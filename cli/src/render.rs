@@ -36,17 +36,30 @@ impl OutputPrinter {
 
     /// Prints a value as JSON or YAML, or as the text that `render` returns.
     pub(crate) fn show<T: Serialize>(&self, value: &T, render: impl FnOnce(&T) -> String) -> CliResult {
+        // This function is compiled for each caller, so the work is in functions that are not generic.
         match self.output {
-            OutputFormat::Table => print_stdout(&sanitize_text(&self.hints.add_to_hints(&render(value)))),
-            OutputFormat::Json => print_stdout(&serde_json::to_string_pretty(value).or_fail()?),
-            OutputFormat::Yaml => print_stdout(&yaml::to_yaml_string(&serde_json::to_value(value).or_fail()?)?),
+            OutputFormat::Table => self.print_text(&render(value)),
+            OutputFormat::Json => print_json(serde_json::to_string_pretty(value)),
+            OutputFormat::Yaml => print_yaml(serde_json::to_value(value)),
         }
+    }
+
+    pub(crate) fn print_text(&self, text: &str) -> CliResult {
+        print_stdout(&sanitize_text(&self.hints.add_to_hints(text)))
     }
 
     /// Whether the output is machine-readable: JSON or YAML.
     pub(crate) fn is_json(&self) -> bool {
         self.output != OutputFormat::Table
     }
+}
+
+fn print_json(text: serde_json::Result<String>) -> CliResult {
+    print_stdout(&text.or_fail()?)
+}
+
+fn print_yaml(value: serde_json::Result<serde_json::Value>) -> CliResult {
+    print_stdout(&yaml::to_yaml_string(&value.or_fail()?)?)
 }
 
 /// Writes text and a newline to standard output. Control characters are escaped in a way that keeps JSON and quoted
