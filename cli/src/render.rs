@@ -1,9 +1,10 @@
 //! Output formatting for all commands: aligned tables, JSON or YAML. A closed pipe ends the output without an error.
 
 pub(crate) mod chart;
+mod figures;
 pub(crate) mod report;
 
-use std::{collections::BTreeMap, fmt::Display, io::Write as _, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, io::Write as _, net::IpAddr, time::Duration};
 
 use mesh::input::{escape_chars, is_unprintable};
 use serde::{Serialize, Serializer};
@@ -13,6 +14,11 @@ use crate::{
     failure::{CliResult, OrFail},
     hint::HintConnectionFlags,
     yaml,
+};
+
+pub(crate) use self::figures::{
+    FAILURE_COLUMNS, format_failures, format_latency_ms, format_missing_node, format_missing_nodes, format_percent,
+    format_success, format_utc,
 };
 
 /// Terminal escape sequence that moves the cursor to the top left and clears the screen.
@@ -276,6 +282,14 @@ pub(crate) fn serialize_regions<S: Serializer>(regions: &BTreeMap<String, u64>, 
         .iter()
         .map(|(name, count)| (non_empty_or(name, "nobody"), count));
     BTreeMap::from_iter(named).serialize(to)
+}
+
+/// `host:port`, with the brackets that IPv6 needs.
+pub(crate) fn format_host_port(host: &str, port: impl Display) -> String {
+    match host.parse() {
+        Ok(IpAddr::V6(address)) => format!("[{address}]:{port}"),
+        _ => format!("{host}:{port}"),
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use crate::{
     args::CaCommand,
     connect::rpc,
     failure::{CliError, CliResult, OrFail},
-    render::print_stderr,
+    render::{pluralize, print_stderr},
 };
 
 pub(super) async fn run(context: &CommandContext, command: CaCommand) -> CliResult {
@@ -68,12 +68,11 @@ fn read_certificate_file(path: &Path) -> CliResult<String> {
 fn render_ca_status(status: &AuthorityStatus) -> String {
     let seconds = u64::try_from(status.issuing_ends_ms / 1000).unwrap_or(0);
     let ends = std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
-    let anchors = if status.anchors == 1 { "anchor" } else { "anchors" };
     let mut text = format!(
-        "issuing certificate until {}\nbundle {} with {} {anchors}\n",
+        "issuing certificate until {}\nbundle {} with {}\n",
         humantime::format_rfc3339_seconds(ends),
         status.sequence,
-        status.anchors,
+        pluralize(status.anchors.into(), "anchor"),
     );
     for (label, value) in [
         ("signed by", &status.issuer),

@@ -16,7 +16,7 @@ use serde::Serialize;
 use super::CommandContext;
 use crate::{
     failure::{CliError, CliResult},
-    render::suggest_next,
+    render::{pluralize, suggest_next},
 };
 
 pub(crate) use self::finding::{DoctorFinding, FindingSeverity};
@@ -81,9 +81,8 @@ pub(super) async fn run(context: &CommandContext) -> CliResult {
         return Ok(());
     }
     names.dedup();
-    let noun = if count == 1 { "fault" } else { "faults" };
-    let what = format!("{count} {noun}: {}", names.join(", "));
-    Err(CliError::failed(what))
+    let faults = pluralize(count as u64, "fault");
+    Err(CliError::failed(format!("{faults}: {}", names.join(", "))))
 }
 
 fn render_findings(findings: &[DoctorFinding]) -> String {

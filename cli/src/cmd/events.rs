@@ -1,6 +1,6 @@
 //! `isthmus events`: a region's changes, failovers and outages on one timeline, to show what preceded a failure.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use mesh::{
     health::{has_failing_share, is_failing},
@@ -12,16 +12,16 @@ use serde::Serialize;
 
 use super::{
     CommandContext,
-    top::{
-        format_missing_nodes, format_percent,
-        gather::{RegionTraffic, fetch_time_series},
-    },
+    top::gather::{RegionTraffic, fetch_time_series},
 };
 use crate::{
     args::EventsArgs,
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_duration, format_named_counts, join_items, saturating_millis, suggest_next},
+    render::{
+        TextTable, format_duration, format_missing_nodes, format_named_counts, format_percent, format_utc, join_items,
+        saturating_millis, suggest_next,
+    },
 };
 
 /// Maximum services named in one event.
@@ -142,15 +142,8 @@ fn render_timeline(events: &EventTimeline) -> String {
     let (region, since) = (&events.region, format_utc(events.since_ms));
     let rows = build_event_table(&events.events).render_or("no changes, and no failed requests\n");
     let missing = format_missing_nodes(&events.unanswered);
-    let text = format!("{rows}\nregion {region}; this node has recorded changes since {since}{missing}");
+    let text = format!("{rows}\nregion {region}; this node has recorded changes since {since}\n{missing}");
     suggest_next(text, "doctor")
-}
-
-/// Formats Unix milliseconds as UTC: `2026-12-22 17:31:02`.
-pub(crate) fn format_utc(ms: i64) -> String {
-    let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(ms).unwrap_or(0));
-    let text = humantime::format_rfc3339_seconds(at).to_string();
-    text.replace('T', " ").trim_end_matches('Z').to_owned()
 }
 
 #[cfg(test)]

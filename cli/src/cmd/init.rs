@@ -1,7 +1,7 @@
 //! `isthmus init`: writes a commented daemon configuration. The templates are the examples in `deploy/config`, so the
 //! documented, installed and tested files are the same.
 
-use std::{fs::File, io::Write as _, net::IpAddr};
+use std::{fs::File, io::Write as _};
 
 use toml::Value;
 
@@ -9,7 +9,7 @@ use crate::{
     args::{DaemonKind, InitArgs},
     daemon::parse_config,
     failure::{CliError, CliExitCode, CliResult},
-    render::print_stdout,
+    render::{format_host_port, print_stdout},
 };
 
 const REGISTRY: &str = include_str!("../../../deploy/config/registry.toml");
@@ -84,14 +84,6 @@ pub(crate) fn set_config_values(example: &str, values: &[(&str, Value)]) -> Stri
         }
     }
     text
-}
-
-/// `host:port`, with the brackets that IPv6 needs.
-pub(crate) fn format_host_port(host: &str, port: u16) -> String {
-    match host.parse() {
-        Ok(IpAddr::V6(address)) => format!("[{address}]:{port}"),
-        _ => format!("{host}:{port}"),
-    }
 }
 
 /// The keys that advertise a daemon at `host`. Without `nodes`, the registry is assumed to be on the same machine.

@@ -18,7 +18,6 @@ use super::{
     CommandContext,
     objects::{self, object_name_from_args},
     top::{
-        format_missing_node, format_success,
         gather::{RegionTraffic, TrafficStats, build_traffic_request, fetch_traffic},
         latency_percentile_ms,
     },
@@ -27,7 +26,10 @@ use crate::{
     args::{ObjectArgs, RolloutArgs, RolloutCommand},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult},
-    render::{TextTable, format_millis, join_items, saturating_millis},
+    render::{
+        TextTable, format_latency_ms, format_millis, format_missing_nodes, format_success, join_items,
+        saturating_millis,
+    },
 };
 
 /// Minimum metrics window, so that a step that has just started still shows data.
@@ -258,13 +260,11 @@ fn render_rollout(summary: &RolloutSummary) -> String {
     let mut table = TextTable::new("VERSION | REQUESTS | SUCCESS | P99");
     for version in &summary.versions {
         let success = format_success(version.success_percent);
-        let p99 = version.p99_ms.map(|ms| format!("{ms:.0}ms")).unwrap_or_default();
+        let p99 = format_latency_ms(version.p99_ms);
         table.add_row(&[&version.version, &version.requests, &success, &p99]);
     }
     text += &table.render_or("no data: no requests measured yet\n");
-    for node in &summary.unanswered {
-        text += &format!("! {}\n", format_missing_node(node));
-    }
+    text += &format_missing_nodes(&summary.unanswered);
     text
 }
 

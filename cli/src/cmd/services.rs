@@ -13,7 +13,7 @@ use crate::{
     args::{EndpointsArgs, EndpointsCommand, ResolveArgs, ServicesArgs, ServicesCommand},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult},
-    render::{TextTable, join_items},
+    render::{TextTable, format_host_port, join_items},
 };
 
 pub(super) async fn run(context: &CommandContext, args: ServicesArgs) -> CliResult {
@@ -116,7 +116,7 @@ pub(crate) fn build_endpoint_table(endpoints: &[Endpoint]) -> TextTable {
             &endpoint.id,
             &format_locality(endpoint),
             &endpoint.cluster,
-            &format_endpoint_address(endpoint),
+            &format_host_port(&endpoint.address, endpoint.inbound_port),
             &format_endpoint_state(endpoint),
             &endpoint.weight,
             &describe_direct_transport(endpoint).unwrap_or_else(|| endpoint.spiffe_id.clone()),
@@ -137,23 +137,12 @@ pub(super) fn format_locality(endpoint: &Endpoint) -> String {
     format!("{}/{}", endpoint.region, endpoint.zone)
 }
 
-fn format_endpoint_address(endpoint: &Endpoint) -> String {
-    if endpoint.address.contains(':') {
-        format!("[{}]:{}", endpoint.address, endpoint.inbound_port)
-    } else {
-        format!("{}:{}", endpoint.address, endpoint.inbound_port)
-    }
+pub(super) fn format_state(state: EndpointState) -> String {
+    state.as_str_name().trim_start_matches("ENDPOINT_STATE_").to_lowercase()
 }
 
 pub(super) fn format_endpoint_state(endpoint: &Endpoint) -> String {
-    let name = match endpoint.state() {
-        EndpointState::Ready => "ready",
-        EndpointState::Serving => "serving",
-        EndpointState::Draining => "draining",
-        EndpointState::Maintenance => "maintenance",
-        EndpointState::Unhealthy => "unhealthy",
-        EndpointState::Unspecified => "unspecified",
-    };
+    let name = format_state(endpoint.state());
     let suffix = if endpoint.unverified { " (unverified)" } else { "" };
     format!("{name}{suffix}")
 }

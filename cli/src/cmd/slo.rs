@@ -8,14 +8,11 @@ use mesh::traffic::budget::{BudgetStatus, BudgetWindow, BurnSeverity};
 use proto::admin::v1::{ListObjectivesRequest, Objective};
 use serde::Serialize;
 
-use super::{
-    CommandContext,
-    top::{format_missing_nodes, format_success},
-};
+use super::CommandContext;
 use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_millis, suggest_next},
+    render::{TextTable, format_millis, format_missing_nodes, format_success, suggest_next},
 };
 
 /// The output of `isthmus slo`.
@@ -163,7 +160,7 @@ fn render_slo_report(objectives: &SloReport) -> String {
             text += &format!("\n! {trouble}\n  next: {}\n", row.detail_command());
         }
     }
-    suggest_next(text + &format_missing_nodes(&objectives.unanswered), "top")
+    suggest_next(text + "\n" + &format_missing_nodes(&objectives.unanswered), "top")
 }
 
 #[cfg(test)]

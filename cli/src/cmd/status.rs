@@ -5,7 +5,7 @@ mod watch;
 use proto::admin::v1::{ServiceHealthList, Status, StatusRequest};
 use serde::Serialize;
 
-use super::{CommandContext, health, peer};
+use super::{CommandContext, health, peer, services::format_state};
 use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
@@ -107,7 +107,6 @@ pub(crate) fn build_node_table(status: &Status) -> TextTable {
 pub(crate) fn build_gateway_table(status: &Status) -> TextTable {
     let mut table = TextTable::new("GATEWAY | REGION | CLUSTER | ADDRESS | STATE");
     for gateway in &status.gateways {
-        let state = gateway.state().as_str_name().trim_start_matches("ENDPOINT_STATE_");
         let is_silent = status
             .peers
             .iter()
@@ -117,7 +116,7 @@ pub(crate) fn build_gateway_table(status: &Status) -> TextTable {
         } else if is_silent {
             "stale".to_owned()
         } else {
-            state.to_ascii_lowercase()
+            format_state(gateway.state())
         };
         table.add_row(&[&gateway.id, &gateway.region, &gateway.cluster, &gateway.address, &state]);
     }

@@ -14,12 +14,12 @@ use proto::{
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::{CommandContext, top::format_missing_node};
+use super::CommandContext;
 use crate::{
     args::{OutputFormat, TapArgs},
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult, OrFail},
-    render::{TextTable, pluralize, print_stderr, print_stdout, sanitize_text, suggest_next},
+    render::{TextTable, format_missing_node, pluralize, print_stderr, print_stdout, sanitize_text, suggest_next},
 };
 
 /// How often the registry is polled for new requests.

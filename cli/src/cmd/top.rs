@@ -18,26 +18,15 @@ use crate::{
     args::TopArgs,
     failure::CliResult,
     render::{
-        TextTable, format_millis, format_named_counts, format_serving_region, join_items, non_empty_or, print_stderr,
-        redraw_terminal, saturating_millis, suggest_next,
+        FAILURE_COLUMNS, TextTable, format_latency_ms, format_millis, format_missing_nodes, format_named_counts,
+        format_percent, format_serving_region, format_success, join_items, non_empty_or, print_stderr, redraw_terminal,
+        saturating_millis, suggest_next,
     },
 };
 
 const REFRESH: Duration = Duration::from_secs(2);
 /// Maximum number of versions or regions listed per row.
 const PARTS_MAX: usize = 5;
-
-/// A class of failed requests: its name, the heading of its column, and its count.
-type FailureColumn = (&'static str, &'static str, fn(&RequestOutcomes) -> u64);
-
-pub(crate) const FAILURE_COLUMNS: [FailureColumn; 6] = [
-    ("errors", "ERRORS", |outcomes| outcomes.errors),
-    ("denied", "DENIED", |outcomes| outcomes.denied),
-    ("rate-limited", "RATE-LIMITED", |outcomes| outcomes.rate_limited),
-    ("unavailable", "UNAVAILABLE", |outcomes| outcomes.unavailable),
-    ("abandoned", "ABANDONED", |outcomes| outcomes.abandoned),
-    ("waiting", "WAITING", |outcomes| outcomes.waiting),
-];
 
 /// How traffic is grouped into rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -239,11 +228,6 @@ pub(crate) fn build_traffic_table(top: &TopReport) -> TextTable {
     table
 }
 
-/// Formats a success rate, or says that there is none.
-pub(crate) fn format_success(percent: Option<f64>) -> String {
-    percent.map_or_else(|| "no data".to_owned(), format_percent)
-}
-
 /// Formats the retry count and the load that it adds: `40 (+20%)`.
 fn format_retries(row: &TrafficRow) -> String {
     let percent = f64::from(row.retries) / row.requests.max(1) as f64 * 100.0;
@@ -270,7 +254,7 @@ fn render_top_report(top: &TopReport) -> String {
     if let Some(row) = top.rows.iter().max_by_key(failures).filter(|row| failures(row) > 0) {
         text += &format!("\nnext: isthmus tap {} --failed --last {window}\n", row.service);
     }
-    text += &format_missing_nodes(&top.unanswered);
+    text += format!("\n{}", format_missing_nodes(&top.unanswered)).trim_end();
     for peer in &top.silent {
         text += &format!("\n! {}", format_disconnected_peer(peer));
     }
@@ -295,17 +279,6 @@ pub(crate) fn format_disconnected_peer(SilentPeer { region, age_ms }: &SilentPee
     format!("region {region} {last}: its newer client-side metrics are missing")
 }
 
-/// Formats the warning for a registry node that did not respond.
-pub(crate) fn format_missing_node(node: &str) -> String {
-    format!("registry node {node} did not respond: requests of its proxies are missing")
-}
-
-/// Formats one warning line for each registry node that did not respond. Each line starts with a newline.
-pub(crate) fn format_missing_nodes(nodes: &[String]) -> String {
-    let lines = nodes.iter().map(|node| format!("\n! {}", format_missing_node(node)));
-    lines.collect()
-}
-
 /// Returns the latency at `quantile` (0 to 1) in milliseconds, or `None` if there were no requests.
 pub(crate) fn latency_percentile_ms(counts: &RequestStats, quantile: f64) -> Option<f64> {
     Some(counts.times.percentile(quantile)?.as_secs_f64() * 1e3)
@@ -323,23 +296,6 @@ pub(crate) fn format_shares(parts: &BTreeMap<String, u64>, all: u64) -> String {
     let shown = parts.into_iter().take(PARTS_MAX);
     let shown = shown.map(|(name, count)| format!("{} {}", format_serving_region(name), share(*count)));
     join_items(shown.chain((more > 0).then(|| format!("{more} more"))), ", ")
-}
-
-/// Formats a percentage, with more digits near 100% so that it is not rounded up to it.
-pub(crate) fn format_percent(value: f64) -> String {
-    match value {
-        100.0.. => "100%".to_owned(),
-        99.9.. => format!("{:.3}%", (value * 1e3).floor() / 1e3),
-        99.0.. => format!("{value:.2}%"),
-        _ => format!("{value:.1}%"),
-    }
-}
-
-pub(super) fn format_latency_ms(ms: Option<f64>) -> String {
-    ms.map_or_else(String::new, |ms| match ms {
-        0.0..10.0 => format!("{ms:.1}ms"),
-        _ => format_millis(ms.round() as u64),
-    })
 }
 
 #[cfg(test)]

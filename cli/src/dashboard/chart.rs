@@ -7,13 +7,10 @@ use std::{
 
 use maud::{Markup, html};
 use mesh::{runtime::clock, traffic::TrafficBucket};
-use proto::admin::v1::{Event, EventList, RequestOutcomes};
+use proto::admin::v1::{Event, EventList};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    health::{RegionColors, count_failures_by_class},
-    page,
-};
+use super::{health::RegionColors, page};
 use crate::{
     cmd::{
         events,
@@ -24,7 +21,7 @@ use crate::{
     },
     connect::RegistryAdminClient,
     failure::CliResult,
-    render::{chart::ChartSeries, format_serving_region},
+    render::{FAILURE_COLUMNS, chart::ChartSeries, format_serving_region, format_utc},
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -46,7 +43,7 @@ const REGIONS_MAX: usize = 12;
 const EVENTS_MAX: usize = 12;
 const MARKERS_MAX: usize = 30;
 const MARKER_EVENTS_MAX: usize = 4;
-/// In the order of `count_failures_by_class`. Waiting requests have no history.
+/// In the order of `FAILURE_COLUMNS`. Waiting requests have no history.
 const FAILURE_COLORS: [&str; 5] = ["failing", "drill", "region-3", "degraded", "no-data"];
 
 #[derive(Default, Deserialize)]
@@ -145,7 +142,7 @@ impl TrafficHistory {
             (page::render_table(&events::build_event_table(&events[..events.len().min(EVENTS_MAX)]), "No events in this time range."))
             (page::render_omitted(events.len(), EVENTS_MAX, "event"))
             @if self.events.since_ms > start_ms {
-                p.weak { "Events from before " (events::format_utc(self.events.since_ms)) " may be missing." }
+                p.weak { "Events from before " (format_utc(self.events.since_ms)) " may be missing." }
             }
         };
         page::render_section("Events", &content)
@@ -188,13 +185,9 @@ fn build_charts(traffic: &RegionTraffic, events: &[Event], colors: &RegionColors
         let value = |bucket: &TrafficBucket| rate(bucket, bucket.regions.get(region).copied().unwrap_or(0));
         series(format_serving_region(region), &colors.color(region), &value)
     });
-    let classes = count_failures_by_class(&RequestOutcomes::default())
-        .into_iter()
-        .zip(FAILURE_COLORS);
-    let failed = classes.enumerate().map(|(at, ((class, _), color))| {
-        series(class, color, &|bucket| {
-            rate(bucket, count_failures_by_class(&bucket.counts.outcomes())[at].1)
-        })
+    let classes = FAILURE_COLUMNS.into_iter().zip(FAILURE_COLORS);
+    let failed = classes.map(|((class, _, count), color)| {
+        series(class, color, &|bucket| rate(bucket, count(&bucket.counts.outcomes())))
     });
     let latencies = [("p99", "text", 0.99), ("p50", "link", 0.5)];
     let latencies = latencies.map(|(label, color, quantile)| {

@@ -27,14 +27,11 @@ use super::{
 use crate::{
     cmd::{
         health::fetch_health,
-        top::{
-            format_missing_node, format_success,
-            gather::{build_traffic_request, fetch_traffic},
-        },
+        top::gather::{build_traffic_request, fetch_traffic},
     },
     connect::rpc,
     failure::CliResult,
-    render::format_thousands,
+    render::{format_missing_node, format_success, format_thousands},
 };
 
 /// The graph needs the counts of every caller and service, and proxies report no more often.

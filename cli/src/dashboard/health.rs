@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
-use proto::admin::v1::{Event, HealthProblem, Peer, RequestOutcomes, ServiceHealth, ServiceHealthList};
+use proto::admin::v1::{Event, HealthProblem, Peer, ServiceHealth, ServiceHealthList};
 
 use super::page;
-use crate::{
-    cmd::top::{FAILURE_COLUMNS, format_missing_node, format_percent, format_success},
-    render::{format_millis, format_named_counts, format_serving_region, format_thousands, join_items},
+use crate::render::{
+    format_failures, format_latency_ms, format_millis, format_missing_node, format_percent, format_serving_region,
+    format_success, format_thousands, join_items,
 };
 
 /// The number of `--region-N` colors in the style sheet.
@@ -129,25 +129,6 @@ pub(super) fn format_rate(per_second: f64) -> String {
     }
 }
 
-pub(super) fn format_latency(ms: Option<f64>) -> String {
-    match ms {
-        None => "–".to_owned(),
-        Some(ms @ ..10.0) => format!("{ms:.1}ms"),
-        Some(ms) => format_millis(ms.round() as u64),
-    }
-}
-
-/// The failed requests of each class.
-pub(super) fn count_failures_by_class(outcomes: &RequestOutcomes) -> [(&'static str, u64); 6] {
-    FAILURE_COLUMNS.map(|(name, _, count)| (name, count(outcomes)))
-}
-
-/// Formats the failed requests as `errors 40, waiting 3`.
-pub(super) fn format_failures(outcomes: Option<&RequestOutcomes>) -> String {
-    let classes = outcomes.into_iter().flat_map(count_failures_by_class);
-    format_named_counts(classes.filter(|(_, count)| *count > 0))
-}
-
 /// Renders a few labeled figures in a row.
 pub(super) fn render_figures(figures: &[(&str, String)]) -> Markup {
     html! { dl.figures { @for (label, value) in figures { div { dt { (label) } dd { (value) } } } } }
@@ -254,8 +235,8 @@ pub(super) fn render_service_table<'a>(
                         }
                         td.number { (format_rate(service.requests_per_second)) }
                         td.number { (format_success(service.success_percent)) }
-                        td.number { (format_latency(service.p50_ms)) }
-                        td.number { (format_latency(service.p99_ms)) }
+                        td.number { (format_latency_ms(service.p50_ms)) }
+                        td.number { (format_latency_ms(service.p99_ms)) }
                         td.shares { (render_shares(service.regions.iter().map(|one| (one.region.as_str(), one.percent)), colors)) }
                         td { (format_failures(service.outcomes.as_ref())) }
                     }

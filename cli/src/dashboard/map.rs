@@ -18,8 +18,8 @@ use super::{
     page,
 };
 use crate::{
-    cmd::top::{format_percent, format_success, gather::RegionTraffic},
-    render::{format_millis, format_serving_region, pluralize},
+    cmd::top::gather::RegionTraffic,
+    render::{format_millis, format_percent, format_serving_region, format_success, pluralize},
 };
 
 /// The period whose requests the map and the graph show: three reports of the proxies.

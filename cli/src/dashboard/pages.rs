@@ -19,11 +19,11 @@ use super::{
 };
 use crate::{
     cmd::{
-        events, peer,
+        peer,
         status::{build_gateway_table, build_node_table, build_subscriber_table},
         tap, tenants,
     },
-    render::{TextTable, format_millis, pluralize},
+    render::{TextTable, format_millis, format_utc, pluralize},
 };
 
 /// This page does not refresh: a finished request cannot change, and each lookup queries every proxy.
@@ -99,7 +99,7 @@ fn render_certificates(doctor: Option<&DoctorRun>) -> Markup {
             days @ 3.. => pluralize(days, "day"),
             _ => format_millis(left),
         };
-        let ends = events::format_utc(certificate.not_after_ms);
+        let ends = format_utc(certificate.not_after_ms);
         table.add_row(&[&left, &ends, &certificate.r#use, &certificate.subject, node, &loss]);
     }
     let none = doctor.map_or("Checking …", |_| "No node responded.");

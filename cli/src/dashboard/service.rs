@@ -22,7 +22,7 @@ use super::{
     DashboardStateExtractor,
     chart::{TimeRangeQuery, TrafficHistory},
     frame::{self, PageContext},
-    health::{self, HealthState, format_latency, list_data_gaps},
+    health::{self, HealthState, list_data_gaps},
     map::{FLOW_WINDOW, RegionMap},
     page::{self, PageShell},
 };
@@ -31,14 +31,17 @@ use crate::{
         health::fetch_health,
         objects, services, slo,
         top::{
-            self, TrafficGrouping, format_success,
+            self, TrafficGrouping,
             gather::{RegionTraffic, build_traffic_request, fetch_traffic},
         },
         why,
     },
     connect::RegistryAdminClient,
     failure::{CliError, CliExitCode, CliResult},
-    render::{TextTable, format_millis, format_serving_region},
+    render::{
+        TextTable, format_failures, format_latency_ms, format_millis, format_percent, format_serving_region,
+        format_success,
+    },
 };
 
 const PROBLEMS_MAX: usize = 10;
@@ -128,10 +131,10 @@ fn render_experience(health: &ServiceHealthList, history: &TrafficHistory) -> Ma
             (health::render_figures(&[
                 ("Rate", health::format_rate(service.requests_per_second)),
                 ("Success", format_success(service.success_percent)),
-                ("p50", format_latency(service.p50_ms)),
-                ("p99", format_latency(service.p99_ms)),
+                ("p50", format_latency_ms(service.p50_ms)),
+                ("p99", format_latency_ms(service.p99_ms)),
             ]))
-            @let failed = health::format_failures(service.outcomes.as_ref());
+            @let failed = format_failures(service.outcomes.as_ref());
             @if !failed.is_empty() { p { "Failed: " (failed) } }
         }
         p.weak { "Measured by the clients' proxies in the last " (format_millis(health.over_ms)) "." }
@@ -143,11 +146,11 @@ fn build_region_table(service: &ServiceHealth) -> TextTable {
     for region in &service.regions {
         table.add_row(&[
             &format_serving_region(&region.region),
-            &top::format_percent(region.percent),
+            &format_percent(region.percent),
             &format_success(region.outcomes.as_ref().and_then(success_percent)),
-            &format_latency(region.p99_ms),
+            &format_latency_ms(region.p99_ms),
             &format!("{} of {}", region.ready, region.endpoints),
-            &health::format_failures(region.outcomes.as_ref()),
+            &format_failures(region.outcomes.as_ref()),
         ]);
     }
     table

@@ -3,7 +3,7 @@
 use mesh::{model::View, route::list_overridden_objects};
 use serde::Serialize;
 
-use crate::{cmd::events::format_utc, render::TextTable};
+use crate::render::{TextTable, format_utc};
 
 #[derive(Debug, Serialize)]
 pub(super) struct GuardrailReport {

@@ -3,14 +3,11 @@
 use maud::html;
 
 use super::{compare::MultiRegionReport, guardrails, personal_data, report::AccessReport, trust_domains};
-use crate::{
-    cmd::{events::format_utc, top::format_missing_node},
-    render::{
-        TextTable, format_thousands,
-        report::{
-            ReportBlock::{self, Paragraph, Table, Title, Warnings},
-            render_report_page,
-        },
+use crate::render::{
+    TextTable, format_missing_node, format_thousands, format_utc,
+    report::{
+        ReportBlock::{self, Paragraph, Table, Title, Warnings},
+        render_report_page,
     },
 };
 

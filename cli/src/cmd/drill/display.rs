@@ -7,7 +7,7 @@ use mesh::{runtime::clock, traffic::count_total};
 use proto::admin::v1 as pb;
 use tokio::time::Instant;
 
-use super::report::{describe_failures, describe_regions, format_share};
+use super::report::{describe_failures, describe_moved, describe_regions};
 use crate::{
     failure::CliError,
     render::{format_duration, format_millis, format_thousands, join_items, print_stderr, sanitize_text},
@@ -77,10 +77,7 @@ fn list_figures(run: &pb::DrillRun, now_ms: i64) -> Vec<(&'static str, String)> 
         return figures;
     };
     if run.spec.as_ref().is_some_and(|spec| spec.evacuate.is_some()) {
-        let moved = measured
-            .moved_percent
-            .map_or_else(|| "unknown".to_owned(), format_share);
-        figures.push(("moved", format!("{moved} (target {}%)", run.percent)));
+        figures.push(("moved", describe_moved(run, measured)));
     }
     let outcomes = measured.outcomes.unwrap_or_default();
     let finished = pb::RequestOutcomes { waiting: 0, ..outcomes };

@@ -26,13 +26,13 @@ use crate::{
     cmd::{
         CommandContext,
         top::{
-            format_missing_node,
             gather::{RegionTraffic, build_per_callee_query, fetch_traffic},
             latency_percentile_ms,
         },
     },
     connect::{RegistryAdminClient, rpc},
     failure::{CliExitCode, CliResult},
+    render::format_missing_node,
 };
 
 const NOT_REPORTED: &str = "clients in other regions, and requests that hang or are rejected in older proxies";

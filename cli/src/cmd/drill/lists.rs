@@ -4,10 +4,7 @@ use mesh::{rules::drill::describe_drill, runtime::clock};
 use proto::admin::v1 as pb;
 
 use super::report::measure_held_ms;
-use crate::{
-    cmd::events::format_utc,
-    render::{TextTable, format_millis, non_empty_or},
-};
+use crate::render::{TextTable, format_millis, format_utc, non_empty_or};
 
 pub(super) fn render_running(list: &pb::DrillList) -> String {
     let (now, own) = (clock::wall().0, list.position.as_ref().map(|position| &position.region));

@@ -11,14 +11,12 @@ use mesh::{
 use proto::admin::v1 as pb;
 
 use super::{RUNNING, SKIPPED};
-use crate::{
-    cmd::{events::format_utc, top::format_latency_ms},
-    render::{
-        TextTable, format_millis, format_named_counts, format_serving_region, format_thousands, join_items, pluralize,
-        report::{
-            ReportBlock::{self, Facts, Paragraph, Table, Warnings},
-            render_report_text,
-        },
+use crate::render::{
+    TextTable, format_failures, format_latency_ms, format_millis, format_serving_region, format_thousands, format_utc,
+    join_items, pluralize,
+    report::{
+        ReportBlock::{self, Facts, Paragraph, Table, Warnings},
+        render_report_text,
     },
 };
 
@@ -89,10 +87,7 @@ fn list_facts(run: &pb::DrillRun) -> Vec<(&'static str, String)> {
     }
     if let Some(measured) = &run.measurements {
         if let Some(evacuation) = &spec.evacuate {
-            let moved = measured
-                .moved_percent
-                .map_or_else(|| "unknown".to_owned(), format_share);
-            facts.push(("moved", format!("{moved} (target {}%)", run.percent)));
+            facts.push(("moved", describe_moved(run, measured)));
             let shift = match (measured.shift_ms.map(format_millis), evacuation.steps.as_slice()) {
                 (None, _) => "not reached".to_owned(),
                 (Some(time), [_, .., last]) => {
@@ -206,16 +201,7 @@ fn build_timeline_table(run: &pb::DrillRun) -> TextTable {
 
 /// Formats the failed requests by class: `10 (errors 4, denied 6)`.
 pub(super) fn describe_failures(outcomes: &pb::RequestOutcomes) -> String {
-    let classes = [
-        ("errors", outcomes.errors),
-        ("denied", outcomes.denied),
-        ("rate-limited", outcomes.rate_limited),
-        ("unavailable", outcomes.unavailable),
-        ("abandoned", outcomes.abandoned),
-        ("waiting", outcomes.waiting),
-    ];
-    let classes = classes.into_iter().filter(|(_, count)| *count > 0);
-    let classes = format_named_counts(classes.map(|(class, count)| (class, format_thousands(count))));
+    let classes = format_failures(Some(outcomes));
     match count_failed(outcomes) {
         0 => "0".to_owned(),
         failed => format!("{} ({classes})", format_thousands(failed)),
@@ -256,6 +242,11 @@ pub(super) fn describe_regions(run: &pb::DrillRun, measured: &pb::DrillMeasureme
 /// Rounds down, so that `100%` means all.
 pub(super) fn format_share(percent: f64) -> String {
     format!("{:.0}%", percent.floor())
+}
+
+pub(super) fn describe_moved(run: &pb::DrillRun, measured: &pb::DrillMeasurements) -> String {
+    let moved = measured.moved_percent.map_or("unknown".to_owned(), format_share);
+    format!("{moved} (target {}%)", run.percent)
 }
 
 #[cfg(test)]

@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 use super::{format_object_name, parse_kind};
 use crate::{
     args::{GetArgs, OutputFormat},
-    cmd::{CommandContext, events},
+    cmd::CommandContext,
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult, OrFail},
-    render::{self, TextTable},
+    render::{self, TextTable, format_utc},
     yaml,
 };
 
@@ -97,7 +97,7 @@ fn read_expiry(row: &ObjectRow) -> Option<Timestamp> {
 
 /// Formats Unix milliseconds as UTC (`2026-12-17 18:20:05`); empty if the time is unknown.
 pub(super) fn format_change_time(ms: i64) -> String {
-    if ms > 0 { events::format_utc(ms) } else { String::new() }
+    if ms > 0 { format_utc(ms) } else { String::new() }
 }
 
 #[cfg(test)]

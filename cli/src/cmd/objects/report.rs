@@ -9,9 +9,8 @@ use serde::Serialize;
 
 use super::{compare, files::ObjectFromFile, format_object_name};
 use crate::{
-    cmd::top::format_missing_node,
     failure::{CliError, CliResult},
-    render::{format_millis, pluralize},
+    render::{format_millis, format_missing_nodes, pluralize},
 };
 
 /// A validation error or warning with its source location.
@@ -156,9 +155,7 @@ impl ApplyReport {
         if self.cut_off.is_empty() {
             text += &format!("no currently allowed request {lately} would be refused\n");
         }
-        for node in &self.unanswered {
-            text += &format!("! {}\n", format_missing_node(node));
-        }
+        text += &format_missing_nodes(&self.unanswered);
         text
     }
 

@@ -9,12 +9,15 @@ use serde::Serialize;
 use super::{SloReport, SloRow, format_slo_target};
 use crate::{
     cmd::top::{
-        format_disconnected_peer, format_missing_node, format_percent,
+        format_disconnected_peer,
         gather::{RegionTraffic, build_traffic_request, fetch_traffic},
     },
     connect::RegistryAdminClient,
     failure::{CliError, CliResult},
-    render::{TextTable, format_millis, format_named_counts, format_serving_region, saturating_millis},
+    render::{
+        TextTable, format_millis, format_missing_nodes, format_named_counts, format_percent, format_serving_region,
+        saturating_millis,
+    },
 };
 
 /// Window for the per-caller breakdown. A longer one would let old failures hide current ones.
@@ -148,9 +151,7 @@ pub(super) fn render_service_report(detail: &ServiceSloReport) -> String {
             text += &format!("next: isthmus tap {service} {which} --last 1h\n\n");
         }
     }
-    for node in &detail.unanswered {
-        text += &format!("! {}\n", format_missing_node(node));
-    }
+    text += &format_missing_nodes(&detail.unanswered);
     for peer in &detail.silent {
         text += &format!("! {}\n", format_disconnected_peer(peer));
     }

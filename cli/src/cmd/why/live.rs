@@ -11,13 +11,10 @@ use proto::admin::v1::{ReadOptions, WhyReply};
 use serde::Serialize;
 
 use crate::{
-    cmd::top::{
-        format_missing_node,
-        gather::{RegionTraffic, build_traffic_request, fetch_traffic},
-    },
+    cmd::top::gather::{RegionTraffic, build_traffic_request, fetch_traffic},
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
-    render::{TextTable, format_serving_region, format_thousands},
+    render::{TextTable, format_missing_nodes, format_serving_region, format_thousands},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -120,9 +117,7 @@ pub(super) fn render_live_split(live: Option<&LiveTrafficSplit>, region: &str) -
     }
     let mut text = format!("all requests of callers in {region}, last minute:\n");
     text += &table.render_or("");
-    for node in &live.unanswered {
-        text += &format!("! {}\n", format_missing_node(node));
-    }
+    text += &format_missing_nodes(&live.unanswered);
     text + "\n"
 }
 

@@ -7,12 +7,9 @@ use mesh::model::ServiceName;
 use proto::admin::v1::{RegionHealth, ServiceHealth, WhyReply};
 
 use crate::{
-    cmd::{
-        health::{fetch_health_or_warn, format_problem_lines},
-        top::format_percent,
-    },
+    cmd::health::{fetch_health_or_warn, format_problem_lines},
     connect::RegistryAdminClient,
-    render::{format_serving_region, join_items},
+    render::{format_percent, format_serving_region, join_items},
 };
 
 /// Fetches the health of the services that the plan leads to or, if it has no endpoints, of the destination.

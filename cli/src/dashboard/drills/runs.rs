@@ -8,14 +8,14 @@ use mesh::{
 use proto::admin::v1::{Drill, DrillMeasurements, DrillRun, RegionProof};
 
 use crate::{
-    cmd::events::format_utc,
-    cmd::top::format_success,
     dashboard::{
         frame::is_standing_evacuation,
-        health::{self, HealthState, format_latency},
+        health::{self, HealthState},
         page,
     },
-    render::{format_millis, format_thousands, pluralize},
+    render::{
+        format_failures, format_latency_ms, format_millis, format_success, format_thousands, format_utc, pluralize,
+    },
 };
 
 const HISTORY_MAX: usize = 50;
@@ -59,9 +59,9 @@ fn render_measurements(measured: &DrillMeasurements) -> Markup {
     let figures = moved.into_iter().chain(shift).chain([
         ("Requests", format_thousands(outcomes.map_or(0, count_total))),
         ("Success", format_success(outcomes.and_then(success_percent))),
-        ("p99", format_latency(measured.p99_ms)),
+        ("p99", format_latency_ms(measured.p99_ms)),
     ]);
-    let failed = health::format_failures(outcomes);
+    let failed = format_failures(outcomes);
     html! {
         (health::render_figures(&figures.collect::<Vec<_>>()))
         @if !failed.is_empty() { p { "Failed: " (failed) } }

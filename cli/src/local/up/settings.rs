@@ -11,10 +11,11 @@ use toml::Value;
 
 use crate::{
     args::DaemonKind,
-    cmd::init::{self, API, FEDERATION, RAFT, TUNNELS, format_host_port, set_config_values},
+    cmd::init::{self, API, FEDERATION, RAFT, TUNNELS, set_config_values},
     daemon,
     failure::{CliError, CliResult},
     regions::{LocalRegion, LocalRegions},
+    render::format_host_port,
 };
 
 /// The documented default ports, in addition to those in `init`. The gateway avoids its usual admin ports, which leaves
@@ -62,8 +63,8 @@ fn choose_listen_address(host: &str) -> IpAddr {
 
 fn build_registry_values(region: &LocalRegion, host: &str, listen: IpAddr, shift: u16) -> Vec<(&'static str, Value)> {
     let bound = |port| Value::from(SocketAddr::new(listen, port + shift).to_string());
-    let local = |port| Value::from(format_host_port("127.0.0.1", port + shift));
-    let reached = |port| Value::from(format_host_port(host, port + shift));
+    let local = |port: u16| Value::from(format_host_port("127.0.0.1", port + shift));
+    let reached = |port: u16| Value::from(format_host_port(host, port + shift));
     vec![
         ("data_dir", path_to_toml(&region.dir.join("registry"))),
         ("listen.api", bound(API)),
@@ -78,7 +79,7 @@ fn build_registry_values(region: &LocalRegion, host: &str, listen: IpAddr, shift
 }
 
 fn build_gateway_values(region: &LocalRegion, host: &str, listen: IpAddr, shift: u16) -> Vec<(&'static str, Value)> {
-    let local = |port| Value::from(format_host_port("127.0.0.1", port + shift));
+    let local = |port: u16| Value::from(format_host_port("127.0.0.1", port + shift));
     vec![
         ("listen", SocketAddr::new(listen, TUNNELS + shift).to_string().into()),
         ("advertise", format_host_port(host, TUNNELS + shift).into()),
