@@ -26,14 +26,14 @@ use super::{
 };
 use crate::render::join_items;
 
-/// Runs all checks. Each check that has the data it needs yields at least one finding.
+/// Runs all checks. One that finds nothing yields its text for passing, if it has one.
 pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
     let diagnosis = DiagnosisContext::new(inputs);
     let mut all = Vec::new();
-    let mut run = |name, check: DoctorCheck, passed| {
+    let mut run = |name, check: DoctorCheck, passed: &str| {
         let mut findings = DoctorCheckFindings::new(name);
         check(&diagnosis, &mut findings);
-        if findings.is_empty() {
+        if findings.is_empty() && !passed.is_empty() {
             findings.add_ok(passed);
         }
         all.extend(findings.list);
@@ -68,24 +68,23 @@ pub(super) fn run_doctor_checks(inputs: &DoctorInputs) -> Vec<DoctorFinding> {
             run("drills", services::check_drills, "no region to evacuate");
         }
     }
-    all.extend(failover::check_failover(inputs.outage.as_ref()).list);
-    all.extend(trust_domains::check_foreign_bundles(&diagnosis).list);
-    all.extend(gaps::check_revocations(&diagnosis).list);
-    all.extend(check_ingress(&inputs.status_warnings).list);
+    run("failover", failover::check_failover, "");
+    run("spiffe", trust_domains::check_foreign_bundles, "");
+    run("revocation", gaps::check_revocations, "");
+    run("ingress", check_ingress, "");
     all
 }
 
 /// Yields nothing without a warning, since the region may have no ingress.
-fn check_ingress(warnings: &[String]) -> DoctorCheckFindings {
-    let mut findings = DoctorCheckFindings::new("ingress");
-    for seen in warnings.iter().filter_map(|it| it.strip_prefix(INGRESS_WARNING_PREFIX)) {
+fn check_ingress(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    let warnings = case.inputs.status_warnings.iter();
+    for seen in warnings.filter_map(|it| it.strip_prefix(INGRESS_WARNING_PREFIX)) {
         findings.add_warning(
             "ingress-misconfigured",
             seen,
             "correct the object, or start what is missing",
         );
     }
-    findings
 }
 
 type DoctorCheck = fn(&DiagnosisContext<'_>, &mut DoctorCheckFindings);
@@ -145,12 +144,13 @@ impl<'a> DiagnosisContext<'a> {
     }
 
     /// The most authoritative report: the leader's, else one with a quorum, else any.
-    fn authoritative_report(&self) -> Option<&NodeDiagnosis<'a>> {
-        self.reports.iter().min_by_key(|NodeDiagnosis { node, facts, .. }| {
+    fn authoritative_report(&self) -> &NodeDiagnosis<'a> {
+        let best = self.reports.iter().min_by_key(|NodeDiagnosis { node, facts, .. }| {
             let leads = facts.nodes.iter().any(|member| member.leader && member.id == *node);
             let has_quorum = facts.no_quorum.is_none();
             Reverse((has_quorum, has_quorum && leads))
-        })
+        });
+        best.expect("the checks that need a report run only if a node responded")
     }
 
     /// Failed connection probes, except those to nodes that are down.
@@ -161,14 +161,14 @@ impl<'a> DiagnosisContext<'a> {
         };
         self.reports
             .iter()
-            .flat_map(|told| told.facts.reach.iter().map(|reach| (told.node, reach)))
+            .flat_map(|report| report.facts.reach.iter().map(|reach| (report.node, reach)))
             .filter(|(_, reach)| !reach.fault.is_empty())
             .filter(move |(_, reach)| !is_explained(reach))
     }
 }
 
-fn extract_node_diagnosis(asked: &NodeProbe) -> Option<NodeDiagnosis<'_>> {
-    match &asked.outcome {
+fn extract_node_diagnosis(probe: &NodeProbe) -> Option<NodeDiagnosis<'_>> {
+    match &probe.outcome {
         NodeProbeOutcome::Facts { facts, ahead_ms } => Some(NodeDiagnosis {
             node: facts.position.as_ref().map_or(0, |position| position.node),
             facts,
@@ -184,14 +184,14 @@ fn is_port_closed(fault: &str) -> bool {
 }
 
 /// Members that did not respond to the operator, and none of whose ports any node reaches.
-fn find_down_nodes(inputs: &DoctorInputs, told: &[NodeDiagnosis<'_>]) -> BTreeSet<u64> {
-    let silent = inputs.probes.iter().filter_map(|asked| match &asked.outcome {
-        NodeProbeOutcome::Unreached(unreached) if is_port_closed(unreached.reason_code()) => asked.node,
+fn find_down_nodes(inputs: &DoctorInputs, reports: &[NodeDiagnosis<'_>]) -> BTreeSet<u64> {
+    let silent = inputs.probes.iter().filter_map(|probe| match &probe.outcome {
+        NodeProbeOutcome::Unreached(unreached) if is_port_closed(unreached.reason_code()) => probe.node,
         _ => None,
     });
     let is_unseen = |node: &u64| {
         let name = node.to_string();
-        let reach = told.iter().flat_map(|told| &told.facts.reach);
+        let reach = reports.iter().flat_map(|report| &report.facts.reach);
         let of_node = reach.filter(|reach| reach.kind == "node" && reach.target == name);
         let faults: Vec<_> = of_node.map(|reach| reach.fault.as_str()).collect();
         !faults.is_empty() && faults.into_iter().all(is_port_closed)

@@ -71,11 +71,9 @@ fn measure_certificate_lifetime(case: &DiagnosisContext<'_>, certificate: &Certi
 
 /// Checks the issuing and root certificates. Only the latest expiry counts, because old roots remain during a rotation.
 fn check_signing_certificates(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
+    let facts = case.authoritative_report().facts;
     for (used, what) in [("authority", "issuing certificate"), ("anchor", "root certificate")] {
-        let of_use = best.facts.certificates.iter().filter(|one| one.r#use == used);
+        let of_use = facts.certificates.iter().filter(|one| one.r#use == used);
         let Some(last) = of_use.max_by_key(|one| one.not_after_ms) else {
             continue;
         };
@@ -93,10 +91,7 @@ fn check_signing_certificates(case: &DiagnosisContext<'_>, findings: &mut Doctor
 }
 
 fn check_external_ca(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
-    let Some(status) = case
-        .authoritative_report()
-        .and_then(|best| best.facts.authority.as_ref())
-    else {
+    let Some(status) = &case.authoritative_report().facts.authority else {
         return;
     };
     if !status.signer_error.is_empty() {

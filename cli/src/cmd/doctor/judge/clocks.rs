@@ -45,9 +45,7 @@ pub(super) fn check_clocks(case: &DiagnosisContext<'_>, findings: &mut DoctorChe
         }
     }
     // A peer region's clock offset was measured against one node, so add that node's own offset from the median.
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
+    let best = case.authoritative_report();
     let own = match clocks.nodes.len() {
         0 | 1 => 0,
         _ => clocks.ahead_ms(best.node),

@@ -3,16 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::route::what_if::is_caused_by_rule;
-use proto::admin::v1::Prediction;
 
-use super::{DoctorCheckFindings, abbreviate_names};
+use super::{DiagnosisContext, DoctorCheckFindings, abbreviate_names};
 use crate::cmd::what_if::list_distinct_problems;
 
 /// Reads the prediction for an outage of this region. Yields nothing for a service that simply runs nowhere else.
-pub(super) fn check_failover(outage: Option<&Prediction>) -> DoctorCheckFindings {
-    let mut findings = DoctorCheckFindings::new("failover");
+pub(super) fn check_failover(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     let mut confined: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for service in outage.iter().flat_map(|it| &it.services) {
+    for service in case.inputs.outage.iter().flat_map(|it| &it.services) {
         let (name, problems) = (&service.service, list_distinct_problems(service));
         for problem in problems.into_iter().filter(|it| is_caused_by_rule(it)) {
             let next = match problem.cause.as_str() {
@@ -37,5 +35,4 @@ pub(super) fn check_failover(outage: Option<&Prediction>) -> DoctorCheckFindings
     for (text, services) in confined {
         findings.add_ok(&format!("{} would not fail over: {text}", abbreviate_names(&services)));
     }
-    findings
 }

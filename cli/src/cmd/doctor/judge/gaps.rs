@@ -21,13 +21,12 @@ pub(super) fn check_unenforced_rules(case: &DiagnosisContext<'_>, findings: &mut
 }
 
 /// Yields nothing while revocations are in effect everywhere. A pending one is lag, which another check reports.
-pub(super) fn check_revocations(case: &DiagnosisContext<'_>) -> DoctorCheckFindings {
+pub(super) fn check_revocations(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     let mut gaps: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     let all = case.reports.iter().flat_map(|report| &report.facts.revocation_gaps);
     for gap in all.filter(|gap| gap.cause != "pending") {
         gaps.entry((&gap.what, &gap.next)).or_default().insert(&gap.who);
     }
-    let mut findings = DoctorCheckFindings::new("revocation");
     for ((what, next), who) in gaps {
         findings.add_fault(
             "revocation-not-enforced",
@@ -35,5 +34,4 @@ pub(super) fn check_revocations(case: &DiagnosisContext<'_>) -> DoctorCheckFindi
             next,
         );
     }
-    findings
 }

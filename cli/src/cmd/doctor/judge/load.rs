@@ -67,7 +67,7 @@ pub(super) fn check_versions(case: &DiagnosisContext<'_>, findings: &mut DoctorC
             add(&subscriber.version, subscriber.name.clone());
         }
     }
-    for peer in case.authoritative_report().iter().flat_map(|best| &best.facts.peers) {
+    for peer in &case.authoritative_report().facts.peers {
         add(&peer.version, format!("region {}", peer.region));
     }
     if running.len() < 2 {
@@ -107,10 +107,7 @@ fn check_duplicate_ids(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFi
 /// Checks for missing gateways, duplicate IDs, unverified or missing endpoints, lagging subscribers, and stalled or
 /// conflicting rules.
 pub(super) fn check_catalog(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
-    let facts = best.facts;
+    let facts = case.authoritative_report().facts;
     if facts.exports > 0 && !facts.peers.is_empty() && facts.ready_gateways == 0 {
         let services = pluralize(facts.exports, "service");
         let text =

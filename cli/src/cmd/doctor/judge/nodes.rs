@@ -83,13 +83,11 @@ fn report_unreachable_node(probe: &NodeProbe, unreached: &ReachError, findings: 
 
 /// Checks that there is a quorum, and reports nodes that are cut off or catching up.
 pub(super) fn check_quorum(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
-    let nodes = &best.facts.nodes;
+    let facts = case.authoritative_report().facts;
+    let nodes = &facts.nodes;
     let voters: Vec<u64> = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect();
     if !case.has_quorum {
-        let why = best.facts.no_quorum.as_deref().unwrap_or_default();
+        let why = facts.no_quorum.as_deref().unwrap_or_default();
         let down: Vec<_> = voters.iter().copied().filter(|node| case.down.contains(node)).collect();
         let which = match down.is_empty() {
             true => String::new(),

@@ -1,6 +1,6 @@
 //! Checks peer regions: trust bundles, links and replica consistency. Deterministic, no I/O.
 
-use proto::admin::v1::{NodeFacts, Peer};
+use proto::admin::v1::Peer;
 
 use super::{DiagnosisContext, DoctorCheckFindings, format_duration_ms, format_node_ids};
 
@@ -47,14 +47,11 @@ pub(super) fn check_peer_trust(case: &DiagnosisContext<'_>, findings: &mut Docto
             findings.add_fault(name, &text, &next);
         }
     }
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
-    for peer in best
-        .facts
+    let facts = case.authoritative_report().facts;
+    for peer in facts
         .peers
         .iter()
-        .filter(|peer| !is_peer_trusted(best.facts, peer))
+        .filter(|peer| !facts.trusted_domains.contains(&peer.trust_domain))
     {
         let (region, domain) = (&peer.region, &peer.trust_domain);
         if !named.iter().any(|(named, _)| *named == region) {
@@ -65,16 +62,10 @@ pub(super) fn check_peer_trust(case: &DiagnosisContext<'_>, findings: &mut Docto
     }
 }
 
-fn is_peer_trusted(facts: &NodeFacts, peer: &Peer) -> bool {
-    facts.trusted_domains.contains(&peer.trust_domain)
-}
-
 /// Reports disconnected peers, unless another finding already explains them.
 pub(super) fn check_peer_links(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
-    if best.facts.peers.is_empty() {
+    let facts = case.authoritative_report().facts;
+    if facts.peers.is_empty() {
         return findings.add_ok("no peers");
     }
     if !case.has_quorum {
@@ -83,9 +74,9 @@ pub(super) fn check_peer_links(case: &DiagnosisContext<'_>, findings: &mut Docto
     let has_cause = |peer: &Peer| {
         let mut failed = case.failed_probes();
         failed.any(|(_, reach)| reach.kind == "peer" && reach.target == peer.region)
-            || !is_peer_trusted(best.facts, peer)
+            || !facts.trusted_domains.contains(&peer.trust_domain)
     };
-    let (up, down): (Vec<&Peer>, Vec<&Peer>) = best.facts.peers.iter().partition(|peer| peer.connected);
+    let (up, down): (Vec<&Peer>, Vec<&Peer>) = facts.peers.iter().partition(|peer| peer.connected);
     for peer in down.iter().filter(|peer| !has_cause(peer)) {
         let age = match peer.age_ms.map(|age| i64::try_from(age).unwrap_or(i64::MAX)) {
             Some(age) => format!("was last seen {} ago", format_duration_ms(age)),
@@ -110,15 +101,13 @@ pub(super) fn check_peer_links(case: &DiagnosisContext<'_>, findings: &mut Docto
 
 /// Reports imported catalogs and node replicas that differ from their source.
 pub(super) fn check_replica_divergence(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
-    for peer in best.facts.peers.iter().filter(|peer| !peer.divergence.is_empty()) {
+    let facts = case.authoritative_report().facts;
+    for peer in facts.peers.iter().filter(|peer| !peer.divergence.is_empty()) {
         let (region, divergence) = (&peer.region, &peer.divergence);
         let text = format!("the copy of region {region} differs from the original: {divergence}");
         findings.add_fault("divergence", &text, &format!("isthmus peer repair {region}"));
     }
-    let nodes = || best.facts.nodes.iter();
+    let nodes = || facts.nodes.iter();
     let is_leader_wrong = nodes().filter(|it| it.diverged).count() > nodes().filter(|it| it.voter).count() / 2;
     let reference = if is_leader_wrong { "most nodes'" } else { "the leader's" };
     for id in nodes()

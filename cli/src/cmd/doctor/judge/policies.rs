@@ -27,18 +27,16 @@ pub(super) fn check_policies(case: &DiagnosisContext<'_>, findings: &mut DoctorC
             _ => findings.add_warning("rule-unreadable", &seen, next),
         }
     }
-    let Some(best) = case.authoritative_report() else {
-        return;
-    };
-    for seen in &best.facts.unmatched_selectors {
+    let facts = case.authoritative_report().facts;
+    for seen in &facts.unmatched_selectors {
         let next = "correct the selector, or start the workload with these labels";
         findings.add_warning("selector-unmatched", seen, next);
     }
     for (name, descriptions) in [
-        ("failover-denied", &best.facts.failover_denials),
-        ("deny-bypassed", &best.facts.deny_bypasses),
-        ("region-unknown", &best.facts.unknown_regions),
-        ("all-regions-excluded", &best.facts.excluded_services),
+        ("failover-denied", &facts.failover_denials),
+        ("deny-bypassed", &facts.deny_bypasses),
+        ("region-unknown", &facts.unknown_regions),
+        ("all-regions-excluded", &facts.excluded_services),
     ] {
         for text in descriptions {
             let (seen, next) = text.split_once("; ").unwrap_or((text, "correct the policy"));

@@ -59,14 +59,12 @@ pub(super) fn check_services(case: &DiagnosisContext<'_>, findings: &mut DoctorC
 
 /// The disconnected peers, unless all gateways respond: requests do not need a peer's registry.
 fn list_unreachable_regions<'a>(case: &DiagnosisContext<'a>) -> Vec<&'a str> {
-    let Some(best) = case.authoritative_report().filter(|_| case.has_quorum) else {
-        return Vec::new();
-    };
-    let gateways = || best.facts.reach.iter().filter(|reach| reach.kind == "gateway");
-    if gateways().next().is_some() && gateways().all(|reach| reach.fault.is_empty()) {
+    let facts = case.authoritative_report().facts;
+    let gateways = || facts.reach.iter().filter(|reach| reach.kind == "gateway");
+    if !case.has_quorum || gateways().next().is_some() && gateways().all(|reach| reach.fault.is_empty()) {
         return Vec::new();
     }
-    let disconnected = best.facts.peers.iter().filter(|peer| !peer.connected);
+    let disconnected = facts.peers.iter().filter(|peer| !peer.connected);
     disconnected.map(|peer| peer.region.as_str()).collect()
 }
 

@@ -6,8 +6,7 @@ use super::{DiagnosisContext, DoctorCheckFindings};
 use crate::render::{format_duration, non_empty_or};
 
 /// Yields nothing without a foreign trust domain, or without a quorum, because only a leader polls.
-pub(super) fn check_foreign_bundles(case: &DiagnosisContext<'_>) -> DoctorCheckFindings {
-    let mut findings = DoctorCheckFindings::new("spiffe");
+pub(super) fn check_foreign_bundles(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     let current = case.reports.iter().find(|report| report.facts.no_quorum.is_none());
     for domain in current
         .into_iter()
@@ -30,5 +29,4 @@ pub(super) fn check_foreign_bundles(case: &DiagnosisContext<'_>) -> DoctorCheckF
             findings.add_ok(&seen);
         }
     }
-    findings
 }
