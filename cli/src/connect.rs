@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use mesh::{identity::LocalIdentity, input::read_credential, net::nodes};
+use tonic::{Code, Response, Status};
 
 use crate::{
     args::GlobalOptions,
@@ -22,16 +23,17 @@ pub(crate) async fn connect_registry(
     global: &GlobalOptions,
     identity: LocalIdentity,
 ) -> CliResult<RegistryAdminClient> {
-    let mut addresses = find_registry_addresses(&global.registry, &global.credentials)?;
-    addresses.extend(load_fallback_addresses(
-        &global.registry,
-        &global.credentials,
-        &addresses,
-    ));
-    let client = RegistryAdminClient::dial(&addresses, identity, global.timeout).await?;
+    let client = RegistryAdminClient::dial(&list_all_addresses(global)?, identity, global.timeout).await?;
     Ok(client
         .with_local_reads(global.local)
         .with_nodes_file(global.credentials.join(NODES_FILE)))
+}
+
+/// The configured addresses, then the cached ones.
+pub(crate) fn list_all_addresses(global: &GlobalOptions) -> CliResult<Vec<String>> {
+    let first = find_registry_addresses(&global.registry, &global.credentials)?;
+    let fallbacks = load_fallback_addresses(&global.registry, &global.credentials, &first);
+    Ok([first, fallbacks].concat())
 }
 
 /// Returns the given addresses, or else those in the credentials directory, or else the default.
@@ -70,6 +72,14 @@ pub(crate) fn load_fallback_addresses(given: &[String], dir: &Path, first: &[Str
     let mut reported = nodes::load_node_addresses(&dir.join(NODES_FILE)).unwrap_or_default();
     reported.retain(|node| !first.contains(node));
     reported
+}
+
+/// Maps the status of an older registry, or of one that is being upgraded, to `None`.
+pub(crate) fn none_if_unimplemented<T>(result: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
+    match result {
+        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+        result => result.map(|response| response.map(Some)),
+    }
 }
 
 #[cfg(test)]

@@ -33,14 +33,13 @@ use serde::Serialize;
 
 use super::{
     CommandContext, doctor,
-    drill::none_if_unimplemented,
     objects::{build_catalog_view, config_object_from_row, parse_listed_object_spec},
     services,
     top::gather::{build_traffic_request, fetch_traffic},
 };
 use crate::{
     args::{AccessCommand, GlobalOptions},
-    connect::{RegistryAdminClient, rpc},
+    connect::{RegistryAdminClient, none_if_unimplemented, rpc},
     failure::{CliError, CliExitCode, CliResult, OrFail},
     render::{
         print_stderr,

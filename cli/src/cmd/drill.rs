@@ -20,7 +20,6 @@ use mesh::{
     traffic::verdict::{FAILED, SUCCEEDED},
 };
 use proto::admin::v1 as pb;
-use tonic::{Code, Response, Status};
 
 use self::{
     follow::{FollowRole, ReconnectingRegistry},
@@ -29,7 +28,7 @@ use self::{
 use super::CommandContext;
 use crate::{
     args::DrillCommand,
-    connect::{RegistryAdminClient, rpc},
+    connect::{RegistryAdminClient, none_if_unimplemented, rpc},
     daemon,
     failure::{CliError, CliExitCode, CliResult, OrFail},
     render::print_stderr,
@@ -136,14 +135,6 @@ pub(crate) async fn start_run(client: &RegistryAdminClient, request: pb::RunDril
 async fn try_start_run(client: &RegistryAdminClient, request: pb::RunDrillRequest) -> CliResult<Option<pb::DrillRun>> {
     let call = client.call(|mut admin| async move { none_if_unimplemented(admin.run_drill(request).await) });
     call.await
-}
-
-/// Maps the status of an older registry, or of one that is being upgraded, to `None`.
-pub(super) fn none_if_unimplemented<T>(result: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
-    match result {
-        Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
-        result => result.map(|response| response.map(Some)),
-    }
 }
 
 pub(super) fn build_outdated_registry_error(action: &str) -> CliError {

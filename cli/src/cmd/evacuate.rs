@@ -1,9 +1,14 @@
 //! `isthmus evacuate`: moves a region's traffic away in a real outage, until it is undone.
 
-use proto::admin::v1::{EndpointScope, EvacuateRequest, WhatIfRequest};
+use proto::admin::v1::EvacuateRequest;
 
 use super::{CommandContext, drill, what_if};
-use crate::{args::EvacuateArgs, connect::RegistryAdminClient, failure::CliResult, render::print_stderr};
+use crate::{
+    args::EvacuateArgs,
+    connect::{RegistryAdminClient, none_if_unimplemented},
+    failure::CliResult,
+    render::print_stderr,
+};
 
 /// Maximum services in the warnings.
 const WARNINGS_MAX: usize = 20;
@@ -17,7 +22,7 @@ pub(super) async fn run(context: &CommandContext, args: EvacuateArgs) -> CliResu
     };
     let client = context.connect_client().await?;
     let region = request.region.clone();
-    let call = client.call(|mut admin| async move { drill::none_if_unimplemented(admin.evacuate(request).await) });
+    let call = client.call(|mut admin| async move { none_if_unimplemented(admin.evacuate(request).await) });
     let evacuation = call.await?.ok_or_else(|| {
         let error = drill::build_outdated_registry_error("hold an evacuation");
         match args.undo {
@@ -45,11 +50,7 @@ pub(super) async fn run(context: &CommandContext, args: EvacuateArgs) -> CliResu
 
 /// Prints the predicted problems. This follows the evacuation, so that a silent peer does not delay it.
 async fn warn_of_problems(client: &RegistryAdminClient, region: &str) {
-    let scope = Some(EndpointScope {
-        region: region.to_owned(),
-        ..EndpointScope::default()
-    });
-    let prediction = match what_if::fetch_prediction(client, WhatIfRequest { scope, percent: 100 }).await {
+    let prediction = match what_if::predict_region(client, region, 100).await {
         Ok(prediction) => prediction,
         Err(error) => return print_stderr(&format!("warning: cannot predict where the traffic goes: {error}")),
     };

@@ -2,10 +2,9 @@
 
 use mesh::health::describe_problem;
 use proto::admin::v1::{HealthProblem, ServiceHealth, ServiceHealthList, ServiceHealthRequest};
-use tonic::Code;
 
 use crate::{
-    connect::RegistryAdminClient,
+    connect::{RegistryAdminClient, none_if_unimplemented},
     failure::{CliError, CliResult},
     render::print_stderr,
 };
@@ -24,16 +23,10 @@ pub(super) async fn fetch_health_if_supported(
     client: &RegistryAdminClient,
     service: &str,
 ) -> CliResult<Option<ServiceHealthList>> {
-    let (service, mut code) = (service.to_owned(), Code::Ok);
-    let code_slot = &mut code;
-    let result = client.call(|mut admin| async move {
-        let response = admin.get_service_health(ServiceHealthRequest { service }).await;
-        response.inspect_err(|status| *code_slot = status.code())
-    });
-    match result.await {
-        Err(_) if code == Code::Unimplemented => Ok(None),
-        result => result.map(Some),
-    }
+    let service = service.to_owned();
+    let request = ServiceHealthRequest { service };
+    let call = client.call(|mut admin| async move { none_if_unimplemented(admin.get_service_health(request).await) });
+    call.await
 }
 
 /// Fetches the health for a command that is useful without it. A failure is only a warning.

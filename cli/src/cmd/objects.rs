@@ -23,18 +23,19 @@ use self::{
     files::ObjectFromFile,
     report::{ApplyReport, LocatedFinding, ObjectApplyResult},
 };
-pub(crate) use self::{
-    get::{fetch_objects, get_objects, tabulate_config_objects},
-    history::{fetch_generations, print_history, render_history, rollback_object},
-    lint::lint_files,
-    migrate::migrate_objects,
-};
 use super::CommandContext;
 use crate::{
     args::{ApplyArgs, DeleteArgs, ObjectArgs, ObjectFileArgs},
-    connect::{RegistryAdminClient, rpc},
+    connect::rpc,
     failure::{CliError, CliResult, OrFail},
     render::{join_items, non_empty_or, print_stderr},
+};
+
+pub(crate) use self::{
+    get::{fetch_local_objects, fetch_objects, get_objects, select_objects, tabulate_config_objects},
+    history::{fetch_generations, print_history, render_history, rollback_object},
+    lint::lint_files,
+    migrate::migrate_objects,
 };
 
 /// Namespace of objects that specify none, as in Kubernetes.
@@ -45,45 +46,34 @@ const EXPIRY_LEVEL: u32 = 7;
 pub(super) async fn apply_objects(context: &CommandContext, args: ApplyArgs) -> CliResult {
     let mut sources = files::read_source_objects(&args.from.files, args.from.namespace.as_deref())?;
     let client = context.connect_client().await?;
-    let Some(lifetime) = args.lifetime else {
-        let reply = send_apply(&client, &sources, args.dry_run).await?;
-        return print_outcomes(context, &reply, &sources, args.dry_run);
-    };
     // An older registry would keep the change forever.
-    let status = rpc!(client.get_status(StatusRequest::default())).await?;
-    if status.level < EXPIRY_LEVEL {
+    if args.lifetime.is_some() && rpc!(client.get_status(StatusRequest::default())).await?.level < EXPIRY_LEVEL {
         return Err(CliError::failed("--for needs a newer registry").with_hint("upgrade all nodes of the region"));
     }
-    let expires_at = clock::wall().plus(lifetime);
-    send::add_expiry(&mut sources, expires_at);
-    let reply = send_apply(&client, &sources, args.dry_run).await?;
-    print_outcomes(context, &reply, &sources, args.dry_run)?;
-    print_stderr(&format!("the change is undone at {}", expiry::format_time(expires_at)));
+    let expires_at = args.lifetime.map(|lifetime| clock::wall().plus(lifetime));
+    if let Some(time) = expires_at {
+        send::add_expiry(&mut sources, time);
+    }
+    let reply = rpc!(client.apply(send::build_apply_request(&sources, args.dry_run))).await?;
+    print_outcomes(context, reply, &sources, args.dry_run)?;
+    if let Some(time) = expires_at {
+        print_stderr(&format!("the change is undone at {}", expiry::format_time(time)));
+    }
     Ok(())
 }
 
-async fn send_apply(client: &RegistryAdminClient, sources: &[ObjectFromFile], dry_run: bool) -> CliResult<ApplyReply> {
-    let reply = rpc!(client.apply(send::build_apply_request(sources, dry_run))).await?;
-    Ok(send::insert_skipped_outcomes(reply, sources))
-}
-
-/// Prints each object's outcome. `sources` are in the same order as the outcomes, and empty for objects named on the
-/// command line.
-fn print_outcomes(
-    context: &CommandContext,
-    reply: &ApplyReply,
-    sources: &[ObjectFromFile],
-    dry_run: bool,
-) -> CliResult {
+/// Prints each object's outcome. `sources` are empty for objects named on the command line.
+fn print_outcomes(context: &CommandContext, reply: ApplyReply, sources: &[ObjectFromFile], dry_run: bool) -> CliResult {
+    let reply = send::insert_skipped_outcomes(reply, sources);
     let lines = reply.outcomes.iter().enumerate();
     let lines = lines.map(|(at, outcome)| ObjectApplyResult::new(outcome, sources.get(at)));
     let report = ApplyReport {
         dry_run,
         objects: lines.collect(),
-        effects: reply.effects.clone(),
-        cut_off: reply.cut_off.clone(),
+        effects: reply.effects,
+        cut_off: reply.cut_off,
         counted_ms: reply.counted_ms,
-        unanswered: reply.unanswered.clone(),
+        unanswered: reply.unanswered,
     };
     context.print_output(&report, ApplyReport::render_text)?;
     report.ensure_accepted()
@@ -91,10 +81,12 @@ fn print_outcomes(
 
 pub(super) async fn diff_objects(context: &CommandContext, args: ObjectFileArgs) -> CliResult {
     let sources = files::read_source_objects(&args.files, args.namespace.as_deref())?;
-    let reply = send_apply(&context.connect_client().await?, &sources, true).await?;
+    let client = context.connect_client().await?;
+    let reply = rpc!(client.apply(send::build_apply_request(&sources, true))).await?;
     if reply.outcomes.iter().any(|outcome| outcome.change == "refused") {
-        return print_outcomes(context, &reply, &sources, true);
+        return print_outcomes(context, reply, &sources, true);
     }
+    let reply = send::insert_skipped_outcomes(reply, &sources);
     let mut text = String::new();
     for outcome in &reply.outcomes {
         let name = format_object_name(outcome.name.as_ref());
@@ -119,14 +111,7 @@ pub(super) async fn delete_objects(context: &CommandContext, args: DeleteArgs) -
             let sources = files::read_object_names(&args.files, args.namespace.as_deref())?;
             match send::build_delete_request(&sources, args.dry_run) {
                 Ok(request) => (request, sources),
-                Err(reply) => {
-                    return print_outcomes(
-                        context,
-                        &send::insert_skipped_outcomes(*reply, &sources),
-                        &sources,
-                        args.dry_run,
-                    );
-                }
+                Err(reply) => return print_outcomes(context, *reply, &sources, args.dry_run),
             }
         }
     };
@@ -149,12 +134,7 @@ pub(super) async fn delete_objects(context: &CommandContext, args: DeleteArgs) -
         let text = absent.findings.first().map(|finding| finding.text.as_str());
         return Err(CliError::not_found(text.unwrap_or("there is no such object")));
     }
-    print_outcomes(
-        context,
-        &send::insert_skipped_outcomes(reply, &sources),
-        &sources,
-        args.dry_run,
-    )
+    print_outcomes(context, reply, &sources, args.dry_run)
 }
 
 /// Resolves the kind, namespace and name given on the command line.

@@ -11,12 +11,12 @@ use mesh::{
     },
     runtime::clock,
 };
-use proto::admin::v1::{ApplyRequest, ListObjectsRequest, ObjectName, ObjectRow};
+use proto::admin::v1::{ApplyRequest, ObjectName, ObjectRow};
 use serde::Serialize;
 
 use super::{
     CommandContext,
-    objects::{self, object_name_from_args},
+    objects::{self, fetch_local_objects, object_name_from_args, select_objects},
     top::{
         gather::{RegionTraffic, TrafficStats, build_traffic_request, fetch_traffic},
         latency_percentile_ms,
@@ -81,20 +81,6 @@ fn parse_rollout_name(name: String, namespace: Option<String>) -> CliResult<Obje
     object_name_from_args(&ObjectArgs { kind, name, namespace })
 }
 
-async fn list_local_objects(client: &RegistryAdminClient, name: ObjectName) -> CliResult<Vec<ObjectRow>> {
-    let ObjectName { kind, namespace, name } = name;
-    let request = ListObjectsRequest {
-        kind,
-        namespace,
-        name,
-        ..ListObjectsRequest::default()
-    };
-    let listed = objects::fetch_objects(client, request).await?;
-    // Keep only local objects: the list also holds rollout states imported from other regions.
-    let own = listed.position.unwrap_or_default().region;
-    Ok(listed.objects.into_iter().filter(|row| row.region == own).collect())
-}
-
 fn rollout_not_found_error(name: &ObjectName) -> CliError {
     let text = format!("there is no rollout {}/{}", name.namespace, name.name);
     CliError::not_found(text).with_hint("isthmus rollout list")
@@ -103,7 +89,8 @@ fn rollout_not_found_error(name: &ObjectName) -> CliError {
 async fn send_rollout_command(context: &CommandContext, args: RolloutArgs, order: RolloutInstruction) -> CliResult {
     let name = parse_rollout_name(args.name, args.namespace)?;
     let client = context.connect_client().await?;
-    if list_local_objects(&client, name.clone()).await?.is_empty() {
+    let query = select_objects(&name.kind, &name.namespace, &name.name);
+    if fetch_local_objects(&client, query).await?.is_empty() {
         return Err(rollout_not_found_error(&name));
     }
     let namespace = name.namespace.parse();
@@ -123,9 +110,12 @@ async fn print_rollout_status(context: &CommandContext, name: Option<String>, na
     let client = context.connect_client().await?;
     let filter = match name {
         Some(name) => parse_rollout_name(name, namespace)?,
-        None => build_namespace_filter(namespace),
+        None => ObjectName {
+            namespace: namespace.unwrap_or_default(),
+            ..ObjectName::default()
+        },
     };
-    let summaries = fetch_rollout_summaries(&client, &filter).await?;
+    let summaries = fetch_rollout_summaries(&client, &filter.namespace, &filter.name).await?;
     if summaries.is_empty() && !filter.name.is_empty() {
         return Err(rollout_not_found_error(&filter));
     }
@@ -137,14 +127,14 @@ async fn print_rollout_status(context: &CommandContext, name: Option<String>, na
 
 async fn print_rollouts(context: &CommandContext, namespace: Option<String>) -> CliResult {
     let summaries =
-        fetch_rollout_summaries(&context.connect_client().await?, &build_namespace_filter(namespace)).await?;
+        fetch_rollout_summaries(&context.connect_client().await?, &namespace.unwrap_or_default(), "").await?;
     context.print_output(&summaries, |summaries| render_rollout_list(summaries))
 }
 
 /// Fetches a rollout's progress as one line of text.
 pub(super) async fn fetch_status_line(client: &RegistryAdminClient, name: ObjectName) -> CliResult<String> {
-    let summary = fetch_rollout_summaries(client, &name).await?.pop();
-    let summary = summary.ok_or_else(|| rollout_not_found_error(&name))?;
+    let mut found = fetch_rollout_summaries(client, &name.namespace, &name.name).await?;
+    let summary = found.pop().ok_or_else(|| rollout_not_found_error(&name))?;
     Ok(format!("{}: {}", format_rollout_progress(&summary), summary.reason))
 }
 
@@ -169,25 +159,19 @@ fn render_rollout_list(summaries: &[RolloutSummary]) -> String {
     table.render_or(NO_ROLLOUTS)
 }
 
-/// Selects the rollouts of one namespace, or of all.
-fn build_namespace_filter(namespace: Option<String>) -> ObjectName {
-    ObjectName {
-        kind: "Rollout".to_owned(),
-        namespace: namespace.unwrap_or_default(),
-        name: String::new(),
-    }
-}
-
-async fn fetch_rollout_summaries(client: &RegistryAdminClient, filter: &ObjectName) -> CliResult<Vec<RolloutSummary>> {
+async fn fetch_rollout_summaries(
+    client: &RegistryAdminClient,
+    namespace: &str,
+    name: &str,
+) -> CliResult<Vec<RolloutSummary>> {
     let mut states = BTreeMap::new();
-    let kind = "RolloutState".to_owned();
-    for row in list_local_objects(client, ObjectName { kind, ..filter.clone() }).await? {
+    for row in fetch_local_objects(client, select_objects("RolloutState", namespace, name)).await? {
         if let Some(Spec::Split(split)) = objects::parse_listed_object_spec(&row) {
             states.insert(format_namespaced_name(&row), split.progress.clone());
         }
     }
     let mut summaries = Vec::new();
-    for row in list_local_objects(client, filter.clone()).await? {
+    for row in fetch_local_objects(client, select_objects("Rollout", namespace, name)).await? {
         let Some(Spec::Rollout(plan)) = objects::parse_listed_object_spec(&row) else {
             continue;
         };

@@ -15,7 +15,8 @@ use crate::{
 
 pub(super) async fn run(context: &CommandContext, args: WhatIfArgs) -> CliResult {
     let request = build_request(args)?;
-    let prediction = fetch_prediction(&context.connect_client().await?, request).await?;
+    let client = context.connect_client().await?;
+    let prediction = rpc!(client.what_if(request)).await?;
     context.print_output(&prediction, |it| render_prediction(it) + &suggest_next_commands(it))?;
     if prediction.services.is_empty() {
         // A mistyped zone or cluster must not look like a safe one.
@@ -64,11 +65,17 @@ fn build_request(args: WhatIfArgs) -> CliResult<pb::WhatIfRequest> {
     Ok(pb::WhatIfRequest { scope, percent })
 }
 
-pub(crate) async fn fetch_prediction(
+/// Predicts the evacuation of `percent` of a whole region, or with 0 its outage.
+pub(super) async fn predict_region(
     client: &RegistryAdminClient,
-    request: pb::WhatIfRequest,
+    region: &str,
+    percent: u32,
 ) -> CliResult<pb::Prediction> {
-    rpc!(client.what_if(request)).await
+    let scope = Some(pb::EndpointScope {
+        region: region.to_owned(),
+        ..pb::EndpointScope::default()
+    });
+    rpc!(client.what_if(pb::WhatIfRequest { scope, percent })).await
 }
 
 /// Renders the table, what is missing, and the conclusion.

@@ -14,7 +14,7 @@ use mesh::{
     traffic::{TrafficCaller, success_percent},
 };
 use proto::{
-    admin::v1::{ListObjectsRequest, ServiceHealth, ServiceHealthList},
+    admin::v1::{ServiceHealth, ServiceHealthList},
     registry::v1::Endpoint,
 };
 
@@ -186,13 +186,7 @@ async fn fetch_service_rules(client: &RegistryAdminClient, name: &str, endpoints
     let service = ServiceName::parse(name).map_err(|error| CliError::new(CliExitCode::Usage, error))?;
     let mut namespaces = BTreeSet::from(ROOT_NAMESPACES);
     namespaces.insert(service.namespace().as_str());
-    let list = |namespace: &str| {
-        let request = ListObjectsRequest {
-            namespace: namespace.to_owned(),
-            ..ListObjectsRequest::default()
-        };
-        objects::fetch_objects(client, request)
-    };
+    let list = |namespace: &str| objects::fetch_objects(client, objects::select_objects("", namespace, ""));
     let lists: Vec<_> = namespaces.into_iter().map(list).collect();
     let lists = try_join_all(lists).await?;
     let has_all = |endpoint: &Endpoint, selector: &Labels| {

@@ -17,7 +17,8 @@ use super::{
     page::{self, PageShell},
 };
 use crate::{
-    cmd::what_if::{fetch_prediction, list_distinct_problems, would_not_fail_over},
+    cmd::what_if::{list_distinct_problems, would_not_fail_over},
+    connect::rpc,
     failure::CliExitCode,
     render::{join_items, non_empty_or, pluralize},
 };
@@ -86,7 +87,8 @@ async fn render_prediction_section(context: &PageContext, query: &WhatIfQuery, m
         scope: Some(scope),
         percent: 0,
     };
-    let content = match fetch_prediction(&context.client, request).await {
+    let client = &context.client;
+    let content = match rpc!(client.what_if(request)).await {
         Ok(prediction) => render_prediction(&prediction, &context.colors, most),
         Err(failure) if failure.exit == CliExitCode::Failed => page::render_unavailable("a prediction", &failure),
         Err(failure) => page::render_error(&failure),

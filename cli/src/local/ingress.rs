@@ -14,13 +14,13 @@ use mesh::{
     edge::{GATEWAY_CLASS, NamespacedName},
     model::{Namespace, ServiceAccount},
 };
-use proto::admin::v1::{ListObjectsRequest, ObjectRow};
+use proto::admin::v1::ObjectRow;
 use serde_json::Value;
 
 use super::workload::{connect_local_region, create_work_dir, parse_account};
 use crate::{
     args::{ConfigSource, GlobalOptions, IngressArgs},
-    cmd::objects::fetch_objects,
+    cmd::objects::{fetch_objects, select_objects},
     connect::RegistryAdminClient,
     daemon::{
         self,
@@ -110,11 +110,7 @@ async fn resolve_workload(
             labels: args.labels.clone(),
         });
     }
-    let request = ListObjectsRequest {
-        kind: "Gateway".to_owned(),
-        ..ListObjectsRequest::default()
-    };
-    let rows = fetch_objects(client, request).await?.objects;
+    let rows = fetch_objects(client, select_objects("Gateway", "", "")).await?.objects;
     let gateway = choose_gateway(&rows, &region.name, args.gateway.as_deref())?;
     Ok(IngressWorkload {
         account: ServiceAccount::parse(&kubernetes::derive_ingress_name(&gateway.name)).or_fail()?,

@@ -11,13 +11,13 @@ use mesh::{
     runtime::clock,
 };
 use proto::admin::v1::{
-    DiagnoseRequest, DrillRunList, EndpointScope, Event, ListDrillRunsRequest, Node, NodeFacts, Prediction,
-    ServiceHealthList, StatusRequest, WhatIfRequest,
+    DiagnoseRequest, DrillRunList, Event, ListDrillRunsRequest, Node, NodeFacts, Prediction, ServiceHealthList,
+    StatusRequest,
 };
 
 use crate::{
     args::GlobalOptions,
-    cmd::{events::fetch_events, health::fetch_health_if_supported, what_if::fetch_prediction},
+    cmd::{events::fetch_events, health::fetch_health_if_supported, what_if::predict_region},
     connect::{RegistryAdminClient, find_registry_addresses, load_credentials, load_fallback_addresses, rpc},
     failure::CliResult,
 };
@@ -158,13 +158,7 @@ async fn add_region_reports(inputs: &mut DoctorInputs, identity: &LocalIdentity,
                     .unwrap_or_default();
                 inputs.status_warnings = status.warnings;
                 if let Some(position) = status.position.filter(|_| !status.peers.is_empty()) {
-                    let scope = Some(EndpointScope {
-                        region: position.region,
-                        ..EndpointScope::default()
-                    });
-                    inputs.outage = fetch_prediction(&client, WhatIfRequest { scope, percent: 0 })
-                        .await
-                        .ok();
+                    inputs.outage = predict_region(&client, &position.region, 0).await.ok();
                 }
             }
             CliResult::Ok(health)

@@ -12,9 +12,9 @@ use crate::{
     cmd::{
         CommandContext,
         top::gather::{build_per_callee_query, fetch_traffic},
-        what_if::{fetch_prediction, render_prediction},
+        what_if::render_prediction,
     },
-    connect::RegistryAdminClient,
+    connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult},
     render::{join_items, print_stderr},
 };
@@ -70,14 +70,14 @@ pub(super) async fn predict_drill(
             prediction: Some(prediction),
             ..
         })) => (prediction, Ok(())),
-        Ok(Ok(_)) => (fetch_prediction(client, request).await?, Ok(())),
+        Ok(Ok(_)) => (rpc!(client.what_if(request)).await?, Ok(())),
         Ok(Err(error)) if error.exit != CliExitCode::Refused => return Err(error),
-        Ok(Err(error)) => match fetch_prediction(client, request).await {
+        Ok(Err(error)) => match rpc!(client.what_if(request)).await {
             Ok(prediction) => (prediction, Err(error)),
             Err(_) => return Err(reject(error)),
         },
         Err(unchecked) => {
-            let prediction = fetch_prediction(client, request).await?;
+            let prediction = rpc!(client.what_if(request)).await?;
             print_stderr(&format!("! only the prediction is checked: {unchecked}"));
             let decision = if spec.force {
                 Ok(())

@@ -15,7 +15,7 @@ use crate::{
         CommandContext,
         top::gather::{RegionTraffic, build_per_callee_query, fetch_traffic},
     },
-    connect::{RegistryAdminClient, find_registry_addresses, load_fallback_addresses, rpc},
+    connect::{RegistryAdminClient, list_all_addresses, rpc},
     failure::{CliError, CliExitCode, CliResult},
     render::{format_duration, format_millis},
 };
@@ -153,12 +153,7 @@ impl<'a> ReconnectingRegistry<'a> {
     /// Dials all nodes at once, because waiting for a dead one could outlast the lease. Takes the first that can read.
     async fn connect_to_any_node(&self) -> CliResult<RegistryAdminClient> {
         let (options, identity) = (self.context.resolved_options().await?, self.context.identity().await?);
-        let mut addresses = find_registry_addresses(&options.registry, &options.credentials)?;
-        addresses.extend(load_fallback_addresses(
-            &options.registry,
-            &options.credentials,
-            &addresses,
-        ));
+        let addresses = list_all_addresses(&options)?;
         let attempts = addresses.chunks(1).map(|address| {
             let identity = identity.clone();
             Box::pin(async move {

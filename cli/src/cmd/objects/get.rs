@@ -30,12 +30,8 @@ pub(crate) async fn get_objects(context: &CommandContext, args: GetArgs) -> CliR
     let flag = args.namespace.as_deref().filter(|_| !args.all_namespaces);
     // Region-scoped objects have no namespace.
     let has_namespace = kind.is_none_or(|kind| kind.has_namespace);
-    let request = ListObjectsRequest {
-        kind: kind.map(|kind| kind.name.to_owned()).unwrap_or_default(),
-        namespace: if has_namespace { flag.unwrap_or(namespace) } else { "" }.to_owned(),
-        name: name.to_owned(),
-        ..ListObjectsRequest::default()
-    };
+    let namespace = if has_namespace { flag.unwrap_or(namespace) } else { "" };
+    let request = select_objects(kind.map_or("", |kind| kind.name), namespace, name);
     let list = fetch_objects(&context.connect_client().await?, request).await?;
     if let (Some(kind), Some(name), []) = (kind, &args.name, list.objects.as_slice()) {
         let text = format!("{} {name} not found in this region", kind.name);
@@ -60,6 +56,26 @@ pub(crate) async fn get_objects(context: &CommandContext, args: GetArgs) -> CliR
 pub(crate) async fn fetch_objects(client: &RegistryAdminClient, request: ListObjectsRequest) -> CliResult<ObjectList> {
     let read = client.read_options();
     rpc!(client.list_objects(ListObjectsRequest { read, ..request })).await
+}
+
+/// Leaves out the objects that are imported from other regions.
+pub(crate) async fn fetch_local_objects(
+    client: &RegistryAdminClient,
+    request: ListObjectsRequest,
+) -> CliResult<Vec<ObjectRow>> {
+    let list = fetch_objects(client, request).await?;
+    let own = list.position.unwrap_or_default().region;
+    Ok(list.objects.into_iter().filter(|row| row.region == own).collect())
+}
+
+/// An empty part matches all objects.
+pub(crate) fn select_objects(kind: &str, namespace: &str, name: &str) -> ListObjectsRequest {
+    ListObjectsRequest {
+        kind: kind.to_owned(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+        ..ListObjectsRequest::default()
+    }
 }
 
 pub(crate) fn tabulate_config_objects(objects: &[ObjectRow]) -> TextTable {

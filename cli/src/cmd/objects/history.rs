@@ -1,11 +1,11 @@
 //! `isthmus history` and `isthmus rollback`: list and restore earlier generations of an object.
 
-use proto::admin::v1::{ApplyRequest, ListObjectsRequest, ObjectRow};
+use proto::admin::v1::{ApplyRequest, ObjectRow};
 use serde_json::Value;
 
 use super::{
     compare, format_object_name,
-    get::{fetch_objects, format_change_time},
+    get::{fetch_local_objects, format_change_time, select_objects},
     object_name_from_args, print_outcomes,
 };
 use crate::{
@@ -28,18 +28,10 @@ pub(crate) async fn print_history(context: &CommandContext, args: ObjectArgs) ->
 pub(crate) async fn fetch_generations(client: &RegistryAdminClient, args: &ObjectArgs) -> CliResult<Vec<ObjectRow>> {
     let name = object_name_from_args(args)?;
     let full_name = format_object_name(Some(&name));
-    let request = ListObjectsRequest {
-        kind: name.kind.clone(),
-        namespace: name.namespace,
-        name: name.name,
-        history: true,
-        ..ListObjectsRequest::default()
-    };
-    let list = fetch_objects(client, request).await?;
+    let mut request = select_objects(&name.kind, &name.namespace, &name.name);
+    request.history = true;
     // Objects imported from other regions have no history.
-    let own = list.position.map(|position| position.region).unwrap_or_default();
-    let rows: Vec<_> = list.objects.into_iter().filter(|row| row.region == own).collect();
-    let rows = select_one_object(rows, &name.kind);
+    let rows = select_one_object(fetch_local_objects(client, request).await?, &name.kind);
     match rows.first() {
         None => {
             let text = format!("{full_name} never existed, or was deleted more than 30 days ago");
@@ -101,7 +93,7 @@ pub(crate) async fn rollback_object(context: &CommandContext, args: RollbackArgs
         ..ApplyRequest::default()
     };
     let reply = rpc!(client.apply(request)).await?;
-    print_outcomes(context, &reply, &[], false)
+    print_outcomes(context, reply, &[], false)
 }
 
 /// Selects the generation to restore: `to`, or by default the latest one that differs from the current one.

@@ -3,12 +3,15 @@
 
 use mesh::{
     model::RegionId,
-    rules::{Spec, access::SameMeshSpec, parse_stored_object},
+    rules::{Spec, access::SameMeshSpec},
 };
-use proto::admin::v1::{ApplyReply, ApplyRequest, ListObjectsRequest, ObjectName, ObjectRow, Peer};
+use proto::admin::v1::{ApplyReply, ApplyRequest, ObjectName, ObjectRow, Peer};
 
 use crate::{
-    cmd::CommandContext,
+    cmd::{
+        CommandContext,
+        objects::{parse_listed_object_spec, select_objects},
+    },
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult},
     regions::{LocalRegion, LocalRegions},
@@ -23,10 +26,7 @@ pub(super) async fn add_peers(client: &RegistryAdminClient, regions: &[String]) 
 
 /// Reverts [`add_peers`]. Fails, and changes nothing, if another object names one of the regions.
 pub(super) async fn remove_peers(client: &RegistryAdminClient, regions: &[String]) -> CliResult<ApplyReply> {
-    let query = ListObjectsRequest {
-        kind: SameMeshSpec::KIND.to_owned(),
-        ..ListObjectsRequest::default()
-    };
+    let query = select_objects(SameMeshSpec::KIND, "", "");
     let request = build_remove_request(regions, &rpc!(client.list_objects(query)).await?.objects)?;
     send_request(client, request).await
 }
@@ -105,9 +105,8 @@ fn build_remove_request(regions: &[String], rows: &[ObjectRow]) -> CliResult<App
 }
 
 fn names_peer(row: &ObjectRow, region: &str) -> bool {
-    let body = serde_json::from_str(&row.body).unwrap_or_default();
-    match parse_stored_object(&body) {
-        Some((_, Spec::SameMesh(spec))) => spec.peers.iter().any(|peer| peer.as_str() == region),
+    match parse_listed_object_spec(row) {
+        Some(Spec::SameMesh(spec)) => spec.peers.iter().any(|peer| peer.as_str() == region),
         _ => false,
     }
 }
