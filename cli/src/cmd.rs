@@ -180,3 +180,11 @@ fn print_completion(shell: clap_complete::Shell) -> CliResult {
     clap_complete::generate(shell, &mut Cli::command(), "isthmus", &mut script);
     crate::render::print_stdout(&String::from_utf8_lossy(&script))
 }
+
+/// Runs a command that may never end by itself. Ctrl-C ends it with success.
+async fn run_until_ctrl_c(command: impl Future<Output = CliResult>) -> CliResult {
+    tokio::select! {
+        interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
+        done = command => done,
+    }
+}

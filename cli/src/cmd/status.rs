@@ -5,7 +5,7 @@ mod watch;
 use proto::admin::v1::{ServiceHealthList, Status, StatusRequest};
 use serde::Serialize;
 
-use super::{CommandContext, health, peer, services::format_state};
+use super::{CommandContext, health, peer, run_until_ctrl_c, services::format_state};
 use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
@@ -23,7 +23,7 @@ struct StatusReport {
 
 pub(super) async fn run(context: &CommandContext, watch: bool) -> CliResult {
     if watch {
-        return watch::run(context).await;
+        return run_until_ctrl_c(Box::pin(watch::run(context))).await;
     }
     let client = context.connect_client().await?;
     let report = add_health(&client, fetch_status(&client).await?).await;

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use futures_util::future::OptionFuture;
 use mesh::runtime::clock;
 use proto::{
     admin::v1::{TapReply, TapRequest},
@@ -14,7 +15,7 @@ use proto::{
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::CommandContext;
+use super::{CommandContext, run_until_ctrl_c};
 use crate::{
     args::{OutputFormat, TapArgs},
     connect::{RegistryAdminClient, rpc},
@@ -68,10 +69,7 @@ impl TapPoller {
             peer: String::new(),
         };
         let theirs = request.clone();
-        let peers = async {
-            let response = rpc!(client.tap_peers(theirs));
-            if self.include_peers { Some(response.await) } else { None }
-        };
+        let peers = OptionFuture::from(self.include_peers.then(|| rpc!(client.tap_peers(theirs))));
         let own = rpc!(client.tap_requests(request));
         let (own, peers) = tokio::join!(own, peers);
         let mut reply = own?;
@@ -121,15 +119,21 @@ pub(super) async fn run(context: &CommandContext, args: TapArgs) -> CliResult {
         request: args.request.unwrap_or_default(),
         kept_ms: args.last.map_or(0, |last| last.as_millis() as u64),
     };
-    let (client, mut poller) = (context.connect_client().await?, TapPoller::new(tap));
-    let began = clock::now();
-    let (mut header_printed, mut left) = (false, args.count.map_or(usize::MAX, |count| count as usize));
+    let client = context.connect_client().await?;
+    let count = args.count.map_or(usize::MAX, |count| count as usize);
+    run_until_ctrl_c(Box::pin(print_requests(context, &client, tap, count))).await
+}
+
+async fn print_requests(
+    context: &CommandContext,
+    client: &RegistryAdminClient,
+    tap: Tap,
+    mut left: usize,
+) -> CliResult {
+    let (mut poller, began, mut header_printed) = (TapPoller::new(tap), clock::now(), false);
     let mut hint_printed = context.printer.output != OutputFormat::Table;
     loop {
-        let reply = tokio::select! {
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-            reply = poller.poll(&client) => reply?,
-        };
+        let reply = poller.poll(client).await?;
         if !header_printed && (began.elapsed() > PROXY_ACK_TIMEOUT || reply.proxies > 0 && reply.heard >= reply.proxies)
         {
             header_printed = true;
@@ -162,10 +166,7 @@ pub(super) async fn run(context: &CommandContext, args: TapArgs) -> CliResult {
             let requests = pluralize(reply.left_out, "request");
             print_stderr(&format!("{requests} dropped: too many at once"));
         }
-        tokio::select! {
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
-        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -13,7 +13,7 @@ use proto::admin::v1::{RequestOutcomes, ServiceHealthList, SilentPeer, TrafficRe
 use serde::Serialize;
 
 use self::gather::{RegionTraffic, TrafficStats, build_traffic_request, fetch_traffic};
-use super::{CommandContext, health};
+use super::{CommandContext, health, run_until_ctrl_c};
 use crate::{
     args::TopArgs,
     failure::CliResult,
@@ -86,21 +86,19 @@ pub(super) async fn run(context: &CommandContext, args: TopArgs) -> CliResult {
         let top = fetch_top_report(context, &args).await?;
         return context.print_output(&top, render_top_report);
     }
+    run_until_ctrl_c(Box::pin(watch_traffic(context, &args))).await
+}
+
+async fn watch_traffic(context: &CommandContext, args: &TopArgs) -> CliResult {
     let redraws = std::io::stdout().is_terminal() && !context.printer.is_json();
     loop {
-        tokio::select! {
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-            top = fetch_top_report(context, &args) => match top {
-                Ok(top) if redraws => redraw_terminal(&context.printer.hints.add_to_hints(&render_top_report(&top)))?,
-                Ok(top) => context.print_output(&top, render_top_report)?,
-                // Keep watching: the registry may recover.
-                Err(failure) => print_stderr(&format!("isthmus: {failure}")),
-            },
+        match fetch_top_report(context, args).await {
+            Ok(top) if redraws => redraw_terminal(&context.printer.hints.add_to_hints(&render_top_report(&top)))?,
+            Ok(top) => context.print_output(&top, render_top_report)?,
+            // Keep watching: the registry may recover.
+            Err(failure) => print_stderr(&format!("isthmus: {failure}")),
         }
-        tokio::select! {
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-            () = tokio::time::sleep(REFRESH) => {}
-        }
+        tokio::time::sleep(REFRESH).await;
     }
 }
 

@@ -47,19 +47,11 @@ pub(super) async fn run(context: &CommandContext) -> CliResult {
     };
     let mut client = None;
     loop {
-        let result = tokio::select! {
-            // Ctrl-C must interrupt both this status query and the sleep below.
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-            result = poll_status(context, &mut client) => result,
-        };
-        match result {
+        match poll_status(context, &mut client).await {
             Ok(status) => screen.show(status)?,
             Err(failure) => screen.show_unreachable(&failure)?,
         }
-        tokio::select! {
-            interrupted = tokio::signal::ctrl_c() => return Ok(interrupted?),
-            () = tokio::time::sleep(REFRESH) => {}
-        }
+        tokio::time::sleep(REFRESH).await;
     }
 }
 
