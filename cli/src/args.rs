@@ -21,14 +21,13 @@ pub(crate) use local::{RunArgs, UpArgs};
 pub(crate) use migrate::MigrateArgs;
 pub(crate) use objects::{ApplyArgs, DeleteArgs, GetArgs, LintArgs, ObjectArgs, ObjectFileArgs, RollbackArgs};
 pub(crate) use operator::{
-    AccountsArgs, AccountsCommand, CaCommand, EndpointsArgs, EndpointsCommand, ExportArgs, OperatorsCommand,
-    PeerCommand, ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs, UnexportArgs,
-    WhyArgs,
+    AccountsCommand, CaCommand, EndpointsArgs, EndpointsCommand, ExportArgs, OperatorsCommand, PeerCommand,
+    ResolveArgs, ServicesArgs, ServicesCommand, TenantArgs, TenantsCommand, TokenArgs, UnexportArgs, WhyArgs,
 };
 pub(crate) use revoke::RevokeCommand;
 pub(crate) use run_ports::{HealthArg, PortArg, UpstreamArg};
 pub(crate) use traffic::{DashboardArgs, EventsArgs, RolloutArgs, RolloutCommand, TapArgs, TopArgs};
-pub(crate) use trust_domains::{TrustDomainsArgs, TrustDomainsCommand};
+pub(crate) use trust_domains::TrustDomainsCommand;
 pub(crate) use what_if::{WhatIfArgs, WhatIfEvent};
 
 pub(crate) use self::settings::ConfigSource;
@@ -204,7 +203,10 @@ pub(crate) enum CliCommand {
     /// Create a join token, with which a workload or gateway gets its first certificate
     Token(TokenArgs),
     /// List or change what the workloads of each account may serve
-    Accounts(AccountsArgs),
+    Accounts {
+        #[command(subcommand)]
+        command: Option<AccountsCommand>,
+    },
     /// Manage operator credentials for this region
     #[command(subcommand)]
     Operators(OperatorsCommand),
@@ -215,7 +217,10 @@ pub(crate) enum CliCommand {
     #[command(subcommand)]
     Peer(PeerCommand),
     /// List or change the trusted SPIFFE trust domains outside the mesh
-    TrustDomains(TrustDomainsArgs),
+    TrustDomains {
+        #[command(subcommand)]
+        command: Option<TrustDomainsCommand>,
+    },
     /// Show or replace the region's certificate authority
     #[command(subcommand)]
     Ca(CaCommand),
@@ -253,7 +258,10 @@ pub(crate) enum CliCommand {
     #[command(subcommand)]
     Access(AccessCommand),
     /// List tenants and their limits, or change one
-    Tenants(TenantsArgs),
+    Tenants {
+        #[command(subcommand)]
+        command: Option<TenantsCommand>,
+    },
     /// Show nodes, peers, gateways and warnings
     Status {
         /// Follow changes until interrupted
@@ -383,12 +391,6 @@ pub(crate) enum DaemonKind {
     Ingress,
     /// An egress gateway, run by `isthmus egress-gateway`
     EgressGateway,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct TenantsArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<TenantsCommand>,
 }
 
 #[derive(Clone, Debug, Args)]

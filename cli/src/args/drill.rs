@@ -4,6 +4,8 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand, value_parser};
 
+use super::what_if::ScopeArgs;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum DrillCommand {
     #[command(flatten)]
@@ -36,18 +38,8 @@ pub(crate) enum DrillCommand {
 pub(crate) enum DrillKind {
     /// Shift traffic away from a region, or from one of its clusters, zones or services
     Evacuate {
-        /// The region to evacuate
-        #[arg(long)]
-        region: String,
-        /// Only the endpoints in this cluster
-        #[arg(long)]
-        cluster: Option<String>,
-        /// Only the endpoints in this zone
-        #[arg(long)]
-        zone: Option<String>,
-        /// Only the endpoints of this service, as <name>.<namespace>
-        #[arg(long)]
-        service: Option<String>,
+        #[command(flatten)]
+        scope: ScopeArgs,
         /// Share of the traffic to move
         #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..=100))]
         percent: u32,

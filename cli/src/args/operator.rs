@@ -20,12 +20,6 @@ pub(crate) struct TokenArgs {
     pub(crate) uses: u32,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct AccountsArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<AccountsCommand>,
-}
-
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum AccountsCommand {
     /// Allow an account's workloads to serve services other than the one named after the account. Workloads that exceed

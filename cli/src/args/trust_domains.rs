@@ -4,12 +4,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-#[derive(Debug, Args)]
-pub(crate) struct TrustDomainsArgs {
-    #[command(subcommand)]
-    pub(crate) command: Option<TrustDomainsCommand>,
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrustDomainsCommand {
     /// List the foreign trust domains, with their last fetch and error (the default)

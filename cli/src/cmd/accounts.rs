@@ -4,16 +4,11 @@
 use proto::admin::v1::{AccountChanged, AccountList, RemoveAccountRequest, SetAccountRequest};
 
 use super::CommandContext;
-use crate::{
-    args::{AccountsArgs, AccountsCommand},
-    connect::rpc,
-    failure::CliResult,
-    render::TextTable,
-};
+use crate::{args::AccountsCommand, connect::rpc, failure::CliResult, render::TextTable};
 
-pub(super) async fn run(context: &CommandContext, args: AccountsArgs) -> CliResult {
+pub(super) async fn run(context: &CommandContext, command: Option<AccountsCommand>) -> CliResult {
     let client = context.connect_client().await?;
-    let changed = match args.command {
+    let changed = match command {
         None => {
             let read = client.read_options().unwrap_or_default();
             let accounts = rpc!(client.list_accounts(read)).await?;

@@ -7,15 +7,15 @@ use proto::{
 
 use super::CommandContext;
 use crate::{
-    args::{TenantArgs, TenantsArgs, TenantsCommand},
+    args::{TenantArgs, TenantsCommand},
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
     render::{TextTable, format_limit, format_named_counts},
 };
 
-pub(super) async fn run(context: &CommandContext, args: TenantsArgs) -> CliResult {
+pub(super) async fn run(context: &CommandContext, command: Option<TenantsCommand>) -> CliResult {
     let client = context.connect_client().await?;
-    match args.command {
+    match command {
         None => context.print_output(&fetch_tenants(&client).await?, render_tenant_list),
         Some(TenantsCommand::Set(args)) => {
             let (text, tenant) = (format!("tenant {} is set", args.name), Some(tenant_from_args(args)));

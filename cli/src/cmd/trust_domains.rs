@@ -7,15 +7,15 @@ use proto::admin::v1::{AddTrustDomainRequest, RemoveTrustDomainRequest, TrustDom
 
 use super::CommandContext;
 use crate::{
-    args::{TrustDomainsArgs, TrustDomainsCommand},
+    args::TrustDomainsCommand,
     connect::rpc,
     failure::{CliError, CliResult},
     render::{TextTable, format_duration, non_empty_or, pluralize},
 };
 
-pub(super) async fn run(context: &CommandContext, args: TrustDomainsArgs) -> CliResult {
+pub(super) async fn run(context: &CommandContext, command: Option<TrustDomainsCommand>) -> CliResult {
     let client = context.connect_client().await?;
-    match args.command.unwrap_or(TrustDomainsCommand::List) {
+    match command.unwrap_or(TrustDomainsCommand::List) {
         TrustDomainsCommand::List => {
             let list = rpc!(client.list_trust_domains(client.read_options().unwrap_or_default())).await?;
             context.print_output(&list, render_list)

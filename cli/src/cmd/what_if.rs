@@ -56,12 +56,7 @@ fn build_request(args: WhatIfArgs) -> CliResult<pb::WhatIfRequest> {
         (WhatIfEvent::Down, None) => 0,
         (WhatIfEvent::Down, Some(_)) => return Err(CliError::usage("--percent applies only to `evacuated`")),
     };
-    let scope = Some(pb::EndpointScope {
-        region: args.region,
-        cluster: args.cluster.unwrap_or_default(),
-        zone: args.zone.unwrap_or_default(),
-        service: args.service.unwrap_or_default(),
-    });
+    let scope = Some(args.scope.into());
     Ok(pb::WhatIfRequest { scope, percent })
 }
 

@@ -13,15 +13,15 @@ use axum::{
 };
 use maud::{Markup, html};
 use mesh::runtime::clock;
-use proto::admin::v1::{DrillGuards, DrillSpec, EndpointScope, Evacuation, RunDrillRequest};
+use proto::admin::v1::{DrillGuards, DrillSpec, Evacuation, RunDrillRequest};
 use serde::Deserialize;
 
-pub(super) use self::attached::AttachedDrills;
 use super::{
     DashboardState, DashboardStateExtractor,
     chart::{TimeRangeQuery, TrafficHistory},
     frame::{self, PageContext},
     page::{self, PageShell},
+    what_if::ScopeFields,
 };
 use crate::{
     args::{parse_duration, parse_percentage},
@@ -30,20 +30,17 @@ use crate::{
     render::saturating_millis,
 };
 
+pub(super) use self::attached::AttachedDrills;
+
 /// A report is one file with inline styles. It may load nothing and run no script.
 const REPORT_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; frame-ancestors 'none'";
 
 #[derive(Default, Deserialize)]
 pub(super) struct DrillForm {
-    region: String,
+    #[serde(flatten)]
+    scope: ScopeFields,
     percent: u32,
     minutes: u64,
-    #[serde(default)]
-    cluster: String,
-    #[serde(default)]
-    zone: String,
-    #[serde(default)]
-    service: String,
     #[serde(default)]
     reason: String,
     #[serde(default)]
@@ -72,15 +69,10 @@ impl DrillForm {
         if self.no_guards && (min_success.is_some() || max_p99.is_some()) {
             return Err(CliError::usage("fill in guards or tick \"No guards\", not both"));
         }
-        let scope = EndpointScope {
-            region: self.region.clone(),
-            cluster: self.cluster.trim().to_owned(),
-            zone: self.zone.trim().to_owned(),
-            service: self.service.trim().to_owned(),
-        };
         let spec = DrillSpec {
             evacuate: Some(Evacuation {
-                scope: Some(scope),
+                // The registry rejects a drill without a region.
+                scope: Some(self.scope.to_scope("")),
                 steps: vec![self.percent],
                 drain: false,
             }),
@@ -107,10 +99,7 @@ impl DrillForm {
             p.weak { "A drill sends the requests of some endpoints elsewhere, as if they had failed. It ends early when a service \
                 violates its ServiceLevelObjective or a guard that you set here, and when you stop this dashboard." }
             form.fields method="post" action="drills" data-keep {
-                label { "Region" select name="region" { (context.render_region_options(&self.region)) } }
-                label { "Cluster" input name="cluster" size="8" placeholder="all" value=(self.cluster); }
-                label { "Zone" input name="zone" size="8" placeholder="all" value=(self.zone); }
-                label { "Service" input name="service" size="12" placeholder="all" value=(self.service); }
+                (self.scope.render(&context.colors))
                 label { "Percent" input name="percent" type="number" min="1" max="100" value=(self.percent) required; }
                 label { "Minutes" input name="minutes" type="number" min="1" max="1440" value=(self.minutes) required; }
                 label { "Minimum success, %" input name="min_success" size="8" placeholder="e.g. 99" value=(self.min_success); }

@@ -41,11 +41,6 @@ impl PageContext {
     pub(super) fn region(&self) -> &str {
         &self.state.region.name
     }
-
-    /// The options of a form's region field: this region, then its peers.
-    pub(super) fn render_region_options(&self, selected: &str) -> Markup {
-        html! { @for region in self.colors.regions() { option selected[region == selected] { (region) } } }
-    }
 }
 
 /// Responds with the shell at once, and then with the content or its error. The status is therefore always 200.

@@ -29,19 +29,41 @@ const REFRESH: Duration = Duration::from_secs(10);
 const SERVICES_MAX: usize = 50;
 const REGION_PAGE_SERVICES_MAX: usize = 10;
 
-/// An empty `region` is this region.
+/// The form fields that select endpoints.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct WhatIfQuery {
+pub(super) struct ScopeFields {
     region: String,
     cluster: String,
     zone: String,
     service: String,
 }
 
+impl ScopeFields {
+    pub(super) fn to_scope(&self, default_region: &str) -> EndpointScope {
+        EndpointScope {
+            region: non_empty_or(self.region.trim(), default_region).to_owned(),
+            cluster: self.cluster.trim().to_owned(),
+            zone: self.zone.trim().to_owned(),
+            service: self.service.trim().to_owned(),
+        }
+    }
+
+    pub(super) fn render(&self, colors: &RegionColors) -> Markup {
+        html! {
+            label { "Region" select name="region" {
+                @for region in colors.regions() { option selected[region == self.region] { (region) } }
+            } }
+            label { "Cluster" input name="cluster" size="12" placeholder="all" value=(self.cluster); }
+            label { "Zone" input name="zone" size="12" placeholder="all" value=(self.zone); }
+            label { "Service" input name="service" placeholder="all, or name.namespace" value=(self.service); }
+        }
+    }
+}
+
 pub(super) async fn serve_what_if_page(
     State(state): DashboardStateExtractor,
-    Query(query): Query<WhatIfQuery>,
+    Query(query): Query<ScopeFields>,
 ) -> Response {
     frame::stream_page(
         state,
@@ -51,10 +73,7 @@ pub(super) async fn serve_what_if_page(
             Ok(html! {
                 h1 { "What if it failed now?" }
                 form.fields action="what-if" data-key="scope" data-keep {
-                    label { "Region" select name="region" { (context.render_region_options(&query.region)) } }
-                    label { "Cluster" input name="cluster" size="12" placeholder="all" value=(query.cluster); }
-                    label { "Zone" input name="zone" size="12" placeholder="all" value=(query.zone); }
-                    label { "Service" input name="service" placeholder="all, or name.namespace" value=(query.service); }
+                    (query.render(&context.colors))
                     button { "Predict" }
                 }
                 (prediction)
@@ -65,16 +84,11 @@ pub(super) async fn serve_what_if_page(
 
 /// A short prediction for the failure of this whole region.
 pub(super) async fn render_region_takeover(context: &PageContext) -> Markup {
-    render_prediction_section(context, &WhatIfQuery::default(), REGION_PAGE_SERVICES_MAX).await
+    render_prediction_section(context, &ScopeFields::default(), REGION_PAGE_SERVICES_MAX).await
 }
 
-async fn render_prediction_section(context: &PageContext, query: &WhatIfQuery, most: usize) -> Markup {
-    let scope = EndpointScope {
-        region: non_empty_or(query.region.trim(), context.region()).to_owned(),
-        cluster: query.cluster.trim().to_owned(),
-        zone: query.zone.trim().to_owned(),
-        service: query.service.trim().to_owned(),
-    };
+async fn render_prediction_section(context: &PageContext, query: &ScopeFields, most: usize) -> Markup {
+    let scope = query.to_scope(context.region());
     let parts = [
         ("", &scope.service),
         ("zone ", &scope.zone),

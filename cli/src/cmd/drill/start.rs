@@ -89,22 +89,13 @@ fn build_spec(kind: DrillKind) -> (pb::DrillSpec, DrillOptions) {
     let mut spec = pb::DrillSpec::default();
     let options = match kind {
         DrillKind::Evacuate {
-            region,
-            cluster,
-            zone,
-            service,
+            scope,
             percent,
             steps,
             drain,
             options,
         } => {
-            let [cluster, zone, service] = [cluster, zone, service].map(Option::unwrap_or_default);
-            let scope = Some(pb::EndpointScope {
-                region,
-                cluster,
-                zone,
-                service,
-            });
+            let scope = Some(scope.into());
             let steps = if steps.is_empty() { vec![percent] } else { steps };
             spec.evacuate = Some(pb::Evacuation { scope, steps, drain });
             options
