@@ -7,14 +7,14 @@ mod converge;
 mod display;
 pub mod report;
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, path::Path, time::Duration};
 
+use acts::ScenarioRunner;
+use display::DemoDisplay;
 use lab::{LabSpec, LocalFederation, load::LoadGenerator};
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor};
+use report::DemoReport;
+use tempfile::TempDir;
 
 use crate::{
     args::{DemoArgs, GlobalOptions},
@@ -22,9 +22,6 @@ use crate::{
     failure::{CliError, CliResult, OrFail},
     render::OutputPrinter,
 };
-use acts::ScenarioRunner;
-use display::DemoDisplay;
-use report::DemoReport;
 
 pub use lab::{self, load, tally};
 
@@ -54,12 +51,16 @@ pub(crate) async fn run(args: &DemoArgs, global: &GlobalOptions) -> CliResult {
     }
     let executable = std::env::current_exe()?;
     let stop = daemon::stop_on_signals()?;
-    let work_dir = DemoDir::new(args.dir.as_deref())?;
+    let mut temporary = None;
+    let work_dir = match &args.dir {
+        Some(dir) => dir.clone(),
+        None => temporary.insert(TempDir::with_prefix("isthmus-demo-")?).path().into(),
+    };
     let spec = LabSpec {
         workloads: 3,
         ..LabSpec::three_regions(executable)
     };
-    let mut lab = LocalFederation::plan(work_dir.path(), &spec)?;
+    let mut lab = LocalFederation::plan(&work_dir, &spec)?;
     let display = DemoDisplay::new(args.plain, printer.is_json(), &spec.regions);
     let result = tokio::select! {
         // Check for shutdown before polling the demo.
@@ -80,10 +81,11 @@ pub(crate) async fn run(args: &DemoArgs, global: &GlobalOptions) -> CliResult {
     display.finish();
     lab.kill_all().await;
     drop(lab);
-    let kept =
-        work_dir.keep_or_delete(args.dir.is_some() || result.as_ref().map_or(true, |report| !report.broken.is_empty()));
-    if let (Err(_), Some(kept)) = (&result, kept) {
-        display.print_line(&format!("configurations, data and logs: {}", kept.display()));
+    if let Some(dir) = &mut temporary {
+        dir.disable_cleanup(!result.as_ref().is_ok_and(|report| report.broken.is_empty()));
+    }
+    if result.is_err() {
+        display.print_line(&format!("configurations, data and logs: {}", work_dir.display()));
     }
     let broken = result?.broken;
     shown?;
@@ -206,36 +208,6 @@ fn render_results(report: &DemoReport, dir: Option<&Path>) -> String {
          isthmus drill --help        cause a failure on purpose, and get a report\n  \
          README.md, ARCHITECTURE.md  first steps, and how a request is routed"
     )
-}
-
-/// The demo's working directory: user-supplied or temporary.
-enum DemoDir {
-    Given(PathBuf),
-    Temporary(tempfile::TempDir),
-}
-
-impl DemoDir {
-    fn new(given: Option<&Path>) -> CliResult<Self> {
-        Ok(match given {
-            Some(path) => Self::Given(path.to_owned()),
-            None => Self::Temporary(tempfile::TempDir::with_prefix("isthmus-demo-")?),
-        })
-    }
-
-    fn path(&self) -> &Path {
-        match self {
-            Self::Given(path) => path,
-            Self::Temporary(work_dir) => work_dir.path(),
-        }
-    }
-
-    /// Deletes a temporary directory unless `keep` is set. Returns the path if the directory remains.
-    fn keep_or_delete(self, keep: bool) -> Option<PathBuf> {
-        match self {
-            Self::Given(path) => Some(path),
-            Self::Temporary(work_dir) => keep.then(|| work_dir.keep()),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ pub(crate) enum DemoDisplay {
 #[derive(Clone)]
 pub(crate) struct ProgressBars {
     all: MultiProgress,
-    act: ProgressBar,
+    scenario: ProgressBar,
     regions: Vec<(String, ProgressBar)>,
     figures: ProgressBar,
 }
@@ -50,8 +50,8 @@ impl DemoDisplay {
             }
             bar
         };
-        let act = line(0, "\n{spinner:.cyan} {msg:.bold}");
-        act.enable_steady_tick(Duration::from_millis(120));
+        let scenario = line(0, "\n{spinner:.cyan} {msg:.bold}");
+        scenario.enable_steady_tick(Duration::from_millis(120));
         let regions = regions.iter().map(|region| {
             let bar = line(100, "    {prefix:4} {bar:40.green/dim} {msg}");
             bar.set_prefix(region.clone());
@@ -61,7 +61,7 @@ impl DemoDisplay {
         let figures = line(0, "    {msg}");
         Self::Live(ProgressBars {
             all,
-            act,
+            scenario,
             regions,
             figures,
         })
@@ -81,7 +81,7 @@ impl DemoDisplay {
     pub(crate) fn begin_scenario(&self, name: &str, text: &str) {
         self.print_line(&format!("\n{name}: {text}"));
         if let Self::Live(live) = self {
-            live.act.set_message(format!("{name}: {text}"));
+            live.scenario.set_message(format!("{name}: {text}"));
         }
     }
 
@@ -108,7 +108,7 @@ impl DemoDisplay {
     /// Clears the progress bars and leaves the printed lines.
     pub(crate) fn finish(&self) {
         if let Self::Live(live) = self {
-            live.act.finish_and_clear();
+            live.scenario.finish_and_clear();
             live.figures.finish_and_clear();
             for (_, bar) in &live.regions {
                 bar.finish_and_clear();

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::{INTERRUPTED, RUNNING, SUCCEEDED, report::measure_held_ms};
 use crate::failure::{CliError, CliResult};
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(super) struct DrillSummary<'a> {
     id: &'a str,
     outcome: &'a str,
@@ -75,10 +75,7 @@ impl<'a> DrillSummary<'a> {
         Self {
             id,
             outcome: INTERRUPTED,
-            cause: None,
-            held_ms: 0,
-            traffic: None,
-            run: None,
+            ..Self::default()
         }
     }
 }
