@@ -214,6 +214,17 @@ pub(crate) fn join_items(items: impl IntoIterator<Item = impl Display>, separato
     items.join(separator)
 }
 
+/// Keeps the first `most` items. If there are others, `describe_rest` turns their number into a last item.
+pub(crate) fn abbreviate(
+    mut items: impl Iterator<Item = String>,
+    most: usize,
+    describe_rest: impl FnOnce(usize) -> String,
+) -> Vec<String> {
+    let mut shown: Vec<_> = items.by_ref().take(most).collect();
+    shown.extend(Some(items.count()).filter(|rest| *rest > 0).map(describe_rest));
+    shown
+}
+
 /// Formats a count with its noun: "12,400 requests", "1 service".
 pub(crate) fn pluralize(n: u64, noun: &str) -> String {
     let plural = if n == 1 { "" } else { "s" };

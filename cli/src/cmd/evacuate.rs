@@ -7,7 +7,7 @@ use crate::{
     args::EvacuateArgs,
     connect::{RegistryAdminClient, none_if_unimplemented},
     failure::CliResult,
-    render::print_stderr,
+    render::{abbreviate, print_stderr},
 };
 
 /// Maximum services in the warnings.
@@ -54,15 +54,10 @@ async fn warn_of_problems(client: &RegistryAdminClient, region: &str) {
         Ok(prediction) => prediction,
         Err(error) => return print_stderr(&format!("warning: cannot predict where the traffic goes: {error}")),
     };
-    let mut services = prediction.services.iter().filter(|it| !it.problems.is_empty());
-    for service in services.by_ref().take(WARNINGS_MAX) {
-        let problems = what_if::describe_problems(service);
-        print_stderr(&format!("warning: {}: {problems}", service.service));
-    }
-    let more = services.count();
-    if more > 0 {
-        print_stderr(&format!(
-            "warning: {more} more; `isthmus what-if --region {region} evacuated` lists all"
-        ));
+    let services = prediction.services.iter().filter(|it| !it.problems.is_empty());
+    let lines = services.map(|it| format!("{}: {}", it.service, what_if::describe_problems(it)));
+    let rest = |more| format!("{more} more; `isthmus what-if --region {region} evacuated` lists all");
+    for line in abbreviate(lines, WARNINGS_MAX, rest) {
+        print_stderr(&format!("warning: {line}"));
     }
 }

@@ -19,7 +19,7 @@ use crate::{
     connect::{RegistryAdminClient, rpc},
     failure::CliResult,
     render::{
-        TextTable, format_duration, format_missing_nodes, format_named_counts, format_percent, format_utc, join_items,
+        TextTable, abbreviate, format_duration, format_missing_nodes, format_named_counts, format_percent, format_utc,
         saturating_millis, suggest_next,
     },
 };
@@ -124,9 +124,8 @@ pub(crate) fn find_outages(series: &[RegionTraffic], now: i64) -> Vec<Event> {
 fn format_failing_services(slot: &TrafficBucket) -> String {
     let mut services: Vec<_> = slot.failing.iter().collect();
     services.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
-    let names = services.iter().take(SERVICES_MAX).map(|(name, _)| name.to_string());
-    let more = services.len().saturating_sub(SERVICES_MAX);
-    join_items(names.chain((more > 0).then(|| format!("{more} more"))), ", ")
+    let names = services.iter().map(|(name, _)| name.to_string());
+    abbreviate(names, SERVICES_MAX, |more| format!("{more} more")).join(", ")
 }
 
 pub(crate) fn build_event_table(events: &[Event]) -> TextTable {

@@ -6,7 +6,7 @@ use proto::admin::v1::{HealthProblem, ServiceHealth, ServiceHealthList, ServiceH
 use crate::{
     connect::{RegistryAdminClient, none_if_unimplemented},
     failure::{CliError, CliResult},
-    render::print_stderr,
+    render::{abbreviate, print_stderr},
 };
 
 /// Maximum problems listed under a table. `isthmus doctor` lists all.
@@ -43,15 +43,12 @@ pub(super) fn format_problem(service: &ServiceHealth, problem: &HealthProblem) -
 
 /// Formats one warning line for each problem, worst first. Each line starts with a newline.
 pub(super) fn format_problem_lines<'a>(services: impl IntoIterator<Item = &'a ServiceHealth>) -> String {
-    let mut lines = services.into_iter().flat_map(|service| {
+    let lines = services.into_iter().flat_map(|service| {
         let problems = service.problems.iter();
         problems.map(move |problem| format!("\n! {}", format_problem(service, problem)))
     });
-    let text: String = lines.by_ref().take(PROBLEMS_MAX).collect();
-    match lines.count() {
-        0 => text,
-        more => format!("{text}\n! {more} more; isthmus doctor lists all problems"),
-    }
+    let rest = |more| format!("\n! {more} more; isthmus doctor lists all problems");
+    abbreviate(lines, PROBLEMS_MAX, rest).concat()
 }
 
 /// The health of `pay.shop` while it hangs in `eu` and is served by `us`.

@@ -13,7 +13,7 @@ use crate::{
     args::RevokeCommand,
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult},
-    render::{TextTable, format_duration, join_items},
+    render::{TextTable, abbreviate, format_duration, join_items},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -103,14 +103,9 @@ fn render_reply(reply: &RevocationReply, outcome: &str) -> String {
 }
 
 fn render_gaps(gaps: &[RevocationGap]) -> String {
-    let mut text = String::new();
-    for gap in gaps.iter().take(GAPS_SHOWN_MAX) {
-        text += &format!("\nwarning: {} {}\n  next: {}", gap.who, gap.what, gap.next);
-    }
-    if gaps.len() > GAPS_SHOWN_MAX {
-        text += &format!("\nand {} more; --output json lists all", gaps.len() - GAPS_SHOWN_MAX);
-    }
-    text
+    let describe = |gap: &RevocationGap| format!("\nwarning: {} {}\n  next: {}", gap.who, gap.what, gap.next);
+    let rest = |more| format!("\nand {more} more; --output json lists all");
+    abbreviate(gaps.iter().map(describe), GAPS_SHOWN_MAX, rest).concat()
 }
 
 fn render_list(list: &RevocationList) -> String {

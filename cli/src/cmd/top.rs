@@ -18,9 +18,9 @@ use crate::{
     args::TopArgs,
     failure::CliResult,
     render::{
-        FAILURE_COLUMNS, TextTable, format_latency_ms, format_millis, format_missing_nodes, format_named_counts,
-        format_percent, format_serving_region, format_success, join_items, non_empty_or, print_stderr, redraw_terminal,
-        saturating_millis, suggest_next,
+        FAILURE_COLUMNS, TextTable, abbreviate, format_latency_ms, format_millis, format_missing_nodes,
+        format_named_counts, format_percent, format_serving_region, format_success, non_empty_or, print_stderr,
+        redraw_terminal, saturating_millis, suggest_next,
     },
 };
 
@@ -290,10 +290,9 @@ pub(crate) fn format_shares(parts: &BTreeMap<String, u64>, all: u64) -> String {
     let mut parts: Vec<_> = parts.iter().collect();
     parts.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
     let share = |count: u64| format_percent(count as f64 / all.max(1) as f64 * 100.0);
-    let more = parts.len().saturating_sub(PARTS_MAX);
-    let shown = parts.into_iter().take(PARTS_MAX);
+    let shown = parts.into_iter();
     let shown = shown.map(|(name, count)| format!("{} {}", format_serving_region(name), share(*count)));
-    join_items(shown.chain((more > 0).then(|| format!("{more} more"))), ", ")
+    abbreviate(shown, PARTS_MAX, |more| format!("{more} more")).join(", ")
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::{
     },
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliExitCode, CliResult},
-    render::{join_items, print_stderr},
+    render::{abbreviate, join_items, print_stderr},
 };
 
 /// Maximum predicted problems that are printed at the start.
@@ -165,12 +165,8 @@ pub(super) fn list_warnings(prediction: &pb::Prediction) -> Vec<String> {
         problems.map(|problem| format!("! predicted for {}: {}", one.service, problem.text))
     });
     let missing = prediction.missing.iter().map(|text| format!("! not predicted: {text}"));
-    let mut lines: Vec<_> = problems.chain(missing).collect();
-    if lines.len() > WARNINGS_MAX {
-        let more = lines.split_off(WARNINGS_MAX).len();
-        lines.push(format!("! and {more} more; --dry-run shows the whole prediction"));
-    }
-    lines
+    let rest = |more| format!("! and {more} more; --dry-run shows the whole prediction");
+    abbreviate(problems.chain(missing), WARNINGS_MAX, rest)
 }
 
 #[cfg(test)]

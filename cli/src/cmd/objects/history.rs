@@ -13,7 +13,7 @@ use crate::{
     cmd::CommandContext,
     connect::{RegistryAdminClient, rpc},
     failure::{CliError, CliResult},
-    render::{TextTable, join_items},
+    render::{TextTable, abbreviate, join_items},
 };
 
 /// Maximum number of changed fields listed per generation. `isthmus history -o yaml` prints the full objects.
@@ -77,11 +77,7 @@ pub(crate) fn render_history(rows: &[ObjectRow]) -> String {
 }
 
 fn summarize_changes(changes: &[String]) -> String {
-    let shown = join_items(changes.iter().take(FIELDS_SHOWN), "; ");
-    match changes.len().saturating_sub(FIELDS_SHOWN) {
-        0 => shown,
-        more => format!("{shown}; and {more} more"),
-    }
+    abbreviate(changes.iter().cloned(), FIELDS_SHOWN, |more| format!("and {more} more")).join("; ")
 }
 
 pub(crate) async fn rollback_object(context: &CommandContext, args: RollbackArgs) -> CliResult {
