@@ -6,18 +6,17 @@ use std::{
     future::pending,
     io::ErrorKind,
     net::{IpAddr, TcpListener},
-    path::Path,
 };
 
 use admin_client::join_token;
 use mesh::{
     edge::{GATEWAY_CLASS, NamespacedName},
-    model::{Namespace, ServiceAccount},
+    model::ServiceAccount,
 };
 use proto::admin::v1::ObjectRow;
 use serde_json::Value;
 
-use super::workload::{connect_local_region, create_work_dir, parse_account};
+use super::workload::{LocalWorkload, connect_local_region, create_work_dir, parse_account};
 use crate::{
     args::{ConfigSource, GlobalOptions, IngressArgs},
     cmd::objects::{fetch_objects, select_objects},
@@ -36,15 +35,6 @@ const ISTIO_ACCOUNT: &str = "istio-system/istio-ingressgateway";
 /// Moves 80 and 443 to 8080 and 8443.
 const UNPRIVILEGED_PORT_OFFSET: u16 = 8000;
 
-/// The workload that an ingress runs as.
-struct IngressWorkload {
-    namespace: Namespace,
-    account: ServiceAccount,
-    /// The name of its Gateway. `None` for Istio's, which select it by its labels.
-    gateway: Option<String>,
-    labels: Vec<(String, String)>,
-}
-
 /// Runs an ingress until shutdown.
 pub(crate) async fn run(global: &GlobalOptions, args: &IngressArgs) -> CliResult {
     if global.context.is_some() {
@@ -55,7 +45,7 @@ pub(crate) async fn run(global: &GlobalOptions, args: &IngressArgs) -> CliResult
     daemon::init_logging(&args.log_args())?;
     let stop = daemon::stop_on_signals()?;
     let client = connect_local_region(global, &region).await?;
-    let workload = resolve_workload(&client, &region, args).await?;
+    let (workload, name) = resolve_workload(&client, &region, args).await?;
     let token = join_token(&client, workload.namespace.as_str(), workload.account.as_str()).await?;
     drop(client);
 
@@ -63,8 +53,8 @@ pub(crate) async fn run(global: &GlobalOptions, args: &IngressArgs) -> CliResult
     let gateway = daemon::load_gateway_config(&region.gateway_config_path())?;
     let bind = args.bind.unwrap_or(gateway.listen.ip());
     let file = work_dir.path().join("ingress.toml");
-    let text = workload.to_toml(&region, &gateway, work_dir.path(), &token, choose_port_offset(bind)?);
-    fs::write(&file, text)?;
+    let settings = format_ingress_settings(&region, name.as_deref(), bind, choose_port_offset(bind)?);
+    fs::write(&file, workload.to_toml(&gateway, work_dir.path(), &token) + &settings)?;
     let config = load_ingress_config(ConfigSource {
         config: Some(file),
         set: args.overrides(),
@@ -96,28 +86,29 @@ pub(crate) async fn run(global: &GlobalOptions, args: &IngressArgs) -> CliResult
     }
 }
 
+/// Also returns the name of its Gateway, unless Istio's Gateways select it by its labels.
 async fn resolve_workload(
     client: &RegistryAdminClient,
     region: &LocalRegion,
     args: &IngressArgs,
-) -> CliResult<IngressWorkload> {
+) -> CliResult<(LocalWorkload, Option<String>)> {
     if !args.labels.is_empty() {
         let (namespace, account) = parse_account(args.account.as_deref().unwrap_or(ISTIO_ACCOUNT))?;
-        return Ok(IngressWorkload {
+        let workload = LocalWorkload {
             namespace,
             account,
-            gateway: None,
             labels: args.labels.clone(),
-        });
+        };
+        return Ok((workload, None));
     }
     let rows = fetch_objects(client, select_objects("Gateway", "", "")).await?.objects;
     let gateway = choose_gateway(&rows, &region.name, args.gateway.as_deref())?;
-    Ok(IngressWorkload {
+    let workload = LocalWorkload {
         account: ServiceAccount::parse(&kubernetes::derive_ingress_name(&gateway.name)).or_fail()?,
-        gateway: Some(gateway.name.to_string()),
         namespace: gateway.namespace,
         labels: Vec::new(),
-    })
+    };
+    Ok((workload, Some(gateway.name.to_string())))
 }
 
 /// Chooses the one Gateway of our class in `region` that fits `wanted`, which is `NAME` or `NAMESPACE/NAME`.
@@ -162,48 +153,21 @@ fn choose_port_offset(bind: IpAddr) -> CliResult<u16> {
     }
 }
 
-impl IngressWorkload {
-    fn to_toml(
-        &self,
-        region: &LocalRegion,
-        gateway: &eastwest_gateway::Config,
-        work_dir: &Path,
-        token: &str,
-        port_offset: u16,
-    ) -> String {
-        let text = |value: &str| toml::Value::from(value).to_string();
-        let labels = self
-            .labels
-            .iter()
-            .map(|(key, value)| (key.clone(), value.as_str().into()));
-        let name = self.gateway.as_ref().map(|name| format!("gateway = {}\n", text(name)));
-        format!(
-            "# Written by `isthmus ingress`, and removed when it ends. `isthmus init ingress` explains all settings.\n\
-             region = {}\ncluster = {}\nregistry = {}\ndata_dir = {}\n\n\
-             [workload]\nid = {}\nnamespace = {}\nservice_account = {}\nlabels = {}\n\n\
-             [identity]\ntoken = {}\n\n\
-             [ingress]\n{}bind = \"{}\"\nport_offset = {port_offset}\ncertificates = {}\n\n\
-             [admin]\nready = \"127.0.0.1:0\"\nmetrics = \"127.0.0.1:0\"\npages = \"127.0.0.1:0\"\n\n\
-             # A user is waiting.\n[drain]\ndelay = \"0s\"\ndeadline = \"2s\"\n",
-            text(gateway.region.as_str()),
-            text(gateway.cluster.as_str()),
-            toml::Value::from(gateway.registry.clone()),
-            text(&work_dir.to_string_lossy()),
-            text(&work_dir.file_name().unwrap_or_default().to_string_lossy()),
-            text(self.namespace.as_str()),
-            text(self.account.as_str()),
-            toml::Value::Table(labels.collect()),
-            text(token),
-            name.unwrap_or_default(),
-            gateway.listen.ip(),
-            text(&region.dir.join("certificates").to_string_lossy()),
-        )
-    }
+/// The configuration that follows [`LocalWorkload::to_toml`].
+fn format_ingress_settings(region: &LocalRegion, gateway: Option<&str>, bind: IpAddr, port_offset: u16) -> String {
+    let gateway = gateway.map(|name| format!("gateway = {}\n", toml::Value::from(name)));
+    format!(
+        "\n[ingress]\n{}bind = \"{bind}\"\nport_offset = {port_offset}\ncertificates = {}\n\n\
+         # A user is waiting.\n[drain]\ndelay = \"0s\"\ndeadline = \"2s\"\n",
+        gateway.unwrap_or_default(),
+        toml::Value::from(&*region.dir.join("certificates").to_string_lossy())
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use proto::admin::v1::ObjectName;
+    use std::path::Path;
 
     use super::*;
     use crate::{args::DaemonKind, cmd::init::render_example_config, failure::CliExitCode};
@@ -268,13 +232,13 @@ mod tests {
             (Some("public"), "Gateway shop/public"),
             (None, "Istio Gateways for istio=edge"),
         ] {
-            let workload = IngressWorkload {
+            let workload = LocalWorkload {
                 namespace: "shop".parse().unwrap(),
                 account: "edge".parse().unwrap(),
-                gateway: name.map(str::to_owned),
                 labels: vec![("istio".into(), "edge".into())],
             };
-            let text = workload.to_toml(&region, &gateway, Path::new("/tmp/eu-edge-1"), "word", 8000);
+            let text = workload.to_toml(&gateway, Path::new("/tmp/eu-edge-1"), "word")
+                + &format_ingress_settings(&region, name, gateway.listen.ip(), 8000);
             let config = proxy::edge::IngressConfig::parse(&text).unwrap();
             assert_eq!(config.selector().to_string(), expected);
             assert_eq!(config.edge.listen_address(443).port(), 8443);

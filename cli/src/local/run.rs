@@ -14,11 +14,11 @@ use std::{
 
 use admin_client::join_token;
 use futures_util::future::try_join_all;
-use mesh::model::{Namespace, ServiceAccount, ServiceName};
+use mesh::model::ServiceName;
 use toml::Value;
 
 use self::ports::{ServedPort, plan_served_ports};
-use super::workload::{connect_local_region, create_work_dir, parse_account};
+use super::workload::{LocalWorkload, connect_local_region, create_work_dir, parse_account};
 use crate::{
     args::{GlobalOptions, HealthArg, RunArgs, UpstreamArg},
     daemon,
@@ -34,7 +34,8 @@ const NO_PROXY_HOSTS: &str = "localhost,127.0.0.1,::1";
 
 /// Runs the command and returns its exit code.
 pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<ExitCode> {
-    let (namespace, account) = resolve_account(args)?;
+    let workload = resolve_workload(args)?;
+    let LocalWorkload { namespace, account, .. } = &workload;
     let ports = plan_served_ports(&args.port, &args.health)?;
     let region = LocalRegions::for_current_user()?.select_region(global.region.as_deref())?;
     check_local_ports(args)?;
@@ -48,20 +49,9 @@ pub(crate) async fn run(global: &GlobalOptions, args: &RunArgs) -> CliResult<Exi
     let name = args.service.as_ref().map_or(account.as_str(), ServiceName::name);
     let work_dir = create_work_dir(&region, name)?;
     let gateway = daemon::load_gateway_config(&region.gateway_config_path())?;
-    let settings = LocalProxyConfigValues {
-        gateway: &gateway,
-        namespace: &namespace,
-        account: &account,
-        service: args.service.as_ref(),
-        ports: &ports,
-        upstreams: &args.upstreams,
-        capacity: args.capacity,
-        token: &token,
-        work_dir: &work_dir,
-        labels: &args.labels,
-    };
+    let settings = workload.to_toml(&gateway, work_dir.path(), &token);
     let file = work_dir.path().join("proxy.toml");
-    fs::write(&file, settings.to_toml() + &format_consul_table(args))?;
+    fs::write(&file, settings + &format_proxy_settings(args, &ports))?;
     let mut config = daemon::load_proxy_config(file.as_path())?;
     if args.consul.is_some() {
         // The command may register a service, whose clients need time to learn of a shutdown.
@@ -152,93 +142,55 @@ fn check_port_free(port: u16, fix: &str) -> CliResult {
     Err(failure.with_hint(hint))
 }
 
-/// Determines the service account for the command's certificate.
-fn resolve_account(args: &RunArgs) -> CliResult<(Namespace, ServiceAccount)> {
+/// Determines the command's service account and labels.
+fn resolve_workload(args: &RunArgs) -> CliResult<LocalWorkload> {
     let text = match (&args.account, &args.service) {
         (Some(account), _) => account.clone(),
         (None, Some(service)) => format!("{}/{}", service.namespace(), service.name()),
         (None, None) => DEFAULT_ACCOUNT.to_owned(),
     };
     let (namespace, account) = parse_account(&text)?;
+    // Policies usually select by `app`, so it defaults to the name of the service, or else of the account.
+    let app = args.service.as_ref().map_or(account.as_str(), ServiceName::name);
+    let labels = [&[("app".to_owned(), app.to_owned())], args.labels.as_slice()].concat();
     match &args.service {
         Some(service) if *service.namespace() != namespace => Err(CliError::usage(format!(
             "--account {text} is not in the namespace of {service}; an account serves its own namespace only"
         ))),
-        _ => Ok((namespace, account)),
+        _ => Ok(LocalWorkload {
+            namespace,
+            account,
+            labels,
+        }),
     }
 }
 
-/// Values for the proxy's configuration file.
-struct LocalProxyConfigValues<'a> {
-    gateway: &'a eastwest_gateway::Config,
-    namespace: &'a Namespace,
-    account: &'a ServiceAccount,
-    service: Option<&'a ServiceName>,
-    ports: &'a [ServedPort],
-    upstreams: &'a [UpstreamArg],
-    capacity: Option<u32>,
-    token: &'a str,
-    work_dir: &'a tempfile::TempDir,
-    labels: &'a [(String, String)],
-}
-
-impl LocalProxyConfigValues<'_> {
-    /// Policies usually select by `app`, so it defaults to the name of the service, or else of the account.
-    fn labels(&self) -> toml::Table {
-        let app = self.service.map_or(self.account.as_str(), ServiceName::name);
-        let given = self.labels.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        let labels = [("app", app)].into_iter().chain(given);
-        labels.map(|(key, value)| (key.to_owned(), value.into())).collect()
-    }
-
-    fn to_toml(&self) -> String {
-        let text = |value: &str| Value::from(value).to_string();
-        let dir = self.work_dir.path();
-        let id = dir.file_name().unwrap_or_default().to_string_lossy();
-        let mut settings = format!(
-            "# Written by `isthmus run`, and removed when it ends. `isthmus init proxy` explains all settings.\n\
-             region = {}\ncluster = {}\nregistry = {}\ndata_dir = {}\n\n\
-             [workload]\nid = {}\nnamespace = {}\nservice_account = {}\nlabels = {}\ncapacity_rps = {}\n\n\
-             [identity]\ntoken = {}\n\n\
-             [outbound]\nlisten = \"127.0.0.1:0\"\n\n\
-             # Other machines come in through the region's gateway.\n\
-             [inbound]\nlisten = \"127.0.0.1:0\"\n\n\
-             [dns]\nenabled = false\n\n\
-             [admin]\nready = \"127.0.0.1:0\"\nmetrics = \"127.0.0.1:0\"\npages = \"127.0.0.1:0\"\n",
-            text(self.gateway.region.as_str()),
-            text(self.gateway.cluster.as_str()),
-            Value::from(self.gateway.registry.clone()),
-            text(&dir.to_string_lossy()),
-            text(&id),
-            text(self.namespace.as_str()),
-            text(self.account.as_str()),
-            Value::Table(self.labels()),
-            self.capacity.unwrap_or(0),
-            text(self.token),
+/// The configuration that follows [`LocalWorkload::to_toml`].
+fn format_proxy_settings(args: &RunArgs, ports: &[ServedPort]) -> String {
+    let mut settings = format!(
+        "capacity_rps = {}\n\n\
+         [outbound]\nlisten = \"127.0.0.1:0\"\n\n\
+         # Other machines come in through the region's gateway.\n\
+         [inbound]\nlisten = \"127.0.0.1:0\"\n\n\
+         [dns]\nenabled = false\n",
+        args.capacity.unwrap_or(0)
+    );
+    for upstream in &args.upstreams {
+        settings += &format!(
+            "\n[[upstream]]\nlisten = \"127.0.0.1:{}\"\nservice = \"{}\"\nport = {}\n",
+            upstream.local_port, upstream.service, upstream.port
         );
-        for UpstreamArg {
-            local_port,
-            service,
-            port,
-        } in self.upstreams
-        {
-            settings += &format!(
-                "\n[[upstream]]\nlisten = \"127.0.0.1:{local_port}\"\nservice = \"{service}\"\nport = {port}\n"
-            );
-        }
-        match self.service {
-            Some(service) => settings.extend(self.ports.iter().map(|port| format_service_table(service, port))),
-            // A client-only workload has no inbound traffic to drain.
-            None => settings.push_str("\n[drain]\ndelay = \"0s\"\n"),
-        }
-        settings
     }
-}
-
-fn format_consul_table(args: &RunArgs) -> String {
-    let addresses = args.consul_addresses.as_deref().unwrap_or("loopback");
-    let table = |port: u16| format!("\n[consul]\nlisten = \"127.0.0.1:{port}\"\naddresses = \"{addresses}\"\n");
-    args.consul.map(table).unwrap_or_default()
+    match &args.service {
+        Some(service) => settings.extend(ports.iter().map(|port| format_service_table(service, port))),
+        // A client-only workload has no inbound traffic to drain.
+        None => settings.push_str("\n[drain]\ndelay = \"0s\"\n"),
+    }
+    if let Some(port) = args.consul {
+        let addresses = args.consul_addresses.as_deref().unwrap_or("loopback");
+        settings += &format!("\n[consul]\nlisten = \"127.0.0.1:{port}\"\naddresses = \"{addresses}\"\n");
+    }
+    settings
 }
 
 /// Spring Cloud Consul does not read the variable that other clients use.
@@ -310,15 +262,15 @@ mod tests {
             (&["--account", "till"], Err("NAMESPACE/ACCOUNT")),
             (&["--account", "other/pay"], Err("namespace of pay.shop")),
         ] {
-            let got = resolve_account(&parse_run_args(&[&pay[..], more].concat()))
-                .map(|(namespace, account)| format!("{namespace}/{account}"));
+            let got = resolve_workload(&parse_run_args(&[&pay[..], more].concat()))
+                .map(|LocalWorkload { namespace, account, .. }| format!("{namespace}/{account}"));
             match (got, expected) {
                 (Ok(got), Ok(expected)) => assert_eq!(got, expected),
                 (Err(failure), Err(part)) => assert!(failure.to_string().contains(part), "{failure}"),
                 (got, expected) => panic!("{got:?} instead of {expected:?}"),
             }
         }
-        assert!(resolve_account(&parse_run_args(&[])).is_ok_and(|(namespace, _)| namespace.as_str() == "default"));
+        assert!(resolve_workload(&parse_run_args(&[])).is_ok_and(|it| it.namespace.as_str() == "default"));
     }
 
     #[test]
@@ -332,33 +284,24 @@ mod tests {
         let gateway = eastwest_gateway::Config::parse(&example).unwrap();
         let service = ServiceName::parse("pay.shop").unwrap();
         let flags = "--service pay.shop --port 8080 --port 9090:50051/grpc --port 9000 --health grpc:pay.Pay \
-                     --health /healthz --capacity 200 --upstream 15432:db.shop:5432";
-        let args = parse_run_args(&flags.split(' ').collect::<Vec<_>>());
+                     --health /healthz --capacity 200 --account shop/pay --upstream 15432:db.shop:5432";
+        let mut args = parse_run_args(&flags.split(' ').collect::<Vec<_>>());
         let ports = plan_served_ports(&args.port, &args.health).unwrap();
         for served in [Some(&service), None] {
             let work_dir = create_work_dir(&region, "pay").unwrap();
-            let settings = LocalProxyConfigValues {
-                gateway: &gateway,
-                namespace: service.namespace(),
-                account: &ServiceAccount::parse("pay").unwrap(),
-                service: served,
-                ports: &ports,
-                upstreams: &args.upstreams,
-                capacity: args.capacity,
-                token: "word",
-                work_dir: &work_dir,
-                labels: &[("version".to_owned(), "v2".to_owned())],
+            args.service = served.cloned();
+            let mut parse_with_label = |key: &str, value: &str| {
+                args.labels = vec![(key.to_owned(), value.to_owned())];
+                let start = resolve_workload(&args)
+                    .unwrap()
+                    .to_toml(&gateway, work_dir.path(), "word");
+                proxy::Config::parse(&(start + &format_proxy_settings(&args, &ports))).unwrap()
             };
-            let config = proxy::Config::parse(&settings.to_toml()).unwrap();
+            let config = parse_with_label("version", "v2");
             assert_eq!(config.cluster, gateway.cluster);
             assert_eq!(config.workload.labels["version"], "v2");
             assert_eq!(config.workload.labels["app"], "pay");
-            let labels = [("app".to_owned(), "till".to_owned())];
-            let renamed = LocalProxyConfigValues {
-                labels: &labels,
-                ..settings
-            };
-            assert_eq!(renamed.labels()["app"].as_str(), Some("till"));
+            assert_eq!(parse_with_label("app", "till").workload.labels["app"], "till");
             let describe = |it: &proxy::config::LocalService| {
                 format!("{} {} {} {:?}", it.port, it.protocol, it.app.port(), it.health.question)
             };

@@ -1,10 +1,11 @@
 //! What the workloads of a local region have in common: a join token from the operator's credentials, and a temporary
 //! directory.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use mesh::model::{Namespace, ServiceAccount};
 use rustix::process::{Pid, test_kill_process};
+use toml::Value;
 
 use crate::{
     args::GlobalOptions,
@@ -15,6 +16,36 @@ use crate::{
 
 /// Maximum length of a workload ID.
 const ID_BYTES_MAX: usize = 63;
+
+/// The settings that a proxy and an ingress share.
+pub(super) struct LocalWorkload {
+    pub(super) namespace: Namespace,
+    pub(super) account: ServiceAccount,
+    pub(super) labels: Vec<(String, String)>,
+}
+
+impl LocalWorkload {
+    /// The start of the configuration. It ends inside the `[workload]` table. Of two labels with one key, the last counts.
+    pub(super) fn to_toml(&self, gateway: &eastwest_gateway::Config, work_dir: &Path, token: &str) -> String {
+        let labels = self.labels.iter().cloned().map(|(key, value)| (key, value.into()));
+        format!(
+            "# Removed when the workload ends. `isthmus init` explains all settings.\n\
+             region = {}\ncluster = {}\nregistry = {}\ndata_dir = {}\n\n\
+             [identity]\ntoken = {}\n\n\
+             [admin]\nready = \"127.0.0.1:0\"\nmetrics = \"127.0.0.1:0\"\npages = \"127.0.0.1:0\"\n\n\
+             [workload]\nid = {}\nnamespace = {}\nservice_account = {}\nlabels = {}\n",
+            Value::from(gateway.region.as_str()),
+            Value::from(gateway.cluster.as_str()),
+            Value::from(gateway.registry.clone()),
+            Value::from(&*work_dir.to_string_lossy()),
+            Value::from(token),
+            Value::from(&*work_dir.file_name().unwrap_or_default().to_string_lossy()),
+            Value::from(self.namespace.as_str()),
+            Value::from(self.account.as_str()),
+            Value::Table(labels.collect()),
+        )
+    }
+}
 
 /// Connects to a local region as its operator.
 pub(super) async fn connect_local_region(
