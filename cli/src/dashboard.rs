@@ -32,13 +32,16 @@ use axum::{Router, extract::State, middleware, routing::get};
 use mesh::{admin, net::listen::listen_tcp, runtime::Shutdown};
 use tempfile::NamedTempFile;
 
-use self::{drills::AttachedDrills, failed_requests::FailedRequestTaps, region::DashboardRegionClient};
+use self::{
+    drills::AttachedDrills, failed_requests::FailedRequestTaps, frame::route_page, page::PageShell,
+    region::DashboardRegionClient,
+};
 use crate::{
     args::{DashboardArgs, GlobalOptions},
     cmd::CommandContext,
     daemon,
     failure::{CliError, CliExitCode, CliResult},
-    render::{print_stdout, suggest_next},
+    render::suggest_next,
 };
 
 pub(super) struct DashboardState {
@@ -58,7 +61,7 @@ pub(super) async fn run(context: &CommandContext, args: DashboardArgs) -> CliRes
             redirect_file = open_browser(url).ok();
         }
         let text = format!("dashboard of region {region}: {url}\nCtrl-C stops it and ends the drills started from it");
-        print_stdout(&context.printer.hints.add_to_hints(&suggest_next(text, "doctor")))
+        context.printer.print_text(&suggest_next(text, "doctor"))
     })
     .await
 }
@@ -117,22 +120,20 @@ pub(crate) async fn serve_dashboard(
 type DashboardStateExtractor = State<Arc<DashboardState>>;
 
 fn build_routes(state: Arc<DashboardState>) -> Router {
+    let graph_shell = PageShell::with_refresh("graph", graph::REFRESH);
+    let what_if_shell = PageShell::with_refresh("what-if", what_if::REFRESH);
+    let services = route_page(PageShell::new("services"), service_list::render_page);
+    let drills = route_page(PageShell::new("drills"), drills::render_page);
     let pages = [
-        ("", get(now::serve_overview_page)),
-        ("graph", get(graph::serve_graph_page)),
-        ("services", get(service_list::serve_services_page)),
+        ("", route_page(PageShell::new("."), now::render_page)),
+        ("graph", route_page(graph_shell, graph::render_page)),
+        ("services", services),
         ("service/{name}", get(service::serve_service_page)),
         ("request/{id}", get(pages::serve_request_page)),
         ("region", get(pages::serve_region_page)),
-        ("what-if", get(what_if::serve_what_if_page)),
-        (
-            "drills",
-            get(drills::serve_drills_page).post(drills::handle_start_drill),
-        ),
-        (
-            "drills/{id}/end",
-            get(drills::serve_drills_page).post(drills::handle_end_drill),
-        ),
+        ("what-if", route_page(what_if_shell, what_if::render_page)),
+        ("drills", drills.clone().post(drills::handle_start_drill)),
+        ("drills/{id}/end", drills.post(drills::handle_end_drill)),
         ("drills/{id}/report", get(drills::serve_drill_report)),
         ("tenants", get(pages::serve_tenants_page)),
         ("certificates", get(pages::serve_certificates_page)),

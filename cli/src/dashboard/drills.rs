@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::{
     Form,
-    extract::{Path, Query, State},
+    extract::{Path, State},
     http::{StatusCode, header::CONTENT_SECURITY_POLICY},
     response::{Html, IntoResponse, Redirect, Response},
 };
@@ -119,13 +119,8 @@ fn parse_optional_field<T>(name: &str, text: &str, read: fn(&str) -> Result<T, S
     read.map_err(|error| CliError::usage(format!("{name}: {error}")))
 }
 
-pub(super) async fn serve_drills_page(
-    State(state): DashboardStateExtractor,
-    Query(range): Query<TimeRangeQuery>,
-) -> Response {
-    frame::stream_page(state, PageShell::new("drills"), |context| {
-        render_drills(context, DrillForm::prefilled(), range)
-    })
+pub(super) async fn render_page(context: PageContext, range: TimeRangeQuery) -> CliResult<Markup> {
+    render_drills(context, DrillForm::prefilled(), range).await
 }
 
 pub(super) async fn handle_start_drill(State(state): DashboardStateExtractor, Form(form): Form<DrillForm>) -> Response {

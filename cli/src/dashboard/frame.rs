@@ -6,12 +6,15 @@ use std::{convert::Infallible, future::ready, sync::Arc};
 use axum::{
     Extension,
     body::Body,
+    extract::{Query, State},
     response::{Html, IntoResponse, Response},
+    routing::{MethodRouter, get},
 };
 use futures_util::{StreamExt, stream};
 use maud::{Markup, html};
 use mesh::runtime::clock;
 use proto::admin::v1::{Drill, Status};
+use serde::de::DeserializeOwned;
 
 use super::{
     DashboardState,
@@ -41,6 +44,15 @@ impl PageContext {
     pub(super) fn region(&self) -> &str {
         &self.state.region.name
     }
+}
+
+/// The route of a page that depends only on its URL's query.
+pub(super) fn route_page<Q, F>(shell: PageShell, render: fn(PageContext, Q) -> F) -> MethodRouter<Arc<DashboardState>>
+where
+    Q: DeserializeOwned + Send + 'static,
+    F: Future<Output = CliResult<Markup>> + Send + 'static,
+{
+    get(move |State(state), Query(query)| ready(stream_page(state, shell, move |context| render(context, query))))
 }
 
 /// Responds with the shell at once, and then with the content or its error. The status is therefore always 200.

@@ -5,10 +5,6 @@ mod model;
 
 use std::time::Duration;
 
-use axum::{
-    extract::{Query, State},
-    response::Response,
-};
 use maud::{Markup, html};
 use proto::admin::v1::ReadOptions;
 use serde::Deserialize;
@@ -18,11 +14,10 @@ use self::{
     model::{GraphNode, ServiceGraph},
 };
 use super::{
-    DashboardStateExtractor,
-    frame::{self, PageContext},
+    frame::PageContext,
     health::{HealthState, format_rate},
     map::{FLOW_WINDOW, TrafficFlow},
-    page::{self, PageShell},
+    page,
 };
 use crate::{
     cmd::{
@@ -35,7 +30,7 @@ use crate::{
 };
 
 /// The graph needs the counts of every caller and service, and proxies report no more often.
-const REFRESH: Duration = Duration::from_secs(5);
+pub(super) const REFRESH: Duration = Duration::from_secs(5);
 /// The characters that fit into a node.
 const LABEL_CHARS_MAX: usize = 20;
 
@@ -46,16 +41,7 @@ pub(super) struct GraphQuery {
     focus: String,
 }
 
-pub(super) async fn serve_graph_page(
-    State(state): DashboardStateExtractor,
-    Query(query): Query<GraphQuery>,
-) -> Response {
-    frame::stream_page(state, PageShell::with_refresh("graph", REFRESH), |context| {
-        render_page(context, query)
-    })
-}
-
-async fn render_page(context: PageContext, query: GraphQuery) -> CliResult<Markup> {
+pub(super) async fn render_page(context: PageContext, query: GraphQuery) -> CliResult<Markup> {
     let (client, focus) = (&context.client, query.focus.trim());
     let (health, traffic, accounts) = tokio::join!(
         fetch_health(client, ""),

@@ -1,19 +1,14 @@
 //! The front page: what is wrong, where the traffic is now, and why.
 
-use axum::{
-    extract::{Query, State},
-    response::Response,
-};
 use maud::{Markup, html};
 use proto::admin::v1::{Peer, ServiceHealthList};
 
 use super::{
-    DashboardStateExtractor,
     chart::{TimeRangeQuery, TrafficHistory},
     frame::{self, PageContext},
     health::{self, HealthState, list_data_gaps},
     map::{FLOW_WINDOW, RegionMap},
-    page::{self, PageShell},
+    page,
     region::DoctorRun,
     service_list,
 };
@@ -36,14 +31,7 @@ const SERVICES_MAX: usize = 15;
 /// With more services, the map does not tell the clients' regions apart, which takes a count per caller.
 const CALLERS_UP_TO_SERVICES: u64 = 500;
 
-pub(super) async fn serve_overview_page(
-    State(state): DashboardStateExtractor,
-    Query(range): Query<TimeRangeQuery>,
-) -> Response {
-    frame::stream_page(state, PageShell::new("."), |context| render_overview(context, range))
-}
-
-async fn render_overview(context: PageContext, range: TimeRangeQuery) -> CliResult<Markup> {
+pub(super) async fn render_page(context: PageContext, range: TimeRangeQuery) -> CliResult<Markup> {
     let (client, status) = (&context.client, &context.status);
     let doctor = context.state.region.current_doctor_run();
     let has_callers = status.services <= CALLERS_UP_TO_SERVICES;

@@ -30,6 +30,7 @@ const UPDATE_DELAY_MAX: Duration = Duration::from_secs(8);
 pub(super) struct RefreshInterval(pub(super) Duration);
 
 /// The part of a page that needs no query.
+#[derive(Clone)]
 pub(super) struct PageShell {
     /// The path of a navigation link, or else the title.
     pub(super) name: String,

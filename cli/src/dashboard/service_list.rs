@@ -2,19 +2,14 @@
 
 use std::ops::Range;
 
-use axum::{
-    extract::{Query, State},
-    response::Response,
-};
 use maud::{Markup, html};
 use proto::admin::v1::ServiceHealthList;
 use serde::Deserialize;
 
 use super::{
-    DashboardStateExtractor,
-    frame::{self, PageContext},
+    frame::PageContext,
     health::{self, RegionColors, list_data_gaps},
-    page::{self, PageShell},
+    page,
 };
 use crate::{
     cmd::{health::fetch_health, services},
@@ -68,16 +63,7 @@ impl ServiceListQuery {
     }
 }
 
-pub(super) async fn serve_services_page(
-    State(state): DashboardStateExtractor,
-    Query(query): Query<ServiceListQuery>,
-) -> Response {
-    frame::stream_page(state, PageShell::new("services"), |context| {
-        render_services(context, query)
-    })
-}
-
-async fn render_services(context: PageContext, query: ServiceListQuery) -> CliResult<Markup> {
+pub(super) async fn render_page(context: PageContext, query: ServiceListQuery) -> CliResult<Markup> {
     let is_catalog = query.view == CATALOG_VIEW;
     let (title, list) = match is_catalog {
         true => ("Catalog", render_catalog_page(&context, &query).await?),

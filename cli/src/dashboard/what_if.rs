@@ -2,19 +2,14 @@
 
 use std::time::Duration;
 
-use axum::{
-    extract::{Query, State},
-    response::Response,
-};
 use maud::{Markup, html};
 use proto::admin::v1::{EndpointScope, PredictedLoad, Prediction, ServicePrediction, WhatIfRequest};
 use serde::Deserialize;
 
 use super::{
-    DashboardStateExtractor,
-    frame::{self, PageContext},
+    frame::PageContext,
     health::{self, HealthState, RegionColors, format_rate},
-    page::{self, PageShell},
+    page,
 };
 use crate::{
     cmd::what_if::{list_distinct_problems, would_not_fail_over},
@@ -24,7 +19,7 @@ use crate::{
 };
 
 /// A prediction queries all nodes and peers.
-const REFRESH: Duration = Duration::from_secs(10);
+pub(super) const REFRESH: Duration = Duration::from_secs(10);
 /// Maximum services on this page and on the region's page.
 const SERVICES_MAX: usize = 50;
 const REGION_PAGE_SERVICES_MAX: usize = 10;
@@ -61,25 +56,16 @@ impl ScopeFields {
     }
 }
 
-pub(super) async fn serve_what_if_page(
-    State(state): DashboardStateExtractor,
-    Query(query): Query<ScopeFields>,
-) -> Response {
-    frame::stream_page(
-        state,
-        PageShell::with_refresh("what-if", REFRESH),
-        |context| async move {
-            let prediction = render_prediction_section(&context, &query, SERVICES_MAX).await;
-            Ok(html! {
-                h1 { "What if it failed now?" }
-                form.fields action="what-if" data-key="scope" data-keep {
-                    (query.render(&context.colors))
-                    button { "Predict" }
-                }
-                (prediction)
-            })
-        },
-    )
+pub(super) async fn render_page(context: PageContext, query: ScopeFields) -> CliResult<Markup> {
+    let prediction = render_prediction_section(&context, &query, SERVICES_MAX).await;
+    Ok(html! {
+        h1 { "What if it failed now?" }
+        form.fields action="what-if" data-key="scope" data-keep {
+            (query.render(&context.colors))
+            button { "Predict" }
+        }
+        (prediction)
+    })
 }
 
 /// A short prediction for the failure of this whole region.
