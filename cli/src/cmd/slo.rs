@@ -36,7 +36,7 @@ pub(crate) struct SloRow {
     /// Status text, shared by all commands that show it.
     pub(super) state: String,
     #[serde(skip)]
-    standing: BudgetStatus,
+    budget: BudgetStatus,
 }
 
 impl From<Objective> for SloRow {
@@ -51,7 +51,7 @@ impl From<Objective> for SloRow {
                 true => format_budget_status(&budget, Duration::from_secs(86_400) * objective.days),
                 false => "no requests".to_owned(),
             },
-            standing: budget,
+            budget,
             objective,
         }
     }
@@ -108,18 +108,18 @@ impl SloRow {
 
     /// If the error budget burns too fast, returns whether the alert is urgent, and its message.
     pub(super) fn burn_alert(&self) -> Option<(bool, String)> {
-        let urgent = match self.standing.pace {
+        let urgent = match self.budget.pace {
             BurnSeverity::Steady | BurnSeverity::Unsure => return None,
             BurnSeverity::Slow => false,
             BurnSeverity::Fast => true,
         };
-        let (service, promise, state) = (self.service(), format_slo_target(&self.objective), &self.state);
-        let text = if self.standing.left <= 0.0 {
+        let (service, target, state) = (self.service(), format_slo_target(&self.objective), &self.state);
+        let text = if self.budget.left <= 0.0 {
             let days = self.objective.days;
-            format!("{service} missed its objective: {promise} over {days} days")
+            format!("{service} missed its objective: {target} over {days} days")
         } else {
-            let burn = self.standing.burn;
-            format!("{service} uses its error budget {burn:.1} times as fast as allowed ({promise}); {state}")
+            let burn = self.budget.burn;
+            format!("{service} uses its error budget {burn:.1} times as fast as allowed ({target}); {state}")
         };
         Some((urgent, text))
     }

@@ -34,7 +34,7 @@ type SharedServiceTap = Arc<tokio::sync::Mutex<(TapPoller, Option<VecDeque<Sight
 impl FailedRequestTaps {
     fn tap_for(&self, service: &str) -> SharedServiceTap {
         let mut services = self.0.lock();
-        services.retain(|_, (asked, _)| asked.elapsed() < TAP_IDLE_TIMEOUT);
+        services.retain(|_, (viewed, _)| viewed.elapsed() < TAP_IDLE_TIMEOUT);
         let ask = || {
             let tap = Tap {
                 id: fastrand::u64(1..),
@@ -46,9 +46,9 @@ impl FailedRequestTaps {
             SharedServiceTap::new((TapPoller::with_peers(tap), None).into())
         };
         let entry = services.entry(service.to_owned());
-        let (asked, looked) = entry.or_insert_with(|| (clock::now(), ask()));
-        *asked = clock::now();
-        Arc::clone(looked)
+        let (viewed, tap) = entry.or_insert_with(|| (clock::now(), ask()));
+        *viewed = clock::now();
+        Arc::clone(tap)
     }
 
     /// Recent failures, newest first. `None` on the first call, which only starts the tap.
@@ -57,10 +57,10 @@ impl FailedRequestTaps {
         client: &RegistryAdminClient,
         service: &str,
     ) -> CliResult<Option<TextTable>> {
-        let looked = self.tap_for(service);
-        let mut looked = looked.lock().await;
-        let (question, found) = &mut *looked;
-        let reply = question.poll(client).await?;
+        let tap = self.tap_for(service);
+        let mut tap = tap.lock().await;
+        let (poller, found) = &mut *tap;
+        let reply = poller.poll(client).await?;
         let Some(seen) = found else {
             *found = Some(reply.sightings.into());
             return Ok(None);

@@ -44,9 +44,9 @@ impl ServicePolicies<'_> {
     /// Describes each way in which the policies allow more than they appear to, with the object that causes it.
     pub(super) fn find_overly_permissive(&self) -> Vec<(&'static str, &ObjectId)> {
         let mut found = Vec::new();
-        for ruling in self.selecting {
-            let id = &ruling.object.id;
-            match &ruling.rule {
+        for parsed in self.selecting {
+            let id = &parsed.object.id;
+            match &parsed.rule {
                 Spec::Policy(policy) if policy.is_dry => found.push(("is a dry run and denies nothing", id)),
                 Spec::Policy(policy) if policy.action == PolicyAction::Allow => {
                     let workloads = self.workloads.iter();
@@ -80,13 +80,13 @@ impl ServicePolicies<'_> {
     /// Compiles a workload's authorizer. With `only`, all other ALLOW policies are dropped, so that one is evaluated
     /// alone.
     fn compile_authorizer(&self, only: Option<&ObjectId>, workload: &PolicyWorkload) -> Option<Authorizer> {
-        let counts = |ruling: &&&Arc<ParsedObject>| match &ruling.rule {
+        let counts = |parsed: &&&Arc<ParsedObject>| match &parsed.rule {
             Spec::Policy(policy) if policy.action == PolicyAction::Allow => {
-                only.is_none_or(|only| *only == ruling.object.id)
+                only.is_none_or(|only| *only == parsed.object.id)
             }
             _ => true,
         };
-        let objects = self.selecting.iter().filter(counts).map(|ruling| ruling.object.clone());
+        let objects = self.selecting.iter().filter(counts).map(|parsed| parsed.object.clone());
         let view = access::build_catalog_view(self.view.region()?.as_str(), objects).ok()?;
         Some(Authorizer::compile(&view, workload))
     }

@@ -32,10 +32,10 @@ impl<'a> SelectorIndex<'a> {
             *uses.entry(label).or_default() += 1;
         }
         let mut index: HashMap<_, Vec<_>> = HashMap::new();
-        for (ruling, selector) in selecting {
-            let namespace = Some(ruling.object.id.namespace()).filter(|namespace| !is_root_namespace(namespace));
+        for (parsed, selector) in selecting {
+            let namespace = Some(parsed.object.id.namespace()).filter(|namespace| !is_root_namespace(namespace));
             let rarest = selector.iter().min_by_key(|label| uses.get(label).copied());
-            index.entry((namespace, rarest)).or_default().push(ruling);
+            index.entry((namespace, rarest)).or_default().push(parsed);
         }
         Self(index)
     }
@@ -46,10 +46,10 @@ impl<'a> SelectorIndex<'a> {
         for workload in workloads {
             for label in workload.labels.iter().map(Some).chain([None]) {
                 let filed = [Some(&workload.namespace), None].map(|namespace| self.0.get(&(namespace, label)));
-                for ruling in filed.into_iter().flatten().flatten() {
-                    let selector = ruling.rule.inbound_selector();
+                for parsed in filed.into_iter().flatten().flatten() {
+                    let selector = parsed.rule.inbound_selector();
                     if selector.is_some_and(|selector| workload.labels.has_all(selector)) {
-                        found.insert(ruling.creation_order(), *ruling);
+                        found.insert(parsed.creation_order(), *parsed);
                     }
                 }
             }

@@ -136,13 +136,13 @@ pub(super) fn build_access_report(
         }
         let workloads = build_policy_workloads(service.namespace.parse().ok()?, &domain, &own);
         let mut about = index.find_selecting_objects(&workloads);
-        used.extend(about.iter().map(|ruling| ruling.object.id.clone()));
-        about.retain(|ruling| !workloads.iter().all(|it| view.is_waived(ruling, &it.namespace)));
+        used.extend(about.iter().map(|parsed| parsed.object.id.clone()));
+        about.retain(|parsed| !workloads.iter().all(|it| view.is_waived(parsed, &it.namespace)));
         // The code below scans a whole catalog view, so build a small one with only this service's policies.
-        let objects = about.iter().map(|ruling| ruling.object.clone());
+        let objects = about.iter().map(|parsed| parsed.object.clone());
         let view = &super::build_catalog_view(view.region()?.as_str(), objects).ok()?;
         let known = Some(&called).filter(|_| uncounted.is_empty());
-        let rules = about.iter().flat_map(|ruling| build_rule_rows(ruling, known));
+        let rules = about.iter().flat_map(|parsed| build_rule_rows(parsed, known));
         entry.callers.extend(rules);
         entry.callers.extend(build_default_allow_row(&about, &own));
         entry.mtls.get_or_insert_with(|| effective_mtls_mode(view, &workloads));
@@ -174,9 +174,9 @@ pub(super) fn build_access_report(
 }
 
 fn list_unused_policies(view: &View, used: &BTreeSet<ObjectId>) -> Vec<String> {
-    let selectors = view.objects().filter(|ruling| ruling.rule.inbound_selector().is_some());
-    let idle = selectors.filter(|ruling| !used.contains(&ruling.object.id));
-    idle.map(|ruling| ruling.object.id.to_string()).collect()
+    let selectors = view.objects().filter(|parsed| parsed.rule.inbound_selector().is_some());
+    let idle = selectors.filter(|parsed| !used.contains(&parsed.object.id));
+    idle.map(|parsed| parsed.object.id.to_string()).collect()
 }
 
 /// Tells the user to query the other regions that run a service, because policies are not replicated.
@@ -198,9 +198,9 @@ fn format_other_regions_hint(own: &[&Endpoint], others: &[&Endpoint]) -> Option<
 
 /// A row for workloads that no ALLOW policy selects, and that therefore accept every caller not explicitly denied.
 fn build_default_allow_row(about: &[&Arc<ParsedObject>], own: &[&Endpoint]) -> Option<PolicyRuleRow> {
-    let allows = |ruling: &&&Arc<ParsedObject>| matches!(&ruling.rule, Spec::Policy(policy) if policy.action == PolicyAction::Allow && !policy.is_dry);
+    let allows = |parsed: &&&Arc<ParsedObject>| matches!(&parsed.rule, Spec::Policy(policy) if policy.action == PolicyAction::Allow && !policy.is_dry);
     let allowing = about.iter().filter(allows);
-    let allowing: Vec<_> = allowing.filter_map(|ruling| ruling.rule.inbound_selector()).collect();
+    let allowing: Vec<_> = allowing.filter_map(|parsed| parsed.rule.inbound_selector()).collect();
     let open = own.iter().filter(|endpoint| {
         let labels = collect_endpoint_labels(endpoint);
         !allowing.iter().any(|selector| labels.has_all(selector))
@@ -279,11 +279,11 @@ fn effective_mtls_mode(view: &View, workloads: &[PolicyWorkload]) -> String {
 }
 
 /// One row per rule of a policy. `called` holds the observed callers, if known.
-fn build_rule_rows(ruling: &ParsedObject, called: Option<&callers::ServiceCallers>) -> Vec<PolicyRuleRow> {
-    let Spec::Policy(policy) = &ruling.rule else {
+fn build_rule_rows(parsed: &ParsedObject, called: Option<&callers::ServiceCallers>) -> Vec<PolicyRuleRow> {
+    let Spec::Policy(policy) = &parsed.rule else {
         return Vec::new();
     };
-    let body: Value = serde_json::from_str(&ruling.object.body).unwrap_or_default();
+    let body: Value = serde_json::from_str(&parsed.object.body).unwrap_or_default();
     let spec = &body["spec"];
     let mut action = spec["action"].as_str().unwrap_or("ALLOW").to_owned();
     if policy.is_dry {
@@ -294,17 +294,17 @@ fn build_rule_rows(ruling: &ParsedObject, called: Option<&callers::ServiceCaller
         action: action.clone(),
         who: words::describe_sources(rule),
         what: words::describe_operations(rule),
-        by: format!("{}, rule {}", ruling.object.id, at + 1),
+        by: format!("{}, rule {}", parsed.object.id, at + 1),
         never_called: called
             .filter(|_| action == "ALLOW")
-            .map(|called| called.unused_identities(&ruling.object, rule))
+            .map(|called| called.unused_identities(&parsed.object, rule))
             .unwrap_or_default(),
     };
     if rules.is_empty() {
         return vec![PolicyRuleRow {
             who: "nobody".to_owned(),
             what: "everything".to_owned(),
-            by: ruling.object.id.to_string(),
+            by: parsed.object.id.to_string(),
             never_called: Vec::new(),
             action,
         }];
