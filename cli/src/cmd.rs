@@ -1,38 +1,13 @@
 //! Operator commands. Each calls one region's registry and prints the response.
 
-mod about;
-mod access;
-mod accounts;
-mod ca;
-mod capture;
-mod describe;
+pub(crate) mod catalog;
 pub(crate) mod doctor;
-pub(crate) mod drill;
-mod evacuate;
-pub(crate) mod events;
-mod exports;
-pub(crate) mod health;
-pub(crate) mod init;
-mod inject;
-mod install;
+pub(crate) mod failover;
 mod kind;
+pub(crate) mod monitor;
 pub(crate) mod objects;
-mod operators;
-pub(crate) mod peer;
-pub(crate) mod registry;
-mod reload;
-mod revoke;
-mod rollout;
-pub(crate) mod services;
-pub(crate) mod slo;
-pub(crate) mod status;
-pub(crate) mod tap;
-pub(crate) mod tenants;
-mod token;
-pub(crate) mod top;
-mod trust_domains;
-pub(crate) mod what_if;
-pub(crate) mod why;
+pub(crate) mod security;
+pub(crate) mod setup;
 
 use clap::CommandFactory;
 use mesh::identity::LocalIdentity;
@@ -109,53 +84,53 @@ impl CommandContext {
 /// instead.
 pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliResult {
     match command {
-        CliCommand::Install(args) => install::print_install_manifests(&args),
-        CliCommand::Check => install::check_cluster(context).await,
-        CliCommand::Coredns { force } => install::print_coredns_config(context, force).await,
+        CliCommand::Install(args) => setup::install::print_install_manifests(&args),
+        CliCommand::Check => setup::install::check_cluster(context).await,
+        CliCommand::Coredns { force } => setup::install::print_coredns_config(context, force).await,
         CliCommand::Kind(args) => kind::run(args),
-        CliCommand::Init(args) => init::run(&args, &context.registry_addresses()?),
-        CliCommand::Token(args) => token::run(context, args).await,
-        CliCommand::Access(command) => access::run(context, command).await,
-        CliCommand::Accounts { command } => accounts::run(context, command).await,
-        CliCommand::Operators(command) => operators::run(context, command).await,
-        CliCommand::Revoke(command) => revoke::run(context, command).await,
-        CliCommand::Peer(command) => peer::run(context, command).await,
-        CliCommand::TrustDomains { command } => trust_domains::run(context, command).await,
-        CliCommand::Ca(command) => ca::run(context, command).await,
-        CliCommand::Services(args) => services::run(context, args).await,
-        CliCommand::Endpoints(args) => services::run_endpoints_command(context, args).await,
-        CliCommand::Exports => exports::print_exports(context).await,
-        CliCommand::Export(args) => exports::export_service(context, args).await,
-        CliCommand::Unexport(args) => exports::unexport_service(context, args).await,
+        CliCommand::Init(args) => setup::init::run(&args, &context.registry_addresses()?),
+        CliCommand::Token(args) => security::token::run(context, args).await,
+        CliCommand::Access(command) => security::access::run(context, command).await,
+        CliCommand::Accounts { command } => security::accounts::run(context, command).await,
+        CliCommand::Operators(command) => security::operators::run(context, command).await,
+        CliCommand::Revoke(command) => security::revoke::run(context, command).await,
+        CliCommand::Peer(command) => catalog::peer::run(context, command).await,
+        CliCommand::TrustDomains { command } => security::trust_domains::run(context, command).await,
+        CliCommand::Ca(command) => security::ca::run(context, command).await,
+        CliCommand::Services(args) => catalog::services::run(context, args).await,
+        CliCommand::Endpoints(args) => catalog::services::run_endpoints_command(context, args).await,
+        CliCommand::Exports => catalog::exports::print_exports(context).await,
+        CliCommand::Export(args) => catalog::exports::export_service(context, args).await,
+        CliCommand::Unexport(args) => catalog::exports::unexport_service(context, args).await,
         CliCommand::Apply(args) => objects::apply_objects(context, args).await,
         CliCommand::Diff(args) => objects::diff_objects(context, args).await,
         CliCommand::Get(args) => objects::get_objects(context, args).await,
-        CliCommand::Describe(args) => describe::run(context, args).await,
+        CliCommand::Describe(args) => objects::describe::run(context, args).await,
         CliCommand::Delete(args) => objects::delete_objects(context, args).await,
         CliCommand::Lint(args) => objects::lint_files(context, args),
         CliCommand::Migrate(args) => objects::migrate_objects(context, args).await,
         CliCommand::History(args) => objects::print_history(context, args).await,
         CliCommand::Rollback(args) => objects::rollback_object(context, args).await,
-        CliCommand::Resolve(args) => services::resolve_name(context, args).await,
-        CliCommand::Tenants { command } => tenants::run(context, command).await,
-        CliCommand::Status { watch } => status::run(context, watch).await,
-        CliCommand::Top(args) => top::run(context, args).await,
-        CliCommand::Tap(args) => tap::run(context, args).await,
-        CliCommand::Trace { id } => tap::trace_request(context, id).await,
-        CliCommand::Slo { service } => slo::run(context, service.as_deref()).await,
-        CliCommand::Events(args) => events::run(context, args).await,
-        CliCommand::Rollout(command) => rollout::run(context, command).await,
+        CliCommand::Resolve(args) => catalog::services::resolve_name(context, args).await,
+        CliCommand::Tenants { command } => catalog::tenants::run(context, command).await,
+        CliCommand::Status { watch } => monitor::status::run(context, watch).await,
+        CliCommand::Top(args) => monitor::top::run(context, args).await,
+        CliCommand::Tap(args) => monitor::tap::run(context, args).await,
+        CliCommand::Trace { id } => monitor::tap::trace_request(context, id).await,
+        CliCommand::Slo { service } => monitor::slo::run(context, service.as_deref()).await,
+        CliCommand::Events(args) => monitor::events::run(context, args).await,
+        CliCommand::Rollout(command) => catalog::rollout::run(context, command).await,
         CliCommand::Doctor => doctor::run(context).await,
-        CliCommand::Why(args) => why::run(context, args).await,
-        CliCommand::WhatIf(args) => what_if::run(context, args).await,
-        CliCommand::Drill(command) => drill::run(context, command).await,
-        CliCommand::Evacuate(args) => evacuate::run(context, args).await,
-        CliCommand::Capture(command) => capture::run(&command),
-        CliCommand::Reload(args) => reload::run(args.admin, "/reload").await,
-        CliCommand::Drain(args) => reload::run(args.admin, "/drain").await,
-        CliCommand::Inject(args) => inject::run(context, args).await,
-        CliCommand::Version => about::print_version(context),
-        CliCommand::Man { dir } => about::write_man_pages(&dir),
+        CliCommand::Why(args) => monitor::why::run(context, args).await,
+        CliCommand::WhatIf(args) => failover::what_if::run(context, args).await,
+        CliCommand::Drill(command) => failover::drill::run(context, command).await,
+        CliCommand::Evacuate(args) => failover::evacuate::run(context, args).await,
+        CliCommand::Capture(command) => setup::capture::run(&command),
+        CliCommand::Reload(args) => setup::reload::run(args.admin, "/reload").await,
+        CliCommand::Drain(args) => setup::reload::run(args.admin, "/drain").await,
+        CliCommand::Inject(args) => setup::inject::run(context, args).await,
+        CliCommand::Version => setup::about::print_version(context),
+        CliCommand::Man { dir } => setup::about::write_man_pages(&dir),
         CliCommand::Completion { shell } => print_completion(shell),
         CliCommand::Up(_)
         | CliCommand::Run(_)

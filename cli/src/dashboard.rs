@@ -3,22 +3,13 @@
 
 mod assets;
 mod auth;
-mod chart;
-mod drills;
 mod failed_requests;
 mod frame;
-mod graph;
-mod health;
-mod ingress;
 mod live;
-mod map;
-mod now;
 mod page;
 mod pages;
 mod region;
-mod service;
-mod service_list;
-mod what_if;
+mod widgets;
 
 use std::{
     io::{IsTerminal, Write},
@@ -28,14 +19,11 @@ use std::{
     sync::Arc,
 };
 
-use axum::{Router, extract::State, middleware, routing::get};
+use axum::{extract::State, middleware};
 use mesh::{admin, net::listen::listen_tcp, runtime::Shutdown};
 use tempfile::NamedTempFile;
 
-use self::{
-    drills::AttachedDrills, failed_requests::FailedRequestTaps, frame::route_page, page::PageShell,
-    region::DashboardRegionClient,
-};
+use self::{failed_requests::FailedRequestTaps, pages::drills::AttachedDrills, region::DashboardRegionClient};
 use crate::{
     args::{DashboardArgs, GlobalOptions},
     cmd::CommandContext,
@@ -105,7 +93,7 @@ pub(crate) async fn serve_dashboard(
     });
     on_ready(&state.region.name, &format!("http://{address}{}", state.base))?;
     let live = middleware::from_fn_with_state(stop.clone(), live::stream_page_updates);
-    let routes = auth::require_access_key(build_routes(Arc::clone(&state)).route_layer(live));
+    let routes = auth::require_access_key(pages::build_routes(Arc::clone(&state)).route_layer(live));
     let held = AttachedDrills::renew_all(&state.region, started, stop);
     let served = async {
         tokio::join!(admin::serve_admin(listener, routes, stop.clone()), held);
@@ -118,29 +106,3 @@ pub(crate) async fn serve_dashboard(
 }
 
 type DashboardStateExtractor = State<Arc<DashboardState>>;
-
-fn build_routes(state: Arc<DashboardState>) -> Router {
-    let graph_shell = PageShell::with_refresh("graph", graph::REFRESH);
-    let what_if_shell = PageShell::with_refresh("what-if", what_if::REFRESH);
-    let services = route_page(PageShell::new("services"), service_list::render_page);
-    let drills = route_page(PageShell::new("drills"), drills::render_page);
-    let pages = [
-        ("", route_page(PageShell::new("."), now::render_page)),
-        ("graph", route_page(graph_shell, graph::render_page)),
-        ("services", services),
-        ("service/{name}", get(service::serve_service_page)),
-        ("request/{id}", get(pages::serve_request_page)),
-        ("region", get(pages::serve_region_page)),
-        ("what-if", route_page(what_if_shell, what_if::render_page)),
-        ("drills", drills.clone().post(drills::handle_start_drill)),
-        ("drills/{id}/end", drills.post(drills::handle_end_drill)),
-        ("drills/{id}/report", get(drills::serve_drill_report)),
-        ("tenants", get(pages::serve_tenants_page)),
-        ("certificates", get(pages::serve_certificates_page)),
-    ];
-    let mut router = Router::new();
-    for (path, handler) in pages.into_iter().chain(assets::build_routes()) {
-        router = router.route(&format!("{}{path}", state.base), handler);
-    }
-    router.with_state(state)
-}

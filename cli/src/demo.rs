@@ -9,13 +9,11 @@ pub mod report;
 
 use std::{fs, path::Path, time::Duration};
 
-use acts::ScenarioRunner;
-use display::DemoDisplay;
 use lab::{LabSpec, LocalFederation, load::LoadGenerator};
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor};
-use report::DemoReport;
 use tempfile::TempDir;
 
+use self::{acts::ScenarioRunner, display::DemoDisplay, report::DemoReport};
 use crate::{
     args::{DemoArgs, GlobalOptions},
     daemon, dashboard,

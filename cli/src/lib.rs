@@ -100,7 +100,7 @@ async fn dispatch_command(cli: Cli) -> CliResult<ExitCode> {
         CliCommand::Cni(command) => return daemon::cni::run(command).await,
         CliCommand::Up(args) => local::up::run(&args, context.printer.clone()).await,
         CliCommand::Registry(args) => match args.command {
-            Some(command) => cmd::registry::run(&context, command).await,
+            Some(command) => cmd::setup::registry::run(&context, command).await,
             None => Box::pin(daemon::run_registry(args)).await,
         },
         CliCommand::Ingress(args) if args.is_local() => local::ingress::run(&cli.global, &args).await,

@@ -2,6 +2,7 @@
 //! validates the objects, and `lint` runs the same code locally.
 
 mod compare;
+pub(super) mod describe;
 pub(super) mod files;
 mod get;
 mod history;

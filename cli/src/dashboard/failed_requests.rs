@@ -12,7 +12,7 @@ use proto::registry::v1::{Sighting, Tap};
 use tokio::time::Instant;
 
 use crate::{
-    cmd::tap::{self, TapPoller},
+    cmd::monitor::tap::{self, TapPoller},
     connect::RegistryAdminClient,
     failure::CliResult,
     render::TextTable,

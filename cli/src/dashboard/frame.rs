@@ -18,12 +18,12 @@ use serde::de::DeserializeOwned;
 
 use super::{
     DashboardState,
-    health::RegionColors,
     page::{self, PageShell},
     region::{DOCTOR_VALID_MS, DoctorRun},
+    widgets::health::RegionColors,
 };
 use crate::{
-    cmd::{drill, status},
+    cmd::{failover::drill, monitor::status},
     connect::RegistryAdminClient,
     failure::CliResult,
     render::format_millis,

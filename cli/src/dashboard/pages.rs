@@ -1,33 +1,42 @@
-//! The dashboard pages for a request, the region, tenants and certificates. Each shows the same data as the
-//! corresponding command.
+//! The dashboard's routes, and the small pages that show the same data as a command.
 
-use std::time::Duration;
+pub(super) mod drills;
+mod graph;
+mod now;
+mod service;
+mod service_list;
+mod what_if;
+
+use std::{sync::Arc, time::Duration};
 
 use axum::{
+    Router,
     extract::{Path, State},
     response::Response,
+    routing::get,
 };
 use maud::{Markup, html};
 use mesh::runtime::clock;
 
 use super::{
-    DashboardStateExtractor,
-    frame::{self, PageContext},
+    DashboardState, DashboardStateExtractor, assets,
+    frame::{self, PageContext, route_page},
     page::{self, PageShell},
     region::DoctorRun,
-    what_if,
 };
 use crate::{
     cmd::{
-        peer,
-        status::{build_gateway_table, build_node_table, build_subscriber_table},
-        tap, tenants,
+        catalog::{peer, tenants},
+        monitor::{
+            status::{build_gateway_table, build_node_table, build_subscriber_table},
+            tap,
+        },
     },
     render::{TextTable, format_millis, format_utc, pluralize},
 };
 
 /// This page does not refresh: a finished request cannot change, and each lookup queries every proxy.
-pub(super) async fn serve_request_page(State(state): DashboardStateExtractor, Path(id): Path<String>) -> Response {
+async fn serve_request_page(State(state): DashboardStateExtractor, Path(id): Path<String>) -> Response {
     let shell = PageShell {
         refresh: None,
         ..PageShell::new(&id)
@@ -45,7 +54,7 @@ pub(super) async fn serve_request_page(State(state): DashboardStateExtractor, Pa
     })
 }
 
-pub(super) async fn serve_region_page(State(state): DashboardStateExtractor) -> Response {
+async fn serve_region_page(State(state): DashboardStateExtractor) -> Response {
     let shell = PageShell::with_refresh("region", Duration::from_secs(5));
     frame::stream_page(state, shell, |context| async move { Ok(render_region(&context).await) })
 }
@@ -64,7 +73,7 @@ async fn render_region(context: &PageContext) -> Markup {
     }
 }
 
-pub(super) async fn serve_tenants_page(State(state): DashboardStateExtractor) -> Response {
+async fn serve_tenants_page(State(state): DashboardStateExtractor) -> Response {
     frame::stream_page(state, PageShell::new("tenants"), |context| async move {
         let table = tenants::build_tenant_table(&tenants::fetch_tenants(&context.client).await?);
         Ok(html! {
@@ -74,7 +83,7 @@ pub(super) async fn serve_tenants_page(State(state): DashboardStateExtractor) ->
     })
 }
 
-pub(super) async fn serve_certificates_page(State(state): DashboardStateExtractor) -> Response {
+async fn serve_certificates_page(State(state): DashboardStateExtractor) -> Response {
     frame::stream_page(state, PageShell::new("certificates"), |context| async move {
         Ok(render_certificates(
             context.state.region.current_doctor_run().as_deref(),
@@ -109,4 +118,30 @@ fn render_certificates(doctor: Option<&DoctorRun>) -> Markup {
             start with `isthmus ca status`." }
         (frame::render_doctor_section("Next to expire", doctor, &page::render_table(&table, none)))
     }
+}
+
+pub(super) fn build_routes(state: Arc<DashboardState>) -> Router {
+    let graph_shell = PageShell::with_refresh("graph", graph::REFRESH);
+    let what_if_shell = PageShell::with_refresh("what-if", what_if::REFRESH);
+    let services = route_page(PageShell::new("services"), service_list::render_page);
+    let drills = route_page(PageShell::new("drills"), drills::render_page);
+    let pages = [
+        ("", route_page(PageShell::new("."), now::render_page)),
+        ("graph", route_page(graph_shell, graph::render_page)),
+        ("services", services),
+        ("service/{name}", get(service::serve_service_page)),
+        ("request/{id}", get(serve_request_page)),
+        ("region", get(serve_region_page)),
+        ("what-if", route_page(what_if_shell, what_if::render_page)),
+        ("drills", drills.clone().post(drills::handle_start_drill)),
+        ("drills/{id}/end", drills.post(drills::handle_end_drill)),
+        ("drills/{id}/report", get(drills::serve_drill_report)),
+        ("tenants", get(serve_tenants_page)),
+        ("certificates", get(serve_certificates_page)),
+    ];
+    let mut router = Router::new();
+    for (path, handler) in pages.into_iter().chain(assets::build_routes()) {
+        router = router.route(&format!("{}{path}", state.base), handler);
+    }
+    router.with_state(state)
 }

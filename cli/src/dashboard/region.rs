@@ -10,7 +10,7 @@ use crate::{
     cmd::{
         CommandContext,
         doctor::{self, DoctorResults},
-        status,
+        monitor::status,
     },
     connect::RegistryAdminClient,
     failure::{CliExitCode, CliResult},

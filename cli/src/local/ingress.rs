@@ -170,7 +170,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::{args::DaemonKind, cmd::init::render_example_config, failure::CliExitCode};
+    use crate::{args::DaemonKind, cmd::setup::init::render_example_config, failure::CliExitCode};
 
     /// Chooses among Gateways written as `region/namespace/name/class`.
     fn choose(gateways: &[&str], wanted: Option<&str>) -> Result<String, (CliExitCode, String)> {

@@ -280,7 +280,7 @@ mod tests {
             name: "eu".into(),
             dir: home.path().join("ada's"),
         };
-        let example = crate::cmd::init::render_example_config(DaemonKind::Gateway, "eu").unwrap();
+        let example = crate::cmd::setup::init::render_example_config(DaemonKind::Gateway, "eu").unwrap();
         let gateway = eastwest_gateway::Config::parse(&example).unwrap();
         let service = ServiceName::parse("pay.shop").unwrap();
         let flags = "--service pay.shop --port 8080 --port 9090:50051/grpc --port 9000 --health grpc:pay.Pay \

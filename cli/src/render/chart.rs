@@ -24,8 +24,8 @@ pub(crate) enum ChartStyle {
 /// Also the form in which the dashboard sends a series to `charts.js`.
 #[derive(Serialize)]
 pub(crate) struct ChartSeries {
-    pub(crate) label: String,
-    pub(crate) color: String,
+    label: String,
+    color: String,
     /// One value per sample. A line has a gap where there is none.
     pub(crate) values: Vec<Option<f64>>,
 }

@@ -17,7 +17,10 @@ use proto::admin::v1::{
 
 use crate::{
     args::GlobalOptions,
-    cmd::{events::fetch_events, health::fetch_health_if_supported, what_if::predict_region},
+    cmd::{
+        failover::what_if::predict_region,
+        monitor::{events::fetch_events, health::fetch_health_if_supported},
+    },
     connect::{RegistryAdminClient, find_registry_addresses, load_credentials, load_fallback_addresses, rpc},
     failure::CliResult,
 };

@@ -1,5 +1,5 @@
 // @ts-check
-// Draws the charts that the server describes in `data-charts` (see chart.rs), with uPlot.
+// Draws the charts that the server describes in `data-charts` (see widgets/chart.rs), with uPlot.
 
 /**
  * @typedef {object} Series

@@ -7,7 +7,7 @@ use mesh::runtime::clock;
 
 use super::ScenarioRunner;
 use crate::{
-    cmd::status::fetch_status,
+    cmd::monitor::status::fetch_status,
     failure::{CliError, CliResult},
 };
 

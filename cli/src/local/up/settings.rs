@@ -11,7 +11,7 @@ use toml::Value;
 
 use crate::{
     args::DaemonKind,
-    cmd::init::{self, API, FEDERATION, RAFT, TUNNELS, set_config_values},
+    cmd::setup::init::{self, API, FEDERATION, RAFT, TUNNELS, set_config_values},
     daemon,
     failure::{CliError, CliResult},
     regions::{LocalRegion, LocalRegions},

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh::route::what_if::is_caused_by_rule;
 
 use super::{DiagnosisContext, DoctorCheckFindings, abbreviate_names};
-use crate::cmd::what_if::list_distinct_problems;
+use crate::cmd::failover::what_if::list_distinct_problems;
 
 /// Reads the prediction for an outage of this region. Yields nothing for a service that simply runs nowhere else.
 pub(super) fn check_failover(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {

@@ -6,7 +6,7 @@ use mesh::traffic::budget;
 
 use super::{DiagnosisContext, DoctorCheckFindings};
 use crate::{
-    cmd::slo::SloRow,
+    cmd::monitor::slo::SloRow,
     render::{join_items, pluralize},
 };
 

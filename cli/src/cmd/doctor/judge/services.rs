@@ -11,7 +11,7 @@ use proto::admin::v1::{DrillRun, HealthProblem, RegionHealth, ServiceHealth};
 
 use super::{DiagnosisContext, DoctorCheckFindings};
 use crate::{
-    cmd::health::format_problem,
+    cmd::monitor::health::format_problem,
     render::{format_millis, pluralize},
 };
 

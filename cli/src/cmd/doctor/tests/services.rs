@@ -5,7 +5,7 @@ use proto::admin::v1::{
 };
 
 use super::*;
-use crate::cmd::health::build_hanging_service;
+use crate::cmd::monitor::health::build_hanging_service;
 
 /// The findings of one check in a healthy region, after `change`.
 fn run_check(check: &str, change: impl FnOnce(&mut DoctorInputs)) -> Vec<DoctorFinding> {
