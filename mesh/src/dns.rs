@@ -34,5 +34,7 @@ pub use zone::QueryContext;
 #[doc(hidden)]
 pub use crate::compat::dns::*;
 
+const DNS_PORT: u16 = 53;
+
 #[cfg(test)]
 mod tests;

@@ -29,7 +29,6 @@ use crate::{
 const ATTEMPTS_MAX: usize = 3;
 /// How long to wait for a server before querying the next one too. Three attempts fit in a typical 5 s client timeout.
 const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
-pub(super) const DNS_PORT: u16 = 53;
 
 /// Where to forward queries for names outside the mesh zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

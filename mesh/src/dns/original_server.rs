@@ -11,7 +11,7 @@ use std::{
 
 use tokio::{net::UdpSocket, time::timeout};
 
-use super::forward::DNS_PORT;
+use super::DNS_PORT;
 
 /// Marks a lookup datagram. It follows the query's ID and source port.
 const LOOKUP_MARKER: [u8; 8] = *b"isthmus?";

@@ -10,7 +10,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::forward::DNS_PORT;
+use super::DNS_PORT;
 use crate::runtime::clock;
 
 /// The file is read at most this often, and only when a query needs it.

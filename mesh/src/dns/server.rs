@@ -21,10 +21,10 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use super::{
-    DnsConfig,
+    DNS_PORT, DnsConfig,
     answer::{self, DnsAction, DnsOutcome, DnsTransport},
     client_limits::{self, DnsClientLimiter},
-    forward::{DNS_PORT, DnsForwarder, DnsUpstreams, UpstreamServers, read_tcp_message, write_tcp_message},
+    forward::{DnsForwarder, DnsUpstreams, UpstreamServers, read_tcp_message, write_tcp_message},
     resolv_conf::ResolvConf,
     source::DnsSource,
 };
