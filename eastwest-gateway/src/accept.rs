@@ -1,12 +1,7 @@
 //! Drives a connection through the gateway: accept, read the ClientHello, admit, resolve, dial, relay. Any step may
 //! refuse it; refusals are counted and, where possible, reported to the client as a TLS alert.
 
-use std::{
-    net::SocketAddr,
-    pin::{Pin, pin},
-    sync::Arc,
-    task::{Context, Poll, ready},
-};
+use std::{future::poll_fn, net::SocketAddr, pin::pin, sync::Arc};
 
 use mesh::{
     net::listen::{AcceptedConnection, BoundedAcceptor, reset_on_close},
@@ -31,7 +26,7 @@ pub(crate) async fn run(mut acceptor: BoundedAcceptor, gateway: Arc<GatewayState
     loop {
         let AcceptedConnection { stream, peer, slot } = tokio::select! {
             biased; // Shutdown takes priority over new connections.
-            () = &mut stop => return,
+            () = &mut stop => break,
             accepted = acceptor.accept() => accepted,
         };
         let Some(permit) = ConnectionPermit::try_acquire(&gateway, peer.ip(), slot) else {
@@ -39,33 +34,16 @@ pub(crate) async fn run(mut acceptor: BoundedAcceptor, gateway: Arc<GatewayState
             reset_on_close(&stream);
             continue;
         };
+        // The setup future is large and short-lived. Boxed, it leaves the task about as large as its `OpenTunnel`.
         let opening = Box::pin(serve_connection(stream, peer, permit));
-        tasks.spawn("connection", ExitPolicy::Ignore, ConnectionTask::Opening(opening));
+        tasks.spawn("connection", ExitPolicy::Ignore, async move {
+            let Some(mut tunnel) = opening.await else { return };
+            poll_fn(|cx| tunnel.poll(cx)).await;
+        });
     }
-}
-
-/// The future of a connection task. The setup future is large and short-lived, so it is boxed; the task is then only as
-/// large as the long-lived [`OpenTunnel`].
-enum ConnectionTask<Opening> {
-    Opening(Pin<Box<Opening>>),
-    Open(OpenTunnel),
-}
-
-impl<Opening: Future<Output = Option<OpenTunnel>>> Future for ConnectionTask<Opening> {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if let Self::Opening(opening) = &mut *self {
-            match ready!(opening.as_mut().poll(cx)) {
-                Some(tunnel) => *self = Self::Open(tunnel),
-                None => return Poll::Ready(()),
-            }
-        }
-        match &mut *self {
-            Self::Opening(_) => Poll::Pending,
-            Self::Open(tunnel) => tunnel.poll(cx),
-        }
-    }
+    drop(acceptor);
+    // This is a critical task, so it must not exit before the process does.
+    tasks.shutdown().triggered().await;
 }
 
 /// Handles a connection until its tunnel is open. Returns `None` if it was refused or was a probe.

@@ -238,10 +238,7 @@ impl GatewayRuntime {
 
     /// Spawns a critical task that runs until the end of shutdown.
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task_shutdown = self.tasks.shutdown().clone();
-        self.tasks.spawn(name, ExitPolicy::StopProcess, async move {
-            task_shutdown.run_until_triggered(task).await;
-        });
+        self.tasks.spawn_until_shutdown(name, ExitPolicy::StopProcess, task);
     }
 }
 
@@ -295,12 +292,10 @@ impl RunningDataPlane {
         });
         let acceptor = BoundedAcceptor::new(tunnels, "tunnels", limits.connections, &runtime.metrics)
             .with_handshake_limits(limits.handshake_limits());
-        let (state, tasks, task_shutdown) = (Arc::clone(&gateway), runtime.tasks.clone(), task_shutdown.clone());
-        runtime.spawn("accept", async move {
-            accept::run(acceptor, state, tasks).await;
-            // The accept loop ends early in shutdown; keep the task alive so that this is not treated as a failure.
-            task_shutdown.triggered().await;
-        });
+        runtime.spawn(
+            "accept",
+            accept::run(acceptor, Arc::clone(&gateway), runtime.tasks.clone()),
+        );
         Ok(Self {
             addresses,
             runtime,

@@ -149,10 +149,7 @@ pub async fn obtain_identity(
         renewed: metrics.counter("isthmus_certificate_renewed_total", "renewals of the certificate", &[]),
         failed: metrics.counter("isthmus_certificate_renew_failed_total", failed_help, &[]),
     };
-    let stop = tasks.shutdown().clone();
-    tasks.spawn("identity", ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(renewer.run()).await;
-    });
+    tasks.spawn_until_shutdown("identity", ExitPolicy::StopProcess, renewer.run());
     Ok(identity)
 }
 

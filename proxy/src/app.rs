@@ -17,7 +17,7 @@ use tokio::sync::watch;
 pub use self::running::{ProxyExit, Running};
 use self::{
     running::ListenerShutdown,
-    startup::{WorkloadRuntime, spawn_until_shutdown, stop_if_failed},
+    startup::{WorkloadRuntime, stop_if_failed},
 };
 use crate::{
     addresses::Addresses,
@@ -137,8 +137,7 @@ async fn start_components(
 
     let (pod_states, pod_reports) = watch::channel(Default::default());
     let (pod_sender, reported_pod) = watch::channel(pod_tracker.pod());
-    spawn_until_shutdown(
-        &tasks,
+    tasks.spawn_until_shutdown(
         "pod-state",
         ExitPolicy::Ignore,
         pod_tracker.run(pod_reports, pod_sender),
@@ -196,9 +195,9 @@ async fn start_components(
     register::spawn_state_reporter(report, healthy.clone(), drains, shutdown.clone(), &tasks);
     let followed = Arc::clone(&settings);
     let registration = async move { followed.watch_registration().await };
-    spawn_until_shutdown(&tasks, "endpoint-ids", ExitPolicy::StopProcess, registration);
+    tasks.spawn_until_shutdown("endpoint-ids", ExitPolicy::StopProcess, registration);
     let selection = service_selector::sync_selected_services(Arc::clone(&settings), views.clone(), reported_pod);
-    spawn_until_shutdown(&tasks, "selected-services", ExitPolicy::Ignore, selection);
+    tasks.spawn_until_shutdown("selected-services", ExitPolicy::Ignore, selection);
     capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks);
     drop(unmonitored);
     let reload = pages::ReloadHandler::default();

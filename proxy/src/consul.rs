@@ -99,35 +99,27 @@ impl ConsulServer {
 
     /// Serves until shutdown, and returns the bound address.
     pub(crate) fn serve(self, live: &Arc<LiveConfig>, own: &Addresses) -> SocketAddr {
-        let Self {
-            directory,
-            config,
-            deps,
-            listener,
-            token,
-            table,
-        } = self;
-        let address = listener.local_addr().unwrap_or(config.listen);
+        let (config, deps) = (self.config, self.deps);
+        let address = self.listener.local_addr().unwrap_or(config.listen);
         let mut listeners = vec![address, own.outbound, own.inbound, own.ready, own.metrics, own.pages];
         listeners.extend(own.dns.into_iter().chain(live.current().rate_limit_listen));
         listeners.extend(deps.outbound.upstreams().iter().map(|upstream| upstream.0));
         let ports = listeners.iter().map(SocketAddr::port).collect();
-        let services_max = live.current().outbound.demand.services_max;
+        let (services_max, blocked_max) = (live.current().outbound.demand.services_max, config.blocked_max);
         let api = Arc::new(ConsulApi {
-            agent: ConsulAgent::new(Arc::clone(live), table, ports, deps.tasks.clone()),
-            watcher: QueryWatcher::new(directory, deps.demand, services_max, config.blocked_max, &deps.metrics),
+            agent: ConsulAgent::new(Arc::clone(live), self.table, ports, deps.tasks.clone()),
+            watcher: QueryWatcher::new(self.directory, deps.demand, services_max, blocked_max, &deps.metrics),
             contact: deps.contact,
         });
         let server = Arc::new(ApiListener {
             api: Arc::clone(&api),
-            token,
+            token: self.token,
             metrics: deps.metrics,
         });
-        let (tasks, blocked_max) = (deps.tasks.clone(), config.blocked_max);
-        deps.tasks.spawn("consul", ExitPolicy::StopProcess, async move {
+        let tasks = deps.tasks;
+        tasks.spawn_until_shutdown("consul", ExitPolicy::StopProcess, async move {
             tokio::select! {
-                () = tasks.shutdown().triggered() => {}
-                () = server.accept(listener, blocked_max, &tasks) => {}
+                () = server.accept(self.listener, blocked_max) => {}
                 () = api.agent.run() => {}
                 () = api.agent.retry_pending() => {}
                 () = api.watcher.run() => {}

@@ -265,21 +265,21 @@ impl InboundProxy {
         let task = listen::accept_inbound_connections(Arc::clone(&workers), acceptor);
         let tasks = &shared.tasks;
         tasks.spawn("inbound-listen", ExitPolicy::StopProcess, task);
-        let (following, stop) = (Arc::clone(&shared), tasks.shutdown().clone());
-        tasks.spawn("inbound-access", ExitPolicy::StopProcess, async move {
-            following.authorizer.watch_policies(following.views.clone(), stop).await;
+        let state = Arc::clone(&shared);
+        tasks.spawn_until_shutdown("inbound-access", ExitPolicy::StopProcess, async move {
+            state.authorizer.watch_policies(state.views.clone()).await;
         });
-        let (following, stop) = (Arc::clone(&shared), tasks.shutdown().clone());
-        tasks.spawn("inbound-faults", ExitPolicy::StopProcess, async move {
-            following.faults.watch_faults(stop).await;
+        let state = Arc::clone(&shared);
+        tasks.spawn_until_shutdown("inbound-faults", ExitPolicy::StopProcess, async move {
+            state.faults.watch_faults().await;
         });
-        let (following, stop) = (Arc::clone(&shared), tasks.shutdown().clone());
-        tasks.spawn("inbound-client-address", ExitPolicy::Ignore, async move {
-            stop.run_until_triggered(following.client_addresses.watch_rules()).await;
+        let state = Arc::clone(&shared);
+        tasks.spawn_until_shutdown("inbound-client-address", ExitPolicy::Ignore, async move {
+            state.client_addresses.watch_rules().await;
         });
-        let stop = tasks.shutdown().clone();
-        tasks.spawn("inbound-tidy", ExitPolicy::StopProcess, async move {
-            while let Some(()) = stop.run_until_triggered(tokio::time::sleep(CLEANUP_INTERVAL)).await {
+        tasks.spawn_until_shutdown("inbound-tidy", ExitPolicy::StopProcess, async move {
+            loop {
+                tokio::time::sleep(CLEANUP_INTERVAL).await;
                 workers.iter().for_each(|worker| worker.release_idle_resources());
             }
         });

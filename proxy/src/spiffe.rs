@@ -52,7 +52,7 @@ pub(crate) fn start_spiffe(config: &SpiffeConfig, deps: &SpiffeDeps<'_>) -> Resu
             tasks: tasks.clone(),
             metrics: deps.metrics.clone(),
         };
-        tasks.spawn("workload-api", ExitPolicy::StopProcess, server.serve(listener));
+        tasks.spawn_until_shutdown("workload-api", ExitPolicy::StopProcess, server.serve(listener));
     }
     let renewer = renewal::ApplicationSvidRenewer {
         identity: deps.identity.clone(),
@@ -62,12 +62,7 @@ pub(crate) fn start_spiffe(config: &SpiffeConfig, deps: &SpiffeDeps<'_>) -> Resu
         metrics: deps.metrics.clone(),
         publisher,
     };
-    let (renewal, stop) = (
-        Box::pin(renewer.run(deps.ready.hold("application certificate"))),
-        tasks.shutdown().clone(),
-    );
-    tasks.spawn("application-identity", ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(renewal).await;
-    });
+    let unready = deps.ready.hold("application certificate");
+    tasks.spawn_until_shutdown("application-identity", ExitPolicy::StopProcess, renewer.run(unready));
     Ok(())
 }

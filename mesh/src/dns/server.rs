@@ -198,9 +198,9 @@ pub async fn start_dns_server(
     });
     info!(%address, "DNS started");
     for (udp, tcp) in [(udp, tcp)].into_iter().chain(over_ipv6) {
-        tasks.spawn("dns-udp", ExitPolicy::StopProcess, serve_udp(udp, Arc::clone(&shared)));
+        tasks.spawn_until_shutdown("dns-udp", ExitPolicy::StopProcess, serve_udp(udp, Arc::clone(&shared)));
         let accepting = serve_tcp(tcp, Arc::clone(&shared), settings.connections_max);
-        tasks.spawn("dns-tcp", ExitPolicy::StopProcess, accepting);
+        tasks.spawn_until_shutdown("dns-tcp", ExitPolicy::StopProcess, accepting);
     }
     Ok(RunningDnsServer { address })
 }
@@ -234,12 +234,11 @@ impl DnsServerState {
 }
 
 async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
-    let stop = shared.tasks.shutdown().clone();
     let socket = Arc::new(socket);
     let mut buffer = vec![0; REQUEST_BYTES_MAX];
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(10), Duration::from_secs(1));
-    while let Some(received) = stop.run_until_triggered(socket.recv_from(&mut buffer)).await {
-        let (len, client) = match received {
+    loop {
+        let (len, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
                 // Usually an ICMP error for a client that is gone. Back off so that a persistent error does not spin.
@@ -279,14 +278,11 @@ async fn serve_udp(socket: UdpSocket, shared: Arc<DnsServerState>) {
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Arc<DnsServerState>, connections_max: usize) {
-    let stop = shared.tasks.shutdown().clone();
     let connections = Arc::new(Semaphore::new(connections_max));
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(10), Duration::from_secs(1));
-    while let Some(accepted) = stop
-        .run_until_triggered(accept_with_permit(&listener, &connections))
-        .await
-    {
-        let (stream, from, permit) = match accepted {
+    // The permit comes first, so that excess clients queue in the kernel.
+    while let Ok(permit) = Arc::clone(&connections).acquire_owned().await {
+        let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 warn!(%error, "DNS cannot accept connections");
@@ -295,25 +291,14 @@ async fn serve_tcp(listener: TcpListener, shared: Arc<DnsServerState>, connectio
             }
         };
         backoff.reset();
-        let (inner, stop) = (Arc::clone(&shared), stop.clone());
-        shared.tasks.spawn("dns-connection", ExitPolicy::Ignore, async move {
-            if let Some(Err(error)) = stop.run_until_triggered(serve_connection(stream, from, &inner)).await {
+        let (inner, tasks) = (Arc::clone(&shared), &shared.tasks);
+        tasks.spawn_until_shutdown("dns-connection", ExitPolicy::Ignore, async move {
+            if let Err(error) = serve_connection(stream, peer.ip(), &inner).await {
                 debug!(%error, "dns connection ended");
             }
             drop(permit);
         });
     }
-}
-
-/// Waits for a connection permit before accepting, so that excess clients queue in the kernel. Cancel safe.
-async fn accept_with_permit(
-    listener: &TcpListener,
-    connections: &Arc<Semaphore>,
-) -> io::Result<(TcpStream, IpAddr, tokio::sync::OwnedSemaphorePermit)> {
-    let permit = Arc::clone(connections).acquire_owned().await;
-    let permit = permit.map_err(io::Error::other)?;
-    let (stream, peer) = listener.accept().await?;
-    Ok((stream, peer.ip(), permit))
 }
 
 async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServerState) -> io::Result<()> {
@@ -322,10 +307,8 @@ async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServe
     };
     let original = shared.is_captured().then(|| original_destination(&stream)).flatten();
     let original = original.filter(|server| server.port() == DNS_PORT);
-    let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
     loop {
-        let request = timeout(shared.idle, read_tcp_message(&mut stream)).await;
-        let request = request.map_err(timed_out)??;
+        let request = timeout(shared.idle, read_tcp_message(&mut stream)).await??;
         if !shared.allow_query(from) {
             return Ok(());
         }
@@ -353,7 +336,6 @@ async fn serve_connection(mut stream: TcpStream, from: IpAddr, shared: &DnsServe
             }
         };
         let Some(reply) = reply else { return Ok(()) };
-        let written = timeout(shared.idle, write_tcp_message(&mut stream, &reply)).await;
-        written.map_err(timed_out)??;
+        timeout(shared.idle, write_tcp_message(&mut stream, &reply)).await??;
     }
 }

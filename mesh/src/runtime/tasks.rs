@@ -101,6 +101,22 @@ impl TaskSupervisor {
         self.spawn_boxed(name, on_exit, Box::pin(task));
     }
 
+    /// Like [`Self::spawn`], for a task that is dropped at shutdown.
+    #[doc(hidden)]
+    #[track_caller]
+    pub fn spawn_until_shutdown(
+        &self,
+        name: &'static str,
+        on_exit: ExitPolicy,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        // Boxed, or the outer future would hold several copies of it.
+        let (stop, task) = (self.shutdown().clone(), task.boxed());
+        self.spawn(name, on_exit, async move {
+            stop.run_until_triggered(task).await;
+        });
+    }
+
     /// Not generic, so that tokio's task code is compiled once instead of for every call site.
     #[track_caller]
     fn spawn_boxed(&self, name: &'static str, on_exit: ExitPolicy, task: BoxFuture<'static, ()>) {

@@ -130,9 +130,8 @@ impl Subscription {
         let (publisher, views) = ViewPublisher::new(view);
         let (interest, wanted) = watch::channel(config.interest.clone());
         let (saves, to_save) = watch::channel(None);
-        let stop = tasks.shutdown().clone();
         if let Some(path) = config.cache.clone() {
-            let keep = persist_views(path, config.cache_interval, to_save, stop.clone());
+            let keep = persist_views(path, config.cache_interval, to_save, tasks.shutdown().clone());
             tasks.spawn("view-cache", ExitPolicy::StopProcess, keep);
         }
         let follower = SubscriptionTask {
@@ -148,9 +147,7 @@ impl Subscription {
             pending,
             stale_rejections: 0,
         };
-        tasks.spawn("subscription", ExitPolicy::StopProcess, async move {
-            stop.run_until_triggered(follower.run()).await;
-        });
+        tasks.spawn_until_shutdown("subscription", ExitPolicy::StopProcess, follower.run());
         Self {
             views,
             interest,

@@ -107,10 +107,8 @@ pub(crate) fn spawn_capture_monitors(
         if config.capture_required {
             monitor.require_rules();
         }
-        let (stop, marker) = (tasks.shutdown().clone(), direction.marker_address(listener.port()));
-        tasks.spawn("capture-monitor", ExitPolicy::StopProcess, async move {
-            stop.run_until_triggered(monitor.run(marker)).await;
-        });
+        let marker = direction.marker_address(listener.port());
+        tasks.spawn_until_shutdown("capture-monitor", ExitPolicy::StopProcess, monitor.run(marker));
     }
 }
 
@@ -157,7 +155,7 @@ impl CaptureMonitor {
         self.unready = Some(self.ready.hold(REQUIRED_RULES));
     }
 
-    async fn run(&mut self, marker: Ipv4Addr) {
+    async fn run(mut self, marker: Ipv4Addr) {
         let started = clock::now();
         loop {
             let probed = tokio::time::timeout(PROBE_TIMEOUT, probe_capture_rules(marker)).await;

@@ -54,7 +54,7 @@ impl WorkloadRuntime {
         metrics: &MetricsRegistry,
         ready: &Readiness,
     ) -> Result<Self, Error> {
-        spawn_until_shutdown(tasks, "metrics", ExitPolicy::StopProcess, metrics.clone().run_upkeep());
+        tasks.spawn_until_shutdown("metrics", ExitPolicy::StopProcess, metrics.clone().run_upkeep());
         let waiting = ready.hold("identity");
         let nodes = RegistryNodes::persisted_in(config.data_dir.join("nodes"), config.registry.clone());
         let mut obtain = config.identity.obtain_options(nodes.clone()).await?;
@@ -200,15 +200,4 @@ pub(crate) async fn stop_if_failed<T>(started: Result<T, Error>, tasks: &TaskSup
         let _ = tasks.join(JOIN_DEADLINE).await;
     }
     started
-}
-
-/// Spawns a task that runs `work` until it completes or `tasks` shuts down.
-pub(crate) fn spawn_until_shutdown<F>(tasks: &TaskSupervisor, name: &'static str, on_exit: ExitPolicy, work: F)
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let stop = tasks.shutdown().clone();
-    tasks.spawn(name, on_exit, async move {
-        stop.run_until_triggered(work).await.unwrap_or(())
-    });
 }

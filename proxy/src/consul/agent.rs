@@ -338,8 +338,9 @@ impl ConsulAgent {
         loop {
             sleep(TICK).await;
             for check in self.update_checks(|table| table.advance(self.now())) {
+                let probe = Arc::clone(self).probe(check);
                 self.tasks
-                    .spawn("consul-check", ExitPolicy::Ignore, Arc::clone(self).probe(check));
+                    .spawn_until_shutdown("consul-check", ExitPolicy::Ignore, probe);
             }
             let Ok(_writer) = self.writer.try_lock() else { continue };
             let expired = self.table.lock().find_expired(self.now());
@@ -358,12 +359,7 @@ impl ConsulAgent {
     }
 
     async fn probe(self: Arc<Self>, definition: CheckDefinition) {
-        let result = self
-            .tasks
-            .shutdown()
-            .run_until_triggered(definition.run(&self.tasks))
-            .await;
-        let Some((status, output)) = result.flatten() else {
+        let Some((status, output)) = definition.run(&self.tasks).await else {
             return;
         };
         self.update_checks(|table| {

@@ -20,7 +20,7 @@ use mesh::{
         pending_handshakes::HandshakeLimits,
     },
     ops::MetricsRegistry,
-    runtime::{ExitPolicy, TaskSupervisor, clock},
+    runtime::{ExitPolicy, clock},
 };
 use tokio::{
     net::TcpListener,
@@ -116,13 +116,9 @@ pub(super) struct ApiListener {
 
 impl ApiListener {
     /// Never returns.
-    pub(super) async fn accept(self: Arc<Self>, listener: TcpListener, blocked_max: u16, tasks: &TaskSupervisor) {
-        let acceptor = BoundedAcceptor::new(
-            listener,
-            "consul",
-            usize::from(blocked_max) + SPARE_CONNECTIONS,
-            &self.metrics,
-        );
+    pub(super) async fn accept(self: Arc<Self>, listener: TcpListener, blocked_max: u16) {
+        let (tasks, connections_max) = (&self.api.agent.tasks, usize::from(blocked_max) + SPARE_CONNECTIONS);
+        let acceptor = BoundedAcceptor::new(listener, "consul", connections_max, &self.metrics);
         let mut acceptor = acceptor.with_handshake_limits(HANDSHAKE_LIMITS);
         loop {
             let mut accepted = acceptor.accept().await;
@@ -130,17 +126,14 @@ impl ApiListener {
             if location == ClientLocation::Local {
                 accepted.slot.mark_authenticated();
             }
-            tasks.spawn(
-                "consul-connection",
-                ExitPolicy::Ignore,
-                Arc::clone(&self).serve_connection(accepted, location),
-            );
+            let serving = Arc::clone(&self).serve_connection(accepted, location);
+            tasks.spawn_until_shutdown("consul-connection", ExitPolicy::Ignore, serving);
         }
     }
 
     async fn serve_connection(self: Arc<Self>, accepted: AcceptedConnection, location: ClientLocation) {
         let AcceptedConnection { stream, mut slot, .. } = accepted;
-        let (stop, authorized) = (self.api.agent.tasks.shutdown().clone(), Arc::new(Notify::new()));
+        let authorized = Arc::new(Notify::new());
         let notify = Arc::clone(&authorized);
         let service = service_fn(move |request: Request<Incoming>| {
             let access = authorize(request.headers(), location, self.token.as_deref());
@@ -164,7 +157,6 @@ impl ApiListener {
         loop {
             tokio::select! {
                 _ = serving.as_mut() => return,
-                () = stop.triggered() => return,
                 () = slot.evicted() => return,
                 () = authorized.notified() => {}
             }
@@ -199,16 +191,12 @@ impl ApiListener {
             .to_bytes();
         // A task finishes the write even if the client disconnects.
         let (api, (sender, written)) = (Arc::clone(&self.api), oneshot::channel());
-        self.api
-            .agent
-            .tasks
-            .spawn("consul-write", ExitPolicy::Ignore, async move {
-                let writing = Box::pin(api.write(write, &params, &body));
-                let result = api.agent.tasks.shutdown().run_until_triggered(writing).await;
-                let _ = sender.send(result); // The client may be gone.
-            });
-        let stopping = || ApiError::Unavailable("the proxy is shutting down".to_owned());
-        written.await.ok().flatten().ok_or_else(stopping)??;
+        let tasks = &self.api.agent.tasks;
+        tasks.spawn_until_shutdown("consul-write", ExitPolicy::Ignore, async move {
+            let _ = sender.send(Box::pin(api.write(write, &params, &body)).await); // The client may be gone.
+        });
+        let stopping = |_| ApiError::Unavailable("the proxy is shutting down".to_owned());
+        written.await.map_err(stopping)??;
         Ok((FIXED_INDEX, Bytes::new()))
     }
 

@@ -32,7 +32,7 @@ use crate::{
     agent::register::build_registration,
     app::{
         running::{JOIN_DEADLINE, ListenerShutdown},
-        startup::{WorkloadRuntime, spawn_until_shutdown, stop_if_failed},
+        startup::{WorkloadRuntime, stop_if_failed},
     },
     config::DrainConfig,
     error::Error,
@@ -111,7 +111,7 @@ async fn start_components(
         apply_backend_tls(&protected, gateway);
     });
     let served = Arc::clone(&state);
-    spawn_until_shutdown(tasks, "edge-routes", ExitPolicy::StopProcess, async move {
+    tasks.spawn_until_shutdown("edge-routes", ExitPolicy::StopProcess, async move {
         updater.publish_first(&served.gateway).await;
         drop(loading_routes);
         start_listeners(&served, secrets, open_ports, opening_ports);

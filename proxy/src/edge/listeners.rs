@@ -57,16 +57,9 @@ pub(super) fn start_listeners(
         open: BTreeMap::new(),
         failed: BTreeSet::new(),
     };
-    let stop = state.tasks.shutdown().clone();
-    state
-        .tasks
-        .spawn("edge-certificates", ExitPolicy::StopProcess, async move {
-            stop.run_until_triggered(loading).await;
-        });
-    let stop = state.tasks.shutdown().clone();
-    state.tasks.spawn("edge-ports", ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(ports.run(open_ports, ready)).await;
-    });
+    let tasks = &state.tasks;
+    tasks.spawn_until_shutdown("edge-certificates", ExitPolicy::StopProcess, loading);
+    tasks.spawn_until_shutdown("edge-ports", ExitPolicy::StopProcess, ports.run(open_ports, ready));
 }
 
 /// Keeps a socket open for each port of the Gateway. A change of a port's listeners keeps its socket.

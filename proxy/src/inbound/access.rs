@@ -35,7 +35,7 @@ use mesh::{
         self, AccessPolicies, AuditNote, DecisionReason, EffectiveMtlsModes, IngressClient, JwtClaims, NormalizedPath,
         PolicyWorkload, PriorityClass,
     },
-    runtime::{Shutdown, TaskSupervisor, clock},
+    runtime::{TaskSupervisor, clock},
     subscribe::{UsageReporter, ViewReader},
     traffic::sight::sanitize_to_string,
 };
@@ -212,8 +212,8 @@ impl InboundAuthorizer {
             .send_if_modified(|workload| std::mem::replace(&mut workload.labels, labels) != workload.labels);
     }
 
-    /// Applies each new view and each change of the labels until shutdown.
-    pub(crate) async fn watch_policies(&self, mut views: ViewReader, stop: Shutdown) {
+    /// Applies each new view and each change of the labels. Never returns.
+    pub(crate) async fn watch_policies(&self, mut views: ViewReader) {
         let (mut seen, mut workload) = (Arc::new(View::default()), self.workload.subscribe());
         loop {
             let view = views.load();
@@ -225,7 +225,6 @@ impl InboundAuthorizer {
             }
             seen = view;
             tokio::select! {
-                () = stop.triggered() => return,
                 // If the publisher is gone, keep enforcing the last view until shutdown.
                 Ok(_) = views.changed() => {}
                 Ok(()) = workload.changed() => self.apply_view(&views.load()),

@@ -13,11 +13,7 @@ use std::{
 };
 
 use http::{StatusCode, response};
-use mesh::{
-    model::ServiceName,
-    runtime::{Shutdown, clock},
-    subscribe::ViewReader,
-};
+use mesh::{model::ServiceName, runtime::clock, subscribe::ViewReader};
 
 use super::delivery_error::DeliveryError;
 use crate::{
@@ -57,15 +53,14 @@ impl FaultInjector {
         }
     }
 
-    /// Follows the view until shutdown.
-    pub(super) async fn watch_faults(&self, stop: Shutdown) {
+    /// Follows the view. Never returns.
+    pub(super) async fn watch_faults(&self) {
         let mut views = self.views.clone();
         loop {
             let is_active = views.load().injected_faults(clock::wall()).next().is_some();
             self.is_active.store(is_active, Ordering::Relaxed);
-            tokio::select! {
-                () = stop.triggered() => return,
-                Ok(_) = views.changed() => {}
+            if views.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
     }

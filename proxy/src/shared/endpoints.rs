@@ -85,10 +85,7 @@ impl SharedProxy {
         let (name, cache) = (format!("shared-proxy/{}", self.0.name), own.data_dir.join("view"));
         let config = SubscriptionConfig::new(nodes, name, WatchInterest::on_demand(BTreeSet::new()), Some(cache));
         let subscription = Subscription::spawn(config, identity, tasks, &unexported, &Readiness::default());
-        let (stop, upkeep) = (tasks.shutdown().clone(), unexported.run_upkeep());
-        tasks.spawn("metrics", ExitPolicy::Ignore, async move {
-            stop.run_until_triggered(upkeep).await;
-        });
+        tasks.spawn_until_shutdown("metrics", ExitPolicy::Ignore, unexported.run_upkeep());
         let help = "exported endpoints without a proxy that other clusters cannot reach; the log has the reason";
         let refused_gauge = metrics.gauge("isthmus_shared_unreachable_endpoints", help, &[]);
         let (mut views, mut last) = (subscription.views(), FrontingPlan::default());

@@ -67,13 +67,10 @@ impl TlsOriginator {
         let upstream = upstream.ok_or_else(|| failed(io::ErrorKind::AddrNotAvailable.into()))?;
         let tls = upstream.connect(&self.configs, self.connect_timeout).await?;
         let (near, far) = connect_loopback_pair().await.map_err(failed)?;
-        let (idle, stop) = (self.idle, self.tasks.shutdown().clone());
-        self.tasks.spawn("shared-tls", ExitPolicy::Ignore, async move {
+        let (idle, tasks) = (self.idle, &self.tasks);
+        tasks.spawn_until_shutdown("shared-tls", ExitPolicy::Ignore, async move {
             // The inbound proxy counts the traffic.
-            let uncounted = TcpTrafficCounters::default();
-            let ended = stop
-                .run_until_triggered(relay_streams(far, tls, idle, &uncounted))
-                .await;
+            let ended = relay_streams(far, tls, idle, &TcpTrafficCounters::default()).await;
             debug!(?ended, %to, "TLS connection ended");
         });
         Ok(near)

@@ -71,7 +71,6 @@ impl WorkloadApiServer {
         let mut connections = FuturesUnordered::new();
         loop {
             let accepted = tokio::select! {
-                () = self.tasks.shutdown().triggered() => return,
                 Some(()) = connections.next() => continue,
                 accepted = listener.accept() => accepted,
             };

@@ -43,10 +43,7 @@ pub(crate) fn spawn_health_checks(
         metrics: metrics.clone(),
         tasks: tasks.clone(),
     };
-    let stop = tasks.shutdown().clone();
-    tasks.spawn("health", ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(checks.run(services)).await;
-    });
+    tasks.spawn_until_shutdown("health", ExitPolicy::StopProcess, checks.run(services));
     receiver
 }
 
@@ -86,7 +83,7 @@ struct WorkloadHealthChecker {
 }
 
 impl WorkloadHealthChecker {
-    async fn run(&self, mut services: watch::Receiver<Vec<LocalService>>) {
+    async fn run(self, mut services: watch::Receiver<Vec<LocalService>>) {
         loop {
             let current = services.borrow_and_update().clone();
             self.update_states(|states| *states = initial_health_states(&current, states));

@@ -78,10 +78,7 @@ impl JwtAuthenticator {
                     Arc::clone(egress),
                     dialer.clone(),
                 );
-                let stop = tasks.shutdown().clone();
-                tasks.spawn("inbound-keys", ExitPolicy::Ignore, async move {
-                    stop.run_until_triggered(Box::pin(refresh)).await;
-                });
+                tasks.spawn_until_shutdown("inbound-keys", ExitPolicy::Ignore, refresh);
             }
             sets.insert(issuer.keys.clone(), slot);
         }
