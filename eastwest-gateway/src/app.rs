@@ -9,7 +9,7 @@ use mesh::{
     model::{EndpointState, Namespace, ServiceAccount},
     net::{
         copy::RelayPool,
-        keyed_counter::KeyedCounter,
+        keyed_counter::KeyedLimiter,
         listen::{BoundedAcceptor, ListenError, listen_tcp},
         nodes::RegistryNodes,
     },
@@ -20,7 +20,6 @@ use mesh::{
         LeaseAttachment, LeaseHolder, Subscription, SubscriptionConfig, ViewReader, WatchInterest, attach::AttachConfig,
     },
 };
-use parking_lot::Mutex;
 use proto::registry::v1 as pb;
 use thiserror::Error;
 use tokio::net::TcpListener;
@@ -284,7 +283,7 @@ impl RunningDataPlane {
             loads: OpenTunnelTracker::new(limits.connections_per_service, &runtime.metrics),
             metrics: GatewayMetrics::new(&runtime.metrics),
             relays,
-            sources: Mutex::new(KeyedCounter::new(limits.connections_per_source)),
+            sources: KeyedLimiter::new(limits.connections_per_source),
             drain: DrainTracker::default(),
             stop: runtime.stop.clone(),
             cut: Shutdown::default(),

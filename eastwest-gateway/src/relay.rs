@@ -50,7 +50,8 @@ impl OpenTunnel {
         let end = ready!(self.relay.poll(cx, &gateway.relays, meters));
         gateway.metrics.record_tunnel_end(&end);
         if let Some(report) = &self.report {
-            report.log_end(self.connection_permit.address, &end, self.relay.bytes_transferred());
+            let peer = *self.connection_permit.source.key();
+            report.log_end(peer, &end, self.relay.bytes_transferred());
         }
         Poll::Ready(())
     }

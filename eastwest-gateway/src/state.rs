@@ -4,11 +4,14 @@ use std::{net::IpAddr, sync::Arc};
 
 use mesh::{
     identity::LocalIdentity,
-    net::{copy::RelayPool, keyed_counter::KeyedCounter, listen::ConnectionSlot},
+    net::{
+        copy::RelayPool,
+        keyed_counter::{KeyedLimiter, KeyedPermit},
+        listen::ConnectionSlot,
+    },
     runtime::{DrainGuard, DrainTracker, Shutdown},
     subscribe::ViewReader,
 };
-use parking_lot::Mutex;
 
 use crate::{config::Config, load::OpenTunnelTracker, metrics::GatewayMetrics};
 
@@ -20,8 +23,8 @@ pub(crate) struct GatewayState {
     pub(crate) loads: OpenTunnelTracker,
     pub(crate) metrics: GatewayMetrics,
     pub(crate) relays: RelayPool,
-    /// Open connections per source address. The lock is held for a single update.
-    pub(crate) sources: Mutex<KeyedCounter<IpAddr>>,
+    /// Open connections per source address.
+    pub(crate) sources: KeyedLimiter<IpAddr>,
     /// Counts open connections, so that shutdown can wait for them.
     pub(crate) drain: DrainTracker,
     /// Signals the gateway to stop accepting connections.
@@ -33,7 +36,7 @@ pub(crate) struct GatewayState {
 /// Counts a connection against the per-source and listener limits, and holds up the drain until dropped.
 pub(crate) struct ConnectionPermit {
     pub(crate) gateway: Arc<GatewayState>,
-    pub(crate) address: IpAddr,
+    pub(crate) source: KeyedPermit<IpAddr>,
     pub(crate) slot: ConnectionSlot,
     _draining: DrainGuard,
 }
@@ -41,18 +44,11 @@ pub(crate) struct ConnectionPermit {
 impl ConnectionPermit {
     /// Returns `None` if the source address is at its connection limit.
     pub(crate) fn try_acquire(gateway: &Arc<GatewayState>, address: IpAddr, slot: ConnectionSlot) -> Option<Self> {
-        gateway.sources.lock().try_increment(&address).ok()?;
         Some(Self {
+            source: gateway.sources.try_acquire(address)?,
             gateway: Arc::clone(gateway),
-            address,
             slot,
             _draining: gateway.drain.guard(),
         })
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.gateway.sources.lock().decrement(&self.address);
     }
 }

@@ -35,7 +35,7 @@ use mesh::{
     model::{Labels, Protocol, ServiceName},
     net::{
         dial::DialError,
-        keyed_counter::KeyedCounter,
+        keyed_counter::KeyedLimiter,
         listen::{BoundedAcceptor, ListenError, listen_tcp as bind},
         pending_handshakes,
     },
@@ -136,7 +136,7 @@ pub(crate) struct InboundState {
     /// Adaptive concurrency limits by application port. Locked once per port and thread.
     gates: Mutex<HashMap<SocketAddr, Arc<ConcurrencyGate>>>,
     /// Open connections per client identity.
-    pub(crate) callers: Mutex<KeyedCounter<SpiffeId>>,
+    pub(crate) callers: KeyedLimiter<SpiffeId>,
     pub(crate) is_draining: AtomicBool,
     pub(crate) accept: Shutdown,
     pub(crate) drain: DrainTracker,
@@ -233,13 +233,13 @@ impl InboundProxy {
         };
         let acceptor = BoundedAcceptor::new(listener, "inbound", settings.connections_max, &deps.metrics);
         let acceptor = acceptor.with_handshake_limits(handshake_limits);
-        let callers_max = settings.connections_per_caller;
-        let capacity = LoadShedder::new(settings.capacity_rps);
         let authorizer = InboundAuthorizer::new(&settings, &deps);
         let shared = Arc::new(InboundState {
             client_addresses: ClientAddressDialer::new(settings.pod_address),
             open_ports: pod_port::OpenPodPorts::new(),
             builtin: OnceLock::new(),
+            callers: KeyedLimiter::new(settings.connections_per_caller),
+            capacity: LoadShedder::new(settings.capacity_rps),
             settings,
             authorizer,
             faults: FaultInjector::new(deps.views.clone(), Arc::clone(&deps.telemetry)),
@@ -252,10 +252,8 @@ impl InboundProxy {
             tasks: deps.tasks,
             workers: deps.workers,
             memory: deps.memory,
-            capacity,
             gates: Mutex::default(),
             is_draining: AtomicBool::new(false),
-            callers: Mutex::new(KeyedCounter::new(callers_max)),
             accept: deps.accept,
             drain: deps.drain,
         });

@@ -23,6 +23,7 @@ use mesh::{
     model::WorkloadId,
     net::{
         grpc,
+        keyed_counter::KeyedLimiter,
         listen::{AcceptedConnection, BoundedAcceptor, listen_tcp, reset_on_close},
     },
     ops::MetricsRegistry,
@@ -117,7 +118,7 @@ struct SharedProxyState {
     proxies: Mutex<BTreeMap<Arc<str>, PodProxyEntry>>,
     listeners: Mutex<BTreeMap<u16, ServiceListener>>,
     /// Open connections per client, so that no client can use them all.
-    connections: Mutex<BTreeMap<IpAddr, usize>>,
+    connections: KeyedLimiter<IpAddr>,
     /// Keeps the process unready until the initial pods and services are known.
     initial_sync: Mutex<Option<ReadinessGuard>>,
     metrics: MetricsRegistry,
@@ -143,12 +144,12 @@ impl SharedProxy {
         let running_help = "pods without a sidecar that have a proxy here";
         let refused_help = "connections refused because the caller has no proxy; the log has the reason";
         let shared = Self(Arc::new(SharedProxyState {
+            connections: KeyedLimiter::new(u32::try_from(own.outbound.connections_max / 4).unwrap_or(u32::MAX)),
             own,
             name,
             pods,
             proxies: Mutex::default(),
             listeners: Mutex::default(),
-            connections: Mutex::default(),
             initial_sync: Mutex::new(Some(ready.hold("pods and services of the cluster"))),
             running: metrics.gauge("isthmus_shared_pods", running_help, &[]),
             refused: metrics.counter("isthmus_shared_refused_total", refused_help, &[]),
@@ -263,7 +264,7 @@ impl SharedProxy {
     async fn dispatch_connection(self, accepted: AcceptedConnection, authority: Arc<str>) {
         let caller = accepted.peer.ip().to_canonical();
         let found = async {
-            let permit = self.try_acquire_connection(caller);
+            let permit = self.0.connections.try_acquire(caller);
             let permit = permit.ok_or("it has too many connections open")?;
             let proxy = self.get_or_start_proxy(&self.0.pods.at(caller).await?, None);
             let mut proxy = proxy.ok_or("too many pods without a sidecar have a proxy already")?;
@@ -280,16 +281,6 @@ impl SharedProxy {
                 reset_on_close(&accepted.stream);
             }
         }
-    }
-
-    fn try_acquire_connection(&self, caller: IpAddr) -> Option<PodConnectionPermit> {
-        let mut connections = self.0.connections.lock();
-        let count = connections.entry(caller).or_default();
-        if *count >= self.0.own.outbound.connections_max / 4 {
-            return None;
-        }
-        *count += 1;
-        Some(PodConnectionPermit(self.clone(), caller))
     }
 
     /// Returns a pod's proxy, starting it if needed. Returns `None` at `PODS_MAX`. With an `endpoint`, `pod` only names it.
@@ -463,20 +454,5 @@ impl SharedProxyState {
         config.outbound.listen = loopback;
         config.inbound.listen.set_port(0);
         config
-    }
-}
-
-/// Counts a connection against its source pod's limit until dropped.
-struct PodConnectionPermit(SharedProxy, IpAddr);
-
-impl Drop for PodConnectionPermit {
-    fn drop(&mut self) {
-        let mut connections = self.0.0.connections.lock();
-        if let Some(count) = connections.get_mut(&self.1) {
-            *count -= 1;
-            if *count == 0 {
-                connections.remove(&self.1);
-            }
-        }
     }
 }

@@ -1,7 +1,9 @@
 //! Per-key counters with a limit, such as tunnels per endpoint or connections per source. Keys at zero use no memory.
 //! Deterministic, no I/O.
 
-use std::{collections::HashMap, hash::Hash};
+use std::{collections::HashMap, hash::Hash, sync::Arc};
+
+use parking_lot::Mutex;
 
 /// The key's count is at its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +46,41 @@ impl<K: Clone + Eq + Hash> KeyedCounter<K> {
     #[must_use]
     pub fn count(&self, key: &K) -> u32 {
         self.counts.get(key).copied().unwrap_or(0)
+    }
+}
+
+/// Shared handle to a [`KeyedCounter`] whose counts are held as permits. Locked only to take or release one.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct KeyedLimiter<K>(Arc<Mutex<KeyedCounter<K>>>);
+
+impl<K: Clone + Eq + Hash> KeyedLimiter<K> {
+    #[must_use]
+    pub fn new(each_max: u32) -> Self {
+        Self(Arc::new(Mutex::new(KeyedCounter::new(each_max))))
+    }
+
+    /// Returns `None` if the key is at its limit.
+    pub fn try_acquire(&self, key: K) -> Option<KeyedPermit<K>> {
+        self.0.lock().try_increment(&key).ok()?;
+        Some(KeyedPermit(self.clone(), key))
+    }
+}
+
+/// Counts against its key's limit until dropped.
+#[doc(hidden)]
+pub struct KeyedPermit<K: Clone + Eq + Hash>(KeyedLimiter<K>, K);
+
+impl<K: Clone + Eq + Hash> KeyedPermit<K> {
+    pub fn key(&self) -> &K {
+        &self.1
+    }
+}
+
+impl<K: Clone + Eq + Hash> Drop for KeyedPermit<K> {
+    fn drop(&mut self) {
+        let Self(limiter, key) = self;
+        limiter.0.lock().decrement(key);
     }
 }
 

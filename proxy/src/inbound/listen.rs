@@ -14,7 +14,6 @@ use mesh::{
     model::{Protocol, infer_pod_owner},
     net::{
         close::reset_after_delivery,
-        keyed_counter::KeyLimitReached,
         listen::{BoundedAcceptor, ConnectionSlot, original_destination},
     },
     runtime::clock,
@@ -135,11 +134,9 @@ async fn serve_inbound_connection(
         let_in = tokio::time::timeout(limit, handshake_and_admit(shared, stream, captured.as_ref())) => let_in.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
         () = slot.evicted() => return Err(InboundConnectionError::Evicted),
     };
-    let with_permit = |let_in: AdmittedConnection| {
-        Ok((
-            CallerConnectionPermit::try_acquire(shared, &let_in.admitted.caller)?,
-            let_in,
-        ))
+    let with_permit = |let_in: AdmittedConnection| match shared.callers.try_acquire(let_in.admitted.caller.clone()) {
+        Some(permit) => Ok((permit, let_in)),
+        None => Err(AdmissionError::TooManyConnections(let_in.admitted.caller)),
     };
     let (_permit, let_in) = match admission.and_then(with_permit) {
         Ok(admitted) => admitted,
@@ -247,27 +244,6 @@ fn find_client_metrics(shared: &InboundState, admitted: &AdmittedCaller, protoco
     match &admitted.service {
         Some(served) => telemetry.inbound_metrics(&party, remote_caller, &served.service, protocol),
         None => telemetry.inbound_pod_metrics(&party),
-    }
-}
-
-/// Counts a connection against its client's limit until dropped.
-struct CallerConnectionPermit<'a> {
-    shared: &'a InboundState,
-    caller: SpiffeId,
-}
-
-impl<'a> CallerConnectionPermit<'a> {
-    fn try_acquire(shared: &'a InboundState, caller: &SpiffeId) -> Result<Self, AdmissionError> {
-        let entered = shared.callers.lock().try_increment(caller);
-        entered.map_err(|KeyLimitReached| AdmissionError::TooManyConnections(caller.clone()))?;
-        let caller = caller.clone();
-        Ok(Self { shared, caller })
-    }
-}
-
-impl Drop for CallerConnectionPermit<'_> {
-    fn drop(&mut self) {
-        self.shared.callers.lock().decrement(&self.caller);
     }
 }
 

@@ -65,7 +65,7 @@ pub(super) async fn establish_connection(
     }
     // A load balancer that does not name its clients would be one source for all of them.
     if connection.client != peer || !config.is_trusted(peer.ip()) {
-        let charged = permit.charge_source(connection.client.ip());
+        let charged = context.limits.charge_source(permit, connection.client.ip());
         charged.inspect_err(|_| reset_on_close(&socket))?;
     }
     let protocol = context.state.gateway.load().port(port).map(|port| port.protocol);
