@@ -4,8 +4,8 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Full, Limited};
+use mesh::net::http_client::send_http1;
 use tokio::net::TcpStream;
 
 use crate::failure::{CliError, CliExitCode, CliResult};
@@ -22,29 +22,19 @@ pub async fn http_request(
 ) -> CliResult<(StatusCode, Bytes)> {
     let exchange = async {
         let stream = TcpStream::connect(address).await?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, address.to_string())
             .header(header::CONNECTION, "close")
-            .body(Empty::<Bytes>::new())?;
-        let reply = async {
-            let response = sender.send_request(request).await?;
+            .body(Full::default())?;
+        send_http1(stream, request, |response| async {
             let status = response.status();
             let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(|error| anyhow::anyhow!(error))?.to_bytes();
             anyhow::Ok((status, body))
-        };
-        // Ignore the connection's result: if it ends early, the `reply` future reports the error.
-        let driven = async {
-            let _ = connection.await;
-            std::future::pending().await
-        };
-        tokio::select! {
-            result = reply => result,
-            () = driven => anyhow::bail!("closed"),
-        }
+        })
+        .await
     };
     let Ok(result) = tokio::time::timeout(timeout, exchange).await else {
         let text = format!("no response from {address} within {timeout:?}");

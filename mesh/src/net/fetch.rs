@@ -15,7 +15,6 @@ use http::{Request, StatusCode, Uri, header};
 use http_body_util::Full;
 use rustls::{ClientConfig, pki_types::ServerName};
 use thiserror::Error;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 use super::{
@@ -132,14 +131,8 @@ pub async fn send_request(
     timeout: Duration,
     tls: Option<Arc<ClientConfig>>,
 ) -> Result<(StatusCode, Bytes), FetchError> {
-    let (uri, mut request) = (request.uri().clone(), request.map(Full::<Bytes>::from));
-    let host = uri
-        .authority()
-        .and_then(|authority| authority.as_str().parse::<http::HeaderValue>().ok());
-    request
-        .headers_mut()
-        .insert(header::HOST, host.ok_or_else(|| FetchError::Address(uri.to_string()))?);
-    *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    let uri = request.uri().clone();
+    let request = http_client::with_origin_form(request.map(Full::from));
     let exchange = async {
         let stream = connect(&ServiceDialer::default(), &uri, timeout, tls, &pick_allowed_addresses).await?;
         http_client::send_http1(stream, request, |response| async {
@@ -191,10 +184,7 @@ fn describe_tls_error(error: io::Error) -> FetchError {
     rejected.map_or(FetchError::Tls(error), FetchError::Svid)
 }
 
-async fn send_get_request(
-    uri: &Uri,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Result<FetchResponse, FetchError> {
+async fn send_get_request(uri: &Uri, stream: Box<dyn ByteStream>) -> Result<FetchResponse, FetchError> {
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let request = Request::get(uri.path_and_query().map_or("/", |target| target.as_str()))
         .header(header::HOST, host)

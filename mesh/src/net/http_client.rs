@@ -34,6 +34,17 @@ pub async fn send_grpc<T, E: From<hyper::Error>, F: Future<Output = Result<T, E>
     drive_connection(async { read(sender.send_request(request).await?).await }, connection).await
 }
 
+/// Moves the authority of an absolute URL to the `Host` header, as HTTP/1.1 requires.
+#[doc(hidden)]
+pub fn with_origin_form<B>(mut request: Request<B>) -> Request<B> {
+    let uri = std::mem::take(request.uri_mut()).into_parts();
+    if let Some(host) = uri.authority.and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
+        request.headers_mut().insert(header::HOST, host);
+    }
+    *request.uri_mut() = uri.path_and_query.map(Uri::from).unwrap_or_default();
+    request
+}
+
 /// Adds the request headers that gRPC requires.
 pub fn with_grpc_headers<B>(mut request: Request<B>) -> Request<B> {
     let headers = request.headers_mut();

@@ -177,7 +177,7 @@ impl InboundAuthorizer {
             modes: ArcSwap::default(),
             generation: watch::Sender::new(0),
             keyring: JwtAuthenticator::default(),
-            providers: ExtAuthzClient::new(dialer.clone()),
+            providers: ExtAuthzClient::new(dialer.clone(), tasks.clone()),
             egress: Arc::default(),
             unreadable: UnreadableConfigReporter::default(),
             spending: Arc::clone(spending),
@@ -362,7 +362,7 @@ impl InboundAuthorizer {
             if let Err(refusal) = request.check_sendable(&provider.options, because.policy()) {
                 return deny(refusal, because);
             }
-            match self.providers.check(&provider, &request, &self.tasks).await {
+            match self.providers.check(&provider, &request).await {
                 Ok(ExtAuthzDecision::Allow(changed)) => changes.push(changed),
                 Ok(ExtAuthzDecision::Deny(status, headers, text)) => {
                     return deny(

@@ -4,14 +4,14 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, Uri, header::HOST};
+use http::Response;
 use http_body_util::Full;
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mesh::{
     net::{
         dial::DialError,
-        service_dialer::{ClientProtocol, ServiceDialer},
+        service_dialer::{ByteStream, ClientProtocol, ServiceDialer},
     },
     rules::access::{ExtAuthzOptions, ExtAuthzProtocol, ExtAuthzProvider},
     runtime::{ExitPolicy, HyperExecutor, TaskSupervisor},
@@ -45,13 +45,15 @@ type CachedExtAuthzConnection = Arc<tokio::sync::Mutex<Option<ExtAuthzSender>>>;
 /// Connections to external authorization providers, by address.
 pub(super) struct ExtAuthzClient {
     pub(super) dialer: ServiceDialer,
+    tasks: TaskSupervisor,
     connections: Mutex<HashMap<Box<str>, CachedExtAuthzConnection>>,
 }
 
 impl ExtAuthzClient {
-    pub(super) fn new(dialer: ServiceDialer) -> Self {
+    pub(super) fn new(dialer: ServiceDialer, tasks: TaskSupervisor) -> Self {
         Self {
             dialer,
+            tasks,
             connections: Mutex::default(),
         }
     }
@@ -61,79 +63,52 @@ impl ExtAuthzClient {
         &self,
         provider: &ExtAuthzProvider,
         request: &CheckedRequest<'_>,
-        tasks: &TaskSupervisor,
     ) -> Result<ExtAuthzDecision, ExtAuthzError> {
+        let options = &provider.options;
         let result = tokio::time::timeout(provider.timeout, async {
-            let check = request
-                .build_check(&provider.options, &provider.address)?
-                .map(Full::new);
-            if provider.options.protocol == ExtAuthzProtocol::Http {
-                return check_over_http1(&self.dialer, provider, check).await;
+            let check = request.build_check(options, &provider.address)?.map(Full::new);
+            let read = |response| read_response(options, response);
+            if options.protocol == ExtAuthzProtocol::Http {
+                return client::send_http1(self.dial(provider).await?, client::with_origin_form(check), read).await;
             }
-            match self.check_over_grpc(provider, check.clone(), tasks).await {
+            let send =
+                |check| async move { read(self.get_or_connect(provider).await?.send_request(check).await?).await };
+            match send(check.clone()).await {
                 // The connection may have been closing; retry once on a new one.
-                Err(ExtAuthzError::Http(_)) => self.check_over_grpc(provider, check, tasks).await,
+                Err(ExtAuthzError::Http(_)) => send(check).await,
                 result => result,
             }
         });
         result.await.unwrap_or(Err(ExtAuthzError::TimedOut))
     }
 
-    async fn get_or_connect(
-        &self,
-        provider: &ExtAuthzProvider,
-        tasks: &TaskSupervisor,
-    ) -> Result<ExtAuthzSender, ExtAuthzError> {
+    async fn dial(&self, provider: &ExtAuthzProvider) -> Result<Box<dyn ByteStream>, DialError> {
+        let address = &provider.address;
+        self.dialer.dial(address, ClientProtocol::Http, provider.timeout).await
+    }
+
+    async fn get_or_connect(&self, provider: &ExtAuthzProvider) -> Result<ExtAuthzSender, ExtAuthzError> {
         let slot = Arc::clone(self.connections.lock().entry(provider.address.clone()).or_default());
         // Hold the lock while connecting, so that concurrent requests share one connection.
         let mut slot = slot.lock().await;
         if let Some(sender) = slot.as_ref().filter(|sender| !sender.is_closed()) {
             return Ok(sender.clone());
         }
-        let stream = self
-            .dialer
-            .dial(&provider.address, ClientProtocol::Http, provider.timeout)
-            .await?;
+        let stream = self.dial(provider).await?;
         // Keepalive detects a provider that disappeared without closing the connection.
-        let handshake = hyper::client::conn::http2::Builder::new(HyperExecutor("health-check", tasks.clone()))
+        let handshake = hyper::client::conn::http2::Builder::new(HyperExecutor("provider-call", self.tasks.clone()))
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_INTERVAL)
             .handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await?;
-        tasks.spawn("provider-connection", ExitPolicy::Ignore, async move {
+        self.tasks.spawn("provider-connection", ExitPolicy::Ignore, async move {
             // Connection errors surface through the requests.
             let _ = connection.await;
         });
         *slot = Some(sender.clone());
         Ok(sender)
     }
-
-    async fn check_over_grpc(
-        &self,
-        provider: &ExtAuthzProvider,
-        check: Request<Full<Bytes>>,
-        tasks: &TaskSupervisor,
-    ) -> Result<ExtAuthzDecision, ExtAuthzError> {
-        let mut sender = self.get_or_connect(provider, tasks).await?;
-        read_response(&provider.options, sender.send_request(check).await?).await
-    }
-}
-
-async fn check_over_http1(
-    dialer: &ServiceDialer,
-    provider: &ExtAuthzProvider,
-    mut check: Request<Full<Bytes>>,
-) -> Result<ExtAuthzDecision, ExtAuthzError> {
-    let uri = std::mem::take(check.uri_mut()).into_parts();
-    if let Some(host) = uri.authority.and_then(|host| HeaderValue::from_str(host.as_str()).ok()) {
-        check.headers_mut().insert(HOST, host);
-    }
-    *check.uri_mut() = uri.path_and_query.map(Uri::from).unwrap_or_default();
-    let stream = dialer
-        .dial(&provider.address, ClientProtocol::Http, provider.timeout)
-        .await?;
-    client::send_http1(stream, check, |response| read_response(&provider.options, response)).await
 }
 
 async fn read_response(
