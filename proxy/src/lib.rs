@@ -14,6 +14,7 @@ mod error;
 pub mod fuzz;
 mod http;
 pub mod inbound;
+mod local_grpc;
 pub mod outbound;
 mod pages;
 mod rate_limit_service;

@@ -1,14 +1,12 @@
 //! The listener of the rate limit service: unary gRPC over HTTP/2 without TLS.
 
-use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use axum::body::Body;
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
+use futures_util::{Stream, stream};
+use http::{HeaderMap, HeaderValue, Request};
 use http_body::Frame;
-use http_body_util::StreamBody;
-use hyper::{body::Incoming, server::conn::http2, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::{body::Incoming, server::conn::http2};
 use mesh::{
     net::{
         http_client::read_limited_body,
@@ -25,7 +23,7 @@ use super::{
     decision::RateLimitService,
     messages::{decode_request, encode_frame},
 };
-use crate::http::authority_header::AuthorityRewritingReader;
+use crate::{http::grpc, local_grpc::serve_local_grpc};
 
 const NAME: &str = "rate-limit-service";
 const SHOULD_RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -63,10 +61,10 @@ pub(crate) fn start_server(
         views,
         tasks: tasks.clone(),
     });
-    tasks.spawn(NAME, ExitPolicy::StopProcess, async move {
-        let tasks = &server.tasks;
-        while let Some(accepted) = tasks.shutdown().run_until_triggered(acceptor.accept()).await {
-            tasks.spawn(NAME, ExitPolicy::Ignore, Arc::clone(&server).serve_connection(accepted));
+    tasks.spawn_until_shutdown(NAME, ExitPolicy::StopProcess, async move {
+        loop {
+            let serving = Arc::clone(&server).serve_connection(acceptor.accept().await);
+            server.tasks.spawn_until_shutdown(NAME, ExitPolicy::Ignore, serving);
         }
     });
     Ok(())
@@ -74,34 +72,24 @@ pub(crate) fn start_server(
 
 impl RateLimitServer {
     async fn serve_connection(self: Arc<Self>, accepted: AcceptedConnection) {
-        let AcceptedConnection {
-            stream,
-            peer,
-            slot: _slot,
-        } = accepted;
-        let stop = self.tasks.shutdown().clone();
         let mut builder = http2::Builder::new(HyperExecutor(NAME, self.tasks.clone()));
         builder.max_concurrent_streams(STREAMS_MAX);
         // Envoy resets each call that times out, and a pause of this process makes many do so at once.
         builder.max_pending_accept_reset_streams(STREAMS_MAX as usize);
-        let service = service_fn(move |request: Request<Incoming>| Arc::clone(&self).respond(request));
-        let (reader, writer) = stream.into_split();
-        let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer));
-        let serving = Box::pin(builder.serve_connection(io, service));
-        if let Some(Err(error)) = stop.run_until_triggered(serving).await {
-            debug!(%peer, %error, "rate limit service connection ended");
+        let (reader, writer) = accepted.stream.into_split();
+        let respond = move |request| Arc::clone(&self).respond(request);
+        if let Err(error) = serve_local_grpc(&builder, reader, writer, respond).await {
+            debug!(peer = %accepted.peer, %error, "rate limit service connection ended");
         }
     }
 
-    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        Ok(match self.call(request).await {
-            Ok(frame) => build_response(frame),
-            Err(status) => {
-                self.service.stats.failed.increment(1);
-                self.service.stats.error_warning.log(status.message());
-                status.into_http()
-            }
-        })
+    async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<impl Stream<Item = Frame<Bytes>>, Status> {
+        let frame = self.call(request).await.inspect_err(|status| {
+            self.service.stats.failed.increment(1);
+            self.service.stats.error_warning.log(status.message());
+        })?;
+        let trailers = HeaderMap::from_iter([(grpc::STATUS, HeaderValue::from_static("0"))]);
+        Ok(stream::iter([Frame::data(frame), Frame::trailers(trailers)]))
     }
 
     async fn call(&self, request: Request<Incoming>) -> Result<Bytes, Status> {
@@ -122,15 +110,4 @@ impl RateLimitServer {
         let request = decode_request(&body.to_bytes())?;
         Ok(encode_frame(&self.service.decide(&self.views.load(), &request)?))
     }
-}
-
-fn build_response(frame: Bytes) -> Response<Body> {
-    let mut trailers = HeaderMap::new();
-    trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    let frames = [Frame::data(frame), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
-    let mut response = Response::new(Body::new(StreamBody::new(futures_util::stream::iter(frames))));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    response
 }

@@ -1,14 +1,12 @@
 //! Serves the SPIFFE Workload API on a Unix socket.
 
-use std::{convert::Infallible, fs, io, os::unix::fs::FileTypeExt, path::Path, time::Duration};
+use std::{fs, io, os::unix::fs::FileTypeExt, path::Path, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use http::{HeaderMap, HeaderValue, Request, Response, header::CONTENT_TYPE};
+use futures_util::{Stream, StreamExt, stream::FuturesUnordered};
+use http::{HeaderMap, Request};
 use http_body::Frame;
-use http_body_util::StreamBody;
-use hyper::{body::Incoming, server::conn::http2, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::{body::Incoming, server::conn::http2};
 use mesh::{
     net::http_client::read_limited_body,
     ops::MetricsRegistry,
@@ -19,13 +17,13 @@ use tokio::{
     sync::watch,
 };
 use tokio_stream::wrappers::WatchStream;
-use tonic::{Code, Status, body::Body};
+use tonic::{Code, Status};
 use tracing::{debug, warn};
 
 use super::{FileAccess, credentials::ApplicationCredentials, files, messages};
-use crate::http::{
-    authority_header::AuthorityRewritingReader,
-    grpc::{encode_grpc_frame, set_grpc_status},
+use crate::{
+    http::grpc::{encode_grpc_frame, set_grpc_status},
+    local_grpc::serve_local_grpc,
 };
 
 /// Enough for an application with one connection for each worker process.
@@ -89,13 +87,10 @@ impl WorkloadApiServer {
         let is_listed = |users: &Vec<u32>| stream.peer_cred().is_ok_and(|peer| users.contains(&peer.uid()));
         let is_allowed = self.users.as_ref().is_none_or(is_listed);
         let credentials = is_allowed.then(|| self.credentials.clone());
-        let service = service_fn(move |request: Request<Incoming>| handle_call(request, credentials.clone()));
+        let handle = move |request| handle_call(request, credentials.clone());
         let (reader, writer) = stream.into_split();
-        let io = TokioIo::new(tokio::io::join(AuthorityRewritingReader::new(reader), writer));
         let mut builder = http2::Builder::new(HyperExecutor("workload-api-call", self.tasks.clone()));
-        let serving = builder
-            .max_concurrent_streams(STREAMS_MAX)
-            .serve_connection(io, service);
+        let serving = serve_local_grpc(builder.max_concurrent_streams(STREAMS_MAX), reader, writer, handle);
         if !is_allowed {
             self.count_refusal("user");
         }
@@ -115,11 +110,11 @@ impl WorkloadApiServer {
 async fn handle_call(
     request: Request<Incoming>,
     credentials: Option<CredentialReceiver>,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<impl Stream<Item = Frame<Bytes>>, Status> {
     let (head, body) = request.into_parts();
     // Calls of other services, such as Envoy's SDS, may be streams that never end.
     let Some(method) = head.uri.path().strip_prefix("/SpiffeWorkloadAPI/") else {
-        return Ok(Status::unimplemented(SERVED).into_http());
+        return Err(Status::unimplemented(SERVED));
     };
     // Responding before the request has ended would reset the stream.
     let is_complete = read_limited_body(body, REQUEST_BYTES_MAX).await.is_some();
@@ -135,24 +130,19 @@ async fn handle_call(
         ("FetchX509Bundles", Some(it)) => return Ok(stream_updates(it, messages::encode_bundles_response)),
         _ => Status::unimplemented(SERVED),
     };
-    Ok(status.into_http())
+    Err(status)
 }
 
 /// Sends the current state and each change. A slow client skips to the newest.
-fn stream_updates(credentials: CredentialReceiver, encode: ResponseEncoder) -> Response<Body> {
-    let frames = WatchStream::new(credentials).map(move |current| -> Result<Frame<Bytes>, Infallible> {
+fn stream_updates(credentials: CredentialReceiver, encode: ResponseEncoder) -> impl Stream<Item = Frame<Bytes>> {
+    WatchStream::new(credentials).map(move |current| {
         let Some(current) = current else {
             let (mut trailers, text) = (HeaderMap::new(), "no valid certificate; see the proxy's log");
             set_grpc_status(&mut trailers, Code::Unavailable as u16, text);
-            return Ok(Frame::trailers(trailers));
+            return Frame::trailers(trailers);
         };
-        Ok(Frame::data(encode_grpc_frame(&encode(&current))))
-    });
-    let mut response = Response::new(Body::new(StreamBody::new(frames)));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    response
+        Frame::data(encode_grpc_frame(&encode(&current)))
+    })
 }
 
 #[cfg(test)]
