@@ -119,13 +119,7 @@ impl Config {
         let zone = file.optional("zone").or_else(|| Zone::parse("a").ok());
         let listen = file.get_or("listen", SocketAddr::from(([0, 0, 0, 0], 15443)));
         let advertise = read_advertise_address(&file, listen);
-        let registry: Option<Vec<String>> = file.required("registry");
-        for (at, address) in registry.iter().flatten().enumerate() {
-            check_host_port(&file, &format!("registry[{at}]"), address);
-        }
-        if registry.as_ref().is_some_and(Vec::is_empty) {
-            file.add_error("registry", "is empty; list at least one node of the region's registry");
-        }
+        let registry = file.registry_addresses();
         let data_dir: Option<PathBuf> = file.required("data_dir");
         let identity =
             mesh::renew::IdentityConfig::read(&file, data_dir.as_deref().unwrap_or(Path::new("")), region.as_ref());
@@ -163,17 +157,9 @@ impl Config {
     }
 }
 
-fn check_host_port(file: &ConfigSection, key: &str, text: &str) {
-    let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-    if !matches!(port.map(|(_, port)| port.parse::<u16>()), Some(Ok(1..))) {
-        let error = format!("{text:?} is not of the form host:port with a port from 1 to 65535");
-        file.add_error(key, error);
-    }
-}
-
 fn read_advertise_address(file: &ConfigSection, listen: SocketAddr) -> String {
     if let Some(advertise) = file.optional::<String>("advertise") {
-        check_host_port(file, "advertise", &advertise);
+        file.check_host_port("advertise", &advertise);
         return advertise;
     }
     if (listen.ip().is_unspecified() || listen.port() == 0) && !file.has("advertise") {
@@ -187,36 +173,23 @@ fn read_advertise_address(file: &ConfigSection, listen: SocketAddr) -> String {
 
 fn read_limits(file: &ConfigSection) -> LimitConfig {
     let section = file.section("limits");
-    let handshakes = section.get_or("handshakes", 2_000_usize);
+    let if_zero = "0 would refuse every connection; leave it out for the default";
+    let handshakes = section.get_nonzero("handshakes", 2_000_usize, if_zero);
     #[expect(deprecated, reason = "existing files may set spare_buffers")]
     let limits = LimitConfig {
-        connections: section.or("connections", 20_000),
-        connections_per_service: section.or("connections_per_service", 10_000),
-        connections_per_source: section.or("connections_per_source", u32::MAX),
+        connections: section.get_nonzero("connections", 20_000, if_zero),
+        connections_per_service: section.get_nonzero("connections_per_service", 10_000, if_zero),
+        connections_per_source: section.get_nonzero("connections_per_source", u32::MAX, if_zero),
         handshakes,
-        handshakes_per_source: section.or("handshakes_per_source", handshakes.div_ceil(2)),
-        hello_bytes: section.or("hello_bytes", HELLO_BYTES_MAX),
-        pipes: section.or("pipes", 64),
-        spare_buffers: section.or("spare_buffers", 0),
+        handshakes_per_source: section.get_nonzero("handshakes_per_source", handshakes.div_ceil(2).max(1), if_zero),
+        hello_bytes: section.get_or("hello_bytes", HELLO_BYTES_MAX),
+        pipes: section.get_or("pipes", 64),
+        spare_buffers: section.get_or("spare_buffers", 0),
     };
     let (bytes, most) = (limits.hello_bytes, HELLO_BYTES_MAX * 4);
     if !(HELLO_BYTES_MIN..=most).contains(&bytes) {
         let error = format!("{bytes} is not from {HELLO_BYTES_MIN} to {most}");
         section.add_error("hello_bytes", error);
-    }
-    for (key, zero) in [
-        ("connections", limits.connections == 0),
-        ("connections_per_service", limits.connections_per_service == 0),
-        ("connections_per_source", limits.connections_per_source == 0),
-        ("handshakes", limits.handshakes == 0),
-        (
-            "handshakes_per_source",
-            limits.handshakes_per_source == 0 && limits.handshakes != 0,
-        ),
-    ] {
-        if zero {
-            section.add_error(key, "0 would refuse every connection; leave it out for the default");
-        }
     }
     section.finish_section();
     limits
@@ -224,26 +197,16 @@ fn read_limits(file: &ConfigSection) -> LimitConfig {
 
 fn read_timeouts(file: &ConfigSection) -> TimeoutConfig {
     let section = file.section("timeouts");
+    let if_zero = "0 would close every connection immediately; use a duration such as \"5s\"";
     let seconds = Duration::from_secs;
     let timeouts = TimeoutConfig {
-        hello: section.get_or("hello", seconds(5)),
-        dial: section.get_or("dial", seconds(2)),
-        idle: section.get_or("idle", seconds(3600)),
-        stall: section.get_or("stall", seconds(120)),
+        hello: section.get_nonzero("hello", seconds(5), if_zero),
+        dial: section.get_nonzero("dial", seconds(2), if_zero),
+        idle: section.get_nonzero("idle", seconds(3600), if_zero),
+        stall: section.get_nonzero("stall", seconds(120), if_zero),
         silence: section.get_or("silence", SilenceLimit::DEFAULT),
         drain: section.get_or("drain", seconds(30)),
     };
-    for (key, value) in [
-        ("hello", timeouts.hello),
-        ("dial", timeouts.dial),
-        ("idle", timeouts.idle),
-        ("stall", timeouts.stall),
-    ] {
-        if value.is_zero() {
-            let error = "0 would close every connection immediately; use a duration such as \"5s\"";
-            section.add_error(key, error);
-        }
-    }
     section.finish_section();
     timeouts
 }

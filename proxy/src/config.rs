@@ -23,6 +23,7 @@ use mesh::{
     runtime::WorkerConfig,
 };
 
+pub(crate) use self::egress_gateway::read_ranges;
 pub use self::{
     consul::{ConsulConfig, RegisteredService},
     services::LocalService,
@@ -139,7 +140,7 @@ impl Config {
         let region = file.required("region");
         let cluster = file.required("cluster");
         let zone = file.optional("zone").or_else(|| Zone::parse("a").ok());
-        let registry = read_registry_addresses(file);
+        let registry = file.registry_addresses();
         let data_dir: Option<PathBuf> = file.required("data_dir");
         let threads = read_worker_config(file);
         let capture_required = file.get_or("capture_required", false);
@@ -242,27 +243,8 @@ impl Config {
 fn read_worker_config(file: &ConfigSection) -> WorkerConfig {
     // Beyond two threads, the extra connections outweigh the speedup.
     let cores = thread::available_parallelism().map_or(1, NonZeroUsize::get);
-    let count = NonZeroUsize::new(file.get_or("threads", cores.min(2)));
-    if count.is_none() {
-        file.add_error("threads", "must be at least 1");
-    }
+    let count = NonZeroUsize::new(file.get_limit("threads", cores.min(2)));
     WorkerConfig::new(count.unwrap_or(NonZeroUsize::MIN))
-}
-
-fn read_registry_addresses(file: &ConfigSection) -> Option<Vec<String>> {
-    let registry: Option<Vec<String>> = file.required("registry");
-    for (at, address) in registry.iter().flatten().enumerate() {
-        let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty());
-        let port = port.and_then(|(_, port)| port.parse::<u16>().ok());
-        if port.is_none_or(|port| port == 0) {
-            let error = format!("{address:?} is not of the form host:port with a port from 1 to 65535");
-            file.add_error(&format!("registry[{at}]"), error);
-        }
-    }
-    if registry.as_ref().is_some_and(Vec::is_empty) {
-        file.add_error("registry", "is empty; list at least one node of the region's registry");
-    }
-    registry
 }
 
 /// With traffic capture on, the application cannot reach any other DNS resolver, so forward to the system's resolvers

@@ -62,29 +62,20 @@ impl DnsConfig {
     /// Like `read`, with custom defaults.
     #[must_use]
     pub fn read_with_defaults(section: &ConfigSection, default: Self) -> Self {
+        let if_zero = "must be more than 0";
         let settings = Self {
             ttl: section.get_or("ttl", default.ttl),
             upstreams: section.get_or("upstreams", default.upstreams),
-            upstream_timeout: section.get_or("upstream_timeout", default.upstream_timeout),
-            in_flight_max: section.get_or("in_flight_max", default.in_flight_max),
-            connections_max: section.get_or("connections_max", default.connections_max),
-            idle: section.get_or("idle", default.idle),
+            upstream_timeout: section.get_nonzero("upstream_timeout", default.upstream_timeout, if_zero),
+            in_flight_max: section.get_nonzero("in_flight_max", default.in_flight_max, if_zero),
+            connections_max: section.get_nonzero("connections_max", default.connections_max, if_zero),
+            idle: section.get_nonzero("idle", default.idle, if_zero),
             queries_per_source: section.get_or("queries_per_source", default.queries_per_source),
             ..default
         };
         if settings.ttl > Duration::from_secs(3600) {
             let error = "is over 1h; cached responses would miss routing changes; the default is \"5s\"";
             section.add_error("ttl", error);
-        }
-        for (key, is_zero) in [
-            ("upstream_timeout", settings.upstream_timeout.is_zero()),
-            ("in_flight_max", settings.in_flight_max == 0),
-            ("connections_max", settings.connections_max == 0),
-            ("idle", settings.idle.is_zero()),
-        ] {
-            if is_zero {
-                section.add_error(key, "must be more than 0");
-            }
         }
         settings
     }

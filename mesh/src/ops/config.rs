@@ -236,6 +236,51 @@ impl ConfigSection {
         self.optional(key).unwrap_or(default)
     }
 
+    /// Like [`Self::get_or`], and records `error` if the value is zero.
+    #[doc(hidden)]
+    pub fn get_nonzero<T: ConfigValue + Default + PartialEq>(&self, key: &str, default: T, error: &str) -> T {
+        let value = self.get_or(key, default);
+        if value == T::default() {
+            self.add_error(key, error);
+        }
+        value
+    }
+
+    /// Reads a timeout, which must not be zero.
+    #[doc(hidden)]
+    pub fn get_timeout(&self, key: &str, default: Duration) -> Duration {
+        self.get_nonzero(key, default, "must be longer than zero")
+    }
+
+    /// Reads a limit, which must not be zero.
+    #[doc(hidden)]
+    pub fn get_limit<T: ConfigValue + Default + PartialEq>(&self, key: &str, default: T) -> T {
+        self.get_nonzero(key, default, "must be at least 1")
+    }
+
+    /// Records an error unless `text`, the value of `key`, is `host:port`.
+    #[doc(hidden)]
+    pub fn check_host_port(&self, key: &str, text: &str) {
+        let port = text.rsplit_once(':').filter(|(host, _)| !host.is_empty());
+        if !matches!(port.map(|(_, port)| port.parse::<u16>()), Some(Ok(1..))) {
+            let error = format!("{text:?} is not of the form host:port with a port from 1 to 65535");
+            self.add_error(key, error);
+        }
+    }
+
+    /// Reads the required key `registry`: the addresses of the region's registry nodes.
+    #[doc(hidden)]
+    pub fn registry_addresses(&self) -> Option<Vec<String>> {
+        let addresses: Vec<String> = self.required("registry")?;
+        for (at, address) in addresses.iter().enumerate() {
+            self.check_host_port(&format!("registry[{at}]"), address);
+        }
+        if addresses.is_empty() {
+            self.add_error("registry", "is empty; list at least one node of the region's registry");
+        }
+        Some(addresses)
+    }
+
     /// Reads a required key. If it is missing or invalid, returns `None` and records an error, so that [`Self::finish`]
     /// fails.
     pub fn required<T: ConfigValue>(&self, key: &str) -> Option<T> {

@@ -63,7 +63,7 @@ impl ConsulConfig {
             tags: section.get_or("tags", Vec::new()),
             protocol: section.optional("protocol"),
             service_port: section.optional("service_port"),
-            blocked_max: section.get_or("blocked_max", 4096),
+            blocked_max: section.get_nonzero("blocked_max", 4096, "must be 1 to 65535"),
         };
         if !config.listen.ip().is_loopback() && config.token_file.is_none() {
             section.add_error(
@@ -74,13 +74,8 @@ impl ConsulConfig {
         if config.tags.join(",").len() > TAG_BYTES_MAX {
             section.add_error("tags", format!("are longer than {TAG_BYTES_MAX} bytes in all"));
         }
-        for (key, value) in [
-            ("service_port", config.service_port),
-            ("blocked_max", Some(config.blocked_max)),
-        ] {
-            if value == Some(0) {
-                section.add_error(key, "must be 1 to 65535");
-            }
+        if config.service_port == Some(0) {
+            section.add_error("service_port", "must be 1 to 65535");
         }
         section.finish_section();
         is_enabled.then_some(config)

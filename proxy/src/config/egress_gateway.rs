@@ -57,7 +57,7 @@ impl Config {
     }
 }
 
-fn read_ranges(section: &ConfigSection, key: &str) -> Vec<IpRange> {
+pub(crate) fn read_ranges(section: &ConfigSection, key: &str) -> Vec<IpRange> {
     let ranges: Vec<String> = section.get_or(key, Vec::new());
     let parse = |text: &String| {
         let report = |error| section.add_error(key, format!("{text:?} {error}"));

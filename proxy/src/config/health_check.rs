@@ -130,23 +130,14 @@ impl HealthCheckConfig {
             }
         };
         let default = Self::with_defaults(check);
+        let if_zero = "must be more than 0";
         let health = Self {
-            interval: section.get_or("interval", default.interval),
-            timeout: section.get_or("timeout", default.timeout),
-            healthy_after: section.get_or("healthy_after", default.healthy_after),
-            unhealthy_after: section.get_or("unhealthy_after", default.unhealthy_after),
+            interval: section.get_nonzero("interval", default.interval, if_zero),
+            timeout: section.get_nonzero("timeout", default.timeout, if_zero),
+            healthy_after: section.get_nonzero("healthy_after", default.healthy_after, if_zero),
+            unhealthy_after: section.get_nonzero("unhealthy_after", default.unhealthy_after, if_zero),
             ..default
         };
-        for (key, is_zero) in [
-            ("interval", health.interval.is_zero()),
-            ("timeout", health.timeout.is_zero()),
-            ("healthy_after", health.healthy_after == 0),
-            ("unhealthy_after", health.unhealthy_after == 0),
-        ] {
-            if is_zero {
-                section.add_error(key, "must be more than 0");
-            }
-        }
         section.finish_section();
         health
     }

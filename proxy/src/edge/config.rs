@@ -14,7 +14,7 @@ use mesh::{
     rules::IpRange,
 };
 
-use crate::config::Config;
+use crate::config::{Config, read_ranges};
 
 /// Ports below this one need a privilege to bind.
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
@@ -193,53 +193,28 @@ impl EdgeConfig {
             let error = |_| section.add_error("bind", format!("{text:?} is not an IP address such as \"0.0.0.0\""));
             text.parse().map_err(error).ok()
         });
-        let parse_range = |text: String| {
-            let error = |error| section.add_error("trusted_ranges", format!("{text:?} {error}"));
-            text.parse::<IpRange>().map_err(error).ok()
-        };
-        let ranges: Vec<String> = section.get_or("trusted_ranges", Vec::new());
         let config = Self {
             gateway: section.optional("gateway"),
             bind: bind.unwrap_or(default.bind),
             port_offset: section.get_or("port_offset", default.port_offset),
             certificates: section.get_or("certificates", default.certificates),
-            trusted_ranges: ranges.into_iter().filter_map(parse_range).collect(),
+            trusted_ranges: read_ranges(section, "trusted_ranges"),
             proxy_protocol_ports: section.get_or("proxy_protocol_ports", default.proxy_protocol_ports),
-            connections_max: section.get_or("connections_max", default.connections_max),
-            connections_per_source: section.get_or("connections_per_source", default.connections_per_source),
-            streams_max: section.get_or("streams_max", default.streams_max),
+            connections_max: section.get_limit("connections_max", default.connections_max),
+            connections_per_source: section.get_limit("connections_per_source", default.connections_per_source),
+            streams_max: section.get_limit("streams_max", default.streams_max),
             body_bytes_max: section.get_or("body_bytes_max", default.body_bytes_max),
-            handshake_timeout: section.get_or("handshake_timeout", default.handshake_timeout),
-            head_timeout: section.get_or("head_timeout", default.head_timeout),
-            body_timeout: section.get_or("body_timeout", default.body_timeout),
-            write_timeout: section.get_or("write_timeout", default.write_timeout),
-            idle_timeout: section.get_or("idle_timeout", default.idle_timeout),
+            handshake_timeout: section.get_timeout("handshake_timeout", default.handshake_timeout),
+            head_timeout: section.get_timeout("head_timeout", default.head_timeout),
+            body_timeout: section.get_timeout("body_timeout", default.body_timeout),
+            write_timeout: section.get_timeout("write_timeout", default.write_timeout),
+            idle_timeout: section.get_timeout("idle_timeout", default.idle_timeout),
         };
         config.validate(section);
         config
     }
 
     fn validate(&self, section: &ConfigSection) {
-        for (key, value) in [
-            ("handshake_timeout", self.handshake_timeout),
-            ("head_timeout", self.head_timeout),
-            ("body_timeout", self.body_timeout),
-            ("write_timeout", self.write_timeout),
-            ("idle_timeout", self.idle_timeout),
-        ] {
-            if value.is_zero() {
-                section.add_error(key, "must be longer than zero");
-            }
-        }
-        for (key, value) in [
-            ("connections_max", self.connections_max),
-            ("connections_per_source", self.connections_per_source as usize),
-            ("streams_max", self.streams_max as usize),
-        ] {
-            if value == 0 {
-                section.add_error(key, "must be at least 1");
-            }
-        }
         let offset_max = u16::MAX - (FIRST_UNPRIVILEGED_PORT - 1);
         if self.port_offset > offset_max {
             section.add_error("port_offset", format!("must be at most {offset_max}"));

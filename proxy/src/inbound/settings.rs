@@ -90,43 +90,23 @@ impl InboundConfig {
     #[must_use]
     pub fn read(section: &ConfigSection) -> Self {
         let default = Self::default();
-        let settings = Self {
+        Self {
             adaptive_concurrency: section.get_or("adaptive_concurrency", default.adaptive_concurrency),
             capture: section.get_or("capture", default.capture),
             skip_ports: section.get_or("skip_ports", Vec::new()),
             listen: section.get_or("listen", default.listen),
-            connections_max: section.get_or("connections_max", default.connections_max),
-            connections_per_caller: section.get_or("connections_per_caller", default.connections_per_caller),
-            handshake_timeout: section.get_or("handshake_timeout", default.handshake_timeout),
-            connect_timeout: section.get_or("connect_timeout", default.connect_timeout),
-            connection_age: section.get_or("connection_age", default.connection_age),
-            tunnel_idle: section.get_or("tunnel_idle", default.tunnel_idle),
+            connections_max: section.get_limit("connections_max", default.connections_max),
+            connections_per_caller: section.get_limit("connections_per_caller", default.connections_per_caller),
+            handshake_timeout: section.get_timeout("handshake_timeout", default.handshake_timeout),
+            connect_timeout: section.get_timeout("connect_timeout", default.connect_timeout),
+            connection_age: section.get_timeout("connection_age", default.connection_age),
+            tunnel_idle: section.get_timeout("tunnel_idle", default.tunnel_idle),
             tunnel_silence_max: section.get_or("tunnel_silence_max", default.tunnel_silence_max),
-            streams_max: section.get_or("streams_max", default.streams_max),
+            streams_max: section.get_limit("streams_max", default.streams_max),
             application_idle: section.get_or("application_idle", default.application_idle),
             trust_domain_aliases: section.get_or("trust_domain_aliases", Vec::new()),
             ..default
-        };
-        for (key, value) in [
-            ("handshake_timeout", settings.handshake_timeout),
-            ("connect_timeout", settings.connect_timeout),
-            ("connection_age", settings.connection_age),
-            ("tunnel_idle", settings.tunnel_idle),
-        ] {
-            if value.is_zero() {
-                section.add_error(key, "must be longer than zero");
-            }
         }
-        for (key, value) in [
-            ("connections_max", settings.connections_max),
-            ("connections_per_caller", settings.connections_per_caller as usize),
-            ("streams_max", settings.streams_max as usize),
-        ] {
-            if value == 0 {
-                section.add_error(key, "must be at least 1");
-            }
-        }
-        settings
     }
 }
 
