@@ -1,19 +1,13 @@
 //! Gateway metrics. Handles are created once (per-service ones on the first tunnel), so the data path only increments.
 
-use std::{
-    fmt,
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
-};
+use std::{fmt, time::Duration};
 
 use mesh::{
     model::ServiceName,
     net::copy::{RelayMetrics, RelayOutcome},
-    ops::MetricsRegistry,
-    runtime::clock,
+    ops::{LogThrottle, MetricsRegistry},
 };
 use metrics::{Counter, Gauge, Histogram};
-use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::refusal::RefusalReason;
@@ -24,7 +18,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Metrics that are not specific to a service.
 pub(crate) struct GatewayMetrics {
     refused: [RefusalCounter; RefusalReason::ALL.len()],
-    started: Instant,
     /// Time from accepting a connection to relaying it.
     pub(crate) open_seconds: Histogram,
     /// The number of health probes served.
@@ -34,8 +27,7 @@ pub(crate) struct GatewayMetrics {
 
 struct RefusalCounter {
     count: Counter,
-    /// Earliest time for the next log line, in milliseconds since `started`.
-    next_line_ms: AtomicU64,
+    log: LogThrottle,
 }
 
 impl GatewayMetrics {
@@ -46,13 +38,12 @@ impl GatewayMetrics {
                 "connections refused, by reason",
                 &[("reason", refusal.as_str())],
             ),
-            next_line_ms: AtomicU64::new(0),
+            log: LogThrottle::new(LOG_INTERVAL, 1),
         });
         let help = "tunnels closed, by reason";
         let ended = |how| metrics.counter("isthmus_gateway_ended_total", help, &[("how", how)]);
         Self {
             refused,
-            started: clock::now(),
             open_seconds: metrics.histogram(
                 "isthmus_gateway_open_seconds",
                 "time from accepting a connection to forwarding it",
@@ -67,11 +58,7 @@ impl GatewayMetrics {
     pub(crate) fn record_refusal(&self, refusal: RefusalReason, peer: std::net::SocketAddr, detail: &dyn fmt::Display) {
         let refused = &self.refused[refusal as usize];
         refused.count.increment(1);
-        let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let line_ms = now_ms + u64::try_from(LOG_INTERVAL.as_millis()).unwrap_or(u64::MAX);
-        let claim = |next_ms| (now_ms >= next_ms).then_some(line_ms);
-        let next = &refused.next_line_ms;
-        if next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok() {
+        if refused.log.admit() {
             warn!(reason = refusal.as_str(), %peer, server_name = %detail, "connection refused");
         }
     }

@@ -8,7 +8,7 @@ mod log;
 pub use chain::format_error_chain;
 pub use config::{ConfigErrors, ConfigSection, ConfigValue, diff_config_keys};
 pub use file::write_atomically;
-pub use log::{LogFormat, init_log};
+pub use log::{LogFormat, LogThrottle, init_log};
 
 pub use crate::runtime::metrics::MetricsRegistry;
 

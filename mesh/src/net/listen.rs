@@ -1,7 +1,7 @@
 //! TCP listeners, and an accept loop that limits open connections and survives running out of file descriptors.
 
 use std::{
-    fmt, io,
+    io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -18,8 +18,8 @@ use tracing::warn;
 
 use super::pending_handshakes::{self, PendingHandshake, PendingHandshakes};
 use crate::{
-    ops::MetricsRegistry,
-    runtime::{ExponentialBackoff, clock},
+    ops::{LogThrottle, MetricsRegistry},
+    runtime::ExponentialBackoff,
 };
 
 #[doc(hidden)]
@@ -118,6 +118,7 @@ pub struct ConnectionSlot {
 }
 
 /// A listener's connection limit and its open-connections gauge.
+#[derive(Debug)]
 struct ListenerCapacity {
     slots: Semaphore,
     open: Gauge,
@@ -136,12 +137,6 @@ impl ConnectionSlot {
             Some(pending) => pending.evicted().await,
             None => std::future::pending().await,
         }
-    }
-}
-
-impl fmt::Debug for ListenerCapacity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.slots.fmt(f)
     }
 }
 
@@ -169,7 +164,7 @@ pub struct BoundedAcceptor {
     listener: TcpListener,
     capacity: Arc<ListenerCapacity>,
     backoff: ExponentialBackoff,
-    last_logged: Option<tokio::time::Instant>,
+    log: LogThrottle,
     accepted: Counter,
     refused: Counter,
     failed: Counter,
@@ -198,7 +193,7 @@ impl BoundedAcceptor {
                 open: metrics.gauge("isthmus_connections", "open connections", &label),
             }),
             backoff: ExponentialBackoff::new(ACCEPT_BACKOFF.0, ACCEPT_BACKOFF.1),
-            last_logged: None,
+            log: LogThrottle::new(LOG_INTERVAL, 1),
             accepted: counter("isthmus_accepted_total", "connections accepted"),
             refused: counter("isthmus_accept_refused_total", refused),
             failed: counter("isthmus_accept_failed_total", failed),
@@ -237,7 +232,7 @@ impl BoundedAcceptor {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     self.failed.increment(1);
-                    if self.is_log_due() {
+                    if self.log.admit() {
                         warn!(listener = self.name, %error, "cannot accept connections; raise the limit of open files");
                     }
                     tokio::time::sleep(self.backoff.next_wait()).await;
@@ -250,7 +245,7 @@ impl BoundedAcceptor {
         let Ok(permit) = self.capacity.slots.try_acquire() else {
             self.refused.increment(1);
             reset_on_close(&stream);
-            if self.is_log_due() {
+            if self.log.admit() {
                 warn!(listener = self.name, %peer, "connection refused: the listener is full");
             }
             return None;
@@ -271,15 +266,6 @@ impl BoundedAcceptor {
             pending,
         };
         Some(AcceptedConnection { stream, peer, slot })
-    }
-
-    fn is_log_due(&mut self) -> bool {
-        let now = clock::now();
-        let may = self.last_logged.is_none_or(|last| now - last >= LOG_INTERVAL);
-        if may {
-            self.last_logged = Some(now);
-        }
-        may
     }
 }
 

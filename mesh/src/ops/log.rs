@@ -1,10 +1,14 @@
 //! Logging setup: one line per event on standard error, as text or JSON. Only `main` calls this.
 
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
+use tokio::time::Instant;
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt};
 
-use crate::input::one_line;
+use crate::{input::one_line, quota::GcraLimiter, runtime::clock};
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,6 +56,29 @@ pub fn init_log(filter: &str, format: LogFormat) -> Result<(), ParseError> {
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
     };
     Ok(())
+}
+
+/// Limits the rate of a log line that clients can cause. Takes no lock.
+#[doc(hidden)]
+pub struct LogThrottle {
+    limiter: GcraLimiter,
+    started: Instant,
+}
+
+impl LogThrottle {
+    /// Allows one line per `interval`, and up to `burst` at once.
+    #[must_use]
+    pub fn new(interval: Duration, burst: u32) -> Self {
+        Self {
+            limiter: GcraLimiter::new(interval.as_secs_f64().recip(), burst.into()),
+            started: clock::now(),
+        }
+    }
+
+    /// Whether a line may be written now.
+    pub fn admit(&self) -> bool {
+        self.limiter.admit(self.started.elapsed()).is_ok()
+    }
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use std::{
     fmt::Display,
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -28,8 +29,7 @@ use mesh::{
     identity::SpiffeId,
     model::{Labels, Namespace, View},
     net::service_dialer::ServiceDialer,
-    ops::MetricsRegistry,
-    quota::GcraLimiter,
+    ops::{LogThrottle, MetricsRegistry},
     route::AuthServiceEgress,
     rules::access::{
         self, AccessPolicies, AuditNote, DecisionReason, EffectiveMtlsModes, IngressClient, JwtClaims, NormalizedPath,
@@ -39,7 +39,7 @@ use mesh::{
     subscribe::{UsageReporter, ViewReader},
     traffic::sight::sanitize_to_string,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::sync::watch;
 use tracing::warn;
 
 use self::{
@@ -54,7 +54,7 @@ use super::{InboundConfig, InboundDeps, capacity::OverloadError};
 use crate::http::headers::get_header_str;
 
 /// Rate limit for logging denials. All of them are counted.
-const LOG_LINES_PER_SECOND: f64 = 10.0;
+const LOG_LINES_PER_SECOND: u32 = 10;
 
 /// Enforces the current authentication, authorization and rate limit policies of this workload.
 pub(crate) struct InboundAuthorizer {
@@ -74,8 +74,7 @@ pub(crate) struct InboundAuthorizer {
     spending: Arc<UsageReporter>,
     metrics: MetricsRegistry,
     tasks: TaskSupervisor,
-    log_limiter: GcraLimiter,
-    since: Instant,
+    log: LogThrottle,
 }
 
 /// The connection attributes that policies match on.
@@ -183,8 +182,7 @@ impl InboundAuthorizer {
             spending: Arc::clone(spending),
             metrics: metrics.clone(),
             tasks: tasks.clone(),
-            log_limiter: GcraLimiter::new(LOG_LINES_PER_SECOND, LOG_LINES_PER_SECOND),
-            since: clock::now(),
+            log: LogThrottle::new(Duration::from_secs(1) / LOG_LINES_PER_SECOND, LOG_LINES_PER_SECOND),
         }
     }
 
@@ -473,7 +471,7 @@ impl InboundAuthorizer {
         origin: &ConnectionAttributes,
         request_info: Option<RequestWithClaims<'_>>,
     ) {
-        if self.log_limiter.admit(self.since.elapsed()).is_ok() {
+        if self.log.admit() {
             let (method, path) = request_info.map_or(("-", "-"), |(head, _)| (head.method.as_str(), head.uri.path()));
             warn!(verdict, caller = %origin.client_name(), method = sanitize_to_string(method), path = sanitize_to_string(path), %because, "access");
         }

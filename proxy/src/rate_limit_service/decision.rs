@@ -15,7 +15,7 @@ use super::{
         CODE_OK, CODE_OVER_LIMIT, DescriptorStatus, RateLimitRequest, RateLimitResponse, RequestDescriptor, UNITS,
         UnitLimit,
     },
-    stats::ServiceStats,
+    stats::{ServiceStats, warn_throttled},
 };
 
 /// Maximum descriptors in a call. Envoy sends one for each `rate_limits` entry of a route.
@@ -81,10 +81,11 @@ impl RateLimitService {
     fn admit_unknown_domain(&self, request: &RateLimitRequest) -> RateLimitResponse {
         let domain: String = request.domain.chars().take(100).collect();
         self.stats.unknown_domain.increment(1);
-        self.stats.domain_warning.log(format_args!(
+        let message = format_args!(
             "domain {domain:?} is not limited: no ConfigMap in namespace {} defines it; add one with `isthmus apply`",
             self.namespace
-        ));
+        );
+        warn_throttled(&self.stats.domain_warning, message);
         RateLimitResponse {
             overall_code: CODE_OK,
             statuses: request

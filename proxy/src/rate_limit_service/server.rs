@@ -22,6 +22,7 @@ use tracing::{debug, info};
 use super::{
     decision::RateLimitService,
     messages::{decode_request, encode_frame},
+    stats::warn_throttled,
 };
 use crate::{http::grpc, local_grpc::serve_local_grpc};
 
@@ -86,7 +87,7 @@ impl RateLimitServer {
     async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Result<impl Stream<Item = Frame<Bytes>>, Status> {
         let frame = self.call(request).await.inspect_err(|status| {
             self.service.stats.failed.increment(1);
-            self.service.stats.error_warning.log(status.message());
+            warn_throttled(&self.service.stats.error_warning, status.message());
         })?;
         let trailers = HeaderMap::from_iter([(grpc::STATUS, HeaderValue::from_static("0"))]);
         Ok(stream::iter([Frame::data(frame), Frame::trailers(trailers)]))

@@ -2,10 +2,9 @@
 
 use std::{collections::HashMap, fmt::Display, time::Duration};
 
-use mesh::{ops::MetricsRegistry, runtime::clock};
+use mesh::ops::{LogThrottle, MetricsRegistry};
 use metrics::Counter;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use tracing::warn;
 
 /// Maximum series of hits. Their labels come from ConfigMaps, which can change any number of times.
@@ -22,8 +21,8 @@ pub(super) struct ServiceStats {
     registry: MetricsRegistry,
     /// By domain, descriptor and result.
     hits: Mutex<HashMap<[String; 3], Counter>>,
-    pub(super) domain_warning: ThrottledWarning,
-    pub(super) error_warning: ThrottledWarning,
+    pub(super) domain_warning: LogThrottle,
+    pub(super) error_warning: LogThrottle,
 }
 
 impl ServiceStats {
@@ -41,8 +40,8 @@ impl ServiceStats {
             overflows: registry.counter("isthmus_rate_limit_service_overflows_total", help, &[]),
             registry: registry.clone(),
             hits: Mutex::default(),
-            domain_warning: ThrottledWarning::default(),
-            error_warning: ThrottledWarning::default(),
+            domain_warning: LogThrottle::new(WARNING_INTERVAL, 1),
+            error_warning: LogThrottle::new(WARNING_INTERVAL, 1),
         }
     }
 
@@ -63,17 +62,8 @@ impl ServiceStats {
     }
 }
 
-/// Holds the time of the last warning of one kind.
-#[derive(Default)]
-pub(super) struct ThrottledWarning(Mutex<Option<Instant>>);
-
-impl ThrottledWarning {
-    pub(super) fn log(&self, message: impl Display) {
-        let mut warned_at = self.0.lock();
-        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            *warned_at = Some(clock::now());
-            drop(warned_at);
-            warn!("rate limit service: {message}");
-        }
+pub(super) fn warn_throttled(throttle: &LogThrottle, message: impl Display) {
+    if throttle.admit() {
+        warn!("rate limit service: {message}");
     }
 }

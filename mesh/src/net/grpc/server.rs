@@ -1,15 +1,7 @@
 //! The gRPC server: accepts connections and runs handshakes concurrently. Unauthenticated connections can be evicted;
 //! authenticated ones cannot. On shutdown it stops accepting, drains calls until the deadline and aborts the rest.
 
-use std::{
-    fmt,
-    net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicI64, Ordering},
-    },
-    time::Duration,
-};
+use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
 use metrics::Counter;
 use parking_lot::Mutex;
@@ -34,14 +26,14 @@ use crate::{
         listen::{AcceptedConnection, BoundedAcceptor},
         pending_handshakes::{self, client_source_key},
     },
-    ops::MetricsRegistry,
+    ops::{LogThrottle, MetricsRegistry},
     runtime::{DrainTracker, ExitPolicy, Shutdown, TaskSupervisor, clock},
 };
 
 /// Limits how long an unauthenticated client can hold a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between logged handshake failures. The metric counts all of them.
-const LOG_INTERVAL_MS: i64 = 1_000;
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of a connection without a client certificate. Such clients make a single short call.
 const UNAUTHENTICATED_MAX_AGE: Duration = Duration::from_secs(60);
 
@@ -147,9 +139,8 @@ struct GrpcServerState {
     /// Handshake rate limits by source address.
     sources: Mutex<CallerLimits<IpAddr>>,
     started_at: Instant,
-    /// When a handshake failure was last logged, in Unix milliseconds. Keeps unauthenticated clients from flooding the
-    /// log.
-    logged: AtomicI64,
+    /// Keeps unauthenticated clients from flooding the log.
+    log: LogThrottle,
     metrics: GrpcServerMetrics,
 }
 
@@ -177,14 +168,11 @@ pub async fn serve_grpc(
         drain: DrainTracker::default(),
         sources: Mutex::default(),
         started_at: clock::now(),
-        logged: AtomicI64::default(),
+        log: LogThrottle::new(LOG_INTERVAL, 1),
         metrics: GrpcServerMetrics::new(options.name, &metrics),
         options,
     });
-    loop {
-        let Some(accepted) = server.stop.run_until_triggered(acceptor.accept()).await else {
-            break;
-        };
+    while let Some(accepted) = server.stop.run_until_triggered(acceptor.accept()).await {
         let guard = server.drain.guard();
         let serving = Arc::clone(&server);
         tasks.spawn(server.options.name, ExitPolicy::Ignore, async move {
@@ -207,9 +195,7 @@ pub async fn serve_grpc(
 impl GrpcServerState {
     async fn serve(&self, accepted: AcceptedConnection) {
         let AcceptedConnection { stream, peer, mut slot } = accepted;
-        if let Err(caller_limits::CallerLimitError::Rate { .. } | caller_limits::CallerLimitError::Held) =
-            self.check_handshake_rate(peer.ip())
-        {
+        if self.check_handshake_rate(peer.ip()).is_err() {
             self.metrics.rate_limited.increment(1);
             crate::net::listen::reset_on_close(&stream);
             return;
@@ -223,7 +209,7 @@ impl GrpcServerState {
             Ok(Ok(handshake)) => handshake,
             Ok(Err(error)) => {
                 self.metrics.failed.increment(1);
-                if self.may_log_failure() {
+                if self.log.admit() {
                     warn!(listener = self.options.name, %peer, error, "TLS handshake failed");
                 }
                 return;
@@ -240,7 +226,7 @@ impl GrpcServerState {
             Ok(pass) => pass,
             Err(reason) => {
                 self.metrics.rejected.increment(1);
-                if self.may_log_failure() {
+                if self.log.admit() {
                     warn!(listener = self.options.name, %peer, id = ?caller.id, reason, "connection closed");
                 }
                 return;
@@ -266,7 +252,7 @@ impl GrpcServerState {
         let revocation = self
             .identity
             .find_revocation(caller.id.as_ref()?, caller.name.as_deref())?;
-        if self.may_log_failure() {
+        if self.log.admit() {
             warn!(listener = self.options.name, peer = %caller.address, %revocation, "revoked client refused");
         }
         Some(exchange::CallDispatcher {
@@ -285,16 +271,6 @@ impl GrpcServerState {
         let since = clock::now().saturating_duration_since(self.started_at);
         let mut sources = self.sources.lock();
         sources.charge_rate(&client_source_key(address), &bounds, since)
-    }
-
-    fn may_log_failure(&self) -> bool {
-        let now = clock::wall().0;
-        let last = self.logged.swap(now, Ordering::Relaxed);
-        if now.saturating_sub(last) >= LOG_INTERVAL_MS {
-            return true;
-        }
-        self.logged.store(last, Ordering::Relaxed);
-        false
     }
 
     async fn accept_tls(
