@@ -15,6 +15,7 @@ mod verify;
 
 pub use application::{APPLICATION_UNIT, is_application_certificate};
 pub use crypto::verify_signature;
+pub(crate) use crypto::{signature_algorithms, signature_methods};
 pub use csr::KeyRequest;
 pub use mesh_core::spiffe::*;
 pub use source::{BootstrapTrust, IdentityError, LocalIdentity};
@@ -23,6 +24,7 @@ pub use svid::{Svid, SvidError, replace_private_file, write_private_file};
 pub use tls::{ClientAuth, ExpectedPeer};
 pub use token::{JoinToken, TokenError, TokenKind, TokenSecret};
 pub use verified_peer::VerifiedPeer;
+pub(crate) use verify::leaf_validity;
 pub use verify::{CertVerifyError, PeerSide, leaf_dns_name, leaf_expiry, peer_spiffe_id, validate_leaf_cert};
 
 #[doc(hidden)]

@@ -16,7 +16,7 @@ use thiserror::Error;
 use super::{
     SpiffeId,
     crypto::crypto_provider,
-    encode_pem,
+    encode_pem, leaf_validity,
     verify::{CertVerifyError, leaf_dns_name, validate_leaf_cert},
 };
 use crate::model::Timestamp;
@@ -82,11 +82,7 @@ impl Svid {
         let chain: Vec<_> = chain.into_iter().map(CertificateDer::from).collect();
         let leaf = chain.first().ok_or(SvidError::Empty)?;
         let id = validate_leaf_cert(leaf).map_err(SvidError::Leaf)?;
-        let malformed = |_| SvidError::Leaf(CertVerifyError::Malformed);
-        let (_, cert) = x509_parser::parse_x509_certificate(leaf).map_err(malformed)?;
-        let seconds = |at: i64| Timestamp(at.saturating_mul(1000));
-        let not_before = seconds(cert.validity().not_before.timestamp());
-        let not_after = seconds(cert.validity().not_after.timestamp());
+        let [not_before, not_after] = leaf_validity(leaf).ok_or(SvidError::Leaf(CertVerifyError::Malformed))?;
         let name = leaf_dns_name(leaf);
         let key = PrivatePkcs8KeyDer::from(key_pkcs8);
         let certified = CertifiedKey::from_der(chain, PrivateKeyDer::Pkcs8(key.clone_key()), &crypto_provider())

@@ -95,6 +95,13 @@ impl CertVerifyError {
         };
         other.0.downcast_ref()
     }
+
+    /// Like [`Self::from_tls_error`], for the error of a TLS stream.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_io_error(error: &std::io::Error) -> Option<&Self> {
+        Self::from_tls_error(error.get_ref()?.downcast_ref()?)
+    }
 }
 
 impl From<CertVerifyError> for rustls::Error {
@@ -163,8 +170,13 @@ pub fn leaf_dns_name(der: &CertificateDer<'_>) -> Option<Arc<str>> {
 /// Returns the time at which a certificate expires, or `None` if it cannot be parsed.
 #[must_use]
 pub fn leaf_expiry(der: &CertificateDer<'_>) -> Option<Timestamp> {
-    let seconds = parse_certificate(der).ok()?.validity().not_after.timestamp();
-    Some(Timestamp(seconds.saturating_mul(1000)))
+    leaf_validity(der).map(|[_, end]| end)
+}
+
+/// The start and the end of a certificate's validity.
+pub(crate) fn leaf_validity(der: &CertificateDer<'_>) -> Option<[Timestamp; 2]> {
+    let validity = parse_certificate(der).ok()?.tbs_certificate.validity;
+    Some([validity.not_before, validity.not_after].map(|at| Timestamp(at.timestamp().saturating_mul(1000))))
 }
 
 /// Checks that a CA certificate has either no SPIFFE ID or that of the leaf's trust domain.

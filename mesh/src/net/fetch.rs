@@ -179,8 +179,7 @@ async fn connect(
 }
 
 fn describe_tls_error(error: io::Error) -> FetchError {
-    let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    let rejected = tls.and_then(CertVerifyError::from_tls_error).cloned();
+    let rejected = CertVerifyError::from_io_error(&error).cloned();
     rejected.map_or(FetchError::Tls(error), FetchError::Svid)
 }
 

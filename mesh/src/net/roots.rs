@@ -3,20 +3,23 @@
 use std::sync::{Arc, OnceLock};
 
 use rustls::{
-    ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+    ClientConfig, ConfigBuilder, Error, RootCertStore,
     client::{
         WantsClientCert,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        danger::{ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
-    crypto::{WebPkiSupportedAlgorithms, aws_lc_rs},
+    crypto::aws_lc_rs,
     server::ParsedCertificate,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, pem::PemObject};
 use sha2::{Digest, Sha256};
 use x509_parser::time::ASN1Time;
 
-use crate::input::read_credential;
+use crate::{
+    identity::{signature_algorithms, signature_methods},
+    input::read_credential,
+};
 
 /// Starts a TLS client configuration that trusts the CAs in `file`, or the system's if it is `None`. Fails if there are none.
 pub fn client_config_builder(file: Option<&str>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
@@ -47,22 +50,15 @@ pub fn client_config_builder_for(
 pub struct ServerVerifier {
     roots: RootCertStore,
     digests: Vec<[u8; 32]>,
-    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ServerVerifier {
     #[must_use]
     pub fn new(trusted: Vec<CertificateDer<'_>>) -> Self {
-        let (mut roots, digests) = (
-            RootCertStore::empty(),
-            trusted.iter().map(|der| Sha256::digest(der).into()).collect(),
-        );
+        let digests = trusted.iter().map(|der| Sha256::digest(der).into()).collect();
+        let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted);
-        Self {
-            roots,
-            digests,
-            algorithms: aws_lc_rs::default_provider().signature_verification_algorithms,
-        }
+        Self { roots, digests }
     }
 
     /// Verifies everything but the name.
@@ -75,7 +71,8 @@ impl ServerVerifier {
         let parsed = ParsedCertificate::try_from(leaf)?;
 
         if !self.digests.contains(&Sha256::digest(leaf).into()) || !is_valid_now(leaf, now) {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+            let algorithms = signature_algorithms().all;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
         }
         Ok(parsed)
     }
@@ -106,27 +103,7 @@ impl ServerCertVerifier for ServerVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        rustls::crypto::verify_tls12_signature(message, leaf, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        rustls::crypto::verify_tls13_signature(message, leaf, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    signature_methods!();
 }
 
 fn load_file_certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {

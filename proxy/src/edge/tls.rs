@@ -36,17 +36,11 @@ pub(super) struct ClientRequirements {
     pub(super) requires_tls13: bool,
 }
 
-/// A configuration without certificates, shared by the listeners that have the same requirements.
-struct ConfigTemplate {
-    config: ServerConfig,
-    verifier: Option<Arc<ClientVerifier>>,
-}
-
-/// The templates for one generation of certificates. `None` stands for requirements whose CAs are unusable.
+/// Configurations without certificates, for one generation. `None` stands for requirements whose CAs are unusable.
 #[derive(Default)]
 struct TemplateCache {
     generation: u64,
-    templates: HashMap<ClientRequirements, Option<Arc<ConfigTemplate>>>,
+    templates: HashMap<ClientRequirements, Option<Arc<PreparedHandshake>>>,
 }
 
 /// Prepares the handshakes of all listeners.
@@ -79,17 +73,15 @@ impl TlsTerminator {
         let mut config = template.config.clone();
         config.cert_resolver = Arc::new(CertificateSelector(pairs));
         config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-        Some(PreparedHandshake {
-            acceptor: Arc::new(config).into(),
-            verifier: template.verifier.clone(),
-        })
+        let verifier = template.verifier.clone();
+        Some(PreparedHandshake { config, verifier })
     }
 
     fn find_template(
         &self,
         loaded: &CertificateSnapshot,
         requirements: ClientRequirements,
-    ) -> Option<Arc<ConfigTemplate>> {
+    ) -> Option<Arc<PreparedHandshake>> {
         let mut cache = self.cache.lock();
         if std::mem::replace(&mut cache.generation, loaded.generation) != loaded.generation {
             cache.templates.clear();
@@ -102,7 +94,7 @@ impl TlsTerminator {
         &self,
         loaded: &CertificateSnapshot,
         requirements: &ClientRequirements,
-    ) -> Option<ConfigTemplate> {
+    ) -> Option<PreparedHandshake> {
         let versions = match requirements.requires_tls13 {
             true => TLS13_ONLY,
             false => rustls::ALL_VERSIONS,
@@ -132,13 +124,13 @@ impl TlsTerminator {
             // Each resumption issues a new ticket, so one is enough.
             config.send_tls13_tickets = 1;
         }
-        Some(ConfigTemplate { config, verifier })
+        Some(PreparedHandshake { config, verifier })
     }
 }
 
 /// The configuration for one handshake.
 pub(super) struct PreparedHandshake {
-    acceptor: TlsAcceptor,
+    config: ServerConfig,
     verifier: Option<Arc<ClientVerifier>>,
 }
 
@@ -148,7 +140,7 @@ impl PreparedHandshake {
         self,
         io: T,
     ) -> io::Result<(TlsStream<T>, Option<CertificateDer<'static>>)> {
-        let tls = self.acceptor.accept(io).await?;
+        let tls = TlsAcceptor::from(Arc::new(self.config)).accept(io).await?;
         let presented = self.verifier.zip(tls.get_ref().1.peer_certificates());
         let leaf = presented.and_then(|(verifier, chain)| verifier.verified_leaf(chain));
         Ok((tls, leaf))

@@ -89,8 +89,7 @@ pub(crate) async fn accept_inbound_connections(locals: Arc<[Arc<InboundWorker>]>
 
 /// Why the client's certificate was rejected. The client gets only an alert.
 fn find_certificate_error(error: &std::io::Error) -> Option<String> {
-    let tls = error.get_ref()?.downcast_ref::<rustls::Error>()?;
-    identity::CertVerifyError::from_tls_error(tls).map(ToString::to_string)
+    identity::CertVerifyError::from_io_error(error).map(ToString::to_string)
 }
 
 /// An admitted client, with the data needed to recheck it later.
@@ -303,7 +302,7 @@ async fn handshake_and_admit(
     };
     let admitted = AdmittedCaller {
         caller,
-        chain: chain.iter().map(|der| der.clone().into_owned()).collect(),
+        chain: chain.to_vec(),
         service: service.cloned(),
     };
     let connection = AdmittedConnection {

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    DistinguishedName, Error,
+    client::danger::{ServerCertVerified, ServerCertVerifier},
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use super::{ClientAuth, ExpectedPeer};
-use crate::identity::{PeerSide, crypto::crypto_provider, verify::TrustStore};
+use crate::identity::{PeerSide, signature_methods, verify::TrustStore};
 
 /// A rustls certificate verifier that applies the SPIFFE rules.
 #[derive(Debug)]
@@ -36,37 +36,6 @@ impl SpiffeVerifier {
         }
         self.expect.as_ref().map_or(Ok(()), |expect| Ok(expect.check(&id)?))
     }
-}
-
-/// The signature methods that `ServerCertVerifier` and `ClientCertVerifier` have in common.
-macro_rules! signature_methods {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            message: &[u8],
-            cert: &CertificateDer<'_>,
-            dss: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = &crypto_provider().signature_verification_algorithms;
-            rustls::crypto::verify_tls12_signature(message, cert, dss, algorithms)
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            cert: &CertificateDer<'_>,
-            dss: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            let algorithms = &crypto_provider().signature_verification_algorithms;
-            rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            crypto_provider()
-                .signature_verification_algorithms
-                .supported_schemes()
-        }
-    };
 }
 
 impl ServerCertVerifier for SpiffeVerifier {

@@ -2,12 +2,12 @@
 //! when the connection reaches its maximum age.
 
 use std::{
-    future::Future,
     pin::Pin,
     task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -26,17 +26,8 @@ pub fn is_max_age_status(status: &Status) -> bool {
 
 /// A request body with an optional size limit.
 pub(super) struct LimitedRequestBody {
-    body: Incoming,
-    bytes_remaining: Option<u64>,
-}
-
-impl LimitedRequestBody {
-    pub(super) fn new(body: Incoming, bytes_max: Option<u64>) -> Self {
-        Self {
-            body,
-            bytes_remaining: bytes_max,
-        }
-    }
+    pub(super) body: Incoming,
+    pub(super) bytes_remaining: Option<u64>,
 }
 
 impl HttpBody for LimitedRequestBody {
@@ -71,24 +62,10 @@ impl HttpBody for LimitedRequestBody {
 /// A response body that holds the call's concurrency permit and ends with `UNAVAILABLE` when the connection reaches its
 /// maximum age.
 pub(super) struct PermitHoldingResponseBody {
-    body: Body,
-    _permit: AdmissionPermit,
-    /// Resolves when the connection reaches its maximum age. `None` for responses that complete immediately.
-    retired: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-}
-
-impl PermitHoldingResponseBody {
-    pub(super) fn new(
-        body: Body,
-        permit: AdmissionPermit,
-        retired: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    ) -> Self {
-        Self {
-            body,
-            _permit: permit,
-            retired,
-        }
-    }
+    pub(super) body: Body,
+    pub(super) _permit: AdmissionPermit,
+    /// Resolves when the connection reaches its maximum age. `None` once it has.
+    pub(super) retired: Option<BoxFuture<'static, ()>>,
 }
 
 impl HttpBody for PermitHoldingResponseBody {

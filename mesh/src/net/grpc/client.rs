@@ -7,6 +7,7 @@ use hyper_util::rt::TokioIo;
 use metrics::Counter;
 use rustls_pki_types::ServerName;
 use thiserror::Error;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
@@ -30,6 +31,15 @@ pub enum ClientCredentials {
     Identity(LocalIdentity),
     /// Trust anchors only, without a client certificate.
     Bootstrap(BootstrapTrust),
+}
+
+impl ClientCredentials {
+    pub(super) fn connector(&self, expect: &ExpectedPeer) -> TlsConnector {
+        match self {
+            Self::Identity(identity) => identity.client_config(expect, ALPN_H2).into(),
+            Self::Bootstrap(bootstrap) => bootstrap.client_config(expect, ALPN_H2).into(),
+        }
+    }
 }
 
 impl From<LocalIdentity> for ClientCredentials {
@@ -98,10 +108,7 @@ impl GrpcDialError {
         let mut source = error.source();
         while let Some(error) = source {
             reason = error.to_string();
-            let rustls = error
-                .downcast_ref::<io::Error>()
-                .and_then(|error| error.get_ref()?.downcast_ref());
-            if let Some(found) = rustls.and_then(CertVerifyError::from_tls_error) {
+            if let Some(found) = error.downcast_ref().and_then(CertVerifyError::from_io_error) {
                 reason = found.to_string();
                 fault = Some(found.clone());
                 break;
@@ -142,13 +149,9 @@ fn open_channel(
     expect: &ExpectedPeer,
     timeouts: ChannelTimeouts,
 ) -> Option<BoxFuture<'static, Result<Channel, tonic::transport::Error>>> {
-    let (host, port) = address.rsplit_once(':')?;
-    port.parse::<u16>().ok()?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let name = ServerName::try_from(host.to_owned()).ok()?;
     let dialer = Arc::new(GrpcConnector {
         address: address.to_owned(),
-        name,
+        name: parse_server_name(address)?,
         credentials: credentials.clone(),
         expect: expect.clone(),
         timeout: timeouts.connect,
@@ -164,11 +167,18 @@ fn open_channel(
     }
     let connector = tower::service_fn(move |_| {
         let dialer = Arc::clone(&dialer);
-        async move { dialer.connect().await.map(TokioIo::new) }
+        async move { timeout(dialer.timeout, dialer.connect()).await?.map(TokioIo::new) }
     });
     Some(Box::pin(
         async move { endpoint.connect_with_connector(connector).await },
     ))
+}
+
+/// The host of `host:port`.
+pub(super) fn parse_server_name(address: &str) -> Option<ServerName<'static>> {
+    let (host, port) = address.rsplit_once(':')?;
+    port.parse::<u16>().ok()?;
+    ServerName::try_from(host.trim_start_matches('[').trim_end_matches(']').to_owned()).ok()
 }
 
 /// Like [`connect_first_node`], but in random order to spread clients over the nodes.
@@ -217,48 +227,27 @@ struct GrpcConnector {
 
 impl GrpcConnector {
     async fn connect(&self) -> io::Result<GrpcConnection> {
-        match tokio::time::timeout(self.timeout, self.connect_tls()).await {
-            Ok(connected) => connected,
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "timed out")),
-        }
-    }
-
-    async fn connect_tls(&self) -> io::Result<GrpcConnection> {
         let stream = net::resolver::dial_peer(&self.address, self.timeout)
             .await
             .map_err(io::Error::other)?;
         let address = stream.peer_addr()?;
-        let (config, identity) = match &self.credentials {
-            ClientCredentials::Identity(identity) => (
-                identity.client_config(&self.expect, ALPN_H2),
-                Some((identity, identity.changed())),
-            ),
-            ClientCredentials::Bootstrap(bootstrap) => (bootstrap.client_config(&self.expect, ALPN_H2), None),
+        let identity = match &self.credentials {
+            ClientCredentials::Identity(identity) => Some((identity, identity.changed())),
+            ClientCredentials::Bootstrap(_) => None,
         };
-        let tls = TlsConnector::from(config).connect(self.name.clone(), stream).await?;
+        let connector = self.credentials.connector(&self.expect);
+        let tls = connector.connect(self.name.clone(), stream).await?;
         let (_, state) = tls.get_ref();
-        let (mut id, mut sweep) = (None, None);
-        if let Some((identity, changed)) = identity {
-            id = identity::peer_spiffe_id(state).map_err(io::Error::other)?;
+        let id = identity::peer_spiffe_id(state).map_err(io::Error::other)?;
+        let revalidator = identity.map(|(identity, changed)| {
             let chain = state.peer_certificates().unwrap_or_default();
-            let chain = chain.iter().map(|der| der.clone().into_owned()).collect();
-            sweep = Some(PeerRevalidator::new(
-                identity.clone(),
-                PeerSide::Server,
-                chain,
-                changed,
-                Counter::noop(),
-            ));
-        }
-        Ok(GrpcConnection::new(
-            tls.into(),
-            GrpcCaller {
-                id,
-                name: None,
-                address,
-            },
-            sweep,
-            Shutdown::default(),
-        ))
+            PeerRevalidator::new(identity, PeerSide::Server, chain, changed, Counter::noop())
+        });
+        let peer = GrpcCaller {
+            id,
+            name: None,
+            address,
+        };
+        Ok(GrpcConnection::new(tls.into(), peer, revalidator, Shutdown::default()))
     }
 }

@@ -21,7 +21,7 @@ use tracing::info;
 
 use super::{GrpcCaller, coalesce::CoalescingStream};
 use crate::{
-    identity::{CertVerifyError, LocalIdentity, PeerSide, VerifiedPeer},
+    identity::{CertVerifyError, LocalIdentity, PeerSide, VerifiedPeer, leaf_validity},
     model::Timestamp,
     runtime::Shutdown,
 };
@@ -36,14 +36,14 @@ pub(super) struct PeerRevalidator {
 impl PeerRevalidator {
     /// `changed` must have been subscribed before the handshake, so that no bundle change is missed.
     pub(super) fn new(
-        identity: LocalIdentity,
+        identity: &LocalIdentity,
         side: PeerSide,
-        chain: Vec<CertificateDer<'static>>,
+        chain: &[CertificateDer<'static>],
         changed: watch::Receiver<u64>,
         swept: Counter,
     ) -> Self {
         Self {
-            peer: VerifiedPeer::new(identity, side, chain, &changed),
+            peer: VerifiedPeer::new(identity.clone(), side, chain.to_vec(), &changed),
             changes: WatchStream::from_changes(changed),
             swept,
         }
@@ -86,11 +86,7 @@ impl GrpcConnection {
 
     /// Returns when the peer's certificate expires, if it presented one.
     pub(super) fn peer_validity(&self) -> Option<[Timestamp; 2]> {
-        let (_, leaf) = x509_parser::parse_x509_certificate(self.revalidator.as_ref()?.peer.leaf()?).ok()?;
-        Some(
-            [leaf.validity().not_before, leaf.validity().not_after]
-                .map(|at| Timestamp(at.timestamp().saturating_mul(1000))),
-        )
+        leaf_validity(self.revalidator.as_ref()?.peer.leaf()?)
     }
 
     /// Fails if the connection was aborted or its peer is no longer trusted. Called from `poll_read`, because an HTTP/2

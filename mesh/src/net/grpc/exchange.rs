@@ -4,6 +4,7 @@
 use std::{convert::Infallible, future::Future, pin::pin, sync::Arc, time::Duration};
 
 use http::{Request, Response};
+use http_body_util::Either;
 use hyper::{body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tonic::{body::Body, service::Routes};
@@ -143,25 +144,25 @@ impl CallDispatcher {
         caller: GrpcCaller,
         request: Request<Incoming>,
         retired: Shutdown,
-    ) -> Response<PermitHoldingResponseBody> {
+    ) -> Response<Either<Body, PermitHoldingResponseBody>> {
         let permit = match self.gate.call(&caller, request.uri().path()) {
             Ok(permit) => permit,
-            Err(status) => {
-                let response: Response<Body> = status.into_http();
-                return response
-                    .map(|body| PermitHoldingResponseBody::new(body, super::AdmissionPermit::default(), None));
-            }
+            Err(status) => return status.into_http::<Body>().map(Either::Left),
         };
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(caller);
         if let Ok(hangup) = HANGUP.try_with(Shutdown::clone) {
             parts.extensions.insert(CallAbortHandle(hangup));
         }
-        let body = LimitedRequestBody::new(body, permit.request_bytes_max());
-        let response = self.routes.clone().oneshot(Request::from_parts(parts, body)).await;
-        let Ok(response) = response;
+        let bytes_remaining = permit.request_bytes_max;
+        let body = LimitedRequestBody { body, bytes_remaining };
+        let Ok(response) = self.routes.clone().oneshot(Request::from_parts(parts, body)).await;
         response.map(|body| {
-            PermitHoldingResponseBody::new(body, permit, Some(Box::pin(async move { retired.triggered().await })))
+            Either::Right(PermitHoldingResponseBody {
+                body,
+                _permit: permit,
+                retired: Some(Box::pin(async move { retired.triggered().await })),
+            })
         })
     }
 }

@@ -27,7 +27,7 @@ pub trait CallInterceptor: Send + Sync + 'static {
 #[derive(Default)]
 pub struct AdmissionPermit {
     _held: Option<Box<dyn Any + Send + Sync>>,
-    request_bytes_max: Option<u64>,
+    pub(super) request_bytes_max: Option<u64>,
 }
 
 impl AdmissionPermit {
@@ -45,10 +45,6 @@ impl AdmissionPermit {
     pub fn with_request_bytes_max(mut self, max: u64) -> Self {
         self.request_bytes_max = Some(max);
         self
-    }
-
-    pub(super) fn request_bytes_max(&self) -> Option<u64> {
-        self.request_bytes_max
     }
 }
 

@@ -3,17 +3,15 @@
 
 use std::{io, time::Duration};
 
-use rustls_pki_types::ServerName;
 use thiserror::Error;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
+    io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
 };
-use tokio_rustls::TlsConnector;
 
-use super::ClientCredentials;
+use super::{ClientCredentials, client::parse_server_name};
 use crate::{
-    identity::{ALPN_H2, CertVerifyError, ExpectedPeer},
+    identity::{CertVerifyError, ExpectedPeer},
     net::dial::{self, DialError},
     runtime::clock,
 };
@@ -116,25 +114,14 @@ async fn tls_handshake(
     credentials: &ClientCredentials,
     expect: &ExpectedPeer,
 ) -> Result<(), ReachError> {
-    let bad = || ReachError::Address(address.to_owned());
-    let host = address.rsplit_once(':').map(|(host, _)| host).ok_or_else(bad)?;
-    let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-    let name = ServerName::try_from(host).map_err(|_| bad())?;
-    let config = match credentials {
-        ClientCredentials::Identity(identity) => identity.client_config(expect, ALPN_H2),
-        ClientCredentials::Bootstrap(bootstrap) => bootstrap.client_config(expect, ALPN_H2),
-    };
-    let connected = TlsConnector::from(config).connect(name, stream).await;
+    let name = parse_server_name(address).ok_or_else(|| ReachError::Address(address.to_owned()))?;
+    let connected = credentials.connector(expect).connect(name, stream).await;
     let mut tls = connected.map_err(|error| classify_tls_error(&error))?;
     tls.write_all(PREFACE)
         .await
         .map_err(|error| classify_tls_error(&error))?;
-    await_first_byte(&mut tls).await
-}
-
-/// Waits for the server's first byte. With TLS 1.3, only that confirms that the client certificate was accepted.
-async fn await_first_byte(stream: &mut (impl AsyncRead + Unpin)) -> Result<(), ReachError> {
-    match stream.read_u8().await {
+    // With TLS 1.3, only the server's first byte confirms that the client certificate was accepted.
+    match tls.read_u8().await {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(ReachError::Rejected("it closed the connection".to_owned()))

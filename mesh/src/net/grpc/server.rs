@@ -296,9 +296,8 @@ impl GrpcServerState {
             address: peer,
         };
         let sweep = state.peer_certificates().map(|chain| {
-            let chain = chain.iter().map(|der| der.clone().into_owned()).collect();
             let swept = self.metrics.untrusted.clone();
-            PeerRevalidator::new(self.identity.clone(), PeerSide::Client, chain, changed, swept)
+            PeerRevalidator::new(&self.identity, PeerSide::Client, chain, changed, swept)
         });
         let connection = GrpcConnection::new(tls.into(), caller.clone(), sweep, self.abort.clone());
         Ok((connection, caller))
