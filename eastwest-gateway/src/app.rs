@@ -122,7 +122,13 @@ async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error>
     let subscription = Subscription::spawn(settings, identity.clone(), tasks, metrics, &runtime.ready);
     let views = subscription.views();
     let from_disk = views.load().region().is_some();
-    wait_for_first_view(views.clone(), tasks).await?;
+    // Without a view, every client would be refused as `NotExported`.
+    let first_view = views.wait_for(|view| view.region().is_some());
+    if tasks.shutdown().run_until_triggered(first_view).await != Some(true) {
+        tasks.shutdown().trigger();
+        tasks.join(JOIN_DEADLINE).await?;
+        return Err(Error::Subscription);
+    }
     let data_path = RunningDataPlane::start(&config, admin, views, identity.clone(), runtime.clone())?;
     // With a cached view the gateway can serve while the registry is down, so registration does not gate readiness.
     let ready = if from_disk {
@@ -147,19 +153,6 @@ async fn start_gateway(config: Config, stop: Shutdown) -> Result<Running, Error>
         data_path,
         attachment,
     })
-}
-
-/// Waits for the first catalog view from the registry. Without one, every client would be refused as `NotExported`.
-async fn wait_for_first_view(mut views: ViewReader, tasks: &TaskSupervisor) -> Result<(), Error> {
-    while views.load().region().is_none() {
-        let changed = tasks.shutdown().run_until_triggered(views.changed()).await;
-        if !matches!(changed, Some(Ok(_))) {
-            tasks.shutdown().trigger();
-            tasks.join(JOIN_DEADLINE).await?;
-            return Err(Error::Subscription);
-        }
-    }
-    Ok(())
 }
 
 /// Builds the certificate request settings: the expected identity and the credentials that prove it.

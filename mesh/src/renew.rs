@@ -141,10 +141,8 @@ pub async fn obtain_identity(
     );
     let renewer = SvidRenewer {
         identity: identity.clone(),
-        directory: settings.directory,
+        settings,
         invitation,
-        workload: settings.workload,
-        nodes: settings.nodes,
         seconds_left: metrics.gauge("isthmus_certificate_seconds_left", left_help, &[]),
         renewed: metrics.counter("isthmus_certificate_renewed_total", "renewals of the certificate", &[]),
         failed: metrics.counter("isthmus_certificate_renew_failed_total", failed_help, &[]),
@@ -177,23 +175,15 @@ fn order_credentials<'a>(
 
 /// Requests a certificate without having a valid one. The credential's roots may be those from before a rotation.
 async fn exchange_credential(
-    nodes: &RegistryNodes,
+    settings: &ObtainIdentityOptions,
     credential: &JoinCredential,
-    workload: Option<&WorkloadId>,
 ) -> Result<IssuedSvid, CertIssueError> {
     let trust = credential
         .trust()
         .map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
     let request = |trust: BootstrapTrust| async move {
         let proof = credential.load_proof().await?;
-        request_certificate(
-            &nodes.all_addresses(),
-            &trust.into(),
-            credential.trust_domain(),
-            proof,
-            workload,
-        )
-        .await
+        request_certificate(settings, &trust.into(), credential.trust_domain(), proof).await
     };
     match request(trust.clone()).await {
         Err(CertIssueError::Dial(_)) => request(trust.of_previous_root()).await,
@@ -203,11 +193,10 @@ async fn exchange_credential(
 
 /// Requests a certificate once, trying each address.
 async fn request_certificate(
-    addresses: &[String],
+    settings: &ObtainIdentityOptions,
     credentials: &ClientCredentials,
     domain: &TrustDomain,
     proof: JoinProof,
-    workload: Option<&WorkloadId>,
 ) -> Result<IssuedSvid, CertIssueError> {
     let key = proof
         .key_of
@@ -216,11 +205,11 @@ async fn request_certificate(
     let request = pb::IssueRequest {
         csr: key.der().to_vec().into(),
         join_token: proof.join_token,
-        workload_id: workload.map(ToString::to_string).unwrap_or_default(),
+        workload_id: settings.workload.as_ref().map(ToString::to_string).unwrap_or_default(),
         pod: proof.pod,
     };
     let issue = |channel: Channel| async move { CertificatesClient::new(channel).issue(request).await };
-    let reply = call_any_node(addresses, credentials, domain, issue).await?;
+    let reply = call_any_node(&settings.nodes.all_addresses(), credentials, domain, issue).await?;
     let svid = key.complete(reply.chain.iter().map(|der| der.to_vec()).collect())?;
     let bundles = reply.bundles.into_iter().map(TrustBundle::try_from);
     let bundles = bundles.map(|bundle| bundle.map(Arc::new)).collect::<Result<_, _>>()?;
@@ -265,11 +254,7 @@ async fn join_mesh(
                 failures.push(expired.into());
                 continue;
             }
-            let attempt = Box::pin(exchange_credential(
-                &settings.nodes,
-                credential,
-                settings.workload.as_ref(),
-            ));
+            let attempt = Box::pin(exchange_credential(settings, credential));
             let error = match stop
                 .run_until_triggered(attempt)
                 .await
@@ -317,10 +302,8 @@ async fn accept_issued_svid(
 
 struct SvidRenewer {
     identity: LocalIdentity,
-    directory: Option<PathBuf>,
+    settings: ObtainIdentityOptions,
     invitation: Option<JoinCredential>,
-    workload: Option<WorkloadId>,
-    nodes: RegistryNodes,
     seconds_left: Gauge,
     renewed: Counter,
     failed: Counter,
@@ -335,7 +318,7 @@ impl SvidRenewer {
             // Add jitter so that workloads started together do not renew together.
             let svid = self.identity.svid();
             let life = svid.not_after().since(svid.not_before());
-            let due = match (&self.workload, svid.name()) {
+            let due = match (&self.settings.workload, svid.name()) {
                 (Some(_), None) => Timestamp(0),
                 _ => svid.renew_at().plus(life.mul_f64(fastrand::f64() / 10.0)),
             };
@@ -382,24 +365,12 @@ impl SvidRenewer {
 
     /// TLS refuses an SVID that is not valid now, and a root that it does not know. The SVID then goes in the request.
     async fn request_renewal(&self) -> Result<IssuedSvid, CertIssueError> {
-        let (svid, domain, workload) = (
-            self.identity.svid(),
-            self.identity.trust_domain(),
-            self.workload.as_ref(),
-        );
+        let (svid, domain) = (self.identity.svid(), self.identity.trust_domain());
         let is_valid = seconds_until_expiry(&svid) > 0.0 && !svid.is_from_future(clock::wall());
         let mut first_error = None;
         if is_valid {
             let credentials = self.identity.clone().into();
-            match request_certificate(
-                &self.nodes.all_addresses(),
-                &credentials,
-                &domain,
-                JoinProof::default(),
-                workload,
-            )
-            .await
-            {
+            match request_certificate(&self.settings, &credentials, &domain, JoinProof::default()).await {
                 Err(error @ CertIssueError::Dial(_)) => first_error = Some(error),
                 result => return result,
             }
@@ -410,7 +381,7 @@ impl SvidRenewer {
             bundle,
         });
         for credential in order_credentials(expired.as_ref(), self.invitation.as_ref().filter(|_| !is_valid)) {
-            match Box::pin(exchange_credential(&self.nodes, credential, workload)).await {
+            match Box::pin(exchange_credential(&self.settings, credential)).await {
                 Ok(issued) => return Ok(issued),
                 Err(error) => first_error = first_error.or(Some(error)),
             }
@@ -431,7 +402,7 @@ impl SvidRenewer {
         replaced.map_err(|error| CertIssueError::InvalidResponse(error.to_string()))?;
         self.renewed.increment(1);
         info!(target: LOG_TARGET, id = %self.identity.id(), seconds_left = seconds_until_expiry(&issued.svid), "certificate renewed");
-        save_issued_svid(self.directory.clone(), issued).await;
+        save_issued_svid(self.settings.directory.clone(), issued).await;
         Ok(())
     }
 

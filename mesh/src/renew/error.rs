@@ -53,7 +53,7 @@ pub(super) enum CertIssueError {
     #[error("no registry node responded: {0}")]
     Dial(#[from] GrpcDialError),
     #[error("registry refused the request ({:?}): {}", .0.code(), .0.message())]
-    Status(Box<tonic::Status>),
+    Status(#[from] tonic::Status),
     #[error("registry did not respond in time")]
     TimedOut,
     #[error("invalid response from the registry: {0}")]
@@ -62,12 +62,6 @@ pub(super) enum CertIssueError {
     PodToken(String),
     #[error("certificate expired, and there is no token to get another")]
     Expired,
-}
-
-impl From<tonic::Status> for CertIssueError {
-    fn from(status: tonic::Status) -> Self {
-        Self::Status(Box::new(status))
-    }
 }
 
 impl From<SvidError> for CertIssueError {

@@ -196,15 +196,9 @@ impl EndpointLoader {
             return Ok(());
         }
         inner.request_service(service);
-        let mut views = inner.views.clone();
-        let held = async {
-            while !views.load().holds_endpoints_of(service) {
-                views.changed().await.ok()?;
-            }
-            Some(())
-        };
+        let held = inner.views.wait_for(|view| view.holds_endpoints_of(service));
         let is_lost = inner.contact.disconnected_for() > inner.config.wait;
-        if !is_lost && let Ok(Some(())) = tokio::time::timeout(inner.config.wait, held).await {
+        if !is_lost && let Ok(true) = tokio::time::timeout(inner.config.wait, held).await {
             return Ok(());
         }
         inner.metrics.unknown.increment(1);

@@ -32,6 +32,18 @@ impl ViewReader {
         self.cursor.changed().await?;
         Ok(*self.cursor.borrow_and_update())
     }
+
+    /// Waits until the latest view passes `test`. Returns `false` if the publisher is dropped first.
+    #[doc(hidden)]
+    pub async fn wait_for(&self, test: impl Fn(&View) -> bool) -> bool {
+        let mut views = self.clone();
+        while !test(&views.load()) {
+            if views.changed().await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
 }
 
 /// Write handle for views. Not `Clone`, so there is only one writer.

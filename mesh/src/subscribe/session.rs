@@ -200,7 +200,7 @@ impl Subscription {
 #[derive(Debug, Error)]
 enum WatchSessionError {
     #[error("no registry node responded")]
-    Dial(#[source] Box<GrpcDialError>),
+    Dial(#[from] Box<GrpcDialError>),
     #[error("registry ended the subscription: {}", .0.message())]
     Status(Box<tonic::Status>),
     #[error("registry closed the stream")]
@@ -217,21 +217,9 @@ enum WatchSessionError {
     Behind { theirs: Revision, held: Revision },
 }
 
-impl From<GrpcDialError> for WatchSessionError {
-    fn from(error: GrpcDialError) -> Self {
-        Self::Dial(Box::new(error))
-    }
-}
-
 impl From<tonic::Status> for WatchSessionError {
     fn from(status: tonic::Status) -> Self {
         Self::Status(Box::new(status))
-    }
-}
-
-impl From<SnapshotNeeded> for WatchSessionError {
-    fn from(SnapshotNeeded: SnapshotNeeded) -> Self {
-        Self::Unsure
     }
 }
 
@@ -305,8 +293,9 @@ impl SubscriptionTask {
 
     /// Runs one watch stream until it fails.
     async fn run_session(&mut self) -> Result<std::convert::Infallible, WatchSessionError> {
-        let channel = connect_registry(&self.config.nodes, &self.identity, self.config.connect_timeout).await?;
-        let mut client = WatchClient::new(channel).max_decoding_message_size(grpc::MESSAGE_BYTES_MAX);
+        let channel = connect_registry(&self.config.nodes, &self.identity, self.config.connect_timeout).await;
+        let mut client =
+            WatchClient::new(channel.map_err(Box::new)?).max_decoding_message_size(grpc::MESSAGE_BYTES_MAX);
 
         let interest = self.wanted.borrow_and_update().clone();
         let opening = self.asked.open_stream(interest.clone());
@@ -396,7 +385,8 @@ impl SubscriptionTask {
             });
             return Ok(None);
         }
-        let widened = self.asked.on_update(made_for, full)?;
+        let widened = self.asked.on_update(made_for, full);
+        let widened = widened.map_err(|SnapshotNeeded| WatchSessionError::Unsure)?;
         self.is_partial = has_shares || (self.is_partial && !full);
         let next = view.with_coverage(self.asked.endpoint_coverage());
         if full {

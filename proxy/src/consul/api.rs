@@ -237,8 +237,7 @@ impl ConsulApi {
                 .any(|it| it.metadata == metadata),
             false => view.service(name).is_some(),
         };
-        let mut views = self.watcher.demand.views().clone();
-        while !is_visible(&views.load()) && views.changed().await.is_ok() {}
+        self.watcher.demand.views().wait_for(is_visible).await;
     }
 }
 

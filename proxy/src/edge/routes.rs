@@ -87,12 +87,9 @@ impl GatewayUpdater {
     }
 
     async fn wait_for_view(&self, is_enough: impl Fn(&View) -> bool) {
-        let mut views = self.demand.views().clone();
-        while !is_enough(&views.load()) {
-            if views.changed().await.is_err() {
-                // The subscription has ended, so the process is stopping.
-                return std::future::pending().await;
-            }
+        if !self.demand.views().wait_for(is_enough).await {
+            // The subscription has ended, so the process is stopping.
+            std::future::pending::<()>().await;
         }
     }
 }

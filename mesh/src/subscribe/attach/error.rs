@@ -9,17 +9,11 @@ pub(super) enum AttachError {
     #[error("no registry node responded: {0}")]
     Dial(#[from] GrpcDialError),
     #[error("registry ended the lease ({:?}): {}", .0.code(), .0.message())]
-    Status(Box<tonic::Status>),
+    Status(#[from] tonic::Status),
     #[error("registry closed the stream")]
     Closed,
     #[error("registry did not respond in time")]
     TimedOut,
-}
-
-impl From<tonic::Status> for AttachError {
-    fn from(status: tonic::Status) -> Self {
-        Self::Status(Box::new(status))
-    }
 }
 
 impl AttachError {
