@@ -56,17 +56,8 @@ pub(super) enum DnsOutcome {
 }
 
 /// Decides how to handle one request, and builds the response if it can be answered locally.
+/// Serves the zone `consul` if there is a directory.
 pub(super) fn handle_query(
-    view: &View,
-    context: QueryContext<'_>,
-    request: &[u8],
-    transport: DnsTransport,
-) -> DnsAction {
-    handle_query_with_consul(view, context, None, request, transport)
-}
-
-/// Like [`handle_query`], and serves the zone `consul` if there is a directory.
-pub(super) fn handle_query_with_consul(
     view: &View,
     mut context: QueryContext<'_>,
     consul: Option<&ConsulDirectory>,
@@ -134,7 +125,7 @@ pub(super) fn handle_query_with_consul(
 #[must_use]
 pub fn respond_locally(view: &View, context: QueryContext<'_>, request: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
     let transport = if over_tcp { DnsTransport::Tcp } else { DnsTransport::Udp };
-    match handle_query(view, context, request, transport) {
+    match handle_query(view, context, None, request, transport) {
         DnsAction::Send(bytes, _) => Some(bytes),
         DnsAction::Forward | DnsAction::ForwardFirst => build_error_response(request, ResponseCode::Refused, false),
         DnsAction::Fetch(_) => build_error_response(request, ResponseCode::ServFail, false),

@@ -59,7 +59,7 @@ pub(super) enum DnsNameKind {
     /// A short service name such as `pay.shop`, which proxies also route. Treated as external if no service matches.
     Alias(ServiceName),
     /// `<hostname>.<alias>`: one endpoint of a headless service, as Kubernetes names it.
-    AliasMember(ServiceName, String),
+    AliasEndpoint(ServiceName, String),
     /// `_<port>._tcp.<alias>`: the SRV name of a service port, as Kubernetes names it.
     AliasPort(ServiceName, String),
     /// `_<proto>.<service>…`: the parent of a service's SRV names.
@@ -69,7 +69,7 @@ pub(super) enum DnsNameKind {
     /// `<cluster>.<service>…`, which the multicluster DNS specification reserves.
     Cluster(ServiceName, String),
     /// `<hostname>.<cluster>.<service>…`: one endpoint of a headless service. The cluster may have two labels.
-    Member(ServiceName, String, String),
+    Endpoint(ServiceName, String, String),
     /// `[svc.]<region>.region.isthmus`: the parent of the names pinned to one region.
     RegionName(String),
     RegionNamespace(String, String),
@@ -97,7 +97,7 @@ pub(super) fn is_in_mesh_zone(name: &Name) -> bool {
 fn classify_alias(below: &[&str], name: &str, namespace: &str) -> DnsNameKind {
     match (parse_service_name(name, namespace), below) {
         (Some(service), []) => DnsNameKind::Alias(service),
-        (Some(service), [hostname]) => DnsNameKind::AliasMember(service, (*hostname).to_owned()),
+        (Some(service), [hostname]) => DnsNameKind::AliasEndpoint(service, (*hostname).to_owned()),
         (Some(service), [port, "_tcp"]) if port.starts_with('_') => {
             DnsNameKind::AliasPort(service, port[1..].to_owned())
         }
@@ -133,7 +133,7 @@ fn classify_clusterset_zone_name(head: &[&str]) -> DnsNameKind {
         }
         [transport] if transport.starts_with('_') => DnsNameKind::Transport(service, transport[1..].to_owned()),
         [cluster] => DnsNameKind::Cluster(service, (*cluster).to_owned()),
-        [hostname, cluster @ ..] => DnsNameKind::Member(service, (*hostname).to_owned(), cluster.join(".")),
+        [hostname, cluster @ ..] => DnsNameKind::Endpoint(service, (*hostname).to_owned(), cluster.join(".")),
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) fn find_name_owner(
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
     let (name, is_subdomain) = match context.classify(&labels) {
         DnsNameKind::Alias(name) => (name, false),
-        DnsNameKind::AliasMember(name, _) | DnsNameKind::AliasPort(name, _) => (name, true),
+        DnsNameKind::AliasEndpoint(name, _) | DnsNameKind::AliasPort(name, _) => (name, true),
         _ => return DnsNameOwner::Mesh,
     };
     let Some((service, entry)) = view.service(&name) else {

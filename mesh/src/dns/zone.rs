@@ -126,7 +126,7 @@ impl DnsRecordSearch<'_> {
             DnsNameKind::Alias(service) => {
                 self.with_service(&service, |service, entry| self.alias_records(service, entry))
             }
-            DnsNameKind::AliasMember(service, hostname) => self.alias_member_records(&service, &hostname),
+            DnsNameKind::AliasEndpoint(service, hostname) => self.alias_endpoint_records(&service, &hostname),
             DnsNameKind::AliasPort(service, port) => self.alias_port_records(&service, &port),
             DnsNameKind::Service(service) => {
                 self.with_service(&service, |service, entry| self.service_records(service, entry))
@@ -149,7 +149,7 @@ impl DnsRecordSearch<'_> {
                     headless_endpoints(self.view, service, entry, &cluster).next().is_some(),
                 )
             }),
-            DnsNameKind::Member(service, hostname, cluster) => self.with_service(&service, |service, entry| {
+            DnsNameKind::Endpoint(service, hostname, cluster) => self.with_service(&service, |service, entry| {
                 let named =
                     headless_endpoints(self.view, service, entry, &cluster).filter(|it| endpoint_label(it) == hostname);
                 self.endpoint_address_records(SET, &named.collect::<Vec<_>>())
@@ -166,9 +166,9 @@ impl DnsRecordSearch<'_> {
                 if found.is_some() && self.knows_region(region.as_str()) && !self.view.holds_endpoints_of(&service) {
                     return DnsZoneLookup::EndpointsNotLoaded(service);
                 }
-                let members =
+                let endpoints =
                     found.map_or_else(Vec::new, |(_, entry)| self.endpoints_in_region(entry, region.as_str()));
-                self.endpoint_address_records(DnsZone::Region, &members)
+                self.endpoint_address_records(DnsZone::Region, &endpoints)
             }
         }
     }
@@ -227,21 +227,21 @@ impl DnsRecordSearch<'_> {
         if self.kind != RecordType::SRV {
             return empty_lookup(DnsZone::ClusterSet);
         }
-        let members = self.select_endpoints(ready_endpoints(self.view, entry).filter(|_| service.headless));
-        self.srv_records_for(service, &members, port, clusterset_target)
+        let endpoints = self.select_endpoints(ready_endpoints(self.view, entry).filter(|_| service.headless));
+        self.srv_records_for(service, &endpoints, port, clusterset_target)
     }
 
-    /// SRV records that point to `members` if the service is headless, and otherwise to the service itself.
+    /// SRV records that point to `endpoints` if the service is headless, and otherwise to the service itself.
     fn srv_records_for(
         &self,
         service: &Service,
-        members: &[&Endpoint],
+        endpoints: &[&Endpoint],
         port: Option<&str>,
         name_target: fn(&ServiceName, Option<&Endpoint>) -> Option<Name>,
     ) -> DnsZoneLookup {
         let mut targets: Vec<(u16, u16, Name, IpAddr)> = Vec::new();
         if service.headless {
-            for &endpoint in members {
+            for &endpoint in endpoints {
                 // Use the locality tier as priority, so RFC 2782 clients try the closest endpoints first.
                 let tier = self.locality_tier(endpoint);
                 let Some(target) = name_target(&service.name, Some(endpoint)) else {
@@ -289,20 +289,20 @@ impl DnsRecordSearch<'_> {
     /// Sorts endpoints by state and locality and keeps at most `ENDPOINTS_MAX`. Runs before filtering by address
     /// family, so A and AAAA responses share one subset.
     fn select_endpoints<'e>(&self, endpoints: impl Iterator<Item = &'e Endpoint>) -> Vec<&'e Endpoint> {
-        let mut members: Vec<_> = endpoints.collect();
-        if members.is_empty() {
-            return members;
+        let mut endpoints: Vec<_> = endpoints.collect();
+        if endpoints.is_empty() {
+            return endpoints;
         }
-        let turn = (self.context.shuffle % members.len() as u64) as usize;
-        members.rotate_left(turn);
-        let order = FailoverPolicies::for_service(self.view, &members[0].service).order();
-        members.sort_by(|one, other| {
+        let turn = (self.context.shuffle % endpoints.len() as u64) as usize;
+        endpoints.rotate_left(turn);
+        let order = FailoverPolicies::for_service(self.view, &endpoints[0].service).order();
+        endpoints.sort_by(|one, other| {
             let by_tier = || self.locality_tier(one).cmp(&self.locality_tier(other));
             let by_state_and_tier = one.state.cmp(&other.state).then_with(by_tier);
             by_state_and_tier.then_with(|| self.compare_regions(order, one, other))
         });
-        members.truncate(ENDPOINTS_MAX);
-        members
+        endpoints.truncate(ENDPOINTS_MAX);
+        endpoints
     }
 
     /// Ranks an endpoint's locality: 0 is the same zone, 1 the same region, 2 another region, and 3 an endpoint that a
@@ -325,11 +325,11 @@ impl DnsRecordSearch<'_> {
         rank(one).cmp(&rank(other))
     }
 
-    fn endpoint_address_records(&self, zone: DnsZone, members: &[&Endpoint]) -> DnsZoneLookup {
-        if members.is_empty() {
+    fn endpoint_address_records(&self, zone: DnsZone, endpoints: &[&Endpoint]) -> DnsZoneLookup {
+        if endpoints.is_empty() {
             return DnsZoneLookup::NxDomain(zone);
         }
-        let addresses = members.iter().flat_map(|endpoint| self.reachable_addresses(endpoint));
+        let addresses = endpoints.iter().flat_map(|endpoint| self.reachable_addresses(endpoint));
         self.address_records(zone, addresses)
     }
 
@@ -417,16 +417,15 @@ fn endpoint_label(endpoint: &Endpoint) -> String {
     }
 }
 
+/// `<service>.<namespace>.svc.<zone>.local`.
+fn build_service_name(service: &ServiceName, zone: &str) -> Option<Name> {
+    let labels = [service.name(), service.namespace().as_str(), "svc", zone, "local"];
+    Name::from_labels(labels.map(str::as_bytes)).ok()
+}
+
 /// The SRV target of a service, or of one of its endpoints, in `clusterset.local`.
 fn clusterset_target(service: &ServiceName, endpoint: Option<&Endpoint>) -> Option<Name> {
-    let labels = [
-        service.name(),
-        service.namespace().as_str(),
-        "svc",
-        "clusterset",
-        "local",
-    ];
-    let name = Name::from_labels(labels.map(str::as_bytes)).ok()?;
+    let name = build_service_name(service, "clusterset")?;
     let Some(endpoint) = endpoint else { return Some(name) };
     let name = name.prepend_label(endpoint.cluster.as_str()).ok()?;
     name.prepend_label(endpoint_label(endpoint).as_str()).ok()

@@ -93,7 +93,7 @@ impl DnsServerState {
         let (view, context) = (self.views.load(), self.query_context());
         let consul = self.consul.as_ref().map(|(directory, _)| directory);
         let mut reply = match self.find_owner(&view, context, request) {
-            DnsNameOwner::Mesh => answer::handle_query_with_consul(&view, context, consul, request, transport),
+            DnsNameOwner::Mesh => answer::handle_query(&view, context, consul, request, transport),
             DnsNameOwner::UpstreamFirst => DnsAction::ForwardFirst,
             DnsNameOwner::Upstream => DnsAction::Forward,
         };
@@ -170,7 +170,7 @@ impl DnsServerState {
             Ok(Some(response)) if answer::is_success(&response) => return Some(response),
             forwarded => forwarded,
         };
-        let ask_mesh = || answer::handle_query(&self.views.load(), self.query_context(), request, transport);
+        let ask_mesh = || answer::handle_query(&self.views.load(), self.query_context(), None, request, transport);
         let mut action = ask_mesh();
         if let DnsAction::Fetch(service) = &action {
             self.load_endpoints(service).await;

@@ -27,7 +27,7 @@ impl DnsRecordSearch<'_> {
     }
 
     /// `<hostname>.<service>.<namespace>.svc.cluster.local`: one endpoint of a headless service.
-    pub(super) fn alias_member_records(&self, name: &ServiceName, hostname: &str) -> DnsZoneLookup {
+    pub(super) fn alias_endpoint_records(&self, name: &ServiceName, hostname: &str) -> DnsZoneLookup {
         let Some((service, entry)) = self.view.service(name).filter(|(service, _)| service.headless) else {
             return DnsZoneLookup::Outside;
         };
@@ -56,14 +56,14 @@ impl DnsRecordSearch<'_> {
         if !self.view.holds_endpoints_of(name) {
             return DnsZoneLookup::EndpointsNotLoaded(name.clone());
         }
-        let members = self.primary_cluster_endpoints(service, entry);
-        match members.first() {
+        let endpoints = self.primary_cluster_endpoints(service, entry);
+        match endpoints.first() {
             None => DnsZoneLookup::Outside,
-            Some(member) if self.is_in_own_cluster(member) => DnsZoneLookup::Outside,
+            Some(endpoint) if self.is_in_own_cluster(endpoint) => DnsZoneLookup::Outside,
             Some(_) if self.kind != RecordType::SRV => empty_lookup(DnsZone::ClusterSet),
             Some(_) => {
-                let members = self.select_endpoints(members.into_iter());
-                self.srv_records_for(service, &members, Some(port), cluster_local_target)
+                let endpoints = self.select_endpoints(endpoints.into_iter());
+                self.srv_records_for(service, &endpoints, Some(port), cluster_local_target)
             }
         }
     }
@@ -91,8 +91,7 @@ impl DnsRecordSearch<'_> {
 
 /// The SRV target of a service, or of one of its endpoints, in `cluster.local`.
 fn cluster_local_target(service: &ServiceName, endpoint: Option<&Endpoint>) -> Option<Name> {
-    let labels = [service.name(), service.namespace().as_str(), "svc", "cluster", "local"];
-    let name = Name::from_labels(labels.map(str::as_bytes)).ok()?;
+    let name = super::build_service_name(service, "cluster")?;
     match endpoint {
         Some(endpoint) => name.prepend_label(endpoint_label(endpoint).as_str()).ok(),
         None => Some(name),
