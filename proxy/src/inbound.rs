@@ -58,11 +58,10 @@ use crate::{
     http::{classes::StatusClassCounters, memory::MemoryBudget, task_pool::TaskPool},
     telemetry::ProxyTelemetry,
 };
-pub use application::ApplicationDialer;
 pub use client_address::client_address_rules;
 pub(crate) use delivery_error::DeliveryError;
 pub(crate) use pod_port::SIDECAR_ADMIN_PORTS;
-pub use settings::{InboundConfig, InboundService, ServedPort};
+pub use settings::{ApplicationDialer, InboundConfig, InboundService, ServedPort};
 pub(crate) use tunnel::{BuiltinService, TunnelClient};
 
 #[doc(hidden)]
@@ -172,23 +171,19 @@ impl InboundWorker {
 
     /// Returns the connection pool for a port, creating it on first use.
     pub(crate) fn application_pool(&self, port: &ServedPort) -> Arc<ApplicationPool> {
-        let (shared, settings) = (&self.shared, &self.shared.settings);
-        let timeouts = (settings.connect_timeout, settings.application_idle);
-        let (address, protocol) = (port.application, port.protocol);
-        let gate = || Arc::clone(shared.gates.lock().entry(address).or_default());
+        let (shared, address) = (&self.shared, port.application);
         let make = || {
+            let gate = Arc::clone(shared.gates.lock().entry(address).or_default());
             ApplicationPool::new(
-                address,
-                settings.application_dialer.clone(),
-                protocol,
-                timeouts,
-                gate(),
+                port,
+                &shared.settings,
+                gate,
                 shared.tasks.clone(),
                 shared.memory.clone(),
             )
         };
         let mut applications = self.applications.lock();
-        Arc::clone(applications.entry((address, protocol)).or_insert_with(make))
+        Arc::clone(applications.entry((address, port.protocol)).or_insert_with(make))
     }
 
     /// Releases idle tasks and application connections.

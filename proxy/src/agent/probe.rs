@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode, header};
 use http_body_util::Full;
 use mesh::runtime::{HyperExecutor, TaskSupervisor};
+use prost::Message;
 use thiserror::Error;
 use tokio::{net::TcpStream, process::Command};
 
@@ -239,12 +240,8 @@ fn check_grpc_status(headers: &HeaderMap) -> Result<(), ProbeError> {
 /// fits in one byte.
 fn encode_grpc_request(service: &str) -> Bytes {
     let service = &service.as_bytes()[..service.len().min(127)];
-    let mut message = Vec::new();
-    if !service.is_empty() {
-        message.extend([0x0a, service.len() as u8]);
-        message.extend(service);
-    }
-    grpc::encode_grpc_frame(&message)
+    // The message is encoded like wrapped bytes.
+    grpc::encode_grpc_frame(&service.to_vec().encode_to_vec())
 }
 
 /// Whether a gRPC frame holds `HealthCheckResponse { status = SERVING }`.

@@ -1,8 +1,7 @@
 //! Per-thread connection pool for one application port: reusable HTTP/1 connections, or shared HTTP/2 connections.
 
-use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
 use mesh::{
     model::Protocol,
     net::dial::{DialError, dial_address},
@@ -17,9 +16,8 @@ use tokio::{
     time::Instant,
 };
 
-use super::concurrency::ConcurrencyGate;
+use super::{ApplicationDialer, DeliveryError, InboundConfig, ServedPort, concurrency::ConcurrencyGate};
 use crate::http::{
-    body::BodyError,
     http1::{Http1Reader, Http1Writer},
     http2,
     memory::{FlowControlWindows, MemoryBudget},
@@ -32,18 +30,6 @@ const FRESH_IDLE_MAX: Duration = Duration::from_secs(1);
 /// Timeout of the first connect attempt. When a burst fills the application's accept queue, the kernel drops the SYN
 /// and would only retransmit it after a second.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
-
-type DialFunction = dyn Fn(SocketAddr) -> BoxFuture<'static, Result<TcpStream, DialError>> + Send + Sync;
-
-/// Connects to an application that needs more than a TCP connection to its address.
-#[derive(Clone)]
-pub struct ApplicationDialer(pub(crate) Arc<DialFunction>);
-
-impl fmt::Debug for ApplicationDialer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ApplicationDialer")
-    }
-}
 
 /// An HTTP/1 connection to the application.
 #[derive(Debug)]
@@ -70,21 +56,19 @@ pub(crate) struct ApplicationPool {
 
 impl ApplicationPool {
     pub(crate) fn new(
-        address: SocketAddr,
-        dialer: Option<ApplicationDialer>,
-        protocol: Protocol,
-        (connect_timeout, idle): (Duration, Duration),
+        port: &ServedPort,
+        settings: &InboundConfig,
         gate: Arc<ConcurrencyGate>,
         tasks: TaskSupervisor,
         memory: MemoryBudget,
     ) -> Arc<Self> {
         Arc::new(Self {
-            address,
-            dialer,
-            protocol,
+            address: port.application,
+            dialer: settings.application_dialer.clone(),
+            protocol: port.protocol,
             gate,
-            connect_timeout,
-            idle,
+            connect_timeout: settings.connect_timeout,
+            idle: settings.application_idle,
             tasks,
             memory,
             idle_connections: Mutex::default(),
@@ -144,12 +128,12 @@ impl ApplicationPool {
         })
     }
 
-    pub(crate) async fn connect_http2(&self) -> Result<http2::Http2Connection, ApplicationConnectError> {
-        let stream = self.dial().await.map_err(ApplicationConnectError::Dial)?;
+    pub(crate) async fn connect_http2(&self) -> Result<http2::Http2Connection, DeliveryError> {
+        let stream = self.dial().await?;
         let windows = FlowControlWindows::default();
         // No keepalive pings: health checks cover liveness, and gRPC servers disconnect clients that ping often.
         let opened = http2::open_http2_connection(stream, windows, None, &self.memory, || {}).await;
-        let (connection, drive) = opened.map_err(|error| ApplicationConnectError::Handshake(error.into()))?;
+        let (connection, drive) = opened.map_err(|error| DeliveryError::NoResponse(error.into()))?;
         self.tasks.spawn("application-connection", ExitPolicy::Ignore, drive);
         Ok(connection)
     }
@@ -162,13 +146,6 @@ impl ApplicationPool {
     }
 }
 
-/// Why an HTTP/2 connection to the application could not be established.
-#[derive(Debug)]
-pub(crate) enum ApplicationConnectError {
-    Dial(DialError),
-    Handshake(BodyError),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,9 +155,17 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         rustix::net::listen(&listener, 1).unwrap();
         let address = listener.local_addr().unwrap();
-        let limits = (Duration::from_millis(900), Duration::from_secs(60));
+        let settings = InboundConfig {
+            connect_timeout: Duration::from_millis(900),
+            ..InboundConfig::default()
+        };
+        let port = ServedPort {
+            port: 80,
+            protocol: Protocol::Http,
+            application: address,
+        };
         let (tasks, memory) = (TaskSupervisor::default(), MemoryBudget::default());
-        let application = ApplicationPool::new(address, None, Protocol::Http, limits, Arc::default(), tasks, memory);
+        let application = ApplicationPool::new(&port, &settings, Arc::default(), tasks, memory);
         // Fill the accept queue: with a listen backlog of one, the kernel queues two connections.
         let _queued = (
             application.connect_http1().await.unwrap(),

@@ -11,13 +11,14 @@ use std::{
 
 use http::{HeaderValue, Method, header::RETRY_AFTER, response};
 use mesh::{
+    identity::SpiffeId,
     model::ServiceName,
     rules::access::{JwtClaims, PriorityClass},
     traffic::{AttemptOutcome, Reason},
 };
 
 use super::{
-    InboundWorker,
+    InboundWorker, ServedPort,
     access::{ConnectionAttributes, apply_response_headers},
     application::ApplicationPool,
     capacity::{CapacityPermit, OverloadError},
@@ -87,10 +88,31 @@ async fn wait_in_queue<'a>(
 }
 
 impl InboundHandler {
+    pub(super) fn new(
+        local: &Arc<InboundWorker>,
+        service: &ServiceName,
+        port: &ServedPort,
+        origin: ConnectionAttributes,
+        edge: Arc<EdgeMetrics>,
+    ) -> Arc<Self> {
+        let (shared, caller) = (&local.shared, origin.caller.as_ref());
+        Arc::new(Self {
+            local: Arc::clone(local),
+            application: local.application_pool(port),
+            client_cert: caller.map(|caller| format_client_cert(&shared.identity.id(), caller)),
+            service: format!("{service}:{}", port.port),
+            fault_target: caller.map(|_| service.clone()),
+            load: shared.telemetry.inbound_load(service),
+            origin,
+            edge,
+        })
+    }
+
     async fn authorize_and_deliver(
         &self,
         call: &mut ProxyRequest,
-        (arrival, caller): (RequestArrival, CallerClass),
+        arrival: RequestArrival,
+        caller: CallerClass,
         mut body: impl ReadBody,
         respond: &mut ObservedResponder<'_, impl ResponseWriter>,
     ) -> Result<(), DeliveryError> {
@@ -276,7 +298,7 @@ impl InboundHandler {
         }
         let caller = self.classify_caller(call);
         let Err(error) = self
-            .authorize_and_deliver(call, (arrival, caller), &mut *body, respond)
+            .authorize_and_deliver(call, arrival, caller, &mut *body, respond)
             .await
         else {
             return (ResponseOutcome::Complete, None);
@@ -370,4 +392,10 @@ impl TaskPoolJob for InboundRequestJob {
             self.reply.abort();
         }
     }
+}
+
+/// Builds the `x-forwarded-client-cert` value.
+fn format_client_cert(own: &SpiffeId, caller: &SpiffeId) -> HeaderValue {
+    // A SPIFFE ID is always a valid header value.
+    HeaderValue::from_str(&format!("By={own};URI={caller}")).unwrap_or_else(|_| HeaderValue::from_static(""))
 }

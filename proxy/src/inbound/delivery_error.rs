@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use http::StatusCode;
 use mesh::{net::dial::DialError, traffic::Reason};
 
-use super::{access::DenialResponse, application::ApplicationConnectError, capacity::OverloadError};
+use super::{access::DenialResponse, capacity::OverloadError};
 use crate::http::{
     body::{BodyError, TransferError},
     exchange::ExchangeError,
@@ -96,11 +96,10 @@ impl From<DialError> for DeliveryError {
     }
 }
 
-impl From<Http2SendError<ApplicationConnectError>> for DeliveryError {
-    fn from(unsent: Http2SendError<ApplicationConnectError>) -> Self {
+impl From<Http2SendError<Self>> for DeliveryError {
+    fn from(unsent: Http2SendError<Self>) -> Self {
         match unsent {
-            Http2SendError::Connect(ApplicationConnectError::Dial(error)) => Self::ConnectFailed(error),
-            Http2SendError::Connect(ApplicationConnectError::Handshake(broken)) => Self::NoResponse(broken),
+            Http2SendError::Connect(error) => error,
             Http2SendError::Send(error) => Self::NoResponse(error.into()),
         }
     }

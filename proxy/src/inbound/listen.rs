@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use http::HeaderValue;
 use mesh::{
     identity::{
         self, ALPN_H2, ALPN_HTTP1, ALPN_MUX, ALPN_NONE, Alpn, ClientAuth, PeerSide, PodSni, SpiffeId, VerifiedPeer,
@@ -102,7 +101,7 @@ struct AdmittedCaller {
 
 /// What is known about a connection that has completed mutual TLS and admission.
 struct AdmittedConnection {
-    admitted: AdmittedCaller,
+    client: AdmittedCaller,
     port: ServedPort,
     origin: ConnectionAttributes,
     windows: FlowControlWindows,
@@ -130,14 +129,14 @@ async fn serve_inbound_connection(
     // Subscribe before the handshake, so that no trust change after its check is missed.
     let changed = shared.identity.changed();
     let (mut stream, admission) = tokio::select! {
-        let_in = tokio::time::timeout(limit, handshake_and_admit(shared, stream, captured.as_ref())) => let_in.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
+        admitted = tokio::time::timeout(limit, handshake_and_admit(shared, stream, captured.as_ref())) => admitted.map_err(|_| InboundConnectionError::HandshakeTimeout)??,
         () = slot.evicted() => return Err(InboundConnectionError::Evicted),
     };
-    let with_permit = |let_in: AdmittedConnection| match shared.callers.try_acquire(let_in.admitted.caller.clone()) {
-        Some(permit) => Ok((permit, let_in)),
-        None => Err(AdmissionError::TooManyConnections(let_in.admitted.caller)),
+    let with_permit = |admitted: AdmittedConnection| match shared.callers.try_acquire(admitted.client.caller.clone()) {
+        Some(permit) => Ok((permit, admitted)),
+        None => Err(AdmissionError::TooManyConnections(admitted.client.caller)),
     };
-    let (_permit, let_in) = match admission.and_then(with_permit) {
+    let (_permit, admitted) = match admission.and_then(with_permit) {
         Ok(admitted) => admitted,
         Err(denied) => {
             let error = denied.into();
@@ -150,42 +149,32 @@ async fn serve_inbound_connection(
         }
     };
     slot.mark_authenticated();
-    serve_admitted_connection(local, stream, let_in, changed).await
+    serve_admitted_connection(local, stream, admitted, changed).await
 }
 
 /// Serves a connection until it ends or its client loses access. `changed` reports changes of the trust bundles.
 async fn serve_admitted_connection(
     local: &Arc<InboundWorker>,
     stream: TlsStream<ReadAheadSocket>,
-    let_in: AdmittedConnection,
+    admitted: AdmittedConnection,
     changed: watch::Receiver<u64>,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
-    let (id, declared) = (let_in.admitted.caller.clone(), let_in.admitted.service.clone());
-    let edge = find_client_metrics(shared, &let_in.admitted, let_in.port.protocol);
-    let origin = let_in.origin;
-    let revoked = std::pin::pin!(wait_until_untrusted(Arc::clone(shared), changed, let_in.admitted));
+    let (id, declared) = (admitted.client.caller.clone(), admitted.client.service.clone());
+    let edge = find_client_metrics(shared, &admitted.client, admitted.port.protocol);
+    let origin = admitted.origin;
+    let revoked = std::pin::pin!(wait_until_untrusted(Arc::clone(shared), changed, admitted.client));
     let served = async {
         let Some(declared) = declared else {
             return Box::pin(serve_undeclared_port(shared, stream, &id, &origin, &edge)).await;
         };
         let service = declared.service.clone();
-        let load = shared.telemetry.inbound_load(&service);
-        if let_in.port.protocol.is_http() {
-            let replaced = wait_until_reconfigured(Arc::clone(shared), declared, let_in.port.clone());
-            let caller = Arc::new(InboundHandler {
-                local: Arc::clone(local),
-                application: local.application_pool(&let_in.port),
-                client_cert: Some(format_client_cert(&shared.identity.id(), &id)),
-                origin,
-                service: format!("{service}:{}", let_in.port.port),
-                fault_target: Some(service.clone()),
-                edge,
-                load,
-            });
-            return Box::pin(serve_mesh_http(caller, stream, let_in.windows, replaced)).await;
+        if admitted.port.protocol.is_http() {
+            let replaced = wait_until_reconfigured(Arc::clone(shared), declared, admitted.port.clone());
+            let caller = InboundHandler::new(local, &service, &admitted.port, origin, edge);
+            return Box::pin(serve_mesh_http(caller, stream, admitted.windows, replaced)).await;
         }
-        let service = Some(&service);
+        let (load, service) = (shared.telemetry.inbound_load(&service), Some(&service));
         Box::pin(serve_tunnel(shared, stream, &id, service, &origin, &edge.flow, &load)).await
     };
     tokio::select! {
@@ -300,13 +289,13 @@ async fn handshake_and_admit(
         service_port: port.port,
         server_name,
     };
-    let admitted = AdmittedCaller {
+    let client = AdmittedCaller {
         caller,
         chain: chain.to_vec(),
         service: service.cloned(),
     };
     let connection = AdmittedConnection {
-        admitted,
+        client,
         port,
         origin,
         windows,
@@ -327,19 +316,19 @@ fn select_alpn(hello: &rustls::server::ClientHello<'_>, protocol: Protocol) -> A
 
 /// Waits until the client loses access: it is revoked, its trust anchors are removed, or the service is no longer
 /// exported to its region.
-async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Receiver<u64>, let_in: AdmittedCaller) {
-    let mut client = VerifiedPeer::new(shared.identity.clone(), PeerSide::Client, let_in.chain, &trust);
+async fn wait_until_untrusted(shared: Arc<InboundState>, mut trust: watch::Receiver<u64>, admitted: AdmittedCaller) {
+    let mut client = VerifiedPeer::new(shared.identity.clone(), PeerSide::Client, admitted.chain, &trust);
     let mut views = shared.views.clone();
     let own = shared.identity.trust_domain();
     loop {
         let is_watching = tokio::select! {
             changed = trust.changed() => changed.is_ok(),
             // Exports only affect clients in other trust domains, so the rest need not wake up for each view.
-            changed = views.changed(), if let_in.caller.trust_domain() != own => changed.is_ok(),
+            changed = views.changed(), if admitted.caller.trust_domain() != own => changed.is_ok(),
         };
         let trusted = client.recheck();
-        let service = let_in.service.as_ref();
-        let authorized = admit::check_caller(Some(&let_in.caller), &own, &shared.views.load(), service);
+        let service = admitted.service.as_ref();
+        let authorized = admit::check_caller(Some(&admitted.caller), &own, &shared.views.load(), service);
         if trusted.is_err() || authorized.is_err() {
             return;
         }
@@ -377,10 +366,4 @@ async fn serve_mesh_http(
         reset_after_delivery(&stream.get_ref().0.socket).await;
     }
     Ok(())
-}
-
-/// Builds the `x-forwarded-client-cert` value.
-pub(crate) fn format_client_cert(own: &SpiffeId, caller: &SpiffeId) -> HeaderValue {
-    // A SPIFFE ID is always a valid header value.
-    HeaderValue::from_str(&format!("By={own};URI={caller}")).unwrap_or_else(|_| HeaderValue::from_static(""))
 }

@@ -82,10 +82,12 @@ pub(super) async fn serve_plaintext_connection(
             service_port: port.port,
             server_name: None,
         };
-        if !port.protocol.is_http() {
-            return relay_plaintext(shared, stream, &origin, served.map(|(service, _)| service)).await;
+        match served {
+            Some((service, _)) if port.protocol.is_http() => {
+                serve_plaintext_http(local, stream, origin, port, service).await
+            }
+            served => relay_plaintext(shared, stream, &origin, served.map(|(service, _)| service)).await,
         }
-        serve_plaintext_http(local, stream, origin, port, served).await
     };
     // Eviction takes the oldest connection of the busiest source, so that no source can crowd out the others.
     tokio::select! {
@@ -123,28 +125,13 @@ async fn serve_plaintext_http(
     mut stream: TcpStream,
     origin: ConnectionAttributes,
     port: ServedPort,
-    served: Option<(InboundService, ServedPort)>,
+    service: InboundService,
 ) -> Result<(), InboundConnectionError> {
     let shared = &local.shared;
-    let service = served.as_ref().map(|(service, _)| &service.service);
-    let caller = Arc::new(InboundHandler {
-        local: Arc::clone(local),
-        application: local.application_pool(&port),
-        client_cert: None,
-        fault_target: None,
-        origin,
-        service: service.map_or_else(String::new, |service| format!("{service}:{}", port.port)),
-        edge: shared.telemetry.plaintext_client_metrics(service, port.protocol),
-        load: service
-            .map(|service| shared.telemetry.inbound_load(service))
-            .unwrap_or_default(),
-    });
-    let replaced = async {
-        match served {
-            Some((service, port)) => connection::wait_until_reconfigured(Arc::clone(shared), service, port).await,
-            None => std::future::pending().await,
-        }
-    };
+    let name = &service.service;
+    let edge = shared.telemetry.plaintext_client_metrics(Some(name), port.protocol);
+    let caller = InboundHandler::new(local, name, &port, origin, edge);
+    let replaced = connection::wait_until_reconfigured(Arc::clone(shared), service, port);
     let retire = connection::wait_until_retired(shared, replaced);
     let (read, write) = stream.split();
     let (writer, windows) = (Http1Writer::for_socket(write), FlowControlWindows::default());

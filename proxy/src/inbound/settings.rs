@@ -2,18 +2,20 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use mesh::{
     identity::{SpiffeId, TrustDomain},
     model::{EndpointId, Labels, Protocol, ServiceName},
-    net::silence::SilenceLimit,
+    net::{dial::DialError, silence::SilenceLimit},
     ops::ConfigSection,
 };
-
-use super::application::ApplicationDialer;
+use tokio::net::TcpStream;
 
 /// The `[inbound]` table.
 #[derive(Clone, Debug)]
@@ -131,4 +133,16 @@ pub struct InboundService {
     pub ports: Vec<ServedPort>,
     /// The allowed clients. `None` allows this region and the regions to which the service is exported.
     pub allow: Option<BTreeSet<SpiffeId>>,
+}
+
+type DialFunction = dyn Fn(SocketAddr) -> BoxFuture<'static, Result<TcpStream, DialError>> + Send + Sync;
+
+/// Connects to an application that needs more than a TCP connection to its address.
+#[derive(Clone)]
+pub struct ApplicationDialer(pub(crate) Arc<DialFunction>);
+
+impl fmt::Debug for ApplicationDialer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ApplicationDialer")
+    }
 }

@@ -86,14 +86,9 @@ impl InboundHandler {
             }
             mark_if_resent(respond, &mut head);
             let keep_alive = response.keep_alive && may_keep && !may_be_authenticated(&call.head.headers, &head);
-            let end_of_stream = response_body.is_end_stream();
-            exchange::start_response(
-                respond,
-                &body,
-                self.finalize_response(call, delivery, head),
-                end_of_stream,
-            )
-            .map_err(DeliveryError::from_unsent_response)?;
+            let head = self.finalize_response(call, delivery, head);
+            exchange::start_response(respond, &body, head, response_body.is_end_stream())
+                .map_err(DeliveryError::from_unsent_response)?;
             exchange::forward_response(&mut upload, &mut body, to, &mut response_body, respond).await?;
             if keep_alive && response_body.is_end_stream() && upload.is_done() {
                 self.application.return_connection(connection);
@@ -119,14 +114,9 @@ impl InboundHandler {
         let mut upload = BodyTransfer::for_body(&body);
         let (head, mut response_body) =
             exchange::await_response(&mut upload, &mut body, &mut to, &mut response, respond, poll_no_timeout).await?;
-        let end_of_stream = response_body.is_end_stream();
-        exchange::start_response(
-            respond,
-            &body,
-            self.finalize_response(call, delivery, head),
-            end_of_stream,
-        )
-        .map_err(DeliveryError::from_unsent_response)?;
+        let head = self.finalize_response(call, delivery, head);
+        exchange::start_response(respond, &body, head, response_body.is_end_stream())
+            .map_err(DeliveryError::from_unsent_response)?;
         exchange::forward_response(&mut upload, &mut body, &mut to, &mut response_body, respond).await?;
         Ok(())
     }
