@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use mesh::{
-    admin, dns,
+    dns,
     ops::MetricsRegistry,
     runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor},
     subscribe::{EndpointIds, TrafficSource, attach},
@@ -61,13 +61,10 @@ pub(crate) fn start_with_budgets(
     budgets: MemoryBudgets,
 ) -> BoxFuture<'static, Result<Running, Error>> {
     // Boxed, so that the data path is compiled in this crate: an `async fn` is compiled by each crate that awaits it.
-    Box::pin(start_proxy(config, stop, budgets))
-}
-
-async fn start_proxy(config: Config, stop: Shutdown, budgets: MemoryBudgets) -> Result<Running, Error> {
-    let inner = TaskSupervisor::new(Shutdown::default());
-    let started = start_components(config, stop, inner.clone(), budgets).await;
-    stop_if_failed(started, &inner).await
+    Box::pin(async move {
+        let tasks = TaskSupervisor::new(Shutdown::default());
+        stop_if_failed(start_components(config, stop, tasks.clone(), budgets).await, &tasks).await
+    })
 }
 
 fn build_traffic_source(telemetry: &Arc<ProxyTelemetry>, inbound: &InboundProxy) -> TrafficSource {
@@ -96,7 +93,7 @@ async fn start_components(
     let deps = inbound::InboundDeps {
         identity: runtime.identity.clone(),
         views: views.clone(),
-        spending: Arc::clone(&runtime.spending),
+        spending: Arc::clone(&runtime.usage),
         metrics: metrics.clone(),
         telemetry: Arc::clone(&telemetry),
         tasks: tasks.clone(),
@@ -156,7 +153,7 @@ async fn start_components(
     let dns = match config.dns_listen {
         None => None,
         Some(listen) => {
-            let (pods, demand) = (runtime.pods, runtime.demand);
+            let (pods, demand) = (runtime.pods.clone(), runtime.demand.clone());
             let pods = match config.identity.pod {
                 Some(_) => pods.in_pod(dns::detect_ip_families()),
                 None => pods,
@@ -172,14 +169,14 @@ async fn start_components(
         }
     };
     let drainer = DrainSignal::new(draining, ready.clone(), inbound.clone());
-    let parts = reload::ReloadTargets {
+    let targets = reload::ReloadTargets {
         services,
         attachment: Arc::clone(&attachment),
         inbound: inbound.clone(),
         outbound: outbound.clone(),
         telemetry: Arc::clone(&telemetry),
     };
-    let settings = LiveConfig::new(config, parts);
+    let settings = LiveConfig::new(config, targets);
     let addresses = Addresses {
         outbound: outbound.address(),
         inbound: inbound.address(),
@@ -196,20 +193,16 @@ async fn start_components(
     let followed = Arc::clone(&settings);
     let registration = async move { followed.watch_registration().await };
     tasks.spawn_until_shutdown("endpoint-ids", ExitPolicy::StopProcess, registration);
-    let selection = service_selector::sync_selected_services(Arc::clone(&settings), views.clone(), reported_pod);
+    let selection = service_selector::sync_selected_services(Arc::clone(&settings), views, reported_pod);
     tasks.spawn_until_shutdown("selected-services", ExitPolicy::Ignore, selection);
     capture::spawn_capture_monitors(&settings.current(), &addresses, &ready, &metrics, &tasks);
     drop(unmonitored);
     let reload = pages::ReloadHandler::default();
-    let routes = pages::build_index_route()
-        .merge(admin::readiness_routes(ready.clone()))
-        .merge(admin::metrics_routes(metrics.clone()))
-        .merge(admin::view_routes(views))
+    let drained = drainer.clone();
+    let routes = runtime
+        .admin_routes(pages::INDEX_PAGE, &outbound, move || drained.start_draining())
         .merge(pages::build_config_route(Arc::clone(&settings)))
-        .merge(pages::build_reload_route(Arc::clone(&reload), Arc::clone(&settings)))
-        .merge(drainer.clone().routes())
-        .merge(pages::build_access_log_route(telemetry))
-        .merge(pages::build_outbound_routes(outbound.clone()));
+        .merge(pages::build_reload_route(Arc::clone(&reload), Arc::clone(&settings)));
     pages.serve(routes, &tasks);
     Ok(Running {
         addresses,

@@ -46,6 +46,7 @@ use crate::{
 };
 
 /// The parts of the proxy that the API uses.
+#[derive(Clone)]
 pub(crate) struct ConsulDeps {
     pub(crate) outbound: OutboundProxy,
     pub(crate) demand: EndpointLoader,

@@ -98,8 +98,7 @@ fn format_legacy_authority(route: &Value) -> String {
 }
 
 /// `GET /`: lists the admin endpoints.
-pub(crate) fn build_index_route() -> Router {
-    const TEXT: &str = "\
+pub(crate) const INDEX_PAGE: &str = "\
 /ready               what the proxy waits for
 /why?to=pay.shop     where a request would go, and why
 /outbound            endpoints, connections and gateways as this proxy sees them
@@ -111,8 +110,6 @@ POST /reload                 read the settings file again
 POST /access-log?mode=all    log each request (off, errors, all)
 POST /drain                  take the workload out of service before a stop
 ";
-    Router::new().route("/", get(|| async { TEXT }))
-}
 
 /// `GET /config`: the current configuration.
 pub(crate) fn build_config_route(settings: Arc<LiveConfig>) -> Router {
@@ -192,15 +189,6 @@ impl DrainSignal {
         self.unready.get_or_init(|| self.ready.hold("draining"));
         self.draining.send_replace(true);
         self.inbound.start_draining();
-    }
-
-    /// `POST /drain`: for a preStop hook. Requests are still served; shutdown itself needs a signal.
-    pub(crate) fn routes(self) -> Router {
-        let handle_drain = async move || {
-            self.start_draining();
-            (StatusCode::ACCEPTED, "draining\n")
-        };
-        Router::new().route("/drain", post(handle_drain))
     }
 }
 

@@ -77,7 +77,7 @@ pub struct LiveConfig {
     state: Mutex<ReloadState>,
     /// Whether the registry accepted the latest configuration. Only updated while `state` is locked.
     status: watch::Sender<RegistrationStatus>,
-    parts: ReloadTargets,
+    targets: ReloadTargets,
 }
 
 /// The components that receive configuration changes.
@@ -90,11 +90,11 @@ pub(crate) struct ReloadTargets {
 }
 
 impl LiveConfig {
-    pub(crate) fn new(config: Config, parts: ReloadTargets) -> Arc<Self> {
+    pub(crate) fn new(config: Config, targets: ReloadTargets) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(ReloadState::new(config)),
             status: watch::Sender::new(RegistrationStatus::Pending),
-            parts,
+            targets,
         })
     }
 
@@ -106,7 +106,7 @@ impl LiveConfig {
     pub fn reload(&self, new: &Config) {
         self.update(|state| {
             let next = merge_reloadable_values(&state.current, new);
-            Some(state.apply(next, self.parts.attachment.is_attached()))
+            Some(state.apply(next, self.targets.attachment.is_attached()))
         });
     }
 
@@ -114,10 +114,10 @@ impl LiveConfig {
     /// does not roll them back.
     pub(crate) fn set_pod_metadata(&self, pod: &ReportedPod) {
         let labels: Labels = pod.workload_labels(&self.current()).into_iter().collect();
-        self.parts.inbound.set_labels(labels.clone());
-        self.parts.outbound.set_labels(labels);
+        self.targets.inbound.set_labels(labels.clone());
+        self.targets.outbound.set_labels(labels);
         if let Some(ports) = &pod.open_ports {
-            self.parts.inbound.set_open_ports(ports.clone());
+            self.targets.inbound.set_open_ports(ports.clone());
         }
     }
 
@@ -126,7 +126,7 @@ impl LiveConfig {
         self.update(|state| {
             let mut next = Config::clone(&state.current);
             (next.selected, next.live_pod) = (selected, pod);
-            Some(state.apply(next, self.parts.attachment.is_attached()))
+            Some(state.apply(next, self.targets.attachment.is_attached()))
         });
     }
 
@@ -139,21 +139,21 @@ impl LiveConfig {
         let before = state.service_state_labels();
         change(state);
         match before.is_empty() && state.service_state_labels().is_empty() {
-            true => self.parts.attachment.set_state(state.endpoint_state()),
+            true => self.targets.attachment.set_state(state.endpoint_state()),
             false => self.register(state),
         }
         info!(state = %state.endpoint_state(), "workload");
     }
 
     fn register(&self, state: &ReloadState) {
-        let mut registration = register::build_registration(&state.current, self.parts.inbound.address());
+        let mut registration = register::build_registration(&state.current, self.targets.inbound.address());
         if let LeaseHolder::Workload(workload) = &mut registration {
             let room = LABELS_MAX.saturating_sub(workload.labels.len());
             workload
                 .labels
                 .extend(state.service_state_labels().into_iter().take(room));
         }
-        self.parts
+        self.targets
             .attachment
             .redefine_with_state(&registration, state.endpoint_state());
     }
@@ -165,15 +165,15 @@ impl LiveConfig {
         let Some(status) = change(&mut state) else {
             return;
         };
-        let (now, parts) = (&state.current, &self.parts);
-        parts.inbound.set_capacity(now.workload.capacity_rps);
-        parts.outbound.set_config(now.outbound.clone());
+        let (now, targets) = (&state.current, &self.targets);
+        targets.inbound.set_capacity(now.workload.capacity_rps);
+        targets.outbound.set_config(now.outbound.clone());
         // Apply the access log mode only if it changed, so that an override from the admin endpoint survives other
         // reloads.
         if before.telemetry.access_log != now.telemetry.access_log {
-            parts.telemetry.set_access_log(now.telemetry.access_log);
+            targets.telemetry.set_access_log(now.telemetry.access_log);
         }
-        parts
+        targets
             .telemetry
             .set_service_has_personal_data(now.live_pod.has_personal_data);
         self.publish_services(&state);
@@ -199,11 +199,11 @@ impl LiveConfig {
 
     fn publish_services(&self, state: &ReloadState) {
         let services = state.services();
-        let ids = self.parts.attachment.endpoint_ids().borrow().clone();
+        let ids = self.targets.attachment.endpoint_ids().borrow().clone();
         let served = [services.as_slice(), &state.current.live_pod.unregistered].concat();
         let served = register::build_inbound_services(&served, &ids);
-        self.parts.inbound.set_services(served);
-        self.parts.services.send_if_modified(|checked| {
+        self.targets.inbound.set_services(served);
+        self.targets.services.send_if_modified(|checked| {
             let is_new = *checked != services;
             *checked = services;
             is_new
@@ -213,13 +213,13 @@ impl LiveConfig {
     /// Applies the registry's responses: assigned endpoint IDs, and acceptance or rejection of a new configuration.
     /// Never returns.
     pub(crate) async fn watch_registration(&self) {
-        let mut ids = self.parts.attachment.endpoint_ids();
+        let mut ids = self.targets.attachment.endpoint_ids();
         let mut status = self.status.subscribe();
         loop {
             let submitted = self.current();
             let is_awaited = *status.borrow_and_update() == RegistrationStatus::Pending;
             tokio::select! {
-                refusal = self.parts.attachment.wait_for_rejection(), if is_awaited => self.update(|state| {
+                refusal = self.targets.attachment.wait_for_rejection(), if is_awaited => self.update(|state| {
                     // Ignore a response to a superseded configuration.
                     Arc::ptr_eq(&submitted, &state.current).then(|| state.on_registry_response(refusal))
                 }),

@@ -3,7 +3,13 @@
 
 use std::sync::Arc;
 
+use axum::{
+    Router,
+    routing::{get, post},
+};
+use http::StatusCode;
 use mesh::{
+    admin,
     identity::LocalIdentity,
     model::{Labels, PodAddresses},
     net::nodes::RegistryNodes,
@@ -24,6 +30,7 @@ use crate::{
     error::Error,
     http::memory::MemoryBudget,
     outbound::{OutboundDeps, OutboundProxy, egress::pods::load_pod_addresses},
+    pages,
     rate_limit_service::{self, RateLimitService},
     spiffe::{SpiffeDeps, start_spiffe},
     telemetry::{ProxyTelemetry, WorkloadLabels},
@@ -42,7 +49,7 @@ pub(crate) struct WorkloadRuntime {
     pub(crate) workers: WorkerPool,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
     pub(crate) pods: PodAddresses,
-    pub(crate) spending: Arc<UsageReporter>,
+    pub(crate) usage: Arc<UsageReporter>,
 }
 
 impl WorkloadRuntime {
@@ -100,7 +107,7 @@ impl WorkloadRuntime {
                 tasks,
             ),
             pods: load_pod_addresses(config.cluster.clone(), &config.data_dir),
-            spending: Arc::default(),
+            usage: Arc::default(),
             tasks: tasks.clone(),
             metrics: metrics.clone(),
             ready: ready.clone(),
@@ -133,7 +140,7 @@ impl WorkloadRuntime {
                 },
             },
             namespace: namespace.clone(),
-            spending: Arc::clone(&self.spending),
+            spending: Arc::clone(&self.usage),
             metrics: self.metrics.clone(),
             telemetry: Arc::clone(&self.telemetry),
             tasks: self.tasks.clone(),
@@ -151,7 +158,7 @@ impl WorkloadRuntime {
         };
         let service = RateLimitService::new(
             config.workload.namespace.clone(),
-            Arc::clone(&self.spending),
+            Arc::clone(&self.usage),
             &self.metrics,
         );
         rate_limit_service::start_server(listen, service, self.views.clone(), &self.tasks, &self.metrics)
@@ -169,10 +176,32 @@ impl WorkloadRuntime {
         }
     }
 
+    /// The admin endpoints that a proxy and an ingress have in common. `POST /drain` is for a preStop hook: it calls
+    /// `start_draining`, but requests are still served until a signal arrives.
+    pub(crate) fn admin_routes(
+        &self,
+        index: &'static str,
+        outbound: &OutboundProxy,
+        start_draining: impl Fn() + Clone + Send + Sync + 'static,
+    ) -> Router {
+        let handle_drain = async move || {
+            start_draining();
+            (StatusCode::ACCEPTED, "draining\n")
+        };
+        Router::new()
+            .route("/", get(index))
+            .route("/drain", post(handle_drain))
+            .merge(admin::readiness_routes(self.ready.clone()))
+            .merge(admin::metrics_routes(self.metrics.clone()))
+            .merge(admin::view_routes(self.views.clone()))
+            .merge(pages::build_access_log_route(Arc::clone(&self.telemetry)))
+            .merge(pages::build_outbound_routes(outbound.clone()))
+    }
+
     /// What the workload's lease reports: its usage, its taps and `traffic`.
     pub(crate) fn attach_config(&self, traffic: TrafficSource) -> AttachConfig {
         AttachConfig {
-            spending: Some(Arc::clone(&self.spending)),
+            spending: Some(Arc::clone(&self.usage)),
             measured: Some(traffic.with_drills(self.views.clone())),
             tapped: Arc::clone(&self.telemetry.tapped),
             ..AttachConfig::new(self.nodes.clone())

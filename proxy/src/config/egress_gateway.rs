@@ -9,10 +9,7 @@ use mesh::{
     rules::IpRange,
 };
 
-use super::{
-    Config, LocalService,
-    health_check::{HealthCheckConfig, HealthCheckKind},
-};
+use super::{Config, LocalService};
 use crate::outbound::EgressGatewayConfig;
 
 impl Config {
@@ -67,18 +64,9 @@ pub(crate) fn read_ranges(section: &ConfigSection, key: &str) -> Vec<IpRange> {
 }
 
 fn build_gateway_service(name: ServiceName) -> LocalService {
-    LocalService {
-        name,
-        port: EGRESS_GATEWAY_PORT,
-        port_name: "tcp".to_owned(),
-        protocol: Protocol::Tcp,
-        // The proxy serves the port itself.
-        app: (Ipv4Addr::LOCALHOST, 0).into(),
-        allow: None,
-        headless: false,
-        publishes_not_ready: false,
-        health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
-    }
+    // The proxy serves the port itself.
+    let app = (Ipv4Addr::LOCALHOST, 0).into();
+    LocalService::new(name, EGRESS_GATEWAY_PORT, "tcp".to_owned(), Protocol::Tcp, app)
 }
 
 #[cfg(test)]

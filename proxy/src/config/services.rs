@@ -9,7 +9,7 @@ use mesh::{
     ops::ConfigSection,
 };
 
-use super::health_check::HealthCheckConfig;
+use super::health_check::{HealthCheckConfig, HealthCheckKind};
 
 /// `[[service]]`: one port that the application serves. A service with several ports has one table per port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,21 @@ pub struct LocalService {
 }
 
 impl LocalService {
+    /// A port that allows every client and has no health check.
+    pub(crate) fn new(name: ServiceName, port: u16, port_name: String, protocol: Protocol, app: SocketAddr) -> Self {
+        Self {
+            name,
+            port,
+            port_name,
+            protocol,
+            app,
+            allow: None,
+            headless: false,
+            publishes_not_ready: false,
+            health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
+        }
+    }
+
     /// Whether both are the same port of the same service.
     pub(crate) fn is_same_port(&self, other: &Self) -> bool {
         self.name == other.name && self.port == other.port

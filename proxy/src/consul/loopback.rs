@@ -11,14 +11,11 @@ use mesh::{
     consul::LoopbackForwarder,
     model::{Endpoint, View},
     net::listen::{BoundedAcceptor, listen_tcp},
-    ops::MetricsRegistry,
-    runtime::{ExitPolicy, Shutdown, TaskSupervisor},
-    subscribe::ViewReader,
+    runtime::{ExitPolicy, Shutdown},
 };
 use parking_lot::Mutex;
 
 use super::ConsulDeps;
-use crate::outbound::OutboundProxy;
 
 /// A small part of the ephemeral port range.
 const LISTENERS_MAX: usize = 2048;
@@ -53,10 +50,7 @@ pub(super) struct LoopbackListeners {
     /// By target. A leaf lock.
     listeners: Mutex<HashMap<SocketAddr, LoopbackListener>>,
     connections_max: usize,
-    outbound: OutboundProxy,
-    views: ViewReader,
-    tasks: TaskSupervisor,
-    metrics: MetricsRegistry,
+    deps: ConsulDeps,
 }
 
 impl LoopbackListeners {
@@ -64,23 +58,20 @@ impl LoopbackListeners {
         Self {
             listeners: Mutex::default(),
             connections_max,
-            outbound: deps.outbound.clone(),
-            views: deps.demand.views().clone(),
-            tasks: deps.tasks.clone(),
-            metrics: deps.metrics.clone(),
+            deps: deps.clone(),
         }
     }
 }
 
 impl LoopbackForwarder for LoopbackListeners {
     fn forward(&self, target: SocketAddr, endpoint: &Arc<Endpoint>) -> io::Result<SocketAddr> {
-        let mut listeners = self.listeners.lock();
+        let (deps, mut listeners) = (&self.deps, self.listeners.lock());
         if let Some(listener) = listeners.get(&target) {
             return Ok(listener.address);
         }
         // Obsolete ports stay open as long as possible, so that a client with an old result reaches no other service.
         if listeners.len() >= LISTENERS_MAX {
-            let view = self.views.load();
+            let view = deps.demand.views().load();
             listeners.retain(|target, listener| !listener.is_obsolete(*target, &view));
         }
         if listeners.len() >= LISTENERS_MAX {
@@ -89,10 +80,10 @@ impl LoopbackForwarder for LoopbackListeners {
             )));
         }
         let socket = listen_tcp((Ipv4Addr::LOCALHOST, 0).into()).map_err(io::Error::other)?;
-        let (address, stop) = (socket.local_addr()?, self.tasks.shutdown().child());
-        let mut acceptor = BoundedAcceptor::new(socket, "consul-loopback", self.connections_max, &self.metrics);
-        let (outbound, stopped) = (self.outbound.clone(), stop.clone());
-        self.tasks.spawn("consul-loopback", ExitPolicy::Ignore, async move {
+        let (address, stop) = (socket.local_addr()?, deps.tasks.shutdown().child());
+        let mut acceptor = BoundedAcceptor::new(socket, "consul-loopback", self.connections_max, &deps.metrics);
+        let (outbound, stopped) = (deps.outbound.clone(), stop.clone());
+        deps.tasks.spawn("consul-loopback", ExitPolicy::Ignore, async move {
             while let Some(accepted) = stopped.run_until_triggered(acceptor.accept()).await {
                 outbound.serve_as_captured(accepted, target);
             }

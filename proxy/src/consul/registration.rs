@@ -15,10 +15,7 @@ use super::{
     json::JsonFields,
     local_address::LocalAddress,
 };
-use crate::config::{
-    Config, LocalService, RegisteredService,
-    health_check::{HealthCheckConfig, HealthCheckKind},
-};
+use crate::config::{Config, LocalService, RegisteredService};
 
 /// Fields without an effect here.
 const IGNORED_FIELDS: [&str; 4] = ["EnableTagOverride", "TaggedAddresses", "Locality", "Token"];
@@ -143,21 +140,11 @@ impl Registration {
     }
 
     pub(super) fn to_service(&self) -> RegisteredService {
-        let served = self
-            .protocol
-            .zip(self.metadata.port)
-            .map(|(protocol, port)| LocalService {
-                name: self.name.clone(),
-                port,
-                // Instances may have different ports, whose names must then differ too.
-                port_name: format!("{protocol}-{port}"),
-                protocol,
-                app: self.address.socket,
-                allow: None,
-                headless: false,
-                publishes_not_ready: false,
-                health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
-            });
+        let served = self.protocol.zip(self.metadata.port).map(|(protocol, port)| {
+            // Instances may have different ports, whose names must then differ too.
+            let port_name = format!("{protocol}-{port}");
+            LocalService::new(self.name.clone(), port, port_name, protocol, self.address.socket)
+        });
         RegisteredService {
             name: self.name.clone(),
             served,

@@ -3,11 +3,6 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use axum::{
-    Router,
-    http::StatusCode,
-    routing::{get, post},
-};
 use futures_util::future::BoxFuture;
 use mesh::{
     admin,
@@ -38,7 +33,7 @@ use crate::{
     error::Error,
     http::memory::MemoryBudget,
     outbound::OutboundProxy,
-    pages::{self, ProxyAdminListeners},
+    pages::ProxyAdminListeners,
 };
 
 const INDEX_PAGE: &str = "\
@@ -59,10 +54,8 @@ pub struct RunningIngress {
     /// The listener that serves all admin endpoints.
     pub pages: SocketAddr,
     state: Arc<EdgeState>,
-    runtime: WorkloadRuntime,
     health: EdgeHealth,
     attachment: LeaseAttachment,
-    clients: ListenerShutdown,
     drain: DrainConfig,
     shutdown: Shutdown,
 }
@@ -100,13 +93,12 @@ async fn start_components(
     runtime
         .telemetry
         .report_unrouted_as(config.selector().local_reply_service());
-    let clients = ListenerShutdown::new(tasks);
-    let state = Arc::new(build_edge_state(&config, &runtime, &clients, &health));
-    health.follow(&state, &runtime.identity);
+    let state = Arc::new(build_edge_state(&config, runtime, &health));
+    let runtime = &state.runtime;
+    health.follow(&state);
     let open_ports = Arc::clone(&health.open_ports);
-    let updater = GatewayUpdater::new(runtime.demand.clone(), &config.proxy.outbound.demand);
-    let protected = Arc::clone(&state);
-    let updater = updater.before_publishing(move |gateway| {
+    let (protected, demand) = (Arc::clone(&state), &config.proxy.outbound.demand);
+    let updater = GatewayUpdater::new(runtime.demand.clone(), demand, move |gateway| {
         protected.filter.apply_view(gateway.view());
         apply_backend_tls(&protected, gateway);
     });
@@ -117,47 +109,39 @@ async fn start_components(
         start_listeners(&served, secrets, open_ports, opening_ports);
         updater.follow(&served.gateway).await;
     });
-    let attachment = register_ingress(&config, &runtime);
-    let pages = listeners.pages;
-    listeners.serve(build_admin_routes(&config, &state, &health), tasks);
+    let attachment = register_ingress(&config, runtime);
+    let (pages, drained) = (listeners.pages, health.clone());
+    let routes = runtime
+        .admin_routes(INDEX_PAGE, &state.outbound, move || drained.start_draining())
+        .merge(health.routes())
+        .merge(admin::config_routes(config.describe()));
+    listeners.serve(routes, tasks);
     Ok(RunningIngress {
         pages,
         state,
-        runtime,
         health,
         attachment,
-        clients,
         drain: config.proxy.drain,
         shutdown,
     })
 }
 
-fn build_edge_state(
-    config: &IngressConfig,
-    runtime: &WorkloadRuntime,
-    clients: &ListenerShutdown,
-    health: &EdgeHealth,
-) -> EdgeState {
-    let proxy = &config.proxy;
+fn build_edge_state(config: &IngressConfig, runtime: WorkloadRuntime, health: &EdgeHealth) -> EdgeState {
+    let (proxy, clients) = (&config.proxy, ListenerShutdown::new(&runtime.tasks));
     let labels: Labels = proxy.workload.labels.clone().into_iter().collect();
-    let deps = runtime.outbound_deps(proxy, labels.clone(), MemoryBudget::default(), clients);
-    let selected = (&proxy.workload.namespace, &labels, config.edge.gateway.as_deref());
+    let deps = runtime.outbound_deps(proxy, labels.clone(), MemoryBudget::default(), &clients);
+    let gateway = config.edge.gateway.as_deref();
     EdgeState {
-        filter: EdgeFilter::new(selected, runtime),
+        filter: EdgeFilter::new(&proxy.workload.namespace, &labels, gateway, &runtime),
         is_draining: Arc::clone(&health.is_draining),
         route_grace: proxy.drain.deadline,
         config: config.edge.clone(),
         gateway: PublishedGateway::new(Arc::new(CompiledGateway::new(config.selector()))),
         certificates: CertificateStore::default(),
         outbound: OutboundProxy::without_listeners(proxy.outbound.clone(), deps),
-        views: runtime.views.clone(),
-        metrics: runtime.metrics.clone(),
-        telemetry: Arc::clone(&runtime.telemetry),
-        tasks: runtime.tasks.clone(),
-        workers: runtime.workers.clone(),
+        runtime,
         memory: MemoryBudget::default(),
-        accept: clients.accept.clone(),
-        drain: clients.drain.clone(),
+        clients,
     }
 }
 
@@ -174,24 +158,6 @@ fn register_ingress(config: &IngressConfig, runtime: &WorkloadRuntime) -> LeaseA
     let attachment = runtime.register(attach, build_registration(&registered, registered.inbound.listen));
     attachment.set_state(EndpointState::Ready);
     attachment
-}
-
-fn build_admin_routes(config: &IngressConfig, state: &EdgeState, health: &EdgeHealth) -> Router {
-    let drained = health.clone();
-    let handle_drain = async move || {
-        drained.start_draining();
-        (StatusCode::ACCEPTED, "draining\n")
-    };
-    Router::new()
-        .route("/", get(|| async { INDEX_PAGE }))
-        .route("/drain", post(handle_drain))
-        .merge(health.routes())
-        .merge(admin::readiness_routes(health.ready.clone()))
-        .merge(admin::metrics_routes(state.metrics.clone()))
-        .merge(admin::view_routes(state.views.clone()))
-        .merge(admin::config_routes(config.describe()))
-        .merge(pages::build_access_log_route(Arc::clone(&state.telemetry)))
-        .merge(pages::build_outbound_routes(state.outbound.clone()))
 }
 
 impl RunningIngress {
@@ -222,14 +188,14 @@ impl RunningIngress {
     /// # Errors
     /// Fails if a critical task exited unexpectedly.
     pub async fn finish(&self) -> Result<(), Error> {
-        let tasks = &self.runtime.tasks;
+        let tasks = &self.state.runtime.tasks;
         let is_requested = tasks.shutdown().run_until_triggered(self.shutdown.triggered()).await;
         let was_ready = self.health.ready.pending().is_empty();
         self.health.start_draining();
         if is_requested.is_some() && was_ready {
             tokio::time::sleep(self.drain.delay).await;
         }
-        self.clients.close(self.drain.deadline).await;
+        self.state.clients.close(self.drain.deadline).await;
         self.attachment.detach().await;
         tasks.shutdown().trigger();
         Ok(tasks.join(JOIN_DEADLINE).await?)

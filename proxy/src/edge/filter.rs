@@ -80,17 +80,12 @@ pub(crate) struct EdgeFilter {
 
 impl EdgeFilter {
     pub(super) fn new(
-        (namespace, labels, gateway): (&Namespace, &Labels, Option<&str>),
+        namespace: &Namespace,
+        labels: &Labels,
+        gateway: Option<&str>,
         runtime: &WorkloadRuntime,
     ) -> Self {
-        let WorkloadRuntime {
-            identity,
-            spending,
-            metrics,
-            tasks,
-            telemetry,
-            ..
-        } = runtime;
+        let (identity, metrics) = (&runtime.identity, &runtime.metrics);
         let workload = PolicyWorkload {
             namespace: namespace.clone(),
             labels: labels
@@ -99,7 +94,7 @@ impl EdgeFilter {
                 .collect(),
             mesh: vec![identity.trust_domain()],
         };
-        let limits = Arc::clone(spending);
+        let limits = Arc::clone(&runtime.usage);
         metrics.add_renderer(move |text| {
             let name = "isthmus_ingress_rate_limit_overflows_total";
             let help = "requests that shared a rate limit counter because the table was full";
@@ -111,10 +106,10 @@ impl EdgeFilter {
             authorizer: InboundAuthorizer::without_policies(
                 identity.id(),
                 workload,
-                spending,
-                &telemetry.dialer,
+                &runtime.usage,
+                &runtime.telemetry.dialer,
                 metrics,
-                tasks,
+                &runtime.tasks,
             ),
             own_id: identity.id(),
             gateway: gateway.map(str::to_owned),
@@ -188,7 +183,8 @@ impl EdgeFilter {
     pub(super) async fn apply_external_auth(
         &self,
         local: &OutboundWorker,
-        (rule, origin): (&EdgeRule, &ConnectionAttributes),
+        rule: &EdgeRule,
+        origin: &ConnectionAttributes,
         call: &mut ProxyRequest,
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut impl ResponseWriter,

@@ -10,7 +10,6 @@ use arc_swap::ArcSwap;
 use axum::{Router, http::StatusCode, routing::any};
 use mesh::{
     edge::EdgeListener,
-    identity::LocalIdentity,
     model::{Timestamp, View},
     runtime::{Readiness, ReadinessGuard, clock},
 };
@@ -27,13 +26,13 @@ pub(super) struct EdgeHealth {
     pub(super) open_ports: OpenPorts,
     pub(super) is_draining: Arc<AtomicBool>,
     /// Unset until the ingress has an identity.
-    started: Arc<OnceLock<(Arc<EdgeState>, LocalIdentity)>>,
+    started: Arc<OnceLock<Arc<EdgeState>>>,
     draining: Arc<OnceLock<ReadinessGuard>>,
 }
 
 impl EdgeHealth {
-    pub(super) fn follow(&self, state: &Arc<EdgeState>, identity: &LocalIdentity) {
-        self.started.get_or_init(|| (Arc::clone(state), identity.clone()));
+    pub(super) fn follow(&self, state: &Arc<EdgeState>) {
+        self.started.get_or_init(|| Arc::clone(state));
     }
 
     /// Fails readiness and health from now on. Traffic keeps flowing.
@@ -61,17 +60,17 @@ impl EdgeHealth {
     }
 
     fn find_failure(&self, now: Timestamp) -> Option<&'static str> {
-        let Some((state, identity)) = self.started.get() else {
+        let Some(state) = self.started.get() else {
             return Some("starting");
         };
         let failure = find_health_failure(
             &self.ready.pending(),
             self.count_serving_listeners(state, now),
-            &state.views.load(),
+            &state.runtime.views.load(),
             now,
         );
         // Backends refuse an ingress whose own certificate is expired or revoked.
-        failure.or((!identity.is_usable(now)).then_some("no identity"))
+        failure.or((!state.runtime.identity.is_usable(now)).then_some("no identity"))
     }
 
     pub(super) fn routes(&self) -> Router {

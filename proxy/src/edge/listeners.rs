@@ -35,7 +35,7 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const SHRINK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts the tasks that load the Gateway's certificates into `state.certificates` and serve its ports, until
-/// `state.accept` is triggered. Call it once the first Gateway is published. `ready` is dropped when its certificates are
+/// `state.clients.accept` is triggered. Call it once the first Gateway is published. `ready` is dropped when its certificates are
 /// loaded and its ports are open; one bad port does not hold back the others.
 pub(super) fn start_listeners(
     state: &Arc<EdgeState>,
@@ -44,12 +44,10 @@ pub(super) fn start_listeners(
     ready: ReadinessGuard,
 ) {
     let ready = Arc::new(ready);
-    let certificates = state.certificates.clone();
-    state
-        .metrics
-        .add_renderer(move |text| certificates.render_metrics(text));
+    let (certificates, metrics) = (state.certificates.clone(), &state.runtime.metrics);
+    metrics.add_renderer(move |text| certificates.render_metrics(text));
     let loader = CertificateLoader::new(state.certificates.clone(), secrets);
-    let reporter = Arc::clone(&state.outbound.worker(0).shared.spending);
+    let reporter = Arc::clone(&state.runtime.usage);
     let loading = loader.run(state.gateway.subscribe(), Arc::clone(&ready), reporter);
     let ports = PortManager {
         context: Arc::new(ListenerContext::new(Arc::clone(state))),
@@ -57,7 +55,7 @@ pub(super) fn start_listeners(
         open: BTreeMap::new(),
         failed: BTreeSet::new(),
     };
-    let tasks = &state.tasks;
+    let tasks = &state.runtime.tasks;
     tasks.spawn_until_shutdown("edge-certificates", ExitPolicy::StopProcess, loading);
     tasks.spawn_until_shutdown("edge-ports", ExitPolicy::StopProcess, ports.run(open_ports, ready));
 }
@@ -99,7 +97,7 @@ impl PortManager {
             wanted.contains(port)
         });
         for port in wanted {
-            if !self.open.contains_key(port) && !self.context.state.accept.is_triggered() {
+            if !self.open.contains_key(port) && !self.context.state.clients.accept.is_triggered() {
                 self.open_port(*port);
             }
         }
@@ -119,17 +117,16 @@ impl PortManager {
             }
         };
         info!(port, %address, "port opened");
-        let close = state.accept.child();
+        let close = state.clients.accept.child();
         let acceptor = PortAcceptor {
             context: Arc::clone(&self.context),
             pools: self.pools.clone(),
             port,
             close: close.clone(),
         };
-        let socket = BoundedAcceptor::new(listener, "ingress", state.config.connections_max, &state.metrics);
-        state
-            .tasks
-            .spawn("edge-accept", ExitPolicy::Ignore, acceptor.run(socket));
+        let (tasks, metrics) = (&state.runtime.tasks, &state.runtime.metrics);
+        let socket = BoundedAcceptor::new(listener, "ingress", state.config.connections_max, metrics);
+        tasks.spawn("edge-accept", ExitPolicy::Ignore, acceptor.run(socket));
         self.failed.remove(&port);
         self.open.insert(port, close);
     }

@@ -126,7 +126,7 @@ impl RequestHandler for EdgeHandler {
         };
         let mut rule = None;
         let mut result = self
-            .filter_and_forward((client, &mut rule), &mut call, body, respond, &mut context)
+            .filter_and_forward(client, &mut rule, &mut call, body, respond, &mut context)
             .await;
         if body.is_too_large() && !respond.inner_mut().has_started() {
             result = Err(DenialResponse::body_too_large(bytes_max).into());
@@ -162,7 +162,8 @@ impl EdgeHandler {
     /// the same status with or without a route. Sets `selected` to the matching rule, also if the request is denied.
     async fn filter_and_forward(
         &self,
-        (client, selected): (IngressClient, &mut Option<Arc<EdgeRule>>),
+        client: IngressClient,
+        selected: &mut Option<Arc<EdgeRule>>,
         call: &mut ProxyRequest,
         body: &mut LimitedBody<impl ReadBody>,
         respond: &mut EdgeResponder<'_, '_, impl ResponseWriter>,
@@ -213,7 +214,7 @@ impl EdgeHandler {
         };
         if rule.external_auth().is_some() && !is_preflight {
             context.set_rule(&rule.entry);
-            Box::pin(filter.apply_external_auth(&self.local, (rule, &origin()), call, body, respond)).await?;
+            Box::pin(filter.apply_external_auth(&self.local, rule, &origin(), call, body, respond)).await?;
         }
         if call.upgrade.is_some() {
             call.head.headers.remove(UPGRADE);

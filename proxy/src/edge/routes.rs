@@ -22,27 +22,26 @@ pub(super) struct GatewayUpdater {
     /// How long a change waits for the endpoints of its new backends.
     wait: Duration,
     keep_loaded: Interval,
+    /// Called with each Gateway before any request can use it.
     prepare: Box<PrepareFn>,
 }
 
 type PrepareFn = dyn Fn(&Arc<CompiledGateway>) + Send + Sync;
 
 impl GatewayUpdater {
-    pub(super) fn new(demand: EndpointLoader, config: &EndpointLoaderConfig) -> Self {
+    pub(super) fn new(
+        demand: EndpointLoader,
+        config: &EndpointLoaderConfig,
+        prepare: impl Fn(&Arc<CompiledGateway>) + Send + Sync + 'static,
+    ) -> Self {
         let mut keep_loaded = tokio::time::interval((config.idle / 2).min(KEEP_LOADED_INTERVAL_MAX));
         keep_loaded.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             demand,
             wait: config.wait,
             keep_loaded,
-            prepare: Box::new(|_| {}),
+            prepare: Box::new(prepare),
         }
-    }
-
-    /// Calls `prepare` with each Gateway before any request can use it.
-    pub(super) fn before_publishing(mut self, prepare: impl Fn(&Arc<CompiledGateway>) + Send + Sync + 'static) -> Self {
-        self.prepare = Box::new(prepare);
-        self
     }
 
     /// Publishes the Gateway of the first view, which may be the cached one.
@@ -145,7 +144,7 @@ mod tests {
         let demand = EndpointLoader::new(config, BTreeSet::new(), views, interest, contact, &mesh.metrics);
         let selector = GatewaySelector::Gateway("shop".parse().unwrap(), "public".into());
         let published = PublishedGateway::new(Arc::new(CompiledGateway::new(selector)));
-        let mut following = pin!(GatewayUpdater::new(demand.clone(), &config).follow(&published));
+        let mut following = pin!(GatewayUpdater::new(demand.clone(), &config, |_| {}).follow(&published));
         let mut count_routes_after = async |span| {
             tokio::time::timeout(span, &mut following).await.unwrap_err();
             published.load().route_count()

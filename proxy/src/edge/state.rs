@@ -6,16 +6,15 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, Guard};
-use mesh::{
-    edge::CompiledGateway,
-    ops::MetricsRegistry,
-    runtime::{DrainTracker, Shutdown, TaskSupervisor, WorkerPool},
-    subscribe::ViewReader,
-};
+use mesh::edge::CompiledGateway;
 use tokio::sync::watch;
 
 use super::{certificates::CertificateStore, config::EdgeConfig};
-use crate::{http::memory::MemoryBudget, outbound::OutboundProxy, telemetry::ProxyTelemetry};
+use crate::{
+    app::{running::ListenerShutdown, startup::WorkloadRuntime},
+    http::memory::MemoryBudget,
+    outbound::OutboundProxy,
+};
 
 /// State shared by all connections of an ingress.
 pub(crate) struct EdgeState {
@@ -25,21 +24,14 @@ pub(crate) struct EdgeState {
     pub(crate) filter: super::filter::EdgeFilter,
     /// Forwards requests and connections: see [`OutboundProxy::worker`]. It has no listener of its own.
     pub(crate) outbound: OutboundProxy,
-    pub(crate) views: ViewReader,
-    pub(crate) metrics: MetricsRegistry,
-    pub(crate) telemetry: Arc<ProxyTelemetry>,
-    pub(crate) tasks: TaskSupervisor,
-    pub(crate) workers: WorkerPool,
+    pub(crate) runtime: WorkloadRuntime,
     /// Limits the memory buffered for clients' connections.
     pub(crate) memory: MemoryBudget,
     /// Set from the start of a drain, while the ports are still open. HTTP/1 clients are then told to reconnect.
     pub(crate) is_draining: Arc<AtomicBool>,
     /// How long a request may go on after its route is gone.
     pub(crate) route_grace: Duration,
-    /// Signals the listeners to stop accepting. Open connections finish their requests.
-    pub(crate) accept: Shutdown,
-    /// Tracks open connections, so that shutdown can wait for them to finish.
-    pub(crate) drain: DrainTracker,
+    pub(crate) clients: ListenerShutdown,
 }
 
 /// The least time between two checks of a route that is in use. Every change of the catalog publishes a Gateway.

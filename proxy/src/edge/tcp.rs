@@ -32,7 +32,7 @@ pub(super) async fn serve_tcp_connection(
     let rule = find_rule(&state.gateway.load(), connection)
         .cloned()
         .ok_or(NoRouteError)?;
-    let (_, unrouted) = state.telemetry.unrouted();
+    let (_, unrouted) = state.runtime.telemetry.unrouted();
     let Some(revoked) = state.filter.admit_connection(connection).await else {
         unrouted.record_connect_result(Err(Reason::AccessDenied), Duration::ZERO);
         return Ok(());

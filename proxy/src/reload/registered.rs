@@ -12,7 +12,7 @@ impl LiveConfig {
             (state.current.registered != services).then(|| {
                 let mut next = Config::clone(&state.current);
                 (next.registered, state.checked) = (services, checked.clone());
-                state.apply(next, self.parts.attachment.is_attached())
+                state.apply(next, self.targets.attachment.is_attached())
             })
         });
         self.set_checked_state(checked);
@@ -26,12 +26,12 @@ impl LiveConfig {
     }
 
     pub(crate) fn is_attached(&self) -> bool {
-        self.parts.attachment.is_attached()
+        self.targets.attachment.is_attached()
     }
 
     /// Why the registry refuses the whole workload, if it does.
     pub(crate) fn lease_rejection(&self) -> Option<String> {
-        let rejection = self.parts.attachment.wait_for_rejection().now_or_never();
+        let rejection = self.targets.attachment.wait_for_rejection().now_or_never();
         rejection.flatten().filter(|_| !self.is_attached())
     }
 }

@@ -25,10 +25,7 @@ use super::{
     plan::{FrontedEndpoint, FrontingPlan, plan_fronting},
 };
 use crate::{
-    config::{
-        Config, LocalService,
-        health_check::{HealthCheckConfig, HealthCheckKind},
-    },
+    config::{Config, LocalService},
     error::Error,
 };
 
@@ -182,17 +179,13 @@ impl SharedProxyState {
         workload.weight = (workload.weight * endpoint.weight / 100).clamp(1, WEIGHT_MAX);
         config.zone = endpoint.locality.zone.clone();
         config.inbound.application_dialer = build_tls_dialer(fronted, &config.inbound, &self.tasks);
-        let services = fronted.ports.iter().map(|(port, application)| LocalService {
-            name: endpoint.service.clone(),
-            port: port.number,
-            port_name: port.name.clone(),
-            protocol: port.protocol,
-            app: SocketAddr::new(endpoint.address, *application),
-            allow: None,
-            headless: false,
-            publishes_not_ready: false,
-            // As without the shared proxy, clients eject an endpoint that fails.
-            health: HealthCheckConfig::with_defaults(HealthCheckKind::None),
+        let services = fronted.ports.iter().map(|(port, application)| {
+            let (name, app) = (
+                endpoint.service.clone(),
+                SocketAddr::new(endpoint.address, *application),
+            );
+            // No health check: as without the shared proxy, clients eject an endpoint that fails.
+            LocalService::new(name, port.number, port.name.clone(), port.protocol, app)
         });
         config.services = services.collect();
         Some(self.adapt_config(instance, config))

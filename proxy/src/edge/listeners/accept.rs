@@ -48,8 +48,8 @@ impl PortAcceptor {
             return;
         };
         let state = &self.context.state;
-        let held = (slot, state.drain.guard());
-        state.workers.spawn("edge-client", |worker| {
+        let held = (slot, state.clients.drain.guard());
+        state.runtime.workers.spawn("edge-client", |worker| {
             let (acceptor, socket) = (Arc::clone(self), TcpStream::from_std(socket));
             async move {
                 let _held = held;

@@ -17,7 +17,7 @@ impl ListenerContext {
         Self {
             limits: ConnectionLimits::new(state.config.connections_max, state.config.connections_per_source),
             tls: TlsTerminator::new(),
-            metrics: ListenerMetrics::new(&state.metrics),
+            metrics: ListenerMetrics::new(&state.runtime.metrics),
             state,
         }
     }

@@ -41,7 +41,8 @@ pub(super) struct HttpRequestPools(Arc<[Arc<TaskPool<Http2RequestJob>>]>);
 
 impl HttpRequestPools {
     pub(super) fn new(state: &EdgeState) -> Self {
-        let pools = (0..state.workers.count()).map(|_| TaskPool::new("edge-request", state.tasks.clone()));
+        let runtime = &state.runtime;
+        let pools = (0..runtime.workers.count()).map(|_| TaskPool::new("edge-request", runtime.tasks.clone()));
         Self(pools.collect())
     }
 

@@ -154,16 +154,12 @@ impl Selection {
             };
             // Use the pod IP, as Kubernetes does: the application may listen only there.
             let address = config.pod_address().unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+            let port_name = Port::for_selected(&port.name, port.number, port.protocol).name;
+            let app = SocketAddr::new(address, target);
             let service = LocalService {
-                name: selector.service.clone(),
-                port: port.number,
-                port_name: Port::for_selected(&port.name, port.number, port.protocol).name,
-                protocol: port.protocol,
-                app: SocketAddr::new(address, target),
-                allow: None,
                 headless: selector.headless,
-                publishes_not_ready: false,
                 health: build_health_check(self.pod.readiness, config),
+                ..LocalService::new(selector.service.clone(), port.number, port_name, port.protocol, app)
             };
             // One port too many would make the registry reject all of the workload's services.
             match is_registered && index < SERVICE_PORTS.max {
