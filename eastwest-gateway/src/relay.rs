@@ -51,7 +51,7 @@ impl OpenTunnel {
         gateway.metrics.record_tunnel_end(&end);
         if let Some(report) = &self.report {
             let peer = *self.connection_permit.source.key();
-            report.log_end(peer, &end, self.relay.bytes_transferred());
+            report.log_end(peer, &end, &self.relay);
         }
         Poll::Ready(())
     }

@@ -5,7 +5,10 @@ use std::net::IpAddr;
 use mesh::{
     identity::sni::{ALPN_FROM, MeshSni},
     model::{RegionId, View},
-    net::{copy::RelayOutcome, hello::ClientHelloInfo},
+    net::{
+        copy::{RelayOutcome, TcpRelay},
+        hello::ClientHelloInfo,
+    },
     runtime::clock,
 };
 use tokio::time::Instant;
@@ -38,7 +41,8 @@ impl TunnelLogEntry {
         }))
     }
 
-    pub(crate) fn log_end(&self, peer: IpAddr, end: &RelayOutcome, (bytes_in, bytes_out): (u64, u64)) {
+    pub(crate) fn log_end(&self, peer: IpAddr, end: &RelayOutcome, relay: &TcpRelay) {
+        let (bytes_in, bytes_out) = relay.bytes_transferred();
         debug!(
             target: "tunnel",
             service = %self.sni.service,

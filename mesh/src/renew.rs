@@ -98,18 +98,18 @@ pub async fn obtain_identity(
     tasks: &TaskSupervisor,
     metrics: &MetricsRegistry,
 ) -> Result<LocalIdentity, ObtainIdentityError> {
-    let invitation = JoinCredential::read(settings.token.as_deref(), settings.pod.clone())?;
-    if let Some(invitation) = invitation
+    let credential = JoinCredential::read(settings.token.as_deref(), settings.pod.clone())?;
+    if let Some(credential) = credential
         .as_ref()
         .filter(|_| settings.nodes.all_addresses().is_empty())
     {
-        settings.nodes = invitation.addresses().to_vec().into();
+        settings.nodes = credential.addresses().to_vec().into();
     }
     let saved = load_saved_identity(settings.directory.clone()).await;
     let is_own = saved
         .svid
         .as_ref()
-        .is_none_or(|svid| is_expected_identity(svid, &settings, invitation.as_ref()));
+        .is_none_or(|svid| is_expected_identity(svid, &settings, credential.as_ref()));
     let saved = if is_own { saved } else { SavedIdentity::default() };
     let identity = match saved
         .svid
@@ -129,7 +129,7 @@ pub async fn obtain_identity(
             });
             join_mesh(
                 &settings,
-                order_credentials(expired.as_ref(), invitation.as_ref()),
+                order_credentials(expired.as_ref(), credential.as_ref()),
                 tasks.shutdown(),
             )
             .await?
@@ -142,7 +142,7 @@ pub async fn obtain_identity(
     let renewer = SvidRenewer {
         identity: identity.clone(),
         settings,
-        invitation,
+        credential,
         seconds_left: metrics.gauge("isthmus_certificate_seconds_left", left_help, &[]),
         renewed: metrics.counter("isthmus_certificate_renewed_total", "renewals of the certificate", &[]),
         failed: metrics.counter("isthmus_certificate_renew_failed_total", failed_help, &[]),
@@ -303,7 +303,7 @@ async fn accept_issued_svid(
 struct SvidRenewer {
     identity: LocalIdentity,
     settings: ObtainIdentityOptions,
-    invitation: Option<JoinCredential>,
+    credential: Option<JoinCredential>,
     seconds_left: Gauge,
     renewed: Counter,
     failed: Counter,
@@ -380,7 +380,7 @@ impl SvidRenewer {
             svid: Some(svid),
             bundle,
         });
-        for credential in order_credentials(expired.as_ref(), self.invitation.as_ref().filter(|_| !is_valid)) {
+        for credential in order_credentials(expired.as_ref(), self.credential.as_ref().filter(|_| !is_valid)) {
             match Box::pin(exchange_credential(&self.settings, credential)).await {
                 Ok(issued) => return Ok(issued),
                 Err(error) => first_error = first_error.or(Some(error)),

@@ -15,13 +15,13 @@ use crate::route::EgressRoutes;
 /// The response to an A or AAAA query for a host that has virtual addresses. `None` for all other queries, which are
 /// forwarded.
 pub(super) fn resolve_external_host(
-    outsides: &EgressRoutes,
+    egress: &EgressRoutes,
     request: &[u8],
     context: QueryContext<'_>,
 ) -> Option<DnsAction> {
     let request = Message::from_vec(request).ok()?;
     let query = request.queries.first()?;
-    let mut addresses = outsides.virtual_addresses(&query.name().to_ascii())?.into_iter();
+    let mut addresses = egress.virtual_addresses(&query.name().to_ascii())?.into_iter();
     let address = addresses.find(|address| RData::from(*address).record_type() == query.query_type())?;
     let mut response = build_empty_response(&request);
     response.metadata.authoritative = true;

@@ -89,7 +89,7 @@ pub type EndpointIds = BTreeMap<String, String>;
 #[derive(Clone, Debug, PartialEq)]
 struct DesiredRegistration {
     /// The workload or gateway definition to register, including its endpoint state.
-    lessee: LeaseHolder,
+    holder: LeaseHolder,
     /// A counter that is incremented each time the definition to register changes.
     generation: u64,
     detach: bool,
@@ -125,7 +125,7 @@ impl LeaseAttachment {
         ready: &Readiness,
     ) -> Self {
         let (desired, changes) = watch::channel(DesiredRegistration {
-            lessee: holder.clone(),
+            holder: holder.clone(),
             generation: 1,
             detach: false,
         });
@@ -176,8 +176,8 @@ impl LeaseAttachment {
     pub fn set_state(&self, state: EndpointState) {
         let state = pb::EndpointState::from(state);
         self.desired.send_if_modified(|desired| {
-            let changed = desired.lessee.state() != state;
-            desired.lessee.set_state(state);
+            let changed = desired.holder.state() != state;
+            desired.holder.set_state(state);
             changed
         });
     }
@@ -196,19 +196,19 @@ impl LeaseAttachment {
     fn replace_definition(&self, holder: &LeaseHolder, state: Option<pb::EndpointState>) {
         let was_refused = self.result.borrow().rejection.is_some();
         self.desired.send_if_modified(|desired| {
-            let before = desired.lessee.state();
-            let is_new = desired.lessee != holder.with_state(before) || was_refused;
-            desired.lessee = holder.with_state(state.unwrap_or(before));
+            let before = desired.holder.state();
+            let is_new = desired.holder != holder.with_state(before) || was_refused;
+            desired.holder = holder.with_state(state.unwrap_or(before));
             desired.generation += u64::from(is_new);
-            is_new || desired.lessee.state() != before
+            is_new || desired.holder.state() != before
         });
     }
 
     /// Waits for the registry's response to the latest definition and returns the rejection reason, if any.
     pub async fn wait_for_rejection(&self) -> Option<String> {
-        let edition = self.desired.borrow().generation;
+        let generation = self.desired.borrow().generation;
         let mut result = self.result.clone();
-        let answered = result.wait_for(|result| result.generation >= edition).await;
+        let answered = result.wait_for(|result| result.generation >= generation).await;
         answered.ok()?.rejection.clone()
     }
 
@@ -288,8 +288,8 @@ impl LeaseTask {
         let result = self.results.borrow().clone();
         let is_refused = result.generation == desired.generation && result.rejection.is_some();
         let holder = match &self.accepted {
-            Some(held) if is_refused => held.with_state(desired.lessee.state()),
-            _ => desired.lessee,
+            Some(held) if is_refused => held.with_state(desired.holder.state()),
+            _ => desired.holder,
         };
         self.last_sent = (desired.generation, holder.clone());
         holder
@@ -300,9 +300,9 @@ impl LeaseTask {
         let Some(reason) = error.rejection_reason() else {
             return false;
         };
-        let (edition, sent) = &self.last_sent;
+        let (generation, sent) = &self.last_sent;
         self.results.send_replace(RegistrationResult {
-            generation: *edition,
+            generation: *generation,
             rejection: Some(reason.to_owned()),
         });
         let held = self.accepted.as_ref().map(|held| held.with_state(sent.state()));
@@ -334,9 +334,9 @@ impl LeaseTask {
         let is_release_0_1 = matches!(&first.kind, Some(ReplyKind::Attached(attached)) if attached.nodes.is_empty());
         let mut beat = tokio::time::interval(self.on_attached(first).await);
         beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let spending = self.config.spending.clone().unwrap_or_default();
+        let usage = self.config.spending.clone().unwrap_or_default();
         // Discard the rate limit usage counted while disconnected: it is stale.
-        spending.take_heartbeat();
+        usage.take_heartbeat();
         let (traffic, tapped) = (Arc::clone(&self.traffic), Arc::clone(&self.config.tapped));
         tapped.reset().await;
         // Send captured requests only after the registry has sent tap filters: an older registry cannot decode them.
@@ -363,7 +363,7 @@ impl LeaseTask {
                                     ..pb::PodState::default()
                                 });
                             }
-                            spending.apply_caps(&result);
+                            usage.apply_caps(&result);
                             self.config.nodes.update_discovered(result.nodes).await;
                         }
                         Some(ReplyKind::Taps(taps)) => {
@@ -381,12 +381,12 @@ impl LeaseTask {
                     }
                     continue;
                 }
-                _ = beat.tick() => Kind::Heartbeat(spending.take_heartbeat()),
-                () = spending.wait_until_due() => {
+                _ = beat.tick() => Kind::Heartbeat(usage.take_heartbeat()),
+                () = usage.wait_until_due() => {
                     beat.reset();
-                    Kind::Heartbeat(spending.take_heartbeat())
+                    Kind::Heartbeat(usage.take_heartbeat())
                 }
-                part = traffic.next_part() => Kind::Heartbeat(part.add_to(spending.take_heartbeat())),
+                part = traffic.next_part() => Kind::Heartbeat(part.add_to(usage.take_heartbeat())),
                 seen = tapped.next_captured_batch(), if is_tapped => Kind::Sightings(seen),
                 Ok(()) = self.changes.changed(), if is_acknowledged => {
                     if self.changes.borrow().detach {
@@ -424,14 +424,14 @@ impl LeaseTask {
         };
         info!(endpoints = ?attached.endpoint_ids, revision = attached.revision, "attached to the registry");
         self.config.nodes.update_discovered(attached.nodes).await;
-        let (edition, sent) = &self.last_sent;
+        let (generation, sent) = &self.last_sent;
         self.ids
             .send_replace(sent.services().zip(attached.endpoint_ids).collect());
         self.accepted = Some(sent.clone());
         self.results.send_if_modified(|result| {
-            let is_news = result.generation < *edition;
+            let is_news = result.generation < *generation;
             if is_news {
-                (result.generation, result.rejection) = (*edition, None);
+                (result.generation, result.rejection) = (*generation, None);
             }
             is_news
         });

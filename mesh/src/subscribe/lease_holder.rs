@@ -27,9 +27,9 @@ impl LeaseHolder {
     }
 
     pub(super) fn with_state(&self, state: pb::EndpointState) -> Self {
-        let mut lessee = self.clone();
-        lessee.set_state(state);
-        lessee
+        let mut holder = self.clone();
+        holder.set_state(state);
+        holder
     }
 
     /// Names of the services that a workload serves.

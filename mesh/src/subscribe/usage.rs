@@ -343,25 +343,25 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn report_is_due_every_second_or_at_ten_percent_of_limit() {
-        let spending = UsageReporter::default();
+        let usage = UsageReporter::default();
         let waits = async || {
             let begun = clock::now();
-            let due = tokio::time::timeout(REPORT_EVERY * 9, spending.wait_until_due()).await;
+            let due = tokio::time::timeout(REPORT_EVERY * 9, usage.wait_until_due()).await;
             due.ok().map(|()| begun.elapsed())
         };
-        spending.set_tenant_limit(100.0);
+        usage.set_tenant_limit(100.0);
         assert_eq!(waits().await, None, "nothing is sent");
-        spending.take_heartbeat();
-        (0..9).for_each(|_| spending.record_admitted());
+        usage.take_heartbeat();
+        (0..9).for_each(|_| usage.record_admitted());
         assert_eq!(waits().await, Some(REPORT_EVERY));
-        spending.take_heartbeat();
-        (0..10).for_each(|_| spending.record_admitted());
+        usage.take_heartbeat();
+        (0..10).for_each(|_| usage.record_admitted());
         assert_eq!(waits().await, Some(REPORT_GAP));
         assert_eq!(waits().await, Some(Duration::ZERO), "until it is sent");
-        let heartbeat = spending.take_heartbeat();
+        let heartbeat = usage.take_heartbeat();
         assert_eq!((heartbeat.used, heartbeat.refused, heartbeat.over_ms), (10, 0, 50));
-        spending.set_tenant_limit(0.0);
-        (0..1_000).for_each(|_| spending.record_admitted());
+        usage.set_tenant_limit(0.0);
+        (0..1_000).for_each(|_| usage.record_admitted());
         assert_eq!(waits().await, None, "nobody asks about a tenant without a limit");
     }
 

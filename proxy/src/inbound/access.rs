@@ -71,7 +71,7 @@ pub(crate) struct InboundAuthorizer {
     /// Which issuers and providers the proxy may contact.
     egress: Arc<ArcSwap<AuthServiceEgress>>,
     unreadable: UnreadableConfigReporter,
-    spending: Arc<UsageReporter>,
+    usage: Arc<UsageReporter>,
     metrics: MetricsRegistry,
     tasks: TaskSupervisor,
     log: LogThrottle,
@@ -164,7 +164,7 @@ impl InboundAuthorizer {
     pub(crate) fn without_policies(
         own_id: SpiffeId,
         workload: PolicyWorkload,
-        spending: &Arc<UsageReporter>,
+        usage: &Arc<UsageReporter>,
         dialer: &ServiceDialer,
         metrics: &MetricsRegistry,
         tasks: &TaskSupervisor,
@@ -179,7 +179,7 @@ impl InboundAuthorizer {
             providers: ExtAuthzClient::new(dialer.clone(), tasks.clone()),
             egress: Arc::default(),
             unreadable: UnreadableConfigReporter::default(),
-            spending: Arc::clone(spending),
+            usage: Arc::clone(usage),
             metrics: metrics.clone(),
             tasks: tasks.clone(),
             log: LogThrottle::new(Duration::from_secs(1) / LOG_LINES_PER_SECOND, LOG_LINES_PER_SECOND),
@@ -201,7 +201,7 @@ impl InboundAuthorizer {
         self.keyring
             .set_issuers(issuers, &self.egress, &self.providers.dialer, &self.tasks);
         self.current.store(access.map(Arc::new));
-        self.unreadable.report(view, &self.metrics, &self.spending);
+        self.unreadable.report(view, &self.metrics, &self.usage);
         self.generation.send_modify(|generation| *generation += 1);
     }
 
@@ -397,10 +397,10 @@ impl InboundAuthorizer {
                     return;
                 }
                 if limits.is_dry {
-                    if !self.spending.would_admit((object, &caller), name, limit) {
+                    if !self.usage.would_admit((object, &caller), name, limit) {
                         exceeded_dry_runs.push(Arc::clone(object));
                     }
-                } else if let Err(wait) = self.spending.admit((object, &caller), name, limit) {
+                } else if let Err(wait) = self.usage.admit((object, &caller), name, limit) {
                     exceeded = Some((Arc::clone(object), Arc::clone(limits), wait));
                 }
             });

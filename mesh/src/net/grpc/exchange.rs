@@ -39,7 +39,7 @@ const MAX_AGE_GRACE: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// Aborts the call that the current task is serving.
-    static HANGUP: Shutdown;
+    static CALL_ABORT: Shutdown;
 }
 
 /// Lets a handler abort its own call, even if the response is blocked on a client that does not read. Stored in the
@@ -79,12 +79,12 @@ where
     F::Output: Send + 'static,
 {
     fn execute(&self, future: F) {
-        let hangup = Shutdown::default();
-        let cut = hangup.clone();
+        let abort = Shutdown::default();
+        let cut = abort.clone();
         self.0.spawn("grpc-call", ExitPolicy::Ignore, async move {
             tokio::select! {
                 // The future's output is ignored: errors are reported on the HTTP/2 stream.
-                _ = HANGUP.scope(hangup, future) => {}
+                _ = CALL_ABORT.scope(abort, future) => {}
                 () = cut.triggered() => {}
             }
         });
@@ -151,8 +151,8 @@ impl CallDispatcher {
         };
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(caller);
-        if let Ok(hangup) = HANGUP.try_with(Shutdown::clone) {
-            parts.extensions.insert(CallAbortHandle(hangup));
+        if let Ok(abort) = CALL_ABORT.try_with(Shutdown::clone) {
+            parts.extensions.insert(CallAbortHandle(abort));
         }
         let bytes_remaining = permit.request_bytes_max;
         let body = LimitedRequestBody { body, bytes_remaining };

@@ -20,7 +20,7 @@ pub(super) struct UnreadableConfigReporter {
 }
 
 impl UnreadableConfigReporter {
-    pub(super) fn report(&self, view: &View, metrics: &MetricsRegistry, spending: &UsageReporter) {
+    pub(super) fn report(&self, view: &View, metrics: &MetricsRegistry, usage: &UsageReporter) {
         let objects = view.objects();
         let mut found: Vec<_> = objects
             .filter_map(|parsed| Some((&parsed.object, parsed.unreadable()?)))
@@ -46,6 +46,6 @@ impl UnreadableConfigReporter {
             fallback: unreadable.fallback.as_str().to_owned(),
             proxies: Vec::new(),
         });
-        spending.set_unreadable(messages);
+        usage.set_unreadable(messages);
     }
 }
