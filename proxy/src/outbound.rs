@@ -404,7 +404,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         refusal_warned_at: parking_lot::Mutex::default(),
         pool: Arc::new(pool),
         tenant_limiter: TenantLimiter::new(Arc::clone(&deps.spending)),
-        spending: deps.spending,
+        usage: deps.spending,
         metrics: OutboundMetrics::new(deps.metrics),
         views,
         demand: deps.demand,

@@ -263,8 +263,6 @@ pub(crate) enum TenantsCommand {
     /// Add or change a tenant; limits that you omit are unlimited
     Set(TenantArgs),
     /// Remove a tenant and its limits
-    ///
-    /// Its operators' credentials work again if the name is reused. To end them: isthmus revoke operator NAME
     Remove {
         /// The tenant's name
         name: String,

@@ -75,7 +75,7 @@ impl KindLab {
 
         let (context, image) = (first.context(), &options.image);
         (options.print)(&format!(
-            "\nTry next:\n  isthmus --context {context} status\n  isthmus --context {context} why {first} pay.shop\n  \
+            "\nTry next:\n  isthmus --context {context} status\n  isthmus --context {context} why pay.shop\n  \
              isthmus kind test --image {image}\n  isthmus kind down"
         ));
         Ok(())

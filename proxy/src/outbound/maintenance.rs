@@ -64,7 +64,7 @@ pub(crate) async fn run_maintenance(egress: Arc<EgressState>, workers: Arc<[Arc<
         // Any rebuild can change the report: a new FailoverPolicy, for example, ends a diversion.
         let report = build_health_report(&shared);
         let entries = encode_health_report(&report).take(REPORT_ENTRIES_MAX);
-        shared.spending.set_ejected(entries.collect());
+        shared.usage.set_ejected(entries.collect());
         start_due_probes(&shared);
         tokio::select! {
             () = stop.triggered() => {
@@ -114,7 +114,7 @@ async fn wait_for_steering_change(shared: &OutboundState, tick: &mut Interval, a
             *activity = SteeringActivity::Unchanged;
         }
         tick.tick().await;
-        *activity = shared.routes.update_steering(&shared.spending);
+        *activity = shared.routes.update_steering(&shared.usage);
         if *activity == SteeringActivity::Changed {
             return;
         }

@@ -134,7 +134,7 @@ impl OutboundConfig {
         let (eject, demand) = (section.section("eject"), section.section("demand"));
         let settings = Self {
             listen: section.get_or("listen", default.listen),
-            connections_max: section.get_or("connections_max", default.connections_max),
+            connections_max: section.get_limit("connections_max", default.connections_max),
             upstreams: upstreams.iter().filter_map(read_upstream).collect(),
             services: section.get_or("services", default.services),
             everything: section.get_or("everything", default.everything),
@@ -142,31 +142,31 @@ impl OutboundConfig {
             demand: demand::EndpointLoaderConfig::read(&demand),
             failover: section.get_or("failover", default.failover),
             warm_failover: section.get_or("warm_failover", default.warm_failover),
-            connect_timeout: section.get_or("connect_timeout", default.connect_timeout),
+            connect_timeout: section.get_timeout("connect_timeout", default.connect_timeout),
             request_timeout: section.get_or("request_timeout", default.request_timeout),
-            silence: section.get_or("silence", default.silence),
-            silence_max: section.get_or("silence_max", default.silence_max),
-            tunnel_idle: section.get_or("tunnel_idle", default.tunnel_idle),
+            silence: section.get_timeout("silence", default.silence),
+            silence_max: section.get_timeout("silence_max", default.silence_max),
+            tunnel_idle: section.get_timeout("tunnel_idle", default.tunnel_idle),
             tunnel_silence_max: section.get_or("tunnel_silence_max", default.tunnel_silence_max),
             pool_idle: section.get_or("pool_idle", default.pool_idle),
             pool_age: section.get_or("pool_age", default.pool_age),
-            endpoints_max: section.get_or("endpoints_max", default.endpoints_max),
-            pool_connections_max: section.get_or("pool_connections_max", default.pool_connections_max),
-            pool_draining_max: section.get_or("pool_draining_max", default.pool_draining_max),
-            pool_streams: section.get_or("pool_streams", default.pool_streams),
-            tries_max: section.get_or("tries_max", default.tries_max),
+            endpoints_max: section.get_limit("endpoints_max", default.endpoints_max),
+            pool_connections_max: section.get_limit("pool_connections_max", default.pool_connections_max),
+            pool_draining_max: section.get_limit("pool_draining_max", default.pool_draining_max),
+            pool_streams: section.get_limit("pool_streams", default.pool_streams),
+            tries_max: section.get_limit("tries_max", default.tries_max),
             retry_ratio: section.get_or("retry_ratio", default.retry_ratio),
             outside: section.get_or("outside", default.outside),
             capture: section.get_or("capture", default.capture),
             eject: eject::EjectionConfig {
-                base: eject.get_or("base", default.eject.base),
+                base: eject.get_timeout("base", default.eject.base),
                 max: eject.get_or("max", default.eject.max),
-                consecutive: eject.get_or("consecutive", default.eject.consecutive),
+                consecutive: eject.get_limit("consecutive", default.eject.consecutive),
                 ..default.eject
             },
             pace: RampConfig {
                 hold: eject.get_or("hold", default.pace.hold),
-                ramp: eject.get_or("ramp", default.pace.ramp),
+                ramp: eject.get_timeout("ramp", default.pace.ramp),
             },
         };
         eject.finish_section();
@@ -193,31 +193,7 @@ impl OutboundConfig {
     }
 
     fn validate(&self, section: &ConfigSection, upstreams: &[ConfigSection]) {
-        for (key, value) in [
-            ("connect_timeout", self.connect_timeout),
-            ("silence", self.silence),
-            ("silence_max", self.silence_max),
-            ("tunnel_idle", self.tunnel_idle),
-            ("eject.base", self.eject.base),
-            ("eject.ramp", self.pace.ramp),
-        ] {
-            if value.is_zero() {
-                section.add_error(key, "must be longer than zero");
-            }
-        }
-        for (key, value) in [
-            ("connections_max", self.connections_max),
-            ("endpoints_max", self.endpoints_max),
-            ("pool_connections_max", self.pool_connections_max),
-            ("pool_draining_max", self.pool_draining_max),
-            ("pool_streams", self.pool_streams as usize),
-            ("tries_max", self.tries_max as usize),
-            ("eject.consecutive", self.eject.consecutive as usize),
-        ] {
-            if value == 0 {
-                section.add_error(key, "must be at least 1");
-            }
-        }
+        
         if !(0.0..=1.0).contains(&self.retry_ratio) {
             section.add_error("retry_ratio", format!("{} is not between 0 and 1", self.retry_ratio));
         }

@@ -32,7 +32,7 @@ pub(super) const REPORT_INTERVAL_MS: u64 = 1_000;
 pub(super) const SILENCE_MS: u64 = 3_000;
 /// Maximum counters per region. Each restart of a node adds one.
 const SOURCES_MAX: usize = 32;
-/// Traffic has shifted once this part of the first step has moved.
+/// Traffic has shifted once this part of the last step has moved.
 const SHIFTED_SHARE: f64 = 0.9;
 
 /// What has been heard from one region.

@@ -41,7 +41,7 @@ const OMITTED_OUTPUT: [(&str, &[&str]); 3] = [
         ],
     ),
     (
-        "isthmus --in eu why eu pay.shop",
+        "isthmus --in eu why pay.shop",
         &[
             "region us 100 %",
             "no healthy endpoint in the local region",

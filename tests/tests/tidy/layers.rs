@@ -26,7 +26,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "proxy/src",
-        "addresses alt_names child error http spiffe telemetry inbound outbound rate_limit_service config \
+        "addresses alt_names child error http local_grpc spiffe telemetry inbound outbound rate_limit_service config \
          agent reload consul fuzz pages app run shared edge",
     ),
     (
@@ -49,7 +49,7 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "lab/src",
-        "app ports process config region formation ingress tally load kind wan",
+        "child envoy app ports process config region formation ingress tally load kind wan",
     ),
     (
         "cli/src",

@@ -81,7 +81,7 @@ pub(crate) struct OutboundState {
     pub(crate) health: Arc<HealthTracker>,
     pub(crate) pool: Arc<ConnectionPoolContext>,
     pub(crate) tenant_limiter: TenantLimiter,
-    pub(crate) spending: Arc<UsageReporter>,
+    pub(crate) usage: Arc<UsageReporter>,
     pub(crate) metrics: OutboundMetrics,
     pub(crate) telemetry: Arc<ProxyTelemetry>,
     pub(crate) mirror_permits: Arc<tokio::sync::Semaphore>,
