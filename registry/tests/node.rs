@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "tests panic on unexpected results")]
 
+#[path = "node/agents.rs"]
+mod agents;
 #[path = "node/gateways.rs"]
 mod gateways;
 #[path = "node/limits.rs"]

@@ -1,11 +1,5 @@
 //! Workload agent tests over real sockets: one token use registers one workload, and an unverified lease recovers.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "tests panic on unexpected results")]
-#![allow(dead_code, reason = "other test binaries use more of the shared harness")]
-
-#[path = "node/world.rs"]
-mod world;
-
 use mesh::{
     identity::{KeyRequest, Svid},
     model::EndpointState,
@@ -13,11 +7,12 @@ use mesh::{
 use proto::registry::v1::{self as pb, agent_message, certificates_client::CertificatesClient};
 use registry::catalog::{CatalogCommand, LeaseHolderId};
 use tonic::{Code, Status};
-use world::*;
+
+use super::world::*;
 
 /// Attaches as the given workload and waits for the first reply.
 async fn attach_workload(region: &TestRegistryRegion, svid: &Svid, workload: &str) -> Result<TestAgent, Status> {
-    let first = agent_message::Kind::Attach(world::build_workload(workload));
+    let first = agent_message::Kind::Attach(build_workload(workload));
     let mut agent = TestAgent::attach(region.channel_with_svid(svid.clone()).await, first).await?;
     agent.next().await?;
     Ok(agent)
@@ -109,7 +104,7 @@ async fn endpoint_weight_above_the_limit_is_rejected() {
         .unwrap();
     let heavy = || pb::Workload {
         weight: 200,
-        ..world::build_workload("pay-1")
+        ..build_workload("pay-1")
     };
     let attach = async || {
         let first = agent_message::Kind::Attach(heavy());
