@@ -124,117 +124,165 @@ impl MethodPermission {
     }
 }
 
-macro_rules! rules {
-    ($($service:literal { $($method:literal [$($who:ident)*] $within:literal $(tenant $tenant:literal)?)* })*) => {
+/// Passes the table of gRPC methods to the macro `$generate`. Each row has:
+///
+/// * the method, the roles that may call it, and any further checks that its handler makes;
+/// * for a unary admin method, its `AdminHandler` function, from which `api::admin` generates the service;
+/// * `tenant` and what it covers, if a tenant's operator may call it. `TenantAdmin` must then implement it.
+macro_rules! with_grpc_methods {
+    ($generate:ident) => {
+        $generate! {
+            "registry.v1.Register" {
+                "Attach" [Workload Gateway]
+                    "only its own namespace, service account and workload id; a gateway only itself";
+            }
+            "registry.v1.Watch" {
+                "Subscribe" [Workload Gateway Reader]
+                    "records visible in this region; for a gateway, its cluster's exports";
+            }
+            "registry.v1.PodAddresses" {
+                "Resolve" [Workload] "only pods with a sidecar, in the node's own Kubernetes cluster";
+            }
+            "registry.v1.ApplicationCertificates" {
+                "Issue" [Workload] "only its own identity, marked so that registries refuse it";
+            }
+            "registry.v1.Certificates" {
+                "Issue" [Newcomer Workload Gateway Reader]
+                    "its token's identity, or a renewal of its own; for a workload, only its own name";
+            }
+            "admin.v1.Admin" {
+                "GetStatus" [Reader] fn get_status(pb::StatusRequest) -> pb::Status,
+                    tenant "nodes, peers and gateways; its own counts, proxies and warnings";
+                "Diagnose" [Reader] fn diagnose(pb::DiagnoseRequest) -> pb::NodeFacts;
+                "ListServices" [Reader] fn list_services(pb::ListServicesRequest) -> pb::ServiceList,
+                    tenant "its services";
+                "ListEndpoints" [Reader] fn list_endpoints(pb::ListEndpointsRequest) -> pb::EndpointList,
+                    tenant "its services";
+                "RemoveService" [Operator] fn remove_service(pb::RemoveServiceRequest) -> pb::Committed,
+                    tenant "its services";
+                "SetMaintenance" [Operator] fn set_maintenance(pb::SetMaintenanceRequest) -> pb::EndpointList,
+                    tenant "its registered workloads";
+                "SetDirectEndpoints" [Operator] "only endpoints without a proxy, and no loopback or link-local address"
+                    fn set_direct_endpoints(pb::SetDirectEndpointsRequest) -> pb::Committed;
+                "ListDirectServices" [Reader]
+                    fn list_direct_services(pb::ListDirectServicesRequest) -> pb::DirectServiceList;
+                "Resolve" [Reader] fn resolve(pb::ResolveRequest) -> pb::ResolveReply;
+                "Why" [Reader] fn why(pb::WhyRequest) -> pb::WhyReply, tenant "its services";
+                "ListTenants" [Reader] fn list_tenants(pb::ReadOptions) -> pb::TenantList, tenant "itself";
+                "PutTenant" [Operator] fn put_tenant(pb::PutTenantRequest) -> pb::Committed;
+                "RemoveTenant" [Operator] fn remove_tenant(pb::RemoveTenantRequest) -> pb::Committed;
+                "ListExports" [Reader] fn list_exports(pb::ReadOptions) -> pb::ExportList, tenant "its services";
+                "PutExport" [Operator] fn put_export(pb::Export) -> pb::ExportChanged, tenant "its services";
+                "SetExport" [Operator] fn set_export(pb::SetExportRequest) -> pb::ExportChanged, tenant "its services";
+                "RemoveExport" [Operator] fn remove_export(pb::RemoveExportRequest) -> pb::ExportChanged,
+                    tenant "its services";
+                "PutImportPolicy" [Administrator] fn put_import_policy(pb::ImportPolicy) -> pb::Committed;
+                "CreateToken" [Administrator] fn create_token(pb::CreateTokenRequest) -> pb::Token;
+                "CreatePeerToken" [Administrator] fn create_peer_token(pb::CreatePeerTokenRequest) -> pb::Token;
+                "CreateNodeToken" [Administrator] fn create_node_token(pb::CreateNodeTokenRequest) -> pb::Token;
+                "JoinPeer" [Administrator Controller] fn join_peer(pb::JoinPeerRequest) -> pb::Peer;
+                "ListPeers" [Reader] fn list_peers(pb::ReadOptions) -> pb::PeerList, tenant "only its own imports";
+                "RemovePeer" [Administrator Controller] fn remove_peer(pb::RemovePeerRequest) -> pb::Committed;
+                "ListTrustDomains" [Reader] fn list_trust_domains(pb::ReadOptions) -> pb::TrustDomainList,
+                    tenant "those that may call its services";
+                "AddTrustDomain" [Administrator]
+                    fn add_trust_domain(pb::AddTrustDomainRequest) -> pb::TrustDomainStatus;
+                "RemoveTrustDomain" [Administrator]
+                    fn remove_trust_domain(pb::RemoveTrustDomainRequest) -> pb::Committed;
+                "RepairPeer" [Administrator] fn repair_peer(pb::RepairPeerRequest) -> pb::Committed;
+                "RotateAuthority" [Administrator] fn rotate_authority(pb::RotateAuthorityRequest) -> pb::Committed;
+                "RequestAuthority" [Administrator]
+                    fn request_authority(pb::RequestAuthorityRequest) -> pb::AuthoritySigningRequest;
+                "CancelSigning" [Administrator] fn cancel_signing(pb::CancelSigningRequest) -> pb::Committed;
+                "ImportAuthority" [Administrator]
+                    fn import_authority(pb::ImportAuthorityRequest) -> pb::AuthorityStatus;
+                "GetAuthority" [Reader] fn get_authority(pb::ReadOptions) -> pb::AuthorityStatus;
+                "RemoveNode" [Administrator] fn remove_node(pb::RemoveNodeRequest) -> pb::Committed;
+                "StartDrill" [Operator] fn start_drill(pb::StartDrillRequest) -> pb::Drill;
+                "RenewDrill" [Operator] fn renew_drill(pb::RenewDrillRequest) -> pb::Drill,
+                    tenant "drills of its services";
+                "EndDrill" [Operator] fn end_drill(pb::EndDrillRequest) -> pb::Committed,
+                    tenant "drills of its services";
+                "ListDrills" [Reader] fn list_drills(pb::ReadOptions) -> pb::DrillList, tenant "drills that affect it";
+                "RunDrill" [Operator] fn run_drill(pb::RunDrillRequest) -> pb::DrillRun,
+                    tenant "one of its services, with guards";
+                "GetDrillRun" [Reader Registry] fn get_drill_run(pb::GetDrillRunRequest) -> pb::DrillRun,
+                    tenant "drills of its services";
+                "ListDrillRuns" [Reader] fn list_drill_runs(pb::ListDrillRunsRequest) -> pb::DrillRunList,
+                    tenant "drills of its services";
+                "Evacuate" [Operator] fn evacuate(pb::EvacuateRequest) -> pb::Drill;
+                "WhatIf" [Reader Registry] "each peer reports only the services that it shares with this region"
+                    fn what_if(pb::WhatIfRequest) -> pb::Prediction, tenant "its services";
+                "ReleaseUnverified" [Operator] fn release_unverified(pb::ReleaseUnverifiedRequest) -> pb::Committed;
+                "SaveSnapshot" [Administrator] "a snapshot contains the CA key, so read access is not enough";
+                "ListAccounts" [Reader] fn list_accounts(pb::ReadOptions) -> pb::AccountList, tenant "its accounts";
+                "SetAccount" [Administrator] fn set_account(pb::SetAccountRequest) -> pb::AccountChanged;
+                "RemoveAccount" [Administrator] fn remove_account(pb::RemoveAccountRequest) -> pb::AccountChanged;
+                "AddOperator" [Administrator] fn add_operator(pb::AddOperatorRequest) -> IssueReply;
+                "Revoke" [Administrator] "only identities of this region"
+                    fn revoke(pb::RevokeRequest) -> pb::RevocationReply;
+                "UndoRevocation" [Administrator] "only identities of this region"
+                    fn undo_revocation(pb::UndoRevocationRequest) -> pb::RevocationReply;
+                "ListRevocations" [Reader] fn list_revocations(pb::ReadOptions) -> pb::RevocationList;
+                "GetRevocationGaps" [Registry]
+                    fn get_revocation_gaps(pb::RevocationGapsRequest) -> pb::RevocationGapList;
+                "Apply" [Operator] "import policies need the role administer"
+                    fn apply(pb::ApplyRequest) -> pb::ApplyReply, tenant "objects that affect only itself";
+                "ListObjects" [Reader] fn list_objects(pb::ListObjectsRequest) -> pb::ObjectList,
+                    tenant "its objects, and region-wide policies";
+                "GetTraffic" [Reader Registry] fn get_traffic(pb::TrafficRequest) -> pb::TrafficReply,
+                    tenant "requests to its services";
+                "ListEvents" [Reader] fn list_events(pb::ListEventsRequest) -> pb::EventList,
+                    tenant "its own, and those of nodes, peers and gateways";
+                "TapRequests" [Operator Registry]
+                    "request paths may contain personal data, so read access is not enough"
+                    fn tap_requests(pb::TapRequest) -> pb::TapReply, tenant "requests to its services";
+                "TapPeers" [Operator Registry] "each peer decides what it returns"
+                    fn tap_peers(pb::TapRequest) -> pb::TapReply, tenant "requests to its services";
+                "TakeVisits" [Registry] "the leader forwards the submitted data to a peer"
+                    fn take_visits(pb::TakeVisitsRequest) -> pb::TrafficReply;
+                "ListObjectives" [Reader Registry] fn list_objectives(pb::ListObjectivesRequest) -> pb::ObjectiveList,
+                    tenant "its services";
+                "GetServiceHealth" [Reader Registry]
+                    fn get_service_health(pb::ServiceHealthRequest) -> pb::ServiceHealthList, tenant "its services";
+                "ListEndpointLoad" [Registry] fn list_endpoint_load(pb::EndpointLoadRequest) -> pb::EndpointLoadList;
+                "GetDrillTraffic" [Registry] "the leader filters what it forwards to a peer"
+                    fn get_drill_traffic(DrillTrafficQuery) -> DrillTrafficReport;
+                "GetPodWatchStatus" [Registry] fn get_pod_watch_status(pb::PodWatchStatusRequest) -> pb::PodWatchStatus;
+            }
+            "raft.v1.Raft" {
+                "AppendEntries" [Registry] "same incarnation of the region only";
+                "Vote" [Registry] "same incarnation of the region only";
+                "InstallSnapshot" [Registry] "same incarnation of the region only";
+                "Propose" [Registry] "same incarnation of the region only";
+                "ReadIndex" [Registry] "same incarnation of the region only";
+                "Join" [Newcomer Registry] "with a node token, or a node's key";
+            }
+            "federation.v1.Federation" {
+                "Accept" [Newcomer Peer] "with a peering token";
+                "Exchange" [Peer] "reads what is exported to it; writes only its own records";
+            }
+        }
+    };
+}
+pub(crate) use with_grpc_methods;
+
+macro_rules! permissions {
+    ($($service:literal {$(
+        $name:literal [$($who:ident)*] $($within:literal)?
+        $(fn $method:ident($request:ty) -> $reply:ty $(, tenant $tenant:literal)?)?;
+    )*})*) => {
         &[$($(MethodPermission {
-            method: concat!("/isthmus.", $service, "/", $method),
+            method: concat!("/isthmus.", $service, "/", $name),
             who: &[$(CallerRole::$who),*],
-            within: $within,
-            tenant: concat!("" $(, $tenant)?),
+            within: concat!($($within)?),
+            tenant: concat!($($($tenant)?)?),
         },)*)*]
     };
 }
 
 /// Permissions for every gRPC method.
-pub const METHOD_PERMISSIONS: &[MethodPermission] = rules! {
-    "registry.v1.Register" {
-        "Attach" [Workload Gateway] "only its own namespace, service account and workload id; a gateway only itself"
-    }
-    "registry.v1.Watch" {
-        "Subscribe" [Workload Gateway Reader] "records visible in this region; for a gateway, its cluster's exports"
-    }
-    "registry.v1.PodAddresses" {
-        "Resolve" [Workload] "only pods with a sidecar, in the node's own Kubernetes cluster"
-    }
-    "registry.v1.ApplicationCertificates" {
-        "Issue" [Workload] "only its own identity, marked so that registries refuse it"
-    }
-    "registry.v1.Certificates" {
-        "Issue" [Newcomer Workload Gateway Reader] "its token's identity, or a renewal of its own; \
-            for a workload, only its own name"
-    }
-    "admin.v1.Admin" {
-        "GetStatus" [Reader] "" tenant "nodes, peers and gateways; its own counts, proxies and warnings"
-        "Diagnose" [Reader] ""
-        "ListServices" [Reader] "" tenant "its services"
-        "ListEndpoints" [Reader] "" tenant "its services"
-        "RemoveService" [Operator] "" tenant "its services"
-        "SetMaintenance" [Operator] "" tenant "its registered workloads"
-        "SetDirectEndpoints" [Operator] "only endpoints without a proxy, and no loopback or link-local address"
-        "ListDirectServices" [Reader] ""
-        "Resolve" [Reader] ""
-        "Why" [Reader] "" tenant "its services"
-        "ListTenants" [Reader] "" tenant "itself"
-        "PutTenant" [Operator] ""
-        "RemoveTenant" [Operator] ""
-        "ListExports" [Reader] "" tenant "its services"
-        "PutExport" [Operator] "" tenant "its services"
-        "SetExport" [Operator] "" tenant "its services"
-        "RemoveExport" [Operator] "" tenant "its services"
-        "PutImportPolicy" [Administrator] ""
-        "CreateToken" [Administrator] ""
-        "CreatePeerToken" [Administrator] ""
-        "CreateNodeToken" [Administrator] ""
-        "JoinPeer" [Administrator Controller] ""
-        "ListPeers" [Reader] "" tenant "only its own imports"
-        "RemovePeer" [Administrator Controller] ""
-        "ListTrustDomains" [Reader] "" tenant "those that may call its services"
-        "AddTrustDomain" [Administrator] ""
-        "RemoveTrustDomain" [Administrator] ""
-        "RepairPeer" [Administrator] ""
-        "RotateAuthority" [Administrator] ""
-        "RequestAuthority" [Administrator] ""
-        "CancelSigning" [Administrator] ""
-        "ImportAuthority" [Administrator] ""
-        "GetAuthority" [Reader] ""
-        "RemoveNode" [Administrator] ""
-        "StartDrill" [Operator] ""
-        "RenewDrill" [Operator] "" tenant "drills of its services"
-        "EndDrill" [Operator] "" tenant "drills of its services"
-        "ListDrills" [Reader] "" tenant "drills that affect it"
-        "RunDrill" [Operator] "" tenant "one of its services, with guards"
-        "GetDrillRun" [Reader Registry] "" tenant "drills of its services"
-        "ListDrillRuns" [Reader] "" tenant "drills of its services"
-        "Evacuate" [Operator] ""
-        "WhatIf" [Reader Registry] "each peer reports only the services that it shares with this region"
-            tenant "its services"
-        "ReleaseUnverified" [Operator] ""
-        "SaveSnapshot" [Administrator] "a snapshot contains the CA key, so read access is not enough"
-        "ListAccounts" [Reader] "" tenant "its accounts"
-        "SetAccount" [Administrator] ""
-        "RemoveAccount" [Administrator] ""
-        "AddOperator" [Administrator] ""
-        "Revoke" [Administrator] "only identities of this region"
-        "UndoRevocation" [Administrator] "only identities of this region"
-        "ListRevocations" [Reader] ""
-        "GetRevocationGaps" [Registry] ""
-        "Apply" [Operator] "import policies need the role administer" tenant "objects that affect only itself"
-        "ListObjects" [Reader] "" tenant "its objects, and region-wide policies"
-        "GetTraffic" [Reader Registry] "" tenant "requests to its services"
-        "ListEvents" [Reader] "" tenant "its own, and those of nodes, peers and gateways"
-        "TapRequests" [Operator Registry] "request paths may contain personal data, so read access is not enough"
-            tenant "requests to its services"
-        "TapPeers" [Operator Registry] "each peer decides what it returns" tenant "requests to its services"
-        "TakeVisits" [Registry] "the leader forwards the submitted data to a peer"
-        "ListObjectives" [Reader Registry] "" tenant "its services"
-        "GetServiceHealth" [Reader Registry] "" tenant "its services"
-        "ListEndpointLoad" [Registry] ""
-        "GetDrillTraffic" [Registry] "the leader filters what it forwards to a peer"
-        "GetPodWatchStatus" [Registry] ""
-    }
-    "raft.v1.Raft" {
-        "AppendEntries" [Registry] "same incarnation of the region only"
-        "Vote" [Registry] "same incarnation of the region only"
-        "InstallSnapshot" [Registry] "same incarnation of the region only"
-        "Propose" [Registry] "same incarnation of the region only"
-        "ReadIndex" [Registry] "same incarnation of the region only"
-        "Join" [Newcomer Registry] "with a node token, or a node's key"
-    }
-    "federation.v1.Federation" {
-        "Accept" [Newcomer Peer] "with a peering token"
-        "Exchange" [Peer] "reads what is exported to it; writes only its own records"
-    }
-};
+pub const METHOD_PERMISSIONS: &[MethodPermission] = with_grpc_methods!(permissions);
 
 /// The HTTP endpoints: unauthenticated, `GET` only, and on loopback unless `listen.http` is set.
 pub const HTTP_ENDPOINTS: &[(&str, &str)] = &[

@@ -36,14 +36,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use mesh::{identity::TenantOperator, model::Timestamp};
-use proto::{admin::v1 as pb, registry::v1::IssueReply};
+use proto::{
+    admin::v1 as pb,
+    federation::v1::{DrillTrafficQuery, DrillTrafficReport},
+    registry::v1::IssueReply,
+};
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use self::tenant_admin::TenantAdmin;
 use crate::{
-    authz::CallerRole,
+    authz::{CallerRole, with_grpc_methods},
     catalog::{CatalogCommand, CatalogState},
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
@@ -175,49 +179,66 @@ impl AdminApi {
     }
 }
 
+const NEEDS_WHOLE_REGION: &str = "this call needs credentials for the whole region";
+
 type ResponseFuture<'a, T> = BoxFuture<'a, Result<Response<T>, Status>>;
 
-/// Implements each listed gRPC method by calling the [`AdminHandler`] method of the same name or, for a tenant's
-/// operator, that of [`TenantAdmin`].
-macro_rules! methods {
-    ($($method:ident($message:ty) -> $answer:ty;)*) => {
-        /// The admin methods as a tenant's operator gets them. Each refuses unless it is overridden.
+/// Calls a method of [`AdminHandler`]. A tenant's operator gets that of [`TenantAdmin`] if the method has a `tenant`
+/// clause, and is refused otherwise.
+macro_rules! dispatch {
+    ($handler:ident.$method:ident($message:ident)) => {
+        match $handler.tenant_operator {
+            None => $handler.$method($message).await,
+            Some(_) => Err(RegistryApiError::OutsideTenant(NEEDS_WHOLE_REGION.to_owned())),
+        }
+    };
+    ($handler:ident.$method:ident($message:ident) tenant $tenant:literal) => {
+        match $handler.tenant_operator.clone() {
+            None => $handler.$method($message).await,
+            Some(operator) => match TenantAdmin::new($handler, &operator).await {
+                Ok(admin) => admin.$method($message).await.map_err(|it| admin.scope.filter_error(it)),
+                Err(error) => Err(error),
+            },
+        }
+    };
+}
+
+/// Implements the gRPC service from the rows of the method table that name a function.
+macro_rules! admin_service {
+    ($($service:literal {$(
+        $name:literal [$($who:ident)*] $($within:literal)?
+        $(fn $method:ident($request:ty) -> $reply:ty $(, tenant $tenant:literal)?)?;
+    )*})*) => {
+        /// The methods that a tenant's operator may call.
         trait TenantMethods {
-            $(
-                async fn $method(&self, _request: $message) -> ApiResult<$answer> {
-                    Err(RegistryApiError::OutsideTenant("this call needs credentials for the whole region".to_owned()))
-                }
-            )*
+            $($($($(
+                #[doc = $tenant]
+                async fn $method(&self, request: $request) -> ApiResult<$reply>;
+            )?)?)*)*
         }
 
         #[tonic::async_trait]
         impl pb::admin_server::Admin for AdminApi {
-            $(
+            $($($(
                 // What `async_trait` would generate, but with the body in a function without lifetime bounds. Under such
                 // bounds, rustc proves anew for each method that the node's state is `Send`, which takes minutes.
-                fn $method<'api, 'future>(&'api self, request: Request<$message>) -> ResponseFuture<'future, $answer>
+                fn $method<'api, 'future>(&'api self, request: Request<$request>) -> ResponseFuture<'future, $reply>
                 where
                     'api: 'future,
                     Self: 'future,
                 {
-                    fn call(api: &AdminApi, request: Request<$message>) -> ResponseFuture<'_, $answer> {
+                    fn call(api: &AdminApi, request: Request<$request>) -> ResponseFuture<'_, $reply> {
                         Box::pin(async move {
                             let (metadata, extensions, message) = request.into_parts();
                             let handler = api.begin_call(metadata, extensions);
-                            let result = match handler.tenant_operator.clone() {
-                                None => handler.$method(message).await,
-                                Some(operator) => match TenantAdmin::new(handler, &operator).await {
-                                    Ok(admin) => admin.$method(message).await.map_err(|error| admin.scope.filter_error(error)),
-                                    Err(error) => Err(error),
-                                },
-                            };
+                            let result = dispatch!(handler.$method(message) $(tenant $tenant)?);
                             let reply = result.map_err(|error| api.count_error(error))?;
                             Ok(Response::from_parts(api.response_metadata(), reply, Extensions::new()))
                         })
                     }
                     call(self, request)
                 }
-            )*
+            )?)*)*
 
             type SaveSnapshotStream = tonic::codegen::BoxStream<pb::SnapshotChunk>;
 
@@ -227,77 +248,12 @@ macro_rules! methods {
             ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
                 let (metadata, extensions, message) = request.into_parts();
                 let result = self.begin_call(metadata, extensions).save_snapshot(message).await;
-                let parts = result.map_err(|error| self.count_error(error))?;
-                let chunks = ReceiverStream::new(parts).map(|data| Ok(pb::SnapshotChunk { data }));
+                let data = result.map_err(|error| self.count_error(error))?;
+                let chunks = ReceiverStream::new(data).map(|data| Ok(pb::SnapshotChunk { data }));
                 Ok(Response::new(Box::pin(chunks)))
             }
         }
     };
 }
 
-methods! {
-    get_status(pb::StatusRequest) -> pb::Status;
-    diagnose(pb::DiagnoseRequest) -> pb::NodeFacts;
-    list_services(pb::ListServicesRequest) -> pb::ServiceList;
-    list_endpoints(pb::ListEndpointsRequest) -> pb::EndpointList;
-    remove_service(pb::RemoveServiceRequest) -> pb::Committed;
-    set_maintenance(pb::SetMaintenanceRequest) -> pb::EndpointList;
-    set_direct_endpoints(pb::SetDirectEndpointsRequest) -> pb::Committed;
-    list_direct_services(pb::ListDirectServicesRequest) -> pb::DirectServiceList;
-    resolve(pb::ResolveRequest) -> pb::ResolveReply;
-    why(pb::WhyRequest) -> pb::WhyReply;
-    list_tenants(pb::ReadOptions) -> pb::TenantList;
-    put_tenant(pb::PutTenantRequest) -> pb::Committed;
-    remove_tenant(pb::RemoveTenantRequest) -> pb::Committed;
-    list_exports(pb::ReadOptions) -> pb::ExportList;
-    put_export(pb::Export) -> pb::ExportChanged;
-    set_export(pb::SetExportRequest) -> pb::ExportChanged;
-    remove_export(pb::RemoveExportRequest) -> pb::ExportChanged;
-    put_import_policy(pb::ImportPolicy) -> pb::Committed;
-    create_token(pb::CreateTokenRequest) -> pb::Token;
-    create_peer_token(pb::CreatePeerTokenRequest) -> pb::Token;
-    create_node_token(pb::CreateNodeTokenRequest) -> pb::Token;
-    join_peer(pb::JoinPeerRequest) -> pb::Peer;
-    list_peers(pb::ReadOptions) -> pb::PeerList;
-    remove_peer(pb::RemovePeerRequest) -> pb::Committed;
-    list_trust_domains(pb::ReadOptions) -> pb::TrustDomainList;
-    add_trust_domain(pb::AddTrustDomainRequest) -> pb::TrustDomainStatus;
-    remove_trust_domain(pb::RemoveTrustDomainRequest) -> pb::Committed;
-    repair_peer(pb::RepairPeerRequest) -> pb::Committed;
-    rotate_authority(pb::RotateAuthorityRequest) -> pb::Committed;
-    get_authority(pb::ReadOptions) -> pb::AuthorityStatus;
-    request_authority(pb::RequestAuthorityRequest) -> pb::AuthoritySigningRequest;
-    cancel_signing(pb::CancelSigningRequest) -> pb::Committed;
-    import_authority(pb::ImportAuthorityRequest) -> pb::AuthorityStatus;
-    remove_node(pb::RemoveNodeRequest) -> pb::Committed;
-    start_drill(pb::StartDrillRequest) -> pb::Drill;
-    renew_drill(pb::RenewDrillRequest) -> pb::Drill;
-    end_drill(pb::EndDrillRequest) -> pb::Committed;
-    list_drills(pb::ReadOptions) -> pb::DrillList;
-    run_drill(pb::RunDrillRequest) -> pb::DrillRun;
-    get_drill_run(pb::GetDrillRunRequest) -> pb::DrillRun;
-    list_drill_runs(pb::ListDrillRunsRequest) -> pb::DrillRunList;
-    evacuate(pb::EvacuateRequest) -> pb::Drill;
-    what_if(pb::WhatIfRequest) -> pb::Prediction;
-    list_endpoint_load(pb::EndpointLoadRequest) -> pb::EndpointLoadList;
-    get_pod_watch_status(pb::PodWatchStatusRequest) -> pb::PodWatchStatus;
-    get_drill_traffic(proto::federation::v1::DrillTrafficQuery) -> proto::federation::v1::DrillTrafficReport;
-    get_service_health(pb::ServiceHealthRequest) -> pb::ServiceHealthList;
-    release_unverified(pb::ReleaseUnverifiedRequest) -> pb::Committed;
-    list_accounts(pb::ReadOptions) -> pb::AccountList;
-    set_account(pb::SetAccountRequest) -> pb::AccountChanged;
-    remove_account(pb::RemoveAccountRequest) -> pb::AccountChanged;
-    add_operator(pb::AddOperatorRequest) -> IssueReply;
-    revoke(pb::RevokeRequest) -> pb::RevocationReply;
-    undo_revocation(pb::UndoRevocationRequest) -> pb::RevocationReply;
-    list_revocations(pb::ReadOptions) -> pb::RevocationList;
-    get_revocation_gaps(pb::RevocationGapsRequest) -> pb::RevocationGapList;
-    apply(pb::ApplyRequest) -> pb::ApplyReply;
-    list_objects(pb::ListObjectsRequest) -> pb::ObjectList;
-    get_traffic(pb::TrafficRequest) -> pb::TrafficReply;
-    list_events(pb::ListEventsRequest) -> pb::EventList;
-    tap_requests(pb::TapRequest) -> pb::TapReply;
-    tap_peers(pb::TapRequest) -> pb::TapReply;
-    take_visits(pb::TakeVisitsRequest) -> pb::TrafficReply;
-    list_objectives(pb::ListObjectivesRequest) -> pb::ObjectiveList;
-}
+with_grpc_methods!(admin_service);

@@ -1,6 +1,6 @@
 //! The admin API for a tenant's operator. Each method checks the request, calls the usual handler and filters the
 //! response. Both happen on the node that has the client's certificate, so they also cover what that node asks of the
-//! leader, other nodes and peers under its own identity. Methods that are missing here are refused.
+//! leader, other nodes and peers under its own identity. The table in `authz` lists these methods.
 
 use mesh::{identity::TenantOperator, rules::access::ROOT_NAMESPACES};
 use proto::admin::v1 as pb;
