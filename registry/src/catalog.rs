@@ -47,24 +47,21 @@ pub use command::{
     CatalogCommand, CommandRejection, CommandReply, FailoverDrill, ImportSet, PeerRecord, TokenDigest, TokenGrant,
     TokenRecord,
 };
-pub use direct::{DIRECT_ENDPOINTS_LEVEL, DirectEndpointChange, DirectEndpointRecord, DirectSetKey};
-pub use drill_run::{DRILL_RUNS_LEVEL, DrillPhase, DrillRunRecord, DrillRunState};
+pub use direct::{DirectEndpointChange, DirectEndpointRecord, DirectSetKey};
+pub use drill_run::{DrillPhase, DrillRunRecord, DrillRunState};
 pub(crate) use effects::parse_drill_effect;
 pub use entry::{GatewayLeaseRecord, PeerImportState, ServiceDefinition, WorkloadLeaseRecord};
 pub use finding::{DigestCheckpoint, DivergenceFinding, DivergenceSubject};
 pub use lease::{GatewayLease, LeaseHolderId, WorkloadLease, WorkloadService};
-pub use level::{LEVEL, OBJECTS_LEVEL};
-pub use limits::LARGE_RECORDS_LEVEL;
+pub use level::*;
 pub use object::{OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory};
 pub use publish::{CatalogPublisher, NoopPublisher, PublishedEntry};
 use query::SELECTOR;
 pub use record::{CatalogLoader, RecordError};
 pub use revocation::RevocationChange;
-pub(crate) use revocation::{REVOCATION_LEVEL, RevocationRecord};
-pub(crate) use rotation::EXTERNAL_CA_LEVEL;
+pub(crate) use revocation::RevocationRecord;
 pub use rotation::{AuthorityRecord, NextRoot, RootRotation, RotateStep, RotationStage, SigningRequest};
 pub use state::CatalogState;
-pub(crate) use trust_domain::SPIFFE_LEVEL;
 pub use trust_domain::{BundleEndpoint, TrustDomainRecord};
 
 #[doc(hidden)]

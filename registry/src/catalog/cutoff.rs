@@ -8,13 +8,10 @@ use mesh::{
 
 use super::CatalogState;
 
-/// The feature level that introduced cutoffs.
-pub(crate) const CUTOFF_LEVEL: u32 = 12;
-
 /// An event whose time the catalog keeps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CredentialCutoff<'a> {
-    /// The upgrade to [`CUTOFF_LEVEL`] or the last restore. Revocations from before it may be lost.
+    /// The upgrade to [`super::CUTOFF_LEVEL`] or the last restore. Revocations from before it may be lost.
     HistoryBegan,
     RevocationUndone(&'a RevocationId),
     TenantCreated(&'a TenantId),

@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::CatalogState;
 
-/// The feature level that introduced endpoints without a proxy.
-pub const DIRECT_ENDPOINTS_LEVEL: u32 = 8;
-
 /// Identifies the endpoints that one writer declares for a service. A change never affects those of another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DirectSetKey {

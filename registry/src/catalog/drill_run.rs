@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::CatalogState;
 
-/// The feature level that introduced drill runs.
-pub const DRILL_RUNS_LEVEL: u32 = 7;
 /// Maximum concurrent drills of one region. The leader polls all nodes and peers for each.
 pub(super) const RUNNING_DRILLS_MAX: usize = 4;
 /// Finished drills that are kept, in addition to the last proof of each region and the last run of each schedule.

@@ -1,41 +1,54 @@
 //! The feature level gates new commands and records during rolling upgrades. A command is proposed only once all nodes
 //! can apply it, and a binary older than its region's level refuses to run. Pure.
-//!
-//! - 1: the initial format.
-//! - 2: rejected imports, divergence findings, and the feature level itself.
-//! - 3: maintenance, incremental export changes, service removal.
-//! - 4: account permissions.
-//! - 5: objects.
-//! - 6: records over 128 KiB, log entries over 1 MiB, objects over 64 KiB.
-//! - 7: drills that the registry runs, and their reports; changes to the exports that an unchanged VirtualService requires.
-//! - 8: endpoints without a proxy.
-//! - 9: services with over 64 ports, regions with over 10,000 objects.
-//! - 10: revocations, external certificate authorities, foreign trust domains, tenant operators, guardrails, service tags.
-//! - 11: revoking the shared administrator, canceling a signing request.
-//! - 12: credential cutoffs, a state for each service of a workload.
 
 use mesh::model::Timestamp;
 
-use super::{CatalogCommand, CatalogState};
+use super::{CatalogCommand, CatalogState, RotateStep};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
 pub const LEVEL: u32 = 12;
 
-/// The feature level that introduced configuration objects.
+/// Rejected imports, divergence findings, root rotation, and the feature level itself. The last level with the command
+/// encoding of release 0.1.0.
+pub(crate) const RELEASE_0_1_LEVEL: u32 = 2;
+/// Maintenance, incremental export changes and service removal.
+const MAINTENANCE_LEVEL: u32 = 3;
+/// Account permissions. Below this level, workloads may serve any service that they declare.
+pub(super) const ACCOUNTS_LEVEL: u32 = 4;
+/// Configuration objects.
 pub const OBJECTS_LEVEL: u32 = 5;
-
-/// The feature level at which a VirtualService and its delegates are exported together in whatever order they are
-/// applied.
+/// Records over 128 KiB, log entries over 1 MiB and objects over 64 KiB.
+pub const LARGE_RECORDS_LEVEL: u32 = 6;
+/// A version byte on entries and requests that rules out the encoding of release 0.1.0.
+pub(crate) const UNAMBIGUOUS_LEVEL: u32 = 6;
+/// Adopting workloads that were stopped during the upgrade from release 0.1.0.
+const ADOPTION_LEVEL: u32 = 6;
+/// Drills that the registry runs, and their reports.
+pub const DRILL_RUNS_LEVEL: u32 = 7;
+/// A VirtualService and its delegates are exported together, in whatever order they are applied.
 pub(super) const DELEGATES_LEVEL: u32 = 7;
-
-/// The feature level that raised the limits on a service's ports and a region's objects.
+/// Endpoints without a proxy.
+pub const DIRECT_ENDPOINTS_LEVEL: u32 = 8;
+/// Services with over 64 ports, and regions with over 10,000 objects.
 pub(super) const HIGHER_COUNTS_LEVEL: u32 = 9;
-
-/// The feature level at which an endpoint has the Consul metadata of only its own service.
+/// Revocations. Guardrails need the same level, which the CLI checks.
+pub(crate) const REVOCATION_LEVEL: u32 = 10;
+/// Signing requests for an external CA.
+pub(crate) const EXTERNAL_CA_LEVEL: u32 = 10;
+/// Foreign trust domains and application certificates.
+pub(crate) const SPIFFE_LEVEL: u32 = 10;
+/// Every node accepts a tenant's operators, and limits the traffic that it reports for them.
+pub(crate) const TENANT_OPERATORS_LEVEL: u32 = 10;
+/// An endpoint has the Consul metadata of only its own service.
 pub(super) const SERVICE_LABELS_LEVEL: u32 = 10;
-
-/// The feature level at which a service can be ready although its workload is not.
+/// Every node refuses the revoked credentials of the shared administrator.
+pub(crate) const SHARED_ADMIN_LEVEL: u32 = 11;
+/// Canceling a signing request.
+const CANCEL_SIGNING_LEVEL: u32 = 11;
+/// Credential cutoffs.
+pub(crate) const CUTOFF_LEVEL: u32 = 12;
+/// A service can be ready although its workload is not.
 pub(super) const SERVICE_STATES_LEVEL: u32 = 12;
 
 impl CatalogState {
@@ -84,20 +97,30 @@ impl CatalogCommand {
             | Self::EndDrill(_)
             | Self::Sweep
             | Self::AllocateNode => 1,
-            Self::RepairPeer(_) | Self::Checkpoint(_) | Self::PutFinding { .. } => 2,
+            Self::RepairPeer(_) | Self::Checkpoint(_) | Self::PutFinding { .. } => RELEASE_0_1_LEVEL,
             Self::Rotate(step) => step.level(),
             // Allowed at any feature level: it is proposed only after every node has reported support for the new
             // level.
             Self::RaiseLevel(_) => 1,
-            Self::ChangeExport { .. } | Self::RemoveService(_) | Self::SetMaintenance { .. } => 3,
-            Self::SetAccount { .. } => 4,
-            Self::Together(commands) => commands.iter().map(Self::level).fold(5, u32::max),
-            Self::ChangeObject(_) | Self::ImportObjects { .. } => 5,
-            Self::AdoptWorkload(_) => 6,
-            Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => 7,
-            Self::ChangeDirectEndpoints(_) => 8,
-            Self::ChangeRevocations(_) => super::REVOCATION_LEVEL,
-            Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => super::SPIFFE_LEVEL,
+            Self::ChangeExport { .. } | Self::RemoveService(_) | Self::SetMaintenance { .. } => MAINTENANCE_LEVEL,
+            Self::SetAccount { .. } => ACCOUNTS_LEVEL,
+            Self::Together(commands) => commands.iter().map(Self::level).fold(OBJECTS_LEVEL, u32::max),
+            Self::ChangeObject(_) | Self::ImportObjects { .. } => OBJECTS_LEVEL,
+            Self::AdoptWorkload(_) => ADOPTION_LEVEL,
+            Self::PutDrillRun { .. } | Self::LeaseDrillRun { .. } => DRILL_RUNS_LEVEL,
+            Self::ChangeDirectEndpoints(_) => DIRECT_ENDPOINTS_LEVEL,
+            Self::ChangeRevocations(_) => REVOCATION_LEVEL,
+            Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => SPIFFE_LEVEL,
+        }
+    }
+}
+
+impl RotateStep {
+    fn level(&self) -> u32 {
+        match self {
+            Self::Order | Self::Make(_) | Self::Publish | Self::Sign | Self::Withdraw => RELEASE_0_1_LEVEL,
+            Self::Request { .. } | Self::Import(_) | Self::Fail(_) => EXTERNAL_CA_LEVEL,
+            Self::Cancel => CANCEL_SIGNING_LEVEL,
         }
     }
 }

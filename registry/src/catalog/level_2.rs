@@ -13,9 +13,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::SeqAccess};
 
 use crate::tags::{self, TaggedEnum, read_variant_field, tags};
 
-/// The last feature level that uses the command encoding of release 0.1.0.
-pub(crate) const LEVEL: u32 = 2;
-
 const IMPORT_TAG: u32 = 18;
 const FIRST_LEASE_TAG: u32 = 32;
 
@@ -38,7 +35,7 @@ impl Level2Command {
     pub(crate) fn from_current(command: &super::CatalogCommand) -> Option<Self> {
         match command {
             super::CatalogCommand::Import { peer, set } => Some(Self::Import(Box::new(Level2Import::new(peer, set)))),
-            _ => (command.level() <= LEVEL).then(|| Self::Unchanged(Box::new(command.clone()))),
+            _ => (command.level() <= super::RELEASE_0_1_LEVEL).then(|| Self::Unchanged(Box::new(command.clone()))),
         }
     }
 

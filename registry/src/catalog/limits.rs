@@ -12,13 +12,10 @@ use mesh::{
 };
 
 use super::{
-    CatalogCommand, CatalogState, CommandBatch, CommandRejection, OBJECTS_MAX, WorkloadService,
-    level::HIGHER_COUNTS_LEVEL, object::UPGRADE_OBJECTS_MAX,
+    CatalogCommand, CatalogState, CommandBatch, CommandRejection, HIGHER_COUNTS_LEVEL, LARGE_RECORDS_LEVEL,
+    OBJECTS_MAX, WorkloadService, object::UPGRADE_OBJECTS_MAX,
 };
 use crate::codec::encoded_len;
-
-/// From this feature level on, every node can store large records, objects and log entries.
-pub const LARGE_RECORDS_LEVEL: u32 = 6;
 
 impl CatalogState {
     /// Whether every node of the region can store large records.

@@ -8,10 +8,10 @@ use mesh::{
 };
 use serde_json::Value;
 
-use super::{AccountGrant, CatalogState, ObjectHistory, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord};
+use super::{
+    ACCOUNTS_LEVEL, AccountGrant, CatalogState, ObjectHistory, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord,
+};
 
-/// The feature level that introduced accounts. Below it, workloads may serve any service that they declare.
-const ACCOUNTS_LEVEL: u32 = 4;
 /// The object kind that selects the workloads serving a service.
 pub(super) const SELECTOR: &str = "ServiceSelector";
 /// Size limit for an object's history, which is one record. Fits two generations of the largest object, so that any

@@ -10,9 +10,8 @@ use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 use super::{
-    CatalogState, DirectEndpointRecord, LEVEL, WorkloadLeaseRecord,
+    CatalogState, DirectEndpointRecord, LEVEL, RELEASE_0_1_LEVEL, WorkloadLeaseRecord,
     digest::CatalogDigests,
-    level_2,
     record_key::{RecordKey, VERSION, encode_value},
 };
 
@@ -97,7 +96,7 @@ impl CatalogState {
     /// A record's encoded value, in a layout that every node of the region can read.
     fn stored_value(&self, key: &RecordKey) -> Option<Vec<u8>> {
         let mut value = self.encode_record(Vec::new(), key)?;
-        if matches!(key, RecordKey::Region(_)) && self.level() == level_2::LEVEL {
+        if matches!(key, RecordKey::Region(_)) && self.level() == RELEASE_0_1_LEVEL {
             // Append an empty map, because release 0.1.0 expects proxy counts at the end of this record. Later releases
             // ignore it.
             value.push(0);

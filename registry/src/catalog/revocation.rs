@@ -13,9 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{CatalogCommand, CatalogState, TokenDigest};
 
-/// The feature level that introduced revocations.
-pub(crate) const REVOCATION_LEVEL: u32 = 10;
-
 /// A revocation of this region or of a peer. It never expires, because a token could get the name a new certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RevocationRecord {
@@ -111,7 +108,7 @@ impl CatalogState {
             .collect()
     }
 
-    /// The operators that were added since the region reached [`REVOCATION_LEVEL`].
+    /// The operators that were added since the region reached `REVOCATION_LEVEL`.
     pub(crate) fn recorded_operators(&self) -> impl Iterator<Item = &RevocationId> {
         self.operators.keys()
     }

@@ -6,10 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::CatalogState;
 
-/// The feature level that introduced signing requests for an external CA.
-pub(crate) const EXTERNAL_CA_LEVEL: u32 = 10;
-const CANCEL_LEVEL: u32 = 11;
-
 /// The stage that a root rotation has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotationStage {
@@ -109,16 +105,6 @@ impl std::fmt::Debug for SigningRequest {
         f.debug_struct("SigningRequest")
             .field("created_at", &self.created_at)
             .finish_non_exhaustive()
-    }
-}
-
-impl RotateStep {
-    pub(super) fn level(&self) -> u32 {
-        match self {
-            Self::Order | Self::Make(_) | Self::Publish | Self::Sign | Self::Withdraw => 2,
-            Self::Request { .. } | Self::Import(_) | Self::Fail(_) => EXTERNAL_CA_LEVEL,
-            Self::Cancel => CANCEL_LEVEL,
-        }
     }
 }
 

@@ -8,8 +8,6 @@ use mesh::identity::{RevocationId, RevocationKind, SpiffeId, SystemRole, TrustDo
 
 use super::CatalogState;
 
-/// From this feature level on, every node refuses revoked shared credentials.
-pub(crate) const SHARED_ADMIN_LEVEL: u32 = 11;
 /// Without a number, the name stands for the credentials in use.
 pub(crate) const SHARED_ADMIN: &str = "shared-admin";
 

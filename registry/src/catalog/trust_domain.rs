@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::CatalogState;
 
-/// The feature level that introduced foreign trust domains and application certificates.
-pub(crate) const SPIFFE_LEVEL: u32 = 10;
 /// Several polls per refresh hint, so that a failed one does not miss a new key.
 const POLLS_PER_HINT: u32 = 4;
 /// Bounds how long a withdrawn key stays trusted, whatever the hint.

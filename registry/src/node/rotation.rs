@@ -17,7 +17,7 @@ use crate::{
         RootCa, external,
         rotate::{self, RotationAction, RotationInputs, RotationProgress, RotationTiming, ValidityPeriod},
     },
-    catalog::{CatalogCommand, CatalogState, CommandReply, NextRoot, RotateStep, RotationStage, cutoff::CUTOFF_LEVEL},
+    catalog::{CUTOFF_LEVEL, CatalogCommand, CatalogState, CommandReply, NextRoot, RotateStep, RotationStage},
     context::NodeContext,
     federation::{FederationHandle, LocalRegion},
     watch::WatchHub,

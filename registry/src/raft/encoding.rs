@@ -26,10 +26,7 @@ use super::{
     },
     wire::{NodeRequest, NodeRequestRef, RequestEnvelope},
 };
-use crate::catalog::level_2;
-
-/// The first feature level at which all nodes can decode messages with the version byte [`VERSION_UNAMBIGUOUS`].
-const UNAMBIGUOUS_LEVEL: u32 = 6;
+use crate::catalog::{RELEASE_0_1_LEVEL, UNAMBIGUOUS_LEVEL, level_2};
 
 /// A value that is encoded differently at level 2 if it contains commands.
 pub(crate) trait VersionedEncode: Serialize + Sync {
@@ -53,7 +50,7 @@ pub(crate) fn encode_for_level<T: VersionedEncode>(
     value: &T,
     level: u32,
 ) -> Result<Vec<u8>, CodecError> {
-    if level <= level_2::LEVEL
+    if level <= RELEASE_0_1_LEVEL
         && let Some(value) = value.to_level_2()
     {
         return encode_as_version(VERSION, what, &value);
@@ -66,7 +63,7 @@ pub(crate) fn encode_for_level<T: VersionedEncode>(
 
 /// Decodes a request for a node whose region is at this feature level.
 pub(crate) fn decode_request<T: VersionedDecode>(bytes: &[u8], level: u32) -> Result<RequestEnvelope<T>, CodecError> {
-    let request = (level == level_2::LEVEL).then(|| decode_level_2(bytes)).flatten();
+    let request = (level == RELEASE_0_1_LEVEL).then(|| decode_level_2(bytes)).flatten();
     request.map_or_else(|| decode_any_level("request", bytes), Ok)
 }
 
@@ -244,7 +241,7 @@ without_commands!((), VoteRequest<u64>, InstallSnapshotRequest<TypeConfig>);
 pub(crate) fn fuzz_requests(bytes: &[u8]) {
     fn fuzz_request_type<T: VersionedDecode>(bytes: &[u8]) {
         // Decoding may fail; it just must not panic.
-        let _ = decode_request::<T>(bytes, level_2::LEVEL).is_ok();
+        let _ = decode_request::<T>(bytes, RELEASE_0_1_LEVEL).is_ok();
     }
     fuzz_request_type::<AppendEntriesRequest<TypeConfig>>(bytes);
     fuzz_request_type::<VoteRequest<u64>>(bytes);

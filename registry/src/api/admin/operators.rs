@@ -13,15 +13,12 @@ use super::AdminHandler;
 use crate::{
     api::{certificate, fields::invalid_field},
     authority::OPERATOR_LIFETIME,
-    catalog::{CatalogState, cutoff::CredentialCutoff, shared_admin::is_shared_admin_name},
+    catalog::{CatalogState, TENANT_OPERATORS_LEVEL, cutoff::CredentialCutoff, shared_admin::is_shared_admin_name},
     context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
     lookup,
     tenant_scope::TenantScope,
 };
-
-/// From this feature level on, every node accepts such operators, and limits the traffic that it reports for them.
-const TENANT_OPERATORS_LEVEL: u32 = 10;
 
 /// Certificates are backdated by a minute, and clocks differ by up to half of that. So those of an earlier tenant with
 /// the same name begin at least this long before the current one was created.

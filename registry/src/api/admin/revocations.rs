@@ -14,8 +14,8 @@ use crate::{
     authority::OPERATOR_LIFETIME,
     catalog::{
         CatalogCommand, CatalogState, CommandRejection, REVOCATION_LEVEL, RevocationChange, RevocationRecord,
-        TokenGrant, TokenRecord, WorkloadAccount, WorkloadLease,
-        shared_admin::{SHARED_ADMIN, SHARED_ADMIN_LEVEL, is_shared_admin, is_shared_admin_name},
+        SHARED_ADMIN_LEVEL, TokenGrant, TokenRecord, WorkloadAccount, WorkloadLease,
+        shared_admin::{SHARED_ADMIN, is_shared_admin, is_shared_admin_name},
     },
     cluster_rpc::NodeClients,
     context::ApiResult,

@@ -10,8 +10,8 @@ use mesh::model::{
 
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error, revocation::revoked_error};
 use crate::catalog::{
-    CommandRejection, CommandReply, GatewayLease, LeaseHolderId, ServiceDefinition, WorkloadLease, WorkloadService,
-    level::SERVICE_LABELS_LEVEL,
+    CommandRejection, CommandReply, GatewayLease, LeaseHolderId, SERVICE_LABELS_LEVEL, ServiceDefinition,
+    WorkloadLease, WorkloadService,
     merge::{PortDisplay, find_overlapping_port, sort_ports},
 };
 

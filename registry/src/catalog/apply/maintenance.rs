@@ -7,7 +7,7 @@ use mesh::{
 };
 
 use super::{BatchTransaction, CommandResult, not_found_error};
-use crate::catalog::{CommandReply, WorkloadLease, level::SERVICE_STATES_LEVEL};
+use crate::catalog::{CommandReply, SERVICE_STATES_LEVEL, WorkloadLease};
 
 impl BatchTransaction<'_> {
     pub(super) fn set_maintenance(&mut self, id: &WorkloadId, begins: bool) -> CommandResult {

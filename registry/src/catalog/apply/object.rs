@@ -8,7 +8,7 @@ use mesh::{
 };
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error, not_owner_error};
-use crate::catalog::{CommandReply, ObjectChange, ObjectGeneration, ObjectHistory, SELECTOR, level::DELEGATES_LEVEL};
+use crate::catalog::{CommandReply, DELEGATES_LEVEL, ObjectChange, ObjectGeneration, ObjectHistory, SELECTOR};
 
 /// How long a removed configuration object can still be restored.
 const REMOVED_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);

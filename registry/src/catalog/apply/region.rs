@@ -7,8 +7,8 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, conflict_error, not_owner_error};
 use crate::catalog::{
-    AuthorityRecord, CommandRejection, CommandReply, LARGE_RECORDS_LEVEL, OBJECTS_LEVEL, REVOCATION_LEVEL,
-    cutoff::CUTOFF_LEVEL, level::HIGHER_COUNTS_LEVEL, level_2, record_key::RecordKey,
+    AuthorityRecord, CUTOFF_LEVEL, CommandRejection, CommandReply, HIGHER_COUNTS_LEVEL, LARGE_RECORDS_LEVEL,
+    OBJECTS_LEVEL, RELEASE_0_1_LEVEL, REVOCATION_LEVEL, record_key::RecordKey,
 };
 
 impl BatchTransaction<'_> {
@@ -104,7 +104,7 @@ impl BatchTransaction<'_> {
                 self.touched
                     .extend(merged.map(|(name, _)| mesh::model::ResourceKey::Service(name.clone())));
             }
-            if self.state.level() == level_2::LEVEL {
+            if self.state.level() == RELEASE_0_1_LEVEL {
                 self.drop_legacy_records(level);
             }
             self.state.level = level;

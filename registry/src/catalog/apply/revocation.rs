@@ -9,11 +9,8 @@ use mesh::{
 
 use super::{BatchTransaction, CommandResult, collect_matching_keys, conflict_error, not_found_error};
 use crate::catalog::{
-    CommandRejection, CommandReply, LeaseHolderId, RevocationChange, RevocationRecord,
-    cutoff::CredentialCutoff,
-    record_key::RecordKey,
-    revocation::OperatorRecord,
-    shared_admin::{SHARED_ADMIN_LEVEL, is_shared_admin},
+    CommandRejection, CommandReply, LeaseHolderId, RevocationChange, RevocationRecord, SHARED_ADMIN_LEVEL,
+    cutoff::CredentialCutoff, record_key::RecordKey, revocation::OperatorRecord, shared_admin::is_shared_admin,
 };
 
 /// Maximum revocations of one region. Every proxy of every peer holds them.

@@ -14,12 +14,10 @@ use mesh::{
 
 use super::{super::record_key::RecordKey, BatchTransaction, collect_matching_keys};
 use crate::catalog::{
-    AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
-    FailoverDrill, GatewayLease, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition,
-    TokenDigest, TokenRecord, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord,
-    cutoff::{CUTOFF_LEVEL, CredentialCutoff},
-    digest::RejectedImports,
-    entry::RegionMetadata,
+    AccountGrant, AuthorityRecord, CUTOFF_LEVEL, DigestCheckpoint, DivergenceFinding, DivergenceSubject,
+    DrillRunRecord, FailoverDrill, GatewayLease, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation,
+    ServiceDefinition, TokenDigest, TokenRecord, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord,
+    cutoff::CredentialCutoff, digest::RejectedImports, entry::RegionMetadata,
 };
 
 /// Maximum hash probes when assigning a virtual IP. Even 20,000 services fill only a quarter of the range, so this is

@@ -6,8 +6,7 @@ use mesh::{
 };
 
 use crate::catalog::{
-    CatalogCommand, CatalogState, RevocationChange, TokenGrant, TokenRecord,
-    shared_admin::SHARED_ADMIN_LEVEL,
+    CatalogCommand, CatalogState, RevocationChange, SHARED_ADMIN_LEVEL, TokenGrant, TokenRecord,
     testing::{TestCatalog, build_peer_record, build_workload_lease, parse_id},
 };
 

@@ -4,7 +4,7 @@ use openraft::CommittedLeaderId;
 use super::*;
 use crate::{
     catalog::{
-        CatalogCommand, CommandBatch, ImportSet, LEVEL,
+        CatalogCommand, CommandBatch, ImportSet, LEVEL, RELEASE_0_1_LEVEL,
         testing::{build_import_set, import_command},
         tests::golden::sample_commands,
     },
@@ -164,7 +164,7 @@ fn requests_decode_at_every_receiver_level() {
 #[test]
 fn newer_commands_use_current_encoding_even_at_level_2() {
     let newer = build_log_entry(vec![CatalogCommand::Together(vec![CatalogCommand::Sweep])]);
-    let bytes = encode_for_level("entry", &newer, level_2::LEVEL).unwrap();
+    let bytes = encode_for_level("entry", &newer, RELEASE_0_1_LEVEL).unwrap();
     assert_eq!(
         format_entry_commands(&decode_entry(&bytes).unwrap()),
         format_entry_commands(&newer)
