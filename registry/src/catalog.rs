@@ -44,8 +44,8 @@ pub use account::{AccountGrant, WEIGHT_MAX_DEFAULT, WorkloadAccount};
 pub use batch::CommandBatch;
 pub use change::{AppliedBatch, ResourceChange};
 pub use command::{
-    CatalogCommand, CommandRejection, CommandReply, FailoverDrill, ImportSet, PeerRecord, TokenDigest, TokenGrant,
-    TokenRecord,
+    CatalogCommand, CommandRejection, CommandReply, FailoverDrill, ImportSet, PeerRecord, RevocationChange,
+    TokenDigest, TokenGrant, TokenRecord,
 };
 pub use direct::{DirectEndpointChange, DirectEndpointRecord, DirectSetKey};
 pub use drill_run::{DrillPhase, DrillRunRecord, DrillRunState};
@@ -58,7 +58,6 @@ pub use object::{OBJECTS_MAX, ObjectChange, ObjectGeneration, ObjectHistory};
 pub use publish::{CatalogPublisher, NoopPublisher, PublishedEntry};
 use query::SELECTOR;
 pub use record::{CatalogLoader, RecordError};
-pub use revocation::RevocationChange;
 pub(crate) use revocation::RevocationRecord;
 pub use rotation::{AuthorityRecord, NextRoot, RootRotation, RotateStep, RotationStage, SigningRequest};
 pub use state::CatalogState;

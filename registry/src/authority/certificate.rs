@@ -17,6 +17,7 @@ use super::{AuthorityError, rotate::ValidityPeriod};
 
 /// Length of the random serial number, which distinguishes certificates for the same key.
 const SERIAL_BYTES: usize = 16;
+pub(super) const ROOT_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 3600);
 
 /// Parameters for a CA certificate. Its only SAN is the trust domain's ID, so it cannot authenticate as a workload.
 pub(super) fn build_ca_params(
@@ -124,7 +125,7 @@ impl CaCertificate {
             return Err(refuse("its URI name is not the trust domain's ID"));
         }
         Ok(Self {
-            not_after: Timestamp(cert.validity().not_after.timestamp().saturating_mul(1000)),
+            not_after: validity_period(&cert).not_after,
             self_signed: cert.subject() == cert.issuer(),
             public_key: cert.public_key().subject_public_key.data.to_vec(),
         })

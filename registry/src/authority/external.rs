@@ -19,7 +19,6 @@ use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls_pki_types::{PrivatePkcs8KeyDer, pem::PemObject};
 use x509_parser::certificate::X509Certificate;
 
-use self::chain::is_self_issued;
 pub(crate) use self::{
     anchor::{describe_shared_anchor, find_own_anchor},
     chain::{build_path, read_certificates},
@@ -193,6 +192,10 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ChainError> {
 
 fn parse_issuing(record: &AuthorityRecord) -> Result<X509Certificate<'_>, ChainError> {
     parse(record.chain.first().ok_or(ChainError::NoCertificate("chain"))?)
+}
+
+fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
+    certificate.subject().as_raw() == certificate.issuer().as_raw()
 }
 
 fn public_key<'a>(certificate: &'a X509Certificate<'_>) -> &'a [u8] {

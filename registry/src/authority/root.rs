@@ -12,14 +12,12 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
     AuthorityError, IssuingCa,
-    certificate::{self, CaCertificate, backdate_for_skew, parse_ca_key},
+    certificate::{self, CaCertificate, ROOT_LIFETIME, backdate_for_skew, parse_ca_key},
     issue::missing_certificate_error,
 };
 use crate::catalog::AuthorityRecord;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
-pub(super) const ROOT_LIFETIME: Duration = DAY.saturating_mul(3650);
-const ISSUING_LIFETIME: Duration = DAY.saturating_mul(365);
+const ISSUING_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 const FILE: &str = "root file";
 
 /// A root certificate and its key.

@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesh::{
-    identity::{TrustBundle, TrustDomain},
+    identity::{RevocationId, TrustBundle, TrustDomain},
     model::{
         ConfigObject, Cursor, Endpoint, EndpointId, EndpointState, Export, ExportAudience, Gateway, GatewayId,
         ImportPolicy, Incarnation, Namespace, NodeId, ObjectId, OverrideId, RegionId, Revision, Service,
@@ -20,8 +20,7 @@ use thiserror::Error;
 
 use super::{
     AuthorityRecord, DigestCheckpoint, DirectEndpointChange, DivergenceFinding, DivergenceSubject, DrillRunState,
-    GatewayLease, LeaseHolderId, ObjectChange, RevocationChange, RotateStep, TrustDomainRecord, WorkloadAccount,
-    WorkloadLease,
+    GatewayLease, LeaseHolderId, ObjectChange, RotateStep, TrustDomainRecord, WorkloadAccount, WorkloadLease,
 };
 
 /// A change to the catalog, replicated through Raft. Each `epoch` is the one that [`CommandReply::Attached`] returned.
@@ -189,6 +188,44 @@ pub enum CatalogCommand {
     PutTrustDomain(Box<TrustDomainRecord>),
     RemoveTrustDomain(TrustDomain),
     ChangeRevocations(Box<RevocationChange>),
+}
+
+/// A change of revocations, or of what a later revocation must know. Operators are named by the ID that would revoke them.
+#[derive(Clone, Debug)]
+pub enum RevocationChange {
+    /// Also ends the leases that it covers, and deletes the tokens that a revoked operator created.
+    Revoke {
+        id: RevocationId,
+        by: String,
+        reason: String,
+        /// Whether the operators that this one added stay valid.
+        keep_added: bool,
+    },
+    Undo(RevocationId),
+    /// Applies a peer's changes. IDs of other trust domains are ignored.
+    Import {
+        peer: RegionId,
+        incarnation: Incarnation,
+        added: Vec<RevocationId>,
+        removed: Vec<RevocationId>,
+    },
+    /// Must commit before an operator's certificate is handed out. Rejected if either operator is revoked.
+    RecordOperator {
+        id: RevocationId,
+        by: Option<RevocationId>,
+        expires_at: Timestamp,
+    },
+    /// Rejected if the token's creator is revoked.
+    RecordToken {
+        digest: TokenDigest,
+        by: RevocationId,
+    },
+}
+
+impl From<RevocationChange> for CatalogCommand {
+    fn from(change: RevocationChange) -> Self {
+        Self::ChangeRevocations(Box::new(change))
+    }
 }
 
 /// SHA-256 of a token's secret: the secret itself is never stored.

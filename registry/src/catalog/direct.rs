@@ -1,11 +1,9 @@
 //! Endpoints without a proxy. They have no lease, and stay until their owner removes them. Deterministic, no I/O.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use mesh::model::{ClusterId, DirectSource, DirectTarget, Endpoint, EndpointId, EndpointTransport, Port, ServiceName};
 use serde::{Deserialize, Serialize};
-
-use super::CatalogState;
 
 /// Identifies the endpoints that one writer declares for a service. A change never affects those of another.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -61,37 +59,4 @@ pub struct DirectEndpointChange {
     pub headless: bool,
     pub put: Vec<DirectEndpointRecord>,
     pub remove: Vec<EndpointId>,
-}
-
-impl CatalogState {
-    /// The endpoints of one set, in order of ID.
-    pub fn direct_set<'a>(&'a self, set: &'a DirectSetKey) -> impl Iterator<Item = &'a Arc<Endpoint>> {
-        self.endpoints(&set.service).filter(|endpoint| set.contains(endpoint))
-    }
-
-    /// Whether a set's service has other endpoints in this region.
-    #[must_use]
-    pub fn has_endpoints_beside(&self, set: &DirectSetKey) -> bool {
-        let mut endpoints = self.endpoints(&set.service);
-        endpoints.any(|endpoint| self.is_own_region(&endpoint.locality.region) && !set.contains(endpoint))
-    }
-
-    /// The size of every set that has an endpoint. Scans all endpoints.
-    #[must_use]
-    pub fn direct_set_sizes(&self) -> BTreeMap<DirectSetKey, usize> {
-        let mut sizes = BTreeMap::new();
-        for set in self.all_endpoints().filter_map(|it| DirectSetKey::from_endpoint(it)) {
-            *sizes.entry(set).or_default() += 1;
-        }
-        sizes
-    }
-
-    /// Whether a service is in the catalog only because of endpoints without a proxy.
-    #[must_use]
-    pub fn is_direct_only(&self, service: &ServiceName) -> bool {
-        let mut endpoints = self.endpoints(service).peekable();
-        endpoints.peek().is_some()
-            && endpoints.all(|endpoint| endpoint.is_direct())
-            && self.definitions.get(service).is_some_and(|origins| origins.len() == 1)
-    }
 }

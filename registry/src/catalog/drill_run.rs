@@ -1,14 +1,10 @@
 //! The stored state and reports of the drills that this region runs. Subscribers and peers never see them.
 //! Deterministic, no I/O.
 
-use std::sync::Arc;
-
-use mesh::model::{ObjectId, OverrideId, RegionId, Revision, Timestamp};
+use mesh::model::{ObjectId, RegionId, Revision, Timestamp};
 use prost::Message as _;
 use proto::admin::v1 as pb;
 use serde::{Deserialize, Serialize};
-
-use super::CatalogState;
 
 /// Maximum concurrent drills of one region. The leader polls all nodes and peers for each.
 pub(super) const RUNNING_DRILLS_MAX: usize = 4;
@@ -76,57 +72,4 @@ pub struct DrillRunRecord {
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
     pub run: DrillRunState,
-}
-
-impl CatalogState {
-    /// All stored drills, in order of ID.
-    pub fn drill_runs(&self) -> impl Iterator<Item = (&OverrideId, &Arc<DrillRunRecord>)> {
-        self.drill_runs.iter()
-    }
-
-    /// All stored drills, newest first.
-    #[must_use]
-    pub fn newest_drill_runs(&self) -> Vec<(&OverrideId, &Arc<DrillRunRecord>)> {
-        let mut runs: Vec<_> = self.drill_runs.iter().collect();
-        runs.sort_by_key(|(_, record)| std::cmp::Reverse(record.created_at));
-        runs
-    }
-
-    #[must_use]
-    pub fn drill_run(&self, id: &OverrideId) -> Option<&Arc<DrillRunRecord>> {
-        self.drill_runs.get(id)
-    }
-
-    /// When an active drill ends unless it is renewed. A record of its own, so that a renewal does not rewrite the report.
-    #[must_use]
-    pub fn drill_lease(&self, id: &OverrideId) -> Option<Timestamp> {
-        self.drill_leases.get(id).copied()
-    }
-
-    /// The last drill that fully evacuated `region` and succeeded.
-    #[must_use]
-    pub fn drill_proof(&self, region: &RegionId) -> Option<(&OverrideId, &Arc<DrillRunRecord>)> {
-        let proofs = self.drill_runs();
-        let proofs = proofs.filter(|(_, record)| record.run.proves.as_ref() == Some(region));
-        proofs.max_by_key(|(_, record)| record.updated_at)
-    }
-
-    /// Checks that another drill may start on `target`.
-    ///
-    /// # Errors
-    /// Names the conflicting drill or the limit.
-    pub fn check_drill_slot(&self, target: &str) -> Result<(), String> {
-        let active = || self.drill_runs().filter(|(_, record)| record.run.phase.is_active());
-        if let Some((id, _)) = active().find(|(_, record)| record.run.target == target) {
-            return Err(format!(
-                "drill {id} is already running on {target}; end it first: isthmus drill end {id}"
-            ));
-        }
-        if active().count() >= RUNNING_DRILLS_MAX {
-            return Err(format!(
-                "{RUNNING_DRILLS_MAX} drills are running, which is the limit; end one first"
-            ));
-        }
-        Ok(())
-    }
 }

@@ -1,15 +1,19 @@
-//! Catalog queries about service accounts and configuration objects. Deterministic, no I/O.
+//! Catalog queries about service accounts, configuration objects, endpoints without a proxy and drills.
+//! Deterministic, no I/O.
 
-use std::sync::Arc;
+mod trust;
+
+use std::{collections::BTreeMap, sync::Arc};
 
 use mesh::{
     identity::SpiffeId,
-    model::{ConfigObject, ObjectId, RegionId, ServiceName, WorkloadId},
+    model::{ConfigObject, Endpoint, ObjectId, OverrideId, RegionId, ServiceName, Timestamp, WorkloadId},
 };
 use serde_json::Value;
 
 use super::{
-    ACCOUNTS_LEVEL, AccountGrant, CatalogState, ObjectHistory, WorkloadAccount, WorkloadLease, WorkloadLeaseRecord,
+    ACCOUNTS_LEVEL, AccountGrant, CatalogState, DirectSetKey, DrillRunRecord, ObjectHistory, WorkloadAccount,
+    WorkloadLease, WorkloadLeaseRecord, drill_run::RUNNING_DRILLS_MAX,
 };
 
 /// The object kind that selects the workloads serving a service.
@@ -148,5 +152,87 @@ impl CatalogState {
     /// All objects that have not been removed.
     pub fn objects(&self) -> impl Iterator<Item = ConfigObject> + '_ {
         self.objects.iter().filter_map(|(id, hold)| hold.object(id))
+    }
+
+    /// The endpoints of one set, in order of ID.
+    pub fn direct_set<'a>(&'a self, set: &'a DirectSetKey) -> impl Iterator<Item = &'a Arc<Endpoint>> {
+        self.endpoints(&set.service).filter(|endpoint| set.contains(endpoint))
+    }
+
+    /// Whether a set's service has other endpoints in this region.
+    #[must_use]
+    pub fn has_endpoints_beside(&self, set: &DirectSetKey) -> bool {
+        let mut endpoints = self.endpoints(&set.service);
+        endpoints.any(|endpoint| self.is_own_region(&endpoint.locality.region) && !set.contains(endpoint))
+    }
+
+    /// The size of every set that has an endpoint. Scans all endpoints.
+    #[must_use]
+    pub fn direct_set_sizes(&self) -> BTreeMap<DirectSetKey, usize> {
+        let mut sizes = BTreeMap::new();
+        for set in self.all_endpoints().filter_map(|it| DirectSetKey::from_endpoint(it)) {
+            *sizes.entry(set).or_default() += 1;
+        }
+        sizes
+    }
+
+    /// Whether a service is in the catalog only because of endpoints without a proxy.
+    #[must_use]
+    pub fn is_direct_only(&self, service: &ServiceName) -> bool {
+        let mut endpoints = self.endpoints(service).peekable();
+        endpoints.peek().is_some()
+            && endpoints.all(|endpoint| endpoint.is_direct())
+            && self.definitions.get(service).is_some_and(|origins| origins.len() == 1)
+    }
+
+    /// All stored drills, in order of ID.
+    pub fn drill_runs(&self) -> impl Iterator<Item = (&OverrideId, &Arc<DrillRunRecord>)> {
+        self.drill_runs.iter()
+    }
+
+    /// All stored drills, newest first.
+    #[must_use]
+    pub fn newest_drill_runs(&self) -> Vec<(&OverrideId, &Arc<DrillRunRecord>)> {
+        let mut runs: Vec<_> = self.drill_runs.iter().collect();
+        runs.sort_by_key(|(_, record)| std::cmp::Reverse(record.created_at));
+        runs
+    }
+
+    #[must_use]
+    pub fn drill_run(&self, id: &OverrideId) -> Option<&Arc<DrillRunRecord>> {
+        self.drill_runs.get(id)
+    }
+
+    /// When an active drill ends unless it is renewed. A record of its own, so that a renewal does not rewrite the report.
+    #[must_use]
+    pub fn drill_lease(&self, id: &OverrideId) -> Option<Timestamp> {
+        self.drill_leases.get(id).copied()
+    }
+
+    /// The last drill that fully evacuated `region` and succeeded.
+    #[must_use]
+    pub fn drill_proof(&self, region: &RegionId) -> Option<(&OverrideId, &Arc<DrillRunRecord>)> {
+        let proofs = self.drill_runs();
+        let proofs = proofs.filter(|(_, record)| record.run.proves.as_ref() == Some(region));
+        proofs.max_by_key(|(_, record)| record.updated_at)
+    }
+
+    /// Checks that another drill may start on `target`.
+    ///
+    /// # Errors
+    /// Names the conflicting drill or the limit.
+    pub fn check_drill_slot(&self, target: &str) -> Result<(), String> {
+        let active = || self.drill_runs().filter(|(_, record)| record.run.phase.is_active());
+        if let Some((id, _)) = active().find(|(_, record)| record.run.target == target) {
+            return Err(format!(
+                "drill {id} is already running on {target}; end it first: isthmus drill end {id}"
+            ));
+        }
+        if active().count() >= RUNNING_DRILLS_MAX {
+            return Err(format!(
+                "{RUNNING_DRILLS_MAX} drills are running, which is the limit; end one first"
+            ));
+        }
+        Ok(())
     }
 }

@@ -4,8 +4,6 @@
 use mesh::model::{Revision, Timestamp};
 use serde::{Deserialize, Serialize};
 
-use super::CatalogState;
-
 /// The stage that a root rotation has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RotationStage {
@@ -105,22 +103,5 @@ impl std::fmt::Debug for SigningRequest {
         f.debug_struct("SigningRequest")
             .field("created_at", &self.created_at)
             .finish_non_exhaustive()
-    }
-}
-
-impl CatalogState {
-    pub(crate) fn signing_request(&self) -> Option<&SigningRequest> {
-        self.signing_request.as_deref()
-    }
-
-    pub(crate) fn next_root(&self) -> Option<&NextRoot> {
-        self.rotation.as_ref()?.next.as_ref()
-    }
-
-    /// The CA that a rotation moves to, or else the one in use.
-    pub(crate) fn newest_authority(&self) -> Option<&AuthorityRecord> {
-        self.next_root()
-            .map(|next| &next.authority)
-            .or(self.authority.as_deref())
     }
 }

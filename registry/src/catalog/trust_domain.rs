@@ -1,14 +1,12 @@
 //! Foreign trust domains and the state of their bundle endpoints. Deterministic, no I/O.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use mesh::{
-    identity::{SpiffeId, TrustBundle, TrustDomain},
+    identity::{SpiffeId, TrustBundle},
     model::{ForeignTrustDomain, Revision, Timestamp},
 };
 use serde::{Deserialize, Serialize};
-
-use super::CatalogState;
 
 /// Several polls per refresh hint, so that a failed one does not miss a new key.
 const POLLS_PER_HINT: u32 = 4;
@@ -71,25 +69,5 @@ impl TrustDomainRecord {
             Err(error) => next.error = error.chars().take(ERROR_CHARS_MAX).collect(),
         }
         next
-    }
-}
-
-impl CatalogState {
-    pub fn foreign_domains(&self) -> impl Iterator<Item = &Arc<TrustDomainRecord>> {
-        self.foreign_domains.values()
-    }
-
-    #[must_use]
-    pub fn foreign_domain(&self, name: &TrustDomain) -> Option<&Arc<TrustDomainRecord>> {
-        self.foreign_domains.get(name)
-    }
-
-    /// Checks that a name is free for a foreign trust domain.
-    pub(crate) fn check_foreign_name(&self, name: &TrustDomain) -> Result<(), String> {
-        match self.bundles.get(name) {
-            Some(bundle) => Err(format!("{name} is the trust domain of region {}", bundle.region())),
-            None if name.as_str() == "cluster.local" => Err(format!("{name} stands for this mesh in policies")),
-            None => Ok(()),
-        }
     }
 }

@@ -10,10 +10,7 @@ use x509_parser::{
 
 use super::{ChainError, ExternalCaContext, parse, parse_issuing, public_key};
 use crate::{
-    authority::{
-        certificate::{backdate_for_skew, build_ca_params},
-        root::ROOT_LIFETIME,
-    },
+    authority::certificate::{ROOT_LIFETIME, backdate_for_skew, build_ca_params},
     catalog::{AuthorityRecord, CatalogState},
 };
 

@@ -9,7 +9,7 @@ use mesh::{
 };
 use x509_parser::certificate::X509Certificate;
 
-use super::{ChainError, constraints::check_ca_certificate, parse, public_key};
+use super::{ChainError, constraints::check_ca_certificate, is_self_issued, parse, public_key};
 use crate::authority::certificate::validity_period;
 
 /// Every handshake carries the path.
@@ -106,10 +106,6 @@ fn list_issuers<'a>(path: &[&Vec<u8>], chain: &'a [Vec<u8>], roots: &'a [Vec<u8>
     });
     let ranked: BTreeSet<_> = issuers.collect();
     ranked.into_iter().map(|(.., der)| der).collect()
-}
-
-pub(super) fn is_self_issued(certificate: &X509Certificate<'_>) -> bool {
-    certificate.subject().as_raw() == certificate.issuer().as_raw()
 }
 
 fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {

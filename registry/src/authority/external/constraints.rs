@@ -11,7 +11,7 @@ use x509_parser::{
     extensions::{GeneralName, GeneralSubtree, NameConstraints, ParsedExtension},
 };
 
-use super::chain::is_self_issued;
+use super::is_self_issued;
 use crate::authority::certificate::{SKEW, validity_period};
 
 /// Returns the certificate's expiry, or its problem. `depth` is the number of CAs below it.
