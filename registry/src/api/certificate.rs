@@ -119,14 +119,10 @@ impl CertificateApi {
     /// Fails early for a revoked holder or an expired CA, so that retries do not use up the token. Signing checks again.
     fn check_token_holder(&self, digest: TokenDigest, workload: Option<&WorkloadId>) -> ApiResult<()> {
         let state = self.0.replica.state();
-        let grant = state
-            .tokens()
-            .find(|token| token.digest == digest)
-            .map(|token| &token.grant);
         let Some(TokenGrant::Workload {
             namespace,
             service_account,
-        }) = grant
+        }) = state.token(&digest).map(|token| &token.grant)
         else {
             return Ok(());
         };
@@ -296,10 +292,7 @@ pub(super) async fn redeem_token(
     digest: TokenDigest,
     is_right_kind: fn(&TokenGrant) -> bool,
 ) -> ApiResult<TokenGrant> {
-    let grant = |state: &CatalogState| {
-        let token = state.tokens().find(|token| token.digest == digest);
-        token.map(|token| token.grant.clone())
-    };
+    let grant = |state: &CatalogState| state.token(&digest).map(|token| token.grant.clone());
     let mut found = grant(&parts.replica.state());
     if found.is_none() {
         // The token may have just been created through another node.

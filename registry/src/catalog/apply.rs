@@ -55,6 +55,12 @@ struct BatchTransaction<'a> {
 }
 
 impl CatalogState {
+    /// Fails as committing the command at time `at` would, without changing anything.
+    pub(crate) fn dry_run(&self, command: CatalogCommand, at: Timestamp) -> CommandResult {
+        let mut applied = self.clone().apply(Revision(0), &CommandBatch::new(at, vec![command]));
+        applied.replies.remove(0).into_result()
+    }
+
     /// Applies a batch. The same state and batch give the same outcome on every node.
     pub fn apply(&mut self, revision: Revision, batch: &CommandBatch) -> AppliedBatch {
         let before = self.clone();

@@ -332,6 +332,16 @@ pub enum CommandReply {
     Refused(CommandRejection),
 }
 
+impl CommandReply {
+    /// Turns a rejection into an error.
+    pub(crate) fn into_result(self) -> Result<Self, CommandRejection> {
+        match self {
+            Self::Refused(refusal) => Err(refusal),
+            reply => Ok(reply),
+        }
+    }
+}
+
 /// Why the catalog rejected a command.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum CommandRejection {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mesh::{
     identity::TrustDomain,
-    model::{Cursor, Incarnation, Port, RegionId, Timestamp},
+    model::{Cursor, EndpointState, Incarnation, Port, RegionId, Timestamp},
 };
 use serde::{Deserialize, Serialize};
 
@@ -74,4 +74,12 @@ pub(super) struct LeaseExpiryCounts {
     pub(super) all: u32,
     /// How many of the expired leases were removed, rather than kept by mass-loss protection.
     pub(super) believed: u32,
+}
+
+/// A lease's epoch and state in the catalog.
+#[derive(Clone, Copy)]
+pub(crate) struct CommittedLease {
+    pub(crate) epoch: u64,
+    pub(crate) unverified: bool,
+    pub(crate) state: EndpointState,
 }

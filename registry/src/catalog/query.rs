@@ -127,6 +127,11 @@ impl CatalogState {
         self.objects.get(id)
     }
 
+    /// The current text of an object; `None` if it is unknown or was removed.
+    pub(crate) fn object_body(&self, id: &ObjectId) -> Option<&str> {
+        self.objects.get(id)?.newest().body.as_deref()
+    }
+
     /// The objects of one kind that have not been removed, without scanning the other kinds.
     pub fn objects_of_kind<'a>(&'a self, kind: &'a str) -> impl Iterator<Item = ConfigObject> + 'a {
         // The name "0" sorts before every other name.

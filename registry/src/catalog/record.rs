@@ -44,13 +44,13 @@ fn decode_value<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Reco
     }
 }
 
-fn decode_into_map<K: Ord + Clone, T: DeserializeOwned>(
-    map: &mut OrdMap<K, Arc<T>>,
+fn decode_into_map<K: Ord + Clone, T: Clone + DeserializeOwned>(
+    map: &mut OrdMap<K, T>,
     id: K,
     key: &[u8],
     bytes: &[u8],
 ) -> Result<(), RecordError> {
-    map.insert(id, Arc::new(decode_value(key, bytes)?));
+    map.insert(id, decode_value(key, bytes)?);
     Ok(())
 }
 
@@ -253,7 +253,7 @@ impl CatalogState {
             RecordKey::Revocation(id) => decode_into_map(&mut self.revocations, id, key, bytes)?,
             RecordKey::Operator(id) => decode_into_map(&mut self.operators, id, key, bytes)?,
             RecordKey::TokenCreator(digest) => decode_into_map(&mut self.token_creators, digest, key, bytes)?,
-            RecordKey::Authority => self.authority = Some(Arc::new(decode_value(key, bytes)?)),
+            RecordKey::Authority => self.authority = Some(decode_value(key, bytes)?),
             RecordKey::Drill(id) => decode_into_map(&mut self.drills, id, key, bytes)?,
             RecordKey::Override(id) => decode_into_map(&mut self.overrides, id, key, bytes)?,
             RecordKey::Region(region) => decode_into_map(&mut self.regions, region, key, bytes)?,
@@ -264,22 +264,16 @@ impl CatalogState {
             RecordKey::Refused(region) => decode_into_map(&mut self.refused, region, key, bytes)?,
             RecordKey::Finding(subject) => decode_into_map(&mut self.findings, subject, key, bytes)?,
             RecordKey::Checkpoint => self.checkpoint = Some(decode_value(key, bytes)?),
-            RecordKey::Rotation => self.rotation = Some(Arc::new(decode_value(key, bytes)?)),
-            RecordKey::SigningRequest => self.signing_request = Some(Arc::new(decode_value(key, bytes)?)),
+            RecordKey::Rotation => self.rotation = Some(decode_value(key, bytes)?),
+            RecordKey::SigningRequest => self.signing_request = Some(decode_value(key, bytes)?),
             RecordKey::Level => self.level = decode_value(key, bytes)?,
-            RecordKey::Cutoff(name) => {
-                self.cutoffs.insert(name, decode_value(key, bytes)?);
-            }
-            RecordKey::Maintenance(id) => {
-                self.maintenance.insert(id, decode_value(key, bytes)?);
-            }
+            RecordKey::Cutoff(name) => decode_into_map(&mut self.cutoffs, name, key, bytes)?,
+            RecordKey::Maintenance(id) => decode_into_map(&mut self.maintenance, id, key, bytes)?,
             RecordKey::Account(account) => decode_into_map(&mut self.accounts, account, key, bytes)?,
             RecordKey::Object(id) => decode_into_map(&mut self.objects, id, key, bytes)?,
             RecordKey::UpgradedAt => self.upgraded_at = Some(decode_value(key, bytes)?),
             RecordKey::DrillRun(id) => decode_into_map(&mut self.drill_runs, id, key, bytes)?,
-            RecordKey::DrillLease(id) => {
-                self.drill_leases.insert(id, decode_value(key, bytes)?);
-            }
+            RecordKey::DrillLease(id) => decode_into_map(&mut self.drill_leases, id, key, bytes)?,
             RecordKey::Retired(key) => {
                 self.retired.insert(key, bytes.into());
             }

@@ -14,10 +14,10 @@ use mesh::{
 
 use super::{
     AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
-    FailoverDrill, GatewayLeaseRecord, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition, TokenDigest,
-    TokenRecord, TrustDomainRecord, WorkloadAccount, WorkloadLeaseRecord,
+    FailoverDrill, GatewayLeaseRecord, LeaseHolderId, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition,
+    TokenDigest, TokenRecord, TrustDomainRecord, WorkloadAccount, WorkloadLeaseRecord,
     digest::{CatalogDigests, RejectedImports},
-    entry::RegionMetadata,
+    entry::{CommittedLease, RegionMetadata},
     record_key::RecordKey,
     revocation::{OperatorRecord, RevocationRecord},
 };
@@ -287,6 +287,10 @@ impl CatalogState {
         self.tokens.values()
     }
 
+    pub(crate) fn token(&self, digest: &TokenDigest) -> Option<&Arc<TokenRecord>> {
+        self.tokens.get(digest)
+    }
+
     /// Failover drills started in this region.
     pub fn drills(&self) -> impl Iterator<Item = &Arc<FailoverDrill>> {
         self.drills.values()
@@ -321,6 +325,22 @@ impl CatalogState {
     #[must_use]
     pub fn gateway_lease(&self, id: &GatewayId) -> Option<&Arc<GatewayLeaseRecord>> {
         self.gateway_leases.get(id)
+    }
+
+    /// Looks up a lease; `None` if it has ended.
+    pub(crate) fn lease(&self, lessee: &LeaseHolderId) -> Option<CommittedLease> {
+        match lessee {
+            LeaseHolderId::Workload(id) => self.workload(id).map(|hold| CommittedLease {
+                epoch: hold.epoch,
+                unverified: hold.unverified,
+                state: hold.lease.state,
+            }),
+            LeaseHolderId::Gateway(id) => self.gateway_lease(id).map(|hold| CommittedLease {
+                epoch: hold.epoch,
+                unverified: hold.unverified,
+                state: hold.lease.gateway.state,
+            }),
+        }
     }
 
     /// Number of workload and gateway leases, including unverified ones.

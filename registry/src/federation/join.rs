@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use mesh::{
     identity::{BundleError, ExpectedPeer, JoinToken, SystemRole, TokenError, TokenSecret, TrustBundle},
-    model::{ImportPolicy, RegionId, Revision, Timestamp},
+    model::{ImportPolicy, RegionId},
     net::grpc::{ChannelTimeouts, ClientCredentials, GrpcDialError, connect_any_node},
 };
 use proto::federation::v1::{AcceptRequest, federation_client::FederationClient};
@@ -16,7 +16,7 @@ use super::{
     export::{self, RegionDescriptor},
 };
 use crate::{
-    catalog::{CatalogCommand, CatalogState, CommandBatch, CommandReply, PeerRecord},
+    catalog::{CatalogCommand, CatalogState, CommandReply, PeerRecord},
     raft::propose,
 };
 
@@ -77,25 +77,16 @@ pub(super) fn decode_secret(text: &str) -> Option<TokenSecret> {
     TokenSecret::from_bytes(&BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok()
 }
 
-/// Builds a peer record from its descriptor, keeping any existing import policy.
-pub(super) fn build_peer_record(state: &CatalogState, card: RegionDescriptor) -> PeerRecord {
+/// The command that stores a peer from its descriptor, keeping any existing import policy.
+pub(super) fn put_peer_command(state: &CatalogState, card: RegionDescriptor) -> CatalogCommand {
     let known = state.peer(&card.region);
-    PeerRecord {
+    CatalogCommand::PutPeer(PeerRecord {
         import: known.map_or(ImportPolicy::All, |peer| peer.record.import.clone()),
         region: card.region,
         bundle: card.bundle,
         addresses: card.addresses,
         incarnation: card.incarnation,
-    }
-}
-
-/// Applies the peering to a copy of the catalog and returns the rejection, if any.
-pub(super) fn dry_run_peering(state: &CatalogState, record: &PeerRecord, now: Timestamp) -> Result<(), String> {
-    let batch = CommandBatch::new(now, vec![CatalogCommand::PutPeer(record.clone())]);
-    match state.clone().apply(Revision(0), &batch).replies.pop() {
-        Some(CommandReply::Refused(refusal)) => Err(refusal.to_string()),
-        _ => Ok(()),
-    }
+    })
 }
 
 pub(super) async fn join_peer_region(
@@ -117,7 +108,8 @@ pub(super) async fn join_peer_region(
         addresses: token.addresses.clone(),
         incarnation: mesh::model::Incarnation(0),
     };
-    dry_run_peering(&state, &build_peer_record(&state, prospective_peer), now).map_err(PeerJoinError::Refused)?;
+    let checked = state.dry_run(put_peer_command(&state, prospective_peer), now);
+    checked.map_err(|refusal| PeerJoinError::Refused(refusal.to_string()))?;
     let expect = ExpectedPeer::System(SystemRole::Registry, token.trust_domain.clone());
     let credentials = ClientCredentials::from(bootstrap);
     let channel = connect_any_node(&token.addresses, &credentials, &expect, TIMEOUTS).await;
@@ -145,7 +137,7 @@ pub(super) async fn join_peer_region(
         domain: token.trust_domain.to_string(),
         got: "another region".into(),
     })?;
-    let command = CatalogCommand::PutPeer(build_peer_record(&shared.hub.state(), card));
+    let command = put_peer_command(&shared.hub.state(), card);
     match shared.home.propose(command).await {
         Ok(CommandReply::Refused(refusal)) => Err(PeerJoinError::Refused(refusal.to_string())),
         Ok(_) => Ok(region),

@@ -25,7 +25,7 @@ use super::{
     join,
     session::{OUT_MAX, PeerSession},
 };
-use crate::catalog::{CatalogCommand, CatalogState, CommandReply, TokenGrant};
+use crate::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenGrant};
 
 /// Implements `isthmus.federation.v1.Federation`.
 #[derive(Clone)]
@@ -48,8 +48,8 @@ impl FederationApi {
         let (digest, region, state) = (secret.digest(), Some(region.clone()), self.shared.hub.state());
         let wrong_kind = || Status::permission_denied("the token is not for peering");
         // Do not consume a token of another kind.
-        let mut matching = state.tokens().filter(|token| token.digest == digest);
-        if matching.any(|token| !matches!(token.grant, TokenGrant::Peer { .. })) {
+        let stored = state.token(&digest);
+        if stored.is_some_and(|token| !matches!(token.grant, TokenGrant::Peer { .. })) {
             return Err(wrong_kind());
         }
         match self.propose(CatalogCommand::RedeemToken { digest, region }).await? {
@@ -72,14 +72,13 @@ impl Federation for FederationApi {
         let card = card.ok_or_else(|| Status::invalid_argument("card: is missing"))?;
         let card = RegionDescriptor::try_from(card).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let secret = join::decode_secret(&secret).ok_or_else(|| Status::invalid_argument("secret: is malformed"))?;
-        let record = join::build_peer_record(&state, card);
+        let (region, command) = (card.region.clone(), join::put_peer_command(&state, card));
+        let refused = |refusal: CommandRejection| Status::failed_precondition(refusal.to_string());
         // Check first, so that a rejected peering does not consume the token.
-        join::dry_run_peering(&state, &record, self.shared.clock.wall()).map_err(Status::failed_precondition)?;
-        self.redeem_token(&secret, &record.region).await?;
-        let region = record.region.clone();
-        if let CommandReply::Refused(refusal) = self.propose(CatalogCommand::PutPeer(record)).await? {
-            return Err(Status::failed_precondition(refusal.to_string()));
-        }
+        let checked = state.dry_run(command.clone(), self.shared.clock.wall());
+        checked.map_err(refused)?;
+        self.redeem_token(&secret, &region).await?;
+        self.propose(command).await?.into_result().map_err(refused)?;
         info!(peer = %region, "peering token used");
         Ok(Response::new(AcceptReply { card: Some(own.into()) }))
     }

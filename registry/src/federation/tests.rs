@@ -335,10 +335,7 @@ impl RawPeerStream {
 fn link_regions_without_addresses(one: &FederatedTestRegion, other: &FederatedTestRegion) {
     for (here, there) in [(one, other), (other, one)] {
         let card = export::local_descriptor(&there.hub.state(), Vec::new()).unwrap();
-        here.commit_command(CatalogCommand::PutPeer(super::join::build_peer_record(
-            &here.hub.state(),
-            card,
-        )));
+        here.commit_command(super::join::put_peer_command(&here.hub.state(), card));
     }
 }
 

@@ -27,7 +27,7 @@ use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::{
-    lease::{LeaseEpoch, LocalLeases, find_committed_lease},
+    lease::{LeaseEpoch, LocalLeases},
     pod_reporter::{PodReporter, next_pod_state},
     unnamed,
 };
@@ -416,7 +416,7 @@ impl AgentSession {
         if parts.replica.position().revision < self.committed_at {
             return Ok(None); // This node has not yet applied the stream's last change.
         }
-        let held = find_committed_lease(&parts.replica.state(), &term.lessee);
+        let held = parts.replica.state().lease(&term.lessee);
         if let Some(held) = held.filter(|held| held.epoch == term.epoch) {
             return Ok(held.unverified.then_some(held.state));
         }

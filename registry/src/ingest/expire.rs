@@ -12,9 +12,9 @@ use mesh::{
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::lease::{LeaseEpoch, LeaseWithNode, LocalLeases, OrphanedLeases, find_committed_lease};
+use super::lease::{LeaseEpoch, LeaseWithNode, LocalLeases, OrphanedLeases};
 use crate::{
-    catalog::{CatalogCommand, CatalogState, CommandReply, LeaseHolderId},
+    catalog::{CatalogCommand, CatalogState, LeaseHolderId},
     context::ApiResult,
     error::RegistryApiError,
     machine::delayed_interval,
@@ -107,7 +107,7 @@ impl LeaseExpiryTask {
                 self.deps.leases.forget(&term);
                 self.metrics.lapses.increment(1);
                 let state = self.deps.replica.state();
-                let held_back = find_committed_lease(&state, &term.lessee).is_some_and(|held| held.epoch == term.epoch);
+                let held_back = state.lease(&term.lessee).is_some_and(|held| held.epoch == term.epoch);
                 if held_back {
                     self.metrics.lapses_held_back.increment(1);
                 }
@@ -136,10 +136,8 @@ impl LeaseExpiryTask {
 
     async fn propose(&self, command: CatalogCommand) -> ApiResult<Revision> {
         let committed = self.deps.replica.propose(command).await?;
-        match committed.reply {
-            CommandReply::Refused(refusal) => Err(refusal.into()),
-            _ => Ok(committed.revision),
-        }
+        committed.reply.into_result()?;
+        Ok(committed.revision)
     }
 }
 

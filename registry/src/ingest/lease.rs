@@ -7,10 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh::model::{EndpointState, NodeId};
+use mesh::model::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::catalog::{CatalogState, LeaseHolderId};
+use crate::catalog::LeaseHolderId;
 
 /// How long to wait before proposing the same expiry again.
 const REPROPOSE_AFTER: Duration = Duration::from_secs(5);
@@ -156,30 +156,6 @@ impl OrphanedLeases {
             self.since.insert(lease, timer);
         }
         due
-    }
-}
-
-/// A lease's epoch and state in the catalog.
-#[derive(Clone, Copy)]
-pub(super) struct CommittedLease {
-    pub(super) epoch: u64,
-    pub(super) unverified: bool,
-    pub(super) state: EndpointState,
-}
-
-/// Looks up a lease in the catalog; `None` if it has ended.
-pub(super) fn find_committed_lease(state: &CatalogState, lessee: &LeaseHolderId) -> Option<CommittedLease> {
-    match lessee {
-        LeaseHolderId::Workload(id) => state.workload(id).map(|hold| CommittedLease {
-            epoch: hold.epoch,
-            unverified: hold.unverified,
-            state: hold.lease.state,
-        }),
-        LeaseHolderId::Gateway(id) => state.gateway_lease(id).map(|hold| CommittedLease {
-            epoch: hold.epoch,
-            unverified: hold.unverified,
-            state: hold.lease.gateway.state,
-        }),
     }
 }
 

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     authority::{CaSigner, IssuingCa, OPERATOR_LIFETIME, SignedChain, SignerError},
-    catalog::{CatalogCommand, CommandReply, LEVEL},
+    catalog::{CatalogCommand, LEVEL},
     config::Config,
     raft::{NodeAddresses, RaftReplica},
     watch::NoopPublisher,
@@ -190,9 +190,7 @@ async fn commit_init_command(
             bundle: bundle.clone(),
             authority: authority.to_record(),
         };
-        if let CommandReply::Refused(refusal) = replica.propose(command).await?.reply {
-            return Err(RegistryNodeError::Refused(refusal));
-        }
+        replica.propose(command).await?.reply.into_result()?;
         // A new region has no older nodes, so start at the highest feature level.
         replica.propose(CatalogCommand::RaiseLevel(LEVEL)).await?;
         Ok(())

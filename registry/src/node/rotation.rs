@@ -17,7 +17,7 @@ use crate::{
         RootCa, external,
         rotate::{self, RotationAction, RotationInputs, RotationProgress, RotationTiming, ValidityPeriod},
     },
-    catalog::{CUTOFF_LEVEL, CatalogCommand, CatalogState, CommandReply, NextRoot, RotateStep, RotationStage},
+    catalog::{CUTOFF_LEVEL, CatalogCommand, CatalogState, NextRoot, RotateStep, RotationStage},
     context::NodeContext,
     federation::{FederationHandle, LocalRegion},
     watch::WatchHub,
@@ -238,7 +238,8 @@ impl CaRotationTask {
         if state.own_bundle().is_some_and(is_anchor) {
             let current_end = state.authority().map(|it| it.not_after).unwrap_or_default();
             let authority = root.renew_issuing_ca(self.clock.wall(), current_end)?.to_record();
-            self.propose(CatalogCommand::PutAuthority(authority)).await?;
+            let command = CatalogCommand::PutAuthority(authority);
+            self.home.propose(command).await?.into_result()?;
         }
         Ok(())
     }
@@ -279,14 +280,9 @@ impl CaRotationTask {
     }
 
     async fn propose_step(&self, step: RotateStep) -> Result<(), RegistryNodeError> {
-        self.propose(CatalogCommand::Rotate(Box::new(step))).await
-    }
-
-    async fn propose(&self, command: CatalogCommand) -> Result<(), RegistryNodeError> {
-        match self.home.propose(command).await? {
-            CommandReply::Refused(refusal) => Err(refusal.into()),
-            _ => Ok(()),
-        }
+        let command = CatalogCommand::Rotate(Box::new(step));
+        self.home.propose(command).await?.into_result()?;
+        Ok(())
     }
 }
 

@@ -166,8 +166,7 @@ fn describe_token(state: &CatalogState, TokenRecord { digest, grant, .. }: &Toke
         TokenGrant::Peer { for_region: Some(id) } => format!("peer {id}"),
         TokenGrant::Node => "a node".to_owned(),
     };
-    let token = state.tokens().find(|token| token.digest == *digest);
-    let uses = token.map(|token| format!("{} uses", token.uses));
+    let uses = state.token(digest).map(|token| format!("{} uses", token.uses));
     (format!("token for {holder}"), uses)
 }
 

@@ -64,8 +64,7 @@ impl AdminHandler {
         };
         let (namespace, region) = (service.namespace().clone(), self.parts.config.region.clone());
         let of_cluster = ObjectId::new("ClusterExport", namespace, service.name(), region).ok();
-        let history = of_cluster.and_then(|id| state.object_history(&id));
-        if history.is_some_and(|history| history.newest().body.is_some()) {
+        if of_cluster.is_some_and(|id| state.object_body(&id).is_some()) {
             let (namespace, name) = (service.namespace(), service.name());
             let delete = format!("kubectl delete serviceexport {name} --namespace {namespace}");
             let text = format!("an object of the cluster exports {service}; delete it: {delete}");

@@ -17,7 +17,7 @@ use std::{
 use mesh::{
     edge::GatewayReviewer,
     limits,
-    model::{ConfigObject, ObjectId, Revision, ServiceName, Timestamp},
+    model::{ConfigObject, ObjectId, ServiceName, Timestamp},
     route::ObjectReviewer,
     rules::{
         self, FieldFinding, FindingSeverity, ObjectKind, Spec,
@@ -34,7 +34,7 @@ use self::{
 };
 use super::{AdminHandler, CatalogReadResult, ingresses, lookup, status::policies};
 use crate::{
-    catalog::{CatalogCommand, CatalogState, CommandBatch, CommandRejection, CommandReply, ObjectChange},
+    catalog::{CatalogCommand, CatalogState, CommandRejection, ObjectChange},
     context::ApiResult,
     drill::find_unknown_target,
     error::check_parsed_field,
@@ -302,9 +302,9 @@ impl AdminHandler {
                 let region = self.parts.config.region.clone();
                 let id = check_parsed_field("name", ObjectId::new(&target.kind, namespace, &target.name, region))?;
                 let id = find_earlier_istio_gateway(state, &id).unwrap_or(id);
-                let held = state.object_history(&id).and_then(|hold| hold.newest().body.clone());
+                let held = state.object_body(&id);
                 let mut step = ApplyStep::default();
-                step.set_change(held.as_deref(), None);
+                step.set_change(held, None);
                 step.command = held.map(|_| self.object_command(id, None, Vec::new()));
                 step
             }
@@ -325,11 +325,7 @@ impl AdminHandler {
 /// Fails as committing the command would, without changing anything.
 fn dry_run_command(state: &CatalogState, command: CatalogCommand, now: Timestamp) -> Result<(), CommandRejection> {
     state.size_limit_checker(now).check(&command)?;
-    let batch = CommandBatch::new(now, vec![command]);
-    match state.clone().apply(Revision(0), &batch).replies.pop() {
-        Some(CommandReply::Refused(refusal)) => Err(refusal),
-        _ => Ok(()),
-    }
+    state.dry_run(command, now).map(drop)
 }
 
 /// Validates each object against all others as they will be after the change, and adds the findings to its step.

@@ -61,8 +61,7 @@ impl BatchTransaction<'_> {
                 (state.is_own_region(region) || state.peer(region).is_some()) && regions.insert(region)
             });
             let is_last_run = record.run.schedule.as_ref().is_some_and(|schedule| {
-                let history = state.object_history(schedule);
-                let exists = history.is_some_and(|history| history.newest().body.is_some());
+                let exists = state.object_body(schedule).is_some();
                 exists && record.run.phase == DrillPhase::Finished && schedules.insert(schedule)
             });
             if index >= DRILL_REPORTS_MAX && !is_last_proof && !is_last_run {

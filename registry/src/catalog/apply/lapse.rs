@@ -33,7 +33,8 @@ impl BatchTransaction<'_> {
 
     /// Whether the lease has this epoch and is not already unverified.
     fn is_lease_current(&self, holder: &LeaseHolderId, epoch: u64) -> bool {
-        self.lease_status(holder) == Some((epoch, false))
+        let lease = self.state.lease(holder);
+        lease.is_some_and(|lease| lease.epoch == epoch && !lease.unverified)
     }
 
     pub(super) fn expire_lease(&mut self, holder: &LeaseHolderId, epoch: u64) -> CommandResult {

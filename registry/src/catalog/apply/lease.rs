@@ -257,16 +257,8 @@ impl BatchTransaction<'_> {
         Ok(CommandReply::Done)
     }
 
-    /// The epoch of a lease, and whether it is unverified.
-    pub(super) fn lease_status(&self, holder: &LeaseHolderId) -> Option<(u64, bool)> {
-        match holder {
-            LeaseHolderId::Workload(id) => self.state.workload(id).map(|hold| (hold.epoch, hold.unverified)),
-            LeaseHolderId::Gateway(id) => self.state.gateway_lease(id).map(|hold| (hold.epoch, hold.unverified)),
-        }
-    }
-
     pub(super) fn detach_lease(&mut self, holder: &LeaseHolderId, epoch: u64) -> CommandResult {
-        if self.lease_status(holder).is_some_and(|(current, _)| current != epoch) {
+        if self.state.lease(holder).is_some_and(|lease| lease.epoch != epoch) {
             return Err(CommandRejection::StaleLease(holder.to_string()));
         }
         self.remove_lease(holder)

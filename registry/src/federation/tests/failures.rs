@@ -267,10 +267,7 @@ async fn peer_announces_its_new_addresses() {
         (&us, &eu, format!("localhost:{port}")),
     ] {
         let card = export::local_descriptor(&there.hub.state(), vec![address]).unwrap();
-        here.commit_command(CatalogCommand::PutPeer(super::super::join::build_peer_record(
-            &here.hub.state(),
-            card,
-        )));
+        here.commit_command(super::super::join::put_peer_command(&here.hub.state(), card));
     }
     eu.wait_until_connected(&us).await;
     for (here, there) in [(&eu, &us), (&us, &eu)] {
@@ -458,10 +455,7 @@ async fn simultaneous_dials_leave_one_stream() {
     );
     for (here, there) in [(&eu, &us), (&us, &eu)] {
         let card = export::local_descriptor(&there.hub.state(), vec![there.home.address.clone()]).unwrap();
-        here.commit_command(CatalogCommand::PutPeer(super::super::join::build_peer_record(
-            &here.hub.state(),
-            card,
-        )));
+        here.commit_command(super::super::join::put_peer_command(&here.hub.state(), card));
     }
     for (region, worker) in [(&eu, "w-eu"), (&us, "w-us")] {
         region.attach_workload(worker, &["pay.shop"]);

@@ -243,7 +243,7 @@ async fn unauthenticated_client_cannot_open_stream() {
         FederatedTestRegion::start("us").await,
     );
     let card = export::local_descriptor(&eu.hub.state(), Vec::new()).unwrap();
-    us.commit_command(CatalogCommand::PutPeer(join::build_peer_record(&us.hub.state(), card)));
+    us.commit_command(join::put_peer_command(&us.hub.state(), card));
     wait_for_trust(&us, &eu).await;
     let expect = ExpectedPeer::System(SystemRole::Registry, eu.identity.trust_domain());
     // A client without a certificate can connect, but the call is rejected.

@@ -4,7 +4,7 @@ use mesh::model::Revision;
 use proto::registry::v1::agent_reply;
 use tracing::{debug, info};
 
-use super::{AgentSession, AgentStreams, LeaseEpoch, PodReporter, find_committed_lease};
+use super::{AgentSession, AgentStreams, LeaseEpoch, PodReporter};
 use crate::{catalog::CatalogCommand, context::ApiResult};
 
 impl AgentStreams {
@@ -32,7 +32,7 @@ impl AgentSession {
         let parts = &self.agents.parts;
         let deletion = tokio::time::timeout(parts.config.lease.ttl, pod.wait_until_deleted());
         let is_deleted = matches!(parts.tasks.shutdown().run_until_triggered(deletion).await, Some(Ok(())));
-        let committed = find_committed_lease(&parts.replica.state(), &lease.lessee);
+        let committed = parts.replica.state().lease(&lease.lessee);
         if is_deleted && committed.is_some_and(|committed| committed.epoch == lease.epoch) {
             match self.agents.detach(&lease).await {
                 Ok(revision) => info!(?lease, %revision, "ended the lease of a deleted pod"),

@@ -64,7 +64,7 @@ impl ChangePreview {
         } else {
             let news = state.objects().filter(is_news).map(CatalogResource::Object).collect();
             let gone = view.objects().map(|parsed| &parsed.object.id);
-            let gone = gone.filter(|id| state.object_history(id).is_none_or(|hold| hold.newest().body.is_none()));
+            let gone = gone.filter(|id| state.object_body(id).is_none());
             view.with_update(update(news, gone.cloned().map(ResourceKey::Object).collect()))
         };
         let commands = steps.iter().filter_map(|step| step.command.as_ref());

@@ -105,12 +105,11 @@ pub(super) fn resolve_removed_name(
 
 /// If `id` names an Istio Gateway that is not stored, returns the ID under which an earlier release stored it.
 pub(super) fn find_earlier_istio_gateway(state: &CatalogState, id: &ObjectId) -> Option<ObjectId> {
-    let body = |id: &ObjectId| state.object_history(id)?.newest().body.clone();
-    if id.kind() != ISTIO_GATEWAY_KIND || body(id).is_some() {
+    if id.kind() != ISTIO_GATEWAY_KIND || state.object_body(id).is_some() {
         return None;
     }
     let earlier = ObjectId::new("Gateway", id.namespace().clone(), id.name(), id.region().clone()).ok()?;
-    let stored: Value = serde_json::from_str(&body(&earlier)?).ok()?;
+    let stored = parse_body(state.object_body(&earlier)?);
     (extract_object_name(&stored).kind == ISTIO_GATEWAY_KIND).then_some(earlier)
 }
 
