@@ -14,6 +14,7 @@ mod vault;
 pub use attest::{ApprovedIdentity, AttestationError, AttestationProof};
 pub(crate) use certificate::parse_validity_period;
 pub use issue::IssuingCa;
+pub(crate) use issue::{CertificateSubject, read_certificates};
 pub use pods::PodAuthenticator;
 pub use root::RootCa;
 pub use signer::{CaSigner, SignedChain, SignerError};

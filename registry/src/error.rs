@@ -10,7 +10,7 @@ use tracing::warn;
 
 use self::RetryHint::{Later, Never, ReadFirst};
 use crate::{
-    authority::{attest::AttestationError, pods::PodAuthError},
+    authority::{AuthorityError, attest::AttestationError, pods::PodAuthError},
     authz::MethodAuthzError,
     catalog::CommandRejection,
     federation::PeerJoinError,
@@ -229,6 +229,12 @@ fn classify_rejection(refusal: &CommandRejection) -> (Code, RetryHint) {
         CommandRejection::Conflict(_) | CommandRejection::Initialised => (Code::FailedPrecondition, Never),
         CommandRejection::Quota { .. } => (Code::ResourceExhausted, Never),
         CommandRejection::NotOwner { .. } => (Code::FailedPrecondition, Never),
+    }
+}
+
+impl From<AuthorityError> for RegistryApiError {
+    fn from(error: AuthorityError) -> Self {
+        Self::Authority(error.to_string())
     }
 }
 

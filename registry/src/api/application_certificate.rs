@@ -11,8 +11,9 @@ use proto::registry::v1::{self as pb, application_certificates_server::Applicati
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use super::certificate::{build_issue_reply, remaining_certificate_lifetime, sign_csr_in_unit};
+use super::certificate::{remaining_certificate_lifetime, sign_csr};
 use crate::{
+    authority::CertificateSubject,
     catalog::SPIFFE_LEVEL,
     context::{ApiResult, NodeContext},
     error::RegistryApiError,
@@ -49,8 +50,10 @@ impl ApplicationCertificateApi {
         };
         remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
         let (csr, lifetime) = (&request.get_ref().csr, self.0.config.certificates.lifetime);
-        let issued = sign_csr_in_unit(&state, csr, (id, Some(name)), Some(APPLICATION_UNIT), lifetime, now)?;
-        info!(%id, workload = name, not_after = issued.1.0, "application certificate issued");
-        Ok(build_issue_reply(&state, id, issued))
+        let mut subject = CertificateSubject::new(id, Some(name));
+        subject.unit = Some(APPLICATION_UNIT);
+        let reply = sign_csr(&state, csr, subject, lifetime, now)?;
+        info!(%id, workload = name, not_after = reply.not_after_ms, "application certificate issued");
+        Ok(reply)
     }
 }

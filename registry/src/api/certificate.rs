@@ -19,7 +19,7 @@ use super::rejoin::{ReturningMachine, is_certificate_chain};
 use crate::{
     api::fields::{invalid_field, parse_optional},
     authority::{
-        AuthorityError, IssuingCa, OPERATOR_LIFETIME,
+        CertificateSubject, IssuingCa, OPERATOR_LIFETIME,
         attest::{self, AttestationProof},
         pods::{PodAuthError, PodIdentity, is_pod_token},
     },
@@ -37,7 +37,7 @@ const CSR_BYTES_MAX: usize = 16 * 1024;
 const VIEWER_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 
 /// The SPIFFE ID and the optional workload or operator name of a certificate.
-type CertificateSubject = (SpiffeId, Option<Arc<str>>);
+type NamedIdentity = (SpiffeId, Option<Arc<str>>);
 
 pub(crate) struct CertificateApi(pub(crate) Arc<NodeContext>);
 
@@ -110,10 +110,10 @@ impl CertificateApi {
         } else {
             parts.config.certificates.lifetime
         };
-        let state = parts.replica.state();
-        let issued = sign_csr(&state, &request.csr, (&id, name.as_deref()), lifetime, now)?;
-        info!(%id, ?name, not_after = issued.1.0, "certificate issued");
-        Ok(build_issue_reply(&state, &id, issued))
+        let subject = CertificateSubject::new(&id, name.as_deref());
+        let reply = sign_csr(&parts.replica.state(), &request.csr, subject, lifetime, now)?;
+        info!(%id, ?name, not_after = reply.not_after_ms, "certificate issued");
+        Ok(reply)
     }
 
     /// Fails early for a revoked holder or an expired CA, so that retries do not use up the token. Signing checks again.
@@ -127,19 +127,13 @@ impl CertificateApi {
             return Ok(());
         };
         let id = self.0.trust_domain.workload_id(namespace, service_account);
-        load_issuing_ca(&state)?
-            .check_not_expired(&id, clock::wall())
-            .map_err(authority_error)?;
+        load_issuing_ca(&state)?.check_not_expired(&id, clock::wall())?;
         check_token_usable(&state, &id, workload)
     }
 
     /// Returns the identity and name for a renewal, both unchanged. An unnamed certificate from an older release may
     /// adopt the name of a known workload.
-    fn renewal_identity(
-        &self,
-        caller: Option<GrpcCaller>,
-        workload: Option<WorkloadId>,
-    ) -> ApiResult<CertificateSubject> {
+    fn renewal_identity(&self, caller: Option<GrpcCaller>, workload: Option<WorkloadId>) -> ApiResult<NamedIdentity> {
         let (id, name) = caller.map_or((None, None), |caller| (caller.id, caller.name));
         let needs = "a join token, or a valid certificate of this region";
         let Some(shown) = id.as_ref().filter(|id| id.workload().is_some()) else {
@@ -161,12 +155,7 @@ impl CertificateApi {
 
     /// Derives the identity and name from a pod's service account token. A pod gets only its own workload ID; only a
     /// shared proxy may request another pod's.
-    async fn pod_identity(
-        &self,
-        token: &str,
-        pod: &str,
-        workload: Option<WorkloadId>,
-    ) -> ApiResult<CertificateSubject> {
+    async fn pod_identity(&self, token: &str, pod: &str, workload: Option<WorkloadId>) -> ApiResult<NamedIdentity> {
         let mut holder = review_pod_token(&self.0, token).await?;
         if !pod.is_empty() {
             holder = delegated_pod_identity(&self.0, &holder, pod).await?;
@@ -327,61 +316,30 @@ pub(crate) fn compute_secret_digest(secret: &str) -> ApiResult<TokenDigest> {
     Ok(TokenSecret::from_bytes(&bytes).map_err(token_error)?.digest())
 }
 
-/// Builds the response with the issued chain and the trust bundles.
-pub(super) fn build_issue_reply(
+/// Signs `csr` with the region's CA. Returns the chain with the trust bundles.
+pub(super) fn sign_csr(
     state: &CatalogState,
-    id: &SpiffeId,
-    (chain, not_after): IssuedChain,
-) -> pb::IssueReply {
-    pb::IssueReply {
+    csr: &[u8],
+    subject: CertificateSubject<'_>,
+    lifetime: Duration,
+    now: Timestamp,
+) -> ApiResult<pb::IssueReply> {
+    check_not_revoked(state, subject.id, subject.name)?;
+    let authority = load_issuing_ca(state)?;
+    let chain = authority.issue_for(csr, subject, lifetime, now)?;
+    Ok(pb::IssueReply {
         chain: chain.into_iter().map(Into::into).collect(),
         bundles: list_trust_bundles(state),
-        spiffe_id: id.to_string(),
-        not_after_ms: not_after.0,
-    }
-}
-
-/// A certificate chain and the expiry of its leaf.
-type IssuedChain = (Vec<Vec<u8>>, Timestamp);
-
-/// Signs `csr` with the region's CA, for the given SPIFFE ID and optional name.
-pub(crate) fn sign_csr(
-    state: &CatalogState,
-    csr: &[u8],
-    (id, name): (&SpiffeId, Option<&str>),
-    lifetime: Duration,
-    now: Timestamp,
-) -> ApiResult<IssuedChain> {
-    sign_csr_in_unit(state, csr, (id, name), None, lifetime, now)
-}
-
-/// Like [`sign_csr`], with an organizational unit in the subject.
-pub(super) fn sign_csr_in_unit(
-    state: &CatalogState,
-    csr: &[u8],
-    (id, name): (&SpiffeId, Option<&str>),
-    unit: Option<&str>,
-    lifetime: Duration,
-    now: Timestamp,
-) -> ApiResult<IssuedChain> {
-    check_not_revoked(state, id, name)?;
-    let authority = load_issuing_ca(state)?;
-    let chain = authority
-        .issue_in_unit(csr, (id, name), unit, lifetime, now)
-        .map_err(authority_error)?;
-    Ok((chain, now.plus(lifetime).min(authority.not_after_for(id))))
+        spiffe_id: subject.id.to_string(),
+        not_after_ms: now.plus(lifetime).min(authority.not_after_for(subject.id)).0,
+    })
 }
 
 fn load_issuing_ca(state: &CatalogState) -> ApiResult<IssuingCa> {
     let (Some(record), Some(bundle)) = (state.authority(), state.own_bundle()) else {
         return Err(RegistryApiError::Empty);
     };
-    let authority = IssuingCa::from_record(record, bundle.trust_domain()).map_err(authority_error)?;
-    Ok(authority.anchored_in(bundle))
-}
-
-fn authority_error(error: AuthorityError) -> RegistryApiError {
-    RegistryApiError::Authority(error.to_string())
+    Ok(IssuingCa::from_record(record, bundle.trust_domain())?.anchored_in(bundle))
 }
 
 /// All trust bundles, the local one first.

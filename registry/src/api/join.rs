@@ -20,6 +20,7 @@ use super::{
 use crate::{
     api::fields::invalid_field,
     authority::{
+        CertificateSubject,
         attest::{self, AttestationProof},
         pods::is_pod_token,
     },
@@ -66,11 +67,12 @@ impl NodeJoinHandler {
         };
         let state = self.0.replica.state();
         let lifetime = self.0.config.certificates.lifetime;
-        let (chain, _) = certificate::sign_csr(&state, &request.csr, (&warrant.id, None), lifetime, clock::wall())?;
+        let subject = CertificateSubject::new(&warrant.id, None);
+        let chain = certificate::sign_csr(&state, &request.csr, subject, lifetime, clock::wall())?.chain;
         let anchors = state.own_bundle().ok_or(RegistryApiError::Empty)?.anchors();
         let reply = JoinReply {
             node_id: id.0,
-            chain: chain.into_iter().map(Into::into).collect(),
+            chain,
             anchors: anchors.map(|der| der.to_vec().into()).collect(),
             region: self.0.config.region.to_string(),
             trust_domain: self.0.trust_domain.to_string(),

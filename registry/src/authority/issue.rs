@@ -22,6 +22,22 @@ const CHAIN_FILE: &str = "issuing certificate file";
 const KEY_FILE: &str = "issuing key file";
 const ROOT_FILE: &str = "root certificate file";
 
+/// The names in an issued certificate.
+#[derive(Clone, Copy)]
+pub(crate) struct CertificateSubject<'a> {
+    pub(crate) id: &'a SpiffeId,
+    /// The workload or person, as a DNS SAN.
+    pub(crate) name: Option<&'a str>,
+    /// The organizational unit.
+    pub(crate) unit: Option<&'a str>,
+}
+
+impl<'a> CertificateSubject<'a> {
+    pub(crate) fn new(id: &'a SpiffeId, name: Option<&'a str>) -> Self {
+        Self { id, name, unit: None }
+    }
+}
+
 /// The issuing certificate of a region, with its key.
 pub struct IssuingCa {
     domain: TrustDomain,
@@ -181,15 +197,13 @@ impl IssuingCa {
         ttl: Duration,
         now: Timestamp,
     ) -> Result<Vec<Vec<u8>>, AuthorityError> {
-        self.issue_in_unit(request_der, (id, name), None, ttl, now)
+        self.issue_for(request_der, CertificateSubject::new(id, name), ttl, now)
     }
 
-    /// Like [`Self::issue_named`], with an organizational unit in the subject.
-    pub(crate) fn issue_in_unit(
+    pub(crate) fn issue_for(
         &self,
         request_der: &[u8],
-        (id, name): (&SpiffeId, Option<&str>),
-        unit: Option<&str>,
+        CertificateSubject { id, name, unit }: CertificateSubject<'_>,
         ttl: Duration,
         now: Timestamp,
     ) -> Result<Vec<Vec<u8>>, AuthorityError> {
@@ -225,7 +239,7 @@ pub(super) fn missing_certificate_error(file: &'static str) -> AuthorityError {
     AuthorityError::Pem { file, label }
 }
 
-fn read_certificates(text: &str, file: &'static str) -> Result<Vec<Vec<u8>>, AuthorityError> {
+pub(crate) fn read_certificates(text: &str, file: &'static str) -> Result<Vec<Vec<u8>>, AuthorityError> {
     let certificates = CertificateDer::pem_slice_iter(text.as_bytes()).map(|der| der.map(|der| der.to_vec()));
     match certificates.collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),

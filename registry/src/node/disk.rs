@@ -50,6 +50,11 @@ impl NodeMetadata {
         }
     }
 
+    pub(crate) fn from_bundle(node: NodeId, bundle: &TrustBundle) -> Self {
+        let anchors: Vec<_> = bundle.anchors().map(|der| der.to_vec()).collect();
+        Self::new(bundle.region().clone(), bundle.trust_domain().clone(), node, &anchors)
+    }
+
     /// The initial trust bundle, until the catalog's replaces it. `None` if the anchors are corrupt.
     pub(crate) fn initial_bundle(&self) -> Option<TrustBundle> {
         let anchors: Option<Vec<_>> = self.anchors.iter().map(|der| STANDARD.decode(der).ok()).collect();

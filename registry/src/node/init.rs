@@ -4,7 +4,7 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use mesh::{
-    identity::{KeyRequest, LocalIdentity, SpiffeId, Svid, TrustBundle, TrustDomain, system, write_private_file},
+    identity::{KeyRequest, LocalIdentity, Svid, TrustBundle, system, write_private_file},
     model::{Incarnation, NodeId, Timestamp},
     ops::MetricsRegistry,
     runtime::{Shutdown, TaskSupervisor, clock},
@@ -70,43 +70,19 @@ pub async fn init_region_with_signer(
     };
     let (authority, now) = (authority.anchored_in(&bundle), clock::wall());
     let root = root.map(|text| disk.write_root(&text)).transpose()?;
-    let id = system::registry_id(&config.trust_domain);
-    let svid = issue_svid(&authority, &id, config.certificates.lifetime, now)?;
+    let svid = issue_node_svid(&authority, config.certificates.lifetime, now)?;
     svid.save(&disk.identity_dir())?;
 
     commit_init_command(config, &authority, &bundle, svid).await?;
 
-    let operator = write_first_node_files(config, &config.trust_domain, &authority, &bundle, None, now)?;
+    let operator = write_operator_credentials(config, &authority, &bundle, None, now)?;
+    disk.write_metadata(&NodeMetadata::from_bundle(FIRST_NODE_ID, &bundle))?;
     Ok(InitReport {
         node: FIRST_NODE_ID,
         operator: disk.operator_dir(),
         operator_until: operator.not_after(),
         root,
     })
-}
-
-/// Writes the operator's credentials and then `node.json`, which completes the node. Returns the operator's certificate.
-pub(super) fn write_first_node_files(
-    config: &Config,
-    domain: &TrustDomain,
-    authority: &IssuingCa,
-    bundle: &TrustBundle,
-    operator_name: Option<&str>,
-    now: Timestamp,
-) -> Result<Svid, RegistryNodeError> {
-    let disk = NodeDataDir::new(&config.data_dir);
-    let operator = issue_named_svid(
-        authority,
-        &system::operator_id(domain),
-        operator_name,
-        OPERATOR_LIFETIME,
-        now,
-    )?;
-    write_operator_credentials(&disk, &operator, bundle, &config.advertise.api)?;
-    let anchors: Vec<_> = bundle.anchors().map(|der| der.to_vec()).collect();
-    let metadata = NodeMetadata::new(config.region.clone(), domain.clone(), FIRST_NODE_ID, &anchors);
-    disk.write_metadata(&metadata)?;
-    Ok(operator)
 }
 
 /// Returns the CA, its trust bundle and, if the root was generated here, its PEM.
@@ -127,39 +103,27 @@ fn load_or_create_ca(
     Ok((authority, bundle, None))
 }
 
-pub(super) fn issue_svid(
-    authority: &IssuingCa,
-    id: &SpiffeId,
-    lifetime: Duration,
-    now: Timestamp,
-) -> Result<Svid, RegistryNodeError> {
-    issue_named_svid(authority, id, None, lifetime, now)
-}
-
-pub(super) fn issue_named_svid(
-    authority: &IssuingCa,
-    id: &SpiffeId,
-    name: Option<&str>,
-    lifetime: Duration,
-    now: Timestamp,
-) -> Result<Svid, RegistryNodeError> {
-    let request = KeyRequest::generate()?;
-    let chain = authority.issue_named(request.der(), id, name, lifetime, now)?;
+pub(super) fn issue_node_svid(ca: &IssuingCa, lifetime: Duration, now: Timestamp) -> Result<Svid, RegistryNodeError> {
+    let (request, id) = (KeyRequest::generate()?, system::registry_id(ca.trust_domain()));
+    let chain = ca.issue(request.der(), &id, lifetime, now)?;
     Ok(request.complete(chain)?)
 }
 
-/// Writes the operator's credentials in the layout that the CLI reads.
+/// Issues the operator's credentials, and writes them in the layout that the CLI reads.
 pub(super) fn write_operator_credentials(
-    disk: &NodeDataDir,
-    svid: &Svid,
+    config: &Config,
+    authority: &IssuingCa,
     bundle: &TrustBundle,
-    address: &str,
-) -> Result<(), RegistryNodeError> {
-    let directory = disk.operator_dir();
-    svid.save(&directory)?;
+    name: Option<&str>,
+    now: Timestamp,
+) -> Result<Svid, RegistryNodeError> {
+    let (request, id) = (KeyRequest::generate()?, system::operator_id(authority.trust_domain()));
+    let chain = authority.issue_named(request.der(), &id, name, OPERATOR_LIFETIME, now)?;
+    let (svid, disk) = (request.complete(chain)?, NodeDataDir::new(&config.data_dir));
+    svid.save(&disk.operator_dir())?;
     disk.write_operator_bundle(&bundle.pem())?;
-    write_private_file(&directory, "registry", &format!("{address}\n"))?;
-    Ok(())
+    write_private_file(&disk.operator_dir(), "registry", &format!("{}\n", config.advertise.api))?;
+    Ok(svid)
 }
 
 /// This node's Raft membership entry, from its configuration.

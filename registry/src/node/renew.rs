@@ -8,19 +8,19 @@ use mesh::{
     model::{RegionId, Timestamp},
     runtime::clock,
 };
-use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use super::{
     RegistryNodeError,
     disk::{MemberRecord, NodeDataDir, NodeMetadata},
-    init::{issue_named_svid, issue_svid, write_operator_credentials},
+    init::{issue_node_svid, write_operator_credentials},
 };
 use crate::{
     authority::{IssuingCa, OPERATOR_LIFETIME, attest, external::chain_validity},
     catalog::{AuthorityRecord, CatalogState, RotationStage},
     config::Config,
     context::NodeContext,
+    machine::delayed_interval,
 };
 
 /// Interval between renewal checks. The shortest certificate lifetime is one minute.
@@ -38,8 +38,7 @@ pub(crate) fn renew_svid_if_due(
         return Ok(None);
     };
     let authority = IssuingCa::from_record(record, &config.trust_domain)?.anchored_in(bundle);
-    let id = system::registry_id(&config.trust_domain);
-    Ok(Some(issue_svid(&authority, &id, config.certificates.lifetime, now)?))
+    Ok(Some(issue_node_svid(&authority, config.certificates.lifetime, now)?))
 }
 
 /// Renewal is due halfway through the lifetime, or once the issuing certificate has changed, because the old one may be
@@ -66,8 +65,7 @@ impl CertificateRenewalTask {
     pub(crate) async fn run(parts: Arc<NodeContext>) {
         let disk = NodeDataDir::new(&parts.config.data_dir);
         let task = Self { parts, disk };
-        let mut tick = tokio::time::interval(CHECK_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = delayed_interval(CHECK_INTERVAL);
         loop {
             tick.tick().await;
             task.renew(&task.parts.replica.state());
@@ -93,11 +91,8 @@ impl CertificateRenewalTask {
 
     /// While the old root of a rotation still signs, issues the certificate for machines that will have missed it.
     fn keep_previous_root(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
-        let (directory, now, domain) = (
-            self.disk.identity_dir().join("previous-root"),
-            clock::wall(),
-            &self.parts.trust_domain,
-        );
+        let directory = self.disk.identity_dir().join("previous-root");
+        let (now, domain) = (clock::wall(), &self.parts.trust_domain);
         let mut saved = Svid::load(&directory).ok().flatten();
         let is_ending = state
             .rotation()
@@ -107,12 +102,7 @@ impl CertificateRenewalTask {
                 .as_ref()
                 .is_none_or(|it| is_renewal_due(it, record, now) || now.since(it.not_before()) > attest::TTL)
         {
-            let svid = issue_svid(
-                &IssuingCa::from_record(record, domain)?,
-                &system::registry_id(domain),
-                attest::TTL_MAX,
-                now,
-            )?;
+            let svid = issue_node_svid(&IssuingCa::from_record(record, domain)?, attest::TTL_MAX, now)?;
             saved.insert(svid).save(&directory)?;
         }
         saved
@@ -122,26 +112,13 @@ impl CertificateRenewalTask {
     }
 
     fn save_member(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
-        let NodeContext {
-            config,
-            trust_domain,
-            node,
-            replica,
-            ..
-        } = &*self.parts;
+        let NodeContext { node, replica, .. } = &*self.parts;
         let Some(bundle) = state.own_bundle() else {
             return Ok(());
         };
-        let anchors: Vec<_> = bundle.anchors().map(|der| der.to_vec()).collect();
-        self.disk.write_member(&MemberRecord {
-            metadata: NodeMetadata::new(config.region.clone(), trust_domain.clone(), *node, &anchors),
-            others: replica
-                .nodes()
-                .into_iter()
-                .filter(|it| it.id != *node)
-                .map(|it| it.node.raft_address)
-                .collect(),
-        })
+        let others = replica.other_nodes().map(|it| it.node.raft_address).collect();
+        let metadata = NodeMetadata::from_bundle(*node, bundle);
+        self.disk.write_member(&MemberRecord { metadata, others })
     }
 
     fn install_svid(&self, svid: Svid) {
@@ -179,8 +156,7 @@ impl CertificateRenewalTask {
         let authority = IssuingCa::from_record(record, &self.parts.trust_domain)?.anchored_in(bundle);
         let id = system::operator_id(&self.parts.trust_domain);
         let name = state.system_certificate_name(&id);
-        let svid = issue_named_svid(&authority, &id, name.as_deref(), OPERATOR_LIFETIME, now)?;
-        write_operator_credentials(&self.disk, &svid, bundle, own)
+        write_operator_credentials(&self.parts.config, &authority, bundle, name.as_deref(), now).map(drop)
     }
 }
 
@@ -193,7 +169,7 @@ pub(crate) fn create_placeholder_identity(
     let now = clock::wall();
     let (authority, root) = IssuingCa::create(region, domain, now)?;
     // The placeholder certificate is replaced at once, because its issuer is not the region's.
-    let svid = issue_svid(&authority, &system::registry_id(domain), OPERATOR_LIFETIME, now)?;
+    let svid = issue_node_svid(&authority, OPERATOR_LIFETIME, now)?;
     Ok(LocalIdentity::new(svid, [Arc::new(root.bundle(0)?)])?)
 }
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use mesh::{identity::system, runtime::clock};
 
 use super::{
-    RegistryNodeError,
+    NodeMetadata, RegistryNodeError,
     disk::NodeDataDir,
     init::{self, FIRST_NODE_ID},
     renew::create_placeholder_identity,
@@ -45,12 +45,10 @@ pub async fn restore_node(config: &Config, from: File) -> Result<(), RegistryNod
     else {
         return Err(spoiled("the snapshot has no authority"));
     };
-    let (authority, now) = (
-        IssuingCa::from_record(record, domain)?.anchored_in(bundle),
-        clock::wall(),
-    );
-    let id = system::registry_id(domain);
-    init::issue_svid(&authority, &id, config.certificates.lifetime, now)?.save(&disk.identity_dir())?;
+    let authority = IssuingCa::from_record(record, domain)?.anchored_in(bundle);
+    let now = clock::wall();
+    init::issue_node_svid(&authority, config.certificates.lifetime, now)?.save(&disk.identity_dir())?;
     let name = state.system_certificate_name(&system::operator_id(domain));
-    init::write_first_node_files(config, domain, &authority, bundle, name.as_deref(), now).map(drop)
+    init::write_operator_credentials(config, &authority, bundle, name.as_deref(), now)?;
+    disk.write_metadata(&NodeMetadata::from_bundle(FIRST_NODE_ID, bundle))
 }

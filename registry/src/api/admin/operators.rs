@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use mesh::{
     identity::{SpiffeId, SystemRole, TenantOperator},
-    model::{ServiceAccount, TenantId},
+    model::{ServiceAccount, TenantId, Timestamp},
     runtime::clock,
 };
 use proto::{admin::v1 as pb, registry::v1::IssueReply};
@@ -12,7 +12,7 @@ use proto::{admin::v1 as pb, registry::v1::IssueReply};
 use super::AdminHandler;
 use crate::{
     api::{certificate, fields::invalid_field},
-    authority::OPERATOR_LIFETIME,
+    authority::{CertificateSubject, OPERATOR_LIFETIME},
     catalog::{CatalogState, TENANT_OPERATORS_LEVEL, cutoff::CredentialCutoff, shared_admin::is_shared_admin_name},
     context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
@@ -63,7 +63,7 @@ impl AdminHandler {
             Some(tenant) => self.build_tenant_operator_id(&state, role, tenant)?,
             None => role.id(&self.parts.trust_domain),
         };
-        let subject = (&id, Some(name.as_str()));
+        let subject = CertificateSubject::new(&id, Some(name.as_str()));
         let created_at =
             TenantOperator::from_id(&id).and_then(|it| state.cutoff(CredentialCutoff::TenantCreated(&it.tenant)));
         if created_at > Some(clock::wall().plus(2 * EARLIER_TENANT_MARGIN)) {
@@ -85,9 +85,10 @@ impl AdminHandler {
             None => OPERATOR_LIFETIME,
         };
         let issued = certificate::sign_csr(&state, &request.csr, subject, lifetime, now)?;
-        self.record_operator(name.as_str(), issued.1).await?;
+        let expires_at = Timestamp(issued.not_after_ms);
+        self.record_operator(name.as_str(), expires_at).await?;
         self.log_audit(&format!("operator {name}"), "none", &request.role);
-        Ok(certificate::build_issue_reply(&state, &id, issued))
+        Ok(issued)
     }
 
     fn build_tenant_operator_id(

@@ -6,12 +6,11 @@ use mesh::{
     model::{ForeignTrustDomain, RegionId, Revision, Timestamp},
 };
 use proto::admin::v1 as pb;
-use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 use super::{AdminHandler, lookup};
 use crate::{
     api::fields::{invalid_field, parse_optional, parse_set, to_strings},
-    authority::external::has_uri_constraint,
+    authority::{external::has_uri_constraint, read_certificates},
     catalog::{BundleEndpoint, CatalogCommand, CatalogState, TrustDomainRecord},
     context::ApiResult,
     error::check_parsed_field,
@@ -135,10 +134,7 @@ fn parse_bootstrap_bundle(
 }
 
 fn parse_certificates(field: &'static str, pem: &str) -> ApiResult<Vec<Vec<u8>>> {
-    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
-        Ok(all) if !all.is_empty() => Ok(all.iter().map(|der| der.to_vec()).collect()),
-        _ => Err(invalid_field(field, "has no valid PEM certificates")),
-    }
+    read_certificates(pem, field).map_err(|_| invalid_field(field, "has no valid PEM certificates"))
 }
 
 fn build_status(record: &TrustDomainRecord, now: Timestamp) -> pb::TrustDomainStatus {
