@@ -3,12 +3,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
 use mesh::{
     identity::TrustBundle,
     model::{RegionId, Timestamp},
-    runtime::{ExitPolicy, Shutdown, WallClock},
+    runtime::WallClock,
 };
-use tokio::time::MissedTickBehavior;
 use tracing::{info, warn};
 
 use super::{RegistryNodeError, disk::NodeDataDir};
@@ -20,6 +20,8 @@ use crate::{
     catalog::{CUTOFF_LEVEL, CatalogCommand, CatalogState, NextRoot, RotateStep, RotationStage},
     context::NodeContext,
     federation::{FederationHandle, LocalRegion},
+    machine::delayed_interval,
+    raft::spawn_until_shutdown,
     watch::WatchHub,
 };
 
@@ -112,68 +114,39 @@ pub(crate) fn next_rotation_action(
 
 /// The task that renews the issuing certificate and rotates the root.
 pub(crate) struct CaRotationTask {
-    home: Arc<dyn LocalRegion>,
-    hub: Arc<WatchHub>,
-    federation: FederationHandle,
-    disk: NodeDataDir,
-    clock: WallClock,
-    timing: RotationTiming,
+    pub(crate) home: Arc<dyn LocalRegion>,
+    pub(crate) hub: Arc<WatchHub>,
+    pub(crate) federation: FederationHandle,
+    pub(crate) disk: NodeDataDir,
+    pub(crate) clock: WallClock,
+    pub(crate) timing: RotationTiming,
     /// The CA was supplied as files, so the operator manages its root.
-    is_external_ca: bool,
+    pub(crate) is_external_ca: bool,
     /// The last action logged, to avoid repeating it.
-    last_logged: Option<RotationAction>,
+    pub(crate) last_logged: Option<RotationAction>,
 }
 
 impl CaRotationTask {
-    pub(crate) fn new(
-        home: Arc<dyn LocalRegion>,
-        hub: Arc<WatchHub>,
-        federation: FederationHandle,
-        (disk, is_external_ca): (NodeDataDir, bool),
-        clock: WallClock,
-    ) -> Self {
-        Self {
-            home,
-            hub,
-            federation,
-            disk,
-            clock,
-            timing: RotationTiming::default(),
-            is_external_ca,
-            last_logged: None,
-        }
-    }
-
     pub(crate) fn start(parts: &NodeContext) {
-        let (hub, federation) = (Arc::clone(&parts.hub), parts.federation.clone());
-        let disk = NodeDataDir::new(&parts.config.data_dir);
-        let ca = (disk, parts.config.authority.is_some());
-        let rotator = Self::new(parts.local_region(), hub, federation, ca, parts.clock());
-        let run = rotator
-            .with_timing(parts.config.rotation)
-            .run(parts.tasks.shutdown().clone());
-        parts.tasks.spawn("rotation", ExitPolicy::StopProcess, run);
+        let task = Self {
+            home: parts.local_region(),
+            hub: Arc::clone(&parts.hub),
+            federation: parts.federation.clone(),
+            disk: NodeDataDir::new(&parts.config.data_dir),
+            clock: parts.clock(),
+            timing: parts.config.rotation,
+            is_external_ca: parts.config.authority.is_some(),
+            last_logged: None,
+        };
+        spawn_until_shutdown(&parts.tasks, "rotation", task.run().boxed());
     }
 
-    pub(crate) fn with_timing(mut self, pace: RotationTiming) -> Self {
-        self.timing = pace;
-        self
-    }
-
-    pub(crate) async fn run(mut self, stop: Shutdown) {
-        let mut tick = tokio::time::interval(CHECK_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn run(mut self) {
+        let mut tick = delayed_interval(CHECK_INTERVAL);
         loop {
-            tokio::select! {
-                biased;
-                () = stop.triggered() => return,
-                _ = tick.tick() => {}
-            }
-            tokio::select! {
-                () = stop.triggered() => return,
-                done = self.tick() => if let Err(error) = done {
-                    warn!(%error, "the region's issuing certificate not renewed; retrying");
-                },
+            tick.tick().await;
+            if let Err(error) = self.tick().await {
+                warn!(%error, "the region's issuing certificate not renewed; retrying");
             }
         }
     }

@@ -7,7 +7,7 @@ use mesh::{
     identity::TrustBundle,
     model::Timestamp,
     ops::format_error_chain,
-    runtime::{ExitPolicy, ExponentialBackoff, clock},
+    runtime::{ExponentialBackoff, clock},
 };
 use tracing::{info, warn};
 
@@ -20,6 +20,7 @@ use crate::{
     catalog::{CatalogCommand, CatalogState, EXTERNAL_CA_LEVEL, NextRoot, RotateStep},
     config::Config,
     context::NodeContext,
+    raft::spawn_until_shutdown,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -68,10 +69,7 @@ impl ConfiguredSigner {
     }
 
     pub(crate) fn start(self, parts: &Arc<NodeContext>) {
-        let (stop, work) = (parts.tasks.shutdown().clone(), Box::pin(self.run(Arc::clone(parts))));
-        parts.tasks.spawn("signer", ExitPolicy::StopProcess, async move {
-            stop.run_until_triggered(work).await;
-        });
+        spawn_until_shutdown(&parts.tasks, "signer", Box::pin(self.run(Arc::clone(parts))));
     }
 
     async fn run(self, parts: Arc<NodeContext>) {

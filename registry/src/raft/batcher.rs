@@ -3,11 +3,7 @@
 
 use std::sync::Arc;
 
-use mesh::{
-    model::Revision,
-    ops::MetricsRegistry,
-    runtime::{Shutdown, clock},
-};
+use mesh::{model::Revision, ops::MetricsRegistry, runtime::clock};
 use metrics::{Counter, Histogram};
 use openraft::error::RaftError;
 use tokio::{sync::mpsc, time::Instant};
@@ -69,12 +65,8 @@ impl ProposalBatcher {
         }
     }
 
-    pub(crate) async fn run(mut self, stop: Shutdown) {
-        // Shutdown drops the current batch with its reply channels, which callers see as `Stopped`.
-        stop.run_until_triggered(self.commit_batches()).await;
-    }
-
-    async fn commit_batches(&mut self) {
+    /// Shutdown drops the current batch with its reply channels, which callers see as `Stopped`.
+    pub(crate) async fn run(mut self) {
         while let Some(batch) = self.next_batch().await {
             let batch = self.reject_oversized(batch);
             for proposal in &batch {

@@ -5,11 +5,7 @@
 
 use std::sync::Arc;
 
-use mesh::{
-    model::Revision,
-    ops::MetricsRegistry,
-    runtime::{Shutdown, clock},
-};
+use mesh::{model::Revision, ops::MetricsRegistry, runtime::clock};
 use metrics::Counter;
 use openraft::error::RaftError;
 use tokio::{sync::mpsc, time::Instant};
@@ -51,11 +47,7 @@ impl ReadIndexWorker {
         }
     }
 
-    pub(crate) async fn run(mut self, stop: Shutdown) {
-        stop.run_until_triggered(self.serve_queue()).await;
-    }
-
-    async fn serve_queue(&mut self) {
+    pub(crate) async fn run(mut self) {
         let mut leader = self.core.leader.subscribe();
         loop {
             // The replica core owns the senders of both channels, so neither closes.

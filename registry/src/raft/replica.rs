@@ -41,6 +41,7 @@ use super::{
     },
     read::{READERS_MAX, ReadIndexWorker},
     snapshot::{self, SnapshotStore},
+    spawn_until_shutdown,
     state_machine::{StateMachine, build_snapshot_header},
     storage::ReplicaStorage,
     type_config::{LogId, Raft, StorageError},
@@ -146,9 +147,9 @@ impl RaftReplica {
         });
         let stop = || tasks.shutdown().clone();
         let batcher = ProposalBatcher::new(Arc::clone(&core), proposal_queue, metrics);
-        tasks.spawn("raft-propose", ExitPolicy::StopProcess, batcher.run(stop()));
+        spawn_until_shutdown(tasks, "raft-propose", Box::pin(batcher.run()));
         let checker = ReadIndexWorker::new(Arc::clone(&core), read_queue, metrics);
-        tasks.spawn("raft-read", ExitPolicy::StopProcess, checker.run(stop()));
+        spawn_until_shutdown(tasks, "raft-read", Box::pin(checker.run()));
         tasks.spawn(
             "raft-steward",
             ExitPolicy::StopProcess,

@@ -150,7 +150,16 @@ async fn root_rotation_does_not_interrupt_federation() {
     };
     let disk = NodeDataDir::new(directory.path());
     let (hub, federation) = (Arc::clone(&eu.hub), eu.federation.clone());
-    let mut rotator = CaRotationTask::new(home, hub, federation, (disk, false), WallClock::system()).with_timing(pace);
+    let mut rotator = CaRotationTask {
+        home,
+        hub,
+        federation,
+        disk,
+        clock: WallClock::system(),
+        timing: pace,
+        is_external_ca: false,
+        last_logged: None,
+    };
     let stage = || eu.hub.state().rotation().map(|rotation| rotation.stage);
     rotator.tick().await.unwrap();
     assert_eq!(stage(), None, "nothing to do");
