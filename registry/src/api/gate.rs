@@ -20,7 +20,6 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::clock,
 };
-use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
@@ -30,6 +29,7 @@ use crate::{
     authz::{self, CallerRole},
     config::LimitConfig,
     error::RegistryApiError,
+    metrics::metric_handles,
 };
 
 /// Request size limit for unauthenticated callers. Far more than a CSR or a peering request needs.
@@ -72,6 +72,16 @@ impl Drop for CallerPermit {
     }
 }
 
+metric_handles! {
+    struct AdmissionMetrics {
+        denied: counter("isthmus_calls_denied_total", "calls refused because the caller is not allowed to make them"),
+        rate_limited: counter("isthmus_calls_limited_total",
+            "calls refused because their caller reached a limit, by limit", ("limit", "rate")),
+        concurrency_limited: counter("isthmus_calls_limited_total",
+            "calls refused because their caller reached a limit, by limit", ("limit", "open")),
+    }
+}
+
 /// Enforces per-caller limits and authorization on one listener.
 pub(crate) struct AdmissionInterceptor {
     trust_domain: TrustDomain,
@@ -80,9 +90,7 @@ pub(crate) struct AdmissionInterceptor {
     connections: SharedCallerLimits,
     began: Instant,
     last_logged_ms: AtomicI64,
-    denied: Counter,
-    rate_limited: Counter,
-    concurrency_limited: Counter,
+    metrics: AdmissionMetrics,
 }
 
 impl AdmissionInterceptor {
@@ -92,13 +100,6 @@ impl AdmissionInterceptor {
         limits: LimitConfig,
         metrics: &MetricsRegistry,
     ) -> Self {
-        let limited = |limit| {
-            metrics.counter(
-                "isthmus_calls_limited_total",
-                "calls refused because their caller reached a limit, by limit",
-                &[("listener", listener), ("limit", limit)],
-            )
-        };
         Self {
             trust_domain,
             limits,
@@ -106,18 +107,8 @@ impl AdmissionInterceptor {
             connections: SharedCallerLimits::default(),
             began: clock::now(),
             last_logged_ms: AtomicI64::default(),
-            denied: metrics.counter(
-                "isthmus_calls_denied_total",
-                "calls refused because the caller is not allowed to make them",
-                &[("listener", listener)],
-            ),
-            rate_limited: limited("rate"),
-            concurrency_limited: limited("open"),
+            metrics: AdmissionMetrics::new(metrics, &[("listener", listener)]),
         }
-    }
-
-    fn elapsed(&self) -> Duration {
-        clock::now().saturating_duration_since(self.began)
     }
 
     fn limits_for(&self, who: CallerRole) -> CallerLimitConfig {
@@ -137,9 +128,10 @@ impl AdmissionInterceptor {
     }
 
     fn limit_error(&self, who: CallerRole, over: CallerLimitError) -> RegistryApiError {
+        let metrics = &self.metrics;
         let (what, counter, wait) = match over {
-            CallerLimitError::Rate { wait } => ("calls per second", &self.rate_limited, wait),
-            CallerLimitError::Held => ("concurrent calls", &self.concurrency_limited, Duration::from_secs(1)),
+            CallerLimitError::Rate { wait } => ("calls per second", &metrics.rate_limited, wait),
+            CallerLimitError::Held => ("concurrent calls", &metrics.concurrency_limited, Duration::from_secs(1)),
         };
         counter.increment(1);
         let (bound, setting) = match (over, who == CallerRole::Newcomer) {
@@ -178,7 +170,7 @@ impl CallInterceptor for AdmissionInterceptor {
             held_max,
         };
         let key = CallerKey::from_caller(caller);
-        let acquired = self.connections.lock().try_acquire(&key, &bounds, self.elapsed());
+        let acquired = self.connections.lock().try_acquire(&key, &bounds, self.began.elapsed());
         acquired.map_err(|_| format!("it has {held_max} connections, the maximum of limits.connections_per_caller"))?;
         let table = Arc::clone(&self.connections);
         Ok(AdmissionPermit::holding(CallerPermit { table, key }))
@@ -194,12 +186,12 @@ impl CallInterceptor for AdmissionInterceptor {
         }
         let (key, limits) = (CallerKey::from_caller(caller), self.limits_for(who));
         // Apply limits first, so that denied calls also count against the caller.
-        let acquired = self.calls.lock().try_acquire(&key, &limits, self.elapsed());
+        let acquired = self.calls.lock().try_acquire(&key, &limits, self.began.elapsed());
         acquired.map_err(|over| self.limit_error(who, over))?;
         let table = Arc::clone(&self.calls);
         let pass = AdmissionPermit::holding(CallerPermit { table, key });
         authorization.map_err(|denied| {
-            self.denied.increment(1);
+            self.metrics.denied.increment(1);
             if self.may_log() {
                 info!(%denied, peer = %caller.address, "call denied");
             }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use mesh::{model::Revision, ops::MetricsRegistry, runtime::clock};
-use metrics::{Counter, Histogram};
 use openraft::error::RaftError;
 use tokio::{sync::mpsc, time::Instant};
 use tracing::debug;
@@ -17,7 +16,10 @@ use super::{
     transport::RaftMethod,
     wire::{NodeRequestRef, NodeResponse},
 };
-use crate::catalog::{CatalogCommand, CommandBatch, CommandReply};
+use crate::{
+    catalog::{CatalogCommand, CommandBatch, CommandReply},
+    metrics::metric_handles,
+};
 
 /// Maximum number of commands per log entry.
 const COMMANDS_MAX: usize = 512;
@@ -26,15 +28,22 @@ const BATCH_BYTES_MAX: usize = 128 * 1024;
 
 type ProposalBatch = Vec<PendingProposal>;
 
+metric_handles! {
+    struct ProposalMetrics {
+        commands: counter("isthmus_raft_commands_total", "commands committed through this node"),
+        entries: counter("isthmus_raft_batches_total", "batches of commands that this leader wrote"),
+        queued: histogram("isthmus_raft_queue_seconds", "time until a proposal is written with its batch"),
+        seconds: histogram("isthmus_raft_commit_seconds",
+            "time from a proposal to its response, committed and applied on the leader"),
+    }
+}
+
 pub(crate) struct ProposalBatcher {
     core: Arc<ReplicaCore>,
     queue: mpsc::Receiver<PendingProposal>,
     /// A dequeued proposal that did not fit into the previous batch.
     overflow: Option<PendingProposal>,
-    commands: Counter,
-    entries: Counter,
-    queued: Histogram,
-    seconds: Histogram,
+    metrics: ProposalMetrics,
 }
 
 impl ProposalBatcher {
@@ -43,25 +52,11 @@ impl ProposalBatcher {
         queue: mpsc::Receiver<PendingProposal>,
         metrics: &MetricsRegistry,
     ) -> Self {
-        let counter = |name, help| metrics.counter(name, help, &[]);
-        let histogram = |name, help| metrics.histogram(name, help, &[]);
         Self {
             core,
             queue,
             overflow: None,
-            commands: counter("isthmus_raft_commands_total", "commands committed through this node"),
-            entries: counter(
-                "isthmus_raft_batches_total",
-                "batches of commands that this leader wrote",
-            ),
-            queued: histogram(
-                "isthmus_raft_queue_seconds",
-                "time until a proposal is written with its batch",
-            ),
-            seconds: histogram(
-                "isthmus_raft_commit_seconds",
-                "time from a proposal to its response, committed and applied on the leader",
-            ),
+            metrics: ProposalMetrics::new(metrics, &[]),
         }
     }
 
@@ -70,7 +65,7 @@ impl ProposalBatcher {
         while let Some(batch) = self.next_batch().await {
             let batch = self.reject_oversized(batch);
             for proposal in &batch {
-                self.queued.record(proposal.started_at.elapsed().as_secs_f64());
+                self.metrics.queued.record(proposal.started_at.elapsed().as_secs_f64());
             }
             if !batch.is_empty() {
                 self.commit(batch).await;
@@ -150,7 +145,7 @@ impl ProposalBatcher {
         let write = self.core.raft.client_write(Arc::clone(&entry));
         match tokio::time::timeout_at(latest_deadline(&batch), write).await {
             Ok(Ok(response)) => {
-                self.entries.increment(1);
+                self.metrics.entries.increment(1);
                 let revision = Revision(response.log_id.index);
                 for (proposal, reply) in batch.into_iter().zip(response.data) {
                     self.complete(proposal, CommittedProposal { revision, reply });
@@ -224,8 +219,8 @@ impl ProposalBatcher {
     }
 
     fn complete(&self, proposal: PendingProposal, committed: CommittedProposal) {
-        self.commands.increment(1);
-        self.seconds.record(proposal.started_at.elapsed().as_secs_f64());
+        self.metrics.commands.increment(1);
+        self.metrics.seconds.record(proposal.started_at.elapsed().as_secs_f64());
         proposal.respond(Ok(committed));
     }
 

@@ -11,12 +11,11 @@ use mesh::{
     ops::MetricsRegistry,
     runtime::{Shutdown, clock},
 };
-use metrics::Gauge;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::{core::ReplicaCore, membership::JOIN_TIMEOUT, type_config::log_index};
-use crate::catalog::LEVEL;
+use crate::{catalog::LEVEL, metrics::metric_handles};
 
 /// Delay before a removed node stops, so that its last response can be sent and a leader that re-added it can make
 /// contact.
@@ -26,19 +25,27 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Quorum counts as lost after this long without leader contact. Longer than an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
+metric_handles! {
+    struct ReplicaMetrics {
+        is_leader: gauge("isthmus_raft_is_leader", "1 on the leader"),
+        term: gauge("isthmus_raft_term", "current Raft term"),
+        applied: gauge("isthmus_raft_applied_revision", "newest revision applied on this node"),
+        free: gauge("isthmus_raft_disk_free_bytes", "free disk space for the data directory"),
+        reserve: gauge("isthmus_raft_disk_reserve_bytes", "free disk space below which writes are refused"),
+        has_quorum: gauge("isthmus_raft_has_quorum",
+            "1 if a leader with a quorum was heard from in the last few seconds"),
+        nodes: gauge("isthmus_raft_nodes", "nodes of the region"),
+        unreachable: gauge("isthmus_raft_nodes_unreachable",
+            "nodes that do not respond to this one; complete on the leader only"),
+        log_bytes: gauge("isthmus_raft_log_bytes", "size of the Raft log on disk"),
+        log_files: gauge("isthmus_raft_log_files", "number of Raft log files"),
+    }
+}
+
 /// The task that watches a replica's leadership, health, membership and disk space.
 pub(crate) struct ReplicaMonitor {
     core: Arc<ReplicaCore>,
-    is_leader: Gauge,
-    term: Gauge,
-    applied: Gauge,
-    free: Gauge,
-    reserve: Gauge,
-    has_quorum: Gauge,
-    nodes: Gauge,
-    unreachable: Gauge,
-    log_bytes: Gauge,
-    log_files: Gauge,
+    metrics: ReplicaMetrics,
     was_disk_full: bool,
     quorum_lost_at: Option<Instant>,
     is_quorum_loss_logged: bool,
@@ -48,28 +55,9 @@ pub(crate) struct ReplicaMonitor {
 
 impl ReplicaMonitor {
     pub(crate) fn new(core: Arc<ReplicaCore>, metrics: &MetricsRegistry) -> Self {
-        let gauge = |name, help| metrics.gauge(name, help, &[]);
         Self {
             core,
-            is_leader: gauge("isthmus_raft_is_leader", "1 on the leader"),
-            term: gauge("isthmus_raft_term", "current Raft term"),
-            applied: gauge("isthmus_raft_applied_revision", "newest revision applied on this node"),
-            free: gauge("isthmus_raft_disk_free_bytes", "free disk space for the data directory"),
-            reserve: gauge(
-                "isthmus_raft_disk_reserve_bytes",
-                "free disk space below which writes are refused",
-            ),
-            has_quorum: gauge(
-                "isthmus_raft_has_quorum",
-                "1 if a leader with a quorum was heard from in the last few seconds",
-            ),
-            nodes: gauge("isthmus_raft_nodes", "nodes of the region"),
-            unreachable: gauge(
-                "isthmus_raft_nodes_unreachable",
-                "nodes that do not respond to this one; complete on the leader only",
-            ),
-            log_bytes: gauge("isthmus_raft_log_bytes", "size of the Raft log on disk"),
-            log_files: gauge("isthmus_raft_log_files", "number of Raft log files"),
+            metrics: ReplicaMetrics::new(metrics, &[]),
             was_disk_full: false,
             quorum_lost_at: None,
             is_quorum_loss_logged: false,
@@ -268,21 +256,22 @@ impl ReplicaMonitor {
     fn refresh_status(&mut self) {
         self.core.disk.refresh_free_space();
         let position = self.core.position();
-        self.is_leader.set(f64::from(u8::from(position.is_leader)));
-        self.term.set(position.term as f64);
-        self.applied.set(position.revision.0 as f64);
-        self.free.set((self.core.disk.free_mib() << 20) as f64);
-        self.reserve.set((self.core.settings.disk_reserve_mib << 20) as f64);
+        self.metrics.is_leader.set(f64::from(u8::from(position.is_leader)));
+        self.metrics.term.set(position.term as f64);
+        self.metrics.applied.set(position.revision.0 as f64);
+        self.metrics.free.set((self.core.disk.free_mib() << 20) as f64);
+        let reserve_bytes = self.core.settings.disk_reserve_mib << 20;
+        self.metrics.reserve.set(reserve_bytes as f64);
         let age = position.leader.and(position.age);
         let has_quorum = age.is_some_and(|age| age < QUORUM_TIMEOUT);
-        self.has_quorum.set(f64::from(u8::from(has_quorum)));
+        self.metrics.has_quorum.set(f64::from(u8::from(has_quorum)));
         self.log_quorum_change(has_quorum);
         let nodes = self.core.nodes();
-        self.nodes.set(nodes.len() as f64);
+        self.metrics.nodes.set(nodes.len() as f64);
         let unreachable = nodes.iter().filter(|node| node.reachable == Some(false)).count();
-        self.unreachable.set(unreachable as f64);
-        self.log_bytes.set(self.core.log.bytes() as f64);
-        self.log_files.set(self.core.log.segment_count() as f64);
+        self.metrics.unreachable.set(unreachable as f64);
+        self.metrics.log_bytes.set(self.core.log.bytes() as f64);
+        self.metrics.log_files.set(self.core.log.segment_count() as f64);
         match self.core.check_disk_space() {
             Err(full) if !self.was_disk_full => warn!(%full, "disk almost full: refusing writes, reads continue"),
             Ok(()) if self.was_disk_full => info!("disk has space again: accepting writes"),
