@@ -48,7 +48,7 @@ pub(crate) struct ReplicaCore {
     pub(crate) proposals: queue::QueueSender<PendingProposal>,
     pub(crate) reads: queue::QueueSender<PendingRead>,
     pub(crate) leader: watch::Sender<Option<NodeId>>,
-    pub(crate) freshness: FollowerFreshness,
+    pub(crate) freshness: Mutex<FollowerFreshness>,
 
     pub(crate) contacted_by_leader: AtomicBool,
     /// Serializes membership changes. Not held while a new node catches up.
@@ -164,7 +164,7 @@ impl ReplicaCore {
             let quorum = metrics.millis_since_quorum_ack.map(Duration::from_millis);
             quorum.or(alone.then_some(Duration::ZERO))
         } else {
-            self.freshness.age(revision)
+            self.freshness.lock().age(revision)
         };
         ReplicaPosition {
             revision,
@@ -192,11 +192,6 @@ pub(super) async fn wait_for_retry(backoff: &mut ExponentialBackoff, leader: &mu
 /// Tracks a follower's staleness: when it last had applied everything that the leader had committed.
 #[derive(Default)]
 pub(crate) struct FollowerFreshness {
-    seen: Mutex<FreshnessState>,
-}
-
-#[derive(Clone, Copy, Default)]
-struct FreshnessState {
     /// The oldest leader commit index not yet applied, and when it was received.
     pending: Option<(Instant, Revision)>,
     caught_up_at: Option<Instant>,
@@ -204,25 +199,21 @@ struct FreshnessState {
 
 impl FollowerFreshness {
     /// Records the leader's commit index.
-    pub(crate) fn record_leader_commit(&self, committed: Revision, applied: Revision) {
+    pub(crate) fn record_leader_commit(&mut self, committed: Revision, applied: Revision) {
         let now = clock::now();
-        let mut seen = self.seen.lock();
-        seen.resolve_pending(applied);
+        self.resolve_pending(applied);
         if committed <= applied {
-            seen.caught_up_at = Some(now);
-        } else if seen.pending.is_none() {
-            seen.pending = Some((now, committed));
+            self.caught_up_at = Some(now);
+        } else if self.pending.is_none() {
+            self.pending = Some((now, committed));
         }
     }
 
-    fn age(&self, applied: Revision) -> Option<Duration> {
-        let mut seen = self.seen.lock();
-        seen.resolve_pending(applied);
-        seen.caught_up_at.map(|at| at.elapsed())
+    fn age(&mut self, applied: Revision) -> Option<Duration> {
+        self.resolve_pending(applied);
+        self.caught_up_at.map(|at| at.elapsed())
     }
-}
 
-impl FreshnessState {
     fn resolve_pending(&mut self, applied: Revision) {
         if let Some((at, _)) = self.pending.filter(|(_, committed)| *committed <= applied) {
             self.caught_up_at = self.caught_up_at.max(Some(at));
@@ -249,7 +240,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn age_counts_from_last_applied_leader_commit() {
-        let fresh = FollowerFreshness::default();
+        let mut fresh = FollowerFreshness::default();
         assert_eq!(fresh.age(Revision(0)), None, "never heard");
         fresh.record_leader_commit(Revision(5), Revision(3));
         tokio::time::advance(Duration::from_secs(1)).await;

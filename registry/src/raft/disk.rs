@@ -29,6 +29,7 @@ type DiskJobReceiver<T> = mpsc::Receiver<DiskQueueMessage<T>>;
 
 enum DiskQueueMessage<T> {
     Run(Box<dyn FnOnce(&mut T) + Send>),
+    /// The sender is dropped after the resource, which wakes the caller.
     Close(oneshot::Sender<()>),
 }
 
@@ -115,7 +116,7 @@ impl<T: 'static> DiskQueue<T> {
     /// Finishes the queued jobs, then drops the resource.
     pub(crate) async fn close(&self) {
         let (closed, is_closed) = oneshot::channel();
-        // If either step fails, the queue has already stopped.
+        // If sending fails, the queue has already stopped.
         if self.sender.send(DiskQueueMessage::Close(closed)).await.is_ok() {
             let _ = is_closed.await;
         }
@@ -126,11 +127,7 @@ fn run_jobs<T>(mut inbox: DiskJobReceiver<T>, mut owned: T) {
     while let Some(order) = inbox.blocking_recv() {
         match order {
             DiskQueueMessage::Run(job) => job(&mut owned),
-            DiskQueueMessage::Close(closed) => {
-                drop(owned);
-                let _ = closed.send(()); // the caller was canceled
-                return;
-            }
+            DiskQueueMessage::Close(_closed) => return drop(owned),
         }
     }
 }
@@ -142,11 +139,7 @@ async fn run_jobs_simulated<T>(mut inbox: DiskJobReceiver<T>, mut owned: T, pace
                 pace.wait().await;
                 job(&mut owned);
             }
-            DiskQueueMessage::Close(closed) => {
-                drop(owned);
-                let _ = closed.send(()); // the caller was canceled
-                return;
-            }
+            DiskQueueMessage::Close(_closed) => return drop(owned),
         }
     }
 }

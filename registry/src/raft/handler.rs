@@ -4,12 +4,12 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::{FutureExt, future::join_all};
 use mesh::{
     identity::SystemRole,
     model::{Incarnation, Revision},
 };
-use openraft::raft::{AppendEntriesResponse, VoteRequest};
+use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -26,12 +26,6 @@ use super::{
 };
 use crate::catalog::{CatalogCommand, LEVEL};
 
-fn encode_response<T: Serialize>(response: ResponseEnvelope<T>) -> Result<Bytes, Status> {
-    let body = encode_with_version("answer", &response)
-        .map_err(|error| Status::internal(flatten_error(&error).to_string()))?;
-    Ok(body.into())
-}
-
 impl ReplicaCore {
     /// Handles an RPC from a caller with the given role.
     pub(crate) async fn handle_rpc(
@@ -46,7 +40,7 @@ impl ReplicaCore {
         }
         match method {
             RaftMethod::Append => self.serve_request(request, |append| self.handle_append(append)).await,
-            RaftMethod::Vote => self.serve_request(request, |vote| self.handle_vote(vote)).await,
+            RaftMethod::Vote => self.serve_request(request, |vote| self.raft.vote(vote).map(Ok)).await,
             RaftMethod::Install => {
                 self.serve_request(request, |part| self.handle_install_snapshot(part))
                     .await
@@ -62,10 +56,12 @@ impl ReplicaCore {
         request: &[u8],
         handle: impl FnOnce(Q) -> F,
     ) -> Result<Bytes, Status> {
-        let Some(body) = self.validate_request(request)? else {
-            return encode_response(ResponseEnvelope::<()>::Removed);
+        let response = match self.validate_request(request)? {
+            Some(body) => ResponseEnvelope::Body(handle(body).await?),
+            None => ResponseEnvelope::Removed,
         };
-        encode_response(ResponseEnvelope::Body(handle(body).await?))
+        let encoded = encode_with_version("answer", &response).map(Bytes::from);
+        encoded.map_err(|error| Status::internal(flatten_error(&error).to_string()))
     }
 
     /// Decodes a request and checks its target node, incarnation and sender's membership. Returns `None` if the sender
@@ -106,13 +102,9 @@ impl ReplicaCore {
         let done = self.raft.append_entries(append).await;
         if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) = &done {
             let applied = self.applied.load().revision();
-            self.freshness.record_leader_commit(committed, applied);
+            self.freshness.lock().record_leader_commit(committed, applied);
         }
         Ok(done)
-    }
-
-    async fn handle_vote(&self, vote: VoteRequest<u64>) -> Result<impl Serialize, Status> {
-        Ok(self.raft.vote(vote).await)
     }
 
     async fn handle_install_snapshot(&self, part: InstallSnapshotRpcRequest) -> Result<impl Serialize, Status> {

@@ -101,6 +101,13 @@ pub(crate) enum LogError {
     Disk(#[from] DiskError),
 }
 
+impl LogError {
+    fn in_file(files: &dyn FileSystem, path: &str, source: io::Error) -> Self {
+        let file = files.display(path);
+        Self::File { file, source }
+    }
+}
+
 /// Segment sizes and disk space status, readable from other threads.
 #[derive(Default)]
 pub(crate) struct LogUsage {
@@ -179,17 +186,11 @@ impl SegmentedLog {
     }
 
     fn with_segment_context<T>(&self, first: u64, result: io::Result<T>) -> Result<T, LogError> {
-        result.map_err(|source| LogError::File {
-            file: self.files.display(&segment_path(first)),
-            source,
-        })
+        result.map_err(|source| LogError::in_file(&*self.files, &segment_path(first), source))
     }
 
     fn with_directory_context<T>(&self, result: io::Result<T>) -> Result<T, LogError> {
-        result.map_err(|source| LogError::File {
-            file: self.files.display(LOG_DIR),
-            source,
-        })
+        result.map_err(|source| LogError::in_file(&*self.files, LOG_DIR, source))
     }
 
     fn segment(&self, index: u64) -> Option<&LogSegment> {

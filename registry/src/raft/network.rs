@@ -45,7 +45,6 @@ impl RaftNetworkFactory<TypeConfig> for RaftClientFactory {
             peers: Arc::clone(&self.peers),
             flush_tracker: Arc::clone(&self.flush_tracker),
             peer: self.peers.peer(target, node),
-            target,
         })
     }
 }
@@ -56,7 +55,6 @@ pub(crate) struct RaftRpcClient {
     peers: Arc<RaftPeers>,
     flush_tracker: Arc<FlushTracker>,
     peer: Arc<RaftPeer>,
-    target: u64,
 }
 
 impl RaftRpcClient {
@@ -69,7 +67,7 @@ impl RaftRpcClient {
         let call = self.peers.call::<Q, Result<A, _>>(&self.peer, method, body);
         match tokio::time::timeout(timeout, call).await {
             Ok(Ok(Ok(response))) => Ok(response),
-            Ok(Ok(Err(error))) => Err(RPCError::RemoteError(RemoteError::new(self.target, error))),
+            Ok(Ok(Err(error))) => Err(RPCError::RemoteError(RemoteError::new(self.peer.id, error))),
             // openraft applies `backoff` to `Unreachable` and retries other errors immediately.
             Ok(Err(error)) => Err(RPCError::Unreachable(Unreachable::new(&error))),
             Err(elapsed) => Err(RPCError::Network(NetworkError::new(&elapsed))),

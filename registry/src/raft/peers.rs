@@ -77,7 +77,7 @@ impl MembershipHistory {
 }
 
 pub(crate) struct RaftPeer {
-    id: u64,
+    pub(super) id: u64,
     address: String,
     /// Time of the last response, in milliseconds since startup plus one. Zero means never.
     last_response_ms: AtomicU64,

@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use futures_util::future::join_all;
 use mesh::{model::NodeId, runtime::clock};
 use openraft::{
     ChangeMembers,
@@ -69,15 +68,6 @@ impl ReplicaCore {
         }
     }
 
-    /// Commits one membership entry. If `retain` is set, removed voters stay on as learners.
-    async fn commit_membership_change(
-        &self,
-        change: ChangeMembers<u64, NodeAddresses>,
-        retain: bool,
-    ) -> ReconfigureResult {
-        wait_for_commit(self.raft.change_membership(change, retain)).await
-    }
-
     /// Adds the node as a learner and promotes it once it has caught up. Other changes may run in between.
     async fn add_voter(&self, id: u64, node: NodeAddresses) -> ReconfigureResult {
         if self.add_learner(id, node).await? {
@@ -89,8 +79,11 @@ impl ReplicaCore {
         }
         caught_up?;
         let _guard = self.lock_membership().await?;
-        self.commit_membership_change(ChangeMembers::AddVoterIds([id].into()), true)
-            .await?;
+        wait_for_commit(
+            self.raft
+                .change_membership(ChangeMembers::AddVoterIds([id].into()), true),
+        )
+        .await?;
         info!(node = id, "node promoted to voter");
         Ok(())
     }
@@ -120,8 +113,11 @@ impl ReplicaCore {
         if members.voter_ids().any(|voter| voter == id) || members.nodes().all(|(member, _)| *member != id) {
             return Ok(());
         }
-        self.commit_membership_change(ChangeMembers::RemoveNodes([id].into()), false)
-            .await
+        wait_for_commit(
+            self.raft
+                .change_membership(ChangeMembers::RemoveNodes([id].into()), false),
+        )
+        .await
     }
 
     /// Serializes membership changes. Each holds the lock for a few round trips.
@@ -177,7 +173,7 @@ impl ReplicaCore {
             info!(node = id, "removing a non-voting node");
             ChangeMembers::RemoveNodes([id].into())
         };
-        self.commit_membership_change(removal, false).await
+        wait_for_commit(self.raft.change_membership(removal, false)).await
     }
 
     /// Updates a member that restarted with a new address or zone.
@@ -192,8 +188,11 @@ impl ReplicaCore {
         check_address_unused(id, &node, &members)?;
         let (from, to) = (&before.raft_address, &node.raft_address);
         info!(node = id, from, to, "node has moved");
-        self.commit_membership_change(ChangeMembers::SetNodes([(id, node)].into()), true)
-            .await
+        wait_for_commit(
+            self.raft
+                .change_membership(ChangeMembers::SetNodes([(id, node)].into()), true),
+        )
+        .await
     }
 
     /// Whether a node responded recently. Meaningful only on the leader.
@@ -222,17 +221,6 @@ impl ReplicaCore {
             }
         };
         metrics.membership_config.nodes().map(status).collect()
-    }
-
-    /// Lists all members, probing those whose reachability is unknown.
-    pub(crate) async fn probe_nodes(&self) -> Vec<NodeStatus> {
-        let asked = self.nodes().into_iter().map(|mut status| async move {
-            if status.reachable.is_none() {
-                status.reachable = Some(self.fetch_feature_level(status.id.0, &status.node).await.is_some());
-            }
-            status
-        });
-        join_all(asked).await
     }
 
     /// Returns a node's supported feature level, or `None` if it is unreachable or too old to report one.

@@ -7,9 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use mesh::{
     identity::{LocalIdentity, SystemRole},
     model::{NodeId, Revision},
+    net::grpc::MESSAGE_BYTES_MAX,
     ops::MetricsRegistry,
     runtime::{ExitPolicy, TaskSupervisor, WallClock, clock, queue},
 };
@@ -28,7 +30,7 @@ use super::{
     applied::AppliedStateReader,
     autopilot::Autopilot,
     batcher::ProposalBatcher,
-    core::{FollowerFreshness, PendingRead, ReplicaCore},
+    core::{PendingRead, ReplicaCore},
     disk::ReplicaDisk,
     log::{LogStore, SegmentLimits},
     membership::{MembershipChange, MembershipError},
@@ -135,7 +137,7 @@ impl RaftReplica {
             proposals,
             reads,
             leader: watch::Sender::new(None),
-            freshness: FollowerFreshness::default(),
+            freshness: Mutex::default(),
             contacted_by_leader: AtomicBool::default(),
             change: tokio::sync::Mutex::default(),
             leaving: AtomicBool::default(),
@@ -165,7 +167,10 @@ impl RaftReplica {
     /// none.
     #[must_use]
     pub fn service(&self, identity: LocalIdentity, admit: Arc<dyn JoinHandler>) -> RaftServer<RaftGrpcService> {
-        RaftGrpcService::server(Arc::clone(&self.core), identity, admit)
+        let core = Arc::clone(&self.core);
+        RaftServer::new(RaftGrpcService { core, identity, admit })
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Handles a request from another node. `role` comes from the caller's certificate.
@@ -292,7 +297,13 @@ impl RaftReplica {
 
     /// Like [`Self::nodes`], but probes members of unknown reachability for up to 2 s.
     pub async fn probe_nodes(&self) -> Vec<NodeStatus> {
-        self.core.probe_nodes().await
+        let asked = self.nodes().into_iter().map(|mut status| async move {
+            if status.reachable.is_none() {
+                status.reachable = Some(self.is_running(status.id, &status.node).await);
+            }
+            status
+        });
+        join_all(asked).await
     }
 
     /// The API `host:port` of every voter.
@@ -356,16 +367,15 @@ impl RaftReplica {
     /// truncated snapshot.
     #[must_use]
     pub fn snapshot(&self) -> mpsc::Receiver<Bytes> {
-        let (parts, receiver) = mpsc::channel(4);
+        let (chunks, receiver) = mpsc::channel(4);
         let local = self.core.applied.load();
         let header = build_snapshot_header(&local.state, local.last, local.at, &local.membership);
-        let state = Arc::clone(&local.state);
         // The task ends when the receiver is dropped.
         self.tasks.spawn("snapshot-save", ExitPolicy::Ignore, async move {
-            for part in snapshot::SnapshotChunks::new(&header, &state) {
+            for part in snapshot::encode_snapshot(&header, &local.state) {
                 // Only the snapshot's header can fail to encode; the stream then ends.
                 let Ok(part) = part else { return };
-                if parts.send(part.into()).await.is_err() {
+                if chunks.send(part.into()).await.is_err() {
                     return;
                 }
             }

@@ -4,14 +4,8 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use mesh::{
-    identity::LocalIdentity,
-    net::grpc::{GrpcCaller, MESSAGE_BYTES_MAX},
-};
-use proto::raft::v1::{
-    JoinReply, JoinRequest, Payload,
-    raft_server::{Raft as RaftApi, RaftServer},
-};
+use mesh::{identity::LocalIdentity, net::grpc::GrpcCaller};
+use proto::raft::v1::{JoinReply, JoinRequest, Payload, raft_server::Raft as RaftApi};
 use tonic::{Request, Response, Status};
 
 use super::{core::ReplicaCore, transport::RaftMethod};
@@ -23,22 +17,12 @@ pub trait JoinHandler: Send + Sync + 'static {
 }
 
 pub struct RaftGrpcService {
-    core: Arc<ReplicaCore>,
-    identity: LocalIdentity,
-    admit: Arc<dyn JoinHandler>,
+    pub(super) core: Arc<ReplicaCore>,
+    pub(super) identity: LocalIdentity,
+    pub(super) admit: Arc<dyn JoinHandler>,
 }
 
 impl RaftGrpcService {
-    pub(crate) fn server(
-        core: Arc<ReplicaCore>,
-        identity: LocalIdentity,
-        admit: Arc<dyn JoinHandler>,
-    ) -> RaftServer<Self> {
-        RaftServer::new(Self { core, identity, admit })
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
-    }
-
     async fn dispatch(&self, method: RaftMethod, request: Request<Payload>) -> Result<Response<Payload>, Status> {
         let role = GrpcCaller::from_request(&request).and_then(|caller| caller.role(&self.identity.trust_domain()));
         let request = request.into_inner().body;

@@ -6,6 +6,7 @@
 
 use std::{
     io::{self, BufReader, Read, Write},
+    iter,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    storage::{FileCursor, FileSystem, KeyValue, StorageFile},
+    storage::{FileCursor, FileSystem, StorageFile},
     type_config::{LogId, Membership, SnapshotMeta},
 };
 use crate::{
@@ -73,61 +74,37 @@ impl SnapshotHeader {
     }
 }
 
-/// Iterator that lazily encodes a snapshot in chunks.
-pub(crate) struct SnapshotChunks<'a> {
-    begin: Option<&'a SnapshotHeader>,
-    records: Option<Box<dyn Iterator<Item = KeyValue> + Send + 'a>>,
-    count: u64,
+/// Lazily encodes a snapshot: the header, each frame of records, and the trailer.
+pub(crate) fn encode_snapshot(
+    header: &SnapshotHeader,
+    state: &CatalogState,
+) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
+    let (mut records, mut count, mut is_done) = (state.records().fuse(), 0_u64, false);
+    let frames = iter::from_fn(move || {
+        (!is_done).then(|| {
+            let mut payload = Vec::with_capacity(FRAME_BYTES + 4096);
+            while payload.len() < FRAME_BYTES
+                && let Some(record) = records.next()
+            {
+                payload = append_encoded(payload, &record).map_err(io::Error::other)?;
+                count += 1;
+            }
+            let mut out = Vec::with_capacity(payload.len() + 8);
+            write_frame(&mut out, &payload)?;
+            if payload.is_empty() {
+                is_done = true;
+                write_frame(&mut out, &count.to_be_bytes())?;
+            }
+            Ok(out)
+        })
+    });
+    iter::once(encode_header(header)).chain(frames)
 }
 
-impl<'a> SnapshotChunks<'a> {
-    pub(crate) fn new(header: &'a SnapshotHeader, state: &'a CatalogState) -> Self {
-        Self {
-            begin: Some(header),
-            records: Some(Box::new(state.records())),
-            count: 0,
-        }
-    }
-
-    fn encode_header(header: &SnapshotHeader) -> io::Result<Vec<u8>> {
-        let mut out = [MAGIC.as_slice(), &VERSION.to_be_bytes()].concat();
-        write_frame(&mut out, &postcard::to_stdvec(header).map_err(io::Error::other)?)?;
-        Ok(out)
-    }
-
-    /// Encodes the next frame of records, or the trailer. Returns `None` after the trailer.
-    fn next_records_frame(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let Some(records) = self.records.as_mut() else {
-            return Ok(None);
-        };
-        let mut open = Vec::with_capacity(FRAME_BYTES + 4096);
-        while open.len() < FRAME_BYTES
-            && let Some(record) = records.next()
-        {
-            open = append_encoded(open, &record).map_err(io::Error::other)?;
-            self.count += 1;
-        }
-        let mut out = Vec::with_capacity(open.len() + 8);
-        if !open.is_empty() {
-            write_frame(&mut out, &open)?;
-            return Ok(Some(out));
-        }
-        self.records = None;
-        write_frame(&mut out, &[])?;
-        write_frame(&mut out, &self.count.to_be_bytes())?;
-        Ok(Some(out))
-    }
-}
-
-impl Iterator for SnapshotChunks<'_> {
-    type Item = io::Result<Vec<u8>>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        match self.begin.take() {
-            Some(header) => Some(Self::encode_header(header)),
-            None => self.next_records_frame().transpose(),
-        }
-    }
+fn encode_header(header: &SnapshotHeader) -> io::Result<Vec<u8>> {
+    let mut out = [MAGIC.as_slice(), &VERSION.to_be_bytes()].concat();
+    write_frame(&mut out, &postcard::to_stdvec(header).map_err(io::Error::other)?)?;
+    Ok(out)
 }
 
 /// Writes a whole snapshot.
@@ -136,7 +113,7 @@ pub(crate) fn write_snapshot(
     header: &SnapshotHeader,
     state: &CatalogState,
 ) -> Result<(), SnapshotError> {
-    for part in SnapshotChunks::new(header, state) {
+    for part in encode_snapshot(header, state) {
         out.write_all(&part?)?;
     }
     Ok(())
@@ -267,9 +244,7 @@ impl SnapshotStore {
         let mut found: Option<StoredSnapshot> = None;
         for kept in self.list_snapshot_files()? {
             let file = self.files.open(&snapshot_path(&kept))?;
-            match scan_snapshot(&mut buffered_reader(FileCursor::new(Arc::clone(&file))), &mut |_, _| {
-                Ok(())
-            }) {
+            match scan_snapshot(&mut buffered_reader(Arc::clone(&file)), &mut |_, _| Ok(())) {
                 Ok(header) if found.as_ref().is_some_and(|(best, _)| best.last >= header.last) => {}
                 Ok(header) => found = Some((header, file)),
                 Err(SnapshotError::Io(error)) => return Err(SnapshotError::Io(error)),
@@ -294,6 +269,6 @@ fn is_snapshot_file(name: &str) -> bool {
 }
 
 /// Wraps a snapshot file in a frame-sized read buffer.
-pub(crate) fn buffered_reader(file: FileCursor) -> BufReader<FileCursor> {
-    BufReader::with_capacity(FRAME_BYTES, file)
+pub(crate) fn buffered_reader(file: Arc<dyn StorageFile>) -> BufReader<FileCursor> {
+    BufReader::with_capacity(FRAME_BYTES, FileCursor::new(file))
 }

@@ -21,9 +21,7 @@ use super::{
         FlushUrgency, LastAppliedMarker, MARKER, MEMBERSHIP, RECORD_PREFIX, prefix_record_key, put_applied_marker,
     },
     snapshot::{self, SnapshotError, SnapshotHeader, SnapshotStore},
-    storage::{
-        DatabaseTable, EngineError, FileCursor, SnapshotFile, StorageEngine, StorageFile, WriteBatch, is_disk_full,
-    },
+    storage::{DatabaseTable, EngineError, SnapshotFile, StorageEngine, StorageFile, WriteBatch, is_disk_full},
     type_config::{
         LogId, Membership, RaftEntry, Snapshot, SnapshotMeta, StorageError, TypeConfig, decode_stored_value,
         flatten_error, storage_read_error, storage_write_error,
@@ -269,7 +267,7 @@ impl AsyncSnapshotStore {
 
     async fn read_newest(&self) -> Result<(SnapshotHeader, CatalogState), StorageError> {
         let read = self.run_file_io(|store| match store.newest()? {
-            Some((_, file)) => snapshot::read_snapshot(&mut snapshot::buffered_reader(FileCursor::new(file))).map(Some),
+            Some((_, file)) => snapshot::read_snapshot(&mut snapshot::buffered_reader(file)).map(Some),
             None => Ok(None),
         });
         let missing = "the file of a half-installed snapshot is missing; remove this node and add it again";
@@ -359,7 +357,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<SnapshotFile>) -> Result<(), StorageError> {
-        let file = snapshot.into_sequential();
+        let file = snapshot.file;
         let received = self
             .snapshots
             .run_file_io(|_| snapshot::read_snapshot(&mut snapshot::buffered_reader(file)));

@@ -20,10 +20,7 @@ pub(crate) fn recover_log(
     purged: Option<LogId>,
     limits: SegmentLimits,
 ) -> Result<SegmentedLog, LogError> {
-    let in_folder = |source| LogError::File {
-        file: files.display(LOG_DIR),
-        source,
-    };
+    let in_folder = |source| LogError::in_file(&*files, LOG_DIR, source);
     files.make_folder(LOG_DIR).map_err(in_folder)?;
     let firsts = prune_and_list_segments(&*files, purged).map_err(in_folder)?;
     let mut log = SegmentedLog {
@@ -85,10 +82,7 @@ fn prune_and_list_segments(files: &dyn FileSystem, purged: Option<LogId>) -> io:
 
 fn recover_segment(files: &dyn FileSystem, first: u64, is_newest: bool) -> Result<(LogSegment, SegmentScan), LogError> {
     let name = files.display(&segment_path(first));
-    let failed = |source| LogError::File {
-        file: name.clone(),
-        source,
-    };
+    let failed = |source| LogError::in_file(files, &segment_path(first), source);
     let file = files.open(&segment_path(first)).map_err(failed)?;
     let bytes = read_whole_file(&*file).map_err(failed)?;
     let damaged = |offset: usize| LogError::Damaged {

@@ -13,14 +13,14 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::files::{FileCursor, StorageFile};
+use super::files::StorageFile;
 
 /// Maximum size of one read or write.
 const PART_BYTES: usize = 1 << 20;
 
 /// An async file with a cursor.
 pub(crate) struct SnapshotFile {
-    file: Arc<dyn StorageFile>,
+    pub(crate) file: Arc<dyn StorageFile>,
     at: u64,
     threads: bool,
     in_flight: Option<JoinHandle<io::Result<CompletedIo>>>,
@@ -43,11 +43,6 @@ impl SnapshotFile {
             in_flight: None,
             read_buffer: Vec::new(),
         }
-    }
-
-    /// Converts to a blocking reader positioned at the start of the file.
-    pub(crate) fn into_sequential(self) -> FileCursor {
-        FileCursor::new(self.file)
     }
 
     /// Starts an I/O call, or polls the one in flight.

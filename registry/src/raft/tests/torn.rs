@@ -358,7 +358,7 @@ fn power_loss_while_saving_leaves_a_complete_snapshot() {
                 .unwrap_or_else(|| panic!("none after a cut at {at}, {loss:?}"));
             let index = found.last.unwrap().index;
             assert!(index == 20 || (!done && index == 10), "cut at {at}, {loss:?}: {index}");
-            let mut reader = snapshot::buffered_reader(crate::raft::storage::FileCursor::new(file));
+            let mut reader = snapshot::buffered_reader(file);
             snapshot::read_snapshot(&mut reader).unwrap();
         }
     }
