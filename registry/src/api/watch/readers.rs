@@ -2,11 +2,7 @@
 //! scans all streams periodically instead.
 
 use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -23,27 +19,24 @@ use crate::watch::WatchHub;
 const SCANS_PER_TIMEOUT: u32 = 8;
 
 /// Tracks the read progress of all watch streams.
+#[derive(Default)]
 pub(super) struct SlowReaderMonitor {
-    table: Mutex<BTreeMap<u64, Arc<ReaderProgress>>>,
-    next: AtomicU64,
-    began: Instant,
+    /// Each scan removes the streams that have ended.
+    readers: Mutex<Vec<Weak<ReaderProgress>>>,
 }
 
-struct ReaderProgress {
+/// The read progress of one stream, which owns it.
+pub(super) struct ReaderProgress {
     hangup: CallAbortHandle,
-    /// When the pending update was handed over, in milliseconds since `began` plus one; 0 if none is pending.
-    since: AtomicU64,
+    /// When the pending update was handed over, if there is one.
+    pending_since: Mutex<Option<Instant>>,
 }
 
 impl SlowReaderMonitor {
     /// Spawns the task that disconnects readers that take longer than `slow_max` to read an update.
     pub(super) fn spawn(hub: Arc<WatchHub>, tasks: &TaskSupervisor, slow_max: Duration) -> Arc<Self> {
-        let readers = Arc::new(Self {
-            table: Mutex::default(),
-            next: AtomicU64::new(0),
-            began: clock::now(),
-        });
-        let (watched, stop) = (Arc::clone(&readers), tasks.shutdown().clone());
+        let monitor = Arc::new(Self::default());
+        let (watched, stop) = (Arc::clone(&monitor), tasks.shutdown().clone());
         tasks.spawn("watch-readers", ExitPolicy::StopProcess, async move {
             let pause = || tokio::time::sleep(slow_max / SCANS_PER_TIMEOUT);
             while stop.run_until_triggered(pause()).await.is_some() {
@@ -51,59 +44,37 @@ impl SlowReaderMonitor {
                     hub.subscribers().count_slow_disconnect();
                     reader.hangup.abort();
                     // Do not disconnect the same reader again on the next scan.
-                    reader.since.store(0, Ordering::Relaxed);
+                    reader.update_finished();
                 }
             }
         });
-        readers
+        monitor
     }
 
-    /// Tracks a stream until the returned guard is dropped. `hangup` aborts its call.
-    pub(super) fn register(self: &Arc<Self>, hangup: CallAbortHandle) -> ReaderGuard {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let since = AtomicU64::new(0);
-        let reader = Arc::new(ReaderProgress { hangup, since });
-        self.table.lock().insert(id, Arc::clone(&reader));
-        let readers = Arc::clone(self);
-        ReaderGuard { readers, id, reader }
+    /// Tracks a stream until the result is dropped. `hangup` aborts its call.
+    pub(super) fn register(&self, hangup: CallAbortHandle) -> Arc<ReaderProgress> {
+        let pending_since = Mutex::new(None);
+        let reader = Arc::new(ReaderProgress { hangup, pending_since });
+        self.readers.lock().push(Arc::downgrade(&reader));
+        reader
     }
 
     fn slow_readers(&self, slow_max: Duration) -> Vec<Arc<ReaderProgress>> {
-        let before = self.now().saturating_sub(duration_to_millis(slow_max));
-        let is_slow = |reader: &&Arc<ReaderProgress>| (1..before).contains(&reader.since.load(Ordering::Relaxed));
-        self.table.lock().values().filter(is_slow).cloned().collect()
-    }
-
-    fn now(&self) -> u64 {
-        duration_to_millis(self.began.elapsed()).saturating_add(1)
+        let is_slow = |it: &Arc<ReaderProgress>| it.pending_since.lock().is_some_and(|at| at.elapsed() > slow_max);
+        let mut readers = self.readers.lock();
+        readers.retain(|reader| reader.strong_count() > 0);
+        readers.iter().filter_map(Weak::upgrade).filter(is_slow).collect()
     }
 }
 
-fn duration_to_millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Registration of one stream with the [`SlowReaderMonitor`], removed on drop.
-pub(super) struct ReaderGuard {
-    readers: Arc<SlowReaderMonitor>,
-    id: u64,
-    reader: Arc<ReaderProgress>,
-}
-
-impl ReaderGuard {
+impl ReaderProgress {
     /// Starts the timeout for an update.
     pub(super) fn update_started(&self) {
-        self.reader.since.store(self.readers.now(), Ordering::Relaxed);
+        *self.pending_since.lock() = Some(clock::now());
     }
 
     /// Clears the timeout once the whole update has been read.
     pub(super) fn update_finished(&self) {
-        self.reader.since.store(0, Ordering::Relaxed);
-    }
-}
-
-impl Drop for ReaderGuard {
-    fn drop(&mut self) {
-        self.readers.table.lock().remove(&self.id);
+        *self.pending_since.lock() = None;
     }
 }

@@ -24,7 +24,7 @@ use proto::registry::v1::{self as pb, watch_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Code, Status, Streaming};
 
-use super::{parse_watch_scope, readers::ReaderGuard};
+use super::{parse_watch_scope, readers::ReaderProgress};
 use crate::{
     api::send_limit::LargeResponsePermits,
     legacy::ClientVersion,
@@ -41,7 +41,7 @@ pub(super) struct WatchResponseBody {
     pub(super) release: ClientVersion,
     /// Sequence number of the subscriber's current interest (the services that it watches).
     pub(super) sequence: u64,
-    pub(super) progress: ReaderGuard,
+    pub(super) progress: Arc<ReaderProgress>,
     pub(super) first_update_permit: FirstUpdatePermit,
     pub(super) requests: WatchRequestStream,
     /// The update being sent.
