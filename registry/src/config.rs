@@ -6,6 +6,7 @@ mod signer;
 
 use std::{
     net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -167,14 +168,14 @@ impl Config {
         });
         let advertise = read_section(&file, "advertise", |section| read_advertise_config(section, &listen));
         let lease = read_section(&file, "lease", |section| LeaseConfig {
-            ttl: read_bounded_duration(section, "ttl", (10, 1, 600)),
-            grace: read_bounded_duration(section, "grace", (10, 0, 600)),
+            ttl: read_bounded_duration(section, "ttl", 10, 1..=600),
+            grace: read_bounded_duration(section, "grace", 10, 0..=600),
         });
         let (certificates, rejoin_within) = read_section(&file, "certificates", |section| {
-            let lifetime = read_bounded_duration(section, "lifetime", (3600, 60, 7 * 24 * 3600));
+            let lifetime = read_bounded_duration(section, "lifetime", 3600, 60..=7 * 24 * 3600);
             (
                 CertificateConfig { lifetime },
-                read_bounded_duration(section, "rejoin_within", (30 * 24 * 3600, 0, 365 * 24 * 3600)),
+                read_bounded_duration(section, "rejoin_within", 30 * 24 * 3600, 0..=365 * 24 * 3600),
             )
         });
         let authority = file
@@ -193,7 +194,7 @@ impl Config {
         let raft = raft::RaftConfig::read(&file.section("raft"));
         let dns = read_section(&file, "dns", dns::DnsConfig::read);
         let stop_deadline = read_section(&file, "stop", |section| {
-            read_bounded_duration(section, "deadline", (5, 0, 600))
+            read_bounded_duration(section, "deadline", 5, 0..=600)
         });
         file.finish()?;
         let (Some(region), Some(data_dir), Some(node)) = (region, data_dir, node) else {
@@ -360,8 +361,9 @@ fn check_host_port(text: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Reads a duration, given its default, minimum and maximum in seconds.
-fn read_bounded_duration(section: &ConfigSection, key: &str, (default, least, most): (u64, u64, u64)) -> Duration {
+/// Reads a duration, given its default and range in seconds.
+fn read_bounded_duration(section: &ConfigSection, key: &str, default: u64, range: RangeInclusive<u64>) -> Duration {
+    let (least, most) = range.into_inner();
     let value = section.get_or(key, Duration::from_secs(default));
     if value < Duration::from_secs(least) || value > Duration::from_secs(most) {
         section.add_error(key, format!("{value:?} is not between {least}s and {most}s"));

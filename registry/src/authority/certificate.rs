@@ -1,6 +1,6 @@
 //! X.509 profiles for issued certificates, and validation of operator-supplied CA certificates.
 
-use std::time::Duration;
+use std::{ops::Range, time::Duration};
 
 use mesh::{
     identity::{SpiffeId, TrustDomain},
@@ -25,9 +25,9 @@ pub(super) fn build_ca_params(
     region: &RegionId,
     domain: &TrustDomain,
     path_len: u8,
-    span: (Timestamp, Timestamp),
+    validity: Range<Timestamp>,
 ) -> Result<CertificateParams, AuthorityError> {
-    let mut params = build_certificate_params(&domain.id(), span)?;
+    let mut params = build_certificate_params(&domain.id(), validity)?;
     // Make the subject unique per CA generation, so that path building and people can tell the certificates apart.
     let serial = params.serial_number.as_ref().map_or(Vec::new(), SerialNumber::to_bytes);
     let tag: String = serial.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
@@ -44,9 +44,9 @@ pub(super) fn build_ca_params(
 pub(super) fn build_leaf_params(
     id: &SpiffeId,
     name: Option<&str>,
-    span: (Timestamp, Timestamp),
+    validity: Range<Timestamp>,
 ) -> Result<CertificateParams, AuthorityError> {
-    let mut params = build_certificate_params(id, span)?;
+    let mut params = build_certificate_params(id, validity)?;
     if let Some(name) = name {
         let name = name.try_into().map_err(AuthorityError::Sign)?;
         params.subject_alt_names.push(SanType::DnsName(name));
@@ -57,10 +57,7 @@ pub(super) fn build_leaf_params(
     Ok(params)
 }
 
-fn build_certificate_params(
-    id: &SpiffeId,
-    (from, until): (Timestamp, Timestamp),
-) -> Result<CertificateParams, AuthorityError> {
+fn build_certificate_params(id: &SpiffeId, validity: Range<Timestamp>) -> Result<CertificateParams, AuthorityError> {
     let mut serial = [0; SERIAL_BYTES];
     getrandom::fill(&mut serial).map_err(AuthorityError::Random)?;
     // Make the serial number positive and of full length.
@@ -72,8 +69,8 @@ fn build_certificate_params(
     params.subject_alt_names = vec![SanType::URI(name)];
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let seconds = |at: Timestamp| Duration::from_secs(u64::try_from(at.0 / 1000).unwrap_or(0));
-    params.not_before = epoch + seconds(from);
-    params.not_after = epoch + seconds(until);
+    params.not_before = epoch + seconds(validity.start);
+    params.not_after = epoch + seconds(validity.end);
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }

@@ -79,7 +79,7 @@ pub(crate) struct ExternalCaContext<'a> {
 impl ExternalCaContext<'_> {
     /// Creates a request for the key and subject of `renewed`, or else for new ones.
     pub(crate) fn create_request(&self, renewed: Option<&AuthorityRecord>) -> Result<SigningRequest, ChainError> {
-        let mut params = certificate::build_ca_params("issuing", self.region, self.domain, 0, (self.now, self.now))?;
+        let mut params = certificate::build_ca_params("issuing", self.region, self.domain, 0, self.now..self.now)?;
         (params.serial_number, params.use_authority_key_identifier_extension) = (None, false);
         let key = match renewed {
             Some(record) => {

@@ -219,7 +219,7 @@ impl IssuingCa {
         let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request_der))
             .map_err(|_| AuthorityError::Request)?;
         let until = now.plus(ttl.min(TTL_MAX)).min(not_after);
-        let mut params = certificate::build_leaf_params(id, name, (backdate_for_skew(now), until))?;
+        let mut params = certificate::build_leaf_params(id, name, backdate_for_skew(now)..until)?;
         if let Some(unit) = unit {
             params
                 .distinguished_name

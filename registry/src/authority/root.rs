@@ -43,7 +43,7 @@ impl RootCa {
     pub fn create(region: &RegionId, domain: &TrustDomain, now: Timestamp) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(AuthorityError::Sign)?;
         let not_after = now.plus(ROOT_LIFETIME);
-        let params = certificate::build_ca_params("root", region, domain, 1, (backdate_for_skew(now), not_after))?;
+        let params = certificate::build_ca_params("root", region, domain, 1, backdate_for_skew(now)..not_after)?;
         let certificate = params.self_signed(&key).map_err(AuthorityError::Sign)?.into();
         Ok(Self {
             certificate,
@@ -72,7 +72,7 @@ impl RootCa {
             &self.region,
             &self.domain,
             0,
-            (backdate_for_skew(now), not_after),
+            backdate_for_skew(now)..not_after,
         )?;
         let root = Issuer::from_ca_cert_der(&self.certificate, &self.key).map_err(AuthorityError::Sign)?;
         let certificate = params.signed_by(&key, &root).map_err(AuthorityError::Sign)?;

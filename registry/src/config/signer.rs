@@ -48,8 +48,8 @@ pub(super) fn read_rotation(section: &ConfigSection, listen: &ListenConfig, work
         .map_or(PUBLISH_SECONDS_MIN, |_| 5 * BUNDLE_REFRESH_HINT.as_secs());
     let (publish, withdraw) = (default.published_min.as_secs(), default.certificate_max.as_secs());
     RotationTiming {
-        published_min: read_bounded_duration(section, "publish_wait", (publish, least, 30 * DAY_SECONDS)),
-        certificate_max: read_bounded_duration(section, "withdraw_wait", (withdraw, workload.as_secs(), withdraw)),
+        published_min: read_bounded_duration(section, "publish_wait", publish, least..=30 * DAY_SECONDS),
+        certificate_max: read_bounded_duration(section, "withdraw_wait", withdraw, workload.as_secs()..=withdraw),
         ..default
     }
 }
@@ -64,7 +64,7 @@ pub(super) fn read_signer(
         .saturating_mul(3)
         .saturating_add(rotation.published_min)
         .as_secs();
-    let lifetime = read_bounded_duration(section, "lifetime", (365 * DAY_SECONDS, least, 3650 * DAY_SECONDS));
+    let lifetime = read_bounded_duration(section, "lifetime", 365 * DAY_SECONDS, least..=3650 * DAY_SECONDS);
     let vault = section.has("vault").then(|| read_section(section, "vault", read_vault));
     let cert_manager = section
         .has("cert_manager")

@@ -45,99 +45,102 @@ impl SimulatedCaller {
     }
 }
 
-/// Evaluates authorization for each candidate endpoint and groups endpoints with the same result.
-pub(super) fn authorize_per_endpoint<'a>(
-    view: &View,
-    target: &RouteTarget,
-    caller: &SimulatedCaller,
-    from: &RegionId,
-    (request, question): (&pb::WhyRequest, &SampleRequest),
-    endpoints: impl Iterator<Item = &'a Endpoint>,
-) -> Vec<pb::Admission> {
-    let (own, others): (Vec<_>, Vec<_>) =
-        endpoints.partition(|endpoint| Some(&endpoint.locality.region) == view.region());
-    let mut found: BTreeMap<(&str, String), Vec<String>> = BTreeMap::new();
-    let mut add = |verdict, text, endpoint: &Endpoint| {
-        found.entry((verdict, text)).or_default().push(endpoint.id.to_string());
-    };
-    let (direct, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|endpoint| endpoint.is_direct());
-    for endpoint in direct {
-        let (verdict, text) = match caller {
-            SimulatedCaller::Unspecified => ("unknown", "none is enforced, because the endpoint has no proxy"),
-            _ => ("allowed", "the endpoint has no proxy, so no policy is enforced"),
+/// The call that `isthmus why` asks about.
+pub(super) struct SimulatedCall<'a> {
+    pub(super) view: &'a View,
+    pub(super) target: &'a RouteTarget,
+    pub(super) caller: &'a SimulatedCaller,
+    pub(super) from: &'a RegionId,
+    pub(super) request: &'a pb::WhyRequest,
+    /// `request` with defaults for the attributes that it omits.
+    pub(super) sample: &'a SampleRequest,
+}
+
+impl SimulatedCall<'_> {
+    /// Evaluates authorization for each candidate endpoint and groups endpoints with the same result.
+    pub(super) fn authorize_per_endpoint<'a>(
+        &self,
+        endpoints: impl Iterator<Item = &'a Endpoint>,
+    ) -> Vec<pb::Admission> {
+        let (view, target, caller) = (self.view, self.target, self.caller);
+        let (own, others): (Vec<_>, Vec<_>) =
+            endpoints.partition(|endpoint| Some(&endpoint.locality.region) == view.region());
+        let mut found: BTreeMap<(&str, String), Vec<String>> = BTreeMap::new();
+        let mut add = |verdict, text, endpoint: &Endpoint| {
+            found.entry((verdict, text)).or_default().push(endpoint.id.to_string());
         };
-        add(verdict, text.to_owned(), endpoint);
-    }
-    for (workload, endpoints) in group_by_workload(own, |one| PolicyWorkload::from_endpoint(one)) {
-        let authorizer = Authorizer::compile(view, &workload);
-        for endpoint in endpoints {
+        let (direct, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|endpoint| endpoint.is_direct());
+        for endpoint in direct {
             let (verdict, text) = match caller {
-                SimulatedCaller::Unspecified => ("", list_applicable_policies(view, &workload)),
-                SimulatedCaller::Known(id) if !is_visible_to(view, id, &workload, target) => (
-                    "refused",
-                    format!("{} is not exported to the caller's region", target.service),
-                ),
-                SimulatedCaller::Known(_) | SimulatedCaller::Plaintext => {
-                    let decision = predict_access(view, target, caller, (request, question), endpoint, &authorizer);
-                    (decision.code(), decision.to_string())
-                }
+                SimulatedCaller::Unspecified => ("unknown", "none is enforced, because the endpoint has no proxy"),
+                _ => ("allowed", "the endpoint has no proxy, so no policy is enforced"),
             };
-            let text = view.explain_with_guardrails(text, &workload.namespace);
-            add(verdict, text, endpoint);
+            add(verdict, text.to_owned(), endpoint);
         }
+        for (workload, endpoints) in group_by_workload(own, |one| PolicyWorkload::from_endpoint(one)) {
+            let authorizer = Authorizer::compile(view, &workload);
+            for endpoint in endpoints {
+                let (verdict, text) = match caller {
+                    SimulatedCaller::Unspecified => ("", list_applicable_policies(view, &workload)),
+                    SimulatedCaller::Known(id) if !is_visible_to(view, id, &workload, target) => (
+                        "refused",
+                        format!("{} is not exported to the caller's region", target.service),
+                    ),
+                    SimulatedCaller::Known(_) | SimulatedCaller::Plaintext => {
+                        let decision = self.predict_access(endpoint, &authorizer);
+                        (decision.code(), decision.to_string())
+                    }
+                };
+                let text = view.explain_with_guardrails(text, &workload.namespace);
+                add(verdict, text, endpoint);
+            }
+        }
+        for endpoint in others {
+            let region = &endpoint.locality.region;
+            add(
+                "unknown",
+                format_other_region_hint(region, self.from, self.request, caller),
+                endpoint,
+            );
+        }
+        let admission = |((verdict, text), endpoints): ((&str, String), _)| pb::Admission {
+            verdict: verdict.to_owned(),
+            text,
+            endpoints,
+        };
+        found.into_iter().map(admission).collect()
     }
-    for endpoint in others {
-        let region = &endpoint.locality.region;
-        add(
-            "unknown",
-            format_other_region_hint(region, from, request, caller),
-            endpoint,
-        );
+
+    /// Evaluates the call as the endpoint's proxy would. Attributes that the request omits stay unspecified.
+    fn predict_access(&self, endpoint: &Endpoint, authorizer: &Authorizer) -> AccessPrediction {
+        let (request, target, asked) = (self.request, self.target, self.sample.attributes());
+        let if_given = |text: &str, value| if text.is_empty() { "" } else { value };
+        let path = NormalizedPath::new(if_given(&request.path, asked.path));
+        let headers: &HeaderMap = asked.headers;
+        let host = headers.get(http::header::HOST).and_then(|host| host.to_str().ok());
+        authorizer.predict(&AccessRequest {
+            caller: match self.caller {
+                SimulatedCaller::Known(id) => Some(id),
+                SimulatedCaller::Plaintext | SimulatedCaller::Unspecified => None,
+            },
+            to: find_application_address(self.view, endpoint, target.port),
+            request: target.protocol.is_http().then(|| HttpAttributes {
+                method: if_given(&request.method, asked.method),
+                host: host.unwrap_or_default(),
+                path: &path,
+                headers,
+                token: None,
+            }),
+            unsaid: UnspecifiedMode::For,
+            ..AccessRequest::default()
+        })
     }
-    let admission = |((verdict, text), endpoints): ((&str, String), _)| pb::Admission {
-        verdict: verdict.to_owned(),
-        text,
-        endpoints,
-    };
-    found.into_iter().map(admission).collect()
 }
 
 /// Whether the service is visible to the caller. Other trust domains see only what is exported to them.
 fn is_visible_to(view: &View, caller: &SpiffeId, workload: &PolicyWorkload, target: &RouteTarget) -> bool {
     let domain = caller.trust_domain();
     workload.mesh.contains(&domain) || view.is_exported_to(&target.service, &domain)
-}
-
-/// Evaluates the call as the endpoint's proxy would. Attributes that the request omits stay unspecified.
-fn predict_access(
-    view: &View,
-    target: &RouteTarget,
-    caller: &SimulatedCaller,
-    (request, question): (&pb::WhyRequest, &SampleRequest),
-    endpoint: &Endpoint,
-    authorizer: &Authorizer,
-) -> AccessPrediction {
-    let asked = question.attributes();
-    let if_given = |text: &str, value| if text.is_empty() { "" } else { value };
-    let path = NormalizedPath::new(if_given(&request.path, asked.path));
-    let headers: &HeaderMap = asked.headers;
-    let host = headers.get(http::header::HOST).and_then(|host| host.to_str().ok());
-    authorizer.predict(&AccessRequest {
-        caller: match caller {
-            SimulatedCaller::Known(id) => Some(id),
-            SimulatedCaller::Plaintext | SimulatedCaller::Unspecified => None,
-        },
-        to: find_application_address(view, endpoint, target.port),
-        request: target.protocol.is_http().then(|| HttpAttributes {
-            method: if_given(&request.method, asked.method),
-            host: host.unwrap_or_default(),
-            path: &path,
-            headers,
-            token: None,
-        }),
-        unsaid: UnspecifiedMode::For,
-        ..AccessRequest::default()
-    })
 }
 
 /// Comma-separated names of the policies that apply to a workload.

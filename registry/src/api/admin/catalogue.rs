@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh::{
-    model::{Endpoint, EndpointState, Namespace, RegionId, ServiceName, WorkloadId},
-    route::{HealthObservations, HealthState},
-};
+use mesh::model::{Endpoint, EndpointState, Namespace, RegionId, ServiceName, WorkloadId};
 use proto::admin::v1 as pb;
 
 use super::{AdminHandler, CatalogReadResult, exports::export_to_proto, lookup, source_view::EjectionCounts};
@@ -23,9 +20,9 @@ impl AdminHandler {
         let state = &reading.state;
         let is_selected = |name: &ServiceName| namespace.as_ref().is_none_or(|it| it == name.namespace());
         let services = state.services().filter(|service| is_selected(&service.name));
-        let (lost, ejected) = self.find_unreachable_targets(state).await;
+        let unreached = self.find_unreachable_targets(state).await;
         let row = |service: mesh::model::Service| {
-            let places = count_endpoints_by_region(state, &service.name, (&lost, &ejected));
+            let places = count_endpoints_by_region(state, &service.name, &unreached);
             pb::ServiceRow {
                 export: state.export(&service.name).map(|export| export_to_proto(export)),
                 endpoints: places.iter().map(|place| place.endpoints).sum(),
@@ -40,8 +37,7 @@ impl AdminHandler {
         })
     }
 
-    /// Returns the disconnected peer regions and what local proxies have ejected, for [`is_endpoint_reachable`].
-    pub(super) async fn find_unreachable_targets(&self, state: &CatalogState) -> (BTreeSet<RegionId>, EjectionCounts) {
+    async fn find_unreachable_targets(&self, state: &CatalogState) -> UnreachableTargets {
         let is_lost = |region: &RegionId| !self.parts.federation.status(region).connected;
         let lost = state.peers().map(|peer| peer.record.region.clone()).filter(is_lost);
         let lost: BTreeSet<_> = lost.collect();
@@ -51,7 +47,7 @@ impl AdminHandler {
         } else {
             self.collect_ejections(state, "").await
         };
-        (lost, ejected)
+        UnreachableTargets { lost, ejected }
     }
 
     pub(crate) async fn list_endpoints(&self, request: pb::ListEndpointsRequest) -> ApiResult<pb::EndpointList> {
@@ -100,14 +96,14 @@ impl AdminHandler {
 fn count_endpoints_by_region(
     state: &CatalogState,
     service: &ServiceName,
-    unreached: UnreachableTargets<'_>,
+    unreached: &UnreachableTargets,
 ) -> Vec<pb::ServicePlace> {
     let mut places = BTreeMap::<_, (pb::ServicePlace, bool)>::new();
     for endpoint in state.endpoints(service) {
         let region = &endpoint.locality.region;
         let (place, is_limited) = places.entry(region).or_insert((pb::ServicePlace::default(), true));
         place.endpoints += 1;
-        if endpoint.state == EndpointState::Ready && is_endpoint_reachable(state, endpoint, unreached) {
+        if endpoint.state == EndpointState::Ready && !unreached.contains(state, endpoint) {
             place.ready += 1;
             place.capacity_rps += u64::from(endpoint.capacity_rps);
             *is_limited &= endpoint.capacity_rps > 0;
@@ -124,19 +120,19 @@ fn count_endpoints_by_region(
 }
 
 /// Disconnected peer regions, and the endpoints and gateways that local proxies have ejected.
-type UnreachableTargets<'a> = (&'a BTreeSet<RegionId>, &'a EjectionCounts);
+struct UnreachableTargets {
+    lost: BTreeSet<RegionId>,
+    ejected: EjectionCounts,
+}
 
-/// Whether the endpoint is reachable from this region. A disconnected region cannot report readiness, so local
-/// ejections are used instead.
-pub(super) fn is_endpoint_reachable(
-    state: &CatalogState,
-    endpoint: &Endpoint,
-    (lost, ejected): UnreachableTargets<'_>,
-) -> bool {
-    let is_up = |standing| matches!(standing, HealthState::Up);
-    let mut gateways = state.gateways().filter(|gateway| gateway.cluster == endpoint.cluster);
-    !lost.contains(&endpoint.locality.region)
-        || is_up(ejected.endpoint(&endpoint.id)) && gateways.any(|gateway| is_up(ejected.gateway(&gateway.id)))
+impl UnreachableTargets {
+    /// A disconnected region cannot report readiness, so local ejections are used instead.
+    fn contains(&self, state: &CatalogState, endpoint: &Endpoint) -> bool {
+        let is_avoided = |id: &str| self.ejected.is_avoided(id);
+        let mut gateways = state.gateways().filter(|gateway| gateway.cluster == endpoint.cluster);
+        self.lost.contains(&endpoint.locality.region)
+            && (is_avoided(endpoint.id.as_str()) || gateways.all(|gateway| is_avoided(gateway.id.as_str())))
+    }
 }
 
 /// Finds a workload by its own ID or by the ID of one of its endpoints.
@@ -180,7 +176,11 @@ mod tests {
         let seen = |lost: &BTreeSet<RegionId>, ids: &[&str]| {
             let mut ejected = EjectionCounts::default();
             ejected.add(ids.iter().map(ToString::to_string));
-            let places = count_endpoints_by_region(&eu.state, &"pay.shop".parse().unwrap(), (lost, &ejected));
+            let unreached = UnreachableTargets {
+                lost: lost.clone(),
+                ejected,
+            };
+            let places = count_endpoints_by_region(&eu.state, &"pay.shop".parse().unwrap(), &unreached);
             (places[0].endpoints, places[0].ready)
         };
         let ready = |ids: &[&str]| seen(&us, ids);

@@ -14,7 +14,7 @@ use proto::admin::v1 as pb;
 
 use super::{
     AdminHandler,
-    admission::{SimulatedCaller, authorize_per_endpoint},
+    admission::{SimulatedCall, SimulatedCaller},
     source_view::{EjectionCounts, split_by_visibility},
 };
 use crate::{
@@ -103,9 +103,16 @@ impl AdminHandler {
         let reached = list_reached_endpoints(&view, &explanation.rows);
         let mut candidates = build_candidates(&view, &explanation.rows, &ejected);
         candidates.extend(hidden);
-        let asked = (&request, &question);
+        let call = SimulatedCall {
+            view: &view,
+            target: &target,
+            caller: &caller,
+            from: origin,
+            request: &request,
+            sample: &question,
+        };
         Ok(pb::WhyReply {
-            admissions: authorize_per_endpoint(&view, &target, &caller, origin, asked, reached),
+            admissions: call.authorize_per_endpoint(reached),
             caller: caller.display_name(),
             candidates,
             verdict,

@@ -115,7 +115,7 @@ impl EjectionCounts {
         })
     }
 
-    fn is_avoided(&self, id: &str) -> bool {
+    pub(super) fn is_avoided(&self, id: &str) -> bool {
         let mut reported = self.0.get(id).into_iter().flatten();
         reported.any(|condition| condition.is_none_or(EndpointCondition::is_avoided))
     }
@@ -138,16 +138,6 @@ impl EjectionCounts {
     }
 }
 
-impl HealthObservations for EjectionCounts {
-    fn endpoint(&self, id: &EndpointId) -> HealthState {
-        self.health_state(id.as_str())
-    }
-
-    fn gateway(&self, id: &GatewayId) -> HealthState {
-        self.health_state(id.as_str())
-    }
-}
-
 /// The proxies' reports for one route. A diverted tier is planned as a proxy plans it: unlike ejected endpoints, it
 /// still counts as healthy for `maxRemotePercent`.
 pub(super) struct ReportedHealth<'a> {
@@ -161,12 +151,12 @@ impl HealthObservations for ReportedHealth<'_> {
     fn endpoint(&self, id: &EndpointId) -> HealthState {
         match self.probed.contains(id) {
             true => HealthState::Up,
-            false => self.reports.endpoint(id),
+            false => self.reports.health_state(id.as_str()),
         }
     }
 
     fn gateway(&self, id: &GatewayId) -> HealthState {
-        self.reports.gateway(id)
+        self.reports.health_state(id.as_str())
     }
 
     fn steering(&self, tier: &TierKey) -> TierSteering {
@@ -249,7 +239,7 @@ mod tests {
             "ejected by 1 proxy; ejected by 2 proxies: only error responses"
         );
         assert!(matches!(
-            reports.endpoint(&id("ep-1")),
+            reports.health_state("ep-1"),
             HealthState::Out {
                 fault: FailureKind::Errors,
                 ..
@@ -261,7 +251,7 @@ mod tests {
                 .unwrap()
                 .starts_with("kept in use by 1 proxy")
         );
-        assert_eq!(reports.endpoint(&id("ep-2")), HealthState::Up);
+        assert_eq!(reports.health_state("ep-2"), HealthState::Up);
         assert_eq!(reports.reason(&id("ep-3")), None);
     }
 

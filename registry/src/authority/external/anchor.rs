@@ -18,10 +18,7 @@ const UNSUPPORTED_SUBJECT: &str = "has a repeated or unsupported attribute in it
 
 pub(super) fn create_anchor(record: &AuthorityRecord, context: &ExternalCaContext<'_>) -> Result<Vec<u8>, ChainError> {
     let issuing = parse_issuing(record)?;
-    let span = (
-        backdate_for_skew(context.now),
-        record.not_after.max(context.now.plus(ROOT_LIFETIME)),
-    );
+    let span = backdate_for_skew(context.now)..record.not_after.max(context.now.plus(ROOT_LIFETIME));
     let mut params = build_ca_params("issuing", context.region, context.domain, 0, span)?;
     params.distinguished_name = copy_subject(&issuing)?;
     if let Some(id) = key_identifier(&issuing) {

@@ -24,7 +24,7 @@ use crate::{
     api::{
         admin::{
             AdminHandler,
-            admission::{SimulatedCaller, authorize_per_endpoint},
+            admission::{SimulatedCall, SimulatedCaller},
             ingresses::{self, RegisteredIngress},
         },
         fields::invalid_field,
@@ -369,10 +369,16 @@ fn authorize_backends(
         request.destination = format!("{}:{}", target.service, target.port);
         let headers = request.headers.iter().map(String::as_str);
         let sample = SampleRequest::new(&request.destination, &request.method, &request.path, headers);
-        let asked = (&request, &check_parsed_field("request", sample)?);
+        let call = SimulatedCall {
+            view,
+            target,
+            caller,
+            from: &source.locality.region,
+            request: &request,
+            sample: &check_parsed_field("request", sample)?,
+        };
         let reached = list_reached_endpoints(view, rows).filter(|it| it.service == target.service);
-        let region = &source.locality.region;
-        admissions.extend(authorize_per_endpoint(view, target, caller, region, asked, reached));
+        admissions.extend(call.authorize_per_endpoint(reached));
     }
     Ok(admissions)
 }
