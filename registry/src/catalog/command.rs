@@ -222,6 +222,12 @@ pub enum RevocationChange {
     },
 }
 
+impl RotateStep {
+    pub(crate) fn into_command(self) -> CatalogCommand {
+        CatalogCommand::Rotate(Box::new(self))
+    }
+}
+
 impl From<RevocationChange> for CatalogCommand {
     fn from(change: RevocationChange) -> Self {
         Self::ChangeRevocations(Box::new(change))

@@ -253,8 +253,7 @@ impl CaRotationTask {
     }
 
     async fn propose_step(&self, step: RotateStep) -> Result<(), RegistryNodeError> {
-        let command = CatalogCommand::Rotate(Box::new(step));
-        self.home.propose(command).await?.into_result()?;
+        self.home.propose(step.into_command()).await?.into_result()?;
         Ok(())
     }
 }

@@ -17,7 +17,7 @@ use crate::{
         CaSigner, IssuingCa, SignedChain, SignerError,
         external::{self, ChainError},
     },
-    catalog::{CatalogCommand, CatalogState, EXTERNAL_CA_LEVEL, NextRoot, RotateStep},
+    catalog::{CatalogState, EXTERNAL_CA_LEVEL, NextRoot, RotateStep},
     config::Config,
     context::NodeContext,
     raft::spawn_until_shutdown,
@@ -149,7 +149,7 @@ fn check_signed(
 }
 
 async fn propose(parts: &NodeContext, step: RotateStep) -> Result<(), SignerError> {
-    let committed = Box::pin(parts.propose(CatalogCommand::Rotate(Box::new(step)))).await;
+    let committed = Box::pin(parts.propose(step.into_command())).await;
     committed
         .map(drop)
         .map_err(|error| SignerError::Failed(error.to_string()))

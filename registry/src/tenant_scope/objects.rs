@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use mesh::{
     limits,
-    model::{Namespace, ObjectId},
+    model::{Namespace, ObjectId, ServiceName},
     rules::{
         self, ParsedObject, RecordSpec, RouteSet, RuleHost, Spec,
         access::ROOT_NAMESPACES,
@@ -137,6 +137,7 @@ impl TenantScope {
         const SHARED_DOMAIN: &str =
             "rate limit domains are shared by all namespaces, so ask an operator of the region to apply it";
         let is_private = self.is_private(spec);
+        let check_service = |it: &ServiceName| self.check_reference("service", it, it.namespace());
         match spec {
             Spec::Routes(routes) => self.check_routes(routes, is_private),
             Spec::Destinations(rule) => self.check_host(&rule.host, is_private),
@@ -151,17 +152,11 @@ impl TenantScope {
                 hosts.try_for_each(|host| self.check_host(&RuleHost::Outside(host.clone()), true))
             }
             Spec::ListenerSet(set) => self.check_reference("Gateway", &set.gateway, &set.gateway.namespace),
-            Spec::Record(RecordSpec::Export(service, _)) => {
-                self.check_reference("service", service, service.namespace())
-            }
+            Spec::Record(RecordSpec::Export(service, _)) => check_service(service),
             Spec::Rollout(_) | Spec::Objective(_) | Spec::Failover(_) => {
-                let mut services = spec.services().into_iter();
-                services.try_for_each(|service| self.check_reference("service", service, service.namespace()))
+                spec.services().into_iter().try_for_each(check_service)
             }
-            Spec::BackendTls(policy) => {
-                let mut targets = policy.targets.iter();
-                targets.try_for_each(|(service, _)| self.check_reference("service", service, service.namespace()))
-            }
+            Spec::BackendTls(policy) => policy.targets.iter().try_for_each(|(it, _)| check_service(it)),
             Spec::Domains(_) => Err(SHARED_DOMAIN.to_owned()),
             Spec::Filter(filter) if !filter.domains().is_empty() => Err(SHARED_DOMAIN.to_owned()),
             // These apply only to the workloads, Gateways or objects of their own namespace.

@@ -11,9 +11,7 @@ use crate::{
         external::{self, ChainError},
         rotate::RotationAction,
     },
-    catalog::{
-        AuthorityRecord, CatalogCommand, CatalogState, CommandRejection, EXTERNAL_CA_LEVEL, RotateStep, RotationStage,
-    },
+    catalog::{AuthorityRecord, CatalogState, CommandRejection, EXTERNAL_CA_LEVEL, RotateStep, RotationStage},
     context::ApiResult,
     node,
 };
@@ -30,7 +28,7 @@ impl AdminHandler {
             let text = "an external CA signs for this region; replace the key with `isthmus ca request --new-key`";
             return Err(CommandRejection::Conflict(text.to_owned()).into());
         }
-        self.commit(CatalogCommand::Rotate(Box::new(RotateStep::Order))).await
+        self.commit(RotateStep::Order.into_command()).await
     }
 
     pub(crate) async fn request_authority(
@@ -54,25 +52,19 @@ impl AdminHandler {
         asked: pb::RequestAuthorityRequest,
     ) -> ApiResult<pb::Committed> {
         let renewed = external::renewable_authority(state).filter(|_| !asked.new_key);
-        let request = self
-            .parts
-            .config
-            .external_ca(self.parts.now())
-            .create_request(renewed)
-            .map_err(reject_chain)?;
+        let ca = self.parts.config.external_ca(self.parts.now());
+        let request = ca.create_request(renewed).map_err(reject_chain)?;
         let step = RotateStep::Request {
             request,
             replace: asked.new_key,
         };
-        let committed = self.commit(CatalogCommand::Rotate(Box::new(step))).await?;
+        let committed = self.commit(step.into_command()).await?;
         self.log_audit("signing request", "none", renewed.map_or("new key", |_| "renewal"));
         Ok(committed)
     }
 
     pub(crate) async fn cancel_signing(&self, _: pb::CancelSigningRequest) -> ApiResult<pb::Committed> {
-        let committed = self
-            .commit(CatalogCommand::Rotate(Box::new(RotateStep::Cancel)))
-            .await?;
+        let committed = self.commit(RotateStep::Cancel.into_command()).await?;
         self.log_audit("signing request", "pending", "none");
         Ok(committed)
     }
@@ -83,17 +75,11 @@ impl AdminHandler {
             chain: request.chain,
             roots: request.root,
         };
-        let next = self
-            .parts
-            .config
-            .external_ca(self.parts.now())
-            .check_import(&state, &signed)
-            .map_err(reject_chain)?;
+        let ca = self.parts.config.external_ca(self.parts.now());
+        let next = ca.check_import(&state, &signed).map_err(reject_chain)?;
         let from = state.newest_authority().map(describe_authority).unwrap_or_default();
         let to = describe_authority(&next.authority);
-        self.parts
-            .propose(CatalogCommand::Rotate(Box::new(RotateStep::Import(next))))
-            .await?;
+        self.parts.propose(RotateStep::Import(next).into_command()).await?;
         self.log_audit("issuing certificate", &from, &to);
         self.get_authority(pb::ReadOptions::default()).await
     }

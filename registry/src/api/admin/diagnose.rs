@@ -91,7 +91,7 @@ impl AdminHandler {
             unserved: list_unavailable_services(state),
             enforcement_gaps: legacy_gaps::list_enforcement_gaps(parts),
             revocation_gaps: revocation_gaps::list_gaps(parts, revocation_gaps::newest_revision(state)),
-            objectives: parts.objectives.list(&parts.views.load(), parts.now(), &parts.traffic),
+            objectives: parts.objectives.list(&view, parts.now(), &parts.traffic),
         })
     }
 

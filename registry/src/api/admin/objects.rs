@@ -70,8 +70,7 @@ impl AdminHandler {
             scope.check_apply(&request)?;
         }
         let mut steps = self.plan_apply(&state, &request)?;
-        let preview =
-            ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps).at_time(parts.now());
+        let preview = ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps, parts.now());
         cross_validate_objects(
             &preview,
             &state,
@@ -234,16 +233,14 @@ impl AdminHandler {
             Err(error) => return step.into_rejected("kind", &error.to_string()),
         };
         step.outcome.name = Some(object_name_to_proto(&id));
-        if let Spec::Split(_) = rule {
-            let text = "is written by the registry only; control it with `isthmus rollout`";
-            return step.into_rejected("kind", text);
-        }
-        if let Spec::Expiry(_) = rule {
-            return step.into_rejected("kind", "is written by the registry only; use `isthmus apply --for`");
-        }
-        if let Spec::DrillEffect(_) = rule {
-            let text = "is written by the registry only; start a drill with `isthmus drill`";
-            return step.into_rejected("kind", text);
+        let instead = match rule {
+            Spec::Split(_) => Some("control it with `isthmus rollout`"),
+            Spec::Expiry(_) => Some("use `isthmus apply --for`"),
+            Spec::DrillEffect(_) => Some("start a drill with `isthmus drill`"),
+            _ => None,
+        };
+        if let Some(instead) = instead {
+            return step.into_rejected("kind", &format!("is written by the registry only; {instead}"));
         }
         if let Spec::DrillSchedule(schedule) = &rule
             && let Some(problem) = find_unknown_target(state, &schedule.drill, self.parts.now())
@@ -368,6 +365,13 @@ fn cross_validate_objects(
 }
 
 impl ApplyStep {
+    fn removed_id(&self) -> Option<&ObjectId> {
+        match &self.command {
+            Some(CatalogCommand::ChangeObject(change)) if change.body.is_none() => Some(&change.id),
+            _ => None,
+        }
+    }
+
     fn is_new_object(&self) -> bool {
         self.object.is_some() && self.outcome.change == "created"
     }

@@ -8,7 +8,7 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use super::{AdminHandler, exports::import_policy_to_proto, saturate_to_u64, status::compute_age_ms};
+use super::{AdminHandler, exports::import_policy_to_proto, saturate_to_u64};
 use crate::{
     catalog::{CatalogCommand, CatalogState, DivergenceSubject, PeerImportState},
     context::ApiResult,
@@ -57,6 +57,7 @@ impl AdminHandler {
     fn peer_status(&self, state: &CatalogState, peer: &PeerImportState, same_mesh: &[TrustDomain]) -> pb::Peer {
         let record = &peer.record;
         let link = self.parts.federation.status(&record.region);
+        let heard_at = link.heard_at.filter(|at| at.0 > 0);
         let finding = state.finding(&DivergenceSubject::Peer(record.region.clone()));
         pb::Peer {
             region: record.region.to_string(),
@@ -64,7 +65,7 @@ impl AdminHandler {
             addresses: record.addresses.clone(),
             connected: link.connected,
             round_trip_us: link.round_trip.map_or(0, |trip| saturate_to_u64(trip.as_micros())),
-            age_ms: link.heard_at.and_then(|at| compute_age_ms(clock::wall(), at)),
+            age_ms: heard_at.map(|at| saturate_to_u64(clock::wall().since(at).as_millis())),
             held_revision: peer.held.map_or(0, |held| held.revision.0),
             imported_endpoints: state.imported_endpoint_count(&record.region) as u64,
             acknowledged_revision: link.acknowledged.0,

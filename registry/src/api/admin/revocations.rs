@@ -110,14 +110,7 @@ impl AdminHandler {
         let call = |mut admin: AdminClient<_>| async move {
             admin.get_revocation_gaps(pb::RevocationGapsRequest { revision }).await
         };
-        let find_leader = || {
-            self.parts
-                .replica
-                .nodes()
-                .into_iter()
-                .find(|it| it.leader)
-                .map(|it| it.id)
-        };
+        let find_leader = || Some(self.parts.replica.nodes().iter().find(|it| it.leader)?.id);
         let (leader, mut nodes) = (find_leader(), NodeClients::default());
         let others = nodes.query_all(&self.parts, call).await;
         let mut gaps = revocation_gaps::list_gaps(&self.parts, Revision(revision));

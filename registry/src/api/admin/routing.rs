@@ -2,7 +2,7 @@
 
 mod url;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mesh::{
     dns,
@@ -183,11 +183,11 @@ fn list_reached_endpoints<'a>(view: &'a View, rows: &'a [route::ExplanationRow])
 }
 
 fn build_candidates(view: &View, rows: &[route::ExplanationRow], ejected: &EjectionCounts) -> Vec<pb::Candidate> {
-    let order = order_peer_regions(rows);
+    let mut peers = BTreeMap::new();
     let candidate = |row: &route::ExplanationRow| pb::Candidate {
         endpoint: find_endpoint(view, row).map(Into::into),
         to: row.to.clone(),
-        tier: row.tier.as_ref().map(|tier| locality_tier_number(tier, &order)),
+        tier: row.tier.as_ref().map(|tier| number_tier(tier, &mut peers)),
         percent: row.percent,
         reason: ejected.reason(&row.endpoint).unwrap_or_else(|| row.reason.clone()),
         via_gateway: match &row.via {
@@ -265,27 +265,13 @@ fn format_gateway_ids(view: &View, cluster: &ClusterId) -> String {
     ids.join(", ")
 }
 
-/// Returns the peer regions in the order in which their first endpoints are tried.
-fn order_peer_regions(rows: &[route::ExplanationRow]) -> Vec<RegionId> {
-    let mut peers = Vec::new();
-    for row in rows {
-        if let Some(TierKey::Peer(region)) = &row.tier
-            && !peers.contains(region)
-        {
-            peers.push(region.clone());
-        }
-    }
-    peers
-}
-
-fn locality_tier_number(tier: &TierKey, peers: &[RegionId]) -> u32 {
+/// Numbers the peers from 2, in the order in which they first appear. `peers` collects them.
+fn number_tier(tier: &TierKey, peers: &mut BTreeMap<RegionId, u32>) -> u32 {
+    let next = u32::try_from(peers.len() + 2).unwrap_or(u32::MAX);
     match tier {
         TierKey::Zone => 0,
         TierKey::Region => 1,
-        TierKey::Peer(region) => {
-            let at = peers.iter().position(|peer| peer == region).unwrap_or(peers.len());
-            2 + u32::try_from(at).unwrap_or(u32::MAX - 2)
-        }
+        TierKey::Peer(region) => *peers.entry(region.clone()).or_insert(next),
     }
 }
 
@@ -296,10 +282,11 @@ mod tests {
     #[test]
     fn peer_regions_get_locality_tiers_after_the_local_region() {
         let region = |name| RegionId::parse(name).expect("valid");
-        let order = [region("us"), region("ap")];
-        assert_eq!(locality_tier_number(&TierKey::Zone, &order), 0);
-        assert_eq!(locality_tier_number(&TierKey::Region, &order), 1);
-        assert_eq!(locality_tier_number(&TierKey::Peer(region("ap")), &order), 3);
+        let mut peers = BTreeMap::new();
+        assert_eq!(number_tier(&TierKey::Peer(region("us")), &mut peers), 2);
+        assert_eq!(number_tier(&TierKey::Zone, &mut peers), 0);
+        assert_eq!(number_tier(&TierKey::Region, &mut peers), 1);
+        assert_eq!(number_tier(&TierKey::Peer(region("ap")), &mut peers), 3);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use super::{AdminHandler, ingresses::list_gateway_warnings, saturate_to_u64};
+use super::{AdminHandler, ingresses::list_gateway_warnings};
 use crate::{
     api::fields::to_strings,
     catalog::{CatalogState, DivergenceSubject},
@@ -305,11 +305,6 @@ fn add_node_warnings(facts: &StatusWarningInputs<'_>, out: &mut Vec<String>) {
     for node in facts.nodes.iter().filter(|node| !node.voter) {
         out.push(format!("node {} does not vote yet: it is catching up", node.id));
     }
-}
-
-/// Milliseconds since `then`; `None` if it is unset.
-pub(super) fn compute_age_ms(now: Timestamp, then: Timestamp) -> Option<u64> {
-    (then.0 > 0).then(|| saturate_to_u64(now.since(then).as_millis()))
 }
 
 #[cfg(test)]

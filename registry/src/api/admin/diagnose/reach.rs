@@ -63,7 +63,7 @@ fn list_probe_targets(parts: &NodeContext, state: &CatalogState) -> Vec<ProbeTar
         add("self", &own, "federation", &at(bound.federation), Some(&registry));
         add("self", &own, "http", &at(bound.http), None);
     }
-    for status in parts.replica.nodes().iter().filter(|status| status.id != parts.node) {
+    for status in parts.replica.other_nodes() {
         let (id, node) = (status.id.to_string(), &status.node);
         add("node", &id, "raft", &node.raft_address, Some(&registry));
         add("node", &id, "api", &node.api_address, Some(&registry));

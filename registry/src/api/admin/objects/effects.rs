@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesh::{
     model::{
-        CatalogResource, CatalogUpdate, Namespace, ObjectId, Port, RegionId, ResourceKey, Service, ServiceName, View,
+        CatalogResource, CatalogUpdate, Namespace, ObjectId, Port, RegionId, ResourceKey, Service, ServiceName,
+        Timestamp, View,
     },
     route::{ClientAttributes, RouteTable, RouteTarget, find_indirectly_routed_services},
     rules::{MatchScope, ParsedObject, RouteMatch, Spec, TrafficKind},
@@ -13,7 +14,7 @@ use mesh::{
 use proto::admin::v1 as pb;
 
 use super::ApplyStep;
-use crate::catalog::{CatalogCommand, CatalogState};
+use crate::catalog::CatalogState;
 
 /// The most services that a preview shows for wildcard hosts and delegates. A wildcard can match all of them.
 const INDIRECT_SERVICES_MAX: usize = 100;
@@ -26,13 +27,6 @@ pub(super) struct ChangePreview {
 }
 
 impl ChangePreview {
-    /// Applies the guardrail exceptions that are in effect at `now`.
-    pub(super) fn at_time(mut self, now: mesh::model::Timestamp) -> Self {
-        self.before = self.before.at_time(now);
-        self.after = self.after.at_time(now);
-        self
-    }
-
     /// Applying an older copy of a guardrail's file turns it into an ordinary policy.
     pub(super) fn warn_about_lifted_guardrails(&self, steps: &mut [ApplyStep]) {
         for step in steps {
@@ -47,7 +41,14 @@ impl ChangePreview {
     }
 
     /// `view` may lag behind `state`, so objects and the services that they reference are refreshed from `state`.
-    pub(super) fn new(region: &RegionId, view: &View, state: &CatalogState, steps: &[ApplyStep]) -> Self {
+    /// Guardrail exceptions apply as at `now`.
+    pub(super) fn new(
+        region: &RegionId,
+        view: &View,
+        state: &CatalogState,
+        steps: &[ApplyStep],
+        now: Timestamp,
+    ) -> Self {
         let update = |upserts, removed| CatalogUpdate {
             region: region.clone(),
             held: view.cursor(),
@@ -67,8 +68,7 @@ impl ChangePreview {
             let gone = gone.filter(|id| state.object_body(id).is_none());
             view.with_update(update(news, gone.cloned().map(ResourceKey::Object).collect()))
         };
-        let commands = steps.iter().filter_map(|step| step.command.as_ref());
-        let removed: Vec<_> = commands.filter_map(removed_object_id).collect();
+        let removed: Vec<_> = steps.iter().filter_map(ApplyStep::removed_id).cloned().collect();
         let objects = steps.iter().filter_map(|step| step.object.clone());
         let after = before.with_update(update(
             objects.clone().map(CatalogResource::Object).collect(),
@@ -79,8 +79,11 @@ impl ChangePreview {
         let names = preview.referenced_services();
         let named = names.iter().filter_map(|name| state.service(name));
         let services: Vec<_> = named.map(CatalogResource::Service).collect();
-        preview.before = preview.before.with_update(update(services.clone(), Vec::new()));
-        preview.after = preview.after.with_update(update(services, Vec::new()));
+        preview.before = preview
+            .before
+            .with_update(update(services.clone(), Vec::new()))
+            .at_time(now);
+        preview.after = preview.after.with_update(update(services, Vec::new())).at_time(now);
         preview
     }
 
@@ -146,13 +149,6 @@ impl ChangePreview {
             matches.for_each(|RouteMatch { scope, .. }| add(namespace, scope));
         }
         callers
-    }
-}
-
-fn removed_object_id(command: &CatalogCommand) -> Option<ObjectId> {
-    match command {
-        CatalogCommand::ChangeObject(change) if change.body.is_none() => Some(change.id.clone()),
-        _ => None,
     }
 }
 

@@ -11,7 +11,7 @@ use proto::admin::v1 as pb;
 use serde_json::Value;
 
 use super::{ApplyStep, extract_object_name, ingresses};
-use crate::catalog::{CatalogCommand, CatalogState};
+use crate::catalog::CatalogState;
 
 fn parse_body(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_default()
@@ -115,10 +115,7 @@ pub(super) fn find_earlier_istio_gateway(state: &CatalogState, id: &ObjectId) ->
 
 /// The Istio Gateways of an earlier release that the steps store under their new ID, and do not remove themselves.
 pub(super) fn list_replaced_gateways(state: &CatalogState, steps: &[ApplyStep]) -> Vec<ObjectId> {
-    let is_removed = |id: &ObjectId| {
-        let mut commands = steps.iter().filter_map(|step| step.command.as_ref());
-        commands.any(|it| matches!(it, CatalogCommand::ChangeObject(it) if it.id == *id && it.body.is_none()))
-    };
+    let is_removed = |id: &ObjectId| steps.iter().any(|step| step.removed_id() == Some(id));
     let stored = steps.iter().filter_map(|step| step.object.as_ref());
     let earlier = stored.filter_map(|object| find_earlier_istio_gateway(state, &object.id));
     earlier.filter(|id| !is_removed(id)).collect()

@@ -29,11 +29,13 @@ impl AdminHandler {
             let name = row.name.as_ref();
             name.is_some_and(|name| is_named(&name.kind, &name.namespace, &name.name))
         };
-        let objects: Vec<_> = match request.history {
-            true => list_object_generations(&reading.state, has_id)
-                .filter(is_asked)
-                .collect(),
-            false => list_current_objects(&reading.state, has_id).filter(is_asked).collect(),
+        let objects: Vec<_> = if request.history {
+            // Tenants, exports and import policies have no history.
+            let holds = reading.state.object_histories().filter(|(id, _)| has_id(id));
+            let rows = holds.flat_map(|(id, hold)| hold.generations.iter().map(|it| build_object_row(id, hold, it)));
+            rows.chain(list_record_rows(&reading.state)).filter(is_asked).collect()
+        } else {
+            list_current_objects(&reading.state, has_id).filter(is_asked).collect()
         };
         Ok(pb::ObjectList {
             objects,
@@ -50,18 +52,6 @@ pub(super) fn list_current_objects(
     let holds = state.object_histories().filter(move |(id, _)| is_wanted(id));
     let newest = holds.map(|(id, hold)| build_object_row(id, hold, hold.newest()));
     newest.filter(|row| !row.body.is_empty()).chain(list_record_rows(state))
-}
-
-/// Like [`list_current_objects`], but includes earlier generations. Tenants, exports and import policies have no
-/// history.
-fn list_object_generations(
-    state: &CatalogState,
-    is_wanted: impl Fn(&ObjectId) -> bool,
-) -> impl Iterator<Item = pb::ObjectRow> {
-    let holds = state.object_histories().filter(move |(id, _)| is_wanted(id));
-    let generations =
-        holds.flat_map(|(id, hold)| hold.generations.iter().map(move |it| build_object_row(id, hold, it)));
-    generations.chain(list_record_rows(state))
 }
 
 fn build_object_row(id: &ObjectId, hold: &ObjectHistory, generation: &ObjectGeneration) -> pb::ObjectRow {
