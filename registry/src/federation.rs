@@ -27,7 +27,7 @@ use std::{sync::Arc, time::Duration};
 use mesh::{
     identity::{JoinToken, LocalIdentity},
     model::{RegionId, RegionStatus},
-    net::grpc::GrpcCaller,
+    net::grpc::{GrpcCaller, MESSAGE_BYTES_MAX},
     ops::MetricsRegistry,
     runtime::{ExitPolicy, TaskSupervisor, WallClock},
 };
@@ -164,7 +164,10 @@ impl FederationHandle {
     /// other calls do.
     #[must_use]
     pub fn server(&self) -> FederationServer<FederationApi> {
-        FederationApi::server(Arc::clone(&self.shared))
+        let shared = Arc::clone(&self.shared);
+        FederationServer::new(FederationApi { shared })
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Accepts a stream that a peer dialed, over any transport, and returns the outgoing messages.

@@ -28,7 +28,7 @@ const SET_BYTES_MAX: usize = 96 * 1024;
 pub fn split_into_sets(update: CatalogUpdate, committed: Option<Cursor>, owned: &[ResourceKey]) -> Vec<ImportSet> {
     let (is_full, held) = (update.full, update.held);
     let named: BTreeSet<ResourceKey> = update.upserts.iter().map(CatalogResource::key).collect();
-    let mut packer = ImportUpdateSplitter::default();
+    let mut packer = ImportSplitter::<ImportSet>::default();
     let is_record = |key: &&ResourceKey| !matches!(key, ResourceKey::Object(_) | ResourceKey::Revocation(_));
     for key in update.removed.iter().filter(is_record) {
         packer.remove(key);
@@ -82,30 +82,18 @@ pub fn object_import_commands(peer: &RegionId, update: &CatalogUpdate, owned: &[
         removed,
     };
     // Removals first: they make room for the new objects.
-    let removals = group_by_size(removed)
-        .into_iter()
-        .map(|removed| command(Vec::new(), removed));
-    let upserts = group_by_size(objects)
-        .into_iter()
-        .map(|objects| command(objects, Vec::new()));
+    let removals = group_by_size(removed).map(|removed| command(Vec::new(), removed));
+    let upserts = group_by_size(objects).map(|objects| command(objects, Vec::new()));
     removals.chain(upserts).collect()
 }
 
 /// Splits items into groups of at most [`SET_BYTES_MAX`]. A larger item gets a group of its own.
-fn group_by_size<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
-    let (mut groups, mut bytes) = (Vec::<Vec<T>>::new(), 0);
+fn group_by_size<T: Serialize>(items: Vec<T>) -> impl Iterator<Item = Vec<T>> {
+    let mut groups = ImportSplitter::<Vec<T>>::default();
     for item in items {
-        let len = encoded_len(&item).unwrap_or(0);
-        bytes += len;
-        match groups.last_mut() {
-            Some(open) if bytes <= SET_BYTES_MAX => open.push(item),
-            _ => {
-                groups.push(vec![item]);
-                bytes = len;
-            }
-        }
+        groups.chunk_with_room(&item).push(item);
     }
-    groups
+    groups.done.into_iter().chain([groups.open]).filter(|it| !it.is_empty())
 }
 
 /// Removes from an import the records that are over a limit of this region, so that they do not block the rest of the peer's update.
@@ -153,13 +141,13 @@ fn stored_record_size(record: &impl Serialize) -> usize {
 }
 
 #[derive(Default)]
-struct ImportUpdateSplitter {
-    done: Vec<ImportSet>,
-    open: ImportSet,
+struct ImportSplitter<T> {
+    done: Vec<T>,
+    open: T,
     bytes: usize,
 }
 
-impl ImportUpdateSplitter {
+impl ImportSplitter<ImportSet> {
     fn remove(&mut self, key: &ResourceKey) {
         let key = key.to_string();
         self.chunk_with_room(&key).removed.push(key);
@@ -182,9 +170,11 @@ impl ImportUpdateSplitter {
             CatalogResource::Region(_) | CatalogResource::Object(_) | CatalogResource::Revocation(_) => {}
         }
     }
+}
 
+impl<T: Default> ImportSplitter<T> {
     /// Returns the group of imported records that has room for `record`, starting a new one if necessary.
-    fn chunk_with_room(&mut self, record: &impl Serialize) -> &mut ImportSet {
+    fn chunk_with_room(&mut self, record: &impl Serialize) -> &mut T {
         // Encoding cannot fail for these records; if it did, the proposal would be rejected.
         let len = encoded_len(record).unwrap_or(0);
         if self.bytes > 0 && self.bytes + len > SET_BYTES_MAX {

@@ -5,14 +5,11 @@ use std::sync::Arc;
 use mesh::{
     identity::{SystemRole, TokenSecret},
     model::RegionId,
-    net::grpc::{GrpcCaller, MESSAGE_BYTES_MAX},
+    net::grpc::GrpcCaller,
     ops::format_error_chain,
     runtime::ExitPolicy,
 };
-use proto::federation::v1::{
-    AcceptReply, AcceptRequest, PeerMessage,
-    federation_server::{Federation, FederationServer},
-};
+use proto::federation::v1::{AcceptReply, AcceptRequest, PeerMessage, federation_server::Federation};
 use tokio::sync::mpsc;
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
@@ -30,15 +27,10 @@ use crate::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandRepl
 /// Implements `isthmus.federation.v1.Federation`.
 #[derive(Clone)]
 pub struct FederationApi {
-    shared: Arc<FederationContext>,
+    pub(super) shared: Arc<FederationContext>,
 }
 
 impl FederationApi {
-    pub(super) fn server(shared: Arc<FederationContext>) -> FederationServer<Self> {
-        FederationServer::new(Self { shared })
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
-    }
     async fn propose(&self, command: CatalogCommand) -> Result<CommandReply, Status> {
         let reply = self.shared.home.propose(command).await;
         reply.map_err(|error| Status::unavailable(error.to_string()))
