@@ -37,7 +37,6 @@ pub fn agent_message(bytes: &[u8]) -> bool {
             name: None,
             region: &region,
             trust_domain: &trust_domain,
-            gateway: &gateway,
             holder: NodeId(1),
             limits: WorkloadLimits {
                 services: 32,

@@ -8,7 +8,7 @@ mod failover;
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
-    identity::{SpiffeId, system},
+    identity::SpiffeId,
     model::{EndpointId, EndpointState, Revision, ServiceName, Timestamp, WireError, WorkloadId},
     net::{
         caller_limits::{CallerLimitConfig, CallerLimitError, CallerLimits},
@@ -329,13 +329,11 @@ impl AgentSession {
         validator: impl FnOnce(&RegistrationValidator<'_>) -> Result<T, admit::RegistrationError>,
     ) -> ApiResult<T> {
         let parts = &self.agents.parts;
-        let gateway = system::gateway_id(&parts.trust_domain);
         let result = validator(&RegistrationValidator {
             caller: self.caller.as_ref(),
             name: self.name.as_deref(),
             region: &parts.config.region,
             trust_domain: &parts.trust_domain,
-            gateway: &gateway,
             holder: parts.node,
             limits: parts.config.limits.workload_limits(),
         });

@@ -64,8 +64,6 @@ pub(crate) struct RegistrationValidator<'a> {
     pub region: &'a RegionId,
     /// Only workloads of this trust domain may register.
     pub trust_domain: &'a TrustDomain,
-    /// The SPIFFE ID that a gateway must present.
-    pub gateway: &'a SpiffeId,
     /// The registry node that the registration stream is connected to.
     pub holder: NodeId,
     pub limits: WorkloadLimits,
@@ -158,8 +156,9 @@ impl RegistrationValidator<'_> {
             message.spiffe_id = identity.to_string();
         }
         let gateway = Gateway::try_from(message)?;
-        if identity != *self.gateway || gateway.identity != identity || gateway.region != *self.region {
-            let (id, own_identity, own_region) = (&gateway.id, self.gateway, self.region);
+        let own_identity = system::gateway_id(self.trust_domain);
+        if identity != own_identity || gateway.identity != identity || gateway.region != *self.region {
+            let (id, own_region) = (&gateway.id, self.region);
             return Err(RegistrationError::NotAllowed {
                 what: format!("gateway {id} of {} in region {}", gateway.identity, gateway.region),
                 hint: format!("a gateway registers itself, as {own_identity} in region {own_region}"),
@@ -277,14 +276,12 @@ mod tests {
     ) -> Result<T, RegistrationError> {
         let trust_domain = TrustDomain::parse("eu").expect("valid");
         let region = RegionId::parse("eu").expect("valid");
-        let gateway = SpiffeId::parse("spiffe://eu/ns/isthmus-system/sa/gateway").expect("valid");
         let caller = caller.map(|id| SpiffeId::parse(id).expect("valid"));
         validator(&RegistrationValidator {
             caller: caller.as_ref(),
             name: None,
             region: &region,
             trust_domain: &trust_domain,
-            gateway: &gateway,
             holder: NodeId(1),
             limits: WorkloadLimits {
                 services: 32,
