@@ -13,12 +13,12 @@ use mesh::identity::TrustBundle;
 
 use crate::{config::BUNDLE_REFRESH_HINT, context::NodeContext};
 
-pub(crate) fn build_bundle_router(parts: Arc<NodeContext>) -> Router {
-    Router::new().route("/", get(serve_bundle)).with_state(parts)
+pub(crate) fn build_bundle_router(context: Arc<NodeContext>) -> Router {
+    Router::new().route("/", get(serve_bundle)).with_state(context)
 }
 
-async fn serve_bundle(State(parts): State<Arc<NodeContext>>) -> Response {
-    let (state, age) = (parts.replica.state(), parts.replica.position().age);
+async fn serve_bundle(State(context): State<Arc<NodeContext>>) -> Response {
+    let (state, age) = (context.replica.state(), context.replica.position().age);
     // A node that is cut off could bring back a withdrawn root. After an error, consumers keep what they have.
     let Some(bundle) = state
         .own_bundle()

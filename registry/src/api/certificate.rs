@@ -65,53 +65,52 @@ impl CertificateApi {
             return Err(invalid_field("csr", "is missing or longer than 16 KiB"));
         }
         let workload: Option<WorkloadId> = parse_optional("workload_id", &request.workload_id)?;
-        let parts = &self.0;
+        let context = &self.0;
         let (now, mut operator_lifetime) = (clock::wall(), OPERATOR_LIFETIME);
         let (id, name) = if request.join_token.is_empty() {
             let renewed = self.renewal_identity(caller, workload)?;
             // An operator's access must end, so a renewal may change the key but not the expiry.
             operator_lifetime = remaining_certificate_lifetime(expiry, now)?;
-            parts.metrics.issued_by_svid.increment(1);
+            context.metrics.issued_by_svid.increment(1);
             renewed
         } else if is_certificate_chain(&request.join_token) {
-            let machine = ReturningMachine::verify(parts, &request.join_token, &request.csr)?;
-            if !machine.is_proxy_or_gateway(parts.pods.is_some()) {
+            let machine = ReturningMachine::verify(context, &request.join_token, &request.csr)?;
+            if !machine.is_proxy_or_gateway(context.pods.is_some()) {
                 return Err(token_error(
                     "only a proxy or gateway outside Kubernetes can rejoin with its key",
                 ));
             }
-            machine
-                .admit(parts, &caller.map(|it| it.address.ip().to_string()).unwrap_or_default())
-                .await?;
-            parts.metrics.issued_by_svid.increment(1);
+            let from = caller.map(|it| it.address.ip().to_string()).unwrap_or_default();
+            machine.admit(context, &from).await?;
+            context.metrics.issued_by_svid.increment(1);
             (machine.id, machine.name)
         } else if is_pod_token(&request.join_token) {
             let of_pod = self.pod_identity(&request.join_token, &request.pod, workload).await?;
             if system::parse_system_role(&of_pod.0) == Some(SystemRole::OperatorRead) {
                 operator_lifetime = VIEWER_LIFETIME;
             }
-            parts.metrics.issued_by_token.increment(1);
+            context.metrics.issued_by_token.increment(1);
             of_pod
         } else {
             let is_workload = |grant: &TokenGrant| matches!(grant, TokenGrant::Workload { .. });
             let digest = compute_token_digest(&request.join_token)?;
             self.check_token_holder(digest, workload.as_ref())?;
-            let grant = redeem_token(parts, digest, is_workload).await?;
-            let id = attest::approve_identity(AttestationProof::Token(&grant), &parts.trust_domain)?.id;
-            parts.metrics.issued_by_token.increment(1);
+            let grant = redeem_token(context, digest, is_workload).await?;
+            let id = attest::approve_identity(AttestationProof::Token(&grant), &context.trust_domain)?.id;
+            context.metrics.issued_by_token.increment(1);
             // Operator names are assigned by whoever adds the operator, not by the requester.
             let name = workload.filter(|_| system::parse_system_role(&id).is_none());
             let name = name.map(|name| Arc::<str>::from(name.as_str()));
-            let name = name.or_else(|| parts.replica.state().system_certificate_name(&id));
+            let name = name.or_else(|| context.replica.state().system_certificate_name(&id));
             (id, name)
         };
         let lifetime = if system::parse_system_role(&id).is_some_and(SystemRole::is_operator) {
             operator_lifetime
         } else {
-            parts.config.certificates.lifetime
+            context.config.certificates.lifetime
         };
         let subject = CertificateSubject::new(&id, name.as_deref());
-        let reply = sign_csr(&parts.replica.state(), &request.csr, subject, lifetime, now)?;
+        let reply = sign_csr(&context.replica.state(), &request.csr, subject, lifetime, now)?;
         info!(%id, ?name, not_after = reply.not_after_ms, "certificate issued");
         Ok(reply)
     }
@@ -219,29 +218,31 @@ pub(super) fn remaining_certificate_lifetime(expiry: Option<Timestamp>, now: Tim
 }
 
 /// Asks Kubernetes which pod and service account a token belongs to.
-pub(super) async fn review_pod_token(parts: &NodeContext, token: &str) -> ApiResult<PodIdentity> {
+pub(super) async fn review_pod_token(context: &NodeContext, token: &str) -> ApiResult<PodIdentity> {
     let text = "is a pod token, but this registry does not run in Kubernetes; create one with `isthmus token`";
-    let pods = parts.pods.as_ref().ok_or_else(|| token_error(text))?;
+    let pods = context.pods.as_ref().ok_or_else(|| token_error(text))?;
     Ok(pods.whose(token).await?)
 }
 
 /// Returns the identity under which a shared proxy acts for a pod without a sidecar, or for an endpoint that is not a pod.
-async fn delegated_pod_identity(parts: &NodeContext, proxy: &PodIdentity, pod: &str) -> ApiResult<PodIdentity> {
+async fn delegated_pod_identity(context: &NodeContext, proxy: &PodIdentity, pod: &str) -> ApiResult<PodIdentity> {
     if !proxy.is_shared_proxy() {
         let account = &proxy.service_account;
         let text = format!("belongs to {account}, which cannot get a certificate for pod {pod}");
         return Err(token_error(text));
     }
-    let own = parts.trust_domain.workload_id(&proxy.namespace, &proxy.service_account);
-    check_not_revoked(&parts.replica.state(), &own, None)?;
+    let own = context
+        .trust_domain
+        .workload_id(&proxy.namespace, &proxy.service_account);
+    check_not_revoked(&context.replica.state(), &own, None)?;
     let named = pod.split_once('/');
     let named = named.and_then(|(namespace, name)| Some((namespace.parse::<Namespace>().ok()?, name)));
     let named = named.filter(|(namespace, _)| namespace.as_str() != system::NAMESPACE);
-    let (Some((namespace, name)), Some(pods)) = (named, parts.pods.as_ref()) else {
+    let (Some((namespace, name)), Some(pods)) = (named, context.pods.as_ref()) else {
         return Err(invalid_field("pod", "is not NAMESPACE/NAME of an application's pod"));
     };
     let mut holder = match FrontedAddress::parse(&namespace, name) {
-        Some(fronted) => fronted_address_identity(parts, &fronted)?,
+        Some(fronted) => fronted_address_identity(context, &fronted)?,
         None => pods.bare(&namespace, name).await?,
     };
     // Make the workload ID unique per shared proxy and pod instance, and distinct from the ID that a sidecar would use.
@@ -251,13 +252,13 @@ async fn delegated_pod_identity(parts: &NodeContext, proxy: &PodIdentity, pod: &
 }
 
 /// An endpoint that is not a pod gets the account that is named after its service, which may serve it without a grant.
-fn fronted_address_identity(parts: &NodeContext, fronted: &FrontedAddress<'_>) -> ApiResult<PodIdentity> {
+fn fronted_address_identity(context: &NodeContext, fronted: &FrontedAddress<'_>) -> ApiResult<PodIdentity> {
     let (service, address) = (&fronted.service, fronted.address);
     let refused = |reason: &str| token_error(format!("is for {address} in service {service}, but {reason}"));
-    let checked = fronted.check(&parts.replica.state(), &parts.config.node.cluster);
+    let checked = fronted.check(&context.replica.state(), &context.config.node.cluster);
     checked.map_err(refused)?;
     // The shared proxy may reach every namespace, so it must not lead around a NetworkPolicy.
-    let directory = parts.pod_directory.as_ref();
+    let directory = context.pod_directory.as_ref();
     let directory = directory.ok_or_else(|| refused("the registry does not know the cluster's addresses"))?;
     let pod = directory.pod_by_address(address);
     let is_taken = pod.and_then(|pod| {
@@ -277,16 +278,16 @@ fn fronted_address_identity(parts: &NodeContext, fronted: &FrontedAddress<'_>) -
 /// Consumes one use of a token and returns its grant. Unknown tokens are rejected without a Raft proposal, so that
 /// unauthenticated floods cannot reach the log. A token of the wrong kind is not consumed.
 pub(super) async fn redeem_token(
-    parts: &NodeContext,
+    context: &NodeContext,
     digest: TokenDigest,
     is_right_kind: fn(&TokenGrant) -> bool,
 ) -> ApiResult<TokenGrant> {
     let grant = |state: &CatalogState| state.token(&digest).map(|token| token.grant.clone());
-    let mut found = grant(&parts.replica.state());
+    let mut found = grant(&context.replica.state());
     if found.is_none() {
         // The token may have just been created through another node.
-        parts.replica.linearize().await?;
-        found = grant(&parts.replica.state());
+        context.replica.linearize().await?;
+        found = grant(&context.replica.state());
     }
     let found = found.ok_or_else(|| CommandRejection::Token("unknown or already used".to_owned()))?;
     if !is_right_kind(&found) {
@@ -294,7 +295,7 @@ pub(super) async fn redeem_token(
         return Err(token_error(text));
     }
     let command = CatalogCommand::RedeemToken { digest, region: None };
-    match parts.propose(command).await?.reply {
+    match context.propose(command).await?.reply {
         CommandReply::Granted(grant) => Ok(grant),
         _ => Err(RegistryApiError::Unexpected),
     }

@@ -140,12 +140,12 @@ fn parse_node_addresses(request: &JoinRequest) -> ApiResult<NodeAddresses> {
 
 /// Adds the node to the Raft group, retrying until it is reachable and no other membership change is in progress. With
 /// `replaces`, first removes an old node at the same address, as left by one that lost its data.
-async fn add_node_with_retry(parts: Arc<NodeContext>, id: NodeId, node: NodeAddresses, replaces: bool) {
+async fn add_node_with_retry(context: Arc<NodeContext>, id: NodeId, node: NodeAddresses, replaces: bool) {
     let began = clock::now();
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(100), Duration::from_secs(2));
     loop {
-        let adding = try_add_node(&parts, id, &node, replaces);
-        let error = match parts.tasks.shutdown().run_until_triggered(adding).await {
+        let adding = try_add_node(&context, id, &node, replaces);
+        let error = match context.tasks.shutdown().run_until_triggered(adding).await {
             None => return,
             Some(Ok(())) => return info!(node = %id, "node is a member"),
             Some(Err(error)) => error,
@@ -160,19 +160,19 @@ async fn add_node_with_retry(parts: Arc<NodeContext>, id: NodeId, node: NodeAddr
 }
 
 async fn try_add_node(
-    parts: &NodeContext,
+    context: &NodeContext,
     id: NodeId,
     node: &NodeAddresses,
     replaces: bool,
 ) -> Result<(), membership::MembershipError> {
     let is_old = |other: &NodeStatus| replaces && other.id != id && other.node.raft_address == node.raft_address;
-    if let Some(old) = parts.replica.nodes().into_iter().find(is_old) {
+    if let Some(old) = context.replica.nodes().into_iter().find(is_old) {
         // Until the new node runs, the old one is what entitles it to ask again.
-        if !parts.replica.is_running(id, node).await {
+        if !context.replica.is_running(id, node).await {
             return Err(membership::MembershipError::Busy);
         }
         info!(node = %old.id, "removing the previous node at this address");
-        parts.replica.remove_node(old.id).await?;
+        context.replica.remove_node(old.id).await?;
     }
-    parts.replica.add_node(id, node.clone()).await
+    context.replica.add_node(id, node.clone()).await
 }

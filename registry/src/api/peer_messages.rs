@@ -26,7 +26,7 @@ pub(crate) const PEER_MESSAGES_MAX: usize = 16;
 /// Maximum concurrent queries from one peer.
 const QUERIES_PER_PEER: usize = 8;
 
-pub(crate) async fn handle_peer_messages(parts: Arc<NodeContext>, mut messages: mpsc::Receiver<PeerSideMessage>) {
+pub(crate) async fn handle_peer_messages(context: Arc<NodeContext>, mut messages: mpsc::Receiver<PeerSideMessage>) {
     let (mut answers, mut asking) = (FuturesUnordered::new(), Vec::new());
     loop {
         let (peer, message) = tokio::select! {
@@ -41,14 +41,16 @@ pub(crate) async fn handle_peer_messages(parts: Arc<NodeContext>, mut messages: 
             }
         };
         match message {
-            Kind::Visits(visits) => parts.traffic.record_peer_report(&peer, &parts.replica.state(), &visits),
-            Kind::Answer(answer) => parts.traffic.pending_queries.complete(peer, answer),
+            Kind::Visits(visits) => context
+                .traffic
+                .record_peer_report(&peer, &context.replica.state(), &visits),
+            Kind::Answer(answer) => context.traffic.pending_queries.complete(peer, answer),
             Kind::Question(question) => {
                 let open = asking.iter().filter(|asking| **asking == peer).count();
                 // Excess queries are dropped; the peer reports a timeout.
                 if open < QUERIES_PER_PEER {
                     asking.push(peer.clone());
-                    answers.push(serve_query(&parts, peer, question));
+                    answers.push(serve_query(&context, peer, question));
                 }
             }
             _ => {}
@@ -57,24 +59,24 @@ pub(crate) async fn handle_peer_messages(parts: Arc<NodeContext>, mut messages: 
 }
 
 /// Responds to a peer's query, and returns the peer.
-async fn serve_query(parts: &Arc<NodeContext>, peer: RegionId, query: Question) -> RegionId {
+async fn serve_query(context: &Arc<NodeContext>, peer: RegionId, query: Question) -> RegionId {
     let mut answer = Answer {
         number: query.number,
         ..Answer::default()
     };
     if let Some(tap) = query.tap {
-        serve_tap_query(parts, &peer, tap, &mut answer).await;
+        serve_tap_query(context, &peer, tap, &mut answer).await;
     } else if let Some(query) = query.drill_traffic {
-        answer.drill_traffic = Some(drill_monitor::serve_peer_query(parts, &peer, query).await);
+        answer.drill_traffic = Some(drill_monitor::serve_peer_query(context, &peer, query).await);
     } else if let Some(query) = query.what_if {
-        answer.what_if = Some(what_if::serve_peer_query(parts, &peer, query).await);
+        answer.what_if = Some(what_if::serve_peer_query(context, &peer, query).await);
     }
-    parts.federation.send_to_peer(&peer, Kind::Answer(answer)).await;
+    context.federation.send_to_peer(&peer, Kind::Answer(answer)).await;
     peer
 }
 
 /// Serves a peer's tap query, limited to requests that concern that peer.
-async fn serve_tap_query(parts: &Arc<NodeContext>, peer: &RegionId, tap: Tap, answer: &mut Answer) {
+async fn serve_tap_query(context: &Arc<NodeContext>, peer: &RegionId, tap: Tap, answer: &mut Answer) {
     // Peers may tap only a specific request ID or failed requests, never all traffic.
     if !tap.request.is_empty() || tap.failed {
         let tap = Tap {
@@ -90,9 +92,9 @@ async fn serve_tap_query(parts: &Arc<NodeContext>, peer: &RegionId, tap: Tap, an
             whole_region: true,
             peer: peer.to_string(),
         };
-        match AdminHandler::new(Arc::clone(parts)).tap_requests(request).await {
+        match AdminHandler::new(Arc::clone(context)).tap_requests(request).await {
             Ok(reply) => {
-                let state = parts.replica.state();
+                let state = context.replica.state();
                 answer.partial = reply.heard < reply.proxies || !reply.unanswered.is_empty();
                 answer.sightings = reply.sightings;
                 answer.sightings.retain(|seen| is_visible_to_peer(&state, peer, seen));

@@ -51,7 +51,7 @@ pub(super) struct ReturningMachine {
 
 impl ReturningMachine {
     /// `csr` proves the possession of the key.
-    pub(super) fn verify(parts: &NodeContext, pem: &str, csr: &[u8]) -> ApiResult<Self> {
+    pub(super) fn verify(context: &NodeContext, pem: &str, csr: &[u8]) -> ApiResult<Self> {
         let refuse = |error: CertVerifyError| RegistryApiError::Token(error.to_string());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(pem.as_bytes())
             .map_while(Result::ok)
@@ -61,10 +61,10 @@ impl ReturningMachine {
             .and_then(|leaf| Some((leaf, parse_validity_period(leaf)?)))
             .ok_or_else(|| refuse(CertVerifyError::Malformed))?;
         let id = validate_leaf_cert(leaf).map_err(refuse)?;
-        if id.trust_domain() != parts.trust_domain {
+        if id.trust_domain() != context.trust_domain {
             return Err(refuse(CertVerifyError::WrongCa(id)));
         }
-        parts
+        context
             .identity
             .reverify_peer(&chain, PeerSide::Client, validity.not_after)
             .map_err(refuse)?;
@@ -99,12 +99,12 @@ impl ReturningMachine {
     }
 
     /// Fails if it may not return, and remembers that for `isthmus doctor`.
-    pub(super) async fn admit(&self, parts: &NodeContext, from: &str) -> ApiResult<()> {
+    pub(super) async fn admit(&self, context: &NodeContext, from: &str) -> ApiResult<()> {
         // A node that is cut off could have missed a revocation and its undoing.
-        parts.replica.linearize().await?;
-        let state = parts.replica.state();
-        if let Err(refusal) = self.check(&state, parts.config.rejoin_within, parts.now()) {
-            parts
+        context.replica.linearize().await?;
+        let state = context.replica.state();
+        if let Err(refusal) = self.check(&state, context.config.rejoin_within, context.now()) {
+            context
                 .lockouts
                 .record(&state, (self.id.clone(), self.name.clone()), from, refusal.to_string());
             return Err(RegistryApiError::Token(refusal.to_string()));

@@ -263,9 +263,9 @@ impl PeerSession {
                     channels.digests.send_replace(Some(digest.try_into()?));
                 }
                 Some(Kind::Card(card)) => _ = channels.cards.send_replace(Some(card.try_into()?)),
-                Some(Kind::Spending(spending)) => {
+                Some(Kind::Spending(usage)) => {
                     let state = self.shared.hub.state();
-                    self.shared.home.desk().apply_peer_usage(&state, &self.peer, &spending);
+                    self.shared.home.desk().apply_peer_usage(&state, &self.peer, &usage);
                 }
                 Some(payload @ (Kind::Visits(_) | Kind::Question(_) | Kind::Answer(_))) => {
                     // The receiver is gone only during shutdown.
@@ -331,9 +331,9 @@ impl PeerSession {
         loop {
             tick.tick().await;
             let state = self.shared.hub.state();
-            let spending = self.shared.home.desk().usage_for_peer(&state, &self.peer);
-            if !spending.tenants.is_empty() {
-                self.send(Kind::Spending(spending)).await?;
+            let usage = self.shared.home.desk().usage_for_peer(&state, &self.peer);
+            if !usage.tenants.is_empty() {
+                self.send(Kind::Spending(usage)).await?;
             }
         }
     }

@@ -51,7 +51,7 @@ const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
 
 /// Accepts this node's agent streams and applies their rate limits.
 pub(crate) struct AgentStreams {
-    parts: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     leases: LocalLeases,
     /// Node-wide rate limit on registrations.
     rate: Mutex<GcraLimiter>,
@@ -66,8 +66,8 @@ pub(crate) struct AgentStreams {
 pub(crate) type AgentReplyReceiver = mpsc::Receiver<Result<pb::AgentReply, Status>>;
 
 impl AgentStreams {
-    pub(crate) fn new(parts: Arc<NodeContext>, leases: LocalLeases) -> Arc<Self> {
-        let limits = parts.config.limits;
+    pub(crate) fn new(context: Arc<NodeContext>, leases: LocalLeases) -> Arc<Self> {
+        let limits = context.config.limits;
         let rate = f64::from(limits.attaches_per_second);
         Arc::new(Self {
             leases,
@@ -76,7 +76,7 @@ impl AgentStreams {
             changes: Mutex::default(),
             started: clock::now(),
             streams: Arc::new(Semaphore::new(limits.agents)),
-            parts,
+            context,
         })
     }
 
@@ -88,10 +88,10 @@ impl AgentStreams {
         inbound: Streaming<pb::AgentMessage>,
     ) -> ApiResult<AgentReplyReceiver> {
         let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
-            self.parts.metrics.attaches_refused.increment(1);
+            self.context.metrics.attaches_refused.increment(1);
             RegistryApiError::Busy {
                 what: "agent streams",
-                bound: self.parts.config.limits.agents,
+                bound: self.context.config.limits.agents,
                 wait: RETRY_AFTER_MIN,
             }
         })?;
@@ -113,17 +113,17 @@ impl AgentStreams {
             called: BTreeSet::new(),
         };
         let stream = session.run(inbound, permit);
-        self.parts.tasks.spawn("agent", ExitPolicy::Ignore, stream);
+        self.context.tasks.spawn("agent", ExitPolicy::Ignore, stream);
         Ok(replies)
     }
 
     fn check_attach_rate(&self, caller: Option<&SpiffeId>) -> ApiResult<()> {
         let since_start = self.started.elapsed();
-        let per_caller = self.parts.config.limits.attaches_per_caller;
+        let per_caller = self.context.config.limits.attaches_per_caller;
         if let Some(caller) = caller {
             let charged = try_acquire_rate(&self.attaches, caller, f64::from(per_caller), 1.0, since_start);
             charged.map_err(|wait| {
-                self.parts.metrics.attaches_refused.increment(1);
+                self.context.metrics.attaches_refused.increment(1);
                 RegistryApiError::Limited {
                     what: "attachments per second",
                     bound: per_caller,
@@ -134,10 +134,10 @@ impl AgentStreams {
         }
         let rate = self.rate.lock();
         rate.admit(since_start).map_err(|wait| {
-            self.parts.metrics.attaches_refused.increment(1);
+            self.context.metrics.attaches_refused.increment(1);
             RegistryApiError::Busy {
                 what: "attachments per second",
-                bound: self.parts.config.limits.attaches_per_second as usize,
+                bound: self.context.config.limits.attaches_per_second as usize,
                 wait: wait.max(RETRY_AFTER_MIN),
             }
         })
@@ -146,9 +146,9 @@ impl AgentStreams {
     /// Waits until the caller's rate limit allows a state change. Not reading its stream applies backpressure.
     async fn throttle_change(&self, caller: Option<&SpiffeId>) {
         let Some(caller) = caller else { return };
-        let rate = f64::from(self.parts.config.limits.changes_per_caller);
+        let rate = f64::from(self.context.config.limits.changes_per_caller);
         while let Err(wait) = try_acquire_rate(&self.changes, caller, rate, 2.0, self.started.elapsed()) {
-            self.parts.metrics.changes_delayed.increment(1);
+            self.context.metrics.changes_delayed.increment(1);
             tokio::time::sleep(wait).await;
         }
     }
@@ -224,9 +224,9 @@ impl AgentSession {
 
     async fn receive_loop(&mut self, mut inbound: Streaming<pb::AgentMessage>) -> ApiResult<()> {
         let agents = Arc::clone(&self.agents);
-        let (stop, ttl) = (agents.parts.tasks.shutdown(), agents.parts.config.lease.ttl);
+        let (stop, ttl) = (agents.context.tasks.shutdown(), agents.context.config.lease.ttl);
         let mut deadline = clock::now() + ttl;
-        let mut redirects = agents.parts.redirects_pods.subscribe();
+        let mut redirects = agents.context.redirects_pods.subscribe();
         loop {
             let is_redirected = async { redirects.wait_for(|redirects| *redirects).await.is_ok() };
             let follows_pod = matches!(self.pod, Some(PodReporter::Watching(_)));
@@ -258,7 +258,7 @@ impl AgentSession {
                 agents.leases.renew(term, clock::now().into_std());
             }
             if let (Some(agent_message::Kind::Sightings(seen)), Some(proxy)) = (&message.kind, self.workload_id()) {
-                agents.parts.traffic.taps.record_tapped_requests(proxy, seen);
+                agents.context.traffic.taps.record_tapped_requests(proxy, seen);
                 continue;
             }
             let last = matches!(message.kind, Some(agent_message::Kind::Detach(_)));
@@ -291,7 +291,7 @@ impl AgentSession {
                 let lease = self.validate(|it| it.validate_workload(workload, |_| random_endpoint_id()))?;
                 self.address = SocketAddr::new(lease.address, lease.inbound_port).to_string();
                 if let Some(pod) = pod {
-                    let (directory, config) = (self.agents.parts.pod_directory.as_ref(), &self.agents.parts.config);
+                    let (directory, config) = (self.agents.context.pod_directory.as_ref(), &self.agents.context.config);
                     self.pod = Some(PodReporter::new(directory, &config.node.cluster, &lease, pod));
                 }
                 self.attach_workload(lease).await
@@ -328,23 +328,23 @@ impl AgentSession {
         &self,
         validator: impl FnOnce(&RegistrationValidator<'_>) -> Result<T, admit::RegistrationError>,
     ) -> ApiResult<T> {
-        let parts = &self.agents.parts;
+        let context = &self.agents.context;
         let result = validator(&RegistrationValidator {
             caller: self.caller.as_ref(),
             name: self.name.as_deref(),
-            region: &parts.config.region,
-            trust_domain: &parts.trust_domain,
-            holder: parts.node,
-            limits: parts.config.limits.workload_limits(),
+            region: &context.config.region,
+            trust_domain: &context.trust_domain,
+            holder: context.node,
+            limits: context.config.limits.workload_limits(),
         });
-        Ok(result.inspect_err(|_| parts.metrics.attaches_refused.increment(1))?)
+        Ok(result.inspect_err(|_| context.metrics.attaches_refused.increment(1))?)
     }
 
     async fn attach_workload(&mut self, mut lease: WorkloadLease) -> ApiResult<agent_reply::Kind> {
-        let state = self.agents.parts.replica.state();
+        let state = self.agents.context.replica.state();
         if let Some(known) = state.workload(&lease.id) {
             if known.lease.identity != lease.identity {
-                self.agents.parts.metrics.attaches_refused.increment(1);
+                self.agents.context.metrics.attaches_refused.increment(1);
                 return Err(admit::RegistrationError::NotAllowed {
                     caller: lease.identity,
                     what: format!("workload {}", lease.id),
@@ -360,13 +360,13 @@ impl AgentSession {
         }
         let (holder_id, lease) = (LeaseHolderId::Workload(lease.id.clone()), Arc::new(lease));
         if self.name.is_none()
-            && let Some(adoption) = unnamed::admit_unnamed_workload(&self.agents.parts, &state, &lease, self.expiry)?
+            && let Some(adoption) = unnamed::admit_unnamed_workload(&self.agents.context, &state, &lease, self.expiry)?
         {
             self.agents.check_attach_rate(self.caller.as_ref())?;
-            self.agents.parts.propose(adoption).await?;
+            self.agents.context.propose(adoption).await?;
         }
         let attached = self.attach(holder_id, CatalogCommand::AttachWorkload(lease)).await?;
-        let taps = &self.agents.parts.traffic.taps;
+        let taps = &self.agents.context.traffic.taps;
         self.taps.get_or_insert_with(|| taps.subscribe());
         Ok(attached)
     }
@@ -377,20 +377,20 @@ impl AgentSession {
             return Err(WireError::new("attach.id", reason).into());
         }
         self.agents.check_attach_rate(self.caller.as_ref())?;
-        let parts = &self.agents.parts;
+        let context = &self.agents.context;
         let began = clock::now();
-        let committed = parts.propose(command).await?;
+        let committed = context.propose(command).await?;
         let CommandReply::Attached { epoch, endpoints } = committed.reply else {
             return Err(RegistryApiError::Unexpected);
         };
-        parts.metrics.attached.increment(1);
-        parts.metrics.attach.record(began.elapsed().as_secs_f64());
+        context.metrics.attached.increment(1);
+        context.metrics.attach.record(began.elapsed().as_secs_f64());
         let term = LeaseEpoch { lessee, epoch };
         self.agents.leases.renew(&term, clock::now().into_std());
         self.lease = Some(term);
         self.committed_at = committed.revision;
         Ok(agent_reply::Kind::Attached(pb::Attached {
-            lease_ttl_ms: u64::try_from(parts.config.lease.ttl.as_millis()).unwrap_or(u64::MAX),
+            lease_ttl_ms: u64::try_from(context.config.lease.ttl.as_millis()).unwrap_or(u64::MAX),
             endpoint_ids: endpoints.iter().map(ToString::to_string).collect(),
             revision: committed.revision.0,
             nodes: self.changed_node_addresses(),
@@ -399,7 +399,7 @@ impl AgentSession {
 
     /// The region's node addresses if they have changed since they were last sent; otherwise empty.
     fn changed_node_addresses(&mut self) -> Vec<String> {
-        let nodes = self.agents.parts.replica.api_addresses();
+        let nodes = self.agents.context.replica.api_addresses();
         if nodes == self.nodes {
             return Vec::new();
         }
@@ -410,18 +410,18 @@ impl AgentSession {
     /// Checks that this stream still owns its lease in the local catalog. Returns the lease's state if unverified.
     fn check_lease(&self) -> ApiResult<Option<EndpointState>> {
         let term = self.require_lease()?;
-        let parts = &self.agents.parts;
-        if parts.replica.position().revision < self.committed_at {
+        let context = &self.agents.context;
+        if context.replica.position().revision < self.committed_at {
             return Ok(None); // This node has not yet applied the stream's last change.
         }
-        let held = parts.replica.state().lease(&term.lessee);
+        let held = context.replica.state().lease(&term.lessee);
         if let Some(held) = held.filter(|held| held.epoch == term.epoch) {
             return Ok(held.unverified.then_some(held.state));
         }
         self.agents.leases.forget(term);
         if held.is_some()
             && let now = clock::now().into_std()
-            && let Some(duplicate) = parts.duplicate_ids.record_takeover(&term.lessee, &self.address, now)
+            && let Some(duplicate) = context.duplicate_ids.record_takeover(&term.lessee, &self.address, now)
         {
             let DuplicateAgentId { lessee, addresses } = duplicate;
             warn!(
@@ -446,9 +446,9 @@ impl AgentSession {
         let Some(id) = self.workload_id() else {
             return pb::Heartbeat::default();
         };
-        let (replica, state) = (&self.agents.parts.replica, self.agents.parts.replica.state());
+        let (replica, state) = (&self.agents.context.replica, self.agents.context.replica.state());
         replica.record_ejections(id, &heartbeat.ejected);
-        let (traffic, ttl) = (&self.agents.parts.traffic, self.agents.parts.config.lease.ttl);
+        let (traffic, ttl) = (&self.agents.context.traffic, self.agents.context.config.lease.ttl);
         traffic.record_conditions(&heartbeat.ejected, ttl);
         replica.quota_coordinator().handle_heartbeat(&state, id, heartbeat)
     }
@@ -464,7 +464,7 @@ impl AgentSession {
             LeaseHolderId::Workload(workload) => CatalogCommand::SetWorkloadState { workload, epoch, state },
             LeaseHolderId::Gateway(gateway) => CatalogCommand::SetGatewayState { gateway, epoch, state },
         };
-        let committed = self.agents.parts.propose(command).await?;
+        let committed = self.agents.context.propose(command).await?;
         self.committed_at = committed.revision;
         Ok(agent_reply::Kind::CommittedRevision(committed.revision.0))
     }

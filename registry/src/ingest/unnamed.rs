@@ -16,7 +16,7 @@ use crate::{
 
 /// Returns the command that must be committed before the workload attaches, if any. `expiry` is that of its certificate.
 pub(super) fn admit_unnamed_workload(
-    parts: &NodeContext,
+    context: &NodeContext,
     state: &CatalogState,
     lease: &WorkloadLease,
     expiry: Option<Timestamp>,
@@ -24,11 +24,17 @@ pub(super) fn admit_unnamed_workload(
     if !state.enforces_accounts() || state.is_legacy_workload(&lease.id, &lease.identity) {
         return Ok(None);
     }
-    let adopted = build_adopted_lease(state, lease, parts.config.certificates.lifetime, expiry, parts.now());
-    if adopted.is_some() || parts.config.limits.unnamed_workloads {
+    let adopted = build_adopted_lease(
+        state,
+        lease,
+        context.config.certificates.lifetime,
+        expiry,
+        context.now(),
+    );
+    if adopted.is_some() || context.config.limits.unnamed_workloads {
         return Ok(adopted.map(|lease| CatalogCommand::AdoptWorkload(Arc::new(lease))));
     }
-    parts.metrics.attaches_refused.increment(1);
+    context.metrics.attaches_refused.increment(1);
     Err(RegistrationError::name_mismatch(&lease.identity, &lease.id, None))
 }
 

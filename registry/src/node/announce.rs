@@ -9,18 +9,18 @@ use super::init::build_membership_entry;
 use crate::{context::NodeContext, raft::NodeStatus};
 
 /// Retries until the Raft membership matches this node's configuration.
-pub(crate) async fn announce_addresses(parts: Arc<NodeContext>) {
-    let own = build_membership_entry(&parts.config);
+pub(crate) async fn announce_addresses(context: Arc<NodeContext>) {
+    let own = build_membership_entry(&context.config);
     // The region may have no leader yet.
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(200), Duration::from_secs(10));
     loop {
-        let is_own = |status: &NodeStatus| status.id == parts.node;
+        let is_own = |status: &NodeStatus| status.id == context.node;
         // If this node is not a member yet, the node that admits it already has its addresses.
-        if let Some(known) = parts.replica.nodes().into_iter().find(is_own) {
+        if let Some(known) = context.replica.nodes().into_iter().find(is_own) {
             if known.node == own {
                 return;
             }
-            match parts.replica.announce_address(own.clone()).await {
+            match context.replica.announce_address(own.clone()).await {
                 Ok(()) => info!(from = ?known.node, to = ?own, "announced this node's new address"),
                 Err(error) => warn!(%error, "cannot announce this node's new address yet; retrying"),
             }

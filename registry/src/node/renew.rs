@@ -56,31 +56,31 @@ fn is_renewal_due(svid: &Svid, record: &AuthorityRecord, now: Timestamp) -> bool
 
 /// The task that renews the node's and the operator's certificates.
 pub(crate) struct CertificateRenewalTask {
-    parts: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     disk: NodeDataDir,
 }
 
 impl CertificateRenewalTask {
     /// Runs until it is dropped.
-    pub(crate) async fn run(parts: Arc<NodeContext>) {
-        let disk = NodeDataDir::new(&parts.config.data_dir);
-        let task = Self { parts, disk };
+    pub(crate) async fn run(context: Arc<NodeContext>) {
+        let disk = NodeDataDir::new(&context.config.data_dir);
+        let task = Self { context, disk };
         let mut tick = delayed_interval(CHECK_INTERVAL);
         loop {
             tick.tick().await;
-            task.renew(&task.parts.replica.state());
+            task.renew(&task.context.replica.state());
         }
     }
 
     /// Blocks briefly: two signatures and two small files, once per half lifetime.
     fn renew(&self, state: &CatalogState) {
-        match renew_svid_if_due(&self.parts.config, &self.parts.identity, state) {
+        match renew_svid_if_due(&self.context.config, &self.context.identity, state) {
             Ok(Some(svid)) => self.install_svid(svid),
             Ok(None) => {}
             Err(error) => warn!(%error, "this node's certificate not renewed; retrying"),
         }
-        let ends = self.parts.identity.svid().not_after();
-        self.parts.metrics.certificate_not_after.set(ends.0 as f64 / 1000.0);
+        let ends = self.context.identity.svid().not_after();
+        self.context.metrics.certificate_not_after.set(ends.0 as f64 / 1000.0);
         if let Err(error) = self.keep_previous_root(state).and_then(|()| self.save_member(state)) {
             warn!(%error, "recovery files not saved; retrying");
         }
@@ -92,7 +92,7 @@ impl CertificateRenewalTask {
     /// While the old root of a rotation still signs, issues the certificate for machines that will have missed it.
     fn keep_previous_root(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
         let directory = self.disk.identity_dir().join("previous-root");
-        let (now, domain) = (clock::wall(), &self.parts.trust_domain);
+        let (now, domain) = (clock::wall(), &self.context.trust_domain);
         let mut saved = Svid::load(&directory).ok().flatten();
         let is_ending = state
             .rotation()
@@ -107,12 +107,12 @@ impl CertificateRenewalTask {
         }
         saved
             .into_iter()
-            .for_each(|svid| self.parts.identity.set_svid_under_previous_root(svid));
+            .for_each(|svid| self.context.identity.set_svid_under_previous_root(svid));
         Ok(())
     }
 
     fn save_member(&self, state: &CatalogState) -> Result<(), RegistryNodeError> {
-        let NodeContext { node, replica, .. } = &*self.parts;
+        let NodeContext { node, replica, .. } = &*self.context;
         let Some(bundle) = state.own_bundle() else {
             return Ok(());
         };
@@ -126,7 +126,7 @@ impl CertificateRenewalTask {
         if let Err(error) = svid.save(&self.disk.identity_dir()) {
             warn!(%error, "this node's certificate not saved; the next start issues a new one");
         }
-        match self.parts.identity.replace_svid(svid) {
+        match self.context.identity.replace_svid(svid) {
             Ok(()) => info!(until = until.0, "this node's certificate renewed"),
             Err(error) => warn!(%error, "this node's certificate not renewed; retrying"),
         }
@@ -145,7 +145,7 @@ impl CertificateRenewalTask {
         if self.disk.read_operator_bundle().is_none_or(|known| known != anchors) {
             self.disk.write_operator_bundle(&anchors)?;
         }
-        let (own, all) = (&self.parts.config.advertise.api, self.parts.replica.api_addresses());
+        let (own, all) = (&self.context.config.advertise.api, self.context.replica.api_addresses());
         self.disk.write_operator_addresses(own, &all)?;
         if self.disk.read_operator_chain() != Some(svid.chain_pem()) {
             svid.save(&self.disk.operator_dir())?;
@@ -153,10 +153,10 @@ impl CertificateRenewalTask {
         if !is_renewal_due(&svid, record, now) && state.find_revocation(svid.id(), svid.name()).is_none() {
             return Ok(());
         }
-        let authority = IssuingCa::from_record(record, &self.parts.trust_domain)?.anchored_in(bundle);
-        let id = system::operator_id(&self.parts.trust_domain);
+        let authority = IssuingCa::from_record(record, &self.context.trust_domain)?.anchored_in(bundle);
+        let id = system::operator_id(&self.context.trust_domain);
         let name = state.system_certificate_name(&id);
-        write_operator_credentials(&self.parts.config, &authority, bundle, name.as_deref(), now).map(drop)
+        write_operator_credentials(&self.context.config, &authority, bundle, name.as_deref(), now).map(drop)
     }
 }
 

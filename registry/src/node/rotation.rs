@@ -127,18 +127,18 @@ pub(crate) struct CaRotationTask {
 }
 
 impl CaRotationTask {
-    pub(crate) fn start(parts: &NodeContext) {
+    pub(crate) fn start(context: &NodeContext) {
         let task = Self {
-            home: parts.local_region(),
-            hub: Arc::clone(&parts.hub),
-            federation: parts.federation.clone(),
-            disk: NodeDataDir::new(&parts.config.data_dir),
-            clock: parts.clock(),
-            timing: parts.config.rotation,
-            is_external_ca: parts.config.authority.is_some(),
+            home: context.local_region(),
+            hub: Arc::clone(&context.hub),
+            federation: context.federation.clone(),
+            disk: NodeDataDir::new(&context.config.data_dir),
+            clock: context.clock(),
+            timing: context.config.rotation,
+            is_external_ca: context.config.authority.is_some(),
             last_logged: None,
         };
-        spawn_until_shutdown(&parts.tasks, "rotation", task.run().boxed());
+        spawn_until_shutdown(&context.tasks, "rotation", task.run().boxed());
     }
 
     async fn run(mut self) {

@@ -68,15 +68,15 @@ impl ConfiguredSigner {
         Ok(config.external_ca(clock::wall()).first_ca(&request.key, &signed)?)
     }
 
-    pub(crate) fn start(self, parts: &Arc<NodeContext>) {
-        spawn_until_shutdown(&parts.tasks, "signer", Box::pin(self.run(Arc::clone(parts))));
+    pub(crate) fn start(self, context: &Arc<NodeContext>) {
+        spawn_until_shutdown(&context.tasks, "signer", Box::pin(self.run(Arc::clone(context))));
     }
 
-    async fn run(self, parts: Arc<NodeContext>) {
+    async fn run(self, context: Arc<NodeContext>) {
         let mut backoff = ExponentialBackoff::new(CHECK_INTERVAL, RETRY_MAX.min(self.lifetime / 30));
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            match self.advance(&parts).await {
+            match self.advance(&context).await {
                 Ok(()) => backoff.reset(),
                 Err(SignerError::Pending(reason)) => info!(reason, "waiting for the signer"),
                 Err(SignerError::Failed(error)) => {
@@ -88,19 +88,19 @@ impl ConfiguredSigner {
     }
 
     /// On the leader, creates a request if one is needed, or submits the pending one.
-    async fn advance(&self, parts: &NodeContext) -> Result<(), SignerError> {
-        let state = parts.replica.state();
-        if !parts.replica.position().is_leader || state.level() < EXTERNAL_CA_LEVEL {
+    async fn advance(&self, context: &NodeContext) -> Result<(), SignerError> {
+        let state = context.replica.state();
+        if !context.replica.position().is_leader || state.level() < EXTERNAL_CA_LEVEL {
             return Ok(());
         }
         let Some(request) = state.signing_request() else {
             let current = external::renewable_authority(&state);
-            if current.is_some_and(|record| !external::is_renewal_due(record, parts.now())) {
+            if current.is_some_and(|record| !external::is_renewal_due(record, context.now())) {
                 return Ok(());
             }
-            let request = parts.config.external_ca(parts.now()).create_request(current)?;
+            let request = context.config.external_ca(context.now()).create_request(current)?;
             return propose(
-                parts,
+                context,
                 RotateStep::Request {
                     request,
                     replace: false,
@@ -108,22 +108,22 @@ impl ConfiguredSigner {
             )
             .await;
         };
-        let result = self.sign_and_import(parts, &request.pem).await;
+        let result = self.sign_and_import(context, &request.pem).await;
         if let Err(error) = &result {
             let line = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
             let line: String = line.chars().take(ERROR_CHARS_MAX).collect();
             if line != request.error {
-                propose(parts, RotateStep::Fail(line)).await?;
+                propose(context, RotateStep::Fail(line)).await?;
             }
         }
         result
     }
 
-    async fn sign_and_import(&self, parts: &NodeContext, request: &str) -> Result<(), SignerError> {
+    async fn sign_and_import(&self, context: &NodeContext, request: &str) -> Result<(), SignerError> {
         let signed = self.client.sign(request, self.lifetime).await?;
-        let next = check_signed(&parts.config, &parts.replica.state(), &signed, parts.now())?;
+        let next = check_signed(&context.config, &context.replica.state(), &signed, context.now())?;
         let until = next.authority.not_after.0;
-        propose(parts, RotateStep::Import(next)).await?;
+        propose(context, RotateStep::Import(next)).await?;
         info!(until, "issuing certificate signed");
         Ok(())
     }
@@ -148,8 +148,8 @@ fn check_signed(
     Ok(next)
 }
 
-async fn propose(parts: &NodeContext, step: RotateStep) -> Result<(), SignerError> {
-    let committed = Box::pin(parts.propose(step.into_command())).await;
+async fn propose(context: &NodeContext, step: RotateStep) -> Result<(), SignerError> {
+    let committed = Box::pin(context.propose(step.into_command())).await;
     committed
         .map(drop)
         .map_err(|error| SignerError::Failed(error.to_string()))

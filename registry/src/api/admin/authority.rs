@@ -153,18 +153,18 @@ impl AdminHandler {
 
     /// The rotation's next step, and the peers that it waits for.
     fn describe_next_step(&self, state: &CatalogState, stage: &str) -> (String, Vec<String>) {
-        let parts = &self.parts;
-        let now = parts.now();
-        let known = node::read_rotation_snapshot(state, &parts.federation, &*parts.local_region());
-        let step = known.map(|known| node::next_rotation_action(&known, now, parts.config.rotation));
-        let is_leader = parts.replica.position().is_leader;
+        let context = &self.parts;
+        let now = context.now();
+        let known = node::read_rotation_snapshot(state, &context.federation, &*context.local_region());
+        let step = known.map(|known| node::next_rotation_action(&known, now, context.config.rotation));
+        let is_leader = context.replica.position().is_leader;
         let mut waits_for: Vec<String> = Vec::new();
         let next = match (step, stage) {
             (None, _) => "the region has no certificate authority yet".to_owned(),
             (Some(RotationAction::WaitFor(_) | RotationAction::SignWithNew), _) if !is_leader => {
                 "waiting until every node and peer has the new root; the leader lists the missing ones".to_owned()
             }
-            (Some(RotationAction::WaitFor(regions)), _) if regions.contains(&parts.config.region) => {
+            (Some(RotationAction::WaitFor(regions)), _) if regions.contains(&context.config.region) => {
                 "waiting for a registry node that is down; start it, or run `isthmus registry remove-node`".to_owned()
             }
             (Some(RotationAction::WaitFor(peers)), _) => {

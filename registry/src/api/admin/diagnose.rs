@@ -38,31 +38,31 @@ const QUORUM_WAIT: Duration = Duration::from_secs(3);
 
 impl AdminHandler {
     pub(crate) async fn diagnose(&self, _: pb::DiagnoseRequest) -> ApiResult<pb::NodeFacts> {
-        let parts = &self.parts;
+        let context = &self.parts;
         let busy = |_| RegistryApiError::Busy {
             what: "diagnoses",
             bound: DIAGNOSES_MAX,
             wait: Duration::from_secs(2),
         };
-        let _slot = parts.diagnose_permits.try_acquire().map_err(busy)?;
+        let _slot = context.diagnose_permits.try_acquire().map_err(busy)?;
         let reading = self.read_local().await?;
         let state = &reading.state;
         let (nodes, no_quorum, disk, dns, reach) = tokio::join!(
-            parts.replica.probe_nodes(),
+            context.replica.probe_nodes(),
             self.probe_quorum(),
-            disk::probe_disk(&parts.files, parts.config.raft.disk_reserve_mib),
-            dns::probe_dns(parts.addresses.get().map(|bound| bound.dns), &parts.config.dns),
-            reach::probe_connectivity(parts, state),
+            disk::probe_disk(&context.files, context.config.raft.disk_reserve_mib),
+            dns::probe_dns(context.addresses.get().map(|bound| bound.dns), &context.config.dns),
+            reach::probe_connectivity(context, state),
         );
-        let view = parts.views.load();
+        let view = context.views.load();
         let exported = policies::list_exported_services(&view);
         Ok(pb::NodeFacts {
             position: Some(reading.position),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            name: parts.config.node.name.clone(),
-            trust_domain: parts.trust_domain.to_string(),
+            name: context.config.node.name.clone(),
+            trust_domain: context.trust_domain.to_string(),
             // Read the clock as late as possible, because the client compares it with its own to detect skew.
-            wall_ms: parts.now().0,
+            wall_ms: context.now().0,
             no_quorum,
             nodes: nodes.into_iter().map(|status| node_to_proto(status, state)).collect(),
             disk: Some(disk),
@@ -73,25 +73,25 @@ impl AdminHandler {
             peers: self.peer_statuses(state),
             trusted_domains: self.trusted_domains(state),
             foreign_trust_domains: self.trust_domain_statuses(state),
-            subscribers: parts.list_subscribers(),
+            subscribers: context.list_subscribers(),
             unverified_endpoints: state.unverified_count() as u64,
             drills: self.active_drills(state),
-            contests: list_duplicate_ids(parts),
+            contests: list_duplicate_ids(context),
             exports: state.exports().count() as u64,
-            ready_gateways: count_ready_gateways(parts, state) as u64,
-            overruled: list_overridden_services(parts),
-            stalled: list_ineffective_objects(parts),
-            unreadable: policies::list_unreadable_objects(parts),
-            unmatched_selectors: policies::list_unmatched_selectors(parts, state),
+            ready_gateways: count_ready_gateways(context, state) as u64,
+            overruled: list_overridden_services(context),
+            stalled: list_ineffective_objects(context),
+            unreadable: policies::list_unreadable_objects(context),
+            unmatched_selectors: policies::list_unmatched_selectors(context, state),
             failover_denials: policies::list_failover_denials(&view, &exported),
             deny_bypasses: policies::list_deny_bypasses(&view, &exported),
             unknown_regions: policies::list_field_findings(&view, find_unknown_regions),
             excluded_services: policies::list_field_findings(&view, find_excluded_services),
-            findings: findings::list_findings(parts, state, &view),
+            findings: findings::list_findings(context, state, &view),
             unserved: list_unavailable_services(state),
-            enforcement_gaps: legacy_gaps::list_enforcement_gaps(parts),
-            revocation_gaps: revocation_gaps::list_gaps(parts, revocation_gaps::newest_revision(state)),
-            objectives: parts.objectives.list(&view, parts.now(), &parts.traffic),
+            enforcement_gaps: legacy_gaps::list_enforcement_gaps(context),
+            revocation_gaps: revocation_gaps::list_gaps(context, revocation_gaps::newest_revision(state)),
+            objectives: context.objectives.list(&view, context.now(), &context.traffic),
         })
     }
 
@@ -137,8 +137,8 @@ impl AdminHandler {
     }
 }
 
-fn list_duplicate_ids(parts: &NodeContext) -> Vec<pb::Contest> {
-    let duplicates = parts.duplicate_ids.list(clock::now().into_std()).into_iter();
+fn list_duplicate_ids(context: &NodeContext) -> Vec<pb::Contest> {
+    let duplicates = context.duplicate_ids.list(clock::now().into_std()).into_iter();
     let rows = duplicates.map(|duplicate| pb::Contest {
         who: duplicate.lessee.to_string(),
         addresses: duplicate.addresses.into_iter().collect(),

@@ -61,7 +61,7 @@ struct ApplyStep {
 
 impl AdminHandler {
     pub(crate) async fn apply(&self, request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
-        let (CatalogReadResult { state, position }, parts) = (self.read_catalog(None).await?, &self.parts);
+        let (CatalogReadResult { state, position }, context) = (self.read_catalog(None).await?, &self.parts);
         let operator = self.tenant_operator.as_ref();
         let scope = operator
             .map(|it| self.tenant_scope(Arc::clone(&state), it))
@@ -70,12 +70,18 @@ impl AdminHandler {
             scope.check_apply(&request)?;
         }
         let mut steps = self.plan_apply(&state, &request)?;
-        let preview = ChangePreview::new(&parts.config.region, &parts.views.load(), &state, &steps, parts.now());
+        let preview = ChangePreview::new(
+            &context.config.region,
+            &context.views.load(),
+            &state,
+            &steps,
+            context.now(),
+        );
         cross_validate_objects(
             &preview,
             &state,
             &mut steps,
-            legacy_gaps::legacy_proxy_warning(parts).as_deref(),
+            legacy_gaps::legacy_proxy_warning(context).as_deref(),
         );
         self.warn_about_older_proxies(&preview, &mut steps);
         preview.warn_about_lifted_guardrails(&mut steps);
@@ -94,7 +100,7 @@ impl AdminHandler {
         let position = if is_refused || commands.is_empty() {
             Some(position)
         } else if request.dry_run {
-            dry_run_command(&state, CatalogCommand::Together(commands), parts.now())?;
+            dry_run_command(&state, CatalogCommand::Together(commands), context.now())?;
             Some(position)
         } else {
             self.commit(CatalogCommand::Together(commands)).await?.position

@@ -29,14 +29,14 @@ const CA_EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 impl AdminHandler {
     pub(crate) async fn get_status(&self, request: pb::StatusRequest) -> ApiResult<pb::Status> {
         let reading = self.read_catalog(request.read).await?;
-        let (state, parts) = (&reading.state, &self.parts);
-        let nodes = parts.replica.probe_nodes().await;
+        let (state, context) = (&reading.state, &self.parts);
+        let nodes = context.replica.probe_nodes().await;
         let (unreadable, unreachable_gateways) = tokio::join!(
-            policies::collect_policy_warnings(parts, &nodes),
-            Box::pin(list_unreachable_gateways(parts))
+            policies::collect_policy_warnings(context, &nodes),
+            Box::pin(list_unreachable_gateways(context))
         );
         let peers = self.peer_statuses(state);
-        let svid = parts.identity.svid();
+        let svid = context.identity.svid();
         let facts = StatusWarningInputs {
             now: clock::wall(),
             nodes: &nodes,
@@ -44,27 +44,27 @@ impl AdminHandler {
             unverified: state.unverified_count(),
             certificate: (svid.renew_at(), svid.not_after()),
             ca_expires_at: state.authority().map(|record| record.not_after),
-            gateways: count_ready_gateways(parts, state),
+            gateways: count_ready_gateways(context, state),
             exports: state.exports().count(),
             diverged: list_diverged_nodes(state, &nodes),
             conflicts: state.conflicts().map(|service| service.name.to_string()).collect(),
             drills: self.active_drills(state),
-            overridden: list_overridden_services(parts),
-            stalled: list_ineffective_objects(parts),
+            overridden: list_overridden_services(context),
+            stalled: list_ineffective_objects(context),
         };
-        let excess_entries = describe_excess_entries(&parts.views.load(), &parts.config.node.cluster);
-        let ingress = list_gateway_warnings(&parts.views.load(), state);
+        let excess_entries = describe_excess_entries(&context.views.load(), &context.config.node.cluster);
+        let ingress = list_gateway_warnings(&context.views.load(), state);
         Ok(pb::Status {
             warnings: [build_status_warnings(&facts), unreadable, excess_entries, ingress].concat(),
             nodes: nodes.into_iter().map(|status| node_to_proto(status, state)).collect(),
             peers,
-            subscribers: parts.list_subscribers(),
+            subscribers: context.list_subscribers(),
             services: state.service_count() as u64,
             endpoints: state.all_endpoints().count() as u64,
             unverified_endpoints: state.unverified_count() as u64,
             level: state.level(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            trust_domain: parts.trust_domain.to_string(),
+            trust_domain: context.trust_domain.to_string(),
             gateways: state.gateways().map(|gateway| (**gateway).clone().into()).collect(),
             unreachable_gateways,
             position: Some(reading.position),
@@ -73,23 +73,23 @@ impl AdminHandler {
 }
 
 /// Number of ready gateways in this region.
-pub(super) fn count_ready_gateways(parts: &NodeContext, state: &CatalogState) -> usize {
-    let own = state.gateways().filter(|gateway| gateway.region == parts.config.region);
+pub(super) fn count_ready_gateways(context: &NodeContext, state: &CatalogState) -> usize {
+    let own = state.gateways().filter(|it| it.region == context.config.region);
     own.filter(|gateway| gateway.state == EndpointState::Ready).count()
 }
 
 /// Services whose local routing rules override those of the region that first defined them.
-pub(super) fn list_overridden_services(parts: &NodeContext) -> Vec<String> {
-    let view = parts.views.load();
+pub(super) fn list_overridden_services(context: &NodeContext) -> Vec<String> {
+    let view = context.views.load();
     let services = view.services();
     let overridden = services.filter(|(_, entry)| route::has_local_override(&view, entry));
     to_strings(overridden.map(|(name, _)| name))
 }
 
 /// The first few objects that cannot take effect, each with the reason.
-pub(super) fn list_ineffective_objects(parts: &NodeContext) -> Vec<String> {
+pub(super) fn list_ineffective_objects(context: &NodeContext) -> Vec<String> {
     const NAMED_MAX: usize = 5;
-    let view = parts.views.load();
+    let view = context.views.load();
     let stalled = view.objects().filter_map(|parsed| {
         let reason = route::explain_ineffective(&view, parsed)?;
         Some(format!("{}: {reason}", parsed.object.id))

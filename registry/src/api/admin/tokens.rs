@@ -76,8 +76,8 @@ impl AdminHandler {
             let reason = format!("exceeds {} (30 days)", TTL_MAX.as_secs());
             return Err(invalid_field("ttl_seconds", reason));
         }
-        let parts = &self.parts;
-        let state = parts.replica.state();
+        let context = &self.parts;
+        let state = context.replica.state();
         let bundle = state.own_bundle().ok_or(RegistryApiError::Empty)?;
         let secret = TokenSecret::generate().map_err(|error| RegistryApiError::Authority(error.to_string()))?;
         let expires_at = clock::wall().plus(ttl);
@@ -88,11 +88,11 @@ impl AdminHandler {
             uses,
         };
         self.commit(self.build_put_token(record)).await?;
-        let nodes = parts.replica.nodes();
+        let nodes = context.replica.nodes();
         let token = JoinToken {
             kind,
-            region: parts.config.region.clone(),
-            trust_domain: parts.trust_domain.clone(),
+            region: context.config.region.clone(),
+            trust_domain: context.trust_domain.clone(),
             addresses: nodes.iter().map(|status| address(&status.node).clone()).collect(),
             anchors: bundle.anchors().map(|der| der.to_vec()).collect(),
             secret,

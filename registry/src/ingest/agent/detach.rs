@@ -10,7 +10,7 @@ use crate::{catalog::CatalogCommand, context::ApiResult};
 impl AgentStreams {
     async fn detach(&self, lease: &LeaseEpoch) -> ApiResult<Revision> {
         let LeaseEpoch { lessee, epoch } = lease.clone();
-        let committed = self.parts.propose(CatalogCommand::Detach { lessee, epoch }).await?;
+        let committed = self.context.propose(CatalogCommand::Detach { lessee, epoch }).await?;
         self.leases.forget(lease);
         Ok(committed.revision)
     }
@@ -29,10 +29,13 @@ impl AgentSession {
         let (Some(lease), Some(PodReporter::Watching(mut pod))) = (self.lease, self.pod) else {
             return;
         };
-        let parts = &self.agents.parts;
-        let deletion = tokio::time::timeout(parts.config.lease.ttl, pod.wait_until_deleted());
-        let is_deleted = matches!(parts.tasks.shutdown().run_until_triggered(deletion).await, Some(Ok(())));
-        let committed = parts.replica.state().lease(&lease.lessee);
+        let context = &self.agents.context;
+        let deletion = tokio::time::timeout(context.config.lease.ttl, pod.wait_until_deleted());
+        let is_deleted = matches!(
+            context.tasks.shutdown().run_until_triggered(deletion).await,
+            Some(Ok(()))
+        );
+        let committed = context.replica.state().lease(&lease.lessee);
         if is_deleted && committed.is_some_and(|committed| committed.epoch == lease.epoch) {
             match self.agents.detach(&lease).await {
                 Ok(revision) => info!(?lease, %revision, "ended the lease of a deleted pod"),

@@ -93,8 +93,8 @@ fn is_own_observation(state: &CatalogState, called: &BTreeSet<ServiceName>, entr
 impl AgentSession {
     pub(super) fn record_measurements(&mut self, heartbeat: &mut pb::Heartbeat) {
         self.access.0.retain(|_, (since, _)| since.elapsed() < ACCESS_RETENTION);
-        let parts = &self.agents.parts;
-        let (traffic, state, view) = (&parts.traffic, parts.replica.state(), parts.views.load());
+        let context = &self.agents.context;
+        let (traffic, state, view) = (&context.traffic, context.replica.state(), context.views.load());
         let Some(lease) = self
             .workload_id()
             .and_then(|id| state.workload(id))
@@ -115,7 +115,7 @@ impl AgentSession {
             let relation = ClientRelation {
                 is_outsider,
                 is_shut_out: may_be_shut_out && !self.access.may_call(&view, &lease.identity, &callee.service),
-                has_failed_over: !callee.region.is_empty() && *callee.region != *parts.config.region.as_str(),
+                has_failed_over: !callee.region.is_empty() && *callee.region != *context.config.region.as_str(),
             };
             let sorted = relation.sort(&callee, counts);
             if sorted.health != RequestStats::default() && state.is_defined(&callee.service) {
@@ -134,13 +134,13 @@ impl AgentSession {
                 entries.retain(|entry| is_own_observation(&state, &self.called, entry));
             }
         }
-        parts.record_drill_traffic(lease, &state, heartbeat);
+        context.record_drill_traffic(lease, &state, heartbeat);
         heartbeat.traffic = health;
         traffic.record_outbound(None, caller, &state, &shown);
         traffic.record_outbound(Some(&lease.id), caller, &state, &heartbeat.traffic);
         traffic.record_inbound(lease, &state, &heartbeat.received);
         traffic.record_unreadable(&lease.id, &heartbeat.unreadable);
-        parts.loads.record(lease, &state, heartbeat, clock::now().into_std());
+        context.loads.record(lease, &state, heartbeat, clock::now().into_std());
     }
 }
 

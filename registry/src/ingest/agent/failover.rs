@@ -13,7 +13,7 @@ impl AgentSession {
         let Some((client, caller)) = self.workload_id().cloned().zip(self.caller.as_ref()) else {
             return Vec::new();
         };
-        let (context, access) = (&self.agents.parts, &mut self.access);
+        let (context, access) = (&self.agents.context, &mut self.access);
 
         let mut is_allowed = |service: &ServiceName, port: u32| {
             let view = context.views.load();
@@ -28,13 +28,13 @@ impl AgentSession {
 
     /// Records a proxy's diversions, and returns those of its suspected endpoints that others have diverted.
     pub(super) fn exchange_diversions(&self, heartbeat: &pb::Heartbeat) -> Vec<String> {
-        let parts = &self.agents.parts;
-        let renewed = parts.replica.diversions().record(&heartbeat.diverted);
+        let context = &self.agents.context;
+        let renewed = context.replica.diversions().record(&heartbeat.diverted);
         if !renewed.is_empty() {
-            let node = Arc::clone(parts);
+            let node = Arc::clone(context);
             let broadcast = async move { node.replica.broadcast_diversions(&renewed).await };
-            parts.tasks.spawn("diversions", ExitPolicy::Ignore, broadcast);
+            context.tasks.spawn("diversions", ExitPolicy::Ignore, broadcast);
         }
-        parts.replica.diversions().filter_diverted(&heartbeat.suspected)
+        context.replica.diversions().filter_diverted(&heartbeat.suspected)
     }
 }

@@ -7,15 +7,15 @@ use proto::admin::v1::NodeFinding;
 
 use crate::{catalog::CatalogState, context::NodeContext};
 
-pub(super) fn list_findings(parts: &NodeContext, state: &CatalogState, view: &View) -> Vec<NodeFinding> {
-    let (mut findings, config) = (parts.lockouts.list(state), &parts.config);
+pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &View) -> Vec<NodeFinding> {
+    let (mut findings, config) = (context.lockouts.list(state), &context.config);
     if config.serves_http_catalog && !config.listen.http.ip().is_loopback() && state.tenants().next().is_some() {
         findings.push(NodeFinding {
             name: "catalog-public".to_owned(),
             is_fault: false,
             seen: format!(
                 "node {} shows every tenant's data on {}, without authentication",
-                parts.node, config.listen.http
+                context.node, config.listen.http
             ),
             next: "set listen.http_catalog = false; health checks and metrics stay".to_owned(),
         });

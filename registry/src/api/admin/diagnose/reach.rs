@@ -23,9 +23,9 @@ const CONCURRENCY_MAX: usize = 64;
 /// that the port is open.
 type ProbeTarget = (pb::Reach, Option<ExpectedPeer>);
 
-pub(super) async fn probe_connectivity(parts: &NodeContext, state: &CatalogState) -> Vec<pb::Reach> {
-    let credentials = ClientCredentials::from(parts.identity.clone());
-    let targets = list_probe_targets(parts, state).into_iter().take(TARGETS_MAX);
+pub(super) async fn probe_connectivity(context: &NodeContext, state: &CatalogState) -> Vec<pb::Reach> {
+    let credentials = ClientCredentials::from(context.identity.clone());
+    let targets = list_probe_targets(context, state).into_iter().take(TARGETS_MAX);
     let attempts: Vec<_> = targets.map(|target| run_probe(target, &credentials)).collect();
     stream::iter(attempts).buffered(CONCURRENCY_MAX).collect().await
 }
@@ -42,9 +42,9 @@ async fn run_probe((mut row, expect): ProbeTarget, credentials: &ClientCredentia
     row
 }
 
-fn list_probe_targets(parts: &NodeContext, state: &CatalogState) -> Vec<ProbeTarget> {
+fn list_probe_targets(context: &NodeContext, state: &CatalogState) -> Vec<ProbeTarget> {
     let mut all = Vec::new();
-    let registry = ExpectedPeer::System(SystemRole::Registry, parts.trust_domain.clone());
+    let registry = ExpectedPeer::System(SystemRole::Registry, context.trust_domain.clone());
     let mut add = |kind: &str, target: &str, port: &str, address: &str, expect: Option<&ExpectedPeer>| {
         let row = pb::Reach {
             kind: kind.to_owned(),
@@ -55,15 +55,15 @@ fn list_probe_targets(parts: &NodeContext, state: &CatalogState) -> Vec<ProbeTar
         };
         all.extend((!address.is_empty()).then(|| (row, expect.cloned())));
     };
-    let own = parts.node.to_string();
-    if let Some(bound) = parts.addresses.get() {
+    let own = context.node.to_string();
+    if let Some(bound) = context.addresses.get() {
         let at = |address: SocketAddr| local_dial_address(address).to_string();
         add("self", &own, "api", &at(bound.api), Some(&registry));
         add("self", &own, "raft", &at(bound.raft), Some(&registry));
         add("self", &own, "federation", &at(bound.federation), Some(&registry));
         add("self", &own, "http", &at(bound.http), None);
     }
-    for status in parts.replica.other_nodes() {
+    for status in context.replica.other_nodes() {
         let (id, node) = (status.id.to_string(), &status.node);
         add("node", &id, "raft", &node.raft_address, Some(&registry));
         add("node", &id, "api", &node.api_address, Some(&registry));

@@ -117,23 +117,23 @@ impl AdminHandler {
 }
 
 /// On the leader, undoes temporary changes when they expire. Never returns.
-pub(crate) async fn expire_objects(parts: Arc<NodeContext>) {
+pub(crate) async fn expire_objects(context: Arc<NodeContext>) {
     let handler = AdminHandler {
         operator: AUTHOR.into(),
         who: CallerRole::Administrator,
-        ..AdminHandler::new(Arc::clone(&parts))
+        ..AdminHandler::new(Arc::clone(&context))
     };
     let (mut tick, mut retry_at) = (delayed_interval(CHECK_INTERVAL), BTreeMap::new());
     loop {
         tick.tick().await;
-        if !parts.replica.position().is_leader {
+        if !context.replica.position().is_leader {
             continue;
         }
-        let (view, now) = (parts.views.load(), parts.now());
+        let (view, now) = (context.views.load(), context.now());
         retry_at.retain(|_, at| now < *at);
         let is_due = |parsed: &&Arc<ParsedObject>| {
             matches!(&parsed.rule, Spec::Expiry(expiry) if expiry.expires_at <= now)
-                && *parsed.object.id.region() == parts.config.region
+                && *parsed.object.id.region() == context.config.region
                 && !retry_at.contains_key(&parsed.object.id)
         };
         let due: Vec<_> = view

@@ -30,9 +30,9 @@ const LISTED_MAX: usize = 100;
 const PROXIES_MAX: usize = 5;
 
 /// Objects that this node or any of its proxies cannot parse.
-pub(crate) fn list_unreadable_objects(parts: &NodeContext) -> Vec<pb::UnreadableObject> {
-    let view = parts.views.load();
-    merge_unreadable_reports(list_node_unreadable_objects(&view).chain(parts.traffic.unreadable_objects()))
+pub(crate) fn list_unreadable_objects(context: &NodeContext) -> Vec<pb::UnreadableObject> {
+    let view = context.views.load();
+    merge_unreadable_reports(list_node_unreadable_objects(&view).chain(context.traffic.unreadable_objects()))
 }
 
 fn list_node_unreadable_objects(view: &View) -> impl Iterator<Item = pb::UnreadableObject> {
@@ -68,7 +68,7 @@ fn merge_unreadable_reports(rows: impl Iterator<Item = pb::UnreadableObject>) ->
 }
 
 /// Policy warnings for the whole region. Each node knows only its own proxies, so all reachable nodes are queried.
-pub(super) async fn collect_policy_warnings(parts: &NodeContext, nodes: &[NodeStatus]) -> Vec<String> {
+pub(super) async fn collect_policy_warnings(context: &NodeContext, nodes: &[NodeStatus]) -> Vec<String> {
     let mut others = NodeClients::default();
     let down = nodes.iter().filter(|node| node.reachable == Some(false));
     let down = down.map(|node| node.node.api_address.clone());
@@ -78,22 +78,22 @@ pub(super) async fn collect_policy_warnings(parts: &NodeContext, nodes: &[NodeSt
         within_ms: 1,
         ..TrafficRequest::default()
     };
-    let replies = others.query_traffic(parts, &request).await;
+    let replies = others.query_traffic(context, &request).await;
     let theirs = replies.into_iter().flat_map(|reply| reply.unreadable);
-    let rows = merge_unreadable_reports(list_unreadable_objects(parts).into_iter().chain(theirs));
+    let rows = merge_unreadable_reports(list_unreadable_objects(context).into_iter().chain(theirs));
     let warning = |row: &pb::UnreadableObject| {
         let (seen, next) = describe_unreadable(row);
         format!("{seen}; {next}")
     };
-    let view = parts.views.load();
+    let view = context.views.load();
     let has_policies = view.objects().any(|parsed| parsed.rule.inbound_selector().is_some());
-    let old_proxies = legacy_gaps::legacy_proxy_warning(parts).filter(|_| has_policies);
+    let old_proxies = legacy_gaps::legacy_proxy_warning(context).filter(|_| has_policies);
     rows.iter().map(warning).chain(old_proxies).collect()
 }
 
 /// Policies whose selector matches no workload, each with its labels.
-pub(crate) fn list_unmatched_selectors(parts: &NodeContext, state: &CatalogState) -> Vec<String> {
-    let view = parts.views.load();
+pub(crate) fn list_unmatched_selectors(context: &NodeContext, state: &CatalogState) -> Vec<String> {
+    let view = context.views.load();
     let (index, ingresses) = (WorkloadIndex::new(&view), list_ingresses(state));
     let unmatched = view.objects().filter_map(|parsed| {
         let finding = index.check_selector(parsed);
