@@ -1,6 +1,6 @@
-//! Kubernetes status conditions. Deterministic, no I/O.
+//! Kubernetes status conditions and patches. Deterministic, no I/O.
 
-use kube::core::ObjectMeta;
+use kube::core::{DynamicObject, ObjectMeta};
 use serde_json::{Value, json};
 
 /// The API server refuses longer messages.
@@ -41,4 +41,14 @@ impl StatusCondition {
             "lastTransitionTime": since.unwrap_or(now),
         })
     }
+}
+
+/// Returns `status` unless the object already has all its fields. An empty list equals a missing one.
+pub(super) fn patch_if_different(object: &DynamicObject, status: Value) -> Option<Value> {
+    let is_same = |(key, value): (&String, &Value)| {
+        let held = &object.data["status"][key];
+        held == value || held.is_null() && value.as_array().is_some_and(Vec::is_empty)
+    };
+    let is_current = status.as_object()?.iter().all(is_same);
+    (!is_current).then_some(status)
 }

@@ -38,7 +38,6 @@ use mesh::{
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::Instant};
 
-pub(super) use self::selection::ClusterObject;
 use self::{
     class::CLASS,
     facts::BackendExistence,
@@ -51,7 +50,7 @@ use self::{
 };
 use super::{
     follow::{WatchChangeStream, is_store_synced, reflect_kind},
-    kinds::{InstalledKind, KindsByGroup},
+    kinds::{ClusterObject, InstalledKind, KindsByGroup},
     objects::{MANAGED_BY, RegistryObjectKey, RegistryObjects, RegistrySyncReport},
     pending_write::{KubeWriteOp, PendingKubeWrite, now_rfc3339},
     rules::conversions::ConversionCache,

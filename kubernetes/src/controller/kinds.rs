@@ -1,10 +1,10 @@
 //! Discovers optional kinds, whose CustomResourceDefinitions may be installed or removed at any time.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use kube::{
     Client,
-    core::ApiResource,
+    core::{ApiResource, DynamicObject},
     discovery::{ApiGroup, Discovery},
 };
 use tracing::warn;
@@ -20,6 +20,9 @@ pub(super) struct InstalledKind {
     pub(super) kind: &'static str,
     pub(super) resource: ApiResource,
 }
+
+/// An object of the cluster and its kind.
+pub(super) type ClusterObject<'a> = (&'a InstalledKind, Arc<DynamicObject>);
 
 /// Runs `follow` with the installed kinds, restarting it when they change. Never returns.
 pub(super) async fn run_with_installed_kinds<F: Future<Output = ()>>(

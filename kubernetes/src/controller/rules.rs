@@ -16,8 +16,8 @@ use tracing::info;
 use self::conversions::ConversionCache;
 use super::{
     follow::{DEBOUNCE, DesiredObjects, is_store_synced, publish_desired_objects, reflect_kind},
-    gateway::{ClusterObject, GatewayContext, GatewayReconciler, INGRESS_KINDS},
-    kinds::{self, InstalledKind},
+    gateway::{GatewayContext, GatewayReconciler, INGRESS_KINDS},
+    kinds::{self, ClusterObject, InstalledKind},
     objects::{EXCERPT_KINDS, RegistryObjects, RegistrySyncReport},
     pacer::JobPacer,
     pending_write::{self, KubeWriteOp, PendingKubeWrite},

@@ -1,6 +1,7 @@
 //! Converts AWS App Mesh: CRDs, the API's JSON, and CloudFormation templates. Deterministic, no I/O.
 
 mod access;
+mod caller;
 mod egress;
 mod gateway;
 mod hosts;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use kube::{ResourceExt, core::DynamicObject};
 use serde_json::{Value, json};
 
-use super::{
-    super::{condition::StatusCondition, rules::status::CONTROLLER},
-    status::patch_if_different,
+use super::super::{
+    condition::{StatusCondition, patch_if_different},
+    rules::status::CONTROLLER,
 };
 use crate::rule_object::GATEWAY_API;
 

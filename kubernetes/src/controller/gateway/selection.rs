@@ -1,19 +1,16 @@
 //! Decides which of the cluster's objects an ingress needs in the registry. Gateways of other classes and their routes
 //! cost nothing. Deterministic, no I/O.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use kube::{ResourceExt, core::DynamicObject};
 use serde_json::Value;
 
 use super::{
-    super::kinds::InstalledKind,
+    super::kinds::ClusterObject,
     class::{CLASS, is_own_class},
 };
 use crate::{discovery::ObjectName, pod::get_json_array, rule_object::GATEWAY_API};
-
-/// An object of the cluster and its kind.
-pub(in crate::controller) type ClusterObject<'a> = (&'a InstalledKind, Arc<DynamicObject>);
 
 /// The Gateways of our class, and the ListenerSets that name one of them.
 #[derive(Debug, Default)]

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use super::{
     super::{
-        condition::StatusCondition,
+        condition::{StatusCondition, patch_if_different},
+        kinds::ClusterObject,
         objects::{ObjectSyncOutcome, RegistrySyncReport},
         pending_write::{KubeWriteOp, PendingKubeWrite},
         rules::{
@@ -23,7 +24,7 @@ use super::{
     },
     address::{GatewayAddressError, is_same_address},
     resources::RESERVED_PORTS,
-    selection::{ClusterObject, OwnParents},
+    selection::OwnParents,
 };
 use crate::{discovery::ObjectName, pod::get_json_array, rule_object::GATEWAY_API};
 
@@ -343,14 +344,4 @@ fn replace_own_entries(object: &DynamicObject, key: &str, own: Vec<Value>) -> Op
     let others = get_json_array(&object.data["status"], key).iter();
     let others = others.filter(|entry| !is_own_entry(entry)).cloned();
     Some(json!({key: others.chain(own).collect::<Vec<_>>()}))
-}
-
-/// Returns `status` unless the object already has all its fields. An empty list equals a missing one.
-pub(super) fn patch_if_different(object: &DynamicObject, status: Value) -> Option<Value> {
-    let is_same = |(key, value): (&String, &Value)| {
-        let held = &object.data["status"][key];
-        held == value || held.is_null() && value.as_array().is_some_and(Vec::is_empty)
-    };
-    let is_current = status.as_object()?.iter().all(is_same);
-    (!is_current).then_some(status)
 }

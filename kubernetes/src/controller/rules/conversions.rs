@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     super::{
-        gateway::ClusterObject,
+        kinds::ClusterObject,
         objects::{RegistryObjectKey, RegistryObjects},
     },
     object::convert_object,

@@ -3,42 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{
-    access::MeshCaller,
+    caller::MeshCaller,
     nodes::{VirtualNode, VirtualNodes},
-    resources::MeshResource,
     services::VirtualServices,
 };
 use crate::{names::selects, output::Output, source::Field};
 
 /// What App Mesh allows despite `DROP_ALL`.
 const AWS_APIS: (&str, u16) = ("*.amazonaws.com", 443);
-
-/// The `ports` and `endpoints` of a ServiceEntry, if the router only has a TCP route to external hosts.
-pub(super) fn read_external_router(
-    nodes: &VirtualNodes<'_>,
-    router: &MeshResource<'_>,
-    routes: &[Field<'_>],
-) -> Option<Value> {
-    let listeners = router.spec.get("listeners").items();
-    let ([spec], [listener]) = (routes, listeners.as_slice()) else {
-        return None;
-    };
-    let (route, mut endpoints) = (spec.get("tcpRoute").present()?, Vec::new());
-    for target in route.get("action").get("weightedTargets").items() {
-        let node = nodes.follow(&target).filter(|node| node.is_external)?;
-        let port = target.get("port").port().or(node.listeners.first().map(|it| it.port))?;
-        let weight = target.get("weight").integer()?;
-        endpoints.extend((weight > 0).then(|| json!({"address": node.host, "ports": {"tcp": port}, "weight": weight})));
-    }
-    spec.ignore_keys(&["name", "priority"]);
-    let port = listener.get("portMapping").get("port").port()?;
-    let is_matched = route.get("match").get("port").port().is_none_or(|it| it == port);
-    let ports = json!([{"number": port, "name": "tcp", "protocol": "TCP"}]);
-    (is_matched && !endpoints.is_empty()).then(|| json!({"resolution": "DNS", "ports": ports, "endpoints": endpoints}))
-}
 
 /// The nodes of one namespace, as callers of external hosts.
 pub(super) struct NamespaceEgress<'a> {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
-    access::MeshCaller,
+    caller::MeshCaller,
     nodes::read_listener,
     resources::{MeshResource, MeshResources, to_label},
     routes::{RouteRule, RouteTarget, find_protocol_route, read_http_match, sort_routes},

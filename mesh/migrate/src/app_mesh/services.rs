@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
-    egress::read_external_router,
     hosts::HostNames,
     nodes::{VirtualNode, VirtualNodes},
     resources::{MeshResource, MeshResources},
@@ -167,4 +166,24 @@ fn build_node_rules(node: &VirtualNode<'_>, origin: &Field<'_>) -> Vec<RouteRule
         })
     });
     rules.collect()
+}
+
+/// The `ports` and `endpoints` of a ServiceEntry, if the router only has a TCP route to external hosts.
+fn read_external_router(nodes: &VirtualNodes<'_>, router: &MeshResource<'_>, routes: &[Field<'_>]) -> Option<Value> {
+    let listeners = router.spec.get("listeners").items();
+    let ([spec], [listener]) = (routes, listeners.as_slice()) else {
+        return None;
+    };
+    let (route, mut endpoints) = (spec.get("tcpRoute").present()?, Vec::new());
+    for target in route.get("action").get("weightedTargets").items() {
+        let node = nodes.follow(&target).filter(|node| node.is_external)?;
+        let port = target.get("port").port().or(node.listeners.first().map(|it| it.port))?;
+        let weight = target.get("weight").integer()?;
+        endpoints.extend((weight > 0).then(|| json!({"address": node.host, "ports": {"tcp": port}, "weight": weight})));
+    }
+    spec.ignore_keys(&["name", "priority"]);
+    let port = listener.get("portMapping").get("port").port()?;
+    let is_matched = route.get("match").get("port").port().is_none_or(|it| it == port);
+    let ports = json!([{"number": port, "name": "tcp", "protocol": "TCP"}]);
+    (is_matched && !endpoints.is_empty()).then(|| json!({"resolution": "DNS", "ports": ports, "endpoints": endpoints}))
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::instances::index_workloads;
 use crate::{
     detect::SourceMesh,
     index::NameIndex,
@@ -226,4 +225,22 @@ impl<'a> ConfigEntries<'a> {
 /// The NAME in `--service` and `--account`.
 pub(super) fn format_option_key(name: &str, namespace: Option<&str>) -> String {
     namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}/{name}"))
+}
+
+pub(super) fn read_annotation<'a>(workload: &Workload<'a>, key: &str) -> Option<Vec<&'a str>> {
+    let text = workload.annotations().peek()[format!("consul.hashicorp.com/{key}")].as_str()?;
+    Some(text.split(',').map(str::trim).collect())
+}
+
+pub(super) fn read_service_names<'a>(workload: &Workload<'a>) -> Option<Vec<&'a str>> {
+    read_annotation(workload, "connect-service").or_else(|| read_annotation(workload, "kubernetes-service"))
+}
+
+fn index_workloads<'a>(input: &'a Input<'a>) -> NameIndex<&'a Workload<'a>> {
+    NameIndex::new(input.workloads.iter().flat_map(|workload| {
+        let services = read_service_names(workload).into_iter().flatten();
+        services
+            .chain([workload.source.name(), workload.account])
+            .map(move |name| (name, workload))
+    }))
 }

@@ -5,33 +5,14 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::entries::ConfigEntries;
+use super::entries::{ConfigEntries, read_annotation, read_service_names};
 use crate::{
     detect::SourceMesh,
-    index::NameIndex,
     input::{Input, Service, Workload},
     names::{AccountRef, LabelMap, ServiceRef, selects},
     output::{Output, match_labels},
     source::Field,
 };
-
-fn read_annotation<'a>(workload: &Workload<'a>, key: &str) -> Option<Vec<&'a str>> {
-    let text = workload.annotations().peek()[format!("consul.hashicorp.com/{key}")].as_str()?;
-    Some(text.split(',').map(str::trim).collect())
-}
-
-fn read_service_names<'a>(workload: &Workload<'a>) -> Option<Vec<&'a str>> {
-    read_annotation(workload, "connect-service").or_else(|| read_annotation(workload, "kubernetes-service"))
-}
-
-pub(super) fn index_workloads<'a>(input: &'a Input<'a>) -> NameIndex<&'a Workload<'a>> {
-    NameIndex::new(input.workloads.iter().flat_map(|workload| {
-        let services = read_service_names(workload).into_iter().flatten();
-        services
-            .chain([workload.source.name(), workload.account])
-            .map(move |name| (name, workload))
-    }))
-}
 
 /// Without the annotation, it depends on a Helm value that no manifest shows.
 fn may_have_sidecar(workload: &Workload<'_>) -> bool {
