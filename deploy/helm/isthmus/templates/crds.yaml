@@ -1,5 +1,5 @@
 # Isthmus CRDs. They are ordinary templates, so that upgrades add new fields. Helm keeps them on uninstall, because deleting a CRD
-# deletes all its objects.
+# deletes all its objects. Tests in kubernetes/src/controller/rules/tests.rs compare the fields with those that the parsers read.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -17,9 +17,7 @@ spec:
       additionalPrinterColumns:
         - {name: Default, type: string, jsonPath: .spec.default}
         - {name: Open Until, type: string, jsonPath: .spec.openUntil}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Controls which hosts outside the mesh a namespace's workloads may call.
@@ -51,20 +49,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -82,9 +67,7 @@ spec:
       subresources: {status: {}}
       additionalPrinterColumns:
         - {name: Service, type: string, jsonPath: .spec.service}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Controls which regions serve a service, and in which order and proportions.
@@ -138,20 +121,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -170,9 +140,7 @@ spec:
       additionalPrinterColumns:
         - {name: Limits, type: string, jsonPath: '.spec.descriptors[*].rate_limit.requests_per_unit'}
         - {name: Per, type: string, jsonPath: '.spec.descriptors[*].rate_limit.unit'}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Limits the rate of requests to workloads.
@@ -196,14 +164,7 @@ spec:
                       group: {description: Must be gateway.networking.k8s.io., type: string}
                       kind: {description: Gateway or GatewayClass., type: string}
                       name: {description: The name of the target., type: string}
-                selector:
-                  description: Selects the workloads in the namespace that this applies to. Defaults to all.
-                  type: object
-                  properties:
-                    matchLabels:
-                      description: Labels that a workload must have to be selected.
-                      type: object
-                      additionalProperties: {type: string}
+                {{- include "isthmus.workloadSelector" . }}
                 dryRun:
                   description: Counts and logs requests over the limits instead of rejecting them.
                   type: boolean
@@ -242,20 +203,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -274,9 +222,7 @@ spec:
       additionalPrinterColumns:
         - {name: Classes, type: string, jsonPath: '.spec.classes[*].name'}
         - {name: Concurrent, type: integer, jsonPath: .spec.concurrent}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Sets which requests are shed first when a workload is near capacity.
@@ -290,14 +236,7 @@ spec:
               type: object
               required: [classes]
               properties:
-                selector:
-                  description: Selects the workloads in the namespace that this applies to. Defaults to all.
-                  type: object
-                  properties:
-                    matchLabels:
-                      description: Labels that a workload must have to be selected.
-                      type: object
-                      additionalProperties: {type: string}
+                {{- include "isthmus.workloadSelector" . }}
                 concurrent:
                   description: Concurrent requests per replica. If omitted, only workload.capacity_rps applies.
                   type: integer
@@ -328,20 +267,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -359,9 +285,7 @@ spec:
       subresources: {status: {}}
       additionalPrinterColumns:
         - {name: Address, type: string, jsonPath: .spec.address}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: An Envoy ext_authz service that authorizes requests for AuthorizationPolicies with action CUSTOM.
@@ -408,20 +332,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -443,9 +354,7 @@ spec:
         - {name: Phase, type: string, jsonPath: .status.phase}
         - {name: Step, type: integer, jsonPath: .status.step}
         - {name: Weight, type: integer, jsonPath: .status.weight}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Shifts a service's traffic to a new version in steps.
@@ -533,20 +442,7 @@ spec:
                 reason:
                   description: The reason for the current state.
                   type: string
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -565,9 +461,7 @@ spec:
       additionalPrinterColumns:
         - {name: Success, type: number, jsonPath: .spec.successRate}
         - {name: Within, type: string, jsonPath: .spec.latency.limit}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Success rate and latency objectives for a service. `isthmus slo` shows their status.
@@ -600,20 +494,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -632,9 +513,7 @@ spec:
       additionalPrinterColumns:
         - {name: Namespaces, type: string, jsonPath: .spec.namespaces}
         - {name: Requests/s, type: number, jsonPath: .spec.requestsPerSecond}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: An owner of namespaces, and its quotas across all regions.
@@ -669,20 +548,7 @@ spec:
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -700,9 +566,7 @@ spec:
       subresources: {status: {}}
       additionalPrinterColumns:
         - {name: Every, type: string, jsonPath: .spec.every}
-        - {name: Accepted, type: string, jsonPath: '.status.conditions[?(@.type=="Accepted")].status'}
-        - {name: Age, type: date, jsonPath: .metadata.creationTimestamp}
-        - {name: Message, type: string, priority: 1, jsonPath: '.status.conditions[?(@.type=="Accepted")].message'}
+        {{- include "isthmus.acceptedColumns" . }}
       schema:
         openAPIV3Schema:
           description: Repeats a drill within allowed windows. Create it in isthmus-system. `isthmus drill history` lists its runs.
@@ -739,89 +603,14 @@ spec:
                   description: The drill to run, as in the spec of a Drill.
                   type: object
                   properties:
-                    region:
-                      description: The region to evacuate. Set exactly one of region, cutLink, gateway and fault.
-                      type: string
-                    cluster:
-                      description: Evacuates only the endpoints in this cluster.
-                      type: string
-                    zone:
-                      description: Evacuates only the endpoints in this zone.
-                      type: string
-                    service:
-                      description: Evacuates only the endpoints of this service, such as pay.shop.
-                      type: string
-                    percent:
-                      description: Percentage of the traffic to move. Defaults to 100.
-                      type: integer
-                      minimum: 1
-                      maximum: 100
-                    steps:
-                      description: Instead of percent, ascending percentages that each last equally long.
-                      type: array
-                      maxItems: 10
-                      items: {type: integer, minimum: 1, maximum: 100}
-                    drain:
-                      description: Also closes long-lived streams and TCP connections to the evacuated endpoints.
-                      type: boolean
-                    cutLink:
-                      description: Disconnects this region's registry from a peer's. With data, requests cannot cross either.
-                      type: object
-                      required: [peer]
-                      properties:
-                        peer: {type: string}
-                        data: {type: boolean}
-                    gateway:
-                      description: Takes one of this region's gateways out of use. With drain, its connections are closed.
-                      type: object
-                      required: [id]
-                      properties:
-                        id: {type: string}
-                        drain: {type: boolean}
-                    fault:
-                      description: Adds a delay, errors or both to a service's endpoints in this region.
-                      type: object
-                      required: [service]
-                      properties:
-                        service: {type: string}
-                        delay: {type: string}
-                        errorPercent: {type: integer, minimum: 1, maximum: 100}
-                        status: {type: integer, minimum: 500, maximum: 599}
+                    {{- include "isthmus.drillFields" . }}
                     for:
                       description: Maximum duration, up to one day. Defaults to 5m.
                       type: string
-                    reason: {type: string}
-                    force:
-                      description: Start even if requests are predicted to fail, or could not move.
-                      type: boolean
-                    minSuccess:
-                      description: Ends the drill if any service's success rate falls below this percentage. ServiceLevelObjectives also act as guards.
-                      type: number
-                      minimum: 1
-                      maximum: 100
-                    maxP99:
-                      description: Ends the drill if any service's p99 latency exceeds this, for example 300ms.
-                      type: string
-                    noGuards:
-                      description: Disables the guards, so the drill continues even if clients are affected.
-                      type: boolean
             status:
               type: object
               properties:
-                conditions:
-                  type: array
-                  x-kubernetes-list-type: map
-                  x-kubernetes-list-map-keys: [type]
-                  items:
-                    type: object
-                    required: [type, status]
-                    properties:
-                      type: {type: string}
-                      status: {type: string}
-                      reason: {type: string}
-                      message: {type: string}
-                      observedGeneration: {type: integer, format: int64}
-                      lastTransitionTime: {type: string, format: date-time}
+                {{- include "isthmus.conditions" . }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
@@ -858,72 +647,10 @@ spec:
               x-kubernetes-validations:
                 - {rule: self == oldSelf, message: a drill cannot be changed; delete it and create another one}
               properties:
-                region:
-                  description: The region to evacuate. Set exactly one of region, cutLink, gateway and fault.
-                  type: string
-                cluster:
-                  description: Evacuates only the endpoints in this cluster.
-                  type: string
-                zone:
-                  description: Evacuates only the endpoints in this zone.
-                  type: string
-                service:
-                  description: Evacuates only the endpoints of this service, such as pay.shop.
-                  type: string
-                percent:
-                  description: Percentage of the traffic to move. Defaults to 100.
-                  type: integer
-                  minimum: 1
-                  maximum: 100
-                steps:
-                  description: Instead of percent, ascending percentages that each last equally long.
-                  type: array
-                  maxItems: 10
-                  items: {type: integer, minimum: 1, maximum: 100}
-                drain:
-                  description: Also closes long-lived streams and TCP connections to the evacuated endpoints.
-                  type: boolean
-                cutLink:
-                  description: Disconnects this region's registry from a peer's. With data, requests cannot cross either.
-                  type: object
-                  required: [peer]
-                  properties:
-                    peer: {type: string}
-                    data: {type: boolean}
-                gateway:
-                  description: Takes one of this region's gateways out of use. With drain, its connections are closed.
-                  type: object
-                  required: [id]
-                  properties:
-                    id: {type: string}
-                    drain: {type: boolean}
-                fault:
-                  description: Adds a delay, errors or both to a service's endpoints in this region.
-                  type: object
-                  required: [service]
-                  properties:
-                    service: {type: string}
-                    delay: {type: string}
-                    errorPercent: {type: integer, minimum: 1, maximum: 100}
-                    status: {type: integer, minimum: 500, maximum: 599}
-                for:
-                  description: Maximum duration, up to one day. Defaults to 60s.
-                  type: string
-                reason: {type: string}
-                force:
-                  description: Start even if requests are predicted to fail, or could not move.
-                  type: boolean
-                minSuccess:
-                  description: Ends the drill if any service's success rate falls below this percentage. ServiceLevelObjectives also act as guards.
-                  type: number
-                  minimum: 1
-                  maximum: 100
-                maxP99:
-                  description: Ends the drill if any service's p99 latency exceeds this, for example 300ms.
-                  type: string
-                noGuards:
-                  description: Disables the guards, so the drill continues even if clients are affected.
-                  type: boolean
+                    {{- include "isthmus.drillFields" . }}
+                    for:
+                      description: Maximum duration, up to one day. Defaults to 60s.
+                      type: string
             status:
               type: object
               properties:

@@ -363,16 +363,97 @@ fn fields_of_value(value: &Value, schema: &Value, path: &str, fields: &mut BTree
     }
 }
 
-#[test]
-fn crd_schemas_match_the_parsed_fields() {
+fn render_own_crds() -> Vec<Value> {
     let mut values = ChartValues::default();
     values.set("region=eu").unwrap();
-    let installed: Vec<Value> = serde_saphyr::from_multiple(&install::render_manifests(&values).unwrap()).unwrap();
+    let mut installed: Vec<Value> = serde_saphyr::from_multiple(&install::render_manifests(&values).unwrap()).unwrap();
+    installed.retain(|it| it["kind"] == "CustomResourceDefinition" && it["spec"]["group"] == "isthmus.dev");
+    installed
+}
+
+/// Valid objects that together use every field of a kind's CRD.
+fn list_examples(kind: &str) -> Vec<Value> {
     let mut examples = build_example_objects();
-    for definition in installed {
-        if definition["kind"] != "CustomResourceDefinition" || definition["spec"]["group"] != "isthmus.dev" {
-            continue;
+    let drill = examples["DrillSchedule"]["drill"].clone();
+    let (mut specs, mut metadata) = (Vec::from_iter(examples.remove(kind)), json!({"name": "pay"}));
+    match kind {
+        "Drill" => specs.extend(build_exclusive_drills().into_iter().chain([drill])),
+        "DrillSchedule" => {
+            metadata["namespace"] = "isthmus-system".into();
+            specs.extend(build_exclusive_drills().map(|drill| json!({"every": "24h", "drill": drill})));
         }
+        "Peer" => specs.push(json!({"tokenSecret": "peer-us"})),
+        _ => specs.extend(build_exclusive_access_specs(kind)),
+    }
+    let build = |spec| json!({"apiVersion": "isthmus.dev/v1", "kind": kind, "metadata": metadata, "spec": spec});
+    specs.into_iter().map(build).collect()
+}
+
+/// The words that follow `intro` in the parser's error, once the field at `pointer` has a wrong value.
+fn list_parser_choices(object: &Value, pointer: &str, wrong: Value, intro: &str) -> BTreeSet<String> {
+    let mut changed = object.clone();
+    *changed.pointer_mut(pointer).unwrap() = wrong;
+    let findings = rules::parse_object(&changed).1;
+    let lists = findings
+        .iter()
+        .filter_map(|it| it.text.split_once(intro)?.1.split(';').next());
+    lists.flat_map(|list| list.split(", ")).map(str::to_owned).collect()
+}
+
+/// Collects the keys and enum values below `pointer` that only the parser or only the schema has.
+fn collect_schema_drift(object: &Value, pointer: &str, schema: &Value, drift: &mut BTreeSet<String>) {
+    let (kind, value) = (object["kind"].as_str().unwrap(), object.pointer(pointer).unwrap());
+    if let Some(properties) = schema["properties"].as_object() {
+        let mut wrong = value.clone();
+        wrong["unknownKey"] = "?".into();
+        let parsed = list_parser_choices(object, pointer, wrong, "known here: ");
+        let keys = &parsed ^ &properties.keys().cloned().collect();
+        drift.extend(keys.iter().map(|key| format!("{kind} {pointer}/{key}")));
+    }
+    if let Ok(declared) = serde_json::from_value::<BTreeSet<String>>(schema["enum"].clone()) {
+        let parsed = list_parser_choices(object, pointer, "?".into(), "one of ");
+        // Not every parser lists its values.
+        let words = parsed.symmetric_difference(&declared).filter(|_| !parsed.is_empty());
+        drift.extend(words.map(|word| format!("{kind} {pointer}={word}")));
+    }
+    for at in 0..value.as_array().map_or(0, Vec::len) {
+        collect_schema_drift(object, &format!("{pointer}/{at}"), &schema["items"], drift);
+    }
+    for (key, _) in value.as_object().into_iter().flatten() {
+        let below = schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]);
+        collect_schema_drift(object, &format!("{pointer}/{key}"), below, drift);
+    }
+}
+
+/// The API server drops or rejects a field that its CRD lacks.
+#[test]
+fn crds_declare_the_keys_and_values_that_the_parsers_ask_for() {
+    let left_out = [
+        // Istio's older spelling of `targetRefs`.
+        "RequestLimit /spec/targetRef",
+        // The parsers read these only to report that they are not supported.
+        "RequestLimit /spec/targetRefs/0/namespace",
+        "RequestLimit /spec/targetRefs/0/sectionName",
+        "RequestPriority /spec/targetRef",
+        "RequestPriority /spec/targetRefs",
+    ];
+    let mut drift = BTreeSet::new();
+    for definition in render_own_crds() {
+        let kind = definition["spec"]["names"]["kind"].as_str().unwrap();
+        let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
+        let examples = list_examples(kind);
+        assert!(!examples.is_empty(), "add an example of {kind}");
+        for object in examples {
+            collect_schema_drift(&object, "/spec", schema, &mut drift);
+        }
+    }
+    assert_eq!(Vec::from_iter(drift), left_out, "update the CRDs in the Helm chart");
+}
+
+#[test]
+fn crd_schemas_match_the_parsed_fields() {
+    let mut examples = build_example_objects();
+    for definition in render_own_crds() {
         let names = &definition["spec"]["names"];
         // Skip kinds that are not rules, such as Drill.
         let Some(kind) = rules::ObjectKind::find(names["kind"].as_str().unwrap()) else {
@@ -382,22 +463,14 @@ fn crd_schemas_match_the_parsed_fields() {
             assert_eq!(names["shortNames"], json!([kind.short]));
         }
         assert_eq!(rules::ObjectKind::find(names["plural"].as_str().unwrap()), Some(kind));
-        let spec = examples.remove(kind.name).unwrap();
-        let mut specs = vec![spec];
-        let mut metadata = json!({"name": "pay"});
-        if kind.name == "DrillSchedule" {
-            metadata["namespace"] = "isthmus-system".into();
-            specs.extend(build_exclusive_drills().map(|drill| json!({"every": "24h", "drill": drill})));
-        }
-        specs.extend(build_exclusive_access_specs(kind.name));
+        examples.remove(kind.name).unwrap();
         let schema = &definition["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];
         let (mut known, mut used) = (BTreeSet::new(), BTreeSet::new());
         fields_of_schema(schema, "", &mut known);
-        for spec in specs {
-            let object = json!({"apiVersion": "isthmus.dev/v1", "kind": kind.name, "metadata": metadata, "spec": spec});
+        for object in list_examples(kind.name) {
             let (read, findings) = rules::parse_object(&object);
             assert!(read.is_some(), "{findings:?}");
-            fields_of_value(&spec, schema, "", &mut used);
+            fields_of_value(&object["spec"], schema, "", &mut used);
         }
         assert_eq!(known, used, "{}", kind.name);
     }
