@@ -37,11 +37,7 @@ fn restricts_egress(policy: &Source) -> bool {
 }
 
 fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>, policies: &[&Source]) {
-    let (namespace, name, annotations) = (
-        service.id.namespace.as_str(),
-        &service.id.name,
-        service.source.annotations(),
-    );
+    let (id, annotations) = (&service.id, service.source.annotations());
     let get = |key: &str, old_key: &str| {
         let current = annotations.get(&format!("service.cilium.io/{key}")).present();
         current.unwrap_or_else(|| annotations.get(&format!("io.cilium/{old_key}")))
@@ -52,9 +48,9 @@ fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>
     let (shared, affinity) = (get("shared", "shared-service"), get("affinity", "service-affinity"));
     service.source.attribute_to(SourceMesh::Cilium);
     let is_guarded = policies.iter().any(|policy| {
-        policy.kind().contains("Clusterwide") || policy.namespace() == namespace || restricts_egress(policy)
+        policy.kind().contains("Clusterwide") || policy.namespace() == id.namespace || restricts_egress(policy)
     });
-    let is_global = global.boolean() == Some(true);
+    let is_global = global.is_true();
     if is_global && is_guarded {
         global.error(
             "stays local, because a network policy may restrict its traffic between clusters; write an \
@@ -62,30 +58,17 @@ fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>
         );
     }
     if !is_global || is_guarded {
-        return output.merge(
-            &global,
-            "FailoverPolicy",
-            namespace,
-            name,
-            json!({"service": name, "localOnly": true}),
-        );
+        return output.failover_policy(&global, id, json!({"localOnly": true}));
     }
     global.note(format!(
-        "covers TCP ports and every peer; callers without a sidecar must use {}.svc.clusterset.local",
-        service.id
+        "covers TCP ports and every peer; callers without a sidecar must use {id}.svc.clusterset.local"
     ));
-    if !shared.is_some() || shared.boolean() == Some(true) {
-        output.merge(&global, "ServiceExport", namespace, name, json!({}));
+    if !shared.is_some() || shared.is_true() {
+        output.configure(&global, "ServiceExport", id, json!({}));
     }
     match affinity.text().unwrap_or("none") {
         "local" => {}
-        "none" => output.merge(
-            &global,
-            "FailoverPolicy",
-            namespace,
-            name,
-            json!({"service": name, "mode": "spread"}),
-        ),
+        "none" => output.failover_policy(&global, id, json!({"mode": "spread"})),
         "remote" if input.options.regions.is_empty() => {
             affinity.error("needs the other regions; pass --peer CLUSTER=REGION for each")
         }
@@ -97,13 +80,7 @@ fn convert_service(input: &Input<'_>, output: &mut Output, service: &Service<'_>
                 .values()
                 .map(|region| (region.clone(), 1))
                 .collect();
-            output.merge(
-                &affinity,
-                "FailoverPolicy",
-                namespace,
-                name,
-                json!({"service": name, "weights": weights}),
-            );
+            output.failover_policy(&affinity, id, json!({"weights": weights}));
         }
         _ => affinity.error("is not local, remote or none"),
     }

@@ -41,7 +41,7 @@ pub(crate) struct Workload<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) account: &'a str,
     pub(crate) labels: LabelMap,
-    pub(crate) replicas: u64,
+    replicas: u64,
 }
 
 /// Beginnings of the labels that change with each rollout or run, or that the old mesh injects.
@@ -145,6 +145,11 @@ impl<'a> Input<'a> {
         self.services_named(&id.name).find(|service| service.id == *id)
     }
 
+    /// The selector of a Service, if the input has the Service and it has one.
+    pub(crate) fn selector(&self, id: &ServiceRef) -> Option<&LabelMap> {
+        Some(&self.service(id)?.selector).filter(|selector| !selector.is_empty())
+    }
+
     pub(crate) fn services_named(&self, name: &str) -> impl Iterator<Item = &Service<'a>> {
         self.services_by_name
             .get(name)
@@ -156,6 +161,12 @@ impl<'a> Input<'a> {
     pub(crate) fn resolve_host(&self, host: &str, own_namespace: &str) -> Option<ServiceRef> {
         let given = self.options.services.get(host).cloned();
         given.or_else(|| ServiceRef::from_host(host, own_namespace))
+    }
+
+    /// The replicas of the selected workloads, or 1 if there are none.
+    pub(crate) fn count_replicas(&self, namespace: &str, selector: &LabelMap) -> u64 {
+        let workloads = self.select_workloads(namespace, selector).into_iter();
+        workloads.map(|it| it.replicas).fold(0, u64::saturating_add).max(1)
     }
 
     pub(crate) fn select_workloads(&self, namespace: &str, selector: &LabelMap) -> Vec<&Workload<'a>> {

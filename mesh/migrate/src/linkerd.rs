@@ -21,12 +21,12 @@ use serde_json::json;
 use crate::{
     detect::SourceMesh,
     input::{Input, Service, peek_items, peek_labels},
+    names::GATEWAY_API,
     output::Output,
     source::Source,
 };
 
 const POLICY_GROUP: &str = "policy.linkerd.io";
-const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 
 pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     let mut routes = [find_routes(input, "Server"), find_routes(input, "EgressNetwork")].concat();
@@ -93,7 +93,7 @@ fn report_machine(input: &Input<'_>, source: &Source) {
 fn find_routes<'a>(input: &Input<'a>, parent_kind: &str) -> Vec<&'a Source> {
     let routes = input.sources.iter().filter(|source| {
         let mut parents = peek_items(&source.root().peek()["spec"]["parentRefs"]).iter();
-        [POLICY_GROUP, GATEWAY_GROUP].contains(&source.group())
+        [POLICY_GROUP, GATEWAY_API].contains(&source.group())
             && parents.any(|parent| {
                 parent["kind"]
                     .as_str()
@@ -109,25 +109,19 @@ fn convert_export(output: &mut Output, service: &Service<'_>) {
         labels.get("mirror.linkerd.io/exported"),
         labels.get("mirror.linkerd.io/federated"),
     );
-    let (namespace, name) = (&id.namespace, &id.name);
+    let name = &id.name;
     if matches!(exported.text(), Some("true" | "remote-discovery")) {
         exported.note(format!(
             "is exported to every peer, where {id} can also fail over to it; callers of {name}-CLUSTER must use \
              {id}.svc.REGION.region.isthmus, and policies must name them instead of the gateway"
         ));
-        output.merge(&exported, "ServiceExport", namespace, name, json!({}));
+        output.configure(&exported, "ServiceExport", id, json!({}));
     }
     if federated.text() == Some("member") {
         federated.note(format!(
             "is exported to every peer; callers of {name}-federated must use {id}, which now spans all regions"
         ));
-        output.merge(&federated, "ServiceExport", namespace, name, json!({}));
-        output.merge(
-            &federated,
-            "FailoverPolicy",
-            namespace,
-            name,
-            json!({"service": name, "mode": "spread"}),
-        );
+        output.configure(&federated, "ServiceExport", id, json!({}));
+        output.failover_policy(&federated, id, json!({"mode": "spread"}));
     }
 }

@@ -16,7 +16,7 @@ pub(crate) fn read_string_match(field: &Field<'_>) -> Value {
 
 /// Adds a test of the header that `field` has in `name`, which `invert` negates.
 pub(crate) fn add_header_match(conditions: &mut Value, field: &Field<'_>, matcher: Value) {
-    let is_inverted = field.get("invert").boolean() == Some(true);
+    let is_inverted = field.get("invert").is_true();
     if is_inverted && matcher != json!({}) {
         field.get("invert").note("also matches a request without this header");
     }

@@ -11,6 +11,8 @@ pub(crate) const ROOT_NAMESPACE: &str = "isthmus-system";
 /// Every workload of this region, and of the peers that are declared the same mesh.
 pub(crate) const MESH_PRINCIPALS: &str = "cluster.local/*";
 
+pub(crate) const GATEWAY_API: &str = "gateway.networking.k8s.io";
+
 pub(crate) type LabelMap = BTreeMap<String, String>;
 
 pub(crate) fn is_root_namespace(namespace: &str) -> bool {

@@ -1,6 +1,9 @@
 //! Builds Isthmus objects, merges those for the same host, and validates them. Deterministic, no I/O.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    fmt::Display,
+};
 
 use mesh_core::{
     limits,
@@ -30,12 +33,14 @@ const NAME_LENGTH_MAX: usize = 240;
 /// The converted objects. `null` values are removed from every spec, so builders can pass an `Option`.
 #[derive(Default)]
 pub(crate) struct Output {
-    /// By namespace, kind and name.
-    objects: BTreeMap<(String, &'static str, String), OutputObject>,
-    /// The VirtualServices of `partial_routes`, by namespace.
-    partial: Vec<(String, ServiceRef)>,
+    objects: BTreeMap<ObjectKey, OutputObject>,
+    /// The VirtualServices of `partial_routes`, with their services.
+    partial: Vec<(ObjectKey, ServiceRef)>,
     is_withheld: bool,
 }
+
+/// Namespace, kind and name.
+type ObjectKey = (String, &'static str, String);
 
 struct OutputObject {
     value: Value,
@@ -83,10 +88,20 @@ impl Output {
         }
     }
 
+    /// Merges the spec into the object that is named after a service.
+    pub(crate) fn configure(&mut self, origin: &Field<'_>, kind: &'static str, service: &ServiceRef, spec: Value) {
+        self.merge(origin, kind, &service.namespace, &service.name, spec);
+    }
+
+    pub(crate) fn failover_policy(&mut self, origin: &Field<'_>, service: &ServiceRef, mut spec: Value) {
+        spec["service"] = json!(service.name);
+        self.configure(origin, "FailoverPolicy", service, spec);
+    }
+
     /// Merges `http`, `tcp` or `tls` rules into the service's VirtualService. A rule without `match` goes last.
     pub(crate) fn virtual_service(&mut self, origin: &Field<'_>, service: &ServiceRef, mut spec: Value) {
         spec["hosts"] = json!([service.host()]);
-        self.merge(origin, "VirtualService", &service.namespace, &service.name, spec);
+        self.configure(origin, "VirtualService", service, spec);
     }
 
     /// Merges HTTP rules that need not cover all requests or have a `route`. Such requests go where another source's
@@ -100,25 +115,16 @@ impl Output {
     ) {
         if !rules.is_empty() {
             let spec = json!({"hosts": [service.host()], "http": rules});
-            self.merge(
-                origin,
-                "VirtualService",
-                namespace,
-                &service.object_name(namespace),
-                spec,
-            );
-            self.partial.push((namespace.to_owned(), service.clone()));
+            let name = service.object_name(namespace);
+            self.merge(origin, "VirtualService", namespace, &name, spec);
+            let key = (namespace.to_owned(), "VirtualService", sanitize_name(&name));
+            self.partial.push((key, service.clone()));
         }
     }
 
     fn complete_routes(&mut self) {
-        for (namespace, service) in &self.partial {
-            let key = (
-                namespace.clone(),
-                "VirtualService",
-                sanitize_name(&service.object_name(namespace)),
-            );
-            let object = self.objects.get_mut(&key);
+        for (key, service) in &self.partial {
+            let object = self.objects.get_mut(key);
             let Some(rules) = object.and_then(|object| object.value["spec"]["http"].as_array_mut()) else {
                 continue;
             };
@@ -149,7 +155,7 @@ impl Output {
     /// Merges `subsets` or a `trafficPolicy` into the service's DestinationRule.
     pub(crate) fn destination_rule(&mut self, origin: &Field<'_>, service: &ServiceRef, mut spec: Value) {
         spec["host"] = json!(service.host());
-        self.merge(origin, "DestinationRule", &service.namespace, &service.name, spec);
+        self.configure(origin, "DestinationRule", service, spec);
     }
 
     /// Adds an ALLOW policy, which closes the selected workloads to everything else. In `rules`, an empty list of
@@ -167,8 +173,20 @@ impl Output {
         self.add(origin, "AuthorizationPolicy", namespace, name, spec)
     }
 
+    pub(crate) fn deny(
+        &mut self,
+        origin: &Field<'_>,
+        namespace: &str,
+        name: &str,
+        selector: &LabelMap,
+        rules: &[Value],
+    ) {
+        let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": rules});
+        self.add(origin, "AuthorizationPolicy", namespace, name, spec);
+    }
+
     /// Gives up all output, for an error after which no safe policy can be written.
-    pub(crate) fn withhold(&mut self, origin: &Field<'_>, reason: &str) {
+    pub(crate) fn withhold(&mut self, origin: &Field<'_>, reason: impl Display) {
         origin.error(format!(
             "{reason}; nothing is printed, because the rest could allow too much"
         ));
@@ -216,7 +234,7 @@ impl Output {
 }
 
 impl OutputObject {
-    fn new(origin: &Field<'_>, (namespace, kind, name): &(String, &str, String), spec: Value) -> Self {
+    fn new(origin: &Field<'_>, (namespace, kind, name): &ObjectKey, spec: Value) -> Self {
         let version = match *kind {
             "VirtualService" | "DestinationRule" | "ServiceEntry" | "Sidecar" => "networking.istio.io/v1",
             "EnvoyFilter" => "networking.istio.io/v1alpha3",

@@ -30,7 +30,7 @@ pub(crate) fn convert(input: &Input<'_>, output: &mut Output) {
     let setting = |key: &str| {
         let values = configs
             .iter()
-            .map(|config| config.spec().get("traffic").get(key).boolean() == Some(true));
+            .map(|config| config.spec().get("traffic").get(key).is_true());
         values.min()
     };
     let given = input.options.default_policy;
@@ -160,7 +160,7 @@ fn report_mesh_config(output: &mut Output, spec: &Field<'_>) {
         if flag.boolean() == Some(false) {
             output.withhold(
                 &flag,
-                &format!("disables every {kind}; remove those objects and this flag"),
+                format!("disables every {kind}; remove those objects and this flag"),
             );
         }
     }

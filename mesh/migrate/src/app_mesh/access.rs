@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{
     caller::MeshCaller,
     egress::NamespaceEgress,
-    nodes::{VirtualNode, VirtualNodes},
+    nodes::{VirtualNode, VirtualNodes, read_client_names},
     resources::{MeshResource, MeshResources},
     routes::RouteTarget,
     services::VirtualServices,
@@ -124,7 +124,7 @@ fn read_backends(resources: &MeshResources<'_>, spec: &Field<'_>) -> Vec<usize> 
     }
     for group in spec.get("backendGroups").items() {
         if group.get("name").text() == Some("*") {
-            let namespace = group.get("namespace").text().unwrap_or(spec.source.namespace());
+            let namespace = group.namespace();
             services.extend(
                 resources
                     .of_kind("virtualService")
@@ -169,12 +169,7 @@ fn write_inbound_policies(
         return output.withhold(&origin.get("podSelector"), "must have only matchLabels");
     }
     let mut verifies_clients = false;
-    for tls in origin
-        .get("listeners")
-        .items()
-        .iter()
-        .filter_map(|it| it.get("tls").present())
-    {
+    for tls in origin.get("listeners").read_items(|it| it.get("tls").present()) {
         tls.get("certificate")
             .note_if_present("is replaced by the workload's mesh certificate");
         tls.get("validation")
@@ -219,11 +214,7 @@ fn build_rules(input: &Input<'_>, node: &VirtualNode<'_>, callers: &[MeshCaller<
     for listener in &node.listeners {
         let tls = listener.field.get("tls");
         let validation = tls.get("validation");
-        let names = validation
-            .get("subjectAlternativeNames")
-            .get("match")
-            .get("exact")
-            .texts();
+        let names = read_client_names(&validation);
         let targets = callers
             .iter()
             .flat_map(|caller| caller.targets.iter().map(move |it| (caller, it)));

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     caller::MeshCaller,
-    nodes::read_listener,
+    nodes::{read_client_names, read_listener},
     resources::{MeshResource, MeshResources, to_label},
     routes::{RouteRule, RouteTarget, find_protocol_route, read_http_match, sort_routes},
     services::VirtualServices,
@@ -105,21 +105,14 @@ fn find_gateway(resources: &MeshResources<'_>, route: &MeshResource<'_>) -> Opti
 }
 
 fn read_server(field: &Field<'_>, id: &ServiceRef) -> Option<Value> {
-    let port = read_listener(field.clone())?.port;
+    let port = read_listener(field)?.port;
     field
         .get("connectionPool")
         .note_if_present("is left out; set limits in [ingress]");
     let (tls, validation) = (field.get("tls"), field.get("tls").get("validation"));
     tls.get("certificate").ignore();
     validation.get("trust").ignore();
-    let (mode, names) = (
-        tls.get("mode").text(),
-        validation
-            .get("subjectAlternativeNames")
-            .get("match")
-            .get("exact")
-            .texts(),
-    );
+    let (mode, names) = (tls.get("mode").text(), read_client_names(&validation));
     if mode == Some("PERMISSIVE") {
         tls.get("mode").note("accepts only TLS");
     }

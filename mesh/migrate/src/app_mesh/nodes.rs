@@ -98,17 +98,8 @@ impl<'a> VirtualNode<'a> {
                 .nonzero()
                 .and_then(|it| hosts.resolve(&it, resource.kind, &host))
         };
-        let selected = service
-            .as_ref()
-            .and_then(|id| input.service(id))
-            .filter(|it| !it.selector.is_empty());
-        let selected = selected.map(|it| {
-            it.selector
-                .clone()
-                .into_iter()
-                .chain(subset.clone())
-                .collect::<LabelMap>()
-        });
+        let selected = service.as_ref().and_then(|id| input.selector(id)).cloned();
+        let selected = selected.map(|it| it.into_iter().chain(subset.clone()).collect());
         Self {
             resource,
             host,
@@ -116,13 +107,7 @@ impl<'a> VirtualNode<'a> {
             service,
             subset,
             known_selector: pod_labels.or(selected),
-            listeners: resource
-                .spec
-                .get("listeners")
-                .items()
-                .into_iter()
-                .filter_map(read_listener)
-                .collect(),
+            listeners: resource.spec.get("listeners").read_items(read_listener),
         }
     }
 
@@ -195,12 +180,10 @@ impl<'a> VirtualNode<'a> {
 fn read_instance_labels(resource: &MeshResource<'_>, map: &Field<'_>, pods: Option<&LabelMap>) -> LabelMap {
     let attributes = map.get("attributes");
     let read = |it: &Field<'_>| {
-        Some((
-            it.get("key").required().text()?.to_owned(),
-            it.get("value").required().text()?.to_owned(),
-        ))
+        let text = |key| Some(it.get(key).required().text()?.to_owned());
+        Some((text("key")?, text("value")?))
     };
-    let mut labels: LabelMap = attributes.items().iter().filter_map(read).collect();
+    let mut labels = LabelMap::from_iter(attributes.read_items(read));
     // The controller registers each pod for its own node.
     if let Some(pods) = pods {
         return pods.clone();
@@ -215,7 +198,7 @@ fn read_instance_labels(resource: &MeshResource<'_>, map: &Field<'_>, pods: Opti
     labels
 }
 
-pub(super) fn read_listener(field: Field<'_>) -> Option<NodeListener<'_>> {
+pub(super) fn read_listener<'a>(field: &Field<'a>) -> Option<NodeListener<'a>> {
     let mapping = field.get("portMapping").required();
     let protocol = mapping.get("protocol").required().text()?;
     field
@@ -225,7 +208,7 @@ pub(super) fn read_listener(field: Field<'_>) -> Option<NodeListener<'_>> {
         timeout: read_timeout(&field.get("timeout").get(protocol)),
         port: mapping.get("port").required().port()?,
         is_http: protocol != "tcp",
-        field,
+        field: field.clone(),
     })
 }
 
@@ -252,4 +235,10 @@ fn read_traffic_policy(listener: &Field<'_>) -> Value {
         });
     }
     policy
+}
+
+/// The names of which a client's certificate must have one. Empty for any.
+pub(super) fn read_client_names<'a>(validation: &Field<'a>) -> Vec<&'a str> {
+    let names = validation.get("subjectAlternativeNames");
+    names.get("match").get("exact").texts()
 }

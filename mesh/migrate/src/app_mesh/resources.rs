@@ -74,7 +74,7 @@ impl<'a> MeshResources<'a> {
                 if earlier != spec.raw() {
                     output.withhold(
                         &spec,
-                        &format!("{name} is defined twice with different specs; remove one"),
+                        format!("{name} is defined twice with different specs; remove one"),
                     );
                 }
                 continue;
@@ -120,7 +120,7 @@ impl<'a> MeshResources<'a> {
         };
         let (name, found) = if reference.peek().is_object() {
             let name = reference.get("name").required().text()?;
-            (name, find(name, reference.get("namespace").text().unwrap_or(own)))
+            (name, find(name, reference.namespace()))
         } else {
             let name = reference.text()?.rsplit('/').next()?;
             let found = find(name, own).or_else(|| candidates.iter().copied().find(|it| it.aws_name == name));

@@ -114,25 +114,15 @@ fn read_routers(resources: &MeshResources<'_>, nodes: &VirtualNodes<'_>) -> Virt
             None => route.spec.ignore(),
         }
     }
-    routes
-        .into_iter()
-        .map(|(index, specs)| {
-            let external = read_external_router(nodes, &resources.all[index], &specs);
-            let rules = if external.is_some() {
-                Vec::new()
-            } else {
-                read_routes(nodes, specs)
-            };
-            (
-                index,
-                VirtualService {
-                    external,
-                    rules,
-                    ..VirtualService::default()
-                },
-            )
-        })
-        .collect()
+    let mut services = VirtualServices::new();
+    for (index, specs) in routes {
+        let service = services.entry(index).or_default();
+        service.external = read_external_router(nodes, &resources.all[index], &specs);
+        if service.external.is_none() {
+            service.rules = read_routes(nodes, specs);
+        }
+    }
+    services
 }
 
 fn read_routes(nodes: &VirtualNodes<'_>, mut specs: Vec<Field<'_>>) -> Vec<RouteRule> {

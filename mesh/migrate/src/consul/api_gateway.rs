@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 
 use self::auth::{GatewayAuth, read_filter, read_policy_target};
 use super::{
-    entries::{CONSUL_GROUP, ConfigEntries, GATEWAY_API},
+    entries::{CONSUL_GROUP, ConfigEntries},
     resolver::read_duration,
 };
 use crate::{
     detect::SourceMesh,
     input::peek_items,
     matching::read_attempts,
-    names::ServiceRef,
+    names::{GATEWAY_API, ServiceRef},
     output::{Output, non_empty, remove_nulls},
     source::{Field, Source},
 };

@@ -219,7 +219,7 @@ fn read_matches(http: &Field<'_>) -> Vec<Value> {
             conditions["uri"] = json!({kind: text});
         }
     }
-    if http.get("caseInsensitive").boolean() == Some(true) {
+    if http.get("caseInsensitive").is_true() {
         conditions["ignoreUriCase"] = json!(true);
     }
     for header in http.get("header").items() {
@@ -245,7 +245,7 @@ fn read_retries(destination: &Field<'_>) -> Option<Value> {
         .into_iter()
         .map(str::to_owned)
         .collect();
-    if destination.get("retryOnConnectFailure").boolean() == Some(true) {
+    if destination.get("retryOnConnectFailure").is_true() {
         conditions.push("connect-failure".to_owned());
     }
     let codes = destination.get("retryOnStatusCodes").items();

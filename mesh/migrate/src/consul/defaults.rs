@@ -66,13 +66,7 @@ pub(super) fn convert_proxy(body: &Field<'_>, output: &mut Output) {
         );
     }
     if let Some(mode) = read_shared_fields(body) {
-        output.add(
-            body,
-            "PeerAuthentication",
-            ROOT_NAMESPACE,
-            "consul",
-            json!({"mtls": {"mode": mode}}),
-        );
+        add_default(output, body, "PeerAuthentication", json!({"mtls": {"mode": mode}}));
     }
     for (key, setting) in body.get("config").entries() {
         setting.note_if_present(if key == "protocol" {
@@ -82,13 +76,12 @@ pub(super) fn convert_proxy(body: &Field<'_>, output: &mut Output) {
         });
     }
     if let Some(logs) = body.get("accessLogs").nonzero() {
-        let is_disabled = logs.get("enabled").boolean() != Some(true);
+        let is_disabled = !logs.get("enabled").is_true();
         logs.note_if_present("has the proxy's own format and destination");
-        output.add(
+        add_default(
+            output,
             &logs,
             "Telemetry",
-            ROOT_NAMESPACE,
-            "consul",
             json!({"accessLogging": [{"disabled": is_disabled}]}),
         );
     }
@@ -108,13 +101,7 @@ pub(super) fn restricts_egress(entries: &ConfigEntries<'_>) -> bool {
 
 pub(super) fn convert_mesh(body: &Field<'_>, output: &mut Output) {
     if let Some(only_mesh) = find_egress_restriction(body) {
-        output.add(
-            &only_mesh,
-            "EgressPolicy",
-            ROOT_NAMESPACE,
-            "consul",
-            json!({"default": "deny"}),
-        );
+        add_default(output, &only_mesh, "EgressPolicy", json!({"default": "deny"}));
     }
     body.ignore_keys(&["allowEnablingPermissiveMutualTLS", "validateClusters"]);
     body.get("peering")
@@ -187,4 +174,9 @@ fn read_upstream(upstream: &Field<'_>, policy: &mut Value) {
             "maxEjectionPercent": check.get("maxEjectionPercent").integer(),
         });
     }
+}
+
+/// Adds an object that applies to the whole region.
+fn add_default(output: &mut Output, origin: &Field<'_>, kind: &'static str, spec: Value) {
+    output.add(origin, kind, ROOT_NAMESPACE, "consul", spec);
 }

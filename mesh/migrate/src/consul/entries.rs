@@ -6,12 +6,11 @@ use crate::{
     detect::SourceMesh,
     index::NameIndex,
     input::{Input, Workload},
-    names::{LabelMap, ServiceRef, is_dns_label},
+    names::{GATEWAY_API, LabelMap, ServiceRef, is_dns_label},
     output::Output,
     source::{Field, Source},
 };
 
-pub(super) const GATEWAY_API: &str = "gateway.networking.k8s.io";
 pub(super) const CONSUL_GROUP: &str = "consul.hashicorp.com";
 
 pub(super) struct ConfigEntry<'a> {
@@ -207,12 +206,8 @@ impl<'a> ConfigEntries<'a> {
         }
     }
 
-    pub(super) fn known_selector(&self, service: &ServiceRef) -> Option<&LabelMap> {
-        Some(&self.input.service(service)?.selector).filter(|selector| !selector.is_empty())
-    }
-
     pub(super) fn selector(&self, origin: &Field<'_>, service: &ServiceRef) -> LabelMap {
-        self.known_selector(service).cloned().unwrap_or_else(|| {
+        self.input.selector(service).cloned().unwrap_or_else(|| {
             let name = &service.name;
             origin.note(format!(
                 "selects workloads by the label app={name}; add the Service {service} to use its selector"

@@ -60,7 +60,7 @@ impl ExtensionCheck {
 
     fn read_ext_authz(entries: &ConfigEntries<'_>, service: &ServiceRef, extension: &Field<'_>) -> Option<Self> {
         let is_gateway = check_placement(entries, service, extension)?;
-        if extension.get("required").boolean() != Some(true) {
+        if !extension.get("required").is_true() {
             extension.note("denies requests while its service is unavailable");
         }
         extension.ignore_keys(&["consulVersion", "envoyVersion"]);

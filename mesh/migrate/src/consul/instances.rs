@@ -10,7 +10,7 @@ use crate::{
     detect::SourceMesh,
     input::{Input, Service, Workload},
     names::{AccountRef, LabelMap, ServiceRef, selects},
-    output::{Output, match_labels},
+    output::Output,
     source::Field,
 };
 
@@ -44,7 +44,7 @@ pub(super) struct ServiceInstances<'a> {
 
 impl<'a> ServiceInstances<'a> {
     pub(super) fn find(entries: &'a ConfigEntries<'a>, service: &'a ServiceRef) -> Self {
-        let selector = entries.known_selector(service);
+        let selector = entries.input.selector(service);
         let mut own = entries.workloads.get(&service.name).to_vec();
         own.retain(|workload| workload.namespace == service.namespace);
         own.extend(
@@ -82,7 +82,7 @@ impl<'a> ServiceInstances<'a> {
 
     /// Selectors for all instances, and possibly for more. Empty if the input does not show them.
     pub(super) fn covering_selectors(&self) -> BTreeSet<LabelMap> {
-        let shared = self.entries.known_selector(self.service);
+        let shared = self.entries.input.selector(self.service);
         let is_covered = |labels: &LabelMap| shared.is_some_and(|it| selects(it, labels));
         let rest = self.own.iter().map(|it| &it.labels).filter(|it| !is_covered(it));
         rest.chain(shared).cloned().collect()
@@ -174,14 +174,7 @@ pub(super) fn close_other_ports(input: &Input<'_>, service: &Service<'_>, origin
         let ports = Vec::from_iter(&ports | &excluded);
         origin.note(format!("{} accepts only port {}; annotate its pods with connect-service-port, or with connect-inject: \"false\" if they had no sidecar", service.id, ports.join(", ")));
         let rule = json!({"to": [{"operation": {"notPorts": ports}}]});
-        let spec = json!({"selector": match_labels(&selector), "action": "DENY", "rules": [rule]});
-        output.add(
-            origin,
-            "AuthorizationPolicy",
-            namespace,
-            &format!("{name}-other-ports"),
-            spec,
-        );
+        output.deny(origin, namespace, &format!("{name}-other-ports"), &selector, &[rule]);
     }
 }
 

@@ -432,7 +432,7 @@ fn write_denials(entries: &ConfigEntries<'_>, service: &ServiceRef, list: &Inten
         let Some(denied) = &intention.denied else {
             return output.withhold(
                 &list.origin,
-                &format!("needs over {RULES_MAX} DENY rules for a source; use fewer permissions"),
+                format!("needs over {RULES_MAX} DENY rules for a source; use fewer permissions"),
             );
         };
         rules.extend(add_callers(denied, &intention.callers.possible, &decided));
@@ -446,20 +446,14 @@ fn write_denials(entries: &ConfigEntries<'_>, service: &ServiceRef, list: &Inten
     if selectors.is_empty() && !entries.external.contains_key(service) {
         return output.withhold(
             &list.origin,
-            &format!("needs a DENY, but its labels are unknown; add a Service {service} with a selector"),
+            format!("needs a DENY, but its labels are unknown; add a Service {service} with a selector"),
         );
     }
     for selector in &selectors {
         let mut rules = rules.clone();
         set_ports(&mut rules, "notPorts", &instances.foreign_ports(selector));
-        let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": rules});
-        output.add(
-            &list.origin,
-            "AuthorizationPolicy",
-            &service.namespace,
-            &format!("{}-deny", service.name),
-            spec,
-        );
+        let name = format!("{}-deny", service.name);
+        output.deny(&list.origin, &service.namespace, &name, selector, &rules);
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) fn read_provider(body: &Field<'_>) -> Option<Value> {
         if let Some(header) = location.get("header").present() {
             headers
                 .push(json!({"name": header.get("name").text(), "prefix": header.get("valuePrefix").nonempty_text()}));
-            forwards |= header.get("forward").boolean() == Some(true);
+            forwards |= header.get("forward").is_true();
         }
         parameters.extend(location.get("queryParam").get("name").text());
         cookies.extend(location.get("cookie").get("name").text());
@@ -76,11 +76,8 @@ pub(super) fn read_accepted_tokens(
     jwt: &Field<'_>,
     rules: &mut Vec<Value>,
 ) -> Option<AcceptedTokens> {
-    let providers = jwt.nonzero()?.get("providers").items();
-    let tokens = providers
-        .iter()
-        .filter_map(|it| read_requirement(entries, it, rules))
-        .collect();
+    let providers = jwt.nonzero()?.get("providers");
+    let tokens = providers.read_items(|it| read_requirement(entries, it, rules));
     Some(if jwt.is_clean() { tokens } else { Vec::new() })
 }
 

@@ -127,7 +127,7 @@ fn read_header(header: &Field<'_>, action: Action) -> Option<Vec<Condition>> {
         header.get("name").required().text()?.to_lowercase()
     );
     let [is_inverted, ignores_case, tests_presence] =
-        ["invert", "ignoreCase", "present"].map(|key| header.get(key).boolean() == Some(true));
+        ["invert", "ignoreCase", "present"].map(|key| header.get(key).is_true());
     let present = Condition::new(&key, &["*"]);
     if tests_presence {
         return Some(vec![if is_inverted { present.negated() } else { present }]);

@@ -51,12 +51,7 @@ pub(super) fn convert(entries: &ConfigEntries<'_>, service: &ServiceRef, limits:
 
 fn write_shared_limit(entries: &ConfigEntries<'_>, service: &ServiceRef, limits: &Field<'_>, output: &mut Output) {
     let selector = entries.selector(limits, service);
-    let workloads = entries.input.select_workloads(&service.namespace, &selector);
-    let replicas = workloads
-        .iter()
-        .map(|it| it.replicas)
-        .fold(0, u64::saturating_add)
-        .max(1);
+    let replicas = entries.input.count_replicas(&service.namespace, &selector);
     limits.note(format!(
         "is multiplied by {replicas}, because all replicas share the limit"
     ));

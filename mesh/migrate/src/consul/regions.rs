@@ -1,5 +1,7 @@
 //! Datacenters, peers, partitions and sameness groups, which all become regions. Deterministic, no I/O.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 
 use super::entries::{ConfigEntries, ConfigEntry, is_crd, read_namespace};
@@ -51,11 +53,9 @@ fn read_place<'a>(parent: &Field<'a>) -> Option<Field<'a>> {
 }
 
 fn read_members(entries: &ConfigEntries<'_>, group: &Field<'_>) -> Vec<String> {
-    let members = group.get("members").items();
-    members
-        .iter()
-        .filter_map(|it| resolve_region(entries, &read_place(it)?))
-        .collect()
+    group
+        .get("members")
+        .read_items(|it| resolve_region(entries, &read_place(it)?))
 }
 
 /// Reads `peer`, `datacenter`, `partition` or `samenessGroup`. Returns `None` if there is none, and leaves out invalid
@@ -74,7 +74,7 @@ pub(super) fn convert_sameness_group(entries: &ConfigEntries<'_>, body: &Field<'
     // The local region always comes first. Intentions read the field themselves.
     body.get("includeLocal").ignore();
     let (members, default) = (read_members(entries, body), body.get("defaultForFailover"));
-    if default.boolean() == Some(true) && !members.is_empty() {
+    if default.is_true() && !members.is_empty() {
         default.note(FAILOVER_NOTE);
         output.add(
             &default,
@@ -102,24 +102,15 @@ pub(super) fn convert_exports(entries: &ConfigEntries<'_>, entry: &ConfigEntry<'
         } else {
             Vec::from_iter(entries.resolve(&name, written, entry.namespace))
         };
-        let consumers = item.get("consumers").items();
-        let mut regions: Vec<String> = consumers
-            .iter()
-            .filter_map(|it| read_regions(entries, it))
-            .flatten()
-            .collect();
-        regions.sort();
-        regions.dedup();
+        let regions = BTreeSet::from_iter(
+            item.get("consumers")
+                .read_items(|it| read_regions(entries, it))
+                .concat(),
+        );
         // An export without regions would reach every peer.
         if item.is_clean() && !regions.is_empty() {
             for service in services.iter().filter(|it| entries.require_meshed(&name, it).is_some()) {
-                output.merge(
-                    &item,
-                    "ServiceExport",
-                    &service.namespace,
-                    &service.name,
-                    json!({"to": regions}),
-                );
+                output.configure(&item, "ServiceExport", service, json!({"to": regions}));
             }
         }
     }

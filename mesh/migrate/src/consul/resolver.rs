@@ -88,7 +88,7 @@ fn read_load_balancer(field: &Field<'_>) -> Option<Value> {
 
 fn read_hash_key(key: &Field<'_>) -> Option<Value> {
     key.get("terminal").ignore();
-    if key.get("sourceIP").boolean() == Some(true) {
+    if key.get("sourceIP").is_true() {
         return Some(json!({"useSourceIp": true}));
     }
     let (name, cookie) = (key.get("fieldValue").required().text()?, key.get("cookieConfig"));
@@ -96,7 +96,7 @@ fn read_hash_key(key: &Field<'_>) -> Option<Value> {
         "header" => Some(json!({"httpHeaderName": name})),
         "query_parameter" => Some(json!({"httpQueryParameterName": name})),
         "cookie" => {
-            let session = (cookie.get("session").boolean() == Some(true)).then(|| "0s".to_owned());
+            let session = (cookie.get("session").is_true()).then(|| "0s".to_owned());
             let ttl = read_duration(&cookie.get("ttl")).or(session);
             Some(json!({"httpCookie": {"name": name, "ttl": ttl, "path": cookie.get("path").nonempty_text()}}))
         }

@@ -93,12 +93,9 @@ pub(super) fn convert_access<'a>(input: &Input<'a>, output: &mut Output) {
 fn report_missing_target(input: &Input<'_>, output: &mut Output, reference: &Field<'_>) {
     let (own, kind) = (reference.source, reference.peek()["kind"].as_str().unwrap_or("Server"));
     let names_namespace = |source: &Source| source.root().peek()["metadata"]["namespace"].is_string();
-    let named = || {
-        input
-            .sources
-            .iter()
-            .filter(|other| other.kind() == kind && reference.peek()["name"] == other.name())
-    };
+    let name = reference.peek()["name"].as_str();
+    let namesakes = name.map_or(&[][..], |name| input.by_name.get(name));
+    let named = || namesakes.iter().copied().filter(|other| other.kind() == kind);
     let is_misplaced =
         |other: &Source| other.namespace() != own.namespace() && names_namespace(other) != names_namespace(own);
     let has_servers = input

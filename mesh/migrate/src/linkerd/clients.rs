@@ -17,10 +17,8 @@ pub(super) const DEFAULT_ANNOTATION: &str = "config.linkerd.io/default-inbound-p
 
 /// Whether every port without a Server is certainly closed in a namespace.
 pub(super) fn denies_by_default(input: &Input<'_>, namespace: &str) -> bool {
-    let own = input
-        .of_kind("", "Namespace")
-        .into_iter()
-        .filter(|source| source.name() == namespace);
+    let own = input.by_name.get(namespace).iter().copied();
+    let own = own.filter(|source| (source.group(), source.kind()) == ("", "Namespace"));
     let workloads = input
         .workloads
         .iter()
@@ -79,12 +77,12 @@ pub(super) fn read_client(input: &Input<'_>, client: &Field<'_>) -> Vec<Value> {
     let tls = client.required().get("meshTLS");
     let mut principals = read_identities(input, &tls.get("identities"));
     principals.extend(tls.get("serviceAccounts").items().iter().filter_map(read_principal));
-    if tls.get("unauthenticatedTLS").boolean() == Some(true) {
+    if tls.get("unauthenticatedTLS").is_true() {
         tls.get("unauthenticatedTLS")
             .note("allows only clients with an identity, which every proxy has");
         principals.push(MESH_PRINCIPALS.to_owned());
     }
-    let principals = (client.get("unauthenticated").boolean() != Some(true)).then_some(principals);
+    let principals = (!client.get("unauthenticated").is_true()).then_some(principals);
     match non_empty(read_networks(&client.get("networks"))) {
         None => restrict_to_cluster(input, client, principals),
         networks => combine(principals, networks),
@@ -124,10 +122,7 @@ pub(super) fn read_kind<'a>(reference: &Field<'a>) -> &'a str {
 }
 
 fn follow<T>(input: &Input<'_>, reference: &Field<'_>, read: impl FnOnce(&Source) -> Vec<T>) -> Option<Vec<T>> {
-    let namespace = reference
-        .get("namespace")
-        .text()
-        .unwrap_or(reference.source.namespace());
+    let namespace = reference.namespace();
     let name = reference.get("name").required().text()?;
     let Some(target) = input.find(POLICY_GROUP, read_kind(reference), namespace, name) else {
         reference.note(format!(
@@ -167,11 +162,11 @@ fn read_networks(networks: &Field<'_>) -> Vec<Value> {
         }
     };
     let read = |network: &Field<'_>| {
-        let except: Vec<_> = network.get("except").items().iter().filter_map(read_range).collect();
+        let except = network.get("except").read_items(read_range);
         let range = read_range(&network.get("cidr"))?;
         Some(json!({"ipBlocks": [range], "notIpBlocks": except}))
     };
-    networks.items().iter().filter_map(read).collect()
+    networks.read_items(read)
 }
 
 fn read_principal(reference: &Field<'_>) -> Option<String> {
@@ -184,7 +179,7 @@ fn read_identities(input: &Input<'_>, identities: &Field<'_>) -> Vec<String> {
         convert_identity(input, item.text()?)
             .or_else(|| item.fail(format!("is not a service account of cluster.local; {fix}")))
     };
-    identities.items().iter().filter_map(read).collect()
+    identities.read_items(read)
 }
 
 fn convert_identity(input: &Input<'_>, identity: &str) -> Option<String> {

@@ -17,7 +17,7 @@ use crate::{
     input::{Input, Workload},
     names::{LabelMap, MESH_PRINCIPALS, selects},
     options::DefaultPolicy,
-    output::{Output, match_labels},
+    output::Output,
     source::Field,
 };
 
@@ -113,19 +113,13 @@ fn require_identity(output: &mut Output, annotations: &Field<'_>, namespace: &st
         return;
     };
     let Some(ports) = field.text().and_then(parse_ports) else {
-        return output.withhold(&field, &format!("is not a list of up to {PORTS_MAX} ports; correct it"));
+        return output.withhold(&field, format!("is not a list of up to {PORTS_MAX} ports; correct it"));
     };
     field.note("also applies to ports with a Server, and to other pods with these labels");
     let rule =
         json!({"from": [{"source": {"notPrincipals": [MESH_PRINCIPALS]}}], "to": [{"operation": {"ports": ports}}]});
-    let spec = json!({"selector": match_labels(selector), "action": "DENY", "rules": [rule]});
-    output.add(
-        &field,
-        "AuthorizationPolicy",
-        namespace,
-        &format!("{}-identity", field.source.name()),
-        spec,
-    );
+    let name = format!("{}-identity", field.source.name());
+    output.deny(&field, namespace, &name, selector, &[rule]);
 }
 
 /// Parses a list such as `80,8080-8082`.

@@ -43,7 +43,7 @@ fn restrict(output: &mut Output, network: &Source, hosts: Vec<String>) {
 
 fn convert_route(input: &Input<'_>, output: &mut Output, parent: &Field<'_>) {
     let (spec, own) = (parent.source.spec(), parent.source.namespace());
-    let namespace = parent.get("namespace").text().unwrap_or(own);
+    let namespace = parent.namespace();
     let name = parent.get("name").required().text().unwrap_or_default();
     let Some(network) = input.find(POLICY_GROUP, read_kind(parent), namespace, name) else {
         return output.withhold(parent, "is not in the input; add it");

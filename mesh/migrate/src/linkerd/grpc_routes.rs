@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::inbound_routes::items_or_default;
 use crate::{matching::add_header_match, names::ServiceRef, source::Field};
@@ -70,7 +70,7 @@ fn read_backend(backend: &Field<'_>) -> Value {
     if backend.get("kind").text().is_some_and(|kind| kind != "Service") {
         backend.error("is not a Service");
     }
-    let namespace = backend.get("namespace").text().unwrap_or(backend.source.namespace());
+    let namespace = backend.namespace();
     let service = ServiceRef::new(namespace, backend.get("name").required().text().unwrap_or_default());
     json!({
         "destination": {"host": service.host(), "port": {"number": backend.get("port").required().port()}},
@@ -92,12 +92,7 @@ fn read_filters(filters: &Field<'_>) -> Value {
             for (operation, list) in filter.get(&format!("{side}HeaderModifier")).entries() {
                 headers[side][operation] = match operation {
                     "remove" => json!(list.texts()),
-                    _ => list
-                        .items()
-                        .iter()
-                        .filter_map(read_header)
-                        .collect::<Map<_, _>>()
-                        .into(),
+                    _ => Value::from_iter(list.read_items(read_header)),
                 };
             }
         }

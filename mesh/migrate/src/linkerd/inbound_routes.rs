@@ -42,10 +42,7 @@ impl<'a> InboundRoute<'a> {
         source.attribute_to(SourceMesh::Linkerd);
         let (spec, mut servers, mut matches) = (source.spec(), Vec::new(), Vec::new());
         for parent in spec.get("parentRefs").items() {
-            let is_local = parent
-                .get("namespace")
-                .text()
-                .is_none_or(|name| name == source.namespace());
+            let is_local = parent.namespace() == source.namespace();
             if read_kind(&parent) != "Server" || !is_local {
                 parent.error("is not a Server of this namespace; move it to a route of its own");
             }

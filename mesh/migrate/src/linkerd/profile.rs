@@ -68,7 +68,7 @@ fn read_destination(input: &Input<'_>, item: &Field<'_>) -> Option<Value> {
 fn read_route(route: &Field<'_>) -> Option<Value> {
     let (condition, retryable) = (route.get("condition").required(), route.get("isRetryable"));
     let mut retries = json!({"attempts": 0});
-    if retryable.boolean() == Some(true) {
+    if retryable.is_true() {
         retryable.note("retries twice at most, not until the budget is spent");
         retries = json!({"attempts": 2, "retryOn": "5xx"});
     }

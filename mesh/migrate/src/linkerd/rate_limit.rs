@@ -35,11 +35,7 @@ pub(super) fn convert_rate_limit(
     }
     limits.extend(overrides.iter().map(|(caller, rate)| ("caller", Some(caller), *rate)));
     for port in server.ports.iter().filter(|_| !limits.is_empty()) {
-        let workloads = input.select_workloads(namespace, &port.selector).into_iter();
-        let replicas = workloads
-            .map(|workload| workload.replicas)
-            .fold(0, u64::saturating_add)
-            .max(1);
+        let replicas = input.count_replicas(namespace, &port.selector);
         spec.note(format!(
             "is shared by all replicas and ports, so it is multiplied by {replicas}; adjust it when you scale"
         ));

@@ -103,7 +103,7 @@ pub(super) fn convert_routes(input: &Input<'_>, output: &mut Output) {
         }
         route.attribute_to(SourceMesh::Linkerd);
         for parent in route.spec().get("parentRefs").items() {
-            let namespace = parent.get("namespace").text().unwrap_or(route.namespace());
+            let namespace = parent.namespace();
             let id = ServiceRef::new(namespace, parent.get("name").text().unwrap_or_default());
             if profiled.contains(&id) {
                 parent.note("is left out: the Service has a ServiceProfile, which Linkerd uses instead");

@@ -29,12 +29,7 @@ pub(super) fn convert_target(input: &Input<'_>, output: &mut Output, spec: &Fiel
     if account.as_ref().is_some_and(|account| account.namespace != namespace) {
         destination.error("is in another namespace, so OSM ignores the target; move the target there");
     }
-    let sources = spec.get("sources").items();
-    let principals: Vec<_> = sources
-        .iter()
-        .filter_map(read_account)
-        .map(|account| account.principal())
-        .collect();
+    let principals = spec.get("sources").read_items(|it| Some(read_account(it)?.principal()));
     let (http, ports) = read_rules(input, &spec.get("specs").present().unwrap_or_else(|| spec.get("rules")));
     let ports = intersect(ports, destination.get("port").port().map(|port| BTreeSet::from([port])));
     let Some(account) = account.filter(|_| spec.is_clean()) else {
@@ -50,13 +45,8 @@ pub(super) fn convert_target(input: &Input<'_>, output: &mut Output, spec: &Fiel
         }
         if is_dry_run {
             spec.note("becomes a dry run, because permissive mode does not enforce it");
-            let policy = output.allow(
-                spec,
-                namespace,
-                &format!("{}-dry-run", spec.source.name()),
-                &selector,
-                rules,
-            );
+            let name = format!("{}-dry-run", spec.source.name());
+            let policy = output.allow(spec, namespace, &name, &selector, rules);
             policy["metadata"]["annotations"] = json!({"istio.io/dry-run": "true"});
         } else {
             output.allow(spec, namespace, spec.source.name(), &selector, rules);

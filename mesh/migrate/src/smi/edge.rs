@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) fn convert_egress(input: &Input<'_>, output: &mut Output, spec: &Field<'_>) {
     let (namespace, sources) = (spec.source.namespace(), spec.get("sources"));
-    let accounts: Vec<_> = sources.items().iter().filter_map(read_account).collect();
+    let accounts = sources.read_items(read_account);
     let workloads = input.select_workloads(namespace, &LabelMap::new());
     let is_listed = |name: &str| accounts.iter().any(|account| account.name == name);
     if accounts.iter().any(|account| account.namespace != namespace) {

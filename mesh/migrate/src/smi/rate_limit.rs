@@ -22,13 +22,13 @@ pub(super) fn convert_rate_limits(input: &Input<'_>, output: &mut Output, spec: 
     if patches.is_empty() {
         return;
     }
-    let Some(service) = input.service(service).filter(|service| !service.selector.is_empty()) else {
+    let Some(selector) = input.selector(service) else {
         return spec.get("host").error(format!(
             "gets no rate limit without the selector of the Service {service}; add it to the input"
         ));
     };
     spec.get("host").note("has one rate limit for all ports of its pods");
-    let filter = json!({"workloadSelector": {"labels": service.selector}, "configPatches": patches});
+    let filter = json!({"workloadSelector": {"labels": selector}, "configPatches": patches});
     output.add(spec, "EnvoyFilter", spec.source.namespace(), spec.source.name(), filter);
 }
 

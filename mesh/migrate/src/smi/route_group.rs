@@ -27,25 +27,17 @@ pub(super) fn find_route<'a>(input: &Input<'a>, reference: &Field<'_>, kind: &st
 
 /// Returns the matches that have no error.
 pub(super) fn read_matches(group: &Source) -> Vec<GroupMatch<'_>> {
-    find_spec(group)
-        .get("matches")
-        .items()
-        .iter()
-        .filter_map(GroupMatch::read)
-        .collect()
+    find_spec(group).get("matches").read_items(GroupMatch::read)
 }
 
 /// Returns `None` for all ports, and no port after an error.
 pub(super) fn read_ports(route: &Source) -> Option<Vec<u16>> {
     let spec = find_spec(route);
     spec.get("matches").get("name").ignore();
-    let ports: Vec<_> = spec
+    let ports = spec
         .get("matches")
         .get("ports")
-        .items()
-        .iter()
-        .filter_map(|port| port.required().port())
-        .collect();
+        .read_items(|port| port.required().port());
     if spec.is_clean() {
         non_empty(ports)
     } else {

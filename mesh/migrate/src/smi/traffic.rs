@@ -83,7 +83,7 @@ pub(super) fn convert_retry(input: &Input<'_>, output: &mut Output, spec: &Field
     policy.note("applies whatever enableRetryPolicy says, except to requests that a TrafficSplit's `matches` take");
     for destination in spec.get("destinations").required().items() {
         destination.get("kind").ignore();
-        let namespace = destination.get("namespace").text().unwrap_or(spec.source.namespace());
+        let namespace = destination.namespace();
         if let Some(service) = read_service(input, &destination.get("name"), namespace).filter(|_| !matches.is_empty())
         {
             output.partial_routes(

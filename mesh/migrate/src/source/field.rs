@@ -98,6 +98,11 @@ impl<'a> Field<'a> {
         }
     }
 
+    /// Reads each item of a list, and leaves out those without a result.
+    pub(crate) fn read_items<T>(&self, read: impl FnMut(&Self) -> Option<T>) -> Vec<T> {
+        self.items().iter().filter_map(read).collect()
+    }
+
     pub(crate) fn entries(&self) -> Vec<(&'a str, Self)> {
         let fields = self.check_type(self.value.as_object(), "a map").into_iter().flatten();
         fields
@@ -156,7 +161,7 @@ impl<'a> Field<'a> {
     }
 
     pub(crate) fn texts(&self) -> Vec<&'a str> {
-        self.items().iter().filter_map(|item| item.required().text()).collect()
+        self.read_items(|item| item.required().text())
     }
 
     pub(crate) fn labels(&self) -> LabelMap {
@@ -178,6 +183,10 @@ impl<'a> Field<'a> {
         self.check_type(self.raw().as_u64().or_else(parse), "a whole number")
     }
 
+    pub(crate) fn is_true(&self) -> bool {
+        self.boolean() == Some(true)
+    }
+
     pub(crate) fn number(&self) -> Option<f64> {
         self.check_type(self.raw().as_f64(), "a number")
     }
@@ -196,6 +205,11 @@ impl<'a> Field<'a> {
         let number = self.raw().as_f64().or_else(|| parse(self.value.as_str()?));
         let number = self.check_type(number.filter(|number| *number >= 0.0), "a quantity, such as 1 or 500m")?;
         Some((number * 1000.0).round() as u64)
+    }
+
+    /// Reads the `namespace` of a reference, which defaults to that of its object.
+    pub(crate) fn namespace(&self) -> &'a str {
+        self.get("namespace").text().unwrap_or(self.source.namespace())
     }
 
     /// Reads the `name` and `namespace` of a reference to a service account.

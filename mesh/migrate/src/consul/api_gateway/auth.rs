@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 use super::scope::RequestScope;
 use crate::{
     consul::{
-        entries::{CONSUL_GROUP, ConfigEntries, GATEWAY_API},
+        entries::{CONSUL_GROUP, ConfigEntries},
         extensions::{ExtensionCheck, write_provider},
         jwt::{AcceptedTokens, read_accepted_tokens},
         permissions::{Action, Permission, RULES_MAX, build_rules},
     },
     input::peek_items,
-    names::ServiceRef,
+    names::{GATEWAY_API, ServiceRef},
     output::{Output, simplify_rule},
     source::{Field, Source},
 };
@@ -261,7 +261,7 @@ impl<'a> GatewayAuth<'a> {
         let others = || {
             self.scopes
                 .iter()
-                .filter(|(other, _)| !other.is_fallback() && other.may_overlap(scope))
+                .filter(|(other, _)| !other.is_fallback && other.may_overlap(scope))
         };
         if scope.listener["protocol"] == "TCP" {
             scope
@@ -289,12 +289,12 @@ impl<'a> GatewayAuth<'a> {
             .scopes
             .iter()
             .filter(|(other, it)| !has_check(it) && other.may_overlap(scope));
-        let (mut exempt, mut is_covered) = (Vec::new(), !scope.is_fallback());
+        let (mut exempt, mut is_covered) = (Vec::new(), !scope.is_fallback);
         for (other, _) in others {
             is_covered = false;
             if other.precedes(scope) {
                 exempt.push(other.exemption());
-            } else if !scope.precedes(other) && !other.is_fallback() {
+            } else if !scope.precedes(other) && !other.is_fallback {
                 other.origin.error(format!(
                     "also gets the checks of {} in {}, because a policy cannot tell their requests apart; give them different paths or ports",
                     scope.origin.path,

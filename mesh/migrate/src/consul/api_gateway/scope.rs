@@ -22,7 +22,7 @@ pub(super) struct RequestScope<'a> {
     method: Option<&'a str>,
     /// Whether the rule takes every request with these hosts, path and method that no more specific rule takes.
     is_certain: bool,
-    is_fallback: bool,
+    pub(super) is_fallback: bool,
 }
 
 impl<'a> RequestScope<'a> {
@@ -112,10 +112,6 @@ impl<'a> RequestScope<'a> {
         self.listener == other.listener
             && !self.is_fallback
             && (other.is_fallback || (self.is_certain && self.hosts == other.hosts && is_narrower))
-    }
-
-    pub(super) fn is_fallback(&self) -> bool {
-        self.is_fallback
     }
 
     /// The requests that the rule may get from Consul, where a prefix can end inside a segment, or from an ingress.
