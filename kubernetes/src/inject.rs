@@ -6,7 +6,7 @@ mod manifest;
 mod patch;
 mod pod;
 mod resources;
-mod sidecar;
+pub(crate) mod sidecar;
 mod spiffe;
 
 use std::{fmt, net::IpAddr};
@@ -278,7 +278,8 @@ fn build_patch(pod: &Value, options: &InjectOptions, mesh: &InjectionConfig) -> 
         patch.insert(pod, &init, &at.to_string(), container);
     }
     let shared_volume = options.spiffe.then(spiffe::build_volume);
-    for volume in sidecar::build_sidecar_volumes().into_iter().chain(shared_volume) {
+    let volumes = sidecar::build_volumes(sidecar::DATA_VOLUME, sidecar::TOKEN_VOLUME);
+    for volume in volumes.into_iter().chain(shared_volume) {
         // A copy of a pod without its init containers still has the volumes.
         if !iter_spec_list(pod, "volumes").any(|existing| existing["name"] == volume["name"]) {
             patch.insert(pod, &["spec", "volumes"], "-", volume);

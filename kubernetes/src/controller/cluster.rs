@@ -8,7 +8,7 @@ use std::{
 
 use mesh::{
     identity::system,
-    model::{ClusterId, Namespace, ServiceName},
+    model::{ClusterId, ServiceName},
     rules::{
         AFFINITY_SECONDS_ANNOTATION, API_VERSION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION,
         NO_BACKENDS_ANNOTATION, NO_SELECTOR, SESSION_AFFINITY_ANNOTATION, TargetPort, personal_data,
@@ -22,9 +22,9 @@ use crate::discovery::{DiscoveryChanges, DiscoveryIndex, ObjectName, ServiceInfo
 /// The kind of registry object generated for each Service.
 pub(super) const SELECTOR: &str = "ServiceSelector";
 /// Infrastructure namespaces, whose Services have no proxies.
-pub(super) const EXCLUDED_NAMESPACES: [&str; 2] = [system::NAMESPACE, "kube-system"];
+const EXCLUDED_NAMESPACES: [&str; 2] = [system::NAMESPACE, "kube-system"];
 /// The namespace and name of the API server's Service.
-pub(super) const API_SERVER: (&str, &str) = ("default", "kubernetes");
+const API_SERVER: (&str, &str) = ("default", "kubernetes");
 /// How long a Service without pods keeps the accounts of its last ones, so that a new primary can register without
 /// waiting for the controller.
 const ACCOUNT_RETENTION: Duration = Duration::from_secs(600);
@@ -74,11 +74,7 @@ impl ServiceSelectors {
             names.extend(objects.keys().map(|key| ObjectName::new(&key.namespace, &key.name)));
         }
         for name in names {
-            let key = RegistryObjectKey {
-                kind: SELECTOR,
-                namespace: name.namespace.to_string(),
-                name: name.name.to_string(),
-            };
+            let key = RegistryObjectKey::new(SELECTOR, &name.namespace, &name.name);
             let until = self.retained_until.remove(&name).unwrap_or(now + ACCOUNT_RETENTION);
             let last = objects.get(&key).map(|object| &object["spec"]["accounts"]);
             let last = last.filter(|accounts| now < until && accounts.get(0).is_some());
@@ -123,8 +119,7 @@ fn build_selector_object(
     are_retained: bool,
 ) -> Option<Value> {
     let (namespace, name) = (&*service.name.namespace, &*service.name.name);
-    ServiceName::new(name, Namespace::parse(namespace).ok()?).ok()?;
-    if service.ports.is_empty() || EXCLUDED_NAMESPACES.contains(&namespace) || (namespace, name) == API_SERVER {
+    if service.ports.is_empty() || to_mesh_service(&service.name).is_none() {
         return None;
     }
     let (selector, is_vacant) = match service.selector.is_empty() {
@@ -179,6 +174,12 @@ fn port_to_json(port: &ServicePortInfo) -> Value {
         object["name"] = Value::from(&*port.name);
     }
     object
+}
+
+/// `None` for a Service that is never in the mesh.
+pub(super) fn to_mesh_service(name: &ObjectName) -> Option<ServiceName> {
+    let is_excluded = EXCLUDED_NAMESPACES.contains(&&*name.namespace) || (&*name.namespace, &*name.name) == API_SERVER;
+    name.to_service().filter(|_| !is_excluded)
 }
 
 #[cfg(test)]

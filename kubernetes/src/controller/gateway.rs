@@ -40,7 +40,7 @@ use tokio::{sync::watch, time::Instant};
 
 use self::{
     class::CLASS,
-    facts::BackendExistence,
+    facts::{BackendExistence, KnownFacts},
     provisioned::ProvisionedObjects,
     references::ReferencedObjects,
     resources::GatewayResources,
@@ -113,14 +113,12 @@ impl<'a> GatewayReconciler<'a> {
     /// deleted.
     pub(super) fn new(context: &'a GatewayContext<'a>, sources: &[InstalledKind]) -> Option<Self> {
         sources.iter().find(|source| source.kind == "Gateway")?;
-        let find = |kind| {
-            sources
-                .iter()
-                .find(|it| it.kind == kind && it.resource.group == GATEWAY_API)
-        };
-        let (namespaces, namespace_events) = reflect_kind(context.client, &ApiResource::erase::<Namespace>(&()), "");
         let used = sources.iter().filter(|it| it.resource.group == GATEWAY_API);
-        let names = used.map(|it| ObjectName::new("", &format!("{}.{GATEWAY_API}", it.resource.plural)));
+        let find = |kind| used.clone().find(|it| it.kind == kind);
+        let (namespaces, namespace_events) = reflect_kind(context.client, &ApiResource::erase::<Namespace>(&()), "");
+        let names = used
+            .clone()
+            .map(|it| ObjectName::new("", &format!("{}.{GATEWAY_API}", it.resource.plural)));
         let mut definitions = ReferencedObjects::bundle_versions();
         definitions.follow(context.client, &names.collect(), context.metrics);
         Some(Self {
@@ -234,7 +232,10 @@ impl<'a> GatewayReconciler<'a> {
         own: &OwnParents,
         objects: &[ClusterObject<'_>],
     ) -> (BTreeMap<ObjectName, GatewayStatus>, BTreeSet<ObjectName>) {
-        let facts = self.services.facts(&self.secrets);
+        let facts = KnownFacts {
+            services: &self.services,
+            secrets: &self.secrets,
+        };
         let permitted = selection::list_permitted_secrets(objects);
         let evaluate = |name: &ObjectName| {
             let gateway = NamespacedName::new(name.namespace.parse().ok()?, &name.name);

@@ -43,6 +43,7 @@ use super::{
     pending_write::{self, PendingKubeWrite},
     registry::RegistryAdminClient,
 };
+use crate::discovery::ObjectName;
 
 const KINDS: &KindsByGroup = &[("multicluster.x-k8s.io", &["ServiceExport", "ServiceImport"])];
 /// Delay before failed writes are retried.
@@ -129,7 +130,8 @@ async fn plan_mcs_changes(
             namespaces: list_active_namespaces(&stores[3]),
             pods: index_objects_by_name(&stores[4]),
             slices: index_objects_by_name(&stores[5]),
-            kinds: [exports.resource.clone(), imports.resource.clone()],
+            export_kind: exports.resource.clone(),
+            import_kind: imports.resource.clone(),
         };
         publish_desired_objects(wanted, Some(cluster.desired_objects()));
         let changes = cluster.plan_writes(&group_exports_by_service(&view), &pending_write::now_rfc3339());
@@ -142,11 +144,8 @@ async fn plan_mcs_changes(
 }
 
 fn index_objects_by_name(store: &Store<DynamicObject>) -> KubeObjectMap {
-    let name = |object: Arc<DynamicObject>| {
-        let name = (object.metadata.namespace.clone()?, object.metadata.name.clone()?);
-        Some((name, object))
-    };
-    store.state().into_iter().filter_map(name).collect()
+    let name = |object: Arc<DynamicObject>| (ObjectName::from_metadata(&object.metadata), object);
+    store.state().into_iter().map(name).collect()
 }
 
 fn list_active_namespaces(namespaces: &Store<DynamicObject>) -> Vec<String> {
@@ -161,22 +160,22 @@ fn has_label(object: &DynamicObject, (key, value): (&str, &str)) -> bool {
 }
 
 fn list_exported_objects(view: &View) -> impl Iterator<Item = &Arc<ParsedObject>> {
-    view.objects().filter(|ruling| matches!(ruling.rule, Spec::Exported(_)))
+    view.objects().filter(|parsed| matches!(parsed.rule, Spec::Exported(_)))
 }
 
 /// The exports of all regions, by service.
 fn group_exports_by_service(view: &View) -> ExportsByService {
     let mut known = ExportsByService::new();
-    for ruling in view.objects() {
-        let Spec::Exported(service) = &ruling.rule else {
+    for parsed in view.objects() {
+        let Spec::Exported(service) = &parsed.rule else {
             continue;
         };
-        let body: Option<Value> = serde_json::from_str(&ruling.object.body).ok();
+        let body: Option<Value> = serde_json::from_str(&parsed.object.body).ok();
         let Some(mut export) = body.and_then(|body| ClusterServiceExport::deserialize(&body["spec"]).ok()) else {
             continue;
         };
         // Name the cluster after the region that owns the object, so that a peer cannot export in another's name.
-        export.cluster = ruling.object.id.region().to_string();
+        export.cluster = parsed.object.id.region().to_string();
         known.entry(service.clone()).or_default().push(export);
     }
     known

@@ -10,13 +10,13 @@ use std::{
     sync::Arc,
 };
 
-use kube::core::ObjectMeta;
 use mesh::{
     model::{BODY_BYTES_MAX, RegionId},
     rules::{FieldFinding, FindingSeverity, ObjectKind, access::unreadable::UnreadableFallback},
 };
 use proto::admin::v1 as pb;
 use serde_json::Value;
+use sha2::{Digest, Sha256};
 
 pub(super) use self::changes::list_changed_keys;
 use self::substitute::FallbackRuleAttempts;
@@ -47,12 +47,9 @@ pub(super) struct RegistryObjectKey {
 }
 
 impl RegistryObjectKey {
-    pub(super) fn from_metadata(kind: &'static str, metadata: &ObjectMeta) -> Self {
-        Self {
-            kind,
-            namespace: metadata.namespace.clone().unwrap_or_default(),
-            name: metadata.name.clone().unwrap_or_default(),
-        }
+    pub(super) fn new(kind: &'static str, namespace: &str, name: &str) -> Self {
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        Self { kind, namespace, name }
     }
 
     fn with_kind(&self, kind: &'static str) -> Self {
@@ -79,6 +76,13 @@ pub(super) struct RegistrySyncReport {
     pub(super) states: RegistryObjects,
     /// What the registry has, including manually applied objects and the last accepted versions of rejected ones.
     pub(super) stored: RegistryObjects,
+}
+
+impl RegistrySyncReport {
+    /// `None` if the object has changed since the registry evaluated it.
+    pub(super) fn find_outcome(&self, key: &RegistryObjectKey, object: &Arc<Value>) -> Option<&ObjectSyncOutcome> {
+        self.outcomes.get(key).filter(|_| self.wanted.get(key) == Some(object))
+    }
 }
 
 /// The result of writing one object to the registry.
@@ -140,7 +144,10 @@ impl RegistrySyncState {
     pub(super) fn reject_oversized(&mut self, wanted: &RegistryObjects) -> Vec<(RegistryObjectKey, String)> {
         let mut newly_rejected = Vec::new();
         for (name, object) in wanted {
-            let is_judged = self.findings.as_ref().is_none_or(|said| said.contains_key(name));
+            let is_judged = self
+                .findings
+                .as_ref()
+                .is_none_or(|reported| reported.contains_key(name));
             if self.objects.get(name) == Some(object) || is_judged && self.refused.get(name) == Some(object) {
                 continue;
             }
@@ -152,9 +159,9 @@ impl RegistrySyncState {
             if self.refused.insert(name.clone(), object.clone()).as_ref() != Some(object) {
                 newly_rejected.push((name.clone(), text.clone()));
             }
-            if let Some(said) = &mut self.findings {
+            if let Some(reported) = &mut self.findings {
                 let (path, verdict) = (String::new(), FindingSeverity::Refused);
-                said.insert(name.clone(), vec![FieldFinding { path, verdict, text }]);
+                reported.insert(name.clone(), vec![FieldFinding { path, verdict, text }]);
             }
         }
         newly_rejected
@@ -194,7 +201,7 @@ impl RegistrySyncState {
             None => true,
         };
         let is_open = |(name, _): &(&RegistryObjectKey, &Arc<Value>)| match &self.findings {
-            Some(said) => !said.contains_key(*name),
+            Some(reported) => !reported.contains_key(*name),
             None => !self.refused.contains_key(*name),
         };
         let due = wanted.iter().filter(is_open).filter(is_due).take(BATCH_MAX);
@@ -248,8 +255,8 @@ impl RegistrySyncState {
             if before.is_none() {
                 newly_rejected.push((name.clone(), format_findings(&findings, FindingSeverity::Refused)));
             }
-            if let Some(said) = &mut self.findings {
-                said.insert(name, findings);
+            if let Some(reported) = &mut self.findings {
+                reported.insert(name, findings);
             }
         }
         if is_done {
@@ -259,8 +266,8 @@ impl RegistrySyncState {
                     continue;
                 };
                 self.refused.remove(&name);
-                if let Some(said) = &mut self.findings {
-                    said.insert(name.clone(), findings_from_outcome(outcome));
+                if let Some(reported) = &mut self.findings {
+                    reported.insert(name.clone(), findings_from_outcome(outcome));
                 }
                 let object = self.outgoing_object(&name, object);
                 self.objects.insert(name, object);
@@ -284,9 +291,9 @@ impl RegistrySyncState {
             let Some(object) = wanted.get(&name).filter(|_| !answered.contains(&name)) else {
                 continue;
             };
-            if let Some(said) = &mut self.findings {
+            if let Some(reported) = &mut self.findings {
                 let (path, verdict, text) = ("kind".to_owned(), FindingSeverity::Refused, TEXT.to_owned());
-                said.insert(name.clone(), vec![FieldFinding { path, verdict, text }]);
+                reported.insert(name.clone(), vec![FieldFinding { path, verdict, text }]);
             }
             if self.refused.insert(name.clone(), Arc::clone(object)).is_none() {
                 newly_rejected.push((name, TEXT.to_owned()));
@@ -302,7 +309,7 @@ impl RegistrySyncState {
 
     /// The outcome of every desired object. Call once `next_request` returns `None`.
     pub(super) fn sync_report(&self, wanted: &Arc<RegistryObjects>) -> RegistrySyncReport {
-        let outcome = |name: &RegistryObjectKey| match self.findings.as_ref().and_then(|said| said.get(name)) {
+        let outcome = |name: &RegistryObjectKey| match self.findings.as_ref().and_then(|reported| reported.get(name)) {
             None => ObjectSyncOutcome::NameConflict,
             Some(findings) if self.refused.contains_key(name) => {
                 let stored = self.objects.get(name);
@@ -384,11 +391,8 @@ fn has_managed_label(object: &Value) -> bool {
 
 /// Converts a protobuf object name to a key; `None` for a kind that only a newer registry knows.
 fn key_from_proto(name: &pb::ObjectName) -> Option<RegistryObjectKey> {
-    Some(RegistryObjectKey {
-        kind: ObjectKind::find(&name.kind)?.name,
-        namespace: name.namespace.clone(),
-        name: name.name.clone(),
-    })
+    let kind = ObjectKind::find(&name.kind)?.name;
+    Some(RegistryObjectKey::new(kind, &name.namespace, &name.name))
 }
 
 fn key_to_proto(name: &RegistryObjectKey) -> pb::ObjectName {
@@ -397,6 +401,14 @@ fn key_to_proto(name: &RegistryObjectKey) -> pb::ObjectName {
         namespace: name.namespace.clone(),
         name: name.name.clone(),
     }
+}
+
+/// 16 hexadecimal digits, for the names and annotations of generated objects.
+pub(super) fn hash_text(text: &str) -> String {
+    Sha256::digest(text)[..8]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 #[cfg(test)]

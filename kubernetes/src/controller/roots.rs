@@ -1,15 +1,14 @@
 //! Keeps the `caBundle` of the webhooks set to the region's root certificates, across rotations and overwrites.
 
-use std::{fmt::Debug, time::Duration};
+use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use k8s_openapi::api::admissionregistration::v1::{MutatingWebhookConfiguration, ValidatingWebhookConfiguration};
 use kube::{
     Api, Client, Error,
-    api::{Patch, PatchParams},
+    api::{ApiResource, DynamicObject, Patch, PatchParams},
 };
 use mesh::identity::LocalIdentity;
-use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
@@ -20,22 +19,26 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reconciles `caBundle`. Never returns.
 pub(super) async fn run_ca_bundle_reconciler(client: &Client, identity: &LocalIdentity) {
-    let mutating = Api::<MutatingWebhookConfiguration>::all(client.clone());
-    let validating = Api::<ValidatingWebhookConfiguration>::all(client.clone());
     tokio::join!(
-        keep_ca_bundle(&mutating, identity, "MutatingWebhookConfiguration"),
-        keep_ca_bundle(&validating, identity, "ValidatingWebhookConfiguration"),
+        keep_ca_bundle(
+            client,
+            identity,
+            ApiResource::erase::<MutatingWebhookConfiguration>(&())
+        ),
+        keep_ca_bundle(
+            client,
+            identity,
+            ApiResource::erase::<ValidatingWebhookConfiguration>(&())
+        ),
     );
 }
 
-async fn keep_ca_bundle<K>(api: &Api<K>, identity: &LocalIdentity, kind: &str)
-where
-    K: Clone + Debug + DeserializeOwned + Serialize,
-{
+async fn keep_ca_bundle(client: &Client, identity: &LocalIdentity, resource: ApiResource) {
+    let (api, kind) = (Api::all_with(client.clone(), &resource), &resource.kind);
     let mut changed = identity.changed();
     let mut last_error = None;
     loop {
-        let updated = update_ca_bundle(api, &encode_roots_pem(identity)).await;
+        let updated = update_ca_bundle(&api, &encode_roots_pem(identity)).await;
         match &updated {
             Ok(true) => info!("updated caBundle of the {kind} {NAME}"),
             // A permission stays missing until the chart is upgraded, so each error is logged once.
@@ -54,13 +57,10 @@ where
 }
 
 /// Patches the `caBundle` of a webhook configuration if it is outdated. Returns whether a patch was needed.
-async fn update_ca_bundle<K>(api: &Api<K>, roots: &str) -> Result<bool, Error>
-where
-    K: Clone + Debug + DeserializeOwned + Serialize,
-{
+async fn update_ca_bundle(api: &Api<DynamicObject>, roots: &str) -> Result<bool, Error> {
     // A missing configuration means that the webhook is disabled; do not create it.
     let held = api.get_opt(NAME).await?;
-    let Some(patch) = held.and_then(|held| build_ca_bundle_patch(&json!(held), roots)) else {
+    let Some(patch) = held.and_then(|held| build_ca_bundle_patch(&held.data, roots)) else {
         return Ok(false);
     };
     api.patch(NAME, &PatchParams::default(), &Patch::Strategic(patch))
@@ -93,7 +93,10 @@ mod tests {
     #[tokio::test]
     async fn ca_bundle_is_patched_only_once() {
         let server = MockApiServer::start().await;
-        let api = Api::<ValidatingWebhookConfiguration>::all(server.client());
+        let api = Api::all_with(
+            server.client(),
+            &ApiResource::erase::<ValidatingWebhookConfiguration>(&()),
+        );
         assert!(!update_ca_bundle(&api, "roots").await.unwrap(), "there is none");
         server.put("apis/admissionregistration.k8s.io/v1", "validatingwebhookconfigurations", json!({
             "metadata": {"name": NAME},

@@ -150,9 +150,7 @@ fn plan_status_writes(objects: &[ClusterObject<'_>], report: &RegistrySyncReport
     let due = |(source, object): &ClusterObject<'_>| {
         let status = match object::to_registry_object(source, object) {
             Some((name, rule)) => {
-                // Skip an object that changed after the registry evaluated it.
-                let is_judged = report.wanted.get(&name) == Some(&rule);
-                let outcome = report.outcomes.get(&name).filter(|_| is_judged)?;
+                let outcome = report.find_outcome(&name, &rule)?;
                 status::build_status_patch(object, outcome, report.states.get(&name).map(AsRef::as_ref), &now)
             }
             None => status::cleanup_status_patch(object),

@@ -11,11 +11,7 @@ const OBJECT_NAME: &str = "installation";
 
 /// The SameMesh objects that the controller keeps in the registry: none without peers.
 pub(super) fn build_same_mesh_objects(peers: &[RegionId]) -> RegistryObjects {
-    let key = RegistryObjectKey {
-        kind: SameMeshSpec::KIND,
-        namespace: SameMeshSpec::NAMESPACE.to_owned(),
-        name: OBJECT_NAME.to_owned(),
-    };
+    let key = RegistryObjectKey::new(SameMeshSpec::KIND, SameMeshSpec::NAMESPACE, OBJECT_NAME);
     let mut object = SameMeshSpec { peers: peers.to_vec() }.to_object(OBJECT_NAME);
     object["metadata"]["labels"][MANAGED_BY.0] = MANAGED_BY.1.into();
     (!peers.is_empty())

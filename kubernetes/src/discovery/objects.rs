@@ -11,7 +11,7 @@ use k8s_openapi::{
 };
 use kube::core::{Object, ObjectMeta};
 use mesh::{
-    model::{DirectTls, Labels, Protocol, ServiceAccount},
+    model::{DirectTls, Labels, Protocol, ServiceAccount, ServiceName},
     rules::{TargetPort, personal_data},
 };
 use serde::Deserialize;
@@ -39,6 +39,14 @@ impl ObjectName {
             namespace: namespace.into(),
             name: name.into(),
         }
+    }
+
+    pub(crate) fn from_service(service: &ServiceName) -> Self {
+        Self::new(service.namespace().as_str(), service.name())
+    }
+
+    pub(crate) fn to_service(&self) -> Option<ServiceName> {
+        ServiceName::new(&self.name, self.namespace.parse().ok()?).ok()
     }
 
     pub(crate) fn from_metadata(metadata: &ObjectMeta) -> Self {

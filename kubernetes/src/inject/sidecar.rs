@@ -16,8 +16,9 @@ use crate::{
 };
 
 const BINARY_PATH: &str = "/usr/bin/isthmus";
-const DATA: (&str, &str) = ("isthmus-data", "/var/lib/isthmus");
-const TOKEN: (&str, &str) = ("isthmus-token", "/var/run/secrets/isthmus");
+pub(crate) const DATA_DIR: &str = "/var/lib/isthmus";
+pub(super) const DATA_VOLUME: &str = "isthmus-data";
+pub(super) const TOKEN_VOLUME: &str = "isthmus-token";
 /// The start of the argument that lists the checks which the proxy may run.
 const CHECKS_ARGUMENT: &str = "--set=workload.asked=";
 /// How long the proxy's startup probe may keep failing. Generous, because a slow proxy is waiting for the registry and
@@ -69,8 +70,8 @@ pub(super) fn build_proxy_container(
 ) -> Value {
     let field = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}});
     let mut mounts = vec![
-        json!({"name": DATA.0, "mountPath": DATA.1}),
-        json!({"name": TOKEN.0, "mountPath": TOKEN.1, "readOnly": true}),
+        json!({"name": DATA_VOLUME, "mountPath": DATA_DIR}),
+        json!({"name": TOKEN_VOLUME, "mountPath": TOKEN_FILE.trim_end_matches("/token"), "readOnly": true}),
     ];
     mounts.extend(options.spiffe.then(spiffe::build_proxy_mount));
     json!({
@@ -119,6 +120,21 @@ pub(super) fn build_proxy_container(
     })
 }
 
+/// The settings with which a sidecar or an ingress joins the mesh.
+pub(crate) fn build_join_settings(mesh: &InjectionConfig) -> Vec<(&'static str, toml::Value)> {
+    vec![
+        ("region", mesh.region.as_str().into()),
+        ("cluster", mesh.cluster.as_str().into()),
+        // If `ZONE` is empty, the proxy treats the zone as unset.
+        ("zone", "$(ZONE)".into()),
+        ("registry", mesh.registry.clone().into()),
+        ("data_dir", DATA_DIR.into()),
+        ("identity.pod_token_file", TOKEN_FILE.into()),
+        ("identity.trust_domain", mesh.trust_domain.as_str().into()),
+        ("workload.pod", "$(POD_NAME)".into()),
+    ]
+}
+
 /// Builds `proxy --set KEY=VALUE…`. Strings are quoted because a pod may be named `123`. Kubernetes expands `$(NAME)`.
 fn build_proxy_args(
     pod: &Value,
@@ -127,20 +143,12 @@ fn build_proxy_args(
     mesh: &InjectionConfig,
 ) -> Vec<String> {
     let text = |text: &str| toml::Value::from(text);
-    let mut settings = vec![
-        ("region", text(&mesh.region)),
-        ("cluster", text(&mesh.cluster)),
-        // If `ZONE` is empty, the proxy treats the zone as unset.
-        ("zone", text("$(ZONE)")),
-        ("registry", mesh.registry.clone().into()),
-        ("data_dir", text(DATA.1)),
-        ("identity.pod_token_file", text(TOKEN_FILE)),
-        ("identity.trust_domain", text(&mesh.trust_domain)),
-        ("workload.pod", text("$(POD_NAME)")),
+    let mut settings = build_join_settings(mesh);
+    settings.extend([
         ("workload.namespace", text("$(POD_NAMESPACE)")),
         ("workload.service_account", text("$(SERVICE_ACCOUNT)")),
         ("workload.address", text("$(POD_IP)")),
-    ];
+    ]);
     settings.extend(pod::derive_workload_config(pod));
     let captures_inbound = matches!(options.capture.skip_inbound, SkippedInboundPorts::Ports(_));
     settings.extend([
@@ -197,10 +205,10 @@ pub(super) fn replace_checks_argument(proxy: &Value, probes: &[ProbeRewrite]) ->
 }
 
 /// A memory-backed volume does not block autoscaler eviction and keeps private keys off disk.
-pub(super) fn build_sidecar_volumes() -> [Value; 2] {
+pub(crate) fn build_volumes(data_name: &str, token_name: &str) -> [Value; 2] {
     let token = json!({"audience": AUDIENCE, "expirationSeconds": 3600, "path": "token"});
     [
-        json!({"name": DATA.0, "emptyDir": {"medium": "Memory"}}),
-        json!({"name": TOKEN.0, "projected": {"sources": [{"serviceAccountToken": token}]}}),
+        json!({"name": data_name, "emptyDir": {"medium": "Memory"}}),
+        json!({"name": token_name, "projected": {"sources": [{"serviceAccountToken": token}]}}),
     ]
 }

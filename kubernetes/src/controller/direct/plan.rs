@@ -20,7 +20,7 @@ use tracing::warn;
 
 use super::declare::{DirectService, has_sidecar_endpoint};
 use crate::{
-    controller::cluster::{API_SERVER, EXCLUDED_NAMESPACES},
+    controller::cluster::to_mesh_service,
     discovery::{DiscoveryChanges, DiscoveryIndex, ObjectName},
 };
 
@@ -97,7 +97,7 @@ impl DirectEndpointPlanner {
 
     pub(super) fn record_changes(&mut self, changes: DiscoveryChanges) {
         self.is_resync_due |= changes.is_everything;
-        let names = changes.services.into_iter().filter_map(|name| to_service_name(&name));
+        let names = changes.services.into_iter().filter_map(|name| to_mesh_service(&name));
         self.changed.extend(names);
     }
 
@@ -136,7 +136,7 @@ impl DirectEndpointPlanner {
             return None;
         }
         if mem::take(&mut self.is_resync_due) {
-            let all = index.services().filter_map(|service| to_service_name(&service.name));
+            let all = index.services().filter_map(|service| to_mesh_service(&service.name));
             self.unchecked.extend(all.chain(self.published.keys().cloned()));
         }
         while let Some(name) = self.changed.pop_first().or_else(|| self.unchecked.pop_first()) {
@@ -178,7 +178,7 @@ impl DirectEndpointPlanner {
     }
 
     fn declare(&mut self, index: &DiscoveryIndex, name: &ServiceName, now: Instant) -> DirectService {
-        let service = index.service(&ObjectName::new(name.namespace().as_str(), name.name()));
+        let service = index.service(&ObjectName::from_service(name));
         let Some(service) = service.filter(|service| !service.ports.is_empty() && !self.refused.contains(name)) else {
             return DirectService::default();
         };
@@ -221,14 +221,6 @@ impl DirectEndpointPlanner {
             ports.any(|port| matches!(modes.for_port(*port), Some((MtlsMode::Strict, _))))
         })
     }
-}
-
-fn to_service_name(name: &ObjectName) -> Option<ServiceName> {
-    let (namespace, name) = (&*name.namespace, &*name.name);
-    if EXCLUDED_NAMESPACES.contains(&namespace) || (namespace, name) == API_SERVER {
-        return None;
-    }
-    ServiceName::new(name, namespace.parse().ok()?).ok()
 }
 
 fn collect_interests(view: &View) -> BTreeMap<ServiceName, CatalogInterest> {

@@ -57,21 +57,14 @@ impl BackendExistence {
     }
 
     fn exists(&self, service: &ServiceName) -> bool {
-        let name = ObjectName::new(service.namespace().as_str(), service.name());
+        let name = ObjectName::from_service(service);
         self.discovery.read(|index| index.service(&name).is_some()) || self.views.load().service(service).is_some()
-    }
-
-    pub(super) fn facts<'a>(&'a self, secrets: &'a ReferencedObjects<()>) -> impl ClusterFacts + 'a {
-        KnownFacts {
-            services: self,
-            secrets,
-        }
     }
 }
 
-struct KnownFacts<'a> {
-    services: &'a BackendExistence,
-    secrets: &'a ReferencedObjects<()>,
+pub(super) struct KnownFacts<'a> {
+    pub(super) services: &'a BackendExistence,
+    pub(super) secrets: &'a ReferencedObjects<()>,
 }
 
 impl ClusterFacts for KnownFacts<'_> {

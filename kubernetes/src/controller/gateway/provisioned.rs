@@ -18,11 +18,11 @@ use serde_json::Value;
 use super::{
     super::{
         follow::{WatchChangeStream, is_store_synced, reflect_kind},
-        objects::MANAGED_BY,
+        objects::{MANAGED_BY, hash_text},
         pending_write::PendingKubeWrite,
     },
     address::is_same_address,
-    resources::{GATEWAY_ANNOTATION, HASH_ANNOTATION, INGRESS_LABEL, hash_text},
+    resources::{GATEWAY_ANNOTATION, HASH_ANNOTATION, INGRESS_LABEL},
 };
 use crate::discovery::ObjectName;
 

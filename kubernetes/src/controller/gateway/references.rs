@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use base64::{Engine, engine::general_purpose::STANDARD};
 use futures_util::{
     StreamExt,
     stream::{self, AbortHandle, BoxStream, SelectAll},
@@ -12,7 +11,7 @@ use k8s_openapi::{
     api::core::v1::ConfigMap, apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition,
 };
 use kube::{Client, ResourceExt, core::ApiResource};
-use mesh::ops::MetricsRegistry;
+use mesh::{identity::encode_pem, ops::MetricsRegistry};
 use rustls::{crypto::aws_lc_rs, sign::CertifiedKey};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tracing::warn;
@@ -157,12 +156,7 @@ fn check_key_pair(data: &SecretData) -> Option<()> {
 fn extract_certificates(pem: &str) -> Option<String> {
     let mut text = String::new();
     for certificate in CertificateDer::pem_slice_iter(mesh::input::separate_pem_sections(pem).as_bytes()) {
-        text.push_str("-----BEGIN CERTIFICATE-----\n");
-        for line in certificate.ok()?.chunks(48) {
-            STANDARD.encode_string(line, &mut text);
-            text.push('\n');
-        }
-        text.push_str("-----END CERTIFICATE-----\n");
+        text += &encode_pem("CERTIFICATE", &certificate.ok()?);
     }
     (!text.is_empty()).then_some(text)
 }

@@ -7,14 +7,19 @@ use std::{
 
 use kube::{ResourceExt, core::DynamicObject};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
-use super::{super::objects::MANAGED_BY, class::CLASS};
+use super::{
+    super::objects::{MANAGED_BY, hash_text},
+    class::CLASS,
+};
 use crate::{
-    cluster::{AUDIENCE, TOKEN_FILE},
+    cluster::TOKEN_FILE,
     config::{IngressServiceType, IngressSettings},
     discovery::ObjectName,
-    inject::{self, InjectionConfig, PROXY_UID, READY_PORT},
+    inject::{
+        self, InjectionConfig, PROXY_UID, READY_PORT,
+        sidecar::{DATA_DIR, build_join_settings, build_volumes},
+    },
     rule_object::GATEWAY_API,
 };
 
@@ -29,7 +34,7 @@ const NAME_BYTES_MAX: usize = 63;
 const METRICS_PORT: u16 = 15090;
 /// The pod's own ports, which a listener must not expose.
 pub(super) const RESERVED_PORTS: [u16; 2] = [READY_PORT, METRICS_PORT];
-const DATA_DIR: &str = "/var/lib/isthmus";
+
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// Builds the objects of one Gateway.
@@ -123,7 +128,7 @@ impl<'a> GatewayResources<'a> {
             let when = "ScheduleAnyway";
             json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": when, "labelSelector": selector})
         };
-        let token = json!({"audience": AUDIENCE, "expirationSeconds": 3600, "path": "token"});
+
         let pod = json!({
             "serviceAccountName": self.name,
             "automountServiceAccountToken": true,
@@ -140,10 +145,7 @@ impl<'a> GatewayResources<'a> {
                 "sysctls": [{"name": "net.ipv4.ip_unprivileged_port_start", "value": "0"}],
             },
             "containers": [self.build_container(settings, mesh)],
-            "volumes": [
-                {"name": "data", "emptyDir": {"medium": "Memory"}},
-                {"name": "token", "projected": {"sources": [{"serviceAccountToken": token}]}},
-            ],
+            "volumes": build_volumes("data", "token"),
         });
         let mut spec = json!({
             "selector": selector,
@@ -196,14 +198,6 @@ impl<'a> GatewayResources<'a> {
         let labels = metadata["labels"].as_object().into_iter().flatten();
         let labels = labels.filter_map(|(key, value)| Some((key.clone(), text(value.as_str()?))));
         let own = [
-            ("region", text(&mesh.region)),
-            ("cluster", text(&mesh.cluster)),
-            ("zone", text("$(ZONE)")),
-            ("registry", mesh.registry.clone().into()),
-            ("data_dir", text(DATA_DIR)),
-            ("identity.pod_token_file", text(TOKEN_FILE)),
-            ("identity.trust_domain", text(&mesh.trust_domain)),
-            ("workload.pod", text("$(POD_NAME)")),
             ("workload.namespace", text(&self.namespace)),
             ("workload.service_account", text(&self.name)),
             ("workload.address", text("$(POD_IP)")),
@@ -218,7 +212,8 @@ impl<'a> GatewayResources<'a> {
         // JSON's strings, numbers and lists are TOML too.
         let configured = settings.config.iter();
         arguments.extend(configured.map(|(key, value)| format!("--set=ingress.{key}={value}")));
-        arguments.extend(own.iter().map(|(key, value)| format!("--set={key}={value}")));
+        let own = build_join_settings(mesh).into_iter().chain(own);
+        arguments.extend(own.map(|(key, value)| format!("--set={key}={value}")));
         arguments.push(format!("--set=identity.anchors={}", mesh.roots_pem.trim()));
         arguments
     }
@@ -269,16 +264,6 @@ pub fn derive_resource_name(gateway: &str) -> String {
     let stem = format!("{prefix}{}", gateway.replace('.', "-"));
     let stem = stem.chars().take(NAME_BYTES_MAX - suffix.len());
     stem.chain(suffix.chars()).collect()
-}
-
-/// 16 hexadecimal digits.
-pub(super) fn hash_text(text: &str) -> String {
-    let digest = Sha256::digest(text);
-    let number = digest
-        .iter()
-        .take(8)
-        .fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
-    format!("{number:016x}")
 }
 
 #[cfg(test)]

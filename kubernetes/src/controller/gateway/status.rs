@@ -120,10 +120,9 @@ impl<'a> StatusRenderer<'a> {
             return replace_own_entries(object, "parents", Vec::new())
                 .or_else(|| replace_own_entries(object, "ancestors", Vec::new()));
         }
-        // Skip an object that changed after the registry evaluated it.
+
         let (key, rule) = convert_object(source, object)?;
-        let is_judged = self.report.wanted.get(&key) == Some(&rule);
-        let mut rejection = match self.report.outcomes.get(&key).filter(|_| is_judged)? {
+        let mut rejection = match self.report.find_outcome(&key, &rule)? {
             ObjectSyncOutcome::Accepted(_) => None,
             outcome => Some(build_accepted_condition(object, outcome)),
         };
@@ -134,8 +133,7 @@ impl<'a> StatusRenderer<'a> {
         match (source.kind, rejection) {
             ("ReferenceGrant", _) => None,
             ("Gateway" | "ListenerSet", Some(rejection)) => {
-                let unprogrammed = StatusCondition::new("Programmed", false, "Invalid", "see the condition Accepted");
-                let conditions = self.render_own_conditions(object, &[rejection, unprogrammed]);
+                let conditions = self.render_own_conditions(object, &reject("Invalid", rejection.message));
                 patch_if_different(object, json!({"conditions": conditions}))
             }
             ("Gateway", None) => patch_if_different(object, self.render_gateway(object, self.gateways.get(&name)?)),

@@ -14,7 +14,10 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::{super::objects::MANAGED_BY, merge::MergedImport};
+use super::{
+    super::objects::{MANAGED_BY, hash_text},
+    merge::MergedImport,
+};
 use crate::shared::{IMPORT_LABEL, SELECTOR, SERVICE};
 
 /// Port range of the shared proxies, below Linux's ephemeral range.
@@ -71,9 +74,7 @@ pub(super) fn imported_service_name(address: &DynamicObject) -> Option<&str> {
 
 /// Names an import's Service: the truncated service name plus a hash that distinguishes namespaces.
 pub(super) fn derive_cluster_ip_service_name(service: &ServiceName) -> String {
-    let digest = Sha256::digest(service.to_string());
-    let hash: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    format!("import-{:.39}-{hash}", service.name())
+    format!("import-{:.39}-{}", service.name(), hash_text(&service.to_string()))
 }
 
 /// Builds the desired Service, or `None` if no ports are free. Keeps the target ports of the existing Service `held`.

@@ -9,10 +9,7 @@ use k8s_openapi::api::{
     core::v1::{Service, ServiceSpec},
     discovery::v1::EndpointSlice,
 };
-use kube::{
-    ResourceExt,
-    core::{ApiResource, DynamicObject},
-};
+use kube::core::{ApiResource, DynamicObject};
 use mesh::{
     identity::system,
     model::{ExportAudience, ServiceName},
@@ -32,14 +29,15 @@ use super::{
     merge::{self, ClusterServiceExport, MergedImport, ServiceImportType},
     slices,
 };
+use crate::discovery::ObjectName;
 
 /// Annotation on an import that lists its exported label and annotation keys.
 const EXPORTED: &str = "isthmus.dev/exported";
 
 /// All clusters' exports, as known to the registry.
 pub(super) type ExportsByService = BTreeMap<ServiceName, Vec<ClusterServiceExport>>;
-/// Kubernetes objects by namespace and name.
-pub(super) type KubeObjectMap = BTreeMap<(String, String), Arc<DynamicObject>>;
+
+pub(super) type KubeObjectMap = BTreeMap<ObjectName, Arc<DynamicObject>>;
 
 /// A snapshot of this cluster's objects that matter for multi-cluster services.
 pub(super) struct McsClusterState {
@@ -54,8 +52,8 @@ pub(super) struct McsClusterState {
     pub(super) pods: KubeObjectMap,
     /// EndpointSlices of imports.
     pub(super) slices: KubeObjectMap,
-    /// The discovered ServiceExport and ServiceImport resources, in that order.
-    pub(super) kinds: [ApiResource; 2],
+    pub(super) export_kind: ApiResource,
+    pub(super) import_kind: ApiResource,
 }
 
 impl McsClusterState {
@@ -63,19 +61,15 @@ impl McsClusterState {
     /// it.
     pub(super) fn desired_objects(&self) -> RegistryObjects {
         let mut objects = RegistryObjects::new();
-        for ((namespace, name), export) in &self.exports {
-            let (Some(service), Ok(mut export)) = (parse_service_name(namespace, name), self.parse_export(export))
-            else {
+        for (id, export) in &self.exports {
+            let (Some(service), Ok(mut export)) = (id.to_service(), self.parse_export(export)) else {
                 continue;
             };
             if export.spec.kind == ServiceImportType::Headless {
                 export.pods = slices::collect_ready_pods(&service, self.pods.values());
             }
-            let key = |kind| RegistryObjectKey {
-                kind,
-                namespace: namespace.clone(),
-                name: name.clone(),
-            };
+            let (namespace, name) = (&*id.namespace, &*id.name);
+            let key = |kind| RegistryObjectKey::new(kind, namespace, name);
             let body = json!({
                 "apiVersion": API_VERSION,
                 "kind": CLUSTER_EXPORT,
@@ -118,23 +112,29 @@ impl McsClusterState {
                 writes.push(PendingKubeWrite::delete(&endpoint_slice_resource(), held));
             }
         }
-        let import_of = |(namespace, name): &(String, String)| imports.get(&parse_service_name(namespace, name)?);
+        let import_of = |name: &ObjectName| imports.get(&name.to_service()?);
         for (key, held) in &self.imports {
             if import_of(key).is_none() && is_managed_object(held) {
-                writes.push(PendingKubeWrite::delete(&self.kinds[1], held));
+                writes.push(PendingKubeWrite::delete(&self.import_kind, held));
             }
         }
         for (key, export) in &self.exports {
             let read = self.parse_export(export);
             let import = import_of(key).filter(|import| import.clusters.contains(&self.name));
             let conditions = merge::build_export_conditions(read.as_ref().map_err(|error| *error), import);
-            writes.extend(plan_status_write(&self.kinds[0], export, json!({}), &conditions, now));
+            writes.extend(plan_status_write(
+                &self.export_kind,
+                export,
+                json!({}),
+                &conditions,
+                now,
+            ));
         }
         writes
     }
 
     fn parse_export(&self, export: &DynamicObject) -> Result<ClusterServiceExport, merge::InvalidExportError> {
-        let key = (export.namespace().unwrap_or_default(), export.name_any());
+        let key = ObjectName::from_metadata(&export.metadata);
         let spec = self.services.get(&key).and_then(|service| parse_service_spec(service));
         merge::parse_export(&self.name, export, spec.as_ref())
     }
@@ -150,15 +150,12 @@ impl McsClusterState {
         writes: &mut Vec<PendingKubeWrite>,
     ) {
         let (namespace, name) = (service.namespace().as_str(), service.name());
-        let held = self.imports.get(&(namespace.to_owned(), name.to_owned()));
+        let held = self.imports.get(&ObjectName::from_service(service));
         if held.is_some_and(|held| !is_managed_object(held)) {
             // The import belongs to another MCS implementation.
             return;
         }
-        let address = (
-            system::NAMESPACE.to_owned(),
-            address::derive_cluster_ip_service_name(service),
-        );
+        let address = ObjectName::new(system::NAMESPACE, &address::derive_cluster_ip_service_name(service));
         let address = self.services.get(&address).filter(|object| is_managed_object(object));
         let own = address.and_then(|object| parse_service_spec(object));
 
@@ -169,13 +166,13 @@ impl McsClusterState {
                 && contains_all_entries(&held.metadata.annotations, &object["metadata"]["annotations"])
         };
         if !held.is_some_and(is_same) {
-            object["apiVersion"] = self.kinds[1].api_version.as_str().into();
-            writes.push(PendingKubeWrite::apply(&self.kinds[1], object));
+            object["apiVersion"] = self.import_kind.api_version.as_str().into();
+            writes.push(PendingKubeWrite::apply(&self.import_kind, object));
         }
         let Some(held) = held else { return };
         let mut has_ports = true;
         if import.spec.kind == ServiceImportType::ClusterSetIP {
-            let exported = self.services.get(&(namespace.to_owned(), name.to_owned()));
+            let exported = self.services.get(&ObjectName::from_service(service));
             let exported = exported.filter(|_| import.clusters.contains(&self.name));
             let wanted = address::build_import_service(service, import, exported, own.as_ref(), ports);
             let is_same = |wanted: &Value| {
@@ -200,7 +197,7 @@ impl McsClusterState {
         };
         let clusters: Vec<_> = import.clusters.iter().map(|name| json!({"cluster": name})).collect();
         let status = json!({"clusters": clusters, "endpointSliceObjects": "Present"});
-        writes.extend(plan_status_write(&self.kinds[1], held, status, &[ready], now));
+        writes.extend(plan_status_write(&self.import_kind, held, status, &[ready], now));
     }
 
     /// Plans an import's EndpointSlices and returns their names.
@@ -210,9 +207,9 @@ impl McsClusterState {
         import: &MergedImport,
         exports: &[ClusterServiceExport],
         writes: &mut Vec<PendingKubeWrite>,
-    ) -> Vec<(String, String)> {
+    ) -> Vec<ObjectName> {
         let namespace = service.namespace().as_str();
-        let held = self.imports.get(&(namespace.to_owned(), service.name().to_owned()));
+        let held = self.imports.get(&ObjectName::from_service(service));
         let Some(held) = held.filter(|held| is_managed_object(held) && held.metadata.uid.is_some()) else {
             return Vec::new();
         };
@@ -222,12 +219,12 @@ impl McsClusterState {
         }
         let mut names = Vec::new();
         for mut slice in slices::build_endpoint_slices(service, exports, &addresses, &import.spec.ports) {
-            let name = slice["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-            let (key, uid) = ((namespace.to_owned(), name), &held.metadata.uid);
+            let name = slice["metadata"]["name"].as_str().unwrap_or_default();
+            let (key, uid) = (ObjectName::new(namespace, name), &held.metadata.uid);
             let existing = self.slices.get(&key);
             if !existing.is_some_and(|existing| slices::is_slice_up_to_date(existing, &slice)) {
                 slice["metadata"]["ownerReferences"] = json!([{
-                    "apiVersion": self.kinds[1].api_version, "kind": self.kinds[1].kind, "name": service.name(), "uid": uid,
+                    "apiVersion": self.import_kind.api_version, "kind": self.import_kind.kind, "name": service.name(), "uid": uid,
                 }]);
                 writes.push(PendingKubeWrite::apply(&endpoint_slice_resource(), slice));
             }
@@ -263,10 +260,6 @@ fn endpoint_slice_resource() -> ApiResource {
 
 fn parse_service_spec(service: &DynamicObject) -> Option<ServiceSpec> {
     ServiceSpec::deserialize(&service.data["spec"]).ok()
-}
-
-fn parse_service_name(namespace: &str, name: &str) -> Option<ServiceName> {
-    ServiceName::new(name, namespace.parse().ok()?).ok()
 }
 
 fn is_managed_object(import: &DynamicObject) -> bool {

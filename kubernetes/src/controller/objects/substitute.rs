@@ -25,9 +25,9 @@ impl RegistrySyncState {
     /// The request for the next substitute (of a rejected rule) that the registry lacks. Each is sent alone, because
     /// one rejection fails a whole request.
     pub(super) fn next_substitute_rule_request(&mut self) -> Option<pb::ApplyRequest> {
-        let said = self.findings.as_ref()?;
+        let reported = self.findings.as_ref()?;
         for (name, rejected) in &self.refused {
-            let Some(findings) = said.get(name) else { continue };
+            let Some(findings) = reported.get(name) else { continue };
             let stored = self.objects.get(name);
             if stored.is_some_and(|stored| !self.is_managed(name, stored))
                 || !self.substitutes.tried.insert(name.clone())
@@ -62,11 +62,11 @@ impl RegistrySyncState {
         // The substitute may exceed the registry's size limit, which can be lower than ours. Record that error and
         // retry with the smallest substitute.
         let is_whole = |finding: &FieldFinding| finding.path.is_empty();
-        if let Some(said) = self.findings.as_mut().and_then(|said| said.get_mut(&name))
+        if let Some(reported) = self.findings.as_mut().and_then(|reported| reported.get_mut(&name))
             && let Some(error) = findings_from_outcome(rejected).into_iter().find(is_whole)
-            && !said.iter().any(is_whole)
+            && !reported.iter().any(is_whole)
         {
-            said.push(error);
+            reported.push(error);
             self.substitutes.tried.remove(&name);
         }
         true

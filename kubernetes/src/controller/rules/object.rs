@@ -10,7 +10,10 @@ use super::super::{
     kinds::InstalledKind,
     objects::{MANAGED_BY, RegistryObjectKey},
 };
-use crate::rule_object::{GATEWAY_API, LAST_APPLIED, list_service_parents};
+use crate::{
+    discovery::ObjectName,
+    rule_object::{GATEWAY_API, LAST_APPLIED, list_service_parents},
+};
 
 /// False for an object of the Gateway API without a Service parent. It belongs to the gateway reconciler or to another
 /// controller.
@@ -35,7 +38,8 @@ pub(in crate::controller) fn convert_object(
     source: &InstalledKind,
     object: &DynamicObject,
 ) -> Option<(RegistryObjectKey, Arc<Value>)> {
-    let name = RegistryObjectKey::from_metadata(to_registry_kind(source), &object.metadata);
+    let ObjectName { namespace, name } = ObjectName::from_metadata(&object.metadata);
+    let name = RegistryObjectKey::new(to_registry_kind(source), &namespace, &name);
     let mut labels = object.metadata.labels.clone().unwrap_or_default();
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     let mut annotations: BTreeMap<_, _> = object.metadata.annotations.clone().unwrap_or_default();

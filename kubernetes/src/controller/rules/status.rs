@@ -3,10 +3,10 @@
 
 use kube::{ResourceExt, core::DynamicObject};
 use mesh::rules::FindingSeverity;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::super::{
-    condition::StatusCondition,
+    condition::{StatusCondition, patch_if_different},
     objects::{ObjectSyncOutcome, format_findings},
 };
 use crate::rule_object::{GATEWAY_API, is_relevant_finding, is_service_reference, list_service_parents};
@@ -31,13 +31,14 @@ pub(in crate::controller) fn build_status_patch(
             json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": conditions})
         });
         let parents = filter_parent_statuses(held, false).cloned().chain(own);
-        return patch_if_changed(held, "parents", parents.collect());
+        return patch_if_different(object, json!({"parents": Value::from_iter(parents)}));
     }
     let accepted = build_accepted_condition(object, outcome);
     let conditions = held["conditions"].as_array().into_iter().flatten();
     let others = conditions.filter(|condition| condition["type"] != accepted.condition_type);
     let own = accepted.to_json(&object.metadata, &held["conditions"], now);
-    let mut status = patch_if_changed(held, "conditions", others.cloned().chain([own]).collect());
+    let conditions: Value = others.cloned().chain([own]).collect();
+    let mut status = patch_if_different(object, json!({"conditions": conditions}));
     for key in ["phase", "step", "weight", "reason"] {
         let value = state.map_or(&Value::Null, |state| &state["spec"][key]);
         if *value != held[key] && !value.is_null() {
@@ -51,7 +52,7 @@ pub(in crate::controller) fn build_status_patch(
 pub(super) fn cleanup_status_patch(object: &DynamicObject) -> Option<Value> {
     let held = &object.data["status"];
     filter_parent_statuses(held, true).next()?;
-    patch_if_changed(held, "parents", filter_parent_statuses(held, false).cloned().collect())
+    Some(json!({"parents": Vec::from_iter(filter_parent_statuses(held, false))}))
 }
 
 fn is_gateway_api_route(object: &DynamicObject) -> bool {
@@ -67,11 +68,6 @@ fn filter_parent_statuses(status: &Value, own: bool) -> impl Iterator<Item = &Va
 /// Whether an entry of `status.parents` is about a Gateway or ListenerSet, and so belongs to the gateway reconciler.
 pub(in crate::controller) fn is_gateway_parent_status(entry: &Value) -> bool {
     entry["parentRef"].is_object() && !is_service_reference(&entry["parentRef"], GATEWAY_API)
-}
-
-fn patch_if_changed(held: &Value, key: &str, items: Vec<Value>) -> Option<Value> {
-    let is_same = held[key].as_array() == Some(&items);
-    (!is_same).then(|| Map::from_iter([(key.to_owned(), items.into())]).into())
 }
 
 pub(in crate::controller) fn build_accepted_condition(

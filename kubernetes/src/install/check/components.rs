@@ -29,10 +29,10 @@ pub(super) async fn check_components(client: &Client) -> CheckResult {
     let ours = ListParams::default().labels("app.kubernetes.io/part-of=isthmus");
     let pods = Api::<Pod>::namespaced(client.clone(), NAMESPACE);
     let pods = with_api_timeout(pods.list(&ours)).await?.items;
-    let has_pods = |part: &&str| pods.iter().any(|pod| belongs_to_component(pod, part));
+    let has_pods = |component: &&str| pods.iter().any(|pod| belongs_to_component(pod, component));
     let optional = [SHARED_PROXY, "cni"].into_iter().filter(has_pods);
-    let parts = ["registry", "gateway", "controller"].into_iter().chain(optional);
-    Ok(parts.map(|part| check_pods_ready(part, &pods)).collect())
+    let components = ["registry", "gateway", "controller"].into_iter().chain(optional);
+    Ok(components.map(|component| check_pods_ready(component, &pods)).collect())
 }
 
 /// Reports controller pods that are ready although none of them holds the Lease, and so none does any work.
@@ -61,28 +61,28 @@ fn is_recent(renewed: Option<Timestamp>, now_ms: i64) -> bool {
     renewed.is_some_and(|renewed| Duration::from_millis(now_ms.abs_diff(renewed.as_millisecond())) < LEASE_AGE_MAX)
 }
 
-fn belongs_to_component(pod: &Pod, part: &str) -> bool {
+fn belongs_to_component(pod: &Pod, component: &str) -> bool {
     let name = pod.labels().get("app.kubernetes.io/name");
-    name.and_then(|name| name.strip_prefix("isthmus-")) == Some(part)
+    name.and_then(|name| name.strip_prefix("isthmus-")) == Some(component)
 }
 
 /// Reports only the first reason for unready pods, since they usually share it.
-fn check_pods_ready(part: &'static str, pods: &[Pod]) -> InstallFinding {
-    let name = format!("isthmus-{part}");
-    let own = pods.iter().filter(|pod| belongs_to_component(pod, part));
+fn check_pods_ready(component: &'static str, pods: &[Pod]) -> InstallFinding {
+    let name = format!("isthmus-{component}");
+    let own = pods.iter().filter(|pod| belongs_to_component(pod, component));
     let (ready, others): (Vec<_>, Vec<_>) = own.partition(|pod| {
         let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
         conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
     });
     let seen = format!("{} of {} pods ready", ready.len(), ready.len() + others.len());
     if others.is_empty() && !ready.is_empty() {
-        return InstallFinding::ok(part, seen);
+        return InstallFinding::ok(component, seen);
     }
     if others.is_empty() {
         let next = format!(
             "kubectl describe deployment,statefulset --namespace {NAMESPACE} --selector app.kubernetes.io/name={name}"
         );
-        return InstallFinding::new(CheckSeverity::Fault, part, seen, next);
+        return InstallFinding::new(CheckSeverity::Fault, component, seen, next);
     }
     let level = if ready.is_empty() {
         CheckSeverity::Fault
@@ -94,7 +94,7 @@ fn check_pods_ready(part: &'static str, pods: &[Pod]) -> InstallFinding {
         .find_map(find_unready_reason)
         .map(|why| format!(": {why}"));
     let next = format!("kubectl describe pods --namespace {NAMESPACE} --selector app.kubernetes.io/name={name}");
-    InstallFinding::new(level, part, seen + &why.unwrap_or_default(), next)
+    InstallFinding::new(level, component, seen + &why.unwrap_or_default(), next)
 }
 
 /// Why a pod is not running or ready, as reported by the kubelet or scheduler.

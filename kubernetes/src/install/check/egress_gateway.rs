@@ -5,18 +5,21 @@ use std::collections::BTreeMap;
 use k8s_openapi::{
     api::{
         core::v1::Pod,
-        networking::v1::{NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyPort, NetworkPolicySpec},
+        networking::v1::{NetworkPolicy, NetworkPolicyPort},
     },
     apimachinery::pkg::util::intstr::IntOrString,
 };
 use kube::{
     Api, Client, ResourceExt,
     api::ListParams,
-    core::{ApiResource, DynamicObject, GroupVersionKind, Selector, SelectorExt},
+    core::{ApiResource, DynamicObject, GroupVersionKind},
 };
 use mesh::rules::access::ROOT_NAMESPACES;
 
-use super::finding::{CheckSeverity, InstallFinding};
+use super::{
+    finding::{CheckSeverity, InstallFinding},
+    network_policy::{ParsedPolicy, PolicyRule, find_rules, parse_policies},
+};
 use crate::cluster::{KubeClusterError, with_api_timeout};
 
 /// DNS and the mesh's own ports, which many policies open to all addresses.
@@ -45,7 +48,8 @@ impl EgressGatewayUsers {
         if !self.0.get(namespace).copied().unwrap_or_else(of_root) {
             return None;
         }
-        let pod = pods.iter().find(|pod| can_reach_internet(pod, policies))?.name_any();
+        let policies = parse_policies(policies);
+        let pod = pods.iter().find(|pod| can_reach_internet(pod, &policies))?.name_any();
         let seen = format!("no NetworkPolicy keeps pod {namespace}/{pod} from bypassing its egress gateway");
         let next = format!(
             "isthmus egress-gateway network-policy | kubectl apply -n {namespace} -f -, and remove egress rules for all \
@@ -55,21 +59,13 @@ impl EgressGatewayUsers {
     }
 }
 
-fn can_reach_internet(pod: &Pod, policies: &[NetworkPolicy]) -> bool {
-    let restricts = |spec: &&NetworkPolicySpec| {
-        let selector = Selector::try_from(spec.pod_selector.clone().unwrap_or_default());
-        spec.policy_types.iter().flatten().any(|kind| kind == "Egress")
-            && selector.is_ok_and(|selector| selector.matches(pod.labels()))
-    };
-    let specs = policies.iter().filter_map(|policy| policy.spec.as_ref());
-    let mut specs = specs.filter(restricts).peekable();
-    specs.peek().is_none() || specs.flat_map(|spec| spec.egress.iter().flatten()).any(is_open_rule)
+fn can_reach_internet(pod: &Pod, policies: &[ParsedPolicy<'_>]) -> bool {
+    let (names, rules) = find_rules(pod, policies, "Egress");
+    names.is_empty() || rules.iter().flatten().any(is_open_rule)
 }
 
 /// Whether a rule allows an application's port at all addresses.
-fn is_open_rule(rule: &NetworkPolicyEgressRule) -> bool {
-    let peers = rule.to.as_deref().unwrap_or_default();
-    let ports = rule.ports.as_deref().unwrap_or_default();
+fn is_open_rule(PolicyRule { ports, peers }: &PolicyRule<'_>) -> bool {
     let mut blocks = peers.iter().filter_map(|peer| peer.ip_block.as_ref());
     let is_infrastructure = |port: &NetworkPolicyPort| {
         port.end_port.is_none() && matches!(&port.port, Some(IntOrString::Int(it)) if INFRASTRUCTURE_PORTS.contains(it))

@@ -31,19 +31,12 @@ enum BlockedTraffic {
 }
 
 /// One ingress or egress rule. An empty list matches everything.
-struct PolicyRule<'a> {
-    ports: &'a [NetworkPolicyPort],
-    peers: &'a [NetworkPolicyPeer],
+pub(super) struct PolicyRule<'a> {
+    pub(super) ports: &'a [NetworkPolicyPort],
+    pub(super) peers: &'a [NetworkPolicyPeer],
 }
 
-impl<'a> PolicyRule<'a> {
-    fn new(ports: Option<&'a [NetworkPolicyPort]>, peers: Option<&'a [NetworkPolicyPeer]>) -> Self {
-        Self {
-            ports: ports.unwrap_or_default(),
-            peers: peers.unwrap_or_default(),
-        }
-    }
-
+impl PolicyRule<'_> {
     fn tcp_ports(&self) -> impl Iterator<Item = &NetworkPolicyPort> {
         self.ports
             .iter()
@@ -76,35 +69,54 @@ impl<'a> PolicyRule<'a> {
 fn list_rules<'a>(spec: &'a NetworkPolicySpec, direction: &str) -> Option<Vec<PolicyRule<'a>>> {
     // The API server always fills in `policyTypes`.
     spec.policy_types.iter().flatten().find(|kind| *kind == direction)?;
-    Some(if direction == "Ingress" {
-        let rules = spec.ingress.iter().flatten();
-        rules
-            .map(|rule| PolicyRule::new(rule.ports.as_deref(), rule.from.as_deref()))
-            .collect()
-    } else {
-        let rules = spec.egress.iter().flatten();
-        rules
-            .map(|rule| PolicyRule::new(rule.ports.as_deref(), rule.to.as_deref()))
-            .collect()
-    })
+    let ingress = spec.ingress.iter().flatten().map(|rule| (&rule.ports, &rule.from));
+    let egress = spec.egress.iter().flatten().map(|rule| (&rule.ports, &rule.to));
+    let rules: Vec<_> = match direction {
+        "Ingress" => ingress.collect(),
+        _ => egress.collect(),
+    };
+    let rules = rules.into_iter().map(|(ports, peers)| PolicyRule {
+        ports: ports.as_deref().unwrap_or_default(),
+        peers: peers.as_deref().unwrap_or_default(),
+    });
+    Some(rules.collect())
+}
+
+pub(super) struct ParsedPolicy<'a> {
+    name: String,
+    selector: Selector,
+    spec: &'a NetworkPolicySpec,
+}
+
+pub(super) fn parse_policies(policies: &[NetworkPolicy]) -> Vec<ParsedPolicy<'_>> {
+    let parsed = policies.iter().filter_map(|policy| {
+        let (name, spec) = (policy.name_any(), policy.spec.as_ref()?);
+        let selector = Selector::try_from(spec.pod_selector.clone().unwrap_or_default()).ok()?;
+        Some(ParsedPolicy { name, selector, spec })
+    });
+    parsed.collect()
+}
+
+/// The names of the policies that restrict a direction of the pod's traffic, and their rules.
+pub(super) fn find_rules<'a>(
+    pod: &Pod,
+    policies: &[ParsedPolicy<'a>],
+    direction: &str,
+) -> (Vec<String>, Vec<Vec<PolicyRule<'a>>>) {
+    let selecting = policies.iter().filter(|it| it.selector.matches(pod.labels()));
+    let restricting = selecting.filter_map(|it| Some((it.name.clone(), list_rules(it.spec, direction)?)));
+    restricting.unzip()
 }
 
 /// What is blocked for a pod, each with the policies that restrict that direction.
-fn find_blocked_traffic(
-    pod: &Pod,
-    policies: &[(String, Selector, &NetworkPolicySpec)],
-) -> Vec<(BlockedTraffic, Vec<String>)> {
+fn find_blocked_traffic(pod: &Pod, policies: &[ParsedPolicy<'_>]) -> Vec<(BlockedTraffic, Vec<String>)> {
     let mut blocked = Vec::new();
     for (traffic, direction, port) in [
         (BlockedTraffic::Inbound, "Ingress", INBOUND_PORT),
         (BlockedTraffic::Outbound, "Egress", INBOUND_PORT),
         (BlockedTraffic::Registry, "Egress", REGISTRY_PORT),
     ] {
-        let selecting = policies
-            .iter()
-            .filter(|(_, selector, _)| selector.matches(pod.labels()));
-        let restricting = selecting.filter_map(|(name, _, spec)| Some((name.clone(), list_rules(spec, direction)?)));
-        let (names, rules): (Vec<_>, Vec<_>) = restricting.unzip();
+        let (names, rules) = find_rules(pod, policies, direction);
         // A pod that may not serve or call anybody needs no port for it. Every sidecar needs the registry.
         let is_needed =
             traffic == BlockedTraffic::Registry || rules.iter().flatten().any(PolicyRule::is_for_mesh_traffic);
@@ -121,12 +133,7 @@ pub(super) fn check_network_policies(
     policies: &[NetworkPolicy],
     pods: &[&Pod],
 ) -> Vec<InstallFinding> {
-    let parsed = policies.iter().filter_map(|policy| {
-        let spec = policy.spec.as_ref()?;
-        let selector = Selector::try_from(spec.pod_selector.clone().unwrap_or_default()).ok()?;
-        Some((policy.name_any(), selector, spec))
-    });
-    let parsed: Vec<_> = parsed.collect();
+    let parsed = parse_policies(policies);
     let mut affected = BTreeMap::<_, (Vec<_>, BTreeSet<_>)>::new();
     for pod in pods {
         for (traffic, names) in find_blocked_traffic(pod, &parsed) {
