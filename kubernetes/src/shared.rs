@@ -187,7 +187,6 @@ impl ClusterPods {
 }
 
 fn parse_pod(pod: &DynamicObject) -> TrackedPod {
-    let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let is_host = pod.data["spec"]["hostNetwork"] == true;
     let addresses = pod.data["status"]["podIPs"].as_array().into_iter().flatten();
     let addresses = addresses.filter_map(|address| address["ip"].as_str()?.parse().ok());
@@ -197,8 +196,8 @@ fn parse_pod(pod: &DynamicObject) -> TrackedPod {
         ending.trigger();
     }
     TrackedPod {
-        name: format!("{}/{}", text(&pod.metadata.namespace), text(&pod.metadata.name)).into(),
-        uid: text(&pod.metadata.uid).into(),
+        name: format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any()).into(),
+        uid: pod.uid().unwrap_or_default().into(),
         settings: (!has_sidecar(&whole)).then(|| inject::proxy_config_overrides(&whole, addresses.first())),
         ending,
         gone: Shutdown::default(),
@@ -287,12 +286,8 @@ async fn watch_pods_and_imports(client: Client, pods: ClusterPods, on_event: imp
     }
 }
 
-fn get_annotation<'a>(service: &'a Service, key: &str) -> Option<&'a str> {
-    service.metadata.annotations.as_ref()?.get(key).map(String::as_str)
-}
-
 fn parse_imported_service(service: &Service) -> Option<ServiceName> {
-    get_annotation(service, SERVICE)?.parse().ok()
+    service.annotations().get(SERVICE)?.parse().ok()
 }
 
 fn map_ports_to_targets<'a>(services: impl Iterator<Item = &'a Service>) -> BTreeMap<u16, Arc<str>> {
@@ -315,7 +310,7 @@ fn map_ports_to_targets<'a>(services: impl Iterator<Item = &'a Service>) -> BTre
 
 /// The namespace and the labels of the pods that serve a service here.
 fn parse_export_selector(service: &Service) -> Option<(String, Labels)> {
-    let labels: Labels = serde_json::from_str(get_annotation(service, SELECTOR)?).ok()?;
+    let labels: Labels = serde_json::from_str(service.annotations().get(SELECTOR)?).ok()?;
     let namespace = parse_imported_service(service)?.namespace().to_string();
     (!labels.is_empty()).then_some((namespace, labels))
 }

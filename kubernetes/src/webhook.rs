@@ -66,8 +66,7 @@ pub fn review_admission(body: &[u8], mesh: &InjectionConfig) -> Result<Admission
     let name = metadata["name"].as_str().or(metadata["generateName"].as_str());
     let dry_run = request["dryRun"] == true;
     info!(namespace, pod = name, outcome, dry_run, "pod reviewed");
-    let answer = build_answer(&response);
-    Ok(AdmissionResult { answer, outcome })
+    Ok(build_result(&response, outcome))
 }
 
 /// Returns the `request` of an AdmissionReview.
@@ -82,8 +81,9 @@ fn parse_review(body: &[u8]) -> Result<Value, AdmissionRequestError> {
     }
 }
 
-fn build_answer(response: &Value) -> Value {
-    json!({"apiVersion": API_VERSION, "kind": "AdmissionReview", "response": response})
+fn build_result(response: &Value, outcome: &'static str) -> AdmissionResult {
+    let answer = json!({"apiVersion": API_VERSION, "kind": "AdmissionReview", "response": response});
+    AdmissionResult { answer, outcome }
 }
 
 #[cfg(test)]

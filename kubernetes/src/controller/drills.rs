@@ -220,7 +220,7 @@ impl<R: DrillApi> DrillRunner<'_, R> {
         while let Some(object) = self.latest_object()
             && object.data["status"]["phase"] != status["phase"]
         {
-            let change = KubeWriteOp::patch_status_of(&object, status.clone());
+            let change = KubeWriteOp::Status(status.clone());
             change.for_object(self.resource, &object).try_write(self.client).await;
             tokio::time::sleep(self.interval).await;
         }

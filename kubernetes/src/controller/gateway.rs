@@ -312,7 +312,7 @@ fn plan_class_writes(
         .then(|| definitions.values().map(|it| it.map(String::as_str)).collect());
     let write_status = |class: &DynamicObject| {
         let patch = class::plan_class_status(class, versions.as_ref()?, now)?;
-        Some(KubeWriteOp::patch_status_of(class, patch).for_object(resource, class))
+        Some(KubeWriteOp::Status(patch).for_object(resource, class))
     };
     let own = classes().filter(|class| class::is_own_class(class));
     let mut writes: Vec<_> = own.filter_map(write_status).collect();

@@ -197,7 +197,7 @@ fn disconnected_condition(reason: &str, message: String) -> StatusCondition {
 fn plan_peer_status(object: &DynamicObject, condition: &StatusCondition) -> Option<KubeWriteOp> {
     let old = &object.data["status"]["conditions"];
     let new = json!([condition.to_json(&object.metadata, old, &pending_write::now_rfc3339())]);
-    (new != *old).then(|| KubeWriteOp::patch_status_of(object, json!({"conditions": new})))
+    (new != *old).then(|| KubeWriteOp::Status(json!({"conditions": new})))
 }
 
 #[cfg(test)]

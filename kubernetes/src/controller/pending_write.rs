@@ -29,6 +29,8 @@ pub(super) struct PendingKubeWrite {
     /// The object's namespace; empty for cluster-scoped objects.
     namespace: String,
     name: String,
+    /// The UID and `resourceVersion` of the object that the write was planned for.
+    observed: Preconditions,
     change: KubeWriteOp,
 }
 
@@ -38,30 +40,24 @@ pub(super) enum KubeWriteOp {
     Apply(Value),
     /// Like `Apply`, but leaves an object of that name alone if this controller did not create it.
     ApplyUnlessForeign(Value),
-    /// Patches the status.
-    Status {
-        /// The observed `resourceVersion`. The patch fails if the object has changed since.
-        version: Option<String>,
-        status: Value,
-    },
+    /// Patches the status, unless the object has changed since it was observed.
+    Status(Value),
     /// Deletes the object if it still has the observed UID and `resourceVersion`, so a newer object with the same name
     /// is not deleted.
-    Delete(Preconditions),
+    Delete,
 }
 
 impl KubeWriteOp {
-    /// Patches the status of the observed version of `object`.
-    pub(super) fn patch_status_of(object: &DynamicObject, status: Value) -> Self {
-        let version = object.resource_version();
-        Self::Status { version, status }
-    }
-
     /// Addresses this operation to an existing object.
     pub(super) fn for_object(self, resource: &ApiResource, object: &DynamicObject) -> PendingKubeWrite {
         PendingKubeWrite {
             resource: resource.clone(),
             namespace: object.namespace().unwrap_or_default(),
             name: object.name_any(),
+            observed: Preconditions {
+                uid: object.uid(),
+                resource_version: object.resource_version(),
+            },
             change: self,
         }
     }
@@ -111,13 +107,13 @@ impl PendingKubeWrite {
             resource: resource.clone(),
             namespace: text("namespace"),
             name: text("name"),
+            observed: Preconditions::default(),
             change: change(object),
         }
     }
 
     pub(super) fn delete(resource: &ApiResource, object: &DynamicObject) -> Self {
-        let (uid, resource_version) = (object.uid(), object.resource_version());
-        KubeWriteOp::Delete(Preconditions { uid, resource_version }).for_object(resource, object)
+        KubeWriteOp::Delete.for_object(resource, object)
     }
 
     fn has_same_kind_and_operation(&self, other: &Self) -> bool {
@@ -158,12 +154,13 @@ impl PendingKubeWrite {
                 let parameters = PatchParams::apply(FIELD_MANAGER).force();
                 api.patch(&self.name, &parameters, &Patch::Apply(object)).await?;
             }
-            KubeWriteOp::Status { version, status } => {
+            KubeWriteOp::Status(status) => {
+                let version = &self.observed.resource_version;
                 let patch = Patch::Merge(json!({"metadata": {"resourceVersion": version}, "status": status}));
                 api.patch_status(&self.name, &PatchParams::default(), &patch).await?;
             }
-            KubeWriteOp::Delete(observed) => {
-                let parameters = DeleteParams::default().preconditions(observed.clone());
+            KubeWriteOp::Delete => {
+                let parameters = DeleteParams::default().preconditions(self.observed.clone());
                 api.delete(&self.name, &parameters).await?;
             }
         }

@@ -156,7 +156,7 @@ fn plan_status_writes(objects: &[ClusterObject<'_>], report: &RegistrySyncReport
             None => status::cleanup_status_patch(object),
         };
         let status = status.filter(|_| object.metadata.namespace.is_some())?;
-        Some(KubeWriteOp::patch_status_of(object, status).for_object(&source.resource, object))
+        Some(KubeWriteOp::Status(status).for_object(&source.resource, object))
     };
     objects.iter().filter_map(due).collect()
 }

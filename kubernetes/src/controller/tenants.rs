@@ -123,7 +123,7 @@ fn plan_write_from_reply(
         },
         _ => ObjectSyncOutcome::Accepted(findings_from_outcome(outcome)),
     };
-    status::build_status_patch(object, &outcome, None, now).map(|status| KubeWriteOp::patch_status_of(object, status))
+    status::build_status_patch(object, &outcome, None, now).map(KubeWriteOp::Status)
 }
 
 pub(super) fn has_finalizer(object: &DynamicObject) -> bool {
@@ -174,7 +174,7 @@ mod tests {
             }],
             ..pb::ApplyReply::default()
         };
-        let Some(KubeWriteOp::Status { status, .. }) =
+        let Some(KubeWriteOp::Status(status)) =
             plan_write_from_reply(&held, &source, &reply("created"), "2026-10-01T10:00:00Z")
         else {
             panic!("no status was written")

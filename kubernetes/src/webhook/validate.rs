@@ -8,7 +8,7 @@ use mesh::{
 };
 use serde_json::{Value, json};
 
-use super::{AdmissionRequestError, AdmissionResult, build_answer, parse_review};
+use super::{AdmissionRequestError, AdmissionResult, build_result, parse_review};
 use crate::rule_object::{GATEWAY_API, LAST_APPLIED, format_finding, is_relevant_finding, list_service_parents};
 
 /// The most errors, and the most warnings, in one response.
@@ -39,8 +39,7 @@ pub(super) fn review_rule(body: &[u8], namespace: NamespaceOwner) -> Result<Admi
     let audience = find_audience(object, namespace);
     let is_ending = !object.is_object() || !object["metadata"]["deletionTimestamp"].is_null();
     if is_ending || audience == ObjectAudience::Others {
-        let (answer, outcome) = (build_answer(&response), "skipped");
-        return Ok(AdmissionResult { answer, outcome });
+        return Ok(build_result(&response, "skipped"));
     }
     let findings = lint_object(object).into_iter();
     let (errors, warnings): (Vec<_>, Vec<_>) = findings.partition(is_error);
@@ -60,8 +59,7 @@ pub(super) fn review_rule(body: &[u8], namespace: NamespaceOwner) -> Result<Admi
     if !warnings.is_empty() {
         response["warnings"] = warnings.into();
     }
-    let answer = build_answer(&response);
-    Ok(AdmissionResult { answer, outcome })
+    Ok(build_result(&response, outcome))
 }
 
 fn find_audience(object: &Value, namespace: NamespaceOwner) -> ObjectAudience {

@@ -96,19 +96,14 @@ pub(super) fn list_ca_config_maps(needed: &[ClusterObject<'_>]) -> BTreeSet<Obje
     for policy in filter_kind(needed, "BackendTLSPolicy") {
         names.extend(read(policy, &policy.data["spec"]));
     }
+    let grants = ReferenceGrants::find(needed, "Gateway", "ConfigMap");
     for gateway in filter_kind(needed, "Gateway") {
-        let (frontend, from) = (
-            &gateway.data["spec"]["tls"]["frontend"],
-            gateway.namespace().unwrap_or_default(),
-        );
+        let frontend = &gateway.data["spec"]["tls"]["frontend"];
         let per_port = get_json_array(frontend, "perPort").iter().map(|port| &port["tls"]);
         let referenced = per_port
             .chain([&frontend["default"]])
             .flat_map(|tls| read(gateway, tls));
-        names.extend(referenced.filter(|name| {
-            *name.namespace == from
-                || filter_kind(needed, "ReferenceGrant").any(|it| grants(it, ("Gateway", &from), ("ConfigMap", name)))
-        }));
+        names.extend(referenced.filter(|name| grants.permit(gateway, name)));
     }
     names
 }
@@ -116,11 +111,11 @@ pub(super) fn list_ca_config_maps(needed: &[ClusterObject<'_>]) -> BTreeSet<Obje
 /// Pairs of a Gateway and a Secret that the cluster's own objects let it use. The registry cannot decide this alone: it
 /// also has the objects of `isthmus apply`, whose authors may have no access to the cluster's Secrets.
 pub(super) fn list_permitted_secrets(objects: &[ClusterObject<'_>]) -> BTreeSet<(ObjectName, ObjectName)> {
-    let all_grants: Vec<_> = filter_kind(objects, "ReferenceGrant").collect();
     let mut permitted = BTreeSet::new();
     for kind in ["Gateway", "ListenerSet"] {
+        let grants = ReferenceGrants::find(objects, kind, "Secret");
         for object in filter_kind(objects, kind) {
-            let (spec, from) = (&object.data["spec"], object.namespace().unwrap_or_default());
+            let spec = &object.data["spec"];
             let gateway = match kind {
                 "Gateway" => ObjectName::from_metadata(&object.metadata),
                 _ => resolve_reference(object, &spec["parentRef"]),
@@ -129,11 +124,7 @@ pub(super) fn list_permitted_secrets(objects: &[ClusterObject<'_>]) -> BTreeSet<
             let references = listeners.flat_map(|listener| get_json_array(&listener["tls"], "certificateRefs"));
             for reference in references.chain(spec.pointer("/tls/backend/clientCertificateRef")) {
                 let secret = resolve_reference(object, reference);
-                if *secret.namespace == from
-                    || all_grants
-                        .iter()
-                        .any(|it| grants(it, (kind, &from), ("Secret", &secret)))
-                {
+                if grants.permit(object, &secret) {
                     permitted.insert((gateway.clone(), secret));
                 }
             }
@@ -142,15 +133,40 @@ pub(super) fn list_permitted_secrets(objects: &[ClusterObject<'_>]) -> BTreeSet<
     permitted
 }
 
-/// Whether a ReferenceGrant lets one kind in one namespace refer to a core object.
-fn grants(grant: &DynamicObject, (kind, namespace): (&str, &str), (target_kind, target): (&str, &ObjectName)) -> bool {
-    let is_from = |it: &Value| it["group"] == GATEWAY_API && it["kind"] == kind && it["namespace"] == namespace;
-    let is_to = |it: &Value| {
-        is_core_group(it) && it["kind"] == target_kind && it["name"].as_str().is_none_or(|name| name == &*target.name)
-    };
-    grant.metadata.namespace.as_deref() == Some(&*target.namespace)
-        && get_json_array(&grant.data["spec"], "from").iter().any(is_from)
-        && get_json_array(&grant.data["spec"], "to").iter().any(is_to)
+/// The ReferenceGrants, as they apply to references from one kind to one core kind.
+struct ReferenceGrants<'a> {
+    all: Vec<&'a DynamicObject>,
+    from_kind: &'static str,
+    to_kind: &'static str,
+}
+
+impl<'a> ReferenceGrants<'a> {
+    fn find(objects: &'a [ClusterObject<'_>], from_kind: &'static str, to_kind: &'static str) -> Self {
+        let all = filter_kind(objects, "ReferenceGrant").collect();
+        Self {
+            all,
+            from_kind,
+            to_kind,
+        }
+    }
+
+    /// A reference within a namespace needs no grant.
+    fn permit(&self, object: &DynamicObject, target: &ObjectName) -> bool {
+        let from = object.metadata.namespace.as_deref().unwrap_or_default();
+        let is_from =
+            |it: &Value| it["group"] == GATEWAY_API && it["kind"] == self.from_kind && it["namespace"] == from;
+        let is_to = |it: &Value| {
+            is_core_group(it)
+                && it["kind"] == self.to_kind
+                && it["name"].as_str().is_none_or(|name| name == &*target.name)
+        };
+        let grants = |grant: &&DynamicObject| {
+            grant.metadata.namespace.as_deref() == Some(&*target.namespace)
+                && get_json_array(&grant.data["spec"], "from").iter().any(is_from)
+                && get_json_array(&grant.data["spec"], "to").iter().any(is_to)
+        };
+        from == &*target.namespace || self.all.iter().any(grants)
+    }
 }
 
 fn is_core_group(reference: &Value) -> bool {

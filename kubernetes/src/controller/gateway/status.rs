@@ -108,7 +108,7 @@ impl<'a> StatusRenderer<'a> {
         objects.sort_by_key(|(source, _)| source.kind != "Gateway");
         let plan = |entry: &ClusterObject<'_>| {
             let (source, object) = entry;
-            Some(KubeWriteOp::patch_status_of(object, self.render(entry)?).for_object(&source.resource, object))
+            Some(KubeWriteOp::Status(self.render(entry)?).for_object(&source.resource, object))
         };
         objects.into_iter().filter_map(plan).collect()
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::{ServicePort, ServiceSpec, SessionAffinityConfig};
 use kube::core::DynamicObject;
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use super::{
     super::condition::StatusCondition,
@@ -73,15 +74,15 @@ pub(super) enum ServiceImportType {
 }
 
 /// Why a ServiceExport is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum InvalidExportError {
-    /// No Service has the export's name.
+    #[error("there is no Service of this name in the namespace")]
     NoService,
-    /// The Service is of type ExternalName.
+    #[error("a Service of type ExternalName cannot be exported")]
     ServiceType,
-    /// The exported labels or annotations are invalid or too large.
+    #[error("spec.exportedLabels or spec.exportedAnnotations has an invalid key or value, or exceeds 16 KiB")]
     Metadata,
-    /// The Service has more than `PORTS_MAX` ports.
+    #[error("the Service has more than {PORTS_MAX} ports")]
     TooManyPorts,
 }
 
@@ -250,20 +251,14 @@ pub(super) fn build_export_conditions(
     import: Option<&MergedImport>,
 ) -> Vec<StatusCondition> {
     if let Err(error) = read {
-        let (reason, text) = match error {
-            InvalidExportError::NoService => ("NoService", "there is no Service of this name in the namespace"),
-            InvalidExportError::ServiceType => (
-                "InvalidServiceType",
-                "a Service of type ExternalName cannot be exported",
-            ),
-            InvalidExportError::Metadata => (
-                "InvalidMetadata",
-                "spec.exportedLabels or spec.exportedAnnotations has an invalid key or value, or exceeds 16 KiB",
-            ),
-            InvalidExportError::TooManyPorts => ("TooManyPorts", "the Service has more than 100 ports"),
+        let reason = match error {
+            InvalidExportError::NoService => "NoService",
+            InvalidExportError::ServiceType => "InvalidServiceType",
+            InvalidExportError::Metadata => "InvalidMetadata",
+            InvalidExportError::TooManyPorts => "TooManyPorts",
         };
         return vec![
-            StatusCondition::new("Valid", false, reason, text),
+            StatusCondition::new("Valid", false, reason, error.to_string()),
             StatusCondition::new("Ready", false, "Failed", "the export is not valid"),
         ];
     }

@@ -251,7 +251,7 @@ fn plan_status_write(
     let old = &held.data["status"];
     let to_json = |condition: &StatusCondition| condition.to_json(&held.metadata, &old["conditions"], now);
     status["conditions"] = conditions.iter().map(to_json).collect();
-    (*old != status).then(|| KubeWriteOp::patch_status_of(held, status).for_object(kind, held))
+    (*old != status).then(|| KubeWriteOp::Status(status).for_object(kind, held))
 }
 
 fn endpoint_slice_resource() -> ApiResource {

@@ -25,7 +25,7 @@ pub(crate) trait IndexedObject: Resource + Sized {
     type Info;
 
     /// Returns `None` for an object that the index leaves out.
-    fn summarize(self) -> Option<Self::Info>;
+    const SUMMARIZE: fn(Self) -> Option<Self::Info>;
     fn names(index: &DiscoveryIndex) -> Vec<ObjectName>;
     /// Adds, replaces or removes an object.
     fn store(index: &mut DiscoveryIndex, name: ObjectName, info: Option<Self::Info>) -> DiscoveryChanges;
@@ -33,7 +33,7 @@ pub(crate) trait IndexedObject: Resource + Sized {
     /// The object's name, resource version and summary.
     fn into_entry(self) -> (ObjectName, u64, Option<Self::Info>) {
         let name = ObjectName::from_metadata(self.meta());
-        (name, parse_resource_version(self.meta()), self.summarize())
+        (name, parse_resource_version(self.meta()), Self::SUMMARIZE(self))
     }
 }
 
@@ -166,10 +166,7 @@ fn unlink<K: Eq + Hash, T>(map: &mut HashMap<K, Vec<Arc<T>>>, key: &K, value: &A
 impl IndexedObject for WatchedPod {
     const KIND: WatchedKind = WatchedKind::Pods;
     type Info = PodInfo;
-
-    fn summarize(self) -> Option<PodInfo> {
-        PodInfo::from_watched(self)
-    }
+    const SUMMARIZE: fn(Self) -> Option<PodInfo> = PodInfo::from_watched;
 
     fn names(index: &DiscoveryIndex) -> Vec<ObjectName> {
         index.pods.keys().cloned().collect()
@@ -210,10 +207,7 @@ impl IndexedObject for WatchedPod {
 impl IndexedObject for Service {
     const KIND: WatchedKind = WatchedKind::Services;
     type Info = ServiceInfo;
-
-    fn summarize(self) -> Option<ServiceInfo> {
-        ServiceInfo::from_watched(self)
-    }
+    const SUMMARIZE: fn(Self) -> Option<ServiceInfo> = ServiceInfo::from_watched;
 
     fn names(index: &DiscoveryIndex) -> Vec<ObjectName> {
         index.services.keys().cloned().collect()
@@ -235,10 +229,7 @@ impl IndexedObject for Service {
 impl IndexedObject for EndpointSlice {
     const KIND: WatchedKind = WatchedKind::EndpointSlices;
     type Info = SliceInfo;
-
-    fn summarize(self) -> Option<SliceInfo> {
-        SliceInfo::from_watched(self)
-    }
+    const SUMMARIZE: fn(Self) -> Option<SliceInfo> = SliceInfo::from_watched;
 
     fn names(index: &DiscoveryIndex) -> Vec<ObjectName> {
         index.slices.keys().cloned().collect()
@@ -272,10 +263,7 @@ impl IndexedObject for EndpointSlice {
 impl IndexedObject for NetworkPolicy {
     const KIND: WatchedKind = WatchedKind::NetworkPolicies;
     type Info = IngressPolicy;
-
-    fn summarize(self) -> Option<IngressPolicy> {
-        IngressPolicy::from_watched(self)
-    }
+    const SUMMARIZE: fn(Self) -> Option<IngressPolicy> = IngressPolicy::from_watched;
 
     fn names(index: &DiscoveryIndex) -> Vec<ObjectName> {
         index.ingress_policies.keys().cloned().collect()
