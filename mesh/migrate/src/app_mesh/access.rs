@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Value, json};
 
 use super::{
-    caller::MeshCaller,
+    caller::{MeshCaller, list_backends},
     egress::NamespaceEgress,
     nodes::{VirtualNode, VirtualNodes, read_client_names},
-    resources::{MeshResource, MeshResources},
+    resources::MeshResources,
     routes::RouteTarget,
     services::VirtualServices,
 };
@@ -118,10 +118,7 @@ fn close_namespace(origin: &Field<'_>, namespace: &str, output: &mut Output) {
 
 /// The indexes of the virtual services that a node may call.
 fn read_backends(resources: &MeshResources<'_>, spec: &Field<'_>) -> Vec<usize> {
-    let mut services: Vec<&MeshResource<'_>> = Vec::new();
-    for backend in spec.get("backends").items() {
-        services.extend(resources.follow(&backend.get("virtualService"), "virtualService"));
-    }
+    let mut services = Vec::from_iter(list_backends(spec).filter_map(|it| resources.follow(&it, "virtualService")));
     for group in spec.get("backendGroups").items() {
         if group.get("name").text() == Some("*") {
             let namespace = group.namespace();
@@ -145,7 +142,7 @@ fn read_backend_policies<'a>(
     spec: &Field<'a>,
 ) -> BTreeMap<RouteTarget, Field<'a>> {
     let mut policies = BTreeMap::new();
-    for backend in spec.get("backends").items().iter().map(|it| it.get("virtualService")) {
+    for backend in list_backends(spec) {
         let service = resources
             .follow(&backend, "virtualService")
             .and_then(|it| services.get(&it.index));

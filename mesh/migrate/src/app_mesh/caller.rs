@@ -37,12 +37,7 @@ impl<'a> MeshCaller<'a> {
 
     fn client_policies(&self) -> Vec<Field<'a>> {
         let spec = &self.resource.spec;
-        let backends = spec
-            .get("backends")
-            .items()
-            .into_iter()
-            .map(|it| it.get("virtualService"));
-        backends
+        list_backends(spec)
             .chain([spec.get("backendDefaults")])
             .filter_map(|it| it.get("clientPolicy").nonzero())
             .collect()
@@ -106,4 +101,10 @@ impl<'a> MeshCaller<'a> {
             .filter_map(|it| Some(AccountRef::new(namespace, it)?.principal()))
             .collect()
     }
+}
+
+/// The `virtualService` of each backend of a node.
+pub(super) fn list_backends<'a>(spec: &Field<'a>) -> impl Iterator<Item = Field<'a>> {
+    let backends = spec.get("backends").items().into_iter();
+    backends.map(|it| it.get("virtualService"))
 }

@@ -28,6 +28,12 @@ pub(super) struct ServerPort {
     pub(super) number: Option<u16>,
 }
 
+impl ServerPort {
+    fn new(selector: LabelMap, number: Option<u16>) -> Self {
+        Self { selector, number }
+    }
+}
+
 /// Reads all Servers. One with an error has at least its real ports, and must allow nothing on them.
 pub(super) fn read_servers<'a>(input: &Input<'a>, output: &mut Output) -> Vec<Server<'a>> {
     let mut servers: Vec<Server<'a>> = Vec::new();
@@ -109,10 +115,7 @@ fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
     let number = if name.is_some() { None } else { port.port() };
 
     let Some(selector) = LabelSelector::read(&pods) else {
-        return vec![ServerPort {
-            selector: LabelMap::new(),
-            number,
-        }];
+        return vec![ServerPort::new(LabelMap::new(), number)];
     };
     if name == Some("linkerd-admin") {
         port.note("is left out: it is a port of Linkerd's proxy");
@@ -132,10 +135,7 @@ fn read_ports(input: &Input<'_>, source: &Source) -> Vec<ServerPort> {
     if workloads.is_empty() {
         let cause = if name.is_some() { &port } else { &pods };
         cause.error("matches no workload in the input, so whatever it could match is closed; add the workloads");
-        return vec![ServerPort {
-            selector: selector.labels,
-            number,
-        }];
+        return vec![ServerPort::new(selector.labels, number)];
     }
     find_workload_ports(input, &pods, &selector, &workloads)
 }
@@ -178,10 +178,7 @@ fn find_workload_ports(
             } else if !is_uniform {
                 cause.note("becomes a policy for each matching workload of the input; later workloads need their own");
             }
-            ports.push(ServerPort {
-                selector: labels.clone(),
-                number,
-            });
+            ports.push(ServerPort::new(labels.clone(), number));
         }
     }
     if ports.is_empty() && denies_by_default(input, source.namespace()) {
@@ -189,10 +186,7 @@ fn find_workload_ports(
     } else if ports.is_empty() {
         // An injected container could have the port.
         port.error("is not a port name of the selected workloads, so all their ports are closed; write its number");
-        ports.push(ServerPort {
-            selector: selector.labels.clone(),
-            number: None,
-        });
+        ports.push(ServerPort::new(selector.labels.clone(), None));
     }
     ports
 }
