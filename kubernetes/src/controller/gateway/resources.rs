@@ -34,7 +34,6 @@ const NAME_BYTES_MAX: usize = 63;
 const METRICS_PORT: u16 = 15090;
 /// The pod's own ports, which a listener must not expose.
 pub(super) const RESERVED_PORTS: [u16; 2] = [READY_PORT, METRICS_PORT];
-
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// Builds the objects of one Gateway.
@@ -128,7 +127,6 @@ impl<'a> GatewayResources<'a> {
             let when = "ScheduleAnyway";
             json!({"topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": when, "labelSelector": selector})
         };
-
         let pod = json!({
             "serviceAccountName": self.name,
             "automountServiceAccountToken": true,

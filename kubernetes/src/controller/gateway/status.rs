@@ -120,7 +120,6 @@ impl<'a> StatusRenderer<'a> {
             return replace_own_entries(object, "parents", Vec::new())
                 .or_else(|| replace_own_entries(object, "ancestors", Vec::new()));
         }
-
         let (key, rule) = convert_object(source, object)?;
         let mut rejection = match self.report.find_outcome(&key, &rule)? {
             ObjectSyncOutcome::Accepted(_) => None,

@@ -1,4 +1,4 @@
-use super::{GATEWAY_GROUP, POLICY_GROUP};
+use super::{GATEWAY_API, POLICY_GROUP};
 use crate::{
     DefaultPolicy, MigrateOptions,
     testing::{CALL, Call, convert, convert_with, deployment, object, pay_deployment, pay_service, yaml},
@@ -202,7 +202,7 @@ fn egress_is_allowed_only_for_whole_hosts() {
     ] {
         let parent = reference("EgressNetwork", "all, port: 80");
         let route = object(
-            GATEWAY_GROUP,
+            GATEWAY_API,
             "HTTPRoute",
             "a",
             &format!("parentRefs: [{parent}], hostnames: [a.example], rules: [{{{rule}}}]"),
@@ -218,7 +218,7 @@ fn egress_is_allowed_only_for_whole_hosts() {
 #[test]
 fn a_route_without_annotations_also_gets_its_default_backend() {
     let parent = "parentRefs: [{group: core, kind: Service, name: pay, port: 80}]";
-    let converted = convert(&object(GATEWAY_GROUP, "HTTPRoute", "all", parent), None);
+    let converted = convert(&object(GATEWAY_API, "HTTPRoute", "all", parent), None);
     assert_eq!(
         converted.spec("HTTPRoute", "all")["rules"][0],
         yaml("backendRefs: [{name: pay, port: 80}]")
@@ -243,7 +243,7 @@ fn a_reference_to_nothing_has_no_effect_unless_the_namespace_is_a_guess() {
 fn grpc_routes_with_retries_become_one_virtual_service_in_order_of_precedence() {
     let route = |name: &str, rule: &str| {
         let spec = format!("parentRefs: [{{group: core, kind: Service, name: pay, port: 80}}], rules: [{{{rule}}}]");
-        object(GATEWAY_GROUP, "GRPCRoute", name, &spec)
+        object(GATEWAY_API, "GRPCRoute", name, &spec)
     };
     let input = route(
         "all",
@@ -346,7 +346,7 @@ fn a_forgotten_file_opens_nothing() {
     }
     for alone in [
         authorize("Server", "gone", WEB),
-        route("all", "gone", "").replacen(POLICY_GROUP, GATEWAY_GROUP, 1),
+        route("all", "gone", "").replacen(POLICY_GROUP, GATEWAY_API, 1),
     ] {
         assert!(!convert(&alone, None).allows(CALL), "{alone}");
     }
