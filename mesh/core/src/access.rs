@@ -11,9 +11,9 @@ mod selection;
 pub use authorizer::{AccessPrediction, Authorizer, find_application_address, group_by_workload};
 pub use compiled::{
     AccessDecision, AccessPolicies, AuditNote, DecisionReason, PolicyWorkload, UndecidedAttributes,
-    find_own_rate_limit_domain, find_rate_limit_domain, find_workload_objects,
+    find_own_rate_limit_domain, find_rate_limit_domain, find_workload_objects, same_mesh_domains,
 };
-pub use failover::{DenyBypass, FailoverDenial, same_mesh_domains};
+pub use failover::{DenyBypass, FailoverDenial};
 pub use mtls::EffectiveMtlsModes;
 pub use selection::WorkloadIndex;
 

@@ -27,11 +27,13 @@ pub use foreign_domain::ForeignTrustDomain;
 pub use label_limit::{LABELS_MAX, fit_labels};
 pub use labels::Labels;
 pub use object::{BODY_BYTES_MAX, ConfigObject, ObjectId};
-pub use pods::{IpFamilies, NODE_LABEL, PodAddresses, is_virtual_pod};
+pub use pods::{IpFamilies, NODE_LABEL, PodAddresses};
 pub use policy::{RegionStatus, TrafficOverride};
 pub use revision::{Cursor, Incarnation, Revision, Timestamp};
 pub(crate) use service::{LEGACY_PORTS_MAX, PORTS_MAX};
-pub use service::{Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, compute_virtual_ips, is_virtual_address};
+pub use service::{
+    Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, compute_virtual_ips, is_virtual_address, is_virtual_pod,
+};
 pub use tenant::{Tenant, TenantQuota};
 pub use transport::{DirectSource, DirectTarget, DirectTls, EndpointTransport, check_direct_address};
 pub use wire::WireError;

@@ -30,7 +30,7 @@ pub use isthmus::egress::{EgressAllowRule, EgressPolicySpec};
 pub use isthmus::expiry;
 pub use isthmus::failover::FailoverPolicySpec;
 pub use isthmus::objective::{SloSpec, SloTarget};
-pub use isthmus::records::{API_VERSION, RecordSpec};
+pub use isthmus::records::RecordSpec;
 pub use isthmus::rollout::{self, RolloutSpec};
 pub use isthmus::selector::{
     AFFINITY_SECONDS_ANNOTATION, ENDPOINT_TLS_ANNOTATION, INTERNAL_TRAFFIC_POLICY_ANNOTATION, NO_BACKENDS_ANNOTATION,
@@ -42,12 +42,12 @@ pub use istio::service_entry::{ServiceEntryEndpoint, ServiceEntryPort, ServiceEn
 pub use istio::sidecar::SidecarSpec;
 pub use istio::telemetry;
 pub use istio::workload_entry::WorkloadEntrySpec;
-pub use matching::host::{RuleHost, read_host};
+pub use matching::host::{RouteDestination, RuleHost, read_host};
 pub use matching::ip_net::IpRange;
 pub use matching::matches::{GatewayScope, MatchScope, RequestAttributes, RouteMatch};
 pub(crate) use matching::path_prefix::PathPrefixFilter;
 pub use matching::pattern::StringMatcher;
-pub use metadata::{MANAGED_BY, ObjectMetadata};
+pub use metadata::{API_VERSION, MANAGED_BY, ObjectMetadata};
 pub use notes::{FieldFinding, FindingCollector, FindingSeverity, join_field_path};
 pub use parse::ingress_role::IngressRole;
 pub use parse::kinds::{KINDS, ObjectKind};
@@ -64,8 +64,8 @@ pub use routing::policy::{
 };
 pub use routing::routes::{
     BasisPoints, CorsPolicy, DirectResponse, FaultInjection, HttpRedirect, InjectedError, PathChange, RequestMirror,
-    RetryOn, RouteAction, RouteBackend, RouteDelegate, RouteDestination, RouteMergeMode, RouteParent, RouteRetryPolicy,
-    RouteRule, RouteSet, TrafficKind, UrlRewrite, WrittenFields,
+    RetryOn, RouteAction, RouteBackend, RouteDelegate, RouteMergeMode, RouteParent, RouteRetryPolicy, RouteRule,
+    RouteSet, TrafficKind, UrlRewrite, WrittenFields,
 };
 pub use routing::substitution::{ExchangeInfo, HeaderTemplate};
 pub use rule::Spec;

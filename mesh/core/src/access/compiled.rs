@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt, sync::Arc};
 
-use super::{objects_in_scope, same_mesh_domains};
+use super::objects_in_scope;
 use crate::{
     model::{Endpoint, Labels, NODE_LABEL, Namespace},
     rules::{
@@ -443,4 +443,15 @@ fn find_oldest_domain<'a>(
     });
     let best = found.min_by_key(|(parsed, _)| parsed.creation_order());
     best.map(|(_, domain)| domain)
+}
+
+/// The trust domains of the current peers that this region's SameMesh objects name. An unreadable object names none.
+#[must_use]
+pub fn same_mesh_domains(view: &View) -> Vec<TrustDomain> {
+    let readable = view.local_objects().filter_map(|parsed| match &parsed.rule {
+        Spec::SameMesh(spec) if parsed.unreadable().is_none() => Some(&spec.peers),
+        _ => None,
+    });
+    let peers = readable.flatten().filter_map(|peer| view.region_status(peer));
+    peers.map(|status| status.trust_domain.clone()).collect()
 }

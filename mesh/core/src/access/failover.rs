@@ -1,5 +1,5 @@
-//! Access for the clients that a failover sends from other regions: which peers are the same mesh, and which policies
-//! deny or admit their clients only because they are not. Deterministic, no I/O.
+//! Access for the clients that a failover sends from other regions: which policies deny or admit them only because
+//! their region is not the same mesh. Deterministic, no I/O.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -15,17 +15,6 @@ use crate::{
     spiffe::{SpiffeId, TrustDomain},
     view::View,
 };
-
-/// The trust domains of the current peers that this region's SameMesh objects name. An unreadable object names none.
-#[must_use]
-pub fn same_mesh_domains(view: &View) -> Vec<TrustDomain> {
-    let readable = view.local_objects().filter_map(|parsed| match &parsed.rule {
-        Spec::SameMesh(spec) if parsed.unreadable().is_none() => Some(&spec.peers),
-        _ => None,
-    });
-    let peers = readable.flatten().filter_map(|peer| view.region_status(peer));
-    peers.map(|status| status.trust_domain.clone()).collect()
-}
 
 /// A policy that admits a client of this region, but denies the same workload of a peer that the service is exported to.
 #[derive(Clone, Debug, PartialEq, Eq)]

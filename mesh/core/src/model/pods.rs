@@ -6,24 +6,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use super::{ClusterId, Endpoint};
+use super::{
+    ClusterId, Endpoint,
+    service::{VIRTUAL_POD_V4_OCTET, VIRTUAL_POD_V6_PREFIX},
+};
 
 /// The label that holds the Kubernetes node of a client or endpoint.
 pub const NODE_LABEL: &str = "isthmus.dev/node";
-
-/// First octet of virtual IPv4 pod addresses (253.0.0.0/8).
-const VIRTUAL_POD_V4_OCTET: u8 = 253;
-/// Prefix of virtual IPv6 pod addresses (fdf0:f0f1::/64).
-const VIRTUAL_POD_V6_PREFIX: u128 = 0xfdf0_f0f1 << 96;
-
-/// Whether `address` is the virtual address of a pod in another cluster.
-#[must_use]
-pub fn is_virtual_pod(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => v4.octets()[0] == VIRTUAL_POD_V4_OCTET,
-        IpAddr::V6(v6) => v6.to_bits() >> 64 == VIRTUAL_POD_V6_PREFIX >> 64,
-    }
-}
 
 /// Maps endpoints to pod addresses. Shared by a proxy's DNS server and its outbound path.
 #[derive(Clone, Debug, PartialEq, Eq)]

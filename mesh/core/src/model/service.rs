@@ -141,10 +141,24 @@ pub const VIRTUAL_V4: (Ipv4Addr, u8) = (Ipv4Addr::new(240, 240, 0, 0), 16);
 /// IPv4 address.
 pub const VIRTUAL_V6: (Ipv6Addr, u8) = (Ipv6Addr::new(0xfdf0, 0xf0f0, 0, 0, 0, 0, 0, 0), 112);
 
+/// First octet of virtual IPv4 pod addresses (253.0.0.0/8).
+pub(super) const VIRTUAL_POD_V4_OCTET: u8 = 253;
+/// Prefix of virtual IPv6 pod addresses (fdf0:f0f1::/64).
+pub(super) const VIRTUAL_POD_V6_PREFIX: u128 = 0xfdf0_f0f1 << 96;
+
+/// Whether `address` is the virtual address of a pod in another cluster.
+#[must_use]
+pub fn is_virtual_pod(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => v4.octets()[0] == VIRTUAL_POD_V4_OCTET,
+        IpAddr::V6(v6) => v6.to_bits() >> 64 == VIRTUAL_POD_V6_PREFIX >> 64,
+    }
+}
+
 /// Whether `address` is a virtual service or pod address.
 #[must_use]
 pub fn is_virtual_address(address: IpAddr) -> bool {
-    super::is_virtual_pod(address)
+    is_virtual_pod(address)
         || match address {
             IpAddr::V4(v4) => v4.octets()[..2] == VIRTUAL_V4.0.octets()[..2],
             IpAddr::V6(v6) => v6.segments()[..7] == VIRTUAL_V6.0.segments()[..7],

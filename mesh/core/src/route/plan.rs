@@ -7,6 +7,7 @@ mod fronted;
 mod groups;
 mod reasons;
 mod sessions;
+mod settings;
 mod tiers;
 mod versions;
 
@@ -18,12 +19,12 @@ pub use self::drills::{reachable_gateways, scope_contains};
 pub use self::groups::EndpointGroup;
 pub(super) use self::versions::is_stand_in;
 use self::{
+    settings::FailoverSettings,
     tiers::{TierBuilder, TierId, TierWeight},
     versions::RolloutDestination,
 };
 use super::{
     ClientAttributes, EvidenceKinds, HealthObservations, HealthState, TierKey, TierSteering, eject::FailureKind,
-    failover::FailoverSettings,
 };
 use crate::{
     model::{

@@ -5,7 +5,6 @@
 //! capacity to the demand of all regions.
 
 mod access;
-mod capacity;
 mod combine;
 mod faults;
 mod forecast;

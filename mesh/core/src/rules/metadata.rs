@@ -2,6 +2,8 @@
 
 use crate::model::{Labels, Namespace, ServiceName};
 
+/// The `apiVersion` of Isthmus kinds.
+pub const API_VERSION: &str = "isthmus.dev/v1";
 /// The label of the objects that the controller has copied from Kubernetes.
 pub const MANAGED_BY: (&str, &str) = ("isthmus.dev/managed-by", "controller");
 

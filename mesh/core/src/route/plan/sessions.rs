@@ -1,11 +1,8 @@
 //! Adapts a plan to consistent hashing, for which a session must map to the same endpoint from every zone.
 //! Deterministic, no I/O.
 
-use super::{EndpointGroup, FailoverPlan, LocalityTier, RouteQuery};
-use crate::{
-    model::Endpoint,
-    route::{TierKey, failover::FailoverSettings},
-};
+use super::{EndpointGroup, FailoverPlan, LocalityTier, RouteQuery, settings::FailoverSettings};
+use crate::{model::Endpoint, route::TierKey};
 
 impl FailoverPlan {
     /// Merges each same-zone tier into the same-region tier of its group.

@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills};
+use super::{
+    EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills, settings::FailoverSettings,
+};
 use crate::{
     model::{Endpoint, EndpointState},
     route::{
         HealthObservations, OVERPROVISIONING, TierKey,
-        failover::FailoverSettings,
         shares::{TierInput, compute_shares},
         sort_peer_regions,
     },

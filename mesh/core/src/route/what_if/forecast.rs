@@ -1,5 +1,7 @@
 //! One region's part of a prediction: where the requests of its clients would go. Deterministic, no I/O.
 
+mod capacity;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::{
@@ -7,9 +9,9 @@ use proto::{
     federation::v1::{ClientFlow, RegionForecast, ServiceForecast},
 };
 
+use self::capacity::list_capacities;
 use super::{
     AccessCheck, ObservedFaults, Scenario, TOLERANCE, add_problem, build_problem,
-    capacity::list_capacities,
     combine::EXCESS_FRACTION_MIN,
     placement::{Placement, ScenarioPlanner},
     routes::{IngressRoutes, RouteIndex},

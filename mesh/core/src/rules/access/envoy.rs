@@ -17,7 +17,8 @@ use super::{DescriptorLimit, LimitDescriptor, PolicyTarget, RequestLimitSpec, To
 use crate::model::{Labels, Namespace, ObjectId};
 
 pub(in crate::rules) use self::config_map::{has_descriptors, parse_domains};
-pub use self::lookup::{DescriptorEntry, DescriptorMatch, DomainLimit};
+pub use self::descriptor::DomainLimit;
+pub use self::lookup::{DescriptorEntry, DescriptorMatch};
 pub(in crate::rules) use self::patch::parse_patch;
 
 /// The rate limit configuration in an EnvoyFilter.

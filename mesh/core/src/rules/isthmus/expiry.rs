@@ -5,8 +5,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use super::records::API_VERSION;
-use crate::{model::Timestamp, rules::SpecField};
+use crate::{
+    model::Timestamp,
+    rules::{API_VERSION, SpecField},
+};
 
 /// The annotation with the time at which an object expires.
 pub const ANNOTATION: &str = "isthmus.dev/expires-at";

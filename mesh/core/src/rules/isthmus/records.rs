@@ -7,11 +7,8 @@ use serde_json::{Value, json};
 
 use crate::{
     model::{ExportAudience, Namespace, RegionId, ServiceName, Tenant, TenantId, TenantQuota},
-    rules::{ObjectMetadata, SpecField},
+    rules::{API_VERSION, ObjectMetadata, SpecField},
 };
-
-/// The `apiVersion` of Isthmus kinds.
-pub const API_VERSION: &str = "isthmus.dev/v1";
 
 /// A parsed Tenant, ServiceExport or ImportPolicy, which the registry stores as a typed catalog record.
 #[derive(Clone, Debug, PartialEq)]

@@ -216,7 +216,7 @@ pub fn build_order_object(namespace: &Namespace, name: &str, order: RolloutInstr
 
 fn build_object(kind: &str, namespace: &Namespace, name: &str, spec: &Value) -> Value {
     serde_json::json!({
-        "apiVersion": super::records::API_VERSION,
+        "apiVersion": crate::rules::API_VERSION,
         "kind": kind,
         "metadata": { "name": name, "namespace": namespace.as_str() },
         "spec": spec,

@@ -62,6 +62,16 @@ impl fmt::Display for RuleHost {
     }
 }
 
+/// A host, with an optional port and subset.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RouteDestination {
+    pub host: RuleHost,
+    /// The port. `None` uses the requested port, or the only one.
+    pub port: Option<u16>,
+    /// A subset that a DestinationRule names.
+    pub subset: Option<Box<str>>,
+}
+
 /// Parses a host, recording an error if it is invalid.
 #[must_use]
 pub fn read_host(field: &SpecField<'_>, own: &Namespace) -> Option<RuleHost> {

@@ -6,11 +6,11 @@ use http::StatusCode;
 
 use super::routes::{
     BasisPoints, HttpRedirect, InjectedError, PathChange, RequestMirror, RouteAction, RouteBackend, RouteDelegate,
-    RouteDestination, RouteRetryPolicy, RouteRule, TrafficKind, UrlRewrite,
+    RouteRetryPolicy, RouteRule, TrafficKind, UrlRewrite,
 };
 use crate::{
     input::one_line,
-    rules::{MatchScope, RouteMatch, rollout::rollout_version},
+    rules::{MatchScope, RouteDestination, RouteMatch, rollout::rollout_version},
 };
 
 /// Formats as `GET, path /pay*, header x-test = yes`.

@@ -5,8 +5,10 @@ use std::{fmt, sync::Arc};
 
 use http::HeaderName;
 
-use super::routes::RouteDestination;
-use crate::model::{Labels, Namespace, ObjectId, ServiceName};
+use crate::{
+    model::{Labels, Namespace, ObjectId, ServiceName},
+    rules::RouteDestination,
+};
 
 /// The `gatewayClassName` of the Gateways that Isthmus serves.
 pub const GATEWAY_CLASS: &str = "isthmus";

@@ -8,7 +8,7 @@ use http::{HeaderValue, StatusCode};
 use super::gateway::{ExternalAuthFilter, GatewayBinding};
 use crate::{
     model::{Namespace, Protocol},
-    rules::{HeaderOrder, HeaderPolicy, RouteMatch, RuleHost, SpecField, StringMatcher},
+    rules::{HeaderOrder, HeaderPolicy, RouteDestination, RouteMatch, RuleHost, SpecField, StringMatcher},
 };
 
 /// The route rules of one object.
@@ -243,16 +243,6 @@ impl RouteBackend {
             HeaderOrder::RuleLast | HeaderOrder::Nested => self.authority.as_deref().or(of_rule),
         }
     }
-}
-
-/// A host, with an optional port and subset.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct RouteDestination {
-    pub host: RuleHost,
-    /// The port. `None` uses the requested port, or the only one.
-    pub port: Option<u16>,
-    /// A subset that a DestinationRule names.
-    pub subset: Option<Box<str>>,
 }
 
 /// The VirtualService that a rule delegates to.

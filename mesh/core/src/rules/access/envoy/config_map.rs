@@ -3,7 +3,10 @@
 
 use serde_json::Value;
 
-use super::{DomainLimit, RateLimitDomain, descriptor::DescriptorNode};
+use super::{
+    RateLimitDomain,
+    descriptor::{DescriptorNode, DomainLimit},
+};
 use crate::{
     rules::{
         SpecField,

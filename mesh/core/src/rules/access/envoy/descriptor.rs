@@ -1,6 +1,6 @@
 //! The tree of rate limit descriptors that filters and ConfigMaps define. Deterministic, no I/O.
 
-use crate::rules::access::{DescriptorLimit, DomainLimit, LimitDescriptor, limit::DescriptorKey};
+use crate::rules::access::{DescriptorLimit, LimitDescriptor, RequestRate, limit::DescriptorKey};
 
 /// A node of a rate limit descriptor tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,4 +27,16 @@ impl LimitDescriptor {
             below,
         }
     }
+}
+
+/// The `rate_limit` of a descriptor in a ConfigMap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DomainLimit {
+    /// `None` if unlimited.
+    pub rate: Option<RequestRate>,
+    /// Whether hits are counted but never rejected.
+    pub is_shadow: bool,
+    pub name: Option<Box<str>>,
+    /// The names of the limits that do not apply to a request to which this one does.
+    pub replaces: Vec<Box<str>>,
 }

@@ -1,19 +1,10 @@
 //! Finds the limit for a descriptor that an Envoy sends to the rate limit service. Deterministic, no I/O.
 
-use super::{RateLimitDomain, descriptor::DescriptorNode};
+use super::{
+    RateLimitDomain,
+    descriptor::{DescriptorNode, DomainLimit},
+};
 use crate::rules::access::{RequestRate, text::glob_matches};
-
-/// The `rate_limit` of a descriptor in a ConfigMap.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DomainLimit {
-    /// `None` if unlimited.
-    pub rate: Option<RequestRate>,
-    /// Whether hits are counted but never rejected.
-    pub is_shadow: bool,
-    pub name: Option<Box<str>>,
-    /// The names of the limits that do not apply to a request to which this one does.
-    pub replaces: Vec<Box<str>>,
-}
 
 /// One key and value of a request's descriptor. Values come from headers, so they need not be UTF-8.
 pub type DescriptorEntry<'a> = (&'a str, &'a [u8]);

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use proto::federation::v1::RegionCapacity;
 
-use super::{ForecastInputs, faults::is_connection_fault};
+use super::ForecastInputs;
 use crate::{
     model::{Endpoint, EndpointState, RegionId},
+    route::what_if::faults::is_connection_fault,
     view::ServiceEntry,
 };
 
