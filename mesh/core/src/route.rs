@@ -2,66 +2,57 @@
 //! query and the time. Shared by live traffic, DNS ordering, `isthmus why` and the simulator. The proxy's `outbound`
 //! module does the I/O. Deterministic, no I/O.
 
-mod canary;
-mod claim;
 mod client;
 mod cluster_ip;
-mod delegate;
 mod egress;
 pub mod eject;
 mod evidence;
 mod explain;
 mod failover;
 pub mod matcher;
-mod normalize;
 pub mod outcome;
-mod outline;
 pub mod pick;
 mod plan;
 mod policy;
-mod precedence;
 mod ramp;
 pub mod rendezvous;
 pub mod report;
 mod review;
-mod sample_request;
-mod shares;
 #[cfg(test)]
 mod simulation;
-mod spill;
 mod table;
 mod tier;
 pub mod what_if;
 
-pub use claim::find_route_conflicts;
 pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::may_dial_cluster_ip;
-pub use delegate::{find_delegation_partners, find_required_exports, merge_delegated_rules};
 pub use egress::{
     AuthServiceEgress, EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes,
     EgressGatewayTarget, EgressRoutes, EgressRoutesCache, ExternalRoute,
 };
 pub use evidence::{DegradedCause, EvidenceKinds, HealthObservations, HealthState, NoObservations, TierSteering};
+pub use explain::sample_request::{SampleRequest, SampleRequestError};
 pub use explain::{ExplanationRow, RouteExplanation, RuleExplanation, explain_routing, explain_rule};
 pub use failover::FailoverPolicies;
 pub use matcher::{MeshHostName, NameError, RouteTarget, TargetError};
+pub use plan::spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};
 pub use plan::{
     CandidateRank, EndpointGroup, EndpointPath, ExcludedEndpoint, FailoverPlan, LocalityTier, PlanAvailability,
     RankReason, RouteCandidate, RouteQuery, RouteSource, build_plan, gateways_to_dial, group_ready_endpoints,
 };
 pub use plan::{reachable_gateways, scope_contains};
+pub use policy::precedence::has_local_override;
 pub use policy::{
     find_affinity_timeout, find_effective_policy, find_subset, has_session_affinity, requires_istio_mutual,
 };
-pub use precedence::has_local_override;
 pub use ramp::{EndpointArrival, RampConfig, RecoveryState, TierRecoveryTracker};
 pub use review::{
     ObjectReviewer, explain_blocked_rollout, explain_ineffective, find_competing_router, find_excluded_services,
     find_indirectly_routed_services, find_unknown_regions, list_overridden_objects, review_object,
 };
-pub use sample_request::{SampleRequest, SampleRequestError};
-pub use spill::{OVERPROVISIONING, TierCapacity, distribute_traffic};
 pub(crate) use table::IngressCompiler;
+pub use table::claim::find_route_conflicts;
+pub use table::delegate::{find_delegation_partners, find_required_exports, merge_delegated_rules};
 pub use table::{RouteDecision, RouteEntry, RouteTable};
 pub use tier::{TierKey, rank_peer_region, sort_peer_regions};
 

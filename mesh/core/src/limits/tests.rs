@@ -37,7 +37,7 @@ const CONSTANTS: [(&str, &str, &str); 29] = [
     ),
     (
         "delegate-matches",
-        "mesh/core/src/route/delegate.rs",
+        "mesh/core/src/route/table/delegate.rs",
         "MERGED_MATCHES_MAX",
     ),
     ("rollout-steps", "mesh/core/src/rules/isthmus/rollout.rs", "STEPS_MAX"),

@@ -23,7 +23,7 @@ use self::{
 };
 use super::{
     ClientAttributes,
-    delegate::{inline_delegates, is_only_delegate},
+    table::delegate::{inline_delegates, is_only_delegate},
 };
 use crate::{
     model::{Namespace, ObjectId, ServiceName, Timestamp},

@@ -1,5 +1,7 @@
 //! Explains a routing decision endpoint by endpoint, for `isthmus why`. Deterministic, no I/O.
 
+pub(super) mod sample_request;
+
 use std::collections::BTreeSet;
 
 use serde::Serialize;

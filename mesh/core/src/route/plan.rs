@@ -8,6 +8,8 @@ mod groups;
 mod reasons;
 mod sessions;
 mod settings;
+mod shares;
+pub(super) mod spill;
 mod tiers;
 mod versions;
 

@@ -2,9 +2,12 @@
 //! namespace are tried in order, and the first with any rule wins. Subsets defined in the service's namespace always
 //! stay visible. Deterministic, no I/O.
 
+pub(super) mod precedence;
+
 use std::time::Duration;
 
-use super::{ClientAttributes, RouteTarget, precedence::find_effective_objects};
+use self::precedence::find_effective_objects;
+use super::{ClientAttributes, RouteTarget};
 use crate::{
     model::{Namespace, RegionId, ServiceName},
     rules::{

@@ -15,7 +15,8 @@ pub use self::{
     routes::{explain_blocked_rollout, find_competing_router, find_indirectly_routed_services},
 };
 use super::{
-    ClientAttributes, claim::RouteConflictFinder, delegate::is_only_delegate, find_subset, table::has_undefined_subset,
+    ClientAttributes, find_subset,
+    table::{claim::RouteConflictFinder, delegate::is_only_delegate, has_undefined_subset},
 };
 use crate::{
     access::find_rate_limit_domain,

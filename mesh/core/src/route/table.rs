@@ -1,8 +1,13 @@
 //! The route table of one service port for one client. The first matching rule wins. Proxies and `isthmus why` use the
 //! same table. Deterministic, no I/O.
 
+pub(super) mod canary;
+pub(super) mod claim;
 mod compile;
+pub(super) mod delegate;
 mod ingress;
+mod normalize;
+mod outline;
 
 use std::{collections::BTreeSet, sync::Arc};
 

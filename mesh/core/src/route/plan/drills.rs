@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use proto::admin::v1 as pb;
 
-use super::{FailoverPlan, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, find_usable_gateways};
+use super::{
+    FailoverPlan, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, find_usable_gateways, shares::TierShares,
+};
 use crate::{
     model::{ClusterId, Endpoint, Gateway, Timestamp},
-    route::shares::TierShares,
     rules::drill_effect::DrillAction,
     view::View,
 };

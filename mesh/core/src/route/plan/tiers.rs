@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills, settings::FailoverSettings,
+    EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills,
+    settings::FailoverSettings,
+    shares::{TierInput, compute_shares},
 };
 use crate::{
     model::{Endpoint, EndpointState},
-    route::{
-        HealthObservations, OVERPROVISIONING, TierKey,
-        shares::{TierInput, compute_shares},
-        sort_peer_regions,
-    },
+    route::{HealthObservations, OVERPROVISIONING, TierKey, sort_peer_regions},
 };
 
 /// Identifies the endpoints of one [`LocalityTier`].

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{CandidateRank, RankReason, RouteCandidate, RouteQuery};
 use crate::{
     model::{Endpoint, EndpointState, RegionId},
-    route::{ClientAttributes, canary::find_active_rollout, eject::FailureKind, find_subset},
+    route::{ClientAttributes, eject::FailureKind, find_subset, table::canary::find_active_rollout},
     rules::rollout::{RolloutPhase, RolloutProgress, rollout_version},
     view::ServiceEntry,
 };

@@ -6,9 +6,11 @@ use crate::{
     model::{ObjectId, Protocol, ServiceName},
     route::{
         ClientAttributes,
-        canary::unpinned_service,
-        claim::{ANY_PORT, find_effective_routes},
-        delegate::{find_roots, is_only_delegate, merge_delegates},
+        table::{
+            canary::unpinned_service,
+            claim::{ANY_PORT, find_effective_routes},
+            delegate::{find_roots, is_only_delegate, merge_delegates},
+        },
     },
     rules::{FieldFinding, ParsedObject, RouteSet, RuleHost, Spec, TrafficKind},
     view::View,

@@ -90,9 +90,9 @@ fn work_grows_linearly_with_the_routes_of_one_service() {
     let of_producer: Vec<_> = (0..ROUTES).map(|at| route("shop", &format!("r{at}"))).collect();
     let of_consumers: Vec<_> = (0..ROUTES).map(|at| route(&format!("team-{at}"), "r")).collect();
     for routes in [of_producer, of_consumers] {
-        let before = crate::route::claim::VISITS.get();
+        let before = crate::route::table::claim::VISITS.get();
         assert_eq!(review_all_objects(&routes), Vec::<String>::new());
-        assert_eq!(crate::route::claim::VISITS.get() - before, ROUTES);
+        assert_eq!(crate::route::table::claim::VISITS.get() - before, ROUTES);
     }
 }
 

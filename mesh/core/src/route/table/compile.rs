@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use super::{RouteEntry, has_undefined_subset};
+use super::{
+    RouteEntry,
+    canary::{find_active_rollout, split_rule},
+    claim::{find_effective_routes, find_routes_for_host},
+    delegate::{MergedRules, merge_delegates},
+    has_undefined_subset,
+};
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
-    route::{
-        ClientAttributes, FailoverPolicies, RouteTarget,
-        canary::{find_active_rollout, split_rule},
-        claim::{find_effective_routes, find_routes_for_host},
-        delegate::{MergedRules, merge_delegates},
-        find_subset, matcher,
-    },
+    route::{ClientAttributes, FailoverPolicies, RouteTarget, find_subset, matcher},
     rules::{
         IpRange, PathPrefixFilter, RouteAction, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet, Spec,
     },

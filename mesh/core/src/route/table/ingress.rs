@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use super::RouteEntry;
+use super::{
+    RouteEntry,
+    canary::{find_active_rollout, split_rule},
+};
 use crate::{
     model::{ObjectId, ServiceName},
-    route::{
-        ClientAttributes, RouteTarget,
-        canary::{find_active_rollout, split_rule},
-        find_subset, matcher,
-    },
+    route::{ClientAttributes, RouteTarget, find_subset, matcher},
     rules::{PathPrefixFilter, RouteDestination, RouteRule},
     view::View,
 };

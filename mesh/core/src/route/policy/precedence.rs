@@ -10,7 +10,7 @@ use crate::{
 
 /// Returns the objects of one kind that apply to a service, oldest first. The local region's are used if it has any or
 /// defines the service; otherwise those of the region that defined it first.
-pub(super) fn find_effective_objects<'a, T>(
+pub(crate) fn find_effective_objects<'a, T>(
     entry: &'a ServiceEntry,
     own: Option<&RegionId>,
     pick: impl Fn(&'a Spec) -> Option<&'a T>,
@@ -26,7 +26,7 @@ pub(super) fn find_effective_objects<'a, T>(
 }
 
 /// Keeps those objects for a service that are of the region whose objects apply, oldest first.
-pub(super) fn keep_effective_region<'a, T>(
+pub(crate) fn keep_effective_region<'a, T>(
     mut found: Vec<(&'a ParsedObject, T)>,
     entry: &ServiceEntry,
     own: Option<&RegionId>,

@@ -18,22 +18,22 @@ const MERGED_MATCHES_MAX: usize = 10_000;
 
 /// The rules of one object, with its delegates merged in.
 #[derive(Debug, Default)]
-pub(super) struct MergedRules {
-    pub(super) rules: Vec<Arc<RouteRule>>,
-    pub(super) skipped: Vec<SkippedDelegation>,
+pub(crate) struct MergedRules {
+    pub(crate) rules: Vec<Arc<RouteRule>>,
+    pub(crate) skipped: Vec<SkippedDelegation>,
 }
 
 /// A delegating rule that is skipped, entirely or for some rules of its delegate.
 #[derive(Debug)]
-pub(super) struct SkippedDelegation {
+pub(crate) struct SkippedDelegation {
     /// The index of the delegating rule.
-    pub(super) at: usize,
+    pub(crate) at: usize,
     /// The cause and the fix.
-    pub(super) reason: String,
+    pub(crate) reason: String,
 }
 
 /// Merges the delegates of the object `root` into its rules.
-pub(super) fn merge_delegates(view: &View, root: &ObjectId, routes: &RouteSet) -> MergedRules {
+pub(crate) fn merge_delegates(view: &View, root: &ObjectId, routes: &RouteSet) -> MergedRules {
     let (mut merged, mut pairs) = (MergedRules::default(), 0_usize);
     for (at, outer) in routes.rules.iter().enumerate() {
         let RouteAction::Delegate(target) = &outer.action else {
@@ -81,7 +81,7 @@ pub fn merge_delegated_rules(view: &View, root: &ObjectId, routes: &RouteSet) ->
 }
 
 /// Returns the object with its delegates merged into its rules.
-pub(super) fn inline_delegates(view: &View, parsed: &Arc<ParsedObject>) -> Arc<ParsedObject> {
+pub(crate) fn inline_delegates(view: &View, parsed: &Arc<ParsedObject>) -> Arc<ParsedObject> {
     let mut inlined = Arc::clone(parsed);
     if let Some(routes) = parsed
         .rule
@@ -207,7 +207,7 @@ fn delegates_to(view: &View, root: &ParsedObject, delegate: &ObjectId) -> bool {
 }
 
 /// Returns the objects that delegate to `delegate`, oldest first.
-pub(super) fn find_roots<'a>(view: &'a View, delegate: &ParsedObject) -> Vec<&'a ParsedObject> {
+pub(crate) fn find_roots<'a>(view: &'a View, delegate: &ParsedObject) -> Vec<&'a ParsedObject> {
     if !delegate.rule.routes().is_some_and(|routes| routes.is_delegate) {
         return Vec::new();
     }
@@ -222,7 +222,7 @@ pub(super) fn find_roots<'a>(view: &'a View, delegate: &ParsedObject) -> Vec<&'a
 /// Whether a VirtualService without hosts is named as a delegate, and so does not apply to its only destination by
 /// itself, even if its `exportTo` keeps it from being used. Only its own namespace, a root namespace or one named in its
 /// `exportTo` can make it so: otherwise any namespace could switch off the rules of another.
-pub(super) fn is_only_delegate(view: &View, id: &ObjectId, routes: &RouteSet) -> bool {
+pub(crate) fn is_only_delegate(view: &View, id: &ObjectId, routes: &RouteSet) -> bool {
     if !routes.is_delegate {
         return false;
     }

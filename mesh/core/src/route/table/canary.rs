@@ -1,9 +1,9 @@
 //! Applies rollouts to route rules: the requests that a rule sends to a service without a subset are split between the
 //! versions of that service's rollout. Deterministic, no I/O.
 
-use super::precedence::find_effective_objects;
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
+    route::policy::precedence::find_effective_objects,
     rules::{
         ParsedObject, RouteAction, RouteBackend, RouteMatch, RouteRule, Spec, TrafficKind,
         rollout::{RolloutSplit, rollout_subset},
@@ -12,10 +12,10 @@ use crate::{
 };
 
 /// A rollout that has started, and the ID of its state.
-pub(super) type ActiveRollout<'a> = (&'a ObjectId, &'a RolloutSplit);
+pub(crate) type ActiveRollout<'a> = (&'a ObjectId, &'a RolloutSplit);
 
 /// Returns the rollout that the clients in the region `own` follow.
-pub(super) fn find_active_rollout<'a>(entry: &'a ServiceEntry, own: Option<&RegionId>) -> Option<ActiveRollout<'a>> {
+pub(crate) fn find_active_rollout<'a>(entry: &'a ServiceEntry, own: Option<&RegionId>) -> Option<ActiveRollout<'a>> {
     let pick = |rule: &'a Spec| match rule {
         Spec::Split(split) => Some(&**split),
         _ => None,
@@ -26,14 +26,14 @@ pub(super) fn find_active_rollout<'a>(entry: &'a ServiceEntry, own: Option<&Regi
 }
 
 /// Returns the service to which a backend sends requests of any version.
-pub(super) fn unpinned_service(backend: &RouteBackend) -> Option<&ServiceName> {
+pub(crate) fn unpinned_service(backend: &RouteBackend) -> Option<&ServiceName> {
     let is_unpinned = backend.weight > 0 && backend.to.subset.is_none();
     backend.to.host.service().filter(|_| is_unpinned)
 }
 
 /// Returns the rules that replace `rule`, or nothing if no rollout affects it: one for the testers of each rollout that
 /// has some, and then one that splits by weight. `matches` are those of the rule that apply to the client.
-pub(super) fn split_rule<'a>(
+pub(crate) fn split_rule<'a>(
     rule: &RouteRule,
     matches: &[usize],
     find_rollout: impl Fn(&ServiceName) -> Option<ActiveRollout<'a>>,

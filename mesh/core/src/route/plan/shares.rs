@@ -1,9 +1,7 @@
 //! Turns the evidence about each tier into its share of the traffic. Deterministic, no I/O.
 
-use super::{
-    OVERPROVISIONING, TierSteering,
-    spill::{WeightedTier, distribute_weighted},
-};
+use super::spill::{WeightedTier, distribute_weighted};
+use crate::route::{OVERPROVISIONING, TierSteering};
 
 /// Trial requests together never take more than this share.
 const TRIAL_SHARE_MAX: f64 = 0.95;

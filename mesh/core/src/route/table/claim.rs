@@ -6,13 +6,13 @@ use std::{
     sync::Arc,
 };
 
-use super::{
-    ClientAttributes,
-    delegate::{is_only_delegate, merge_delegates},
-    precedence::{find_effective_objects, keep_effective_region},
-};
+use super::delegate::{is_only_delegate, merge_delegates};
 use crate::{
     model::{Namespace, ObjectId, Protocol, ServiceName},
+    route::{
+        ClientAttributes,
+        policy::precedence::{find_effective_objects, keep_effective_region},
+    },
     rules::{FieldFinding, MatchScope, ParsedObject, RouteMergeMode, RouteParent, RouteSet, Spec},
     view::{ServiceEntry, View},
 };
@@ -22,12 +22,12 @@ const GRPC_ROUTE: &str = "GRPCRoute";
 #[cfg(test)]
 thread_local! {
     /// Test counter: how many times this thread checked whether a route object applies to a client.
-    pub(super) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub(crate) static VISITS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// Returns the route objects that apply to a client, oldest first. As in Istio, a VirtualService without a rule for
 /// this client and port is passed over.
-pub(super) fn find_effective_routes<'a>(
+pub(crate) fn find_effective_routes<'a>(
     view: &'a View,
     entry: &'a ServiceEntry,
     lookup: (&ServiceName, u16, Protocol),
@@ -61,7 +61,7 @@ fn list_scopes(view: &View, parsed: &ParsedObject, routes: &RouteSet, protocol: 
 
 /// Returns the route objects that a client can see and that name the service, oldest first, or else the best one with
 /// a wildcard host.
-pub(super) fn find_routes_for_host<'a>(
+pub(crate) fn find_routes_for_host<'a>(
     view: &'a View,
     entry: &'a ServiceEntry,
     (service, port, protocol): (&ServiceName, u16, Protocol),
@@ -151,11 +151,11 @@ pub fn find_route_conflicts(view: &View, parsed: &ParsedObject) -> Vec<FieldFind
 }
 
 /// A placeholder port number for every port that no route object names explicitly.
-pub(super) const ANY_PORT: u16 = 0;
+pub(crate) const ANY_PORT: u16 = 0;
 
 /// Finds route conflicts for many configuration objects of one catalog view. Results are cached per service, so the
 /// cost is linear in the number of objects.
-pub(super) struct RouteConflictFinder<'a> {
+pub(crate) struct RouteConflictFinder<'a> {
     view: &'a View,
     services: HashMap<ServiceName, ServiceRoutes>,
 }
@@ -177,13 +177,13 @@ struct WinningRoutes {
 }
 
 impl<'a> RouteConflictFinder<'a> {
-    pub(super) fn new(view: &'a View) -> Self {
+    pub(crate) fn new(view: &'a View) -> Self {
         let services = HashMap::new();
         Self { view, services }
     }
 
     /// Returns warnings if a local object's routes are shadowed by another object's.
-    pub(super) fn find(&mut self, parsed: &ParsedObject) -> Vec<FieldFinding> {
+    pub(crate) fn find(&mut self, parsed: &ParsedObject) -> Vec<FieldFinding> {
         let routes = written_routes(&parsed.rule);
         let Some(routes) = routes.filter(|routes| !is_only_delegate(self.view, &parsed.object.id, routes)) else {
             return Vec::new();
