@@ -276,12 +276,30 @@ impl<'a> SpecField<'a> {
         }
     }
 
+    pub(super) fn reject_if_empty(&self, text: &str) {
+        if self.is_empty() {
+            self.reject(text);
+        }
+    }
+
     pub(super) fn reject_if_present(&self, text: &str) {
         self.optional(|field| field.reject(text));
     }
 
     pub(super) fn warn_if_present(&self, text: &str) {
         self.optional(|field| field.warn(text));
+    }
+
+    /// Warns about each of these keys that is present.
+    pub(super) fn warn_keys(&self, keys: &[&str], text: &str) {
+        keys.iter().for_each(|key| self.get(key).warn_if_present(text));
+    }
+
+    /// Warns about each key that is not in `known`.
+    pub(super) fn warn_other_keys(&self, known: &[&str], text: &str) {
+        for (_, other) in self.entries().iter().filter(|(key, _)| !known.contains(key)) {
+            other.warn(text);
+        }
     }
 
     /// Records an error if both this field and its sibling `other` are present.
@@ -305,7 +323,9 @@ impl<'a> SpecField<'a> {
 
     /// Creates a collector for a document that is embedded in this field as a string.
     pub(super) fn nested_collector(&self) -> FindingCollector {
-        self.notes.nested()
+        let mut nested = FindingCollector::default();
+        nested.is_strict = self.notes.is_strict;
+        nested
     }
 
     /// Adds the findings of an embedded document, prefixed with this field's path.
@@ -318,23 +338,16 @@ impl<'a> SpecField<'a> {
 
     /// Converts the value if it is present, recording an error if it is not of the `expected` type.
     fn convert_type<T>(&self, expected: &str, convert: impl FnOnce(&'a Value) -> Option<T>) -> Option<T> {
-        let converted = convert(self.value?);
-        if converted.is_none() {
-            self.reject_type(expected);
-        }
-        converted
-    }
-
-    fn reject_type(&self, expected: &str) {
-        let found = match self.value {
-            Some(Value::Bool(_)) => "true or false",
-            Some(Value::Number(_)) => "a number",
-            Some(Value::String(_)) => "a string",
-            Some(Value::Array(_)) => "a list",
-            Some(Value::Object(_)) => "a map",
-            Some(Value::Null) | None => "nothing",
+        let value = self.value?;
+        let found = match value {
+            Value::Bool(_) => "true or false",
+            Value::Number(_) => "a number",
+            Value::String(_) => "a string",
+            Value::Array(_) => "a list",
+            Value::Object(_) => "a map",
+            Value::Null => "nothing",
         };
-        self.reject(format!("is {found}, not {expected}"));
+        convert(value).or_else(|| self.reject_as_none(format!("is {found}, not {expected}")))
     }
 
     fn add_finding(&self, verdict: FindingSeverity, text: String) {

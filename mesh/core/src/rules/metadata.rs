@@ -1,5 +1,7 @@
 //! The parsed `apiVersion`, `kind` and `metadata` of an object. Deterministic, no I/O.
 
+use serde_json::{Value, json};
+
 use crate::model::{Labels, Namespace, ServiceName};
 
 /// The `apiVersion` of Isthmus kinds.
@@ -27,4 +29,10 @@ impl ObjectMetadata {
         let name = self.name.split('.').next()?;
         ServiceName::new(name, self.namespace.clone()).ok()
     }
+}
+
+/// Builds a namespaced object of an Isthmus kind.
+pub(super) fn wrap_spec(kind: &str, namespace: &str, name: &str, spec: &Value) -> Value {
+    let metadata = json!({"name": name, "namespace": namespace});
+    json!({"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec})
 }

@@ -100,14 +100,6 @@ impl FindingCollector {
         }
     }
 
-    /// Creates a collector for a document that is embedded in this one as text.
-    pub(super) fn nested(&self) -> Self {
-        Self {
-            is_strict: self.is_strict,
-            ..Self::default()
-        }
-    }
-
     /// Whether any error has been recorded.
     #[must_use]
     pub fn has_errors(&self) -> bool {

@@ -116,7 +116,7 @@ pub(crate) fn parse_dry_run(value: &str) -> Option<bool> {
 pub(in crate::rules) fn read_authorization_policy(
     spec: &SpecField<'_>,
     metadata: &ObjectMetadata,
-) -> Option<AuthorizationPolicySpec> {
+) -> AuthorizationPolicySpec {
     let own = &metadata.namespace;
     let (action, provider) = (spec.get("action"), spec.get("provider"));
     let rules = spec.get("rules");
@@ -166,7 +166,7 @@ pub(in crate::rules) fn read_authorization_policy(
     if policy.action == PolicyAction::Allow && policy.rules.is_empty() {
         spec.warn_keep_checking("allows nothing: every request to these workloads is denied");
     }
-    Some(policy)
+    policy
 }
 
 /// Parses one AuthorizationPolicy rule: its `from`, `to` and `when`.

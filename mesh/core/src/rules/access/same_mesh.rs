@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{ROOT_NAMESPACES, is_root_namespace};
 use crate::{
     model::RegionId,
-    rules::{API_VERSION, ObjectMetadata, SpecField},
+    rules::{ObjectMetadata, SpecField, metadata::wrap_spec},
     spiffe::TrustDomain,
 };
 
@@ -25,11 +25,7 @@ impl SameMeshSpec {
     /// Builds the object to apply.
     #[must_use]
     pub fn to_object(&self, name: &str) -> Value {
-        let peers: Vec<_> = self.peers.iter().map(RegionId::as_str).collect();
-        json!({
-            "apiVersion": API_VERSION, "kind": Self::KIND,
-            "metadata": {"name": name, "namespace": Self::NAMESPACE}, "spec": {"peers": peers},
-        })
+        wrap_spec(Self::KIND, Self::NAMESPACE, name, &json!({"peers": self.peers}))
     }
 }
 

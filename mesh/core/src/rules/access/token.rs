@@ -9,7 +9,10 @@ use serde_json::Value;
 use super::{PolicyTarget, target::read_selector_or_targets};
 use crate::{
     model::Labels,
-    rules::{SpecField, routing::fields::is_reserved_header},
+    rules::{
+        SpecField,
+        routing::fields::{is_reserved_header, parse_header_name},
+    },
 };
 
 /// Default timeout for fetching a JWKS.
@@ -123,9 +126,8 @@ fn read_issuer(rule: &SpecField<'_>) -> Option<JwtRule> {
         }
         Some((read_header(&item.get("header"))?, split_claim_path(claim.text()?)))
     };
-    for metadata in [rule.get("failedStatusInMetadata"), rule.get("payloadToMetadata")] {
-        metadata.warn_if_present("has no effect: policies read claims without it");
-    }
+    let text = "has no effect: policies read claims without it";
+    rule.warn_keys(&["failedStatusInMetadata", "payloadToMetadata"], text);
     let read_claim_path = |item: &SpecField<'_>| Some(split_claim_path(&read_nonempty_string(item)?));
     Some(JwtRule {
         keys: read_jwks_source(rule, issuer.text())?,
@@ -190,11 +192,9 @@ fn read_token_locations(rule: &SpecField<'_>) -> Vec<TokenLocation> {
 }
 
 fn read_header(field: &SpecField<'_>) -> Option<HeaderName> {
-    match field.text().and_then(|name| name.parse().ok()) {
-        None => field.reject_as_none("is not a valid header name"),
-        Some(name) if is_reserved_header(&name) || name == http::header::HOST => {
-            field.reject_as_none("is a header that rules may not write")
-        }
-        name => name,
+    let name = parse_header_name(field, field.text().unwrap_or_default())?;
+    if is_reserved_header(&name) || name == http::header::HOST {
+        return field.reject_as_none("is a header that rules may not write");
     }
+    Some(name)
 }

@@ -13,9 +13,7 @@ pub(in crate::rules) fn read_tcp_route(spec: &SpecField<'_>, metadata: &ObjectMe
 /// Reads the `spec` of a TLSRoute.
 pub(in crate::rules) fn read_tls_route(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> RouteSet {
     let hostnames = spec.get("hostnames").required();
-    if hostnames.is_empty() {
-        hostnames.reject("is empty; list the TLS server names, or write a TCPRoute");
-    }
+    hostnames.reject_if_empty("is empty; list the TLS server names, or write a TCPRoute");
     let names = hostnames.items_up_to(16);
     let hosts = names.iter().filter_map(|name| read_host(name, &metadata.namespace));
     let matches = hosts.map(|host| RouteMatch {

@@ -10,6 +10,7 @@ use crate::{
         RouteDestination, RuleHost, SpecField,
         gateway::{NamespacedName, ObjectReference},
         matching::host::parse_host_pattern,
+        routing::fields::parse_header_name,
     },
 };
 
@@ -64,8 +65,7 @@ pub(super) fn read_destination(field: &SpecField<'_>, own: &Namespace) -> Option
 
 pub(super) fn read_header_name(field: &SpecField<'_>) -> Option<HeaderName> {
     field.reject_if_absent("is missing");
-    let name = field.text()?.parse::<HeaderName>();
-    name.map_err(|_| field.reject("is not a valid header name")).ok()
+    parse_header_name(field, field.text()?)
 }
 
 /// Parses the `name` and `namespace` of a reference to an object.

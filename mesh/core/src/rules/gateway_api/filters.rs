@@ -108,9 +108,8 @@ fn read_filter_type<'a>(field: &SpecField<'a>) -> Option<(&'static str, SpecFiel
     let kind = name.one_of(&FILTER_TYPES.map(|(kind, _)| kind))?;
     let (_, key) = FILTER_TYPES.into_iter().find(|(other, _)| *other == kind)?;
     for (other, foreign) in FILTER_TYPES.into_iter().filter(|(other, _)| *other != kind) {
-        if let Some(foreign) = field.get(foreign).present() {
-            foreign.reject(format!("belongs to the type {other}, not to {kind}"));
-        }
+        let text = format!("belongs to the type {other}, not to {kind}");
+        field.get(foreign).reject_if_present(&text);
     }
     let filter = field.get(key).required().present()?;
     Some((kind, filter))
@@ -215,20 +214,16 @@ fn read_path(field: &SpecField<'_>) -> Option<PathChange> {
     if !field.is_some() {
         return None;
     }
-    const KEYS: [&str; 2] = ["replaceFullPath", "replacePrefixMatch"];
     let kind = field.get("type").required();
-    let is_whole = kind.one_of(&["ReplaceFullPath", "ReplacePrefixMatch"])? == "ReplaceFullPath";
-    let [key, other] = if is_whole { KEYS } else { [KEYS[1], KEYS[0]] };
+    let (key, other, change): (_, _, fn(_) -> _) = match kind.one_of(&["ReplaceFullPath", "ReplacePrefixMatch"])? {
+        "ReplaceFullPath" => ("replaceFullPath", "replacePrefixMatch", PathChange::Whole),
+        _ => ("replacePrefixMatch", "replaceFullPath", PathChange::Segments),
+    };
     let other = field.get(other);
     other.reject_if_present(&format!("does not belong to this type; write {key}"));
     let value = field.get(key).required();
     // Add the leading slash if it is missing.
     let text = format!("/{}", fields::read_path(&value, "/")?.trim_start_matches('/'));
-    let change = if is_whole {
-        PathChange::Whole
-    } else {
-        PathChange::Segments
-    };
     Some(change(text.into()))
 }
 

@@ -11,7 +11,7 @@ use crate::{
         MANAGED_BY, ObjectMetadata, SpecField,
         gateway::{
             ANY_HOST, ClientCertificateMode, FrontendValidation, GATEWAY_CLASS, GatewaySpec, LabelRequirement,
-            ListenerProtocol, ListenerSetSpec, ListenerSpec, NAMESPACE_NAME_LABEL, NamespaceFilter, ObjectReference,
+            ListenerProtocol, ListenerSetSpec, ListenerSpec, NAMESPACE_NAME_LABEL, NamespaceFilter,
         },
     },
 };
@@ -51,7 +51,7 @@ pub(in crate::rules) fn read_gateway(spec: &SpecField<'_>, metadata: &ObjectMeta
         allowed_listeners: read_namespaces(&allowed, metadata, &["None", "Same", "All", "Selector"]),
         default_validation: read_validation(&frontend.get("default"), own),
         validation_by_port: frontend.get("perPort").read_items(read_port),
-        backend_certificate: certificate.present().and_then(|it| read_secret(&it, own)),
+        backend_certificate: certificate.present().and_then(|it| read_reference(&it, own, "Secret")),
     }
 }
 
@@ -66,16 +66,10 @@ pub(in crate::rules) fn read_listener_set(spec: &SpecField<'_>, metadata: &Objec
     group.and(kind).map(|_| ListenerSetSpec { gateway, listeners })
 }
 
-fn read_secret(field: &SpecField<'_>, own: &Namespace) -> Option<ObjectReference> {
-    read_reference(field, own, "Secret")
-}
-
 fn read_validation(tls: &SpecField<'_>, own: &Namespace) -> Option<FrontendValidation> {
     let field = tls.get("validation").present()?;
     let (references, mode) = (field.get("caCertificateRefs").required(), field.get("mode"));
-    if references.is_empty() {
-        references.reject("is empty; name a ConfigMap with ca.crt");
-    }
+    references.reject_if_empty("is empty; name a ConfigMap with ca.crt");
     let authorities = references.read_items(|item| read_reference(item, own, "ConfigMap"));
     let mode = if mode.one_of(&["AllowValidOnly", "AllowInsecureFallback"]) == Some("AllowInsecureFallback") {
         mode.warn("accepts clients without a valid certificate");
@@ -88,9 +82,7 @@ fn read_validation(tls: &SpecField<'_>, own: &Namespace) -> Option<FrontendValid
 
 fn read_listeners(spec: &SpecField<'_>, owner: &ObjectMetadata) -> Vec<ListenerSpec> {
     let list = spec.get("listeners").required();
-    if list.is_empty() {
-        list.reject("is empty; add a listener with a name, port and protocol");
-    }
+    list.reject_if_empty("is empty; add a listener with a name, port and protocol");
     let mut listeners: Vec<ListenerSpec> = Vec::new();
     for field in list.items_up_to(LISTENERS_MAX) {
         let Some(listener) = read_listener(&field, owner) else {
@@ -114,7 +106,7 @@ fn read_listener(field: &SpecField<'_>, owner: &ObjectMetadata) -> Option<Listen
     let (tls, routes, hostname) = (field.get("tls"), field.get("allowedRoutes"), field.get("hostname"));
     let protocol = read_protocol(&field.get("protocol").required(), &tls);
     let references = tls.get("certificateRefs");
-    let certificates = references.read_items(|item| read_secret(item, &owner.namespace));
+    let certificates = references.read_items(|item| read_reference(item, &owner.namespace, "Secret"));
     if certificates.is_empty() && protocol.is_some_and(ListenerProtocol::terminates_tls) {
         references.warn_keep_checking("names no Secret, so the listener is not served");
     }

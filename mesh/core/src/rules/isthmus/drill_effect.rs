@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     model::{ClusterId, Endpoint, GatewayId, RegionId, ServiceName, Timestamp, Zone},
-    rules::{API_VERSION, SpecField},
+    rules::{SpecField, metadata::wrap_spec},
 };
 
 /// The name of the kind.
@@ -202,10 +202,7 @@ fn build_evacuation(scope: &pb::EndpointScope, percent: u32, drain: bool) -> Val
 }
 
 fn wrap_action(id: &str, key: &str, action: &Value, expires_at: Timestamp) -> Value {
-    json!({
-        "apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": id, "namespace": NAMESPACE},
-        "spec": {"expiresAtMs": expires_at.0, key: action},
-    })
+    wrap_spec(KIND, NAMESPACE, id, &json!({"expiresAtMs": expires_at.0, key: action}))
 }
 
 /// Returns the services that must be exported to a peer before it receives the drill's effect. A fault has none, because

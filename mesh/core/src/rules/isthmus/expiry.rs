@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::{
     model::Timestamp,
-    rules::{API_VERSION, SpecField},
+    rules::{SpecField, metadata::wrap_spec},
 };
 
 /// The annotation with the time at which an object expires.
@@ -43,8 +43,7 @@ impl ObjectExpiry {
         if let Some(restore) = &self.restore {
             spec["restore"] = restore.as_str().into();
         }
-        let metadata = json!({"name": name, "namespace": namespace});
-        json!({"apiVersion": API_VERSION, "kind": Self::KIND, "metadata": metadata, "spec": spec})
+        wrap_spec(Self::KIND, namespace, name, &spec)
     }
 }
 
@@ -64,10 +63,7 @@ pub(in crate::rules) fn read_object_expiry(spec: &SpecField<'_>) -> Option<Objec
 
 pub(in crate::rules) fn read_time(field: &SpecField<'_>) -> Option<Timestamp> {
     let time = Timestamp::parse_rfc3339(field.text()?);
-    if time.is_none() {
-        field.reject("is not a time in UTC; write for example 2030-01-31T18:00:00Z");
-    }
-    time
+    time.or_else(|| field.reject_as_none("is not a time in UTC; write for example 2030-01-31T18:00:00Z"))
 }
 
 /// Returns the time in an object's annotation.
@@ -103,6 +99,7 @@ pub fn format_time(time: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rules::API_VERSION;
     use crate::rules::{Spec, parse_object};
 
     #[test]

@@ -21,9 +21,8 @@ pub(in crate::rules) fn read_open_slo(object: &SpecField<'_>, metadata: &ObjectM
     spec.get("alertPolicies")
         .warn_if_present("has no effect: `isthmus doctor` and the Prometheus alert warn when the error budget burns");
     let queries = spec.get("indicator").raw().map(ToString::to_string).unwrap_or_default();
-    for key in ["indicator", "indicatorRef"] {
-        spec.get(key).warn_if_present("is not queried: the proxies count the requests that fail, and for an objective with a value those that take longer");
-    }
+    let text = "is not queried: the proxies count the requests that fail, and for an objective with a value those that take longer";
+    spec.warn_keys(&["indicator", "indicatorRef"], text);
     let objectives = spec.get("objectives");
     let items = objectives.items_up_to(PROMISES_MAX);
     if items.is_empty() {

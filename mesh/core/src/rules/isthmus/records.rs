@@ -25,12 +25,9 @@ impl RecordSpec {
     /// Renders the record as a Kubernetes-style object.
     #[must_use]
     pub fn to_object(&self) -> Value {
-        fn to_string_array(items: &BTreeSet<impl ToString>) -> Value {
-            items.iter().map(ToString::to_string).collect()
-        }
         let (kind, metadata, spec) = match self {
             Self::Tenant(id, namespaces, quota) => {
-                let mut spec = json!({"namespaces": to_string_array(namespaces)});
+                let mut spec = json!({"namespaces": namespaces});
                 for (key, limit) in [
                     ("requestsPerSecond", to_json_number(quota.requests_per_second)),
                     ("burst", to_json_number(quota.burst)),
@@ -47,13 +44,13 @@ impl RecordSpec {
             Self::Export(service, to) => {
                 let metadata = json!({"name": service.name(), "namespace": service.namespace().as_str()});
                 let spec = match to {
-                    ExportAudience::Regions(regions) => json!({"to": to_string_array(regions)}),
+                    ExportAudience::Regions(regions) => json!({"to": regions}),
                     ExportAudience::Nobody | ExportAudience::Everybody => json!({}),
                 };
                 ("ServiceExport", metadata, spec)
             }
             Self::Import(peer, services) => {
-                let spec = json!({"services": to_string_array(services)});
+                let spec = json!({"services": services});
                 ("ImportPolicy", json!({"name": peer.as_str()}), spec)
             }
         };
@@ -82,19 +79,21 @@ pub(in crate::rules) fn read_export(
     spec: &SpecField<'_>,
     metadata: &ObjectMetadata,
 ) -> Option<RecordSpec> {
-    if metadata.group == "isthmus.dev" {
+    let to = if metadata.group == "isthmus.dev" {
         if object.peek().and_then(|object| object.get("spec")) == Some(&Value::Null) {
             spec.reject(
                 "has no value, which would export to all peers; add `to`, or write `spec: {}` if that is intended",
             );
         }
-        return build_export_record(object, metadata, read_export_audience(&spec.get("to")));
-    }
-    for key in ["exportedLabels", "exportedAnnotations"] {
-        spec.get(key)
-            .warn_if_present("is not supported: peers see only the labels of endpoints");
-    }
-    build_export_record(object, metadata, Some(ExportAudience::Everybody))
+        read_export_audience(&spec.get("to"))
+    } else {
+        let text = "is not supported: peers see only the labels of endpoints";
+        spec.warn_keys(&["exportedLabels", "exportedAnnotations"], text);
+        Some(ExportAudience::Everybody)
+    };
+    let service = ServiceName::new(&metadata.name, metadata.namespace.clone());
+    let service = object.get("metadata").get("name").ok_or_reject(service)?;
+    Some(RecordSpec::Export(service, to?))
 }
 
 /// Reports object metadata that would be lost, because a catalog record cannot store it.
@@ -137,16 +136,6 @@ pub(in crate::rules) fn read_tenant(object: &SpecField<'_>, spec: &SpecField<'_>
     let namespaces = namespaces.read_items(SpecField::parse).into_iter().collect();
     let id = object.get("metadata").get("name").parse()?;
     Some(RecordSpec::Tenant(id, namespaces, quota))
-}
-
-fn build_export_record(
-    object: &SpecField<'_>,
-    metadata: &ObjectMetadata,
-    to: Option<ExportAudience>,
-) -> Option<RecordSpec> {
-    let service = ServiceName::new(&metadata.name, metadata.namespace.clone());
-    let service = service.map_err(|error| object.get("metadata").get("name").reject(error.to_string()));
-    Some(RecordSpec::Export(service.ok()?, to?))
 }
 
 /// Parses a ServiceExport's `to` field. If it is absent, the service is exported to every peer region.

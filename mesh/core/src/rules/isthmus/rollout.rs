@@ -11,7 +11,10 @@ use serde_json::Value;
 
 use crate::{
     model::{Namespace, RegionId, ServiceName, Timestamp},
-    rules::{ObjectMetadata, RuleHost, SpecField, StringMatcher, read_host},
+    rules::{
+        ObjectMetadata, RuleHost, SpecField, StringMatcher, metadata::wrap_spec, read_host,
+        routing::fields::parse_header_name,
+    },
 };
 
 pub use analysis::{LatencyObjective, ObjectiveResult, RolloutObjectives};
@@ -189,10 +192,7 @@ fn read_step(step: &SpecField<'_>, before: &mut u32) -> Option<RolloutStep> {
 
 fn read_headers(field: &SpecField<'_>) -> Vec<(HeaderName, StringMatcher)> {
     let read = |(name, value): (&str, SpecField<'_>)| {
-        let name = name
-            .parse()
-            .ok()
-            .or_else(|| value.reject_as_none("is not a valid header name"))?;
+        let name = parse_header_name(&value, name)?;
         Some((name, StringMatcher::read(&value)?))
     };
     field.entries().into_iter().filter_map(read).collect()
@@ -211,16 +211,7 @@ pub(in crate::rules) fn read_rollout_order(spec: &SpecField<'_>) -> Option<Rollo
 #[must_use]
 pub fn build_order_object(namespace: &Namespace, name: &str, order: RolloutInstruction, at: Timestamp) -> Value {
     let spec = serde_json::json!({"at": at.0, "order": order.as_str()});
-    build_object("RolloutOrder", namespace, name, &spec)
-}
-
-fn build_object(kind: &str, namespace: &Namespace, name: &str, spec: &Value) -> Value {
-    serde_json::json!({
-        "apiVersion": crate::rules::API_VERSION,
-        "kind": kind,
-        "metadata": { "name": name, "namespace": namespace.as_str() },
-        "spec": spec,
-    })
+    wrap_spec("RolloutOrder", namespace.as_str(), name, &spec)
 }
 
 #[cfg(test)]

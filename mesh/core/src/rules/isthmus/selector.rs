@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use crate::{
-    model::{ClusterId, Labels, Protocol, ServiceAccount, ServiceName, is_virtual_address},
+    model::{ClusterId, Labels, Protocol, ServiceAccount, ServiceName, check_direct_address},
     rules::{ObjectMetadata, SpecField},
 };
 
@@ -103,18 +103,14 @@ pub(in crate::rules) fn read_service_selector(
 ) -> Option<ServiceSelectorSpec> {
     let selector = spec.get("selector").required();
     let labels = selector.labels();
-    if selector.is_empty() {
-        selector.reject("is empty; name a label of the workloads that serve it");
-    }
+    selector.reject_if_empty("is empty; name a label of the workloads that serve it");
     let accounts = spec.get("accounts").required().read_items(SpecField::parse);
     let (cluster_ips, cluster) = (spec.get("clusterIPs").items_up_to(2), spec.get("cluster"));
     if !cluster_ips.is_empty() && !cluster.is_some() {
         cluster.reject("is missing; name the cluster that assigned the clusterIPs");
     }
     let ports = spec.get("ports").required();
-    if ports.is_empty() {
-        ports.reject("is empty; a service has at least one port");
-    }
+    ports.reject_if_empty("is empty; a service has at least one port");
     let affinity_seconds = own.annotations.get(AFFINITY_SECONDS_ANNOTATION);
     Some(ServiceSelectorSpec {
         service: own.service()?,
@@ -137,16 +133,7 @@ pub(in crate::rules) fn read_service_selector(
 
 fn read_address(item: &SpecField<'_>) -> Option<IpAddr> {
     let address: IpAddr = item.parse()?;
-    let is_usable = match address {
-        IpAddr::V4(v4) => !v4.is_link_local() && !v4.is_broadcast(),
-        IpAddr::V6(v6) => !v6.is_unicast_link_local() && v6.to_ipv4_mapped().is_none(),
-    };
-    if !is_usable
-        || address.is_unspecified()
-        || address.is_loopback()
-        || address.is_multicast()
-        || is_virtual_address(address)
-    {
+    if check_direct_address(address).is_err() {
         item.reject(format!("{address} cannot be the address of a Service in a cluster"));
     }
     Some(address)

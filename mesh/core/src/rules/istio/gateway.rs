@@ -91,13 +91,8 @@ fn read_server(server: &SpecField<'_>, own: &Namespace) -> Option<IstioServer> {
     if protocol.terminates_tls() {
         read.is_closed = read_termination(server, &tls, &mut read).is_none();
     } else {
-        for (_, field) in tls
-            .entries()
-            .iter()
-            .filter(|(key, _)| !["mode", "httpsRedirect"].contains(key))
-        {
-            field.warn("has no effect, because this server does not terminate TLS");
-        }
+        let text = "has no effect, because this server does not terminate TLS";
+        tls.warn_other_keys(&["mode", "httpsRedirect"], text);
         tls.mark_all_read();
     }
     Some(read)
@@ -174,10 +169,8 @@ fn read_termination(server: &SpecField<'_>, tls: &SpecField<'_>, read: &mut Isti
         };
         (read.files, read.ca_file) = (Some(CertificateRef::Files { certificate, key }), ca_file);
     } else {
-        for key in ["serverCertificate", "privateKey", "caCertificates"] {
-            tls.get(key)
-                .warn_if_present("has no effect, because the Secret takes precedence");
-        }
+        let text = "has no effect, because the Secret takes precedence";
+        tls.warn_keys(&["serverCertificate", "privateKey", "caCertificates"], text);
     }
     read.client_certificates = match tls.get("mode").text() {
         Some("MUTUAL") => Some(ClientCertificateMode::Required),

@@ -104,10 +104,7 @@ pub(in crate::rules) fn host_matches(name: &str, host: &str) -> bool {
 }
 
 /// Parses a ServiceEntry's `spec`.
-pub(in crate::rules) fn read_service_entry(
-    spec: &SpecField<'_>,
-    metadata: &ObjectMetadata,
-) -> Option<ServiceEntrySpec> {
+pub(in crate::rules) fn read_service_entry(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> ServiceEntrySpec {
     let own = &metadata.namespace;
     let resolution = spec.get("resolution");
     let resolution_text = resolution.text().unwrap_or("NONE");
@@ -150,7 +147,7 @@ pub(in crate::rules) fn read_service_entry(
     }
     spec.get("subjectAltNames")
         .warn_if_present("is not supported: a host's certificate must match its own name");
-    Some(ServiceEntrySpec {
+    ServiceEntrySpec {
         clients: read_export_to(&spec.get("exportTo"), own),
         hosts,
         services,
@@ -159,7 +156,7 @@ pub(in crate::rules) fn read_service_entry(
         ports,
         endpoints,
         is_passthrough: resolution_text == "NONE",
-    })
+    }
 }
 
 fn read_hosts(field: &SpecField<'_>, own: &Namespace, is_internal: bool) -> (Vec<Box<str>>, Vec<ServiceName>) {
@@ -236,10 +233,8 @@ fn read_endpoints(field: &SpecField<'_>, ports: &[ServiceEntryPort], resolution:
         } else if resolution == "STATIC" && text.parse::<IpAddr>().is_err() {
             address.reject("is a name, and resolution is STATIC; write DNS");
         }
-        for unsupported in ["labels", "locality", "network", "serviceAccount"] {
-            item.get(unsupported)
-                .warn_if_present("is not supported: endpoints are chosen by weight");
-        }
+        let warning = "is not supported: endpoints are chosen by weight";
+        item.warn_keys(&["labels", "locality", "network", "serviceAccount"], warning);
         let mut own = BTreeMap::new();
         for (name, number) in item.get("ports").entries() {
             if !ports.iter().any(|port| *port.name == *name) {

@@ -116,15 +116,14 @@ fn read_providers<'a>(item: &SpecField<'a>) -> Vec<&'a str> {
 }
 
 fn read_tracing(item: &SpecField<'_>) -> ReportingSettings {
-    for key in [
+    let keys = [
         "useRequestIdForTraceSampling",
         "enableIstioTags",
         "disableContextPropagation",
-    ] {
-        item.get(key).warn_if_present(
-            "has no effect: requests are sampled by their id, spans have their usual tags, and headers are passed on",
-        );
-    }
+    ];
+    let text =
+        "has no effect: requests are sampled by their id, spans have their usual tags, and headers are passed on";
+    item.warn_keys(&keys, text);
     let share = item.get("randomSamplingPercentage");
     let percent = share.number();
     if percent.is_some_and(|percent| !(0.0..=100.0).contains(&percent)) {

@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Parses a VirtualService's `spec`.
-pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<RouteSet> {
+pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &ObjectMetadata) -> RouteSet {
     let own = &metadata.namespace;
     let (http, hosts, gateways) = (spec.get("http"), spec.get("hosts"), spec.get("gateways"));
     let is_for_mesh = gateways::includes_mesh(&gateways);
@@ -63,14 +63,14 @@ pub(in crate::rules) fn read_virtual_service(spec: &SpecField<'_>, metadata: &Ob
     if !is_delegate && !clients.as_ref().is_some_and(|all| all.iter().all(|one| one == own)) {
         hosts::warn_other_namespaces(&hosts, &parents, own);
     }
-    Some(RouteSet {
+    RouteSet {
         parents,
         clients,
         rules,
         style: RouteMergeMode::Whole,
         is_delegate,
         gateways: gateways::read_binding(&gateways, &hosts, own),
-    })
+    }
 }
 
 /// Infers the host when `hosts` is missing: the single host that all rules route to.

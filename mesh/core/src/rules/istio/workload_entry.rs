@@ -4,12 +4,11 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use crate::{
-    model::{ClusterId, DirectTls, Labels, Zone, check_direct_address},
+    model::{ClusterId, DirectTls, LABELS_MAX, Labels, Zone, check_direct_address},
     rules::{ObjectMetadata, SelectedPort, SpecField, TargetPort},
 };
 
-/// Limits of an endpoint's labels.
-const LABELS_MAX: usize = 64;
+/// The limit of an endpoint's labels.
 const LABEL_BYTES_MAX: usize = 256;
 
 /// A parsed WorkloadEntry.

@@ -29,7 +29,7 @@ pub(super) fn read_config_map(object: &SpecField<'_>) -> Option<Spec> {
     if !envoy::has_descriptors(&object.peek()?["data"]) {
         return Some(read_ca_certificates(object).map_or(Spec::Nothing, Spec::CaCertificates));
     }
-    let domains = envoy::parse_domains(&object.get("data"))?;
+    let domains = envoy::parse_domains(&object.get("data"));
     object.get("immutable").mark_all_read();
     Some(Spec::Domains(domains.into()))
 }

@@ -68,7 +68,7 @@ const fn define_kind(
 #[rustfmt::skip] // Keeps the table at two lines per kind.
 const DEFINITIONS: &[KindDefinition] = &[
     define_kind("VirtualService", "vs", &[ISTIO_NETWORKING], WATCHED,
-        |_, spec, meta| virtual_service::read_virtual_service(spec, meta).map(Spec::Routes)),
+        |_, spec, meta| Some(Spec::Routes(virtual_service::read_virtual_service(spec, meta)))),
     define_kind("DestinationRule", "dr", &[ISTIO_NETWORKING], WATCHED,
         |_, spec, meta| Some(Spec::Destinations(destination_rule::read_destination_rule(spec, meta)?.into()))),
     define_kind("HTTPRoute", "httproute", &[GATEWAY_API], WATCHED,
@@ -80,7 +80,7 @@ const DEFINITIONS: &[KindDefinition] = &[
     define_kind("TCPRoute", "tcproute", &[GATEWAY_API], WATCHED,
         |_, spec, meta| Some(Spec::Routes(connection_route::read_tcp_route(spec, meta)))),
     define_kind("ServiceEntry", "se", &[ISTIO_NETWORKING], WATCHED,
-        |_, spec, meta| service_entry::read_service_entry(spec, meta).map(Spec::Outside)),
+        |_, spec, meta| Some(Spec::Outside(service_entry::read_service_entry(spec, meta)))),
     define_kind("WorkloadEntry", "we", &[ISTIO_NETWORKING], WATCHED,
         |_, spec, meta| Some(Spec::WorkloadEntry(workload_entry::read_workload_entry(spec, meta)?.into()))),
     define_kind("EgressPolicy", "egress", &[ISTHMUS], WATCHED | PROTECTS,
@@ -90,7 +90,7 @@ const DEFINITIONS: &[KindDefinition] = &[
     define_kind("PeerAuthentication", "pa", &[ISTIO_SECURITY], WATCHED | PROTECTS,
         |_, spec, meta| Some(Spec::PeerMode(peer::read_peer_authentication(spec, meta)))),
     define_kind("AuthorizationPolicy", "ap", &[ISTIO_SECURITY], WATCHED | PROTECTS,
-        |_, spec, meta| Some(Spec::Policy(policy::read_authorization_policy(spec, meta)?.into()))),
+        |_, spec, meta| Some(Spec::Policy(policy::read_authorization_policy(spec, meta).into()))),
     define_kind("RequestAuthentication", "ra", &[ISTIO_SECURITY], WATCHED | PROTECTS,
         |_, spec, _| Some(Spec::Tokens(token::read_request_authentication(spec)))),
     define_kind("ExternalAuthorization", "ea", &[ISTHMUS], WATCHED | PROTECTS,

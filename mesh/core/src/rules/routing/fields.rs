@@ -65,3 +65,8 @@ pub(in crate::rules) fn read_percent(place: &SpecField<'_>) -> Option<BasisPoint
     }
     Some(BasisPoints((number * 100.0).round() as u32))
 }
+
+/// Parses `name`, which is the key or the text of `field`.
+pub(in crate::rules) fn parse_header_name(field: &SpecField<'_>, name: &str) -> Option<HeaderName> {
+    field.ok_or_reject(name.parse().map_err(|_| "is not a valid header name"))
+}

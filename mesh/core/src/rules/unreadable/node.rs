@@ -8,6 +8,7 @@ use crate::rules::{
     FieldFinding,
     access::{PolicyTarget, target::TARGET_GROUP},
     join_field_path,
+    notes::UNKNOWN_FIELD,
 };
 
 /// Error messages by field path.
@@ -66,7 +67,7 @@ impl<'a> FieldWithErrors<'a> {
     /// Whether this field was rejected because no parser knows it.
     pub(super) fn has_unknown_key(&self) -> bool {
         let error = self.errors.0.get(&self.path);
-        error.is_some_and(|text| text.starts_with("unknown field"))
+        error.is_some_and(|text| text.starts_with(UNKNOWN_FIELD))
     }
 
     /// Whether the field is part of the rules of an AuthorizationPolicy.

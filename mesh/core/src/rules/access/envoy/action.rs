@@ -7,6 +7,8 @@ use crate::rules::{
     access::{LimitDescriptor, limit::DescriptorKey},
 };
 
+pub(super) const ONLY_FOR_ENVOY: &str = "has no effect: isthmus does not use Envoy";
+
 /// One `rate_limits` item: the actions that build a descriptor, and the requests that it applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct RateLimitActions {
@@ -58,7 +60,7 @@ pub(super) fn parse_rate_limits(list: &SpecField<'_>, scope: &DescriptorKey) -> 
     let read = |item: &SpecField<'_>| {
         item.skip_keys(&["stage", "disable_key"]);
         let actions: Vec<Option<RateLimitAction>> = item.get("actions").items().iter().map(read_action).collect();
-        warn_unsupported_fields(item, &["actions"]);
+        item.warn_other_keys(&["actions"], ONLY_FOR_ENVOY);
         Some(RateLimitActions {
             scope: scope.clone(),
             // One unsupported action disables the whole item.
@@ -158,11 +160,4 @@ fn read_header_matcher(item: &SpecField<'_>) -> Option<(DescriptorKey, StringMat
         Ok(StringMatcher::present())
     };
     Some((key, item.ok_or_reject(found)?, inverted))
-}
-
-/// Warns about every field that is not in `known`, since it only applies to Envoy.
-pub(super) fn warn_unsupported_fields(field: &SpecField<'_>, known: &[&str]) {
-    for (_, other) in field.entries().iter().filter(|(key, _)| !known.contains(key)) {
-        other.warn("has no effect: isthmus does not use Envoy");
-    }
 }

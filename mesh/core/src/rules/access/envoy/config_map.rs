@@ -26,18 +26,15 @@ fn is_rate_limit_file(file: &Value) -> bool {
     lines.any(|line| line.starts_with("descriptors:"))
 }
 
-/// Parses a ConfigMap's `data`. Returns `None` if it has no rate limit file.
-pub(in crate::rules) fn parse_domains(data: &SpecField<'_>) -> Option<Vec<RateLimitDomain>> {
+/// Parses a ConfigMap's `data`.
+pub(in crate::rules) fn parse_domains(data: &SpecField<'_>) -> Vec<RateLimitDomain> {
     let files = data.entries();
     let is_ours = |(_, file): &(&str, SpecField<'_>)| file.raw().is_some_and(is_rate_limit_file);
     let (ours, others): (Vec<_>, Vec<_>) = files.into_iter().partition(is_ours);
-    if ours.is_empty() {
-        return None;
-    }
     for (_, other) in others {
         other.warn("has no effect: it has no rate limit descriptors");
     }
-    Some(ours.iter().filter_map(|(_, file)| read_domain_file(file)).collect())
+    ours.iter().filter_map(|(_, file)| read_domain_file(file)).collect()
 }
 
 fn read_domain_file(file: &SpecField<'_>) -> Option<RateLimitDomain> {
@@ -67,9 +64,7 @@ fn read_domain_file(file: &SpecField<'_>) -> Option<RateLimitDomain> {
 
 fn read_descriptor_node(item: &SpecField<'_>) -> Option<DescriptorNode> {
     // These only add requests' values to the names of metrics.
-    for key in ["detailed_metric", "value_to_metric"] {
-        item.get(key).mark_all_read();
-    }
+    item.skip_keys(&["detailed_metric", "value_to_metric"]);
     let quota_mode = item.get("quota_mode");
     if quota_mode.flag() {
         quota_mode.reject("is not supported: a request is rejected if any descriptor is over its limit; remove it");

@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue};
 
 use super::{
     LocalRateLimit, RateLimitFilter, RateLimitPatches,
-    action::{self, warn_unsupported_fields},
+    action::{self, ONLY_FOR_ENVOY},
     descriptor::DescriptorNode,
 };
 use crate::rules::{
@@ -46,9 +46,9 @@ pub(in crate::rules) fn parse_patch(patch: &SpecField<'_>, filter: &mut RateLimi
             if !local.is_some() && !limits.iter().any(SpecField::is_some) {
                 return false;
             }
-            warn_unsupported_fields(&value, &["rate_limits", "typed_per_filter_config", "route"]);
-            warn_unsupported_fields(&route, &["rate_limits"]);
-            warn_unsupported_fields(&configs, &[LOCAL_RATE_LIMIT_FILTER]);
+            value.warn_other_keys(&["rate_limits", "typed_per_filter_config", "route"], ONLY_FOR_ENVOY);
+            route.warn_other_keys(&["rate_limits"], ONLY_FOR_ENVOY);
+            configs.warn_other_keys(&[LOCAL_RATE_LIMIT_FILTER], ONLY_FOR_ENVOY);
             let Some(scope) = read_patch_scope(patch) else {
                 return true;
             };
@@ -138,7 +138,7 @@ fn read_global_limit(config: &SpecField<'_>, _: DescriptorKey, parsed: &mut Rate
         "request_type",
     ];
     config.skip_keys(&of_service);
-    warn_unsupported_fields(config, &[&["@type", "domain"], &of_service[..]].concat());
+    config.warn_other_keys(&[&["@type", "domain"], &of_service[..]].concat(), ONLY_FOR_ENVOY);
 }
 
 fn read_local_limit(config: &SpecField<'_>, scope: DescriptorKey, parsed: &mut RateLimitPatches) {
@@ -155,7 +155,7 @@ fn read_local_limit(config: &SpecField<'_>, scope: DescriptorKey, parsed: &mut R
         "status",
     ];
     config.skip_keys(&KNOWN[..3]);
-    warn_unsupported_fields(config, &KNOWN);
+    config.warn_other_keys(&KNOWN, ONLY_FOR_ENVOY);
     let (bucket, descriptors) = (config.get("token_bucket"), config.get("descriptors"));
     let status = config.get("status").get("code");
     if status

@@ -79,9 +79,7 @@ pub(in crate::rules) fn read_drill_schedule(
         interval.reject("must be at least 1m, and longer than the drill; write for example 168h for a week");
     }
     let listed = spec.get("windows");
-    if listed.is_empty() {
-        listed.reject("is empty; add a window, or remove the key to allow any time");
-    }
+    listed.reject_if_empty("is empty; add a window, or remove the key to allow any time");
     let items = listed.items_up_to(WINDOWS_MAX);
     let windows = items.iter().filter_map(|window| read_window(window, length));
     let windows = windows.flatten().collect();
@@ -97,9 +95,7 @@ pub(in crate::rules) fn read_drill_schedule(
 /// Reads a window as one period for each of its days. If `to` is before `from`, it ends on the next day.
 fn read_window(window: &SpecField<'_>, drill_length: Duration) -> Option<Vec<WeeklyWindow>> {
     let listed = window.get("days");
-    if listed.is_empty() {
-        listed.reject("is empty; add a day, or remove the key to allow every day");
-    }
+    listed.reject_if_empty("is empty; add a day, or remove the key to allow every day");
     let mut days = listed.read_items(|day| day.one_of(&DAYS));
     if !listed.is_some() {
         days = DAYS.to_vec();

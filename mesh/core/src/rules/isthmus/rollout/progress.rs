@@ -6,13 +6,13 @@ use std::sync::Arc;
 use http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{build_object, read_headers, read_service};
+use super::{read_headers, read_service};
 use crate::{
     model::{Namespace, ServiceName, Timestamp},
     rules::{
         EndpointSubset, HeaderOrder, HeaderPolicy, ObjectMetadata, PortTrafficPolicies, RouteAction, RouteBackend,
         RouteDestination, RouteMatch, RouteMergeMode, RouteParent, RouteRule, RouteSet, RuleHost, SpecField,
-        TrafficKind,
+        TrafficKind, metadata::wrap_spec,
     },
 };
 
@@ -120,7 +120,7 @@ impl RolloutProgress {
             "obeyed": self.obeyed,
             "reason": self.reason,
         });
-        build_object("RolloutState", namespace, name, &spec)
+        wrap_spec("RolloutState", namespace.as_str(), name, &spec)
     }
 }
 

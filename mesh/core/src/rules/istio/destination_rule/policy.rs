@@ -20,13 +20,9 @@ const CONNECTION_REQUESTS_WARN_BELOW: u32 = 100;
 
 /// Reads the policy of a host or subset.
 pub(super) fn read_traffic_policy(field: &SpecField<'_>, host: Option<&RuleHost>) -> PortTrafficPolicies {
-    if field.is_empty() {
-        field.reject("is empty; remove it, or set a traffic policy");
-    }
-    for unsupported in ["tunnel", "proxyProtocol"] {
-        let field = field.get(unsupported);
-        field.warn_if_present("is not supported: endpoints are reached directly or through mesh gateways");
-    }
+    field.reject_if_empty("is empty; remove it, or set a traffic policy");
+    let text = "is not supported: endpoints are reached directly or through mesh gateways";
+    field.warn_keys(&["tunnel", "proxyProtocol"], text);
     let is_istio_mutual = |policy: &SpecField<'_>| {
         let mode = policy.peek()?.pointer("/tls/mode")?;
         Some(mode == "ISTIO_MUTUAL")
@@ -118,10 +114,8 @@ fn read_load_balancer(field: &SpecField<'_>) -> LoadBalancerSettings {
 }
 
 fn read_consistent_hash(field: &SpecField<'_>) -> Option<ConsistentHashKey> {
-    for table in ["minimumRingSize", "ringHash", "maglev"] {
-        let table = field.get(table);
-        table.warn_if_present("is not needed: each endpoint's rank for a key is computed, without a table");
-    }
+    let text = "is not needed: each endpoint's rank for a key is computed, without a table";
+    field.warn_keys(&["minimumRingSize", "ringHash", "maglev"], text);
     let (header, cookie) = (field.get("httpHeaderName"), field.get("httpCookie"));
     let (source, query) = (field.get("useSourceIp"), field.get("httpQueryParameterName"));
     let named = [header.is_some(), cookie.is_some(), source.flag(), query.is_some()];
@@ -252,7 +246,7 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
     }
     let is_external = matches!(host, Some(RuleHost::Outside(_)));
     if !is_external && mode.text() == Some("ISTIO_MUTUAL") {
-        for key in [
+        let keys = [
             "caCertificates",
             "caCrl",
             "clientCertificate",
@@ -261,11 +255,9 @@ fn read_tls(field: &SpecField<'_>, host: Option<&RuleHost>) -> Option<ClientTlsS
             "privateKey",
             "sni",
             "subjectAltNames",
-        ] {
-            field
-                .get(key)
-                .warn_if_present("has no effect with ISTIO_MUTUAL: proxies verify each other's mesh identities");
-        }
+        ];
+        let text = "has no effect with ISTIO_MUTUAL: proxies verify each other's mesh identities";
+        field.warn_keys(&keys, text);
         field.ignore(&[]);
         return None;
     }

@@ -1,11 +1,11 @@
 //! Parses the `match` entries of a VirtualService. Deterministic, no I/O.
 
-use http::{HeaderName, header};
+use http::HeaderName;
 
 use super::gateways::{includes_mesh, read_gateway_name};
 use crate::{
     model::Namespace,
-    rules::{GatewayScope, MatchScope, RouteMatch, SpecField, StringMatcher},
+    rules::{GatewayScope, MatchScope, RouteMatch, SpecField, StringMatcher, routing::fields::parse_header_name},
 };
 
 /// Prefix of the pseudo-headers with which Istio gateways match JWT claims.
@@ -94,15 +94,8 @@ fn read_header_matches(field: &SpecField<'_>, is_for_mesh: bool) -> Vec<(HeaderN
         }
         value.reject_if_absent("is null; write {} to match any value");
         // Treat the `:authority` pseudo-header as `host`, since users match on either.
-        let name = match name {
-            ":authority" => Ok(header::HOST),
-            _ => name.parse::<HeaderName>(),
-        };
-        if name.is_err() {
-            value.reject("is not a valid header name");
-        }
-        let pattern = read_value_match(&value);
-        Some((name.ok()?, pattern?))
+        let name = parse_header_name(&value, if name == ":authority" { "host" } else { name });
+        name.zip(read_value_match(&value))
     };
     field.entries().into_iter().filter_map(read).collect()
 }
