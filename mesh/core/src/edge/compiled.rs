@@ -302,13 +302,8 @@ impl CompiledGateway {
         let host = normalize_host(server_name.unwrap_or_default());
         let listener = self.port(port)?.find_listener(&host);
         let listener = listener.filter(|listener| !listener.protocol.is_http())?;
-        let request = RequestAttributes {
-            method: "",
-            path: "",
-            query: None,
-            host: &host,
-            headers: &HeaderMap::new(),
-        };
+        let headers = HeaderMap::new();
+        let request = RequestAttributes::for_connection(&host, &headers);
         Some(self.find_rule(listener, &host, &request)?.0)
     }
 

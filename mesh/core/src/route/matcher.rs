@@ -34,6 +34,20 @@ pub struct RouteTarget {
     pub routed_from: Option<ServiceName>,
 }
 
+impl RouteTarget {
+    /// A service port with all its endpoints, in any region.
+    pub(super) fn new(service: ServiceName, port: u16, protocol: Protocol) -> Self {
+        Self {
+            service,
+            port,
+            protocol,
+            region: None,
+            subset: None,
+            routed_from: None,
+        }
+    }
+}
+
 /// Why a request cannot be routed.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum TargetError {
@@ -93,12 +107,8 @@ pub fn resolve_target(
     };
     let (port, protocol) = choose_port(service, port)?;
     Ok(RouteTarget {
-        service: name.service,
-        port,
-        protocol,
         region: name.region,
-        subset: None,
-        routed_from: None,
+        ..RouteTarget::new(name.service, port, protocol)
     })
 }
 

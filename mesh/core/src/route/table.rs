@@ -15,9 +15,9 @@ use http::HeaderMap;
 
 use self::compile::TableCompiler;
 pub(crate) use self::ingress::IngressCompiler;
-use super::{ClientAttributes, FailoverPolicies, RouteTarget, find_subset};
+use super::{ClientAttributes, RouteTarget, find_subset, matcher::choose_port};
 use crate::{
-    model::ServiceName,
+    model::{ObjectId, ServiceName},
     rules::{PathPrefixFilter, RequestAttributes, RouteBackend, RouteDestination, RouteMatch, RouteRule, TrafficKind},
     view::{ServiceEntry, View},
 };
@@ -41,6 +41,23 @@ pub struct RouteEntry {
 }
 
 impl RouteEntry {
+    fn new(
+        id: &ObjectId,
+        rule: Arc<RouteRule>,
+        matches: Box<[usize]>,
+        resolve: impl Fn(&RouteDestination) -> Option<RouteTarget>,
+    ) -> Self {
+        Self {
+            name: format!("{id}, {}", rule.name).into(),
+            stem: PathPrefixFilter::common(matches.iter().map(|at| rule.matches[*at].path_prefix())),
+            matches,
+            undefined_subset_at: None,
+            targets: rule.action.backends().iter().map(|it| resolve(&it.to)).collect(),
+            mirrors: rule.mirrors.iter().map(|it| resolve(&it.to)).collect(),
+            rule,
+        }
+    }
+
     fn find_match(&self, request: &RequestAttributes<'_>) -> Option<Option<&RouteMatch>> {
         if self.matches.is_empty() {
             return Some(None);
@@ -106,25 +123,7 @@ impl RouteTable {
         if target.subset.is_some() {
             return Self::default();
         }
-        let compiler = TableCompiler { view, target, client };
-        let (entries, skipped) = compiler.compile_entries(entry);
-        let Some(entries) = entries else {
-            return Self {
-                skipped,
-                ..Self::default()
-            };
-        };
-        // Unmatched HTTP requests are rejected. TCP connections without an applicable rule are routed as if there were
-        // no rules.
-        let is_free = entries.is_empty() && !target.protocol.is_http();
-        let entries = (!is_free).then_some(entries);
-        let has_exclusions = FailoverPolicies::for_service(view, &target.service).has_exclusions();
-        let restricted = has_exclusions.then(|| target.service.clone());
-        Self {
-            entries,
-            restricted,
-            skipped,
-        }
+        TableCompiler { view, target, client }.compile(entry)
     }
 
     /// Describes each delegating rule that is skipped, entirely or in part, with the cause and the fix.
@@ -186,14 +185,8 @@ impl RouteTable {
     /// Routes a TCP connection by its SNI. Without an SNI, SNI rules do not apply.
     #[must_use]
     pub fn decide_connection(&self, name: Option<&str>) -> RouteDecision<'_> {
-        let request = RequestAttributes {
-            method: "",
-            path: "",
-            query: None,
-            host: name.unwrap_or_default(),
-            headers: &HeaderMap::new(),
-        };
-        match self.decide(&request) {
+        let headers = HeaderMap::new();
+        match self.decide(&RequestAttributes::for_connection(name.unwrap_or_default(), &headers)) {
             RouteDecision::Nobody if name.is_none() => RouteDecision::Free,
             decision => decision,
         }
@@ -225,6 +218,21 @@ impl RouteTable {
         let hosts = self.entries().iter().flat_map(|entry| entry.rule.destination_hosts());
         hosts.filter_map(|host| host.service()).collect()
     }
+}
+
+/// Returns `None` if the destination's service, port or subset does not exist. `port` applies if it names none.
+fn find_target(
+    view: &View,
+    to: &RouteDestination,
+    port: Option<u16>,
+    client: &ClientAttributes,
+) -> Option<RouteTarget> {
+    let (service, _) = view.service(to.host.service()?)?;
+    let (port, protocol) = choose_port(service, to.port.or(port)).ok()?;
+    (!lacks_subset(view, &service.name, to.subset.as_deref(), client)).then(|| RouteTarget {
+        subset: to.subset.as_deref().map(Into::into),
+        ..RouteTarget::new(service.name.clone(), port, protocol)
+    })
 }
 
 /// Whether a weighted backend refers to an undefined subset.

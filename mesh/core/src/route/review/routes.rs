@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::{
     model::{ObjectId, Protocol, ServiceName},
     route::{
-        ClientAttributes,
+        ClientAttributes, RouteTarget,
         table::{
             canary::unpinned_service,
             claim::{ANY_PORT, find_effective_routes},
@@ -98,8 +98,8 @@ pub(super) fn find_rollout_bypass<'a>(view: &'a View, service: &ServiceName) -> 
     };
     let mut bypass = None;
     for port in ports {
-        let lookup = (service, port, Protocol::Http);
-        let found = find_effective_routes(view, entry, lookup, &ClientAttributes::default());
+        let target = RouteTarget::new(service.clone(), port, Protocol::Http);
+        let found = find_effective_routes(view, entry, &target, &ClientAttributes::default());
         for (parsed, routes) in &found {
             let rules = merge_delegates(view, &parsed.object.id, routes).rules;
             let rules = rules.iter().filter(|rule| rule.traffic == TrafficKind::Http);

@@ -1,6 +1,8 @@
 //! Applies rollouts to route rules: the requests that a rule sends to a service without a subset are split between the
 //! versions of that service's rollout. Deterministic, no I/O.
 
+use std::sync::Arc;
+
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
     route::policy::precedence::find_effective_objects,
@@ -31,29 +33,31 @@ pub(crate) fn unpinned_service(backend: &RouteBackend) -> Option<&ServiceName> {
     backend.to.host.service().filter(|_| is_unpinned)
 }
 
-/// Returns the rules that replace `rule`, or nothing if no rollout affects it: one for the testers of each rollout that
-/// has some, and then one that splits by weight. `matches` are those of the rule that apply to the client.
+/// Returns the rules that rollouts make of `rule`: one for the testers of each rollout that has some, and then one that
+/// splits by weight. Each rule comes with the indexes of its matches that apply to the client.
 pub(crate) fn split_rule<'a>(
-    rule: &RouteRule,
-    matches: &[usize],
+    rule: &Arc<RouteRule>,
+    matches: Box<[usize]>,
     find_rollout: impl Fn(&ServiceName) -> Option<ActiveRollout<'a>>,
-) -> Vec<RouteRule> {
+) -> Vec<(Arc<RouteRule>, Box<[usize]>)> {
     let backends = rule.action.backends();
     let rollouts = backends.iter().map(|backend| find_rollout(unpinned_service(backend)?));
     let rollouts: Vec<_> = rollouts.collect();
     let (Some((id, first)), TrafficKind::Http) = (rollouts.iter().flatten().next(), rule.traffic) else {
-        return Vec::new();
+        return vec![(Arc::clone(rule), matches)];
     };
     let matches: Vec<_> = matches.iter().map(|at| rule.matches[*at].clone()).collect();
-    let variant = |id: &ObjectId, stage: &str, matches, testers: Option<&RouteMatch>| {
+    let variant = |id: &ObjectId, stage: &str, matches: Vec<RouteMatch>, testers: Option<&RouteMatch>| {
         let split = backends.iter().zip(&rollouts);
         let split = split.flat_map(|(backend, rollout)| split_backend(backend, rollout.map(|(_, it)| it), testers));
-        RouteRule {
+        let all = (0..matches.len()).collect();
+        let rule = RouteRule {
             name: format!("{} with Rollout {}/{}, {stage}", rule.name, id.namespace(), id.name()),
             matches,
             action: RouteAction::Send(split.collect()),
-            ..rule.clone()
-        }
+            ..RouteRule::clone(rule)
+        };
+        (Arc::new(rule), all)
     };
     let (mut rules, mut seen) = (Vec::new(), Vec::new());
     for (id, split) in rollouts.iter().flatten() {

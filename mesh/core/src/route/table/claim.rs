@@ -10,7 +10,7 @@ use super::delegate::{is_only_delegate, merge_delegates};
 use crate::{
     model::{Namespace, ObjectId, Protocol, ServiceName},
     route::{
-        ClientAttributes,
+        ClientAttributes, RouteTarget,
         policy::precedence::{find_effective_objects, keep_effective_region},
     },
     rules::{FieldFinding, MatchScope, ParsedObject, RouteMergeMode, RouteParent, RouteSet, Spec},
@@ -30,11 +30,11 @@ thread_local! {
 pub(crate) fn find_effective_routes<'a>(
     view: &'a View,
     entry: &'a ServiceEntry,
-    lookup: (&ServiceName, u16, Protocol),
+    target: &RouteTarget,
     client: &ClientAttributes,
 ) -> Vec<(&'a ParsedObject, &'a RouteSet)> {
-    let (_, port, protocol) = lookup;
-    let mut found = find_routes_for_host(view, entry, lookup, client);
+    let RouteTarget { port, protocol, .. } = *target;
+    let mut found = find_routes_for_host(view, entry, target, client);
     found.retain(|(parsed, routes)| {
         let scopes = list_scopes(view, parsed, routes, protocol);
         scopes.iter().any(|scope| client.matches_scope(scope, port))
@@ -64,9 +64,10 @@ fn list_scopes(view: &View, parsed: &ParsedObject, routes: &RouteSet, protocol: 
 pub(crate) fn find_routes_for_host<'a>(
     view: &'a View,
     entry: &'a ServiceEntry,
-    (service, port, protocol): (&ServiceName, u16, Protocol),
+    target: &RouteTarget,
     client: &ClientAttributes,
 ) -> Vec<(&'a ParsedObject, &'a RouteSet)> {
+    let (service, port, protocol) = (&target.service, target.port, target.protocol);
     let is_clients = |parsed: &ParsedObject| client.namespace.as_ref() == Some(parsed.object.id.namespace());
     let is_visible = |parsed: &ParsedObject, routes: &RouteSet| {
         // Objects in other namespaces cannot affect this client.
@@ -213,7 +214,8 @@ impl<'a> RouteConflictFinder<'a> {
                 for scope in &scopes {
                     let client = build_sample_client(parsed, routes, service, scope);
                     if client.matches_scope(scope, port) {
-                        let winners = known.winning_routes(view, entry, (service, port, protocol), &client);
+                        let target = RouteTarget::new(service.clone(), port, protocol);
+                        let winners = known.winning_routes(view, entry, &target, &client);
                         let is_shadowed = !winners.all.contains(&parsed.object.id);
                         winner = Some(winners.oldest.clone().filter(|_| is_shadowed)?);
                     }
@@ -261,10 +263,10 @@ impl ServiceRoutes {
         &mut self,
         view: &View,
         entry: &ServiceEntry,
-        lookup: (&ServiceName, u16, Protocol),
+        target: &RouteTarget,
         client: &ClientAttributes,
     ) -> &WinningRoutes {
-        let (service, port, protocol) = lookup;
+        let (service, port, protocol) = (&target.service, target.port, target.protocol);
         let by_namespace = &self.by_namespace;
         let cached = self.winners.entry((port, protocol.is_http(), client.clone()));
         cached.or_insert_with(|| {
@@ -275,7 +277,7 @@ impl ServiceRoutes {
                 rulings: groups.flat_map(|group| group.rulings.clone()).collect(),
                 ..entry.clone()
             };
-            let found = find_effective_routes(view, &relevant, lookup, client);
+            let found = find_effective_routes(view, &relevant, target, client);
             let ids = found.iter().map(|(parsed, _)| parsed.object.id.clone());
             WinningRoutes {
                 oldest: ids.clone().next(),

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 
 use super::{
-    RouteEntry,
+    RouteEntry, RouteTable,
     canary::{find_active_rollout, split_rule},
     claim::{find_effective_routes, find_routes_for_host},
     delegate::{MergedRules, merge_delegates},
-    has_undefined_subset,
+    find_target, has_undefined_subset,
 };
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
-    route::{ClientAttributes, FailoverPolicies, RouteTarget, find_subset, matcher},
+    route::{ClientAttributes, FailoverPolicies, RouteTarget},
     rules::{
-        IpRange, PathPrefixFilter, RouteAction, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet, Spec,
+        IpRange, RouteAction, RouteBackend, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet, Spec,
     },
     view::{ServiceEntry, View},
 };
@@ -28,26 +28,26 @@ pub(super) struct TableCompiler<'a> {
 
 /// A rule of an object, with the indexes of its matches that apply. No index matches everything.
 type SelectedRule<'a> = (&'a ObjectId, Arc<RouteRule>, Box<[usize]>);
-/// The entries of a table, or `None` if no object routes the target, and why delegated rules are not among them.
-type CompiledEntries = (Option<Box<[RouteEntry]>>, Box<[String]>);
 
 impl TableCompiler<'_> {
-    pub(super) fn compile_entries(&self, entry: &ServiceEntry) -> CompiledEntries {
+    pub(super) fn compile(&self, entry: &ServiceEntry) -> RouteTable {
         let Self { view, target, client } = *self;
-        let lookup = (&target.service, target.port, target.protocol);
-        let found = find_effective_routes(view, entry, lookup, client);
+        let found = find_effective_routes(view, entry, target, client);
         let mut found: Vec<_> = found.into_iter().map(|(it, routes)| (&it.object.id, routes)).collect();
         let (mut selected, mut skipped) = (Vec::new(), Vec::new());
         if found.is_empty() && target.protocol.is_http() {
             // An object may have been passed over because its delegates are skipped.
-            for (parsed, routes) in find_routes_for_host(view, entry, lookup, client) {
+            for (parsed, routes) in find_routes_for_host(view, entry, target, client) {
                 let id = &parsed.object.id;
                 skipped.extend(describe_skipped(id, routes, &merge_delegates(view, id, routes)));
             }
             found.extend(find_active_rollout(entry, view.region()).map(|(id, split)| (id, &split.routes)));
         }
         let Some(style) = found.first().map(|(_, routes)| routes.style) else {
-            return (None, skipped.into());
+            return RouteTable {
+                skipped: skipped.into(),
+                ..RouteTable::default()
+            };
         };
         for (id, routes) in found {
             let merged = merge_delegates(view, id, routes);
@@ -69,9 +69,16 @@ impl TableCompiler<'_> {
             // The sort is stable, so ties go to the older object and then the earlier rule.
             selected.sort_by_key(|rule| std::cmp::Reverse(rank(rule)));
         }
-        let selected = selected.into_iter().flat_map(|rule| self.apply_rollouts(rule));
-        let entries = selected.map(|rule| self.build_entry(rule)).collect();
-        (Some(entries), skipped.into())
+        let entries: Box<[_]> = selected.into_iter().flat_map(|rule| self.build_entries(rule)).collect();
+        // Unmatched HTTP requests are rejected. TCP connections without an applicable rule are routed as if there were
+        // no rules.
+        let is_free = entries.is_empty() && !target.protocol.is_http();
+        let has_exclusions = FailoverPolicies::for_service(view, &target.service).has_exclusions();
+        RouteTable {
+            entries: (!is_free).then_some(entries),
+            restricted: has_exclusions.then(|| target.service.clone()),
+            skipped: skipped.into(),
+        }
     }
 
     /// Returns the matches of each entry that a rule becomes. Merged routes are ordered match by match.
@@ -99,7 +106,7 @@ impl TableCompiler<'_> {
         }
     }
 
-    fn apply_rollouts<'r>(&self, (id, rule, matches): SelectedRule<'r>) -> Vec<SelectedRule<'r>> {
+    fn build_entries(&self, (id, rule, matches): SelectedRule<'_>) -> Vec<RouteEntry> {
         let find_rollout = |service: &ServiceName| {
             // A peer's rule reaches only that peer's endpoints of another service, so that peer's rollout applies.
             let is_requested = *service == self.target.service;
@@ -110,30 +117,15 @@ impl TableCompiler<'_> {
             };
             find_active_rollout(self.view.entry_of(service)?, region)
         };
-        let split = split_rule(&rule, &matches, find_rollout);
-        if split.is_empty() {
-            return vec![(id, rule, matches)];
-        }
-        let select_all = |rule: RouteRule| {
-            let matches = (0..rule.matches.len()).collect();
-            (id, Arc::new(rule), matches)
+        let is_undefined = |backend: &RouteBackend| has_undefined_subset(self.view, backend, self.client);
+        let build = |(rule, matches): (Arc<RouteRule>, _)| RouteEntry {
+            undefined_subset_at: rule.action.backends().iter().position(is_undefined),
+            ..RouteEntry::new(id, rule, matches, |to| self.resolve_destination(to, id.region()))
         };
-        split.into_iter().map(select_all).collect()
-    }
-
-    fn build_entry(&self, (id, rule, matches): SelectedRule<'_>) -> RouteEntry {
-        let resolve = |to: &RouteDestination| self.resolve_destination(to, id.region());
-        let backends = rule.action.backends();
-        let is_undefined = |backend| has_undefined_subset(self.view, backend, self.client);
-        RouteEntry {
-            name: format!("{id}, {}", rule.name).into(),
-            stem: PathPrefixFilter::common(matches.iter().map(|at| rule.matches[*at].path_prefix())),
-            matches,
-            undefined_subset_at: backends.iter().position(is_undefined),
-            targets: backends.iter().map(|backend| resolve(&backend.to)).collect(),
-            mirrors: rule.mirrors.iter().map(|mirror| resolve(&mirror.to)).collect(),
-            rule: Arc::clone(&rule),
-        }
+        split_rule(&rule, matches, find_rollout)
+            .into_iter()
+            .map(build)
+            .collect()
     }
 
     /// Resolves a rule's destination. A peer region's rule may redirect to another service only if that region defines
@@ -141,7 +133,7 @@ impl TableCompiler<'_> {
     /// may not call.
     fn resolve_destination(&self, to: &RouteDestination, owner: &RegionId) -> Option<RouteTarget> {
         let (view, request) = (self.view, self.target);
-        let (service, entry) = view.service(to.host.service()?)?;
+        let (service, _) = view.service(to.host.service()?)?;
         let is_foreign = Some(owner) != view.region();
         if is_foreign && !service.origins.contains(owner) {
             return None;
@@ -150,19 +142,12 @@ impl TableCompiler<'_> {
         // The client named its port for the requested service, so on another one it must not select a peer's port.
         let keeps_port = service.name == request.service || !service.peer_ports.contains(&request.port);
         let same_port = service.port(request.port).filter(|_| keeps_port);
-        let port = to.port.or(same_port.map(|port| port.number));
-        let (port, protocol) = matcher::choose_port(service, port).ok()?;
-        if let Some(name) = to.subset.as_deref() {
-            find_subset(entry, view.region(), &service.name, self.client, name)?;
-        }
+        let target = find_target(view, to, same_port.map(|port| port.number), self.client)?;
         let has_exclusions = FailoverPolicies::for_service(view, &request.service).has_exclusions();
         Some(RouteTarget {
-            service: service.name.clone(),
-            port,
-            protocol,
             region: is_pinned.then_some(owner).or(request.region.as_ref()).cloned(),
-            subset: to.subset.as_deref().map(Into::into),
             routed_from: (has_exclusions && service.name != request.service).then(|| request.service.clone()),
+            ..target
         })
     }
 }

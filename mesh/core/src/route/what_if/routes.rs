@@ -154,14 +154,7 @@ impl<'a> RouteIndex<'a> {
 
     fn build_target(&self, name: &ServiceName, port: u16) -> RouteTarget {
         let known = self.view.service(name).and_then(|(service, _)| service.port(port));
-        RouteTarget {
-            service: name.clone(),
-            port,
-            protocol: known.map_or(Protocol::Tcp, |it| it.protocol),
-            region: None,
-            subset: None,
-            routed_from: None,
-        }
+        RouteTarget::new(name.clone(), port, known.map_or(Protocol::Tcp, |it| it.protocol))
     }
 
     /// Returns the destinations in `backend` of the client's table for `called`.

@@ -21,6 +21,17 @@ pub struct RequestAttributes<'a> {
 }
 
 impl<'a> RequestAttributes<'a> {
+    /// The attributes of a connection, of which only the SNI is known.
+    pub(crate) fn for_connection(host: &'a str, headers: &'a HeaderMap) -> Self {
+        Self {
+            method: "",
+            path: "",
+            query: None,
+            host,
+            headers,
+        }
+    }
+
     pub(crate) fn host_without_port(&self) -> &'a str {
         match self.host.rsplit_once(':') {
             Some((host, port)) if !port.contains(']') && (!host.contains(':') || host.ends_with(']')) => host,
