@@ -4,8 +4,8 @@
 mod changes;
 mod drills;
 mod guardrails;
-mod indirect_routes;
 mod local_services;
+mod namespace_index;
 mod replaced;
 pub(crate) mod scope;
 mod trust;
@@ -14,14 +14,14 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use imbl::OrdMap;
 
-use self::replaced::PreSnapshotObjects;
+use self::{namespace_index::NamespaceIndex, replaced::PreSnapshotObjects};
 use crate::{
     model::{
         CatalogResource, CatalogUpdate, ClusterId, Cursor, Endpoint, EndpointId, ForeignTrustDomain, Gateway,
         GatewayId, Labels, Namespace, ObjectId, OverrideId, RegionId, RegionStatus, ResourceKey, Service, ServiceName,
         Tenant, TenantId, Timestamp, TrafficOverride,
     },
-    rules::{ParsedObject, ServiceSelectorSpec, Spec, personal_data},
+    rules::{ParsedObject, RouteSet, ServiceSelectorSpec, Spec, personal_data},
     spiffe::{RevocationSet, TrustBundle, TrustDomain},
 };
 
@@ -112,10 +112,10 @@ pub struct View {
     /// Not in `objects`, so that their frequent renewals do not make proxies recompile their policies.
     drill_effects: OrdMap<ObjectId, Arc<ParsedObject>>,
     /// The FailoverPolicies of this region.
-    failover_policies: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
+    pub(crate) failover_policies: NamespaceIndex,
     /// The VirtualServices that have a wildcard host, delegate or are a delegate, so that the entry of a service does
     /// not show all changes to its routes.
-    indirect_routes: OrdMap<Namespace, OrdMap<ObjectId, Arc<ParsedObject>>>,
+    pub(crate) indirect_routes: NamespaceIndex,
     /// The PeerAuthentications of this region, which decide whether endpoints without a proxy are used.
     peer_authentications: OrdMap<ObjectId, Arc<ParsedObject>>,
     guardrails: OrdMap<ObjectId, Arc<ParsedObject>>,
@@ -169,8 +169,8 @@ impl View {
             && self.overrides.ptr_eq(&other.overrides)
             && self.drill_effects.ptr_eq(&other.drill_effects)
             && self.regions.ptr_eq(&other.regions)
-            && self.failover_policies.ptr_eq(&other.failover_policies)
-            && self.indirect_routes.ptr_eq(&other.indirect_routes)
+            && self.failover_policies.0.ptr_eq(&other.failover_policies.0)
+            && self.indirect_routes.0.ptr_eq(&other.indirect_routes.0)
             && self.peer_authentications.ptr_eq(&other.peer_authentications)
             && self.next_exception_expiry == other.next_exception_expiry
     }
@@ -248,16 +248,7 @@ impl View {
     }
 
     pub(crate) fn has_failover_policies(&self) -> bool {
-        !self.failover_policies.is_empty()
-    }
-
-    /// Iterates over this region's FailoverPolicies in a namespace.
-    pub(crate) fn failover_policies_in<'a>(
-        &'a self,
-        namespace: &Namespace,
-    ) -> impl Iterator<Item = &'a ParsedObject> + use<'a> {
-        let policies = self.failover_policies.get(namespace).into_iter();
-        policies.flat_map(|policies| policies.values()).map(|parsed| &**parsed)
+        !self.failover_policies.0.is_empty()
     }
 
     /// Whether the configuration objects, except drill effects, are unchanged from `other`. Compares pointers, so false
@@ -413,11 +404,9 @@ impl View {
                     self.entry_mut(name).rulings.insert(id.clone(), Arc::clone(&parsed));
                 }
                 self.index_local_object(&parsed);
-                if matches!(parsed.rule, Spec::Failover(_)) && Some(id.region()) == self.region() {
-                    let policies = self.failover_policies.entry(id.namespace().clone()).or_default();
-                    policies.insert(id.clone(), Arc::clone(&parsed));
+                if parsed.rule.routes().is_some_and(RouteSet::is_indirect) {
+                    self.indirect_routes.insert(&parsed);
                 }
-                self.index_indirect_routes(&parsed);
                 self.record_object_change(&parsed);
                 match parsed.rule {
                     Spec::DrillEffect(_) => self.drill_effects.insert(id, parsed),
@@ -466,15 +455,9 @@ impl View {
             self.entry_mut(name).rulings.remove(id);
             touched.insert(name.clone());
         }
-        if matches!(parsed.rule, Spec::Failover(_))
-            && let Some(mut policies) = self.failover_policies.remove(id.namespace())
-        {
-            policies.remove(id);
-            if !policies.is_empty() {
-                self.failover_policies.insert(id.namespace().clone(), policies);
-            }
+        if parsed.rule.routes().is_some_and(RouteSet::is_indirect) {
+            self.indirect_routes.remove(id);
         }
-        self.unindex_indirect_routes(&parsed);
         self.unindex_local_object(&parsed);
     }
 

@@ -1,15 +1,12 @@
 //! Predicts whether a workload's proxy would allow a request. The query may leave attributes such as the path
 //! unspecified; the result then says whether they matter. Deterministic, no I/O.
 
-use std::{fmt, net::SocketAddr, sync::Arc};
+use std::{fmt, net::SocketAddr};
 
 use super::{AccessDecision, AccessPolicies, DecisionReason, EffectiveMtlsModes, PolicyWorkload, UndecidedAttributes};
 use crate::{
     model::Endpoint,
-    rules::{
-        ParsedObject, Spec,
-        access::{AccessRequest, JwtClaims, UnspecifiedMode},
-    },
+    rules::access::{AccessRequest, JwtClaims, UnspecifiedMode},
     spiffe::TrustDomain,
     view::View,
 };
@@ -142,15 +139,9 @@ impl Authorizer {
 /// only its proxy knows.
 #[must_use]
 pub fn find_application_address(view: &View, endpoint: &Endpoint, port: u16) -> Option<SocketAddr> {
-    let target = |parsed: &Arc<ParsedObject>| match &parsed.rule {
-        Spec::Selector(selector)
-            if selector.service == endpoint.service && endpoint.labels.has_all(&selector.labels) =>
-        {
-            Some(SocketAddr::new(endpoint.address, selector.application_port(port)?))
-        }
-        _ => None,
-    };
-    view.local_objects().find_map(target)
+    let selectors = view.local_objects().filter_map(|parsed| parsed.rule.service_selector());
+    let mut own = selectors.filter(|it| it.service == endpoint.service && endpoint.labels.has_all(&it.labels));
+    own.find_map(|it| Some(SocketAddr::new(endpoint.address, it.application_port(port)?)))
 }
 
 /// Groups endpoints by workload, so that the same policies apply within each group. Replicas of a service may have

@@ -6,7 +6,7 @@ use super::{condition::Problem, references::resolve_authorities};
 use crate::{
     model::{ObjectId, ServiceName},
     rules::{
-        Spec,
+        ParsedObject, Spec,
         gateway::{BackendTlsPolicySpec, SubjectAltName},
     },
     view::View,
@@ -54,10 +54,8 @@ type SectionPolicy = (Option<Box<str>>, usize);
 
 impl BackendPolicies {
     pub(super) fn resolve(view: &View) -> Self {
-        let mut objects: Vec<_> = view.local_objects_of("BackendTLSPolicy").collect();
-        objects.sort_by_key(|parsed| parsed.creation_order());
         let mut policies = Self::default();
-        for parsed in objects {
+        for parsed in ParsedObject::oldest_first(view.local_objects_of("BackendTLSPolicy")) {
             if let Spec::BackendTls(spec) = &parsed.rule {
                 policies.add(view, &parsed.object.id, spec);
             }

@@ -106,8 +106,7 @@ impl EgressRoutes {
     #[must_use]
     pub fn compile(view: &View, client: &ClientAttributes) -> Self {
         // Objects from peer regions never affect egress.
-        let mut objects: Vec<_> = view.local_objects().collect();
-        objects.sort_by_key(|parsed| parsed.creation_order());
+        let mut objects = ParsedObject::oldest_first(view.local_objects());
         let policies_of = |precedence: NamespacePrecedence| {
             let policies = objects.iter().filter(|parsed| matches!(parsed.rule, Spec::Egress(_)));
             let policies =
@@ -284,10 +283,7 @@ impl EgressRoutes {
         if let Some((_, required)) = self.guardrails.gateway() {
             return Some(required);
         }
-        self.policies.iter().find_map(|parsed| match &parsed.rule {
-            Spec::Egress(egress) => egress.gateway.as_ref(),
-            _ => None,
-        })
+        list_policies(&self.policies).find_map(|(_, egress)| egress.gateway.as_ref())
     }
 
     /// Returns the DestinationRules of a host in the order in which they are searched for TLS settings. As in Istio, a
@@ -392,12 +388,7 @@ impl EgressRoutes {
         {
             return Err(&policy.sidecar);
         }
-        let policies = || {
-            self.policies.iter().filter_map(|parsed| match &parsed.rule {
-                Spec::Egress(egress) => Some((&parsed.object.id, egress)),
-                _ => None,
-            })
-        };
+        let policies = || list_policies(&self.policies);
         let Some((denier, _)) = policies().find(|(_, egress)| egress.denies) else {
             return Ok(());
         };
@@ -427,14 +418,19 @@ impl EgressRoutes {
     }
 }
 
+fn list_policies(objects: &[Arc<ParsedObject>]) -> impl Iterator<Item = (&ObjectId, &EgressPolicySpec)> {
+    objects.iter().filter_map(|parsed| match &parsed.rule {
+        Spec::Egress(egress) => Some((&parsed.object.id, egress)),
+        _ => None,
+    })
+}
+
 /// The cluster IPs of Services. A public address is left out, so that no object can lead to the internet directly.
 fn list_service_addresses(objects: &[&Arc<ParsedObject>]) -> HashSet<IpAddr> {
-    let services = objects.iter().filter_map(|parsed| match &parsed.rule {
-        Spec::Selector(service) => Some(service.cluster_ips.iter().copied()),
-        _ => None,
-    });
+    let services = objects.iter().filter_map(|parsed| parsed.rule.service_selector());
+    let addresses = services.flat_map(|service| service.cluster_ips.iter().copied());
     let internet = EgressAddressFilter::default();
-    services.flatten().filter(|ip| !internet.allows(*ip)).collect()
+    addresses.filter(|ip| !internet.allows(*ip)).collect()
 }
 
 /// The object for a host, or else for its longest wildcard.
@@ -460,13 +456,7 @@ fn find_tls_settings(destination_rule: &ParsedObject, port: u16, subset: Option<
 }
 
 fn has_tls(rule: &DestinationRuleSpec) -> bool {
-    let all = rule
-        .subsets
-        .iter()
-        .map(|subset| &subset.policies)
-        .chain([&rule.policies]);
-    all.flat_map(|policies| policies.ports.values().chain([&policies.all]))
-        .any(|policy| policy.tls.is_some())
+    rule.all_policies().any(|policy| policy.tls.is_some())
 }
 
 fn has_request_policy(virtual_service: &ParsedObject) -> bool {

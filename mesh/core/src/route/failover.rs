@@ -25,7 +25,7 @@ impl<'a> FailoverPolicies<'a> {
         let own = service.namespace();
         let roots = ROOT_NAMESPACES.iter().filter_map(|root| Namespace::parse(root).ok());
         let namespaces = roots.filter(|root| root != own).chain([own.clone()]);
-        let objects = namespaces.flat_map(|namespace| view.failover_policies_in(&namespace));
+        let objects = namespaces.flat_map(|namespace| view.failover_policies.get(&namespace));
         let applicable = |parsed: &'a ParsedObject| match &parsed.rule {
             Spec::Failover(spec) if spec.service.as_ref().is_none_or(|name| name == service) => Some((parsed, &**spec)),
             _ => None,

@@ -76,10 +76,8 @@ pub(super) fn local_selectors<'a>(
     entry: &'a ServiceEntry,
     own: Option<&'a RegionId>,
 ) -> impl Iterator<Item = &'a ServiceSelectorSpec> {
-    entry.rulings.iter().filter_map(move |(id, parsed)| match &parsed.rule {
-        Spec::Selector(selector) if Some(id.region()) == own => Some(&**selector),
-        _ => None,
-    })
+    let local = entry.rulings.iter().filter(move |(id, _)| Some(id.region()) == own);
+    local.filter_map(|(_, parsed)| parsed.rule.service_selector())
 }
 
 /// Whether a DestinationRule sets `ISTIO_MUTUAL` for a client of a port of a service or subset.

@@ -106,6 +106,13 @@ impl Spec {
         }
     }
 
+    pub(crate) fn service_selector(&self) -> Option<&ServiceSelectorSpec> {
+        match self {
+            Self::Selector(selector) => Some(selector),
+            _ => None,
+        }
+    }
+
     /// Returns the workload selector of an inbound policy, or `None` for other kinds.
     #[must_use]
     pub fn inbound_selector(&self) -> Option<&Labels> {

@@ -1,5 +1,7 @@
 //! Configuration objects paired with their parsed specs. Deterministic, no I/O.
 
+use std::sync::Arc;
+
 use serde_json::Value;
 
 use super::{
@@ -86,6 +88,12 @@ impl ParsedObject {
     #[must_use]
     pub fn creation_order(&self) -> (Timestamp, &ObjectId) {
         (self.created_at, &self.object.id)
+    }
+
+    pub(crate) fn oldest_first<'a>(objects: impl Iterator<Item = &'a Arc<Self>>) -> Vec<&'a Arc<Self>> {
+        let mut objects: Vec<_> = objects.collect();
+        objects.sort_by_key(|parsed| parsed.creation_order());
+        objects
     }
 }
 

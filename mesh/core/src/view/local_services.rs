@@ -1,29 +1,22 @@
-//! The view's indexes of this region's guardrails, ServiceSelectors and PeerAuthentications. Those of peers are ignored.
-//! Deterministic, no I/O.
+//! The view's indexes of this region's guardrails, ServiceSelectors, PeerAuthentications and FailoverPolicies. Those of
+//! peers are ignored. Deterministic, no I/O.
 
 use std::sync::Arc;
 
-use super::View;
+use super::{View, scope::keep_in_scope};
 use crate::{
-    model::{ClusterId, Namespace, ObjectId, ServiceName},
-    rules::{ParsedObject, ServiceSelectorSpec, Spec, access::is_root_namespace},
+    model::{ClusterId, Namespace, ServiceName},
+    rules::{ParsedObject, ServiceSelectorSpec, Spec},
 };
 
 impl View {
     /// Looks up the Kubernetes Service of this name in `cluster`, whether or not it is in the mesh.
     #[must_use]
     pub fn kubernetes_service(&self, name: &ServiceName, cluster: &ClusterId) -> Option<&ServiceSelectorSpec> {
-        let find = |object: &str| {
-            let id = ObjectId::new(
-                "ServiceSelector",
-                name.namespace().clone(),
-                object,
-                self.region()?.clone(),
-            );
-            match &self.objects.get(&id.ok()?)?.rule {
-                Spec::Selector(selector) => Some(&**selector),
-                _ => None,
-            }
+        let find = |id: &str| {
+            self.local_object("ServiceSelector", name.namespace(), id)?
+                .rule
+                .service_selector()
         };
         let selector = find(name.name()).filter(|selector| selector.is_service_in(cluster));
         selector.or_else(|| find(&format!("{}.{cluster}", name.name())).filter(|it| it.is_service_in(cluster)))
@@ -31,11 +24,7 @@ impl View {
 
     /// Returns the PeerAuthentications in `namespace` and in the root namespaces, oldest first.
     pub(crate) fn peer_authentications(&self, namespace: &Namespace) -> Vec<&Arc<ParsedObject>> {
-        let is_in_scope = |other: &Namespace| other == namespace || is_root_namespace(other);
-        let all = self.peer_authentications.values();
-        let mut found: Vec<_> = all.filter(|parsed| is_in_scope(parsed.object.id.namespace())).collect();
-        found.sort_by_key(|parsed| parsed.creation_order());
-        found
+        keep_in_scope(self.peer_authentications.values(), namespace)
     }
 
     pub(super) fn index_local_object(&mut self, parsed: &Arc<ParsedObject>) {
@@ -52,6 +41,7 @@ impl View {
                     self.by_cluster_ip.insert(*address, Arc::clone(selector));
                 }
             }
+            Spec::Failover(_) => self.failover_policies.insert(parsed),
             Spec::PeerMode(_) => _ = self.peer_authentications.insert(id.clone(), Arc::clone(parsed)),
             _ => {}
         }
@@ -69,6 +59,7 @@ impl View {
                     }
                 }
             }
+            Spec::Failover(_) => self.failover_policies.remove(&parsed.object.id),
             Spec::PeerMode(_) => _ = self.peer_authentications.remove(&parsed.object.id),
             _ => {}
         }

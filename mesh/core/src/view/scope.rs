@@ -15,11 +15,15 @@ use crate::{
 /// Returns the local objects in `namespace` and in the root namespaces, oldest first.
 #[must_use]
 pub fn objects_in_scope<'a>(view: &'a View, namespace: &Namespace) -> Vec<&'a Arc<ParsedObject>> {
+    keep_in_scope(view.local_objects(), namespace)
+}
+
+pub(super) fn keep_in_scope<'a>(
+    objects: impl Iterator<Item = &'a Arc<ParsedObject>>,
+    namespace: &Namespace,
+) -> Vec<&'a Arc<ParsedObject>> {
     let is_in_scope = |other: &Namespace| other == namespace || is_root_namespace(other);
-    let mut own: Vec<_> = view.local_objects().collect();
-    own.retain(|parsed| is_in_scope(parsed.object.id.namespace()));
-    own.sort_by_key(|parsed| parsed.creation_order());
-    own
+    ParsedObject::oldest_first(objects.filter(|parsed| is_in_scope(parsed.object.id.namespace())))
 }
 
 impl TelemetrySpec {

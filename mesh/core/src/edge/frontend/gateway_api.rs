@@ -15,7 +15,7 @@ use crate::{
     },
     model::{Namespace, ObjectId},
     rules::{
-        Spec,
+        ParsedObject, Spec,
         gateway::{
             CaCertificates, CertificateRef, ClientCertificateMode, GATEWAY_CLASS, GatewayParentKind, GatewaySpec,
             ListenerProtocol, ListenerSpec, NamespacedName,
@@ -94,9 +94,7 @@ impl Frontend {
         let (gateway, own) = (GatewayContext { view, id, spec }, NamespacedName::of(id));
         let mut claims = PortClaims::default();
         self.add_listeners(&gateway, id, &spec.listeners, &mut claims);
-        let mut sets: Vec<_> = view.local_objects_of("ListenerSet").collect();
-        sets.sort_by_key(|parsed| parsed.creation_order());
-        for parsed in sets {
+        for parsed in ParsedObject::oldest_first(view.local_objects_of("ListenerSet")) {
             let (id, set) = match &parsed.rule {
                 Spec::ListenerSet(set) if set.gateway == own => (&parsed.object.id, set),
                 _ => continue,

@@ -8,7 +8,7 @@ use crate::{
     edge::listener::{ClientValidation, EdgeListener, PortProtocol},
     model::{Labels, Namespace},
     rules::{
-        Spec,
+        ParsedObject, Spec,
         access::is_root_namespace,
         gateway::{
             ANY_HOST, CaCertificates, CertificateRef, GatewayParentKind, ISTIO_GATEWAY_KIND, IstioServer,
@@ -29,12 +29,10 @@ impl IstioServer {
 
 impl Frontend {
     pub(super) fn add_istio_gateways(&mut self, view: &View, namespace: &Namespace, labels: &Labels) {
-        let mut gateways: Vec<_> = view.local_objects_of(ISTIO_GATEWAY_KIND).collect();
-        gateways.sort_by_key(|parsed| parsed.creation_order());
         // Without TLS, all servers of a port share their routes.
         let mut plaintext_tables = BTreeMap::new();
         let mut closed = Vec::new();
-        for parsed in gateways {
+        for parsed in ParsedObject::oldest_first(view.local_objects_of(ISTIO_GATEWAY_KIND)) {
             let (id, spec) = match &parsed.rule {
                 Spec::IstioGateway(spec) if labels.has_all(&spec.selector) => (&parsed.object.id, spec),
                 _ => continue,

@@ -87,10 +87,7 @@ impl AuthServiceEgress {
 
     /// Whether `host` is the proxy's own host or a Kubernetes Service.
     fn is_internal(&self, host: &str) -> bool {
-        let mut services = self.services.iter().filter_map(|parsed| match &parsed.rule {
-            Spec::Selector(service) => Some(service),
-            _ => None,
-        });
+        let mut services = self.services.iter().filter_map(|parsed| parsed.rule.service_selector());
         if let Ok(address) = canonicalize_host(host).parse::<IpAddr>() {
             let is_private = !EgressAddressFilter::default().allows(address);
             return address.is_loopback() || is_private && services.any(|it| it.cluster_ips.contains(&address));

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{canonicalize_host, entries::ServiceEntries};
+use super::{canonicalize_host, entries::ServiceEntries, list_policies};
 use crate::{
     model::{ObjectId, ServiceName, Timestamp},
     route::ClientAttributes,
-    rules::{EgressPolicySpec, ParsedObject, Spec, access::is_root_namespace},
+    rules::{ParsedObject, Spec, access::is_root_namespace},
     view::View,
 };
 
@@ -22,17 +22,15 @@ pub(in crate::route) struct EgressGuardrails {
 impl EgressGuardrails {
     pub(in crate::route) fn compile(view: &View, client: &ClientAttributes) -> Self {
         let egress = view.guardrails().filter(|it| matches!(it.rule, Spec::Egress(_)));
-        let mut policies: Vec<_> = egress.cloned().collect();
+        let mut policies: Vec<_> = ParsedObject::oldest_first(egress).into_iter().cloned().collect();
         if let Some(namespace) = &client.namespace {
             policies.retain(|it| view.find_exception(it, namespace).is_none());
         }
         if policies.is_empty() {
             return Self::default();
         }
-        policies.sort_by(|one, other| one.creation_order().cmp(&other.creation_order()));
-        let mut entries: Vec<_> = view.local_objects_of("ServiceEntry").collect();
+        let mut entries = ParsedObject::oldest_first(view.local_objects_of("ServiceEntry"));
         entries.retain(|it| is_root_namespace(it.object.id.namespace()));
-        entries.sort_by_key(|it| it.creation_order());
         let root_entries = ServiceEntries::compile(view, &entries, client);
         Self { policies, root_entries }
     }
@@ -41,21 +39,14 @@ impl EgressGuardrails {
         self.policies.is_empty()
     }
 
-    fn specs(&self) -> impl Iterator<Item = (&ObjectId, &EgressPolicySpec)> {
-        self.policies.iter().filter_map(|parsed| match &parsed.rule {
-            Spec::Egress(egress) => Some((&parsed.object.id, egress)),
-            _ => None,
-        })
-    }
-
     /// The required gateway, and the guardrail that names it.
     pub(in crate::route) fn gateway(&self) -> Option<(&ObjectId, &ServiceName)> {
-        self.specs().find_map(|(id, it)| Some((id, it.gateway.as_ref()?)))
+        list_policies(&self.policies).find_map(|(id, it)| Some((id, it.gateway.as_ref()?)))
     }
 
     /// The error is the guardrail that denies the destination.
     pub(in crate::route) fn check_allowed(&self, host: &str, port: u16, now: Timestamp) -> Result<(), &ObjectId> {
-        match self.specs().find(|(_, it)| it.denies && !it.grants(host, port, now)) {
+        match list_policies(&self.policies).find(|(_, it)| it.denies && !it.grants(host, port, now)) {
             Some((id, _)) if self.root_entries.find(&canonicalize_host(host), port).is_none() => Err(id),
             _ => Ok(()),
         }

@@ -31,9 +31,7 @@ impl ObjectReviewer<'_> {
     }
 
     pub(super) fn check_destination_rule(&self, rule: &DestinationRuleSpec) -> Vec<FieldFinding> {
-        let of_subsets = rule.subsets.iter().map(|subset| &subset.policies);
-        let policies = of_subsets.chain([&rule.policies]);
-        let policies = policies.flat_map(|policies| policies.ports.values().chain([&policies.all]));
+        let policies = rule.all_policies();
         let settings = policies.filter_map(|policy| policy.balance.as_ref()?.locality.as_ref());
         let names: BTreeSet<_> = settings.flat_map(|settings| settings.named_regions()).collect();
         let unknown = names.into_iter().filter_map(|name| self.describe_unknown_region(name));

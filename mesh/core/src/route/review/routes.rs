@@ -73,7 +73,7 @@ pub(super) fn check_wildcard_hosts(view: &View, parsed: &ParsedObject, routes: &
             && protocols.any(|protocol| routes.applies_to(protocol) && theirs.applies_to(protocol))
     };
     let warnings = routes.wildcard_hosts().filter_map(|host| {
-        let older = view.indirect_routes_in(id.namespace());
+        let older = view.indirect_routes.get(id.namespace());
         let older = older.filter(|other| shadows(other, host));
         let winner = &older.min_by_key(|other| other.creation_order())?.object.id;
         let text = format!("has no effect on {host}: its clients use {winner}; put the rules there, or delete it");

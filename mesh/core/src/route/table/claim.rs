@@ -87,7 +87,7 @@ pub(crate) fn find_routes_for_host<'a>(
     if found.is_empty() {
         let of_client = client.namespace.iter().filter(|own| *own != service.namespace());
         let objects = of_client.chain([service.namespace()]);
-        let objects = objects.flat_map(|namespace| view.indirect_routes_in(namespace));
+        let objects = objects.flat_map(|namespace| view.indirect_routes.get(namespace));
         let objects = objects.filter_map(|parsed| Some((parsed, written_routes(&parsed.rule)?)));
         let distance = |routes: &RouteSet| {
             routes

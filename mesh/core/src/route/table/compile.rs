@@ -13,9 +13,7 @@ use super::{
 use crate::{
     model::{ObjectId, RegionId, ServiceName},
     route::{ClientAttributes, FailoverPolicies, RouteTarget},
-    rules::{
-        IpRange, RouteAction, RouteBackend, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet, Spec,
-    },
+    rules::{IpRange, RouteAction, RouteBackend, RouteDestination, RouteMatch, RouteMergeMode, RouteRule, RouteSet},
     view::{ServiceEntry, View},
 };
 
@@ -160,10 +158,8 @@ fn describe_skipped(id: &ObjectId, routes: &RouteSet, merged: &MergedRules) -> V
 /// Whether one of the service's virtual or cluster IPs is in these CIDR blocks.
 fn has_address_in_blocks(view: &View, entry: &ServiceEntry, blocks: &[IpRange]) -> bool {
     let Some(service) = &entry.service else { return false };
-    let selected = view.objects().filter_map(|parsed| match &parsed.rule {
-        Spec::Selector(selector) if selector.service == service.name => Some(&selector.cluster_ips),
-        _ => None,
-    });
-    let mut addresses = service.virtual_ips.iter().chain(selected.flatten());
+    let selectors = view.objects().filter_map(|parsed| parsed.rule.service_selector());
+    let own = selectors.filter(|selector| selector.service == service.name);
+    let mut addresses = service.virtual_ips.iter().chain(own.flat_map(|it| &it.cluster_ips));
     addresses.any(|address| blocks.iter().any(|block| block.contains(*address)))
 }

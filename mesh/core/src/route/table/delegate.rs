@@ -211,7 +211,7 @@ pub(crate) fn find_roots<'a>(view: &'a View, delegate: &ParsedObject) -> Vec<&'a
     if !delegate.rule.routes().is_some_and(|routes| routes.is_delegate) {
         return Vec::new();
     }
-    let roots = view.indirect_routes();
+    let roots = view.indirect_routes.iter();
     let mut roots: Vec<_> = roots
         .filter(|root| delegates_to(view, root, &delegate.object.id))
         .collect();
@@ -233,7 +233,7 @@ pub(crate) fn is_only_delegate(view: &View, id: &ObjectId, routes: &RouteSet) ->
         .flatten()
         .chain(roots.iter().flatten())
         .chain([id.namespace()]);
-    let mut candidates = trusted.flat_map(|namespace| view.indirect_routes_in(namespace));
+    let mut candidates = trusted.flat_map(|namespace| view.indirect_routes.get(namespace));
     candidates.any(|root| find_reference(root, id).is_some())
 }
 

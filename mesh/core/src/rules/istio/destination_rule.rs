@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use crate::{
     model::{Labels, Namespace},
-    rules::{ObjectMetadata, PortTrafficPolicies, RuleHost, SpecField, read_host, routing::fields::read_export_to},
+    rules::{
+        ObjectMetadata, PortTrafficPolicies, RuleHost, SpecField, TrafficPolicy, read_host,
+        routing::fields::read_export_to,
+    },
 };
 
 /// A parsed DestinationRule.
@@ -23,6 +26,14 @@ pub struct DestinationRuleSpec {
     pub policies: PortTrafficPolicies,
     /// The named subsets of the service.
     pub subsets: Vec<EndpointSubset>,
+}
+
+impl DestinationRuleSpec {
+    /// The policies of the host, of its subsets and of their ports.
+    pub(crate) fn all_policies(&self) -> impl Iterator<Item = &TrafficPolicy> {
+        let all = self.subsets.iter().map(|it| &it.policies).chain([&self.policies]);
+        all.flat_map(|policies| policies.ports.values().chain([&policies.all]))
+    }
 }
 
 /// A named group of a service's endpoints, selected by labels.

@@ -244,7 +244,7 @@ fn removing_a_delegate_makes_proxies_rebuild_their_routes() {
         committed_at: None,
     });
     assert!(!after.has_same_routing_context(&before));
-    assert_eq!(after.indirect_routes().count(), 1);
+    assert_eq!(after.indirect_routes.iter().count(), 1);
 }
 
 #[test]
