@@ -1,13 +1,15 @@
 //! Predicts whether a workload's proxy would allow a request. The query may leave attributes such as the path
 //! unspecified; the result then says whether they matter. Deterministic, no I/O.
 
+use http::HeaderMap;
+
 use std::{fmt, net::SocketAddr};
 
 use super::{AccessDecision, AccessPolicies, DecisionReason, EffectiveMtlsModes, PolicyWorkload, UndecidedAttributes};
 use crate::{
     model::Endpoint,
-    rules::access::{AccessRequest, JwtClaims, UnspecifiedMode},
-    spiffe::TrustDomain,
+    rules::access::{AccessRequest, HttpAttributes, JwtClaims, NormalizedPath, UnspecifiedMode},
+    spiffe::{SpiffeId, TrustDomain},
     view::View,
 };
 
@@ -113,6 +115,24 @@ impl Authorizer {
             return AccessPrediction::Open(self.undecided_attributes(&call));
         }
         provider_rule.map_or(AccessPrediction::Sure(judged), AccessPrediction::Asked)
+    }
+
+    /// Predicts the result for a request or connection of which at most the client and the destination are known.
+    pub(crate) fn predict_for(&self, caller: &SpiffeId, to: Option<SocketAddr>, is_http: bool) -> AccessPrediction {
+        let any_request = HttpAttributes {
+            method: "",
+            host: "",
+            path: &NormalizedPath::new(""),
+            headers: &HeaderMap::new(),
+            token: None,
+        };
+        self.predict(&AccessRequest {
+            caller: Some(caller),
+            to,
+            request: is_http.then_some(any_request),
+            unsaid: UnspecifiedMode::For,
+            ..AccessRequest::default()
+        })
     }
 
     fn evaluate(&self, call: &AccessRequest<'_>) -> AccessDecision {

@@ -3,15 +3,10 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use http::HeaderMap;
-
 use super::{AccessDecision, AccessPrediction, Authorizer, PolicyWorkload, group_by_workload};
 use crate::{
     model::{RegionId, RegionStatus, Service, ServiceName},
-    rules::{
-        ParsedObject, Spec,
-        access::{AccessRequest, HttpAttributes, NormalizedPath, UnspecifiedMode, is_root_namespace},
-    },
+    rules::{ParsedObject, Spec, access::is_root_namespace},
     spiffe::{SpiffeId, TrustDomain},
     view::View,
 };
@@ -147,22 +142,9 @@ fn is_stricter(
     peer: &TrustDomain,
     clients: &BTreeSet<String>,
 ) -> bool {
-    let (path, headers) = (NormalizedPath::new(""), HeaderMap::new());
-    let any_request = HttpAttributes {
-        method: "",
-        host: "",
-        path: &path,
-        headers: &headers,
-        token: None,
-    };
     let is_denied = |client: &SpiffeId, is_http: bool| {
-        let call = AccessRequest {
-            caller: Some(client),
-            request: is_http.then_some(any_request),
-            unsaid: UnspecifiedMode::For,
-            ..AccessRequest::default()
-        };
-        match (authorizer.predict(&call), other.predict(&call)) {
+        let predict = |authorizer: &Authorizer| authorizer.predict_for(client, None, is_http);
+        match (predict(authorizer), predict(other)) {
             (_, AccessPrediction::Sure(AccessDecision::Refused(_))) => false,
             (AccessPrediction::Sure(AccessDecision::Refused(_)), _) => true,
             (before @ AccessPrediction::Open(_), after) => before != after,

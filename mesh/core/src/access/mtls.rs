@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::{DecisionReason, PolicyWorkload, compiled::get_workload_selector};
 use crate::{
+    model::{Labels, Namespace},
     rules::{
         Spec,
         access::{AccessRequest, MtlsMode, PeerAuthenticationSpec, UnspecifiedMode, is_root_namespace},
@@ -24,8 +25,12 @@ impl EffectiveMtlsModes {
     /// Compiles the PeerAuthentications in `view` that apply to `workload`.
     #[must_use]
     pub fn compile(view: &View, workload: &PolicyWorkload) -> Self {
-        let mut objects = view.peer_authentications(&workload.namespace);
-        objects.retain(|parsed| get_workload_selector(parsed).is_some_and(|labels| workload.labels.has_all(labels)));
+        Self::for_labels(view, &workload.namespace, &workload.labels)
+    }
+
+    pub(crate) fn for_labels(view: &View, namespace: &Namespace, labels: &Labels) -> Self {
+        let mut objects = view.peer_authentications(namespace);
+        objects.retain(|parsed| get_workload_selector(parsed).is_some_and(|selector| labels.has_all(selector)));
         let objects = objects.into_iter().filter_map(|parsed| match &parsed.rule {
             Spec::PeerMode(object) => Some((parsed, object)),
             _ => None,
@@ -33,7 +38,7 @@ impl EffectiveMtlsModes {
         let objects: Vec<_> = objects.collect();
         // Fail closed: an unparsable object may have targeted this workload, so no other one overrides it.
         let unreadable = objects.iter().map(|(parsed, _)| *parsed).find(|it| it.fails_closed());
-        if let Some(closed) = view.find_mtls_guardrail(&workload.namespace).or(unreadable) {
+        if let Some(closed) = view.find_mtls_guardrail(namespace).or(unreadable) {
             return Self {
                 ports: BTreeMap::new(),
                 fallback: Some((MtlsMode::Strict, closed.object.id.to_string().into())),

@@ -321,8 +321,13 @@ impl ResourceKey {
     /// # Errors
     /// Fails if the kind is unknown or the ID is invalid.
     pub fn parse(text: &str) -> Result<Self, WireError> {
+        Self::parse_known(text)?.ok_or_else(|| WireError::new("key", "has an unknown kind"))
+    }
+
+    /// Returns `None` for a kind that this version does not know.
+    fn parse_known(text: &str) -> Result<Option<Self>, WireError> {
         let (kind, id) = map_field_error("key", text.split_once('/').ok_or("has no '/'"))?;
-        Ok(match kind {
+        Ok(Some(match kind {
             "service" => Self::Service(map_field_error("key", id.parse())?),
             "endpoint" => {
                 let (service, id) = map_field_error("key", id.split_once('/').ok_or("endpoint has no id"))?;
@@ -339,8 +344,8 @@ impl ResourceKey {
             "region" => Self::Region(map_field_error("key", id.parse())?),
             "object" => Self::Object(object::parse_object_id(id)?),
             "revocation" => Self::Revocation(map_field_error("key", id.parse())?),
-            _ => return Err(WireError::new("key", "has an unknown kind")),
-        })
+            _ => return Ok(None),
+        }))
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::{RouteSource, RouteTable, matcher::resolve_target, policy::requires_istio_mutual};
 use crate::{
-    access::{EffectiveMtlsModes, PolicyWorkload, objects_in_scope},
+    access::{EffectiveMtlsModes, objects_in_scope},
     model::{Labels, Namespace},
     rules::{ServiceSelectorSpec, Spec, access::MtlsMode},
     view::View,
@@ -36,16 +36,12 @@ pub fn may_dial_cluster_ip(view: &View, source: &RouteSource, own: &Namespace, t
 
 /// Whether a pod of the Service may require mutual TLS, or treat clients by their identity.
 fn has_server_policy(view: &View, selector: &ServiceSelectorSpec) -> bool {
-    let workload = PolicyWorkload {
-        namespace: selector.service.namespace().clone(),
-        labels: selector.labels.clone(),
-        mesh: Vec::new(),
-    };
+    let namespace = selector.service.namespace();
     let may_select = |labels: &Labels| {
         let mut labels = labels.iter();
         labels.all(|(key, value)| selector.labels.get(key).is_none_or(|known| known == value))
     };
-    let mut objects = objects_in_scope(view, &workload.namespace).into_iter();
+    let mut objects = objects_in_scope(view, namespace).into_iter();
     let has_policy = objects.any(|parsed| match &parsed.rule {
         Spec::PeerMode(spec) if !spec.selector.is_empty() => {
             let mut modes = spec.ports.values().chain([&spec.mode]);
@@ -56,7 +52,7 @@ fn has_server_policy(view: &View, selector: &ServiceSelectorSpec) -> bool {
         rule => rule.inbound_selector().is_some_and(may_select),
     });
     // No port is 0, so this is the mode of all ports that have none of their own.
-    let modes = EffectiveMtlsModes::compile(view, &workload);
+    let modes = EffectiveMtlsModes::for_labels(view, namespace, &selector.labels);
     has_policy || matches!(modes.for_port(0), Some((MtlsMode::Strict, _)))
 }
 

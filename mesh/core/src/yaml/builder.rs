@@ -38,10 +38,6 @@ impl YamlInputUsage {
     pub(super) fn add_documents(&mut self, documents: usize) -> Result<(), InputLimit> {
         add_within_limit(&mut self.documents, documents, &input::INPUT_DOCUMENTS)
     }
-
-    fn add_nodes(&mut self, nodes: usize) -> Result<(), InputLimit> {
-        add_within_limit(&mut self.nodes, nodes, &input::INPUT_NODES)
-    }
 }
 
 /// A list or map whose end has not been read yet.
@@ -162,7 +158,7 @@ impl<'a> DocumentBuilder<'a> {
             false => input::OBJECT_NODES,
         };
         (stack_limit.check(self.stack.len()))
-            .and_then(|()| self.usage.add_nodes(nodes))
+            .and_then(|()| add_within_limit(&mut self.usage.nodes, nodes, &input::INPUT_NODES))
             .and_then(|()| input::ANCHORS.check(self.anchors.len()))
             .map_err(|limit| YamlError::limit(at, limit))
     }

@@ -12,7 +12,10 @@ use crate::{
         CatalogResource, CatalogUpdate, Cursor, Endpoint, EndpointState, ExportAudience, Locality, Port, Protocol,
         Timestamp,
     },
-    rules::{access::SameMeshSpec, testing::assert_finding},
+    rules::{
+        access::{AccessRequest, SameMeshSpec},
+        testing::assert_finding,
+    },
 };
 
 const WEB: &str = "cluster.local/ns/shop/sa/web";

@@ -52,25 +52,6 @@ fn check_rate(name: &'static str, rate: f64) -> Result<f64, WireError> {
     }
 }
 
-/// The resource kinds that this version knows, as they appear at the start of a resource key.
-const KINDS: &[&str] = &[
-    "service",
-    "endpoint",
-    "gateway",
-    "bundle",
-    "trust-domain",
-    "override",
-    "tenant",
-    "region",
-    "object",
-    "revocation",
-];
-
-/// Whether this version knows the key's kind. Returns true for a key without a kind, so that parsing rejects it.
-pub(super) fn is_known_kind(key: &str) -> bool {
-    key.split_once('/').is_none_or(|(kind, _)| KINDS.contains(&kind))
-}
-
 impl From<TrafficOverride> for pb::Override {
     fn from(traffic_override: TrafficOverride) -> Self {
         Self {

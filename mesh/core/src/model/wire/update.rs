@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use proto::registry::{v1 as pb, v1::resource::Kind};
 
-use super::{WireError, error::map_field_error, policy};
+use super::{WireError, error::map_field_error};
 use crate::model::{CatalogResource, CatalogUpdate, ResourceKey, StringInterner, Timestamp};
 
 impl From<CatalogUpdate> for pb::Update {
@@ -45,8 +45,8 @@ impl TryFrom<pb::Update> for CatalogUpdate {
             }
             Ok::<_, WireError>(resource)
         });
-        let known = update.removed.iter().filter(|key| policy::is_known_kind(key));
-        let removed = known.map(|key| ResourceKey::parse(key));
+        let removed = update.removed.iter();
+        let removed = removed.filter_map(|key| ResourceKey::parse_known(key).transpose());
         Ok(Self {
             region: map_field_error("update.region", update.region.parse())?,
             held: map_field_error("update.held", update.held.ok_or("is missing"))?.into(),

@@ -3,7 +3,7 @@
 
 use super::{RankReason, RouteQuery};
 use crate::{
-    access::{EffectiveMtlsModes, PolicyWorkload},
+    access::EffectiveMtlsModes,
     model::{Endpoint, ExportAudience, FRONTED_ADDRESS_LABEL, NODE_LABEL},
     route::policy::{local_selectors, requires_istio_mutual},
     rules::access::MtlsMode,
@@ -22,12 +22,8 @@ pub(super) fn check_eligible(query: &RouteQuery<'_>, endpoint: &Endpoint) -> Res
     }
     let port = target.port(query.port).ok_or(RankReason::NotThisPort(query.port))?;
     // The identity of an endpoint without a proxy proves nothing, so the namespace is that of its service.
-    let workload = PolicyWorkload {
-        namespace: service.namespace().clone(),
-        labels: endpoint.labels.clone(),
-        mesh: Vec::new(),
-    };
-    if let Some((MtlsMode::Strict, policy)) = EffectiveMtlsModes::compile(view, &workload).for_port(port) {
+    let modes = EffectiveMtlsModes::for_labels(view, service.namespace(), &endpoint.labels);
+    if let Some((MtlsMode::Strict, policy)) = modes.for_port(port) {
         return Err(RankReason::MutualTlsRequired(format!("{policy} is STRICT").into()));
     }
     if requires_istio_mutual(

@@ -1,7 +1,7 @@
 //! Turns the evidence about each tier into its share of the traffic. Deterministic, no I/O.
 
 use super::spill::{WeightedTier, distribute_weighted};
-use crate::route::{OVERPROVISIONING, TierSteering};
+use crate::route::TierSteering;
 
 /// Trial requests together never take more than this share.
 const TRIAL_SHARE_MAX: f64 = 0.95;
@@ -9,21 +9,11 @@ const TRIAL_SHARE_MAX: f64 = 0.95;
 /// What is known about one tier.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TierInput {
-    /// Healthy fraction of its weight.
-    pub(super) health: f64,
-    /// Fraction of its traffic that it keeps during a drill.
-    pub(super) keep: f64,
+    /// How it takes requests. `steering` applies to the sum of the shares of its `locality`.
+    pub(super) weighted: WeightedTier,
     pub(super) steering: TierSteering,
     /// Whether it is in another region than the client.
     pub(super) is_remote: bool,
-    /// Adjacent tiers with the same number share traffic by weight.
-    pub(super) level: usize,
-    /// The index of the first tier that is steered together with it. `steering` applies to the sum of their shares.
-    pub(super) locality: usize,
-    /// The index of the first tier in the same region.
-    pub(super) region: usize,
-    /// Its weight within its level.
-    pub(super) weight: f64,
     /// Its weight within its level if all its endpoints were healthy.
     pub(super) session_weight: f64,
 }
@@ -41,22 +31,13 @@ pub(super) struct TierShares {
 /// Computes the shares of `tiers`, which are in order of preference. Remote tiers together get at most `leave_max`,
 /// which must be 1 if there is no local tier.
 pub(super) fn compute_shares(tiers: &[TierInput], leave_max: f64) -> Vec<TierShares> {
-    let for_requests = |tier: &TierInput| WeightedTier {
-        can: (tier.health * OVERPROVISIONING).min(1.0),
-        keep: tier.keep,
-        share_max: tier.steering.keep,
-        level: tier.level,
-        locality: tier.locality,
-        region: tier.region,
-        weight: tier.weight,
-    };
     let for_sessions = |tier: &TierInput| WeightedTier {
         can: 1.0,
         share_max: tier.steering.diverted.map_or(tier.steering.keep, |_| 0.0),
         weight: tier.session_weight,
-        ..for_requests(tier)
+        ..tier.weighted
     };
-    let planned = distribute_within(tiers, leave_max, for_requests);
+    let planned = distribute_within(tiers, leave_max, |tier| tier.weighted);
     let sessions = distribute_within(tiers, leave_max, for_sessions);
     let actual = add_trials(tiers, &planned, leave_max);
     let shares = |at: usize| TierShares {
@@ -95,10 +76,10 @@ fn distribute_all(mut tiers: Vec<WeightedTier>) -> Vec<f64> {
 /// Raises each tier to its trial share at the expense of the others.
 fn add_trials(tiers: &[TierInput], planned: &[f64], leave_max: f64) -> Vec<f64> {
     let missing = |(at, tier): (usize, &TierInput)| {
-        let same_key = tiers.iter().zip(planned).filter(|(other, _)| other.locality == at);
+        let same_key = tiers.iter().zip(planned).filter(|(it, _)| it.weighted.locality == at);
         let planned: f64 = same_key.map(|(_, share)| share).sum();
-        match tier.locality == at {
-            true => (tier.steering.trial_share * tier.keep - planned).max(0.0),
+        match tier.weighted.locality == at {
+            true => (tier.steering.trial_share * tier.weighted.keep - planned).max(0.0),
             false => 0.0,
         }
     };

@@ -43,6 +43,7 @@ pub(super) struct WeightedTier {
     pub(super) keep: f64,
     /// Fraction of all traffic that the tiers with this `locality` take together, while others can take the rest.
     pub(super) share_max: f64,
+    /// The index of the first tier that is steered together with it.
     pub(super) locality: usize,
     /// Tiers with the same number are in one region.
     pub(super) region: usize,

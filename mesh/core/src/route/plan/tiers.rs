@@ -6,6 +6,7 @@ use super::{
     EndpointGroup, LocalityTier, PlanAvailability, RouteCandidate, RouteQuery, drills,
     settings::FailoverSettings,
     shares::{TierInput, compute_shares},
+    spill::WeightedTier,
 };
 use crate::{
     model::{Endpoint, EndpointState},
@@ -97,7 +98,7 @@ impl TierBuilder<'_> {
             (tier.share, tier.planned_share, tier.session_share) = (shares.actual, shares.planned, shares.sessions);
         }
         if tiers.iter().any(|tier| drills::is_partly_evacuated(self.query, tier)) {
-            inputs.iter_mut().for_each(|input| input.keep = 1.0);
+            inputs.iter_mut().for_each(|input| input.weighted.keep = 1.0);
             let whole = std::iter::zip(std::mem::take(tiers), compute_shares(&inputs, leave_max));
             tiers.extend(whole.flat_map(|(tier, normal)| drills::split_tier(self.query, tier, normal)));
         }
@@ -124,15 +125,15 @@ impl TierBuilder<'_> {
         let ids = self.weights.keys().filter(|(key, group)| is_in_pool(key, *group));
         let first = |is_like: &dyn Fn(&LocalityTier) -> bool| tiers.iter().position(is_like).unwrap_or(at);
         let region = first(&|other| other.key.is_in_region_of(&tier.key));
-        TierInput {
-            // Last-resort capacity is unknown, so the first tiers get all traffic.
-            health: match self.level {
-                PlanAvailability::Healthy => available / ids.map(|id| self.full_weight(id)).sum::<f64>(),
-                PlanAvailability::LastResort | PlanAvailability::Nobody => 1.0,
-            },
+        // Last-resort capacity is unknown, so the first tiers get all traffic.
+        let health = match self.level {
+            PlanAvailability::Healthy => available / ids.map(|id| self.full_weight(id)).sum::<f64>(),
+            PlanAvailability::LastResort | PlanAvailability::Nobody => 1.0,
+        };
+        let weighted = WeightedTier {
+            can: (health * OVERPROVISIONING).min(1.0),
             keep: tier.keep,
-            steering: tier.steering,
-            is_remote: tier.key.is_remote(),
+            share_max: tier.steering.keep,
             level: first(&|other| is_same_level(&other.key, other.group)),
             locality: if self.settings.is_hashed {
                 region
@@ -141,6 +142,11 @@ impl TierBuilder<'_> {
             },
             region,
             weight: tier.group.weight() * weight_of(&tier.candidates) / available,
+        };
+        TierInput {
+            weighted,
+            steering: tier.steering,
+            is_remote: tier.key.is_remote(),
             session_weight: tier.group.weight() * full_of(tier) / pool().map(full_of).sum::<f64>(),
         }
     }

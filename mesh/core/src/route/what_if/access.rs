@@ -6,7 +6,6 @@ use std::{
     sync::Arc,
 };
 
-use http::HeaderMap;
 use proto::{
     admin::v1::PredictedProblem,
     federation::v1::{CallerAccess, RegionForecast},
@@ -18,14 +17,10 @@ use crate::{
         AccessDecision, AccessPrediction, Authorizer, PolicyWorkload, find_application_address, group_by_workload,
     },
     model::{Endpoint, EndpointState, RegionId, Service, ServiceName},
-    rules::access::{AccessRequest, HttpAttributes, NormalizedPath, UnspecifiedMode},
     spiffe::{SpiffeId, TrustDomain},
-    traffic::TrafficCaller,
+    traffic::{TrafficCaller, verdict::describe_pinned as name_first_few},
     view::View,
 };
-
-/// Maximum callers named in one problem.
-const NAMED_MAX: usize = 3;
 
 /// A caller that a region would have to admit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,9 +72,13 @@ pub fn evaluate_access(
     let mut verdicts = Vec::new();
     for (service, callers) in by_service {
         let name = ServiceName::parse(service).ok().filter(&is_included);
-        let Some(workloads) = name.and_then(|name| compile_workloads(view, scenario, &name, domain)) else {
+        let Some((known, entry)) = name.and_then(|name| view.service(&name)) else {
             continue;
         };
+        let own = entry.endpoints.values();
+        let own = own.filter(|it| Some(&it.locality.region) == view.region());
+        let remaining = own.filter(|it| it.state == EndpointState::Ready && !scenario.contains(it));
+        let workloads = compile_policies(view, known, remaining, domain);
         for caller in callers {
             let Ok(TrafficCaller::Account(namespace, account)) = caller.parse() else {
                 continue;
@@ -122,19 +121,6 @@ struct WorkloadPolicies {
     ports: Vec<(Option<SocketAddr>, bool)>,
 }
 
-fn compile_workloads(
-    view: &View,
-    scenario: &Scenario,
-    name: &ServiceName,
-    domain: &TrustDomain,
-) -> Option<Vec<WorkloadPolicies>> {
-    let (service, entry) = view.service(name)?;
-    let own = entry.endpoints.values();
-    let own = own.filter(|it| Some(&it.locality.region) == view.region());
-    let remaining = own.filter(|it| it.state == EndpointState::Ready && !scenario.contains(it));
-    Some(compile_policies(view, service, remaining, domain))
-}
-
 fn compile_policies<'a>(
     view: &View,
     service: &Service,
@@ -174,27 +160,11 @@ impl WorkloadPolicies {
 
     /// The caller's port is unknown, so a verdict is certain only if all ports agree.
     fn evaluate_ports(&self, authorizer: &Authorizer, caller: &SpiffeId) -> AccessVerdict {
-        let (path, headers) = (NormalizedPath::new(""), HeaderMap::new());
-        let any_request = HttpAttributes {
-            method: "",
-            host: "",
-            path: &path,
-            headers: &headers,
-            token: None,
-        };
-        let verdicts = self.ports.iter().map(|(to, is_http)| {
-            let request = AccessRequest {
-                caller: Some(caller),
-                to: *to,
-                request: is_http.then_some(any_request),
-                unsaid: UnspecifiedMode::For,
-                ..AccessRequest::default()
-            };
-            match authorizer.predict(&request) {
-                AccessPrediction::Sure(AccessDecision::Refused(_)) => AccessVerdict::Denied,
-                AccessPrediction::Sure(_) => AccessVerdict::Allowed,
-                AccessPrediction::Asked(_) | AccessPrediction::Open(_) => AccessVerdict::Depends,
-            }
+        let predict = |&(to, is_http): &_| authorizer.predict_for(caller, to, is_http);
+        let verdicts = self.ports.iter().map(predict).map(|prediction| match prediction {
+            AccessPrediction::Sure(AccessDecision::Refused(_)) => AccessVerdict::Denied,
+            AccessPrediction::Sure(_) => AccessVerdict::Allowed,
+            AccessPrediction::Asked(_) | AccessPrediction::Open(_) => AccessVerdict::Depends,
         });
         let agreed = verdicts.reduce(|one, other| if one == other { one } else { AccessVerdict::Depends });
         agreed.unwrap_or(AccessVerdict::Allowed)
@@ -250,10 +220,7 @@ pub fn add_denials(
 }
 
 fn describe_denial(own: &RegionId, region: &RegionId, verdict: AccessVerdict, callers: &[&str]) -> PredictedProblem {
-    let mut named = callers[..callers.len().min(NAMED_MAX)].join(", ");
-    if callers.len() > NAMED_MAX {
-        named += &format!(" and {} more", callers.len() - NAMED_MAX);
-    }
+    let named = name_first_few(callers);
     let text = match verdict {
         AccessVerdict::NotSameMesh => format!(
             "{region} denies {named} of {own}, because cluster.local does not include {own}; \

@@ -16,7 +16,7 @@ use crate::{
     route::{
         CandidateRank, EGRESS_GATEWAY_PORT, FailoverPlan, HealthObservations, HealthState, RankReason, RouteCandidate,
         RouteQuery, RouteSource, build_plan, eject::FailureKind, explain::service_with_subset_endpoints,
-        failover::FailoverPolicies, policy::policy_for_port,
+        failover::FailoverPolicies, find_effective_policy,
     },
     rules::{LbAlgorithm, Spec, rollout::rollout_version},
     view::{ServiceEntry, View},
@@ -149,8 +149,7 @@ impl<'a> ScenarioPlanner<'a> {
             Some(_) => build_plan(&query, self.faults),
             None => build_plan(&query, &ScopeDown { planner, entry }),
         };
-        let target = (&target.service, query.port, query.subset);
-        let balance = policy_for_port(entry, query.view.region(), target, &query.source.client).balance;
+        let balance = find_effective_policy(entry, query.view.region(), target, &query.source.client).balance;
         let is_sticky = balance.is_some_and(|balance| matches!(balance.choice, LbAlgorithm::Hash(_)));
         let mut placement = Placement {
             weight: to.share,
@@ -285,29 +284,23 @@ impl<'a> ScenarioPlanner<'a> {
             return self.explain_no_alternative(to, plan, client);
         };
         let region = &endpoint.locality.region;
-        let (cause, region, text) = match reason {
-            RankReason::RegionExcluded(_, policy) => return explain_residency(policy, client),
-            RankReason::Ejected(fault, _) if !is_connection_fault(*fault) => {
-                ("failing", region, format!("{region} fails requests or hangs"))
+        let problem = |cause, text| build_problem(cause, region.as_str(), text, true);
+        let unreachable = |detail| problem("unreachable", format!("region {region} is unreachable{detail}"));
+        match reason {
+            RankReason::RegionExcluded(_, policy) => explain_residency(policy, client),
+            RankReason::Ejected(fault, _) if is_connection_fault(*fault) => unreachable(format!(" from {client}")),
+            RankReason::Ejected(..) => problem("failing", format!("{region} fails requests or hangs")),
+            RankReason::GatewaysOut(id) => {
+                unreachable(format!(" from {client}: no gateway into cluster {id} responds"))
             }
-            RankReason::Ejected(..) => (
-                "unreachable",
-                region,
-                format!("region {region} is unreachable from {client}"),
-            ),
-            RankReason::GatewaysOut(cluster) => (
-                "unreachable",
-                region,
-                format!("region {region} is unreachable from {client}: no gateway into cluster {cluster} responds"),
-            ),
-            RankReason::NoGateway(_) | RankReason::GatewayOutage(_) | RankReason::LinkCut(_) => (
-                "unreachable",
-                region,
-                format!("region {region} is unreachable: {reason}"),
-            ),
-            _ => ("no-endpoint", client, format!("cannot use region {region}: {reason}")),
-        };
-        build_problem(cause, region.as_str(), text, true)
+            RankReason::NoGateway(_) | RankReason::GatewayOutage(_) | RankReason::LinkCut(_) => {
+                unreachable(format!(": {reason}"))
+            }
+            _ => {
+                let text = format!("cannot use region {region}: {reason}");
+                build_problem("no-endpoint", client.as_str(), text, true)
+            }
+        }
     }
 }
 
