@@ -135,8 +135,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn count_admitted(limiter: &GcraLimiter, at: Duration, tries: usize) -> usize {
-        (0..tries).filter(|_| limiter.admit(at).is_ok()).count()
+    fn count_admitted(limiter: &GcraLimiter, at: Duration, attempts: usize) -> usize {
+        (0..attempts).filter(|_| limiter.admit(at).is_ok()).count()
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::{
     history::{EndpointHistories, OutcomeHistory},
     judge::{Judge, Judgment, StallTimeouts},
     kind::{RequestKind, UsualLatencies},
-    tier::{PlannedTier, REPORT_TIME, TierState},
+    tier::{PlannedTier, REPORT_TIME, TierState, UpdateTime},
     window::OutcomeWindow,
 };
 use crate::{
@@ -117,9 +117,9 @@ impl OutcomeController {
     pub(crate) fn set_tiers(&mut self, tiers: Vec<PlannedTier>, evidence: EvidenceKinds) {
         let known = self.tiers.drain(..).map(|(tier, state)| (tier.key, state));
         let mut states: BTreeMap<_, _> = known.collect();
-        let members = tiers.iter().flat_map(|tier| &tier.endpoints);
-        let members: BTreeSet<_> = members.map(|(id, _)| id).collect();
-        self.endpoints.retain(|id, _| members.contains(id));
+        let endpoints = tiers.iter().flat_map(|tier| &tier.endpoints);
+        let endpoints: BTreeSet<_> = endpoints.map(|(id, _)| id).collect();
+        self.endpoints.retain(|id, _| endpoints.contains(id));
         for tier in tiers {
             let state = states.remove(&tier.key).unwrap_or_default();
             self.tiers.push((tier, state));
@@ -138,8 +138,8 @@ impl OutcomeController {
 
     /// Reads the samples of one endpoint. Call it for each before [`Self::decide`].
     pub fn observe(&mut self, id: &EndpointId, window: &mut OutcomeWindow, now: MonotonicTime) {
-        let is_member = |(tier, _): &(PlannedTier, _)| tier.endpoints.iter().any(|(member, _)| member == id);
-        let position = (!window.samples.is_empty()).then(|| self.tiers.iter().position(is_member));
+        let has_endpoint = |(tier, _): &(PlannedTier, _)| tier.endpoints.iter().any(|(own, _)| own == id);
+        let position = (!window.samples.is_empty()).then(|| self.tiers.iter().position(has_endpoint));
         let Some(at) = position.flatten() else {
             return self
                 .endpoints
@@ -197,8 +197,8 @@ impl OutcomeController {
         for at in 0..self.tiers.len() {
             self.sum_tier(at, &histories, now, &mut events);
         }
-        self.estimate_tiers(rate, (elapsed, now));
-        self.steer(rate, pace, (elapsed, now), &mut events);
+        self.estimate_tiers(rate, UpdateTime { elapsed, now });
+        self.steer(rate, pace, UpdateTime { elapsed, now }, &mut events);
         self.discover_unknown_kinds(rate);
         for (kind, wait, ended) in std::mem::take(&mut self.new_waits) {
             self.latencies.learn(kind, wait, ended);

@@ -40,6 +40,13 @@ const RELAPSE_TIME: Duration = Duration::from_secs(60);
 const HOLD_MAX: Duration = Duration::from_secs(300);
 const RAMP_MIN: Duration = Duration::from_secs(1);
 
+/// The time of an update, and how long ago the previous one was.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct UpdateTime {
+    pub(super) elapsed: Duration,
+    pub(super) now: MonotonicTime,
+}
+
 /// A tier as the plan has it.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedTier {
@@ -65,8 +72,8 @@ impl PlannedTier {
                 RankReason::Ejected(failure, _) => (candidate.endpoint.id.clone(), Some(failure)),
                 _ => (candidate.endpoint.id.clone(), None),
             };
-            let members = plan.candidates().filter(|candidate| steered(&candidate.tier) == key);
-            let endpoints: Vec<_> = members.map(describe_endpoint).collect();
+            let candidates = plan.candidates().filter(|candidate| steered(&candidate.tier) == key);
+            let endpoints: Vec<_> = candidates.map(describe_endpoint).collect();
             // Consecutive errors can eject a whole tier before its outcomes have been compared.
             let is_ejected = planned().next().is_none() && endpoints.iter().any(|it| it.1 == Some(FailureKind::Errors));
             let status = match key {
@@ -256,7 +263,7 @@ impl TierState {
         worse: f64,
         is_needed: bool,
         pace: &RampConfig,
-        (elapsed, now): (Duration, MonotonicTime),
+        UpdateTime { elapsed, now }: UpdateTime,
     ) -> bool {
         let Some(diversion) = self.diversion.filter(|_| self.steering.keep < 1.0) else {
             return false;

@@ -39,12 +39,12 @@ struct PlannedTier {
     share: f64,
     is_diverted: bool,
     /// Endpoint indexes and weights.
-    members: Vec<(usize, f64)>,
+    endpoints: Vec<(usize, f64)>,
 }
 
 impl PlannedTier {
     fn choose(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
-        let untried = || self.members.iter().filter(|(endpoint, _)| !tried.contains(endpoint));
+        let untried = || self.endpoints.iter().filter(|(endpoint, _)| !tried.contains(endpoint));
         let mut draw = random.f64() * untried().map(|(_, weight)| weight).sum::<f64>();
         let drawn = untried().find(|(_, weight)| {
             draw -= weight;
@@ -103,7 +103,7 @@ impl ClientProxy {
 
     /// Whether the plan sends all requests to the proxy's own region.
     pub(super) fn is_all_local(&self) -> bool {
-        let is_local = |tier: &&PlannedTier| tier.members[0].0 / REPLICAS == self.region;
+        let is_local = |tier: &&PlannedTier| tier.endpoints[0].0 / REPLICAS == self.region;
         self.tiers.iter().find(is_local).is_some_and(|tier| tier.share > 0.9999)
     }
 
@@ -124,7 +124,7 @@ impl ClientProxy {
     /// Picks the endpoint for a request that was shed: in the nearest tier that is neither full nor diverted.
     pub(super) fn pick_spillover(&self, tried: &[usize], random: &mut Rng) -> Option<usize> {
         let has_room = |tier: &&PlannedTier| {
-            let attempts = tier.members.iter().filter(|(endpoint, _)| tried.contains(endpoint));
+            let attempts = tier.endpoints.iter().filter(|(endpoint, _)| tried.contains(endpoint));
             !tier.is_diverted && attempts.count() < SPILLOVER_ATTEMPTS_PER_TIER
         };
         let mut tiers = self.tiers.iter().filter(has_room);
@@ -218,7 +218,7 @@ impl ClientProxy {
         let tiers = plan.tiers.iter().map(|tier| PlannedTier {
             share: tier.share,
             is_diverted: tier.steering.diverted.is_some(),
-            members: tier.candidates.iter().map(|one| (index(one), one.weight)).collect(),
+            endpoints: tier.candidates.iter().map(|one| (index(one), one.weight)).collect(),
         });
         self.tiers = tiers.collect();
         self.reserve = plan.reserve.iter().map(index).collect();

@@ -13,7 +13,7 @@ use crate::{
             history::{EndpointHistories, OutcomeCounts, OutcomeHistory, period_of},
             outlier::detect_outlier,
             pool::contradicts,
-            tier::{PlannedTier, TierState},
+            tier::{PlannedTier, TierState, UpdateTime},
         },
     },
 };
@@ -67,13 +67,13 @@ impl OutcomeController {
         events: &mut Vec<OutcomeEvent>,
     ) {
         let (tier, state) = &mut self.tiers[at];
-        let members = |ejection| {
+        let endpoints = |ejection| {
             let ids = tier.endpoints.iter().filter(move |it| it.1 == ejection);
             ids.filter_map(|(id, _)| histories.get_key_value(id))
         };
-        let all = OutcomeHistory::sum(members(None).map(|(_, history)| history));
-        let (size, mut in_use) = (members(None).count(), Vec::new());
-        for (id, history) in members(None) {
+        let all = OutcomeHistory::sum(endpoints(None).map(|(_, history)| history));
+        let (size, mut in_use) = (endpoints(None).count(), Vec::new());
+        for (id, history) in endpoints(None) {
             let ejected_at = self.endpoints.get(id).and_then(|it| it.cleared_at);
             match detect_outlier(
                 history,
@@ -89,7 +89,7 @@ impl OutcomeController {
             }
         }
         let usable = tier.endpoints.iter().filter(|it| it.1.is_none()).count();
-        let ejected: Vec<_> = members(Some(FailureKind::Errors)).map(|(_, it)| it).collect();
+        let ejected: Vec<_> = endpoints(Some(FailureKind::Errors)).map(|(_, it)| it).collect();
         let failing = in_use.iter().filter(|history| has_errors(history)).count();
         state.has_shared_errors = failing * 2 > usable || !ejected.is_empty() && failing * 2 >= usable;
         state.has_healthy_endpoint = in_use.iter().any(|history| is_healthy(history));
@@ -101,7 +101,7 @@ impl OutcomeController {
         state.shed_rate = f64::from(shed) / f64::from(attempts.max(1));
     }
 
-    pub(super) fn estimate_tiers(&mut self, rate: f64, (elapsed, now): (Duration, MonotonicTime)) {
+    pub(super) fn estimate_tiers(&mut self, rate: f64, UpdateTime { elapsed, now }: UpdateTime) {
         let is_flawless = |state: &TierState| state.history.0.iter().all(|it| it.lost() + it.late <= 0.0);
         if self.is_settled() && self.tiers.iter().all(|(_, state)| is_flawless(state)) {
             self.incident = None;

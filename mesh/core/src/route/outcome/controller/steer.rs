@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use super::{OutcomeController, OutcomeEvent};
-use crate::route::{RampConfig, eject::MonotonicTime, outcome::tier::PlannedTier};
+use crate::route::{
+    RampConfig,
+    eject::MonotonicTime,
+    outcome::tier::{PlannedTier, UpdateTime},
+};
 
 /// Trial requests per second to each alternative. They are enough to compare it within a few seconds.
 const TRIAL_RATE_MAX: f64 = 20.0;
@@ -25,7 +29,7 @@ impl OutcomeController {
         &mut self,
         rate: f64,
         pace: &RampConfig,
-        (elapsed, now): (Duration, MonotonicTime),
+        UpdateTime { elapsed, now }: UpdateTime,
         events: &mut Vec<OutcomeEvent>,
     ) {
         let spared = self.incident.as_ref().map_or(0.5, |incident| incident.spared);
@@ -46,7 +50,7 @@ impl OutcomeController {
             if let Some(cause) = state.try_divert(worse, pace, now) {
                 events.push(OutcomeEvent::Diverted(tier.key.clone(), cause));
             }
-            if state.adjust_share(worse, is_needed, pace, (elapsed, now)) {
+            if state.adjust_share(worse, is_needed, pace, UpdateTime { elapsed, now }) {
                 events.push(OutcomeEvent::Restored(tier.key.clone()));
             }
             let is_kept = has_problem && state.steering.diverted.is_none() && tier.share > 0.0;

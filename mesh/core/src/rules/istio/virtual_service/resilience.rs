@@ -43,12 +43,12 @@ pub(super) fn read_retries(field: &SpecField<'_>, timeout: Option<Duration>) -> 
         "a retry avoids endpoints that were already tried",
     );
     let on = read_retry_on(&words);
-    let tries = attempts.min(most) + 1;
+    let all_attempts = attempts.min(most) + 1;
     if let (Some(per_try), Some(timeout)) = (per_try, timeout)
-        && per_try * tries > timeout
+        && per_try * all_attempts > timeout
     {
         per_try_field.warn_keep_checking(format!(
-            "times {tries} attempts is longer than the timeout, which covers all attempts"
+            "times {all_attempts} attempts is longer than the timeout, which covers all attempts"
         ));
     }
     let covers_timeouts =
