@@ -1,8 +1,9 @@
 //! The event loop: carries requests between clients and servers, and starts and ends the faults.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, iter, thread, time::Duration};
 
 use fastrand::Rng;
+use parking_lot::Mutex;
 
 use super::{
     client::{AttemptResult, ClientProxy},
@@ -13,7 +14,10 @@ use super::{
     },
     server::{Admission, Arrival, Server},
 };
-use crate::{route::outcome::SampleId, view::View};
+use crate::{
+    route::outcome::{OutcomeEvent, SampleId},
+    view::View,
+};
 
 /// Each proxy evaluates its outcomes every 250 ms. They do so in groups, so that they do not all decide at once.
 const TICK_MS: u64 = 50;
@@ -162,19 +166,31 @@ impl<'a> World<'a> {
     fn tick(&mut self) {
         self.advance_phase();
         self.update_faults();
-        let (now, group) = (self.now(), (self.now_ms / TICK_MS) as usize % TICK_GROUPS);
-        for row in (group..PROXIES / REGIONS).step_by(TICK_GROUPS) {
-            for region in 0..REGIONS {
-                let proxy = row * REGIONS + region;
-                for event in self.proxies[proxy].tick(&self.views[region], &self.faults, now) {
-                    self.report.record_decision(proxy, self.now_ms, self.phase, event);
-                }
-                if self.phase == Phase::Recovery && self.is_busy(proxy) && !self.proxies[proxy].is_all_local() {
-                    self.last_away_ms[region] = self.now_ms;
-                }
+        for (proxy, events) in self.tick_proxies() {
+            for event in events {
+                self.report.record_decision(proxy, self.now_ms, self.phase, event);
+            }
+            if self.phase == Phase::Recovery && self.is_busy(proxy) && !self.proxies[proxy].is_all_local() {
+                self.last_away_ms[proxy % REGIONS] = self.now_ms;
             }
         }
         self.schedule(TICK_MS, Event::Tick);
+    }
+
+    /// Returns the decisions of the proxies whose turn it is. They share no state and draw no random numbers, so two
+    /// threads get the same result as one.
+    fn tick_proxies(&mut self) -> Vec<(usize, Vec<OutcomeEvent>)> {
+        let (now, group) = (self.now(), (self.now_ms / TICK_MS) as usize % TICK_GROUPS);
+        let proxies = self.proxies.iter_mut().enumerate();
+        let due = Mutex::new(proxies.filter(|(index, _)| index / REGIONS % TICK_GROUPS == group));
+        let work = || {
+            let taken = iter::from_fn(|| due.lock().next());
+            Vec::from_iter(taken.map(|(at, proxy)| (at, proxy.tick(&self.views[at % REGIONS], &self.faults, now))))
+        };
+        thread::scope(|scope| {
+            let other = scope.spawn(work);
+            work().into_iter().chain(other.join().unwrap()).collect()
+        })
     }
 
     fn is_busy(&self, proxy: usize) -> bool {
