@@ -1,35 +1,17 @@
 //! Writes values as YAML that kubectl and `mesh::yaml` read as the same values. Deterministic, no I/O.
 
-use mesh::yaml::needs_double_quotes;
-use serde::{Serialize, Serializer};
 use serde_json::Value;
-use serde_saphyr::{DoubleQuoted, ser_options};
 
 use crate::failure::{CliResult, OrFail};
 
 /// Writes a value as YAML, with a line end.
 pub(crate) fn to_yaml_string(value: &Value) -> CliResult<String> {
-    let options = ser_options! { folded_wrap_chars: usize::MAX, compact_list_indent: false };
-    serde_saphyr::to_string_with_options(&KubectlSafeYaml(value), options).or_fail()
+    mesh::yaml::write_document(value, false).or_fail()
 }
 
 pub(crate) fn to_yaml_documents(values: &[Value]) -> CliResult<String> {
     let documents: CliResult<Vec<_>> = values.iter().map(to_yaml_string).collect();
     Ok(documents?.join("---\n"))
-}
-
-/// Serializes a value with double quotes around each string that kubectl would otherwise read as something else.
-struct KubectlSafeYaml<'a>(&'a Value);
-
-impl Serialize for KubectlSafeYaml<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
-            Value::String(text) if needs_double_quotes(text) => DoubleQuoted(text).serialize(serializer),
-            Value::Array(items) => serializer.collect_seq(items.iter().map(Self)),
-            Value::Object(fields) => serializer.collect_map(fields.iter().map(|(key, value)| (key, Self(value)))),
-            value => value.serialize(serializer),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ pub async fn run(config: Config, stop: Shutdown) -> Result<(), Error> {
 
 async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
     let (metrics, ready) = (MetricsRegistry::default(), Readiness::default());
-    spawn_critical_task(tasks, "metrics-upkeep", metrics.clone().run_upkeep());
+    tasks.spawn_until_shutdown("metrics-upkeep", ExitPolicy::StopProcess, metrics.clone().run_upkeep());
     let waiting = ready.hold("identity");
     serve_admin_endpoints(&config, tasks, &metrics, &ready)?;
     let listener = listen_tcp(config.webhook)?;
@@ -99,9 +99,9 @@ async fn start(config: Config, tasks: &TaskSupervisor) -> Result<(), Error> {
         cni: config.sidecar_cni,
         registry: config.registry,
     }));
-    spawn_critical_task(
-        tasks,
+    tasks.spawn_until_shutdown(
         "roots",
+        ExitPolicy::StopProcess,
         watch_root_certificates(identity.clone(), Arc::clone(&mesh)),
     );
     // Each handshake uses the latest certificate. API servers present no client certificate.
@@ -165,12 +165,4 @@ fn serve_admin_endpoints(
         tasks.spawn(name, ExitPolicy::StopProcess, serving);
     }
     Ok(())
-}
-
-/// Spawns a critical task that is canceled at shutdown.
-fn spawn_critical_task(tasks: &TaskSupervisor, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    let stop = tasks.shutdown().clone();
-    tasks.spawn(name, ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(task).await;
-    });
 }

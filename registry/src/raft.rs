@@ -52,7 +52,7 @@ pub use node::{NodeAddresses, NodeStatus, ReplicaPosition};
 pub use replica::RaftReplica;
 pub(crate) use replica::ReplicaCheck;
 pub use restore::{RestoreSummary, SnapshotSummary, inspect_snapshot, restore_snapshot, restore_snapshot_on};
-pub(crate) use runtime::spawn_until_shutdown;
+
 pub use seams::{RaftDebugState, ReplicaEnv};
 pub use service::{JoinHandler, RaftGrpcService};
 pub use settings::RaftConfig;

@@ -117,17 +117,14 @@ async fn start_agent(config: &CniAgentConfig, tasks: &TaskSupervisor, ready: &Re
         netns_dir: config.netns_dir.clone(),
         program: config.program.clone(),
     };
-    spawn_until_shutdown(tasks, "pods", watching);
-    spawn_until_shutdown(tasks, "repair", rules.clone().repair_forever());
-    spawn_until_shutdown(tasks, "plugin-requests", serve_plugin(listener, rules));
+    tasks.spawn_until_shutdown("pods", ExitPolicy::StopProcess, watching);
+    tasks.spawn_until_shutdown("repair", ExitPolicy::StopProcess, rules.clone().repair_forever());
+    tasks.spawn_until_shutdown(
+        "plugin-requests",
+        ExitPolicy::StopProcess,
+        serve_plugin(listener, rules),
+    );
     Ok(())
-}
-
-fn spawn_until_shutdown(tasks: &TaskSupervisor, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    let (stop, task) = (tasks.shutdown().clone(), Box::pin(task));
-    tasks.spawn(name, ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(task).await;
-    });
 }
 
 /// Binds a socket that only the agent's user can connect to.

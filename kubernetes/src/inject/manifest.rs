@@ -5,11 +5,9 @@ use std::fmt;
 
 use mesh::{
     input::{BOM, one_line},
-    yaml::{YamlDocument, YamlPart, YamlReader, needs_double_quotes},
+    yaml::{YamlDocument, YamlPart, YamlReader, write_document},
 };
-use serde::{Serialize, Serializer};
 use serde_json::Value;
-use serde_saphyr::{DoubleQuoted, ser_options};
 use thiserror::Error;
 
 use super::{InjectionConfig, InjectionOutcome, SkipReason, inject_sidecar};
@@ -171,25 +169,8 @@ fn render_documents(written: &str, objects: &[Value]) -> Result<String, serde_sa
         text.push('\n');
     }
     for (at, object) in objects.iter().enumerate() {
-        let options = ser_options! { folded_wrap_chars: usize::MAX };
         text.push_str(if at > 0 { "---\n" } else { "" });
-        text += &serde_saphyr::to_string_with_options(&KubectlSafeYaml(object), options)?;
+        text += &write_document(object, true)?;
     }
     Ok(text)
-}
-
-/// Serializes a value with double quotes around each string that kubectl would otherwise read as something else.
-struct KubectlSafeYaml<'a>(&'a Value);
-
-impl Serialize for KubectlSafeYaml<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
-            Value::String(text) if needs_double_quotes(text) => DoubleQuoted(text).serialize(serializer),
-            Value::Array(items) if !items.is_empty() => serializer.collect_seq(items.iter().map(KubectlSafeYaml)),
-            Value::Object(fields) if !fields.is_empty() => {
-                serializer.collect_map(fields.iter().map(|(key, value)| (key, KubectlSafeYaml(value))))
-            }
-            value => value.serialize(serializer),
-        }
-    }
 }

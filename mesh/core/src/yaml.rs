@@ -10,6 +10,7 @@ mod repair;
 mod scalar;
 #[cfg(test)]
 mod tests;
+mod writer;
 
 use serde_saphyr::granit_parser::{ErrorKind, Event, Parser, ScanError};
 
@@ -24,6 +25,7 @@ pub use self::{
     document::YamlDocument,
     error::YamlError,
     scalar::{needs_double_quotes, needs_escape},
+    writer::write_document,
 };
 
 #[doc(hidden)]

@@ -58,7 +58,7 @@ use crate::{
 /// Implements the admin API for one caller. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AdminHandler {
-    pub(super) parts: Arc<NodeContext>,
+    pub(super) context: Arc<NodeContext>,
     /// The caller's name, for the audit log.
     operator: Arc<str>,
     /// The caller's role, for checks beyond the permission table.
@@ -79,9 +79,9 @@ struct CatalogReadResult {
 }
 
 impl AdminHandler {
-    pub(crate) fn new(parts: Arc<NodeContext>) -> Self {
+    pub(crate) fn new(context: Arc<NodeContext>) -> Self {
         Self {
-            parts,
+            context,
             operator: "nobody".into(),
             who: CallerRole::Newcomer,
             tenant_operator: None,
@@ -93,12 +93,12 @@ impl AdminHandler {
     async fn read_catalog(&self, options: Option<pb::ReadOptions>) -> ApiResult<CatalogReadResult> {
         let linearizable = !options.unwrap_or_default().local;
         if linearizable {
-            self.parts.replica.linearize().await?;
+            self.context.replica.linearize().await?;
         }
         // Read the Raft position before the catalog state, so that the state is at least as new as the reported
         // revision.
-        let position = self.parts.replica.position();
-        let state = self.parts.replica.state();
+        let position = self.context.replica.position();
+        let state = self.context.replica.state();
         Ok(CatalogReadResult {
             position: self.read_position(&state, position, linearizable),
             state,
@@ -112,28 +112,28 @@ impl AdminHandler {
 
     /// A catalog state that includes every write acknowledged before the call.
     async fn latest_state(&self) -> ApiResult<Arc<CatalogState>> {
-        self.parts.replica.linearize().await?;
-        Ok(self.parts.replica.state())
+        self.context.replica.linearize().await?;
+        Ok(self.context.replica.state())
     }
 
     fn read_position(&self, state: &CatalogState, position: ReplicaPosition, linearizable: bool) -> pb::Position {
         // If no leader has been seen since startup, report the data as maximally stale.
         let age_ms = position.age.map_or(u64::MAX, |age| saturate_to_u64(age.as_millis()));
         pb::Position {
-            region: self.parts.config.region.to_string(),
+            region: self.context.config.region.to_string(),
             incarnation: state.incarnation().0,
             revision: position.revision.0,
             age_ms: if linearizable { 0 } else { age_ms },
             linearizable,
-            node: self.parts.node.0,
+            node: self.context.node.0,
         }
     }
 
     /// Proposes `command` and returns its commit position.
     async fn commit(&self, command: CatalogCommand) -> ApiResult<pb::Committed> {
         let committed = self.propose(command).await?;
-        let state = self.parts.replica.state();
-        let mut position = self.read_position(&state, self.parts.replica.position(), true);
+        let state = self.context.replica.state();
+        let mut position = self.read_position(&state, self.context.replica.position(), true);
         position.revision = committed.revision.0;
         let position = Some(position);
         Ok(pb::Committed { position })
@@ -146,7 +146,7 @@ impl AdminHandler {
             return Err(RegistryApiError::Empty);
         }
         self.log_audit("snapshot with the authority's key", "none", "saved");
-        Ok(self.parts.replica.snapshot())
+        Ok(self.context.replica.snapshot())
     }
 }
 
@@ -160,19 +160,19 @@ pub(crate) struct AdminApi(pub(crate) AdminHandler);
 impl AdminApi {
     /// Counts a call and returns the handler for its caller.
     fn begin_call(&self, metadata: MetadataMap, extensions: Extensions) -> AdminHandler {
-        self.0.parts.metrics.admin_calls.increment(1);
+        self.0.context.metrics.admin_calls.increment(1);
         self.0.for_caller(&Request::from_parts(metadata, extensions, ()))
     }
 
     fn count_error(&self, error: RegistryApiError) -> Status {
-        self.0.parts.metrics.admin_refused.increment(1);
+        self.0.context.metrics.admin_refused.increment(1);
         error.into()
     }
 
     fn response_metadata(&self) -> MetadataMap {
         let mut metadata = MetadataMap::new();
         // Tell the client the region's API addresses, unless they are not a valid header value.
-        if let Ok(nodes) = self.0.parts.replica.api_addresses().join(",").parse() {
+        if let Ok(nodes) = self.0.context.replica.api_addresses().join(",").parse() {
             metadata.insert(pb::NODES, nodes);
         }
         metadata

@@ -60,7 +60,7 @@ pub(crate) fn build_http_router(
     requests_max: usize,
 ) -> Router {
     let slots = Arc::new(Semaphore::new(requests_max));
-    let (views, serves_catalog) = (admin.parts.views.clone(), admin.parts.config.serves_http_catalog);
+    let (views, serves_catalog) = (admin.context.views.clone(), admin.context.config.serves_http_catalog);
     let mut reads = Router::new();
     for &(path, _) in HTTP_ENDPOINTS.iter().filter(|(path, _)| path.starts_with("/v1/")) {
         reads = match path {

@@ -35,12 +35,7 @@ pub(super) fn spawn_background_tasks(
 ) {
     let (tasks, node) = (&context.tasks, || Arc::clone(context));
     // These tasks do not watch for shutdown themselves, so they are dropped when it starts.
-    let spawn = |name, on_exit, work: BoxFuture<'static, ()>| {
-        let stop = tasks.shutdown().clone();
-        tasks.spawn(name, on_exit, async move {
-            stop.run_until_triggered(work).await;
-        });
-    };
+    let spawn = |name, on_exit, work: BoxFuture<'static, ()>| tasks.spawn_until_shutdown(name, on_exit, work);
     let (home, hub) = (context.local_region(), Arc::clone(&context.hub));
     let checker = ConsistencyChecker::new(home, hub, context.node, context.clock(), metrics);
     spawn("audit", StopProcess, checker.run().boxed());

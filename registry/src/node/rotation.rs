@@ -3,11 +3,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
 use mesh::{
     identity::TrustBundle,
     model::{RegionId, Timestamp},
-    runtime::WallClock,
+    runtime::{ExitPolicy, WallClock},
 };
 use tracing::{info, warn};
 
@@ -21,7 +20,6 @@ use crate::{
     context::NodeContext,
     federation::{FederationHandle, LocalRegion},
     machine::delayed_interval,
-    raft::spawn_until_shutdown,
     watch::WatchHub,
 };
 
@@ -138,7 +136,9 @@ impl CaRotationTask {
             is_external_ca: context.config.authority.is_some(),
             last_logged: None,
         };
-        spawn_until_shutdown(&context.tasks, "rotation", task.run().boxed());
+        context
+            .tasks
+            .spawn_until_shutdown("rotation", ExitPolicy::StopProcess, task.run());
     }
 
     async fn run(mut self) {

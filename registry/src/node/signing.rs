@@ -7,7 +7,7 @@ use mesh::{
     identity::TrustBundle,
     model::Timestamp,
     ops::format_error_chain,
-    runtime::{ExponentialBackoff, clock},
+    runtime::{ExitPolicy, ExponentialBackoff, clock},
 };
 use tracing::{info, warn};
 
@@ -20,7 +20,6 @@ use crate::{
     catalog::{CatalogState, EXTERNAL_CA_LEVEL, NextRoot, RotateStep},
     config::Config,
     context::NodeContext,
-    raft::spawn_until_shutdown,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -69,7 +68,9 @@ impl ConfiguredSigner {
     }
 
     pub(crate) fn start(self, context: &Arc<NodeContext>) {
-        spawn_until_shutdown(&context.tasks, "signer", Box::pin(self.run(Arc::clone(context))));
+        context
+            .tasks
+            .spawn_until_shutdown("signer", ExitPolicy::StopProcess, self.run(Arc::clone(context)));
     }
 
     async fn run(self, context: Arc<NodeContext>) {

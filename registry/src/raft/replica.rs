@@ -43,7 +43,6 @@ use super::{
     },
     read::{READERS_MAX, ReadIndexWorker},
     snapshot::{self, SnapshotStore},
-    spawn_until_shutdown,
     state_machine::{StateMachine, build_snapshot_header},
     storage::ReplicaStorage,
     type_config::{LogId, Raft, StorageError},
@@ -149,9 +148,9 @@ impl RaftReplica {
         });
         let stop = || tasks.shutdown().clone();
         let batcher = ProposalBatcher::new(Arc::clone(&core), proposal_queue, metrics);
-        spawn_until_shutdown(tasks, "raft-propose", Box::pin(batcher.run()));
+        tasks.spawn_until_shutdown("raft-propose", ExitPolicy::StopProcess, batcher.run());
         let checker = ReadIndexWorker::new(Arc::clone(&core), read_queue, metrics);
-        spawn_until_shutdown(tasks, "raft-read", Box::pin(checker.run()));
+        tasks.spawn_until_shutdown("raft-read", ExitPolicy::StopProcess, checker.run());
         tasks.spawn(
             "raft-steward",
             ExitPolicy::StopProcess,

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use mesh::runtime::{ExitPolicy, TaskSupervisor, task_scope};
+use mesh::runtime::task_scope;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime, async_runtime::TokioOneShotSender};
 use rand_core::{Error, RngCore, impls};
 
@@ -78,12 +77,4 @@ impl AsyncRuntime for RaftRuntime {
     fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
         TokioRuntime::oneshot()
     }
-}
-
-/// Spawns a critical task that does not watch for shutdown itself, and drops it when shutdown starts.
-pub(crate) fn spawn_until_shutdown(tasks: &TaskSupervisor, name: &'static str, work: BoxFuture<'static, ()>) {
-    let stop = tasks.shutdown().clone();
-    tasks.spawn(name, ExitPolicy::StopProcess, async move {
-        stop.run_until_triggered(work).await;
-    });
 }

@@ -29,13 +29,13 @@ impl AdminHandler {
         let person = name.filter(|name| !is_shared_admin_name(name));
         let account = |caller: &GrpcCaller| Some(caller.id.as_ref()?.workload()?.1.as_str().into());
         let operator = caller.and_then(|caller| caller.name.clone().or_else(|| account(caller)));
-        let who = caller.map(|caller| CallerRole::from_identity(caller.id.as_ref(), &self.parts.trust_domain));
+        let who = caller.map(|caller| CallerRole::from_identity(caller.id.as_ref(), &self.context.trust_domain));
         Self {
             who: who.unwrap_or(self.who),
             tenant_operator: caller.and_then(|caller| TenantOperator::from_id(caller.id.as_ref()?)),
             personal_expiry: person.map(|_| CertificateExpiry::from_request(request).unwrap_or_default()),
             certificate_start: request.extensions().get().map(|CertificateStart(at)| *at),
-            parts: Arc::clone(&self.parts),
+            context: Arc::clone(&self.context),
             operator: operator.unwrap_or_else(|| Arc::clone(&self.operator)),
         }
     }
@@ -48,14 +48,14 @@ impl AdminHandler {
     /// Proposes an operator's command and logs what it changed. If two operators change the same resource concurrently,
     /// either line may show both changes.
     pub(super) async fn propose(&self, command: CatalogCommand) -> ApiResult<CommittedProposal> {
-        if describe_changed_resource(&command, &self.parts.replica.state()).is_none() {
-            return self.parts.propose(command).await;
+        if describe_changed_resource(&command, &self.context.replica.state()).is_none() {
+            return self.context.propose(command).await;
         }
         let before = describe_changed_resource(&command, &*self.latest_state().await?);
-        let committed = self.parts.propose(command.clone()).await?;
+        let committed = self.context.propose(command.clone()).await?;
         // The command is already committed, so fall back to local state if the read fails.
         let state = self.latest_state().await;
-        let after = describe_changed_resource(&command, &state.unwrap_or_else(|_| self.parts.replica.state()));
+        let after = describe_changed_resource(&command, &state.unwrap_or_else(|_| self.context.replica.state()));
         if let (Some((changed, from)), Some((_, to))) = (before, after)
             && from != to
         {

@@ -18,7 +18,7 @@ use crate::{
 
 impl AdminHandler {
     pub(crate) async fn rotate_authority(&self, _: pb::RotateAuthorityRequest) -> ApiResult<pb::Committed> {
-        let (state, config) = (self.latest_state().await?, &self.parts.config);
+        let (state, config) = (self.latest_state().await?, &self.context.config);
         if config.signer.is_some() {
             return self
                 .commit_signing_request(&state, pb::RequestAuthorityRequest { new_key: true })
@@ -52,7 +52,7 @@ impl AdminHandler {
         asked: pb::RequestAuthorityRequest,
     ) -> ApiResult<pb::Committed> {
         let renewed = external::renewable_authority(state).filter(|_| !asked.new_key);
-        let ca = self.parts.config.external_ca(self.parts.now());
+        let ca = self.context.config.external_ca(self.context.now());
         let request = ca.create_request(renewed).map_err(reject_chain)?;
         let step = RotateStep::Request {
             request,
@@ -75,11 +75,11 @@ impl AdminHandler {
             chain: request.chain,
             roots: request.root,
         };
-        let ca = self.parts.config.external_ca(self.parts.now());
+        let ca = self.context.config.external_ca(self.context.now());
         let next = ca.check_import(&state, &signed).map_err(reject_chain)?;
         let from = state.newest_authority().map(describe_authority).unwrap_or_default();
         let to = describe_authority(&next.authority);
-        self.parts.propose(RotateStep::Import(next).into_command()).await?;
+        self.context.propose(RotateStep::Import(next).into_command()).await?;
         self.log_audit("issuing certificate", &from, &to);
         self.get_authority(pb::ReadOptions::default()).await
     }
@@ -104,7 +104,7 @@ impl AdminHandler {
         let (bundle, request, signer) = (
             state.own_bundle(),
             state.signing_request(),
-            self.parts.config.signer.as_ref(),
+            self.context.config.signer.as_ref(),
         );
         let signer_error = match signer {
             Some(_) if state.level() < EXTERNAL_CA_LEVEL => "upgrade all registry nodes to use [signer]".to_owned(),
@@ -113,7 +113,7 @@ impl AdminHandler {
         let signed = state
             .newest_authority()
             .filter(|record| external::external_issuer(record).is_some());
-        let renewal_due = signed.is_some_and(|record| external::is_renewal_due(record, self.parts.now()));
+        let renewal_due = signed.is_some_and(|record| external::is_renewal_due(record, self.context.now()));
         let (next, waits_for) = self.describe_next_step(state, stage);
         let by_hand = "sign the output of `isthmus ca request`, then run `isthmus ca import`";
         let signing = signer.map_or(by_hand, |_| "waiting for the signer");
@@ -124,7 +124,7 @@ impl AdminHandler {
         };
         let is_expired = state
             .authority()
-            .is_some_and(|record| record.not_after <= self.parts.now());
+            .is_some_and(|record| record.not_after <= self.context.now());
         let next = if is_expired {
             format!("the issuing certificate has expired, so workloads get no certificates\n{next}")
         } else {
@@ -153,7 +153,7 @@ impl AdminHandler {
 
     /// The rotation's next step, and the peers that it waits for.
     fn describe_next_step(&self, state: &CatalogState, stage: &str) -> (String, Vec<String>) {
-        let context = &self.parts;
+        let context = &self.context;
         let now = context.now();
         let known = node::read_rotation_snapshot(state, &context.federation, &*context.local_region());
         let step = known.map(|known| node::next_rotation_action(&known, now, context.config.rotation));

@@ -38,7 +38,7 @@ impl AdminHandler {
     }
 
     async fn find_unreachable_targets(&self, state: &CatalogState) -> UnreachableTargets {
-        let is_lost = |region: &RegionId| !self.parts.federation.status(region).connected;
+        let is_lost = |region: &RegionId| !self.context.federation.status(region).connected;
         let lost = state.peers().map(|peer| peer.record.region.clone()).filter(is_lost);
         let lost: BTreeSet<_> = lost.collect();
         // Proxy ejections are needed only for disconnected peer regions; connected ones report readiness themselves.

@@ -38,7 +38,7 @@ const QUORUM_WAIT: Duration = Duration::from_secs(3);
 
 impl AdminHandler {
     pub(crate) async fn diagnose(&self, _: pb::DiagnoseRequest) -> ApiResult<pb::NodeFacts> {
-        let context = &self.parts;
+        let context = &self.context;
         let busy = |_| RegistryApiError::Busy {
             what: "diagnoses",
             bound: DIAGNOSES_MAX,
@@ -97,7 +97,7 @@ impl AdminHandler {
 
     /// Attempts a linearizable read and returns the error, if any.
     async fn probe_quorum(&self) -> Option<String> {
-        match tokio::time::timeout(QUORUM_WAIT, self.parts.replica.linearize()).await {
+        match tokio::time::timeout(QUORUM_WAIT, self.context.replica.linearize()).await {
             Ok(Ok(_)) => None,
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(format!("no leader confirmed a read within {QUORUM_WAIT:?}")),
@@ -111,7 +111,7 @@ impl AdminHandler {
             not_before_ms: not_before.0,
             not_after_ms: not_after.0,
         };
-        let (svid, domain) = (self.parts.identity.svid(), self.parts.trust_domain.to_string());
+        let (svid, domain) = (self.context.identity.svid(), self.context.trust_domain.to_string());
         let mut all = vec![row("node", &svid.id().to_string(), svid.not_before(), svid.not_after())];
         if let Some(authority) = state.authority() {
             let validity = authority.chain.first().and_then(|der| parse_validity_period(der));
@@ -128,9 +128,9 @@ impl AdminHandler {
     /// The local and peer trust domains for which this node has trust anchors.
     fn trusted_domains(&self, state: &CatalogState) -> Vec<String> {
         let peers = state.peers().map(|peer| peer.record.bundle.trust_domain());
-        let domains = std::iter::once(&self.parts.trust_domain).chain(peers);
+        let domains = std::iter::once(&self.context.trust_domain).chain(peers);
         let has_anchors = |domain: &&mesh::identity::TrustDomain| {
-            let bundle = self.parts.identity.bundle(domain);
+            let bundle = self.context.identity.bundle(domain);
             bundle.is_some_and(|bundle| bundle.anchors().len() > 0)
         };
         to_strings(domains.filter(has_anchors))

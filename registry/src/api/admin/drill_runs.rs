@@ -7,23 +7,23 @@ use crate::{authz::CallerRole, context::ApiResult, drill, error::check_parsed_fi
 
 impl AdminHandler {
     pub(crate) async fn run_drill(&self, request: pb::RunDrillRequest) -> ApiResult<pb::DrillRun> {
-        Box::pin(drill::start_run(&self.parts, request, &self.operator)).await
+        Box::pin(drill::start_run(&self.context, request, &self.operator)).await
     }
 
     pub(crate) async fn get_drill_run(&self, request: pb::GetDrillRunRequest) -> ApiResult<pb::DrillRun> {
         let id = check_parsed_field("id", request.id.parse())?;
         // A request that another node has forwarded is never forwarded again.
-        drill::fetch_run(&self.parts, &id, self.who != CallerRole::Registry).await
+        drill::fetch_run(&self.context, &id, self.who != CallerRole::Registry).await
     }
 
     pub(crate) async fn list_drill_runs(&self, _: pb::ListDrillRunsRequest) -> ApiResult<pb::DrillRunList> {
-        Ok(drill::list_runs(&self.parts).await)
+        Ok(drill::list_runs(&self.context).await)
     }
 
     pub(crate) async fn evacuate(&self, request: pb::EvacuateRequest) -> ApiResult<pb::Drill> {
         if request.undo {
-            return drill::undo_evacuation(&self.parts, &request.region, &self.operator).await;
+            return drill::undo_evacuation(&self.context, &request.region, &self.operator).await;
         }
-        Box::pin(drill::order_evacuation(&self.parts, &request, &self.operator)).await
+        Box::pin(drill::order_evacuation(&self.context, &request, &self.operator)).await
     }
 }

@@ -40,9 +40,9 @@ impl AdminHandler {
             ..pb::DrillSpec::default()
         };
         let state = self.latest_state().await?;
-        drill::check_drill(&self.parts, &state, &mut spec).await?;
-        let (id, own) = (drill::generate_drill_id("drill"), &self.parts.config.region);
-        let ends_at = self.parts.now().plus(drill_length(&spec));
+        drill::check_drill(&self.context, &state, &mut spec).await?;
+        let (id, own) = (drill::generate_drill_id("drill"), &self.context.config.region);
+        let ends_at = self.context.now().plus(drill_length(&spec));
         let order = drill::build_override(id, region, percent, own, &spec.reason, ends_at);
         self.commit_drill(CatalogCommand::StartDrill(order)).await
     }
@@ -50,7 +50,7 @@ impl AdminHandler {
     pub(crate) async fn renew_drill(&self, request: pb::RenewDrillRequest) -> ApiResult<pb::Drill> {
         let id: OverrideId = check_parsed_field("id", request.id.parse())?;
         if self.is_drill_run(&id).await? {
-            return drill::renew_run(&self.parts, &id).await;
+            return drill::renew_run(&self.context, &id).await;
         }
         self.commit_drill(CatalogCommand::RenewDrill(id)).await
     }
@@ -60,8 +60,8 @@ impl AdminHandler {
         if !self.is_drill_run(&id).await? {
             return self.commit(CatalogCommand::EndDrill(id)).await;
         }
-        let revision = drill::end_run(&self.parts, &id, &self.operator).await?;
-        let mut position = self.read_position(&self.parts.replica.state(), self.parts.replica.position(), true);
+        let revision = drill::end_run(&self.context, &id, &self.operator).await?;
+        let mut position = self.read_position(&self.context.replica.state(), self.context.replica.position(), true);
         position.revision = revision.0;
         let position = Some(position);
         Ok(pb::Committed { position })
@@ -75,7 +75,7 @@ impl AdminHandler {
         }
         let listed = self.active_drills(&state).into_iter().find(|it| it.id == id.as_str());
         match listed.and_then(|listed| listed.origin.parse::<RegionId>().ok()) {
-            Some(owner) if owner != self.parts.config.region => {
+            Some(owner) if owner != self.context.config.region => {
                 let what = format!("drill {id}");
                 Err(CommandRejection::NotOwner { what, owner }.into())
             }
@@ -93,7 +93,7 @@ impl AdminHandler {
 
     /// All drills and evacuations that are in effect, including those started by peer regions.
     pub(super) fn active_drills(&self, state: &CatalogState) -> Vec<pb::Drill> {
-        drill::list_active_drills(state, self.parts.now())
+        drill::list_active_drills(state, self.context.now())
     }
 
     async fn commit_drill(&self, command: CatalogCommand) -> ApiResult<pb::Drill> {

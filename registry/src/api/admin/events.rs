@@ -18,7 +18,7 @@ impl AdminHandler {
             && let Err(unknown) = lookup::require_service(&reading.state, service)
         {
             let name = service.to_string();
-            let events = self.parts.events.list(Timestamp(0), Some(service));
+            let events = self.context.events.list(Timestamp(0), Some(service));
             if events.iter().all(|event| event.name != name) {
                 return Err(unknown);
             }
@@ -27,11 +27,11 @@ impl AdminHandler {
             0 => DEFAULT_WINDOW_MS,
             ms => i64::try_from(ms).unwrap_or(i64::MAX),
         };
-        let from = Timestamp(self.parts.now().0.saturating_sub(span));
+        let from = Timestamp(self.context.now().0.saturating_sub(span));
         Ok(pb::EventList {
             position: Some(reading.position),
-            events: self.parts.events.list(from, service.as_ref()),
-            since_ms: self.parts.events.coverage_start().0,
+            events: self.context.events.list(from, service.as_ref()),
+            since_ms: self.context.events.coverage_start().0,
         })
     }
 }

@@ -44,8 +44,8 @@ impl AdminHandler {
             }
         }
         let command = match request.replace {
-            true => replace_export_command(&service, to, self.parts.now()),
-            false => change_export_command(&state, &service, to, BTreeSet::new(), self.parts.now()),
+            true => replace_export_command(&service, to, self.context.now()),
+            false => change_export_command(&state, &service, to, BTreeSet::new(), self.context.now()),
         };
         self.commit_export(&service, command).await
     }
@@ -62,7 +62,7 @@ impl AdminHandler {
             let hint = "isthmus exports lists them";
             return Err(lookup::not_found_error("export", &service, exports, hint));
         };
-        let (namespace, region) = (service.namespace().clone(), self.parts.config.region.clone());
+        let (namespace, region) = (service.namespace().clone(), self.context.config.region.clone());
         let of_cluster = ObjectId::new("ClusterExport", namespace, service.name(), region).ok();
         if of_cluster.is_some_and(|id| state.object_body(&id).is_some()) {
             let (namespace, name) = (service.namespace(), service.name());
@@ -82,7 +82,7 @@ impl AdminHandler {
         for region in from.iter().filter(|region| !is_named(region)) {
             lookup::require_peer(&state, region)?;
         }
-        let command = change_export_command(&state, &service, ExportAudience::Nobody, from, self.parts.now());
+        let command = change_export_command(&state, &service, ExportAudience::Nobody, from, self.context.now());
         self.commit_export(&service, command).await
     }
 
@@ -91,7 +91,7 @@ impl AdminHandler {
         let state = self.latest_state().await?;
         let export = state.export(service).map(|export| export_to_proto(export));
         // The view may not have this export yet.
-        let (view, exported) = (self.parts.views.load(), state.service(service));
+        let (view, exported) = (self.context.views.load(), state.service(service));
         let mut warnings = policies::list_failover_denials(&view, exported.as_ref().as_slice());
         warnings.extend(policies::list_deny_bypasses(&view, exported.as_ref().as_slice()));
         Ok(pb::ExportChanged {

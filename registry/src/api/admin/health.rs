@@ -14,7 +14,7 @@ impl AdminHandler {
         let reading = self.read_local().await?;
         Ok(pb::ServiceHealthList {
             position: Some(reading.position),
-            ..assess_services(&self.parts, service.as_ref()).await
+            ..assess_services(&self.context, service.as_ref()).await
         })
     }
 }

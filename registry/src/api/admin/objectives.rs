@@ -9,10 +9,12 @@ use crate::{cluster_rpc::NodeClients, context::ApiResult};
 impl AdminHandler {
     pub(crate) async fn list_objectives(&self, request: pb::ListObjectivesRequest) -> ApiResult<pb::ObjectiveList> {
         let reading = self.read_local().await?;
-        let parts = &self.parts;
+        let context = &self.context;
         let mut list = pb::ObjectiveList {
             position: Some(reading.position),
-            objectives: parts.objectives.list(&parts.views.load(), parts.now(), &parts.traffic),
+            objectives: context
+                .objectives
+                .list(&context.views.load(), context.now(), &context.traffic),
             unanswered: Vec::new(),
         };
         if request.whole_region {
@@ -21,7 +23,7 @@ impl AdminHandler {
                 admin.list_objectives(request).await
             };
             let mut others = NodeClients::default();
-            for other in others.query_all(&self.parts, ask).await {
+            for other in others.query_all(&self.context, ask).await {
                 budget::merge_objectives(&mut list.objectives, &other.objectives);
             }
             list.unanswered = others.unresponsive.into_iter().collect();

@@ -61,7 +61,7 @@ struct ApplyStep {
 
 impl AdminHandler {
     pub(crate) async fn apply(&self, request: pb::ApplyRequest) -> ApiResult<pb::ApplyReply> {
-        let (CatalogReadResult { state, position }, context) = (self.read_catalog(None).await?, &self.parts);
+        let (CatalogReadResult { state, position }, context) = (self.read_catalog(None).await?, &self.context);
         let operator = self.tenant_operator.as_ref();
         let scope = operator
             .map(|it| self.tenant_scope(Arc::clone(&state), it))
@@ -127,8 +127,8 @@ impl AdminHandler {
 
     /// Warns about the FailoverPolicies and guardrails that connected proxies cannot enforce.
     fn warn_about_older_proxies(&self, preview: &ChangePreview, steps: &mut [ApplyStep]) {
-        let failover = legacy_gaps::failover_policy_warning(&self.parts);
-        let guardrail = legacy_gaps::guardrail_warning(&self.parts);
+        let failover = legacy_gaps::failover_policy_warning(&self.context);
+        let guardrail = legacy_gaps::guardrail_warning(&self.context);
         for step in steps {
             let warning = match step.object.as_ref().and_then(|it| preview.after.object(&it.id)) {
                 Some(parsed) if matches!(parsed.rule, Spec::Failover(_)) => &failover,
@@ -160,13 +160,13 @@ impl AdminHandler {
             // the rest without it.
             if let Some(command @ (CatalogCommand::PutTenant(_) | CatalogCommand::PutImportPolicy { .. })) =
                 &step.command
-                && let Err(refusal) = state.size_limit_checker(self.parts.now()).check(command)
+                && let Err(refusal) = state.size_limit_checker(self.context.now()).check(command)
             {
                 step.reject("spec", &refusal.to_string());
             }
             steps.push(step);
         }
-        let region = &self.parts.config.region;
+        let region = &self.context.config.region;
         gateways::skip_unused_objects(state, region, &request.objects, &mut steps);
         let is_few = request.removed.len() <= SUGGESTIONS_MAX;
         for name in &request.removed {
@@ -206,7 +206,7 @@ impl AdminHandler {
                 *requests.entry(edge).or_default() += counts.requests();
             }
         }
-        reply.cut_off = preview.denied_callers(&requests, &self.parts.trust_domain);
+        reply.cut_off = preview.denied_callers(&requests, &self.context.trust_domain);
         reply.counted_ms = nodes().map(|node| node.over_ms).min().unwrap_or(0).max(1);
         reply.unanswered.clone_from(&response.unanswered);
         Ok(())
@@ -233,7 +233,7 @@ impl AdminHandler {
         if let Spec::Record(record) = rule {
             return self.put_record(state, record, step);
         }
-        let region = self.parts.config.region.clone();
+        let region = self.context.config.region.clone();
         let id = match ObjectId::new(&metadata.kind, metadata.namespace.clone(), &metadata.name, region) {
             Ok(id) => id,
             Err(error) => return step.into_rejected("kind", &error.to_string()),
@@ -249,7 +249,7 @@ impl AdminHandler {
             return step.into_rejected("kind", &format!("is written by the registry only; {instead}"));
         }
         if let Spec::DrillSchedule(schedule) = &rule
-            && let Some(problem) = find_unknown_target(state, &schedule.drill, self.parts.now())
+            && let Some(problem) = find_unknown_target(state, &schedule.drill, self.context.now())
         {
             step.warn("spec.drill", &format!("would be skipped now: {problem}"));
         }
@@ -277,7 +277,7 @@ impl AdminHandler {
         step.object = Some(ConfigObject {
             id,
             body,
-            created_at: held.map_or_else(|| self.parts.now(), |held| held.created_at),
+            created_at: held.map_or_else(|| self.context.now(), |held| held.created_at),
             generation: hold.map_or(0, |hold| hold.newest().number) + 1,
         });
         step
@@ -302,7 +302,7 @@ impl AdminHandler {
             Some(kind) => self.remove_record(state, kind, &target)?,
             None => {
                 let namespace = check_parsed_field("namespace", target.namespace.parse())?;
-                let region = self.parts.config.region.clone();
+                let region = self.context.config.region.clone();
                 let id = check_parsed_field("name", ObjectId::new(&target.kind, namespace, &target.name, region))?;
                 let id = find_earlier_istio_gateway(state, &id).unwrap_or(id);
                 let held = state.object_body(&id);
@@ -314,7 +314,7 @@ impl AdminHandler {
         };
         if step.outcome.change == "absent" {
             let known = list::list_current_objects(state, |id| id.kind() == target.kind).take(suggestions);
-            let known = known.filter(|row| row.region == self.parts.config.region.as_str());
+            let known = known.filter(|row| row.region == self.context.config.region.as_str());
             let known = known.filter_map(|row| row.name).filter(|name| name.kind == target.kind);
             let known = known.map(|name| format_object_name(&name));
             let error = lookup::not_found_error("object", format_object_name(&target), known, "isthmus get lists them");

@@ -61,7 +61,7 @@ impl AdminHandler {
         let state = self.latest_state().await?;
         let id = match tenant {
             Some(tenant) => self.build_tenant_operator_id(&state, role, tenant)?,
-            None => role.id(&self.parts.trust_domain),
+            None => role.id(&self.context.trust_domain),
         };
         let subject = CertificateSubject::new(&id, Some(name.as_str()));
         let created_at =
@@ -117,7 +117,7 @@ impl AdminHandler {
                 "isthmus tenants lists them",
             ));
         };
-        let namespace_limit = (record.region != self.parts.config.region).then(|| record.namespaces.clone());
+        let namespace_limit = (record.region != self.context.config.region).then(|| record.namespaces.clone());
         let operator = TenantOperator {
             tenant,
             role,
@@ -127,7 +127,7 @@ impl AdminHandler {
         TenantScope::new(Arc::clone(state), &operator)?;
         let too_long = "belongs to a peer, and its namespaces do not fit in a certificate; split the tenant";
         operator
-            .to_id(&self.parts.trust_domain)
+            .to_id(&self.context.trust_domain)
             .map_err(|_| invalid_field("tenant", too_long))
     }
 }

@@ -20,12 +20,12 @@ impl AdminHandler {
     pub(crate) async fn join_peer(&self, request: pb::JoinPeerRequest) -> ApiResult<pb::Peer> {
         let token = JoinToken::decode(&request.token, TokenKind::Peer)
             .map_err(|fault| RegistryApiError::Token(fault.to_string()))?;
-        let joined = Box::pin(self.parts.federation.join(&token)).await;
+        let joined = Box::pin(self.context.federation.join(&token)).await;
         let region = joined.map_err(|error| RegistryApiError::Peering(Box::new(error)))?;
         self.log_audit(&format!("peer {region}"), "none", "joined");
         let state = self.latest_state().await?;
         let peer = state.peer(&region).ok_or(RegistryApiError::Unexpected)?;
-        Ok(self.peer_status(&state, peer, &same_mesh_domains(&self.parts.views.load())))
+        Ok(self.peer_status(&state, peer, &same_mesh_domains(&self.context.views.load())))
     }
 
     pub(crate) async fn list_peers(&self, options: pb::ReadOptions) -> ApiResult<pb::PeerList> {
@@ -47,7 +47,7 @@ impl AdminHandler {
     }
 
     pub(super) fn peer_statuses(&self, state: &CatalogState) -> Vec<pb::Peer> {
-        let same_mesh = same_mesh_domains(&self.parts.views.load());
+        let same_mesh = same_mesh_domains(&self.context.views.load());
         state
             .peers()
             .map(|peer| self.peer_status(state, peer, &same_mesh))
@@ -56,7 +56,7 @@ impl AdminHandler {
 
     fn peer_status(&self, state: &CatalogState, peer: &PeerImportState, same_mesh: &[TrustDomain]) -> pb::Peer {
         let record = &peer.record;
-        let link = self.parts.federation.status(&record.region);
+        let link = self.context.federation.status(&record.region);
         let heard_at = link.heard_at.filter(|at| at.0 > 0);
         let finding = state.finding(&DivergenceSubject::Peer(record.region.clone()));
         pb::Peer {

@@ -59,7 +59,7 @@ impl AdminHandler {
 
         let state = self.latest_state().await?;
         let mut reply = pb::RevocationReply::default();
-        for other in std::iter::once(&id).chain(&state.operators_added_by(&id, self.parts.now())) {
+        for other in std::iter::once(&id).chain(&state.operators_added_by(&id, self.context.now())) {
             match state.revocation(other) {
                 Some(record) => reply.revocations.push(self.build_revocation_row(other, record)),
                 None => reply
@@ -82,7 +82,7 @@ impl AdminHandler {
         let Some(record) = state.revocation(&id) else {
             let own = state
                 .revocations()
-                .filter(|(it, _)| it.belongs_to(&self.parts.trust_domain) && it.kind() == id.kind());
+                .filter(|(it, _)| it.belongs_to(&self.context.trust_domain) && it.kind() == id.kind());
             let hint = "`isthmus revoke list` shows them, and only the region that made one can undo it; \
                         if a restore lost it, revoke it again first";
             return Err(not_found_error(
@@ -94,7 +94,7 @@ impl AdminHandler {
         };
         let row = self.build_revocation_row(&id, record);
         self.commit(RevocationChange::Undo(id).into()).await?;
-        let note = match Timestamp(row.certificates_expire_at_ms) > self.parts.now() {
+        let note = match Timestamp(row.certificates_expire_at_ms) > self.context.now() {
             true => "its unexpired certificates are valid again, including stolen copies",
             false => "its certificates have expired; outside Kubernetes it needs a new token or new credentials",
         };
@@ -110,10 +110,10 @@ impl AdminHandler {
         let call = |mut admin: AdminClient<_>| async move {
             admin.get_revocation_gaps(pb::RevocationGapsRequest { revision }).await
         };
-        let find_leader = || Some(self.parts.replica.nodes().iter().find(|it| it.leader)?.id);
+        let find_leader = || Some(self.context.replica.nodes().iter().find(|it| it.leader)?.id);
         let (leader, mut nodes) = (find_leader(), NodeClients::default());
-        let others = nodes.query_all(&self.parts, call).await;
-        let mut gaps = revocation_gaps::list_gaps(&self.parts, Revision(revision));
+        let others = nodes.query_all(&self.context, call).await;
+        let mut gaps = revocation_gaps::list_gaps(&self.context, Revision(revision));
         gaps.extend(others.into_iter().flat_map(|list| list.gaps));
         // Only the leader reports on peers, so none may have done so during an election.
         self.read_catalog(Some(options)).await?;
@@ -138,13 +138,13 @@ impl AdminHandler {
         &self,
         request: pb::RevocationGapsRequest,
     ) -> ApiResult<pb::RevocationGapList> {
-        let gaps = revocation_gaps::list_gaps(&self.parts, Revision(request.revision));
+        let gaps = revocation_gaps::list_gaps(&self.context, Revision(request.revision));
         Ok(pb::RevocationGapList { gaps })
     }
 
     /// Records that the caller has issued a certificate for operator `name`.
     pub(super) async fn record_operator(&self, name: &str, expires_at: Timestamp) -> ApiResult<()> {
-        if self.parts.replica.state().level() >= REVOCATION_LEVEL {
+        if self.context.replica.state().level() >= REVOCATION_LEVEL {
             let id = self.parse_revocation_id(RevocationKind::Operator.as_str(), name)?;
             let by = self.caller_revocation_id();
             self.commit(RevocationChange::RecordOperator { id, by, expires_at }.into())
@@ -157,7 +157,7 @@ impl AdminHandler {
     pub(super) fn build_put_token(&self, record: TokenRecord) -> CatalogCommand {
         let (digest, put) = (record.digest, CatalogCommand::PutToken(record));
         match self.caller_revocation_id() {
-            Some(by) if self.parts.replica.state().level() >= REVOCATION_LEVEL => {
+            Some(by) if self.context.replica.state().level() >= REVOCATION_LEVEL => {
                 CatalogCommand::Together(vec![RevocationChange::RecordToken { digest, by }.into(), put])
             }
             _ => put,
@@ -172,32 +172,34 @@ impl AdminHandler {
         } else {
             system::UNNAMED_ADMIN
         };
-        RevocationId::new(&self.parts.trust_domain, RevocationKind::Operator, name).ok()
+        RevocationId::new(&self.context.trust_domain, RevocationKind::Operator, name).ok()
     }
 
     fn parse_revocation_id(&self, kind: &str, name: &str) -> ApiResult<RevocationId> {
         let kind = check_parsed_field("kind", RevocationKind::parse(kind))?;
         let name = match (kind, name.split_once('/')) {
-            (RevocationKind::Workload, Some((namespace, pod))) if self.parts.pods.is_some() => {
+            (RevocationKind::Workload, Some((namespace, pod))) if self.context.pods.is_some() => {
                 let namespace = check_parsed_field("name", Namespace::parse(namespace))?;
-                WorkloadId::for_pod(&self.parts.config.node.cluster, &namespace, pod).to_string()
+                WorkloadId::for_pod(&self.context.config.node.cluster, &namespace, pod).to_string()
             }
             (RevocationKind::Workload, None) => {
-                find_workload(&self.parts.replica.state(), name).map_or_else(|_| name.to_owned(), |id| id.to_string())
+                find_workload(&self.context.replica.state(), name).map_or_else(|_| name.to_owned(), |id| id.to_string())
             }
-            (RevocationKind::Operator, _) if name == SHARED_ADMIN => {
-                self.parts.replica.state().shared_admin_name(&self.parts.trust_domain)
-            }
+            (RevocationKind::Operator, _) if name == SHARED_ADMIN => self
+                .context
+                .replica
+                .state()
+                .shared_admin_name(&self.context.trust_domain),
             _ => name.to_owned(),
         };
-        check_parsed_field("name", RevocationId::new(&self.parts.trust_domain, kind, &name))
+        check_parsed_field("name", RevocationId::new(&self.context.trust_domain, kind, &name))
     }
 
     /// Whether a service account of the system namespace is shared by operators.
     fn is_operator_account(&self, account: &str) -> bool {
         let id = SpiffeId::parse(&format!(
             "{}/ns/{}/sa/{account}",
-            self.parts.trust_domain.id(),
+            self.context.trust_domain.id(),
             system::NAMESPACE
         ));
         id.is_ok_and(|id| system::parse_system_role(&id).is_some_and(SystemRole::is_operator))
@@ -226,7 +228,7 @@ impl AdminHandler {
     /// The ID that NAMESPACE/POD stands for is in no certificate of a pod behind the shared proxy.
     async fn check_pod_has_sidecar(&self, id: &RevocationId, name: &str) -> ApiResult<()> {
         let (RevocationKind::Workload, Some((namespace, pod)), Some(pods)) =
-            (id.kind(), name.split_once('/'), &self.parts.pods)
+            (id.kind(), name.split_once('/'), &self.context.pods)
         else {
             return Ok(());
         };
@@ -250,7 +252,7 @@ impl AdminHandler {
             if caller == *id {
                 return refuse("is you; use other credentials, from `isthmus operators add NAME --role administer`");
             }
-            if !request.keep_added && state.operators_added_by(id, self.parts.now()).contains(&caller) {
+            if !request.keep_added && state.operators_added_by(id, self.context.now()).contains(&caller) {
                 return refuse("added you, so you would be revoked too; use other credentials, or --keep-added");
             }
         }
@@ -301,7 +303,7 @@ impl AdminHandler {
         let source = if list_token_accounts(state).any(|granted| granted == account) {
             "a join token that is still valid"
         } else {
-            self.parts
+            self.context
                 .pods
                 .as_ref()
                 .map(|_| "a new pod, or one behind the shared proxy,")?
@@ -315,7 +317,7 @@ impl AdminHandler {
         let is_shared_by_operators = system_account(id).is_some_and(|account| self.is_operator_account(account));
         let lifetime = match id.kind() == RevocationKind::Operator || is_shared_by_operators {
             true => OPERATOR_LIFETIME,
-            false => self.parts.config.certificates.lifetime,
+            false => self.context.config.certificates.lifetime,
         };
         pb::Revocation {
             trust_domain: id.trust_domain().to_owned(),

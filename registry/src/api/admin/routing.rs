@@ -27,8 +27,8 @@ use crate::{
 impl AdminHandler {
     pub(crate) async fn resolve(&self, request: pb::ResolveRequest) -> ApiResult<pb::ResolveReply> {
         let reading = self.read_catalog(request.read).await?;
-        let view = self.parts.views.load();
-        let config = &self.parts.config;
+        let view = self.context.views.load();
+        let config = &self.context.config;
         let from = Locality {
             region: parse_optional("from_region", &request.from_region)?.unwrap_or_else(|| config.region.clone()),
             zone: parse_optional("from_zone", &request.from_zone)?.unwrap_or_else(|| config.node.zone.clone()),
@@ -62,7 +62,7 @@ impl AdminHandler {
             let position = Some(reading.position);
             return Ok(pb::WhyReply { position, ..reply });
         }
-        let view = self.parts.views.load();
+        let view = self.context.views.load();
         let not_found = || RegistryApiError::NotFound {
             what: "service",
             id: request.destination.clone(),
@@ -76,7 +76,7 @@ impl AdminHandler {
         let headers = request.headers.iter().map(String::as_str);
         let question = SampleRequest::new(&request.destination, &request.method, &request.path, headers);
         let question = check_parsed_field("request", question)?;
-        let (own, origin) = (&self.parts.config.region, &source.locality.region);
+        let (own, origin) = (&self.context.config.region, &source.locality.region);
         let (mut entry, mut hidden, mut ejected) = (entry.clone(), Vec::new(), EjectionCounts::default());
         if origin == own {
             ejected = self.collect_ejections(&reading.state, &request.source).await;
@@ -135,7 +135,7 @@ impl AdminHandler {
             return Ok(SimulatedCaller::Known(hold.lease.identity.clone()));
         }
         let bundle = state.bundles().find(|it| *it.region() == source.locality.region);
-        let domain = bundle.map_or(&self.parts.trust_domain, |bundle| bundle.trust_domain());
+        let domain = bundle.map_or(&self.context.trust_domain, |bundle| bundle.trust_domain());
         SimulatedCaller::parse(&request.caller, domain)
     }
 
@@ -145,7 +145,7 @@ impl AdminHandler {
         if let Some(hold) = workload.as_ref().and_then(|id| state.workload(id)) {
             return Ok(RouteSource {
                 locality: Locality {
-                    region: self.parts.config.region.clone(),
+                    region: self.context.config.region.clone(),
                     zone: hold.lease.zone.clone(),
                 },
                 cluster: hold.lease.cluster.clone(),
@@ -161,14 +161,14 @@ impl AdminHandler {
             return Err(invalid_field("source", reason));
         }
         let region: RegionId = check_parsed_field("source", region.parse())?;
-        if region != self.parts.config.region && state.peer(&region).is_none() {
+        if region != self.context.config.region && state.peer(&region).is_none() {
             return Err(RegistryApiError::NotFound {
                 what: "workload or region",
                 id: text.to_owned(),
                 hint: "give a workload id of this region, or <region>[/<zone>]",
             });
         }
-        let zone = parse_optional("source", zone)?.unwrap_or_else(|| self.parts.config.node.zone.clone());
+        let zone = parse_optional("source", zone)?.unwrap_or_else(|| self.context.config.node.zone.clone());
         Ok(source_from_locality(state, Locality { region, zone }))
     }
 }

@@ -173,13 +173,13 @@ impl AdminHandler {
     /// Ejections by the proxy `source` or, if that is not a workload, by all proxies in this region.
     pub(super) async fn collect_ejections(&self, state: &CatalogState, source: &str) -> EjectionCounts {
         let named = WorkloadId::parse(source).ok().filter(|id| state.workload(id).is_some());
-        let mut reports = self.parts.replica.region_ejections().await;
+        let mut reports = self.context.replica.region_ejections().await;
         if let Some(id) = named {
             // However old its conclusions are, they decide where its next request goes.
             reports.retain(|report| report.proxy == id);
         } else if !reports.is_empty() {
             let (mut nodes, request) = (NodeClients::default(), EndpointLoadRequest { clients: true });
-            let loads = Box::pin(region_loads(&self.parts, &mut nodes, request)).await;
+            let loads = Box::pin(region_loads(&self.context, &mut nodes, request)).await;
             keep_current_reports(state, &loads.clients, &mut reports);
         }
         let mut ejected = EjectionCounts::default();

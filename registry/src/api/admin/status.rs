@@ -29,7 +29,7 @@ const CA_EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 3600);
 impl AdminHandler {
     pub(crate) async fn get_status(&self, request: pb::StatusRequest) -> ApiResult<pb::Status> {
         let reading = self.read_catalog(request.read).await?;
-        let (state, context) = (&reading.state, &self.parts);
+        let (state, context) = (&reading.state, &self.context);
         let nodes = context.replica.probe_nodes().await;
         let (unreadable, unreachable_gateways) = tokio::join!(
             policies::collect_policy_warnings(context, &nodes),

@@ -29,10 +29,10 @@ impl AdminHandler {
                     .ok_or(unknown)?;
             }
         }
-        let mut reply = self.parts.traffic.taps.poll_tap(tap, &request.peer)?;
+        let mut reply = self.context.traffic.taps.poll_tap(tap, &request.peer)?;
         reply.position = Some(reading.position);
         for seen in &mut reply.sightings {
-            self.parts.config.region.as_str().clone_into(&mut seen.proxy_region);
+            self.context.config.region.as_str().clone_into(&mut seen.proxy_region);
         }
         if request.whole_region {
             request.whole_region = false;
@@ -41,7 +41,7 @@ impl AdminHandler {
                 async move { admin.tap_requests(request).await }
             };
             let mut others = NodeClients::default();
-            for other in others.query_all(&self.parts, ask).await {
+            for other in others.query_all(&self.context, ask).await {
                 reply.sightings.extend(other.sightings);
                 reply.left_out += other.left_out;
                 reply.proxies += other.proxies;
@@ -55,8 +55,8 @@ impl AdminHandler {
     /// Taps requests in peer regions. Only the leader has streams to peers.
     pub(crate) async fn tap_peers(&self, request: pb::TapRequest) -> ApiResult<pb::TapReply> {
         let tap = extract_tap_filter(&request)?;
-        if self.parts.replica.position().is_leader {
-            return Ok(peer_traffic::tap_all_peers(&self.parts, &tap).await);
+        if self.context.replica.position().is_leader {
+            return Ok(peer_traffic::tap_all_peers(&self.context, &tap).await);
         }
         // Forward at most once: a forwarded request has `whole_region` unset.
         let forwarded = pb::TapRequest {
@@ -65,11 +65,11 @@ impl AdminHandler {
         };
         let call = |mut admin: AdminClient<_>| async move { admin.tap_peers(forwarded).await };
         if request.whole_region
-            && let Some(reply) = query_leader(&self.parts, call).await
+            && let Some(reply) = query_leader(&self.context, call).await
         {
             return Ok(reply);
         }
-        let state = self.parts.replica.state();
+        let state = self.context.replica.state();
         Ok(pb::TapReply {
             silent: to_strings(state.peers().map(|peer| &peer.record.region)),
             ..pb::TapReply::default()

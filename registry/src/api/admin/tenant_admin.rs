@@ -51,7 +51,7 @@ impl TenantMethods for TenantAdmin {
     async fn get_status(&self, request: pb::StatusRequest) -> ApiResult<pb::Status> {
         let mut status = self.scope.filter_status(self.handler.get_status(request).await?);
         // Evacuations and region-wide drills affect the tenant, although their warnings name none of its services.
-        let context = &self.handler.parts;
+        let context = &self.handler.context;
         for drill in self.handler.active_drills(&context.replica.state()) {
             if self.scope.is_affected_by(&drill) && !status.warnings.iter().any(|text| text.contains(&drill.id)) {
                 status.warnings.push(describe_running_drill(&drill, context.now()));

@@ -24,7 +24,7 @@ impl AdminHandler {
         }
         let layout = self.tenant_row_layout();
         let row = |tenant: &Arc<Tenant>| {
-            let grant = self.parts.replica.quota_coordinator().tenant_grant(&tenant.id);
+            let grant = self.context.replica.quota_coordinator().tenant_grant(&tenant.id);
             let (cap, uses) = grant.map_or_else(Default::default, |grant| (grant.cap, grant.uses));
             let uses = uses.into_iter().map(|(region, used, refused)| pb::TenantUse {
                 region: region.to_string(),
@@ -53,7 +53,7 @@ impl AdminHandler {
     /// Picks the response layout. Clients of 0.1.0 and 0.2.0 send identical requests but reject each other's layout.
     /// The only hint is the certificate: 0.1.0 had only the default operator.
     fn tenant_row_layout(&self) -> pb::TenantRowLayout {
-        let default_operator = system::operator_id(&self.parts.trust_domain);
+        let default_operator = system::operator_id(&self.context.trust_domain);
         match default_operator.workload() {
             Some((_, account)) if account.as_str() != &*self.operator => pb::TenantRowLayout::CurrentAndRelease02,
             _ => pb::TenantRowLayout::Current,
@@ -64,7 +64,7 @@ impl AdminHandler {
         let mut tenant = request.tenant.ok_or_else(|| WireError::new("tenant", "is missing"))?;
         if tenant.region.is_empty() {
             // Default to this region as the tenant's home.
-            tenant.region = self.parts.config.region.to_string();
+            tenant.region = self.context.config.region.to_string();
         }
         self.commit(CatalogCommand::PutTenant(tenant.try_into()?)).await
     }

@@ -38,8 +38,8 @@ impl AdminHandler {
             service_account,
         };
         // Validate now, so that no token is issued that could not be redeemed.
-        let id = attest::approve_identity(AttestationProof::Token(&grant), &self.parts.trust_domain)?.id;
-        check_token_usable(&self.parts.replica.state(), &id, None)?;
+        let id = attest::approve_identity(AttestationProof::Token(&grant), &self.context.trust_domain)?.id;
+        check_token_usable(&self.context.replica.state(), &id, None)?;
         if self.personal_expiry.is_some() && system::parse_system_role(&id).is_some_and(SystemRole::is_operator) {
             let error = "is an operator's role, and its certificate would expire after yours; \
                          use `isthmus operators add`";
@@ -50,7 +50,7 @@ impl AdminHandler {
 
     pub(crate) async fn create_peer_token(&self, request: pb::CreatePeerTokenRequest) -> ApiResult<pb::Token> {
         let for_region = parse_optional("for_region", &request.for_region)?;
-        if for_region.as_ref() == Some(&self.parts.config.region) {
+        if for_region.as_ref() == Some(&self.context.config.region) {
             return Err(invalid_field("for_region", "is this region; name the other one"));
         }
         let grant = TokenGrant::Peer { for_region };
@@ -76,7 +76,7 @@ impl AdminHandler {
             let reason = format!("exceeds {} (30 days)", TTL_MAX.as_secs());
             return Err(invalid_field("ttl_seconds", reason));
         }
-        let context = &self.parts;
+        let context = &self.context;
         let state = context.replica.state();
         let bundle = state.own_bundle().ok_or(RegistryApiError::Empty)?;
         let secret = TokenSecret::generate().map_err(|error| RegistryApiError::Authority(error.to_string()))?;

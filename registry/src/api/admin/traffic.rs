@@ -44,12 +44,12 @@ impl AdminHandler {
             ..pb::TrafficReply::default()
         };
         if request.unreadable_only {
-            reply.unreadable = policies::list_unreadable_objects(&self.parts);
+            reply.unreadable = policies::list_unreadable_objects(&self.context);
             return Ok(reply);
         }
-        let traffic = &self.parts.traffic;
+        let traffic = &self.context.traffic;
         if request.recent_only {
-            reply.recent = Some(summarize_node(&self.parts));
+            reply.recent = Some(summarize_node(&self.context));
             return Ok(reply);
         }
         if request.course {
@@ -77,7 +77,7 @@ impl AdminHandler {
         if request.whole_region {
             let mut others = NodeClients::default();
             request.whole_region = false;
-            reply.nodes = others.query_traffic(&self.parts, &request).await;
+            reply.nodes = others.query_traffic(&self.context, &request).await;
             reply.unanswered = others.unresponsive.into_iter().collect();
             let peers = self.peer_statuses(&reading.state).into_iter();
             let silent = peers.filter(|peer| !peer.connected).map(|peer| pb::SilentPeer {
@@ -93,16 +93,16 @@ impl AdminHandler {
     }
 
     pub(crate) async fn get_drill_traffic(&self, query: DrillTrafficQuery) -> ApiResult<DrillTrafficReport> {
-        Ok(self.parts.report_drill_traffic(&query))
+        Ok(self.context.report_drill_traffic(&query))
     }
 
     pub(crate) async fn take_visits(&self, request: pb::TakeVisitsRequest) -> ApiResult<pb::TrafficReply> {
         let region = check_parsed_field("region", request.region.parse())?;
         Ok(pb::TrafficReply {
             traffic: self
-                .parts
+                .context
                 .traffic
-                .take_peer_reports(&region, &self.parts.replica.state()),
+                .take_peer_reports(&region, &self.context.replica.state()),
             ..pb::TrafficReply::default()
         })
     }

@@ -30,7 +30,7 @@ impl AdminHandler {
     }
 
     pub(super) fn trust_domain_statuses(&self, state: &CatalogState) -> Vec<pb::TrustDomainStatus> {
-        let now = self.parts.now();
+        let now = self.context.now();
         state
             .foreign_domains()
             .map(|record| build_status(record, now))
@@ -43,8 +43,8 @@ impl AdminHandler {
     ) -> ApiResult<pb::TrustDomainStatus> {
         let name: TrustDomain = check_parsed_field("name", request.name.parse())?;
         let (endpoint, may_call) = (parse_endpoint(&request)?, parse_set("may_call", &request.may_call)?);
-        let bootstrap = parse_bootstrap_bundle(&request.bundle, &name, &endpoint, &self.parts.config.region)?;
-        let (state, now) = (self.latest_state().await?, self.parts.now());
+        let bootstrap = parse_bootstrap_bundle(&request.bundle, &name, &endpoint, &self.context.config.region)?;
+        let (state, now) = (self.latest_state().await?, self.context.now());
         check_parsed_field("name", state.check_foreign_name(&name))?;
         let record = match state.foreign_domain(&name) {
             // Without a fetch, so that access can be withdrawn while the endpoint is down.
@@ -54,7 +54,7 @@ impl AdminHandler {
                 record
             }
             _ => {
-                let fetched = fetch_bundle(&self.parts, &name, &endpoint, bootstrap).await;
+                let fetched = fetch_bundle(&self.context, &name, &endpoint, bootstrap).await;
                 let bundle =
                     fetched.map_err(|error| invalid_field("url", format!("cannot fetch the bundle: {error}")))?;
                 // A poll may have been committed during the fetch.

@@ -9,7 +9,7 @@ impl AdminHandler {
     pub(crate) async fn what_if(&self, request: pb::WhatIfRequest) -> ApiResult<pb::Prediction> {
         let (region, service) = what_if::validate_request(&request)?;
         let state = self.read_local().await?.state;
-        if region != self.parts.config.region {
+        if region != self.context.config.region {
             lookup::require_peer(&state, &region)?;
         }
         if let Some(service) = service {
@@ -17,12 +17,12 @@ impl AdminHandler {
         }
         match self.who {
             // Another node has forwarded the call. Nodes that disagree about the leader must not pass it around.
-            CallerRole::Registry => what_if::predict_on_this_node(&self.parts, &request).await,
-            _ => what_if::predict(&self.parts, &request).await,
+            CallerRole::Registry => what_if::predict_on_this_node(&self.context, &request).await,
+            _ => what_if::predict(&self.context, &request).await,
         }
     }
 
     pub(crate) async fn list_endpoint_load(&self, request: pb::EndpointLoadRequest) -> ApiResult<pb::EndpointLoadList> {
-        Ok(node_loads(&self.parts, &request))
+        Ok(node_loads(&self.context, &request))
     }
 }

@@ -47,7 +47,7 @@ impl AdminHandler {
         let Some(id) = id else {
             return step.reject(&path, "needs a shorter object name");
         };
-        if expires_at <= self.parts.now() {
+        if expires_at <= self.context.now() {
             // Not an error, so that a directory with an expired object can still be applied.
             (step.command, step.object) = (None, None);
             "skipped".clone_into(&mut step.outcome.change);
@@ -82,14 +82,14 @@ impl AdminHandler {
             namespace => namespace,
         };
         let name = format!("{}.{}", target.kind.to_ascii_lowercase(), target.name);
-        let region = self.parts.config.region.clone();
+        let region = self.context.config.region.clone();
         ObjectId::new(ObjectExpiry::KIND, namespace.parse().ok()?, &name, region).ok()
     }
 
     /// Undoes a temporary change. Returns the reasons if the earlier version is no longer valid.
     async fn expire_object(&self, id: &ObjectId) -> ApiResult<Vec<String>> {
         let state = self.latest_state().await?;
-        let Some(expiry) = find_pending_expiry(&state, id).filter(|it| it.expires_at <= self.parts.now()) else {
+        let Some(expiry) = find_pending_expiry(&state, id).filter(|it| it.expires_at <= self.context.now()) else {
             return Ok(Vec::new());
         };
         let target = pb::ObjectName {

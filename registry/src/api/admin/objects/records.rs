@@ -37,8 +37,8 @@ impl AdminHandler {
         let command = match record {
             RecordSpec::Tenant(id, namespaces, quota) => {
                 let region = state.tenant(&id).map(|tenant| tenant.region.clone());
-                let region = region.unwrap_or_else(|| self.parts.config.region.clone());
-                if region != self.parts.config.region {
+                let region = region.unwrap_or_else(|| self.context.config.region.clone());
+                if region != self.context.config.region {
                     let text = format!("tenant {id} belongs to region {region}; change it there");
                     step.reject("metadata.name", &text);
                 }
@@ -67,7 +67,7 @@ impl AdminHandler {
                 CatalogCommand::PutExport(Export {
                     service,
                     to,
-                    created_at: self.parts.now(),
+                    created_at: self.context.now(),
                 })
             }
             RecordSpec::Import(peer, services) => {

@@ -157,9 +157,9 @@ impl AdminHandler {
         request: &pb::WhyRequest,
         source: RouteSource,
     ) -> ApiResult<pb::WhyReply> {
-        let (external, view) = (ExternalRequest::parse(request)?, self.parts.views.load());
+        let (external, view) = (ExternalRequest::parse(request)?, self.context.views.load());
         let region = &source.locality.region;
-        if *region != self.parts.config.region {
+        if *region != self.context.config.region {
             let reason = format!("only {region} knows its Gateways; run the command against that region's registry");
             return Err(invalid_field("source", reason));
         }
@@ -195,7 +195,7 @@ impl AdminHandler {
         let workload = PolicyWorkload {
             namespace: selector.namespace().clone(),
             labels: source.client.labels.clone(),
-            mesh: vec![self.parts.trust_domain.clone()],
+            mesh: vec![self.context.trust_domain.clone()],
         };
         let access = external.predict_access(&view, listener, &workload, selector);
         let (mut reply, is_http) = (pb::WhyReply::default(), listener.protocol.is_http());
@@ -219,7 +219,7 @@ impl AdminHandler {
                     Some(ingress) if request.caller.is_empty() => {
                         SimulatedCaller::Known(ingress.lease.identity.clone())
                     }
-                    _ => SimulatedCaller::parse(&request.caller, &self.parts.trust_domain)?,
+                    _ => SimulatedCaller::parse(&request.caller, &self.context.trust_domain)?,
                 };
                 let ejected = self
                     .collect_ejections(state, ingress.map_or("", |it| it.lease.id.as_str()))
