@@ -15,7 +15,7 @@ on:
       - lab/src/kind.rs
       - lab/src/kind/**
       - proxy/src/shared/**
-      - registry/src/pod_directory.rs
+      - registry/src/identity/pod_directory.rs
       - tests/kind/**
 
 permissions: {}
