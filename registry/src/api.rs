@@ -14,6 +14,7 @@ mod pod_address;
 mod register;
 mod rejoin;
 mod send_limit;
+mod tenant_scope;
 pub mod watch;
 
 pub(crate) use admin::{AdminApi, AdminHandler, diagnose::DIAGNOSES_MAX, objects::expiry::expire_objects};

@@ -28,17 +28,21 @@ use self::{
 use crate::{
     api::{self, peer_messages},
     config::Config,
-    context::NodeContext,
+    discovery::registration::DuplicateIdDetector,
     federation::{self, FederationHandle},
-    machine::NodeEnvironment,
-    metrics::RegistryMetrics,
+    measurements::observe::{events::EventRecorder, traffic::TrafficStore},
     node::{
-        ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
+        context::NodeContext,
+        environment::NodeEnvironment,
+        lifecycle::{
+            ConfiguredSigner, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError, replace_damaged_member,
+        },
+        metrics::RegistryMetrics,
     },
-    observe::{events::EventRecorder, traffic::TrafficStore},
-    raft::{GrpcTransport, RaftReplica, ReplicaCheck, ReplicaEnv, storage::ReplicaStorage},
-    registration::DuplicateIdDetector,
-    watch::WatchHub,
+    store::{
+        raft::{GrpcTransport, RaftReplica, ReplicaCheck, ReplicaEnv, storage::ReplicaStorage},
+        watch::WatchHub,
+    },
 };
 
 /// Extra time after the drain deadline for the replica to close its database.

@@ -24,8 +24,8 @@ pub use self::{
     signer::{SignerBackend, SignerConfig},
 };
 use crate::{
-    authority::{CaSigner, external::ExternalCaContext, rotate::RotationTiming},
-    raft,
+    identity::authority::{CaSigner, external::ExternalCaContext, rotate::RotationTiming},
+    store::raft,
 };
 
 /// Default ports, chosen to be familiar to Istio users.

@@ -10,12 +10,16 @@ use tracing::warn;
 
 use self::RetryHint::{Later, Never, ReadFirst};
 use crate::{
-    authority::{AuthorityError, attest::AttestationError, pods::PodAuthError},
-    authz::MethodAuthzError,
-    catalog::CommandRejection,
+    discovery::registration::RegistrationError,
     federation::PeerJoinError,
-    raft::{membership::MembershipError, propose::ProposeError},
-    registration::RegistrationError,
+    identity::{
+        authority::{AuthorityError, attest::AttestationError, pods::PodAuthError},
+        authz::MethodAuthzError,
+    },
+    store::{
+        catalog::CommandRejection,
+        raft::{membership::MembershipError, propose::ProposeError},
+    },
 };
 
 /// Metadata key of the retry hint.

@@ -42,8 +42,8 @@ pub use local_region::{LocalRegion, RaftLocalRegion};
 pub use server::FederationApi;
 pub use slot::PeerStatus;
 
-pub use crate::catalog::merge;
-use crate::{raft::RaftReplica, watch::WatchHub};
+pub use crate::store::catalog::merge;
+use crate::store::{raft::RaftReplica, watch::WatchHub};
 
 #[doc(hidden)]
 pub use crate::compat::federation::*;

@@ -11,9 +11,9 @@ use prost::Message as _;
 use proto::{federation::v1 as federation, raft::v1 as raft, registry::v1 as pb};
 
 use crate::{
-    authority::{IssuingCa, external},
+    discovery::registration::{RegistrationValidator, WorkloadLimits},
     federation::export::RegionDescriptor,
-    registration::{RegistrationValidator, WorkloadLimits},
+    identity::authority::{IssuingCa, external},
 };
 
 /// The region of the registry that the fuzzer simulates.
@@ -69,7 +69,7 @@ pub fn agent_message(bytes: &[u8]) -> bool {
 /// Decodes the bytes as each kind of Raft request.
 pub fn raft_request(bytes: &[u8]) {
     let body = raft::Payload::decode(bytes).map_or_else(|_| bytes.to_vec(), |payload| payload.body.to_vec());
-    crate::raft::fuzz_requests(&body);
+    crate::store::raft::fuzz_requests(&body);
 }
 
 /// Decodes the bytes as a peering request and as a federation stream message.

@@ -1,57 +1,38 @@
 //! The registry: one region's Raft-replicated catalog, federated with the registries of other regions.
 //!
-//! A change is proposed by `ingest`, committed by [`raft`], applied by [`catalog`] and published by [`watch`]. `app`
-//! assembles a running node, `node` creates and joins nodes, and `api` serves clients.
+//! `store` replicates the catalog, `discovery` fills it, and [`federation`] shares it with other regions. `identity` says
+//! who a caller is. `measurements` holds what proxies report, and `operations` acts on it. [`api`] serves all of this,
+//! and `app` assembles it into a running `node`.
 
 pub mod api;
 mod app;
-pub mod authority;
-pub mod authz;
-pub mod catalog;
-mod cluster_rpc;
-mod codec;
 mod compat;
 pub mod config;
-mod context;
-mod direct;
-mod diversions;
-mod drill;
-mod drill_monitor;
-mod ejections;
+mod discovery;
 mod error;
 pub mod federation;
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
-mod health;
-pub mod ingest;
-mod legacy;
-mod lookup;
-mod machine;
-mod metrics;
-mod monitor;
+mod identity;
+mod measurements;
 mod node;
-mod observe;
-mod outcomes;
-pub mod pod_directory;
-pub mod quota;
-pub mod raft;
-mod registration;
-mod rollout;
-mod tags;
-mod tenant_scope;
-pub mod watch;
-mod what_if;
+mod operations;
+mod store;
 
 pub use app::{Running, run, start, start_on};
 pub use config::Config;
-pub use context::Addresses;
-pub use machine::NodeEnvironment;
-pub use metrics::RegistryMetrics;
-pub use node::{
+pub use discovery::ingest;
+pub use identity::{authority, authz, pod_directory};
+pub use measurements::quota;
+pub use node::context::Addresses;
+pub use node::environment::NodeEnvironment;
+pub use node::lifecycle::{
     InitReport, NodeJoinCredential, RegistryNodeError, forget_node, init_region, init_region_with_signer, is_new_node,
     restore_node,
 };
+pub use node::metrics::RegistryMetrics;
+pub use store::{catalog, raft, watch};
 
 #[doc(hidden)]
 pub use crate::compat::root::*;

@@ -47,12 +47,14 @@ use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use self::tenant_admin::TenantAdmin;
 use crate::{
-    authz::{CallerRole, with_grpc_methods},
-    catalog::{CatalogCommand, CatalogState},
-    context::{ApiResult, NodeContext},
     error::RegistryApiError,
-    lookup,
-    raft::ReplicaPosition,
+    identity::authz::{CallerRole, with_grpc_methods},
+    node::context::{ApiResult, NodeContext},
+    operations::lookup,
+    store::{
+        catalog::{CatalogCommand, CatalogState},
+        raft::ReplicaPosition,
+    },
 };
 
 /// Implements the admin API for one caller. Cheap to clone.

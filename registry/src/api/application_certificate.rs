@@ -13,11 +13,10 @@ use tracing::info;
 
 use super::certificate::{remaining_certificate_lifetime, sign_csr};
 use crate::{
-    authority::CertificateSubject,
-    catalog::SPIFFE_LEVEL,
-    context::{ApiResult, NodeContext},
     error::RegistryApiError,
-    raft::propose::ProposeError,
+    identity::authority::CertificateSubject,
+    node::context::{ApiResult, NodeContext},
+    store::{catalog::SPIFFE_LEVEL, raft::propose::ProposeError},
 };
 
 pub(crate) struct ApplicationCertificateApi(pub(crate) Arc<NodeContext>);

@@ -11,7 +11,7 @@ use axum::{
 use http::{StatusCode, header::CONTENT_TYPE};
 use mesh::identity::TrustBundle;
 
-use crate::{config::BUNDLE_REFRESH_HINT, context::NodeContext};
+use crate::{config::BUNDLE_REFRESH_HINT, node::context::NodeContext};
 
 pub(crate) fn build_bundle_router(context: Arc<NodeContext>) -> Router {
     Router::new().route("/", get(serve_bundle)).with_state(context)

@@ -18,16 +18,15 @@ use tracing::info;
 use super::rejoin::{ReturningMachine, is_certificate_chain};
 use crate::{
     api::fields::{invalid_field, parse_optional},
-    authority::{
+    discovery::{direct::FrontedAddress, registration::RegistrationError},
+    error::RegistryApiError,
+    identity::authority::{
         CertificateSubject, IssuingCa, OPERATOR_LIFETIME,
         attest::{self, AttestationProof},
         pods::{PodAuthError, PodIdentity, is_pod_token},
     },
-    catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenDigest, TokenGrant},
-    context::{ApiResult, NodeContext},
-    direct::FrontedAddress,
-    error::RegistryApiError,
-    registration::RegistrationError,
+    node::context::{ApiResult, NodeContext},
+    store::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenDigest, TokenGrant},
 };
 
 /// Far more than a CSR with one key needs.

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, str::FromStr};
 use mesh::model::WireError;
 
 use crate::{
-    context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
+    node::context::ApiResult,
 };
 
 pub(super) fn invalid_field(name: &'static str, reason: impl ToString) -> RegistryApiError {

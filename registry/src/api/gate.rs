@@ -26,10 +26,10 @@ use tonic::Status;
 use tracing::info;
 
 use crate::{
-    authz::{self, CallerRole},
     config::LimitConfig,
     error::RegistryApiError,
-    metrics::metric_handles,
+    identity::authz::{self, CallerRole},
+    node::metrics::metric_handles,
 };
 
 /// Request size limit for unauthenticated callers. Far more than a CSR or a peering request needs.

@@ -22,9 +22,9 @@ use tonic::{Code, Status};
 
 use super::AdminHandler;
 use crate::{
-    authz::HTTP_ENDPOINTS,
-    context::ApiResult,
     error::{RegistryApiError, is_retryable_status},
+    identity::authz::HTTP_ENDPOINTS,
+    node::context::ApiResult,
 };
 
 /// Longer than a linearizable read may take during an election.

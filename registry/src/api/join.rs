@@ -19,17 +19,19 @@ use super::{
 };
 use crate::{
     api::fields::invalid_field,
-    authority::{
+    error::{RegistryApiError, check_parsed_field},
+    identity::authority::{
         CertificateSubject,
         attest::{self, AttestationProof},
         pods::is_pod_token,
     },
-    catalog::{CatalogCommand, CommandReply, TokenGrant},
-    context::{ApiResult, NodeContext},
-    error::{RegistryApiError, check_parsed_field},
-    raft::{
-        JoinHandler, NodeAddresses, NodeStatus,
-        membership::{self, JOIN_TIMEOUT},
+    node::context::{ApiResult, NodeContext},
+    store::{
+        catalog::{CatalogCommand, CommandReply, TokenGrant},
+        raft::{
+            JoinHandler, NodeAddresses, NodeStatus,
+            membership::{self, JOIN_TIMEOUT},
+        },
     },
 };
 

@@ -17,8 +17,11 @@ use tracing::debug;
 
 use super::AdminHandler;
 use crate::{
-    catalog::CatalogState, context::NodeContext, drill_monitor, federation::PeerSideMessage,
-    monitor::peer_traffic::SIGHTINGS_MAX, observe::traffic::remote_serving_region, what_if,
+    federation::PeerSideMessage,
+    measurements::observe::traffic::remote_serving_region,
+    node::context::NodeContext,
+    operations::{drill_monitor, monitor::peer_traffic::SIGHTINGS_MAX, what_if},
+    store::catalog::CatalogState,
 };
 
 /// Capacity of the queue of incoming peer messages. When it is full, peer streams wait.
@@ -122,7 +125,7 @@ mod tests {
     use mesh::model::ExportAudience;
 
     use super::*;
-    use crate::catalog::{
+    use crate::store::catalog::{
         CatalogCommand, ImportSet,
         testing::{
             TestCatalog, build_export_audience, build_import_set, build_peer_record, build_service,

@@ -7,7 +7,7 @@ use mesh::model::ClusterId;
 use proto::registry::v1::{self as pb, pod_addresses_server::PodAddresses};
 use tonic::{Request, Response, Status};
 
-use crate::pod_directory::PodDirectory;
+use crate::identity::pod_directory::PodDirectory;
 
 /// Maximum addresses per call.
 const ADDRESSES_MAX: usize = 256;
@@ -59,7 +59,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::pod_directory::{ClusterPod, PodDirectoryError, PodSnapshot};
+    use crate::identity::pod_directory::{ClusterPod, PodDirectoryError, PodSnapshot};
 
     /// Has a pod with a sidecar at 10.0.0.1 and one without at 10.0.0.2, and cannot answer for 10.0.0.9.
     struct FakeDirectory;

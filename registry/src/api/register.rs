@@ -7,7 +7,7 @@ use proto::registry::v1::{self as pb, register_server::Register};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::ingest::AgentStreams;
+use crate::discovery::ingest::AgentStreams;
 
 pub(crate) struct RegisterApi(pub(crate) Arc<AgentStreams>);
 

@@ -17,10 +17,10 @@ use tracing::info;
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
 use crate::{
-    authority::parse_validity_period,
-    catalog::{CatalogState, cutoff::CredentialCutoff},
-    context::{ApiResult, NodeContext},
     error::RegistryApiError,
+    identity::authority::parse_validity_period,
+    node::context::{ApiResult, NodeContext},
+    store::catalog::{CatalogState, cutoff::CredentialCutoff},
 };
 
 /// Why a machine needs a person.

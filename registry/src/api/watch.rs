@@ -1,4 +1,4 @@
-//! The `Watch` gRPC service: authorizes subscribers and streams updates to them. `crate::watch` builds the updates.
+//! The `Watch` gRPC service: authorizes subscribers and streams updates to them. `crate::store::watch` builds the updates.
 //!
 //! The service is handwritten instead of generated, because updates are encoded once and shared between subscribers.
 
@@ -39,7 +39,7 @@ use self::{
     stream::{FirstUpdatePermit, WatchRequestStream, WatchResponseBody},
 };
 use super::send_limit::LargeResponseLimiter;
-use crate::{
+use crate::store::{
     catalog::CatalogState,
     legacy::ClientVersion,
     watch::{WatchHub, WatchScope, WatchSubscriber},

@@ -14,16 +14,20 @@ use tokio::sync::mpsc;
 
 use crate::{
     api::peer_messages,
-    context::NodeContext,
-    drill,
     federation::PeerSideMessage,
-    health,
-    monitor::{
-        consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::update_gauges, legacy_gaps,
-        peer_traffic, pod_watch, saving, workload_entries,
+    measurements::health,
+    node::{
+        context::NodeContext,
+        lifecycle::{self, CaRotationTask, CertificateRenewalTask},
     },
-    node::{self, CaRotationTask, CertificateRenewalTask},
-    rollout,
+    operations::{
+        drill,
+        monitor::{
+            consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::update_gauges, legacy_gaps,
+            peer_traffic, pod_watch, saving, workload_entries,
+        },
+        rollout,
+    },
 };
 
 /// Spawns the tasks that run for the node's lifetime.
@@ -57,7 +61,7 @@ pub(super) fn spawn_background_tasks(
     spawn("pod-watch", Ignore, pod_watch::monitor_pod_watch(node()).boxed());
     spawn("foreign-bundles", StopProcess, poll_foreign_bundles(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
-    spawn("announce", Ignore, node::announce_addresses(node()).boxed());
+    spawn("announce", Ignore, lifecycle::announce_addresses(node()).boxed());
     spawn("gauges", StopProcess, update_gauges(node(), metrics.clone()).boxed());
     let quotas = context.replica.quota_coordinator().clone();
     let quotas = quotas.run(context.replica.clone(), tasks.shutdown().clone());

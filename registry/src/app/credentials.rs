@@ -7,8 +7,8 @@ use tracing::{info, warn};
 
 use crate::{
     config::Config,
-    node::{self, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError},
-    raft::RaftReplica,
+    node::lifecycle::{self, NodeDataDir, NodeJoinCredential, NodeMetadata, RegistryNodeError},
+    store::raft::RaftReplica,
 };
 
 pub(super) async fn load_metadata_or_join(
@@ -22,7 +22,7 @@ pub(super) async fn load_metadata_or_join(
             info!(node = %record.node, "this node has already joined; ignoring the invitation");
             record
         }
-        (None, Some(invitation)) => Box::pin(node::join_region(config, invitation)).await?,
+        (None, Some(invitation)) => Box::pin(lifecycle::join_region(config, invitation)).await?,
         (None, None) => return Err(RegistryNodeError::NoNode(config.data_dir.clone())),
     };
     if record.region != config.region {
@@ -54,7 +54,7 @@ pub(super) fn load_identity(
         Some(identity) => Ok((identity, StartupCertificate::Stored)),
         None => {
             warn!("this node's certificate is missing or no longer valid; issuing a new one");
-            let identity = node::create_placeholder_identity(&record.region, &record.trust_domain)?;
+            let identity = lifecycle::create_placeholder_identity(&record.region, &record.trust_domain)?;
             Ok((identity, StartupCertificate::Placeholder))
         }
     }
@@ -85,7 +85,7 @@ pub(super) fn refresh_identity_from_catalog(
     }
     identity.replace_bundles(state.bundles().cloned());
     identity.replace_revocations(state.revocation_set());
-    if let Some(svid) = node::renew_svid_if_due(config, identity, &state)? {
+    if let Some(svid) = lifecycle::renew_svid_if_due(config, identity, &state)? {
         svid.save(&disk.identity_dir())?;
         identity.replace_svid(svid)?;
     }

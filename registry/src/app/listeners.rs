@@ -29,9 +29,11 @@ use crate::{
         RegisterApi, watch::WatchService,
     },
     config::Config,
-    context::{Addresses, NodeContext},
-    ingest::{self, AgentStreams},
-    node::RegistryNodeError,
+    discovery::ingest::{self, AgentStreams},
+    node::{
+        context::{Addresses, NodeContext},
+        lifecycle::RegistryNodeError,
+    },
 };
 
 /// The node's listeners. All are bound before any is served, so that a port conflict is found before an agent is

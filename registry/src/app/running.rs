@@ -10,9 +10,11 @@ use mesh::{
 
 use super::CLOSE_WAIT;
 use crate::{
-    context::{Addresses, NodeContext},
-    node::{self, RegistryNodeError},
-    raft::{RaftReplica, membership},
+    node::{
+        context::{Addresses, NodeContext},
+        lifecycle::{self, RegistryNodeError},
+    },
+    store::raft::{RaftReplica, membership},
 };
 
 /// Handle to a running registry node.
@@ -46,7 +48,7 @@ impl Running {
 
     /// Publishes the address at which peers can reach this node. Fails if the region has no leader.
     pub async fn announce_federation(&self, address: String) -> Result<(), membership::MembershipError> {
-        let mut node = node::build_membership_entry(&self.context.config);
+        let mut node = lifecycle::build_membership_entry(&self.context.config);
         node.federation_address = address;
         self.context.replica.announce_address(node).await
     }

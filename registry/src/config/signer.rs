@@ -6,7 +6,7 @@ use http::Uri;
 use mesh::ops::ConfigSection;
 
 use super::{BUNDLE_REFRESH_HINT, ListenConfig, read_bounded_duration, read_section};
-use crate::authority::{VaultLogin, VaultSigner, rotate::RotationTiming};
+use crate::identity::authority::{VaultLogin, VaultSigner, rotate::RotationTiming};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// Nodes copy a new anchor to the operator's credentials and to Kubernetes only every 5 s.

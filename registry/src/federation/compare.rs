@@ -6,7 +6,7 @@ use mesh::model::{Cursor, ImportPolicy, ServiceName, WireError};
 use proto::federation::v1 as pb;
 
 use super::export::check_entry_count;
-use crate::catalog::digest::{CategoryDigests, DigestCategory};
+use crate::store::catalog::digest::{CategoryDigests, DigestCategory};
 
 /// Maximum record categories in a peer's digest. This version knows six.
 const PARTS_MAX: usize = 64;
@@ -89,7 +89,7 @@ pub fn category_names(parts: &[DigestCategory]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::testing::{TestCatalog, parse_id, parse_region};
+    use crate::store::catalog::testing::{TestCatalog, parse_id, parse_region};
 
     #[test]
     fn digest_round_trips_and_errors_name_the_field() {

@@ -7,7 +7,7 @@ use mesh::{
 };
 use proto::federation::v1 as pb;
 
-use crate::catalog::CatalogState;
+use crate::store::catalog::CatalogState;
 
 #[doc(hidden)]
 pub use crate::compat::federation_export::*;
@@ -89,7 +89,7 @@ pub(super) fn check_entry_count(field: &'static str, count: usize, max: usize) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::testing::TestCatalog;
+    use crate::store::catalog::testing::TestCatalog;
 
     #[test]
     fn descriptor_round_trips_and_errors_name_the_field() {

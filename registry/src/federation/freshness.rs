@@ -57,7 +57,7 @@ pub(super) fn round_trip_to_commit(recorded: Option<Duration>, seen: &ObservedPe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::testing::{parse_region, region_trust_domain};
+    use crate::store::catalog::testing::{parse_region, region_trust_domain};
 
     #[test]
     fn only_significant_changes_are_committed() {

@@ -9,7 +9,7 @@ use mesh::{
 };
 use serde::Serialize;
 
-use crate::{
+use crate::store::{
     catalog::{CatalogCommand, CatalogState, ImportSet},
     codec::encoded_len,
 };
@@ -189,7 +189,7 @@ impl<T: Default> ImportSplitter<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{
+    use crate::store::catalog::{
         CatalogCommand, CommandReply,
         testing::{
             TestCatalog, build_endpoint, build_import_set, build_peer_record, import_command, parse_id, parse_region,
@@ -221,7 +221,7 @@ mod tests {
     fn imported_objects_are_split_into_size_limited_commands() {
         let object = |name: &str| ConfigObject {
             body: "x".repeat(40 * 1024).into(),
-            ..crate::catalog::testing::build_config_object(name, "us")
+            ..crate::store::catalog::testing::build_config_object(name, "us")
         };
         let mut shown = build_test_update(true, 5, 0..0, &[]);
         shown.upserts = ["a", "b", "c", "d"]
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn long_ids_and_removals_count_toward_the_size_of_a_command() {
-        let named = |at: usize| crate::catalog::testing::build_config_object(&format!("{at:0250}"), "us");
+        let named = |at: usize| crate::store::catalog::testing::build_config_object(&format!("{at:0250}"), "us");
         let mut shown = build_test_update(true, 5, 0..0, &[]);
         shown.upserts = (0..1_000).map(|at| CatalogResource::Object(named(at))).collect();
         let owned: Vec<_> = (1_000..2_000).map(|at| named(at).id).collect();

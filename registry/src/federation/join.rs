@@ -15,7 +15,7 @@ use super::{
     FederationContext,
     export::{self, RegionDescriptor},
 };
-use crate::{
+use crate::store::{
     catalog::{CatalogCommand, CatalogState, CommandReply, PeerRecord},
     raft::propose,
 };

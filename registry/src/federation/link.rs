@@ -22,7 +22,7 @@ use super::{
     session::{OUT_MAX, PeerSession, PeerSessionError},
     slot::PeerStreamSlot,
 };
-use crate::catalog::CatalogCommand;
+use crate::store::catalog::CatalogCommand;
 
 /// Of two peer regions, the one whose name sorts later waits this long before dialing, so that they rarely dial at
 /// once.

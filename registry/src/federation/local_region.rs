@@ -7,9 +7,11 @@ use tracing::warn;
 
 use super::import;
 use crate::{
-    catalog::{CatalogCommand, CommandReply},
-    quota::QuotaCoordinator,
-    raft::{RaftReplica, propose},
+    measurements::quota::QuotaCoordinator,
+    store::{
+        catalog::{CatalogCommand, CommandReply},
+        raft::{RaftReplica, propose},
+    },
 };
 
 /// The local region's Raft group. A trait, so that streams can be tested without one.

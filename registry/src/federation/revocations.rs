@@ -8,7 +8,7 @@ use mesh::{
     model::{CatalogResource, CatalogUpdate, RegionId, ResourceKey},
 };
 
-use crate::catalog::{CatalogCommand, CatalogState, REVOCATION_LEVEL, RevocationChange};
+use crate::store::catalog::{CatalogCommand, CatalogState, REVOCATION_LEVEL, RevocationChange};
 
 /// Keeps a command of the longest IDs under 100 KiB.
 const IDS_PER_COMMAND: usize = 250;
@@ -66,7 +66,7 @@ mod tests {
     use mesh::model::{Cursor, Incarnation, Revision};
 
     use super::*;
-    use crate::catalog::{
+    use crate::store::catalog::{
         ImportSet, PeerRecord,
         testing::{TestCatalog, build_peer_record, import_command, parse_id},
     };

@@ -22,7 +22,7 @@ use super::{
     join,
     session::{OUT_MAX, PeerSession},
 };
-use crate::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenGrant};
+use crate::store::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply, TokenGrant};
 
 /// Implements `isthmus.federation.v1.Federation`.
 #[derive(Clone)]
@@ -147,7 +147,7 @@ fn authenticate_peer(caller: Option<&GrpcCaller>, state: &CatalogState) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{
+    use crate::store::catalog::{
         CatalogCommand,
         testing::{TestCatalog, build_peer_record},
     };

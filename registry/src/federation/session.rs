@@ -34,7 +34,7 @@ use super::{
     export::{self, RegionDescriptor},
     slot::PeerSlotGuard,
 };
-use crate::{
+use crate::store::{
     catalog::{CatalogCommand, CommandReply, PeerRecord},
     legacy::proxy_counts::{self, ProxyCounts},
     raft::propose,

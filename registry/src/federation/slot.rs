@@ -268,7 +268,7 @@ impl Drop for PeerSlotGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::testing::parse_region;
+    use crate::store::catalog::testing::parse_region;
 
     #[test]
     fn stream_dialed_by_smaller_region_name_wins() {

@@ -32,20 +32,22 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{FederationHandle, LocalRegion, PeerLinkDeps, export};
 use crate::{
-    authority::IssuingCa,
-    catalog::{
-        CatalogCommand, CommandReply, TokenGrant, TokenRecord, WorkloadLease,
-        testing::{
-            TestCatalog, build_export_audience, build_gateway_lease, build_tenant, build_workload_lease,
-            export_command as export_to, parse_id, parse_region, region_trust_domain,
-        },
-    },
-    quota::{
+    identity::authority::IssuingCa,
+    measurements::quota::{
         RateLimitKey,
         coordinator::{QuotaCoordinator, QuotaUsageReport},
     },
-    raft::propose,
-    watch::{CatalogPublisher, PublishedEntry, WatchHub},
+    store::{
+        catalog::{
+            CatalogCommand, CommandReply, TokenGrant, TokenRecord, WorkloadLease,
+            testing::{
+                TestCatalog, build_export_audience, build_gateway_lease, build_tenant, build_workload_lease,
+                export_command as export_to, parse_id, parse_region, region_trust_domain,
+            },
+        },
+        raft::propose,
+        watch::{CatalogPublisher, PublishedEntry, WatchHub},
+    },
 };
 
 /// A single-node region that commits immediately, without Raft.
@@ -155,7 +157,7 @@ impl FederatedTestRegion {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let home = Arc::new(FakeLocalRegion {
             world: Mutex::new(TestCatalog {
-                state: crate::catalog::CatalogState::default(),
+                state: crate::store::catalog::CatalogState::default(),
                 revision: 0,
                 at: 0,
             }),
@@ -245,7 +247,7 @@ impl FederatedTestRegion {
         self.commit_command(CatalogCommand::AttachWorkload(Arc::new(lease)));
     }
 
-    async fn wait_for_state(&self, what: &str, check: impl Fn(&crate::catalog::CatalogState) -> bool) {
+    async fn wait_for_state(&self, what: &str, check: impl Fn(&crate::store::catalog::CatalogState) -> bool) {
         let mut moments = self.hub.watch_versions();
         let seen = moments.wait_for(|moment| check(&moment.state));
         let seen = tokio::time::timeout(Duration::from_secs(20), seen).await;
@@ -259,7 +261,7 @@ impl FederatedTestRegion {
     }
 
     async fn wait_until_connected(&self, peer: &FederatedTestRegion) {
-        let is_up = |state: &crate::catalog::CatalogState| {
+        let is_up = |state: &crate::store::catalog::CatalogState| {
             state
                 .region_statuses()
                 .any(|status| status.region == peer.name && status.connected)

@@ -9,7 +9,7 @@ use mesh::{
 };
 use tracing::info;
 
-use crate::{catalog::CatalogState, watch::WatchHub};
+use crate::store::{catalog::CatalogState, watch::WatchHub};
 
 #[doc(hidden)]
 pub use crate::compat::federation_trust::*;

@@ -5,7 +5,7 @@ use std::{fs, path::PathBuf};
 use sha2::{Digest, Sha256};
 
 use super::{decode_hex, encode_hex};
-use crate::catalog::CatalogState;
+use crate::store::catalog::CatalogState;
 
 /// Each frozen golden file: its release, its name and a prefix of its SHA-256.
 const FILES: [(&str, &str, &str); 6] = [

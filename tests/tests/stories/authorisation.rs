@@ -28,7 +28,7 @@ fn every_http_route_is_in_authorization_table() {
             routes += 1;
             // The registry's table omits `/config`, which only gateways and proxies serve.
             let listed = path == "/config" || HTTP_ENDPOINTS.iter().any(|(page, _)| *page == path);
-            assert!(listed, "{path} needs a line in PAGES, registry/src/authz.rs");
+            assert!(listed, "{path} needs a line in PAGES, registry/src/identity/authz.rs");
         }
     }
     assert!(routes > 15, "only {routes} routes were found");

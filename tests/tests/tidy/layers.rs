@@ -21,8 +21,12 @@ const LAYERS: [(&str, &str); 10] = [
     ),
     (
         "registry/src",
-        "codec tags metrics authz diversions outcomes ejections catalog direct authority legacy quota registration raft watch config \
-         federation error fuzz pod_directory machine observe context lookup tenant_scope cluster_rpc ingest node health what_if drill_monitor drill monitor rollout api app",
+        "store/codec store/tags node/metrics identity/authz measurements/diversions measurements/outcomes \
+         measurements/ejections store/catalog discovery/direct identity/authority store/legacy measurements/quota \
+         discovery/registration store/raft store/watch config federation error fuzz identity/pod_directory \
+         node/environment measurements/observe node/context operations/lookup node/cluster_rpc discovery/ingest \
+         node/lifecycle measurements/health operations/what_if operations/drill_monitor operations/drill \
+         operations/monitor operations/rollout api app",
     ),
     (
         "proxy/src",

@@ -8,9 +8,9 @@ use proto::admin::v1 as pb;
 use super::{AdminHandler, lookup};
 use crate::{
     api::fields::{invalid_field, parse_set, to_strings},
-    catalog::{AccountGrant, CatalogCommand, CatalogState, WEIGHT_MAX_DEFAULT, WorkloadAccount},
-    context::ApiResult,
     error::check_parsed_field,
+    node::context::ApiResult,
+    store::catalog::{AccountGrant, CatalogCommand, CatalogState, WEIGHT_MAX_DEFAULT, WorkloadAccount},
 };
 
 /// The largest weight that a workload can declare.

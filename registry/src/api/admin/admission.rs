@@ -16,7 +16,7 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use crate::{context::ApiResult, error::check_parsed_field};
+use crate::{error::check_parsed_field, node::context::ApiResult};
 
 /// The caller given in an `isthmus why` request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,12 +13,14 @@ use tracing::info;
 use super::{AdminHandler, revocations::describe_revocation, trust_domains::describe_trust_domain};
 use crate::{
     api::fields::to_strings,
-    authz::CallerRole,
-    catalog::{
-        CatalogCommand, CatalogState, RotationStage, TokenGrant, TokenRecord, shared_admin::is_shared_admin_name,
+    identity::authz::CallerRole,
+    node::context::ApiResult,
+    store::{
+        catalog::{
+            CatalogCommand, CatalogState, RotationStage, TokenGrant, TokenRecord, shared_admin::is_shared_admin_name,
+        },
+        raft::propose::CommittedProposal,
     },
-    context::ApiResult,
-    raft::propose::CommittedProposal,
 };
 
 impl AdminHandler {
@@ -179,7 +181,7 @@ fn describe_drill(state: &CatalogState, id: &OverrideId) -> (String, Option<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::testing::{TestCatalog, build_export_audience, build_workload_lease, parse_id};
+    use crate::store::catalog::testing::{TestCatalog, build_export_audience, build_workload_lease, parse_id};
 
     #[test]
     fn audit_entry_shows_old_and_new_value() {

@@ -6,14 +6,13 @@ use proto::admin::v1 as pb;
 use super::AdminHandler;
 use crate::{
     api::fields::to_strings,
-    authority::{
+    identity::authority::{
         SignedChain,
         external::{self, ChainError},
         rotate::RotationAction,
     },
-    catalog::{AuthorityRecord, CatalogState, CommandRejection, EXTERNAL_CA_LEVEL, RotateStep, RotationStage},
-    context::ApiResult,
-    node,
+    node::{context::ApiResult, lifecycle},
+    store::catalog::{AuthorityRecord, CatalogState, CommandRejection, EXTERNAL_CA_LEVEL, RotateStep, RotationStage},
 };
 
 impl AdminHandler {
@@ -155,8 +154,8 @@ impl AdminHandler {
     fn describe_next_step(&self, state: &CatalogState, stage: &str) -> (String, Vec<String>) {
         let context = &self.context;
         let now = context.now();
-        let known = node::read_rotation_snapshot(state, &context.federation, &*context.local_region());
-        let step = known.map(|known| node::next_rotation_action(&known, now, context.config.rotation));
+        let known = lifecycle::read_rotation_snapshot(state, &context.federation, &*context.local_region());
+        let step = known.map(|known| lifecycle::next_rotation_action(&known, now, context.config.rotation));
         let is_leader = context.replica.position().is_leader;
         let mut waits_for: Vec<String> = Vec::new();
         let next = match (step, stage) {

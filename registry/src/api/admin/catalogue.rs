@@ -8,9 +8,9 @@ use proto::admin::v1 as pb;
 use super::{AdminHandler, CatalogReadResult, exports::export_to_proto, lookup, source_view::EjectionCounts};
 use crate::{
     api::fields::parse_optional,
-    catalog::{CatalogCommand, CatalogState},
-    context::ApiResult,
     error::check_parsed_field,
+    node::context::ApiResult,
+    store::catalog::{CatalogCommand, CatalogState},
 };
 
 impl AdminHandler {
@@ -153,7 +153,7 @@ pub(super) fn find_workload(state: &CatalogState, id: &str) -> ApiResult<Workloa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{
+    use crate::store::catalog::{
         ImportSet,
         testing::{
             TestCatalog, build_endpoint, build_gateway, build_import_set, build_peer_record, build_service,

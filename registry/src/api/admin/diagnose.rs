@@ -24,11 +24,11 @@ use super::{
 };
 use crate::{
     api::fields::to_strings,
-    authority::parse_validity_period,
-    catalog::CatalogState,
-    context::{ApiResult, NodeContext},
     error::RegistryApiError,
-    monitor::{legacy_gaps, revocation_gaps},
+    identity::authority::parse_validity_period,
+    node::context::{ApiResult, NodeContext},
+    operations::monitor::{legacy_gaps, revocation_gaps},
+    store::catalog::CatalogState,
 };
 
 /// Maximum concurrent diagnoses. Each writes to disk and opens connections.

@@ -5,10 +5,10 @@ use proto::admin::v1 as pb;
 
 use super::AdminHandler;
 use crate::{
-    catalog::{DIRECT_ENDPOINTS_LEVEL, DirectSetKey},
-    context::ApiResult,
-    direct::{DeclaredService, plan_direct_change},
+    discovery::direct::{DeclaredService, plan_direct_change},
     error::check_parsed_field,
+    node::context::ApiResult,
+    store::catalog::{DIRECT_ENDPOINTS_LEVEL, DirectSetKey},
 };
 
 impl AdminHandler {

@@ -3,7 +3,7 @@
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
-use crate::{authz::CallerRole, context::ApiResult, drill, error::check_parsed_field};
+use crate::{error::check_parsed_field, identity::authz::CallerRole, node::context::ApiResult, operations::drill};
 
 impl AdminHandler {
     pub(crate) async fn run_drill(&self, request: pb::RunDrillRequest) -> ApiResult<pb::DrillRun> {

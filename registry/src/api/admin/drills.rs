@@ -10,10 +10,10 @@ use proto::admin::v1 as pb;
 use super::AdminHandler;
 use crate::{
     api::fields::invalid_field,
-    catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply},
-    context::ApiResult,
-    drill,
     error::{RegistryApiError, check_parsed_field},
+    node::context::ApiResult,
+    operations::drill,
+    store::catalog::{CatalogCommand, CatalogState, CommandRejection, CommandReply},
 };
 
 impl AdminHandler {

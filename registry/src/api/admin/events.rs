@@ -4,7 +4,7 @@ use mesh::model::Timestamp;
 use proto::admin::v1 as pb;
 
 use super::{AdminHandler, lookup};
-use crate::{api::fields::parse_optional, context::ApiResult};
+use crate::{api::fields::parse_optional, node::context::ApiResult};
 
 /// Used when the request specifies no time window: one hour.
 const DEFAULT_WINDOW_MS: i64 = 3_600_000;

@@ -8,9 +8,9 @@ use proto::admin::v1 as pb;
 use super::{AdminHandler, lookup, status::policies};
 use crate::{
     api::fields::{invalid_field, parse_set, to_strings},
-    catalog::{CatalogCommand, CatalogState, CommandRejection},
-    context::ApiResult,
     error::check_parsed_field,
+    node::context::ApiResult,
+    store::catalog::{CatalogCommand, CatalogState, CommandRejection},
 };
 
 impl AdminHandler {

@@ -3,7 +3,7 @@
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
-use crate::{api::fields::parse_optional, context::ApiResult, health::assess_services};
+use crate::{api::fields::parse_optional, measurements::health::assess_services, node::context::ApiResult};
 
 impl AdminHandler {
     pub(crate) async fn get_service_health(

@@ -12,7 +12,7 @@ use mesh::{
     rules::{ParsedObject, Spec, access::is_root_namespace},
 };
 
-use crate::catalog::{CatalogState, WorkloadLease};
+use crate::store::catalog::{CatalogState, WorkloadLease};
 
 /// Maximum number of warnings about Gateways in a status.
 const WARNINGS_MAX: usize = 10;

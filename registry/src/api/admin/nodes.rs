@@ -5,9 +5,9 @@ use proto::admin::v1 as pb;
 
 use super::AdminHandler;
 use crate::{
-    catalog::{CatalogCommand, DivergenceSubject},
-    context::ApiResult,
     error::RegistryApiError,
+    node::context::ApiResult,
+    store::catalog::{CatalogCommand, DivergenceSubject},
 };
 
 impl AdminHandler {

@@ -4,7 +4,7 @@ use mesh::traffic::budget;
 use proto::admin::v1::{self as pb, admin_client::AdminClient};
 
 use super::AdminHandler;
-use crate::{cluster_rpc::NodeClients, context::ApiResult};
+use crate::node::{cluster_rpc::NodeClients, context::ApiResult};
 
 impl AdminHandler {
     pub(crate) async fn list_objectives(&self, request: pb::ListObjectivesRequest) -> ApiResult<pb::ObjectiveList> {

@@ -34,12 +34,13 @@ use self::{
 };
 use super::{AdminHandler, CatalogReadResult, ingresses, lookup, status::policies};
 use crate::{
-    catalog::{CatalogCommand, CatalogState, CommandRejection, ObjectChange},
-    context::ApiResult,
-    drill::find_unknown_target,
     error::check_parsed_field,
-    legacy,
-    monitor::legacy_gaps,
+    node::context::ApiResult,
+    operations::{drill::find_unknown_target, monitor::legacy_gaps},
+    store::{
+        catalog::{CatalogCommand, CatalogState, CommandRejection, ObjectChange},
+        legacy,
+    },
 };
 
 /// How far back a dry run looks for affected callers.
@@ -462,7 +463,7 @@ mod tests {
     use mesh::rules::gateway::ISTIO_GATEWAY_KIND;
 
     use super::*;
-    use crate::catalog::testing::{TestCatalog, build_tenant, parse_id};
+    use crate::store::catalog::testing::{TestCatalog, build_tenant, parse_id};
 
     #[test]
     fn a_dry_run_finds_conflicts_between_its_own_objects() {

@@ -11,13 +11,14 @@ use proto::{admin::v1 as pb, registry::v1::IssueReply};
 
 use super::AdminHandler;
 use crate::{
-    api::{certificate, fields::invalid_field},
-    authority::{CertificateSubject, OPERATOR_LIFETIME},
-    catalog::{CatalogState, TENANT_OPERATORS_LEVEL, cutoff::CredentialCutoff, shared_admin::is_shared_admin_name},
-    context::ApiResult,
+    api::{certificate, fields::invalid_field, tenant_scope::TenantScope},
     error::{RegistryApiError, check_parsed_field},
-    lookup,
-    tenant_scope::TenantScope,
+    identity::authority::{CertificateSubject, OPERATOR_LIFETIME},
+    node::context::ApiResult,
+    operations::lookup,
+    store::catalog::{
+        CatalogState, TENANT_OPERATORS_LEVEL, cutoff::CredentialCutoff, shared_admin::is_shared_admin_name,
+    },
 };
 
 /// Certificates are backdated by a minute, and clocks differ by up to half of that. So those of an earlier tenant with

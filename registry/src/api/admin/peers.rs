@@ -10,10 +10,10 @@ use proto::admin::v1 as pb;
 
 use super::{AdminHandler, exports::import_policy_to_proto, saturate_to_u64};
 use crate::{
-    catalog::{CatalogCommand, CatalogState, DivergenceSubject, PeerImportState},
-    context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
     federation::part_names,
+    node::context::ApiResult,
+    store::catalog::{CatalogCommand, CatalogState, DivergenceSubject, PeerImportState},
 };
 
 impl AdminHandler {

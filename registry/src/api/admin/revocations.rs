@@ -11,18 +11,21 @@ use proto::admin::v1::{self as pb, admin_client::AdminClient};
 use super::{AdminHandler, catalogue::find_workload};
 use crate::{
     api::fields::invalid_field,
-    authority::OPERATOR_LIFETIME,
-    catalog::{
-        CatalogCommand, CatalogState, CommandRejection, REVOCATION_LEVEL, RevocationChange, RevocationRecord,
-        SHARED_ADMIN_LEVEL, TokenGrant, TokenRecord, WorkloadAccount, WorkloadLease,
-        shared_admin::{SHARED_ADMIN, is_shared_admin, is_shared_admin_name},
-    },
-    cluster_rpc::NodeClients,
-    context::ApiResult,
     error::check_parsed_field,
-    lookup::not_found_error,
-    monitor::revocation_gaps::{self, GapCause},
-    raft::propose::ProposeError,
+    identity::authority::OPERATOR_LIFETIME,
+    node::{cluster_rpc::NodeClients, context::ApiResult},
+    operations::{
+        lookup::not_found_error,
+        monitor::revocation_gaps::{self, GapCause},
+    },
+    store::{
+        catalog::{
+            CatalogCommand, CatalogState, CommandRejection, REVOCATION_LEVEL, RevocationChange, RevocationRecord,
+            SHARED_ADMIN_LEVEL, TokenGrant, TokenRecord, WorkloadAccount, WorkloadLease,
+            shared_admin::{SHARED_ADMIN, is_shared_admin, is_shared_admin_name},
+        },
+        raft::propose::ProposeError,
+    },
 };
 
 const REASON_BYTES_MAX: usize = 256;

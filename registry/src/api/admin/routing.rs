@@ -19,9 +19,9 @@ use super::{
 };
 use crate::{
     api::fields::{invalid_field, parse_optional},
-    catalog::CatalogState,
-    context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
+    node::context::ApiResult,
+    store::catalog::CatalogState,
 };
 
 impl AdminHandler {

@@ -20,9 +20,9 @@ use proto::admin::v1::EndpointLoadRequest;
 
 use super::AdminHandler;
 use crate::{
-    catalog::CatalogState,
-    cluster_rpc::{NodeClients, region_loads},
-    observe::load::keep_current_reports,
+    measurements::observe::load::keep_current_reports,
+    node::cluster_rpc::{NodeClients, region_loads},
+    store::catalog::CatalogState,
 };
 
 /// What proxies report about each endpoint or gateway, by ID: one condition per proxy.

@@ -14,11 +14,13 @@ use proto::admin::v1 as pb;
 use super::{AdminHandler, ingresses::list_gateway_warnings};
 use crate::{
     api::fields::to_strings,
-    catalog::{CatalogState, DivergenceSubject},
-    context::{ApiResult, NodeContext},
-    direct::describe_excess_entries,
-    health::list_unreachable_gateways,
-    raft::NodeStatus,
+    discovery::direct::describe_excess_entries,
+    measurements::health::list_unreachable_gateways,
+    node::context::{ApiResult, NodeContext},
+    store::{
+        catalog::{CatalogState, DivergenceSubject},
+        raft::NodeStatus,
+    },
 };
 
 /// Warn about a disconnected peer after this long.
@@ -154,7 +156,7 @@ struct StatusWarningInputs<'a> {
 
 pub(super) fn describe_running_drill(drill: &pb::Drill, now: Timestamp) -> String {
     let (id, region, origin) = (&drill.id, &drill.region, &drill.origin);
-    if drill.kind == crate::drill::EVACUATION_KIND {
+    if drill.kind == crate::operations::drill::EVACUATION_KIND {
         return format!("region {region} is evacuated; to end that, run `isthmus evacuate --undo` in region {origin}");
     }
     let next = match drill.lease_ms {
@@ -310,7 +312,7 @@ fn add_node_warnings(facts: &StatusWarningInputs<'_>, out: &mut Vec<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::NodeAddresses;
+    use crate::store::raft::NodeAddresses;
 
     fn build_test_nodes(reachable: &[Option<bool>]) -> Vec<NodeStatus> {
         let node = |(at, reachable): (usize, &Option<bool>)| NodeStatus {

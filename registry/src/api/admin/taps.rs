@@ -9,10 +9,12 @@ use proto::{
 use super::{AdminHandler, ingresses::list_ingresses, lookup};
 use crate::{
     api::fields::to_strings,
-    cluster_rpc::{NodeClients, query_leader},
-    context::ApiResult,
     error::check_parsed_field,
-    monitor::peer_traffic,
+    node::{
+        cluster_rpc::{NodeClients, query_leader},
+        context::ApiResult,
+    },
+    operations::monitor::peer_traffic,
 };
 
 impl AdminHandler {

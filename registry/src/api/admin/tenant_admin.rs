@@ -7,7 +7,7 @@ use proto::admin::v1 as pb;
 use sha2::{Digest, Sha256};
 
 use super::{AdminHandler, TenantMethods, status::describe_running_drill};
-use crate::{context::ApiResult, tenant_scope::TenantScope};
+use crate::{api::tenant_scope::TenantScope, node::context::ApiResult};
 
 /// Handles one call of a tenant's operator.
 pub(super) struct TenantAdmin {

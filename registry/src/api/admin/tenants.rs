@@ -9,7 +9,7 @@ use mesh::{
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
-use crate::{catalog::CatalogCommand, context::ApiResult, error::check_parsed_field};
+use crate::{error::check_parsed_field, node::context::ApiResult, store::catalog::CatalogCommand};
 
 impl AdminHandler {
     #[expect(deprecated, reason = "scripts written for release 0.1.0 read these fields")]

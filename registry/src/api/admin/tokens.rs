@@ -15,11 +15,13 @@ use crate::{
         certificate::check_token_usable,
         fields::{invalid_field, parse_optional},
     },
-    authority::attest::{self, AttestationProof},
-    catalog::{TokenGrant, TokenRecord},
-    context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
-    raft::NodeAddresses,
+    identity::authority::attest::{self, AttestationProof},
+    node::context::ApiResult,
+    store::{
+        catalog::{TokenGrant, TokenRecord},
+        raft::NodeAddresses,
+    },
 };
 
 const TTL_DEFAULT: Duration = Duration::from_secs(3600);

@@ -16,10 +16,9 @@ use proto::{
 use super::{AdminHandler, saturate_to_u64, status::policies};
 use crate::{
     api::fields::{parse_optional, parse_set},
-    cluster_rpc::NodeClients,
-    context::ApiResult,
     error::check_parsed_field,
-    health::summarize_node,
+    measurements::health::summarize_node,
+    node::{cluster_rpc::NodeClients, context::ApiResult},
 };
 
 /// Used when the request specifies no time window.

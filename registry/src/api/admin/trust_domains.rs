@@ -10,11 +10,11 @@ use proto::admin::v1 as pb;
 use super::{AdminHandler, lookup};
 use crate::{
     api::fields::{invalid_field, parse_optional, parse_set, to_strings},
-    authority::{external::has_uri_constraint, read_certificates},
-    catalog::{BundleEndpoint, CatalogCommand, CatalogState, TrustDomainRecord},
-    context::ApiResult,
     error::check_parsed_field,
-    monitor::foreign_bundles::fetch_bundle,
+    identity::authority::{external::has_uri_constraint, read_certificates},
+    node::context::ApiResult,
+    operations::monitor::foreign_bundles::fetch_bundle,
+    store::catalog::{BundleEndpoint, CatalogCommand, CatalogState, TrustDomainRecord},
 };
 
 const HTTPS_SPIFFE: &str = "https_spiffe";

@@ -3,7 +3,11 @@
 use proto::admin::v1 as pb;
 
 use super::AdminHandler;
-use crate::{authz::CallerRole, cluster_rpc::node_loads, context::ApiResult, lookup, what_if};
+use crate::{
+    identity::authz::CallerRole,
+    node::{cluster_rpc::node_loads, context::ApiResult},
+    operations::{lookup, what_if},
+};
 
 impl AdminHandler {
     pub(crate) async fn what_if(&self, request: pb::WhatIfRequest) -> ApiResult<pb::Prediction> {

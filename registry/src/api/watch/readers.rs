@@ -13,7 +13,7 @@ use mesh::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::watch::WatchHub;
+use crate::store::watch::WatchHub;
 
 /// Scans per timeout period. A slow reader is disconnected at most one scan interval late.
 const SCANS_PER_TIMEOUT: u32 = 8;

@@ -27,8 +27,10 @@ use tonic::{Code, Status, Streaming};
 use super::{parse_watch_scope, readers::ReaderProgress};
 use crate::{
     api::send_limit::LargeResponsePermits,
-    legacy::ClientVersion,
-    watch::{EncodedMessages, SubscriberRegistration, WatchSubscriber},
+    store::{
+        legacy::ClientVersion,
+        watch::{EncodedMessages, SubscriberRegistration, WatchSubscriber},
+    },
 };
 
 /// Maximum client requests processed per poll.

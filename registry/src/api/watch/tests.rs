@@ -10,7 +10,7 @@ use tonic::Code;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::{
+use crate::store::{
     catalog::{
         CatalogCommand, ResourceChange,
         testing::{TestCatalog, build_tenant, build_workload_lease, change_object_command},

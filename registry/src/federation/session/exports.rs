@@ -8,13 +8,15 @@ use tokio::sync::watch;
 
 use super::{PeerHandshake, PeerSession, PeerSessionError, PeerSessionResult};
 use crate::{
-    catalog::{REVOCATION_LEVEL, digest::DigestCategory},
     federation::{
         compare::{self, PeerExportDigest},
         revocations,
     },
-    legacy::{AMBIGUOUS_VERSION, ClientVersion, proxy_counts},
-    watch::{WatchScope, WatchSubscriber, split_into_chunks},
+    store::{
+        catalog::{REVOCATION_LEVEL, digest::DigestCategory},
+        legacy::{AMBIGUOUS_VERSION, ClientVersion, proxy_counts},
+        watch::{WatchScope, WatchSubscriber, split_into_chunks},
+    },
 };
 
 /// How often the export digest is sent. Divergence is reported within a few intervals.

@@ -12,12 +12,14 @@ use tracing::{debug, error, info};
 
 use super::{PeerHandshake, PeerSession, PeerSessionError, PeerSessionResult};
 use crate::{
-    catalog::{CatalogCommand, DivergenceFinding, DivergenceSubject, ImportSet, OBJECTS_LEVEL, REVOCATION_LEVEL},
     federation::{
         compare::{self, PeerExportDigest},
         import, revocations,
     },
-    legacy::proxy_counts::ProxyCounts,
+    store::{
+        catalog::{CatalogCommand, DivergenceFinding, DivergenceSubject, ImportSet, OBJECTS_LEVEL, REVOCATION_LEVEL},
+        legacy::proxy_counts::ProxyCounts,
+    },
 };
 
 /// Maximum import commands proposed concurrently, to pipeline Raft writes.

@@ -7,7 +7,7 @@ use mesh::{
 use proto::admin::v1 as admin;
 
 use super::*;
-use crate::catalog::{CatalogState, ObjectChange};
+use crate::store::catalog::{CatalogState, ObjectChange};
 
 impl FederatedTestRegion {
     /// Writes the effect of a drill that lasts for `length`, or removes it.
@@ -42,7 +42,7 @@ fn list_effects(state: &CatalogState) -> Vec<String> {
 async fn start_peers() -> (FederatedTestRegion, FederatedTestRegion) {
     let (eu, us) = tokio::join!(FederatedTestRegion::start("eu"), FederatedTestRegion::start("us"));
     for region in [&eu, &us] {
-        region.commit_command(CatalogCommand::RaiseLevel(crate::catalog::LEVEL));
+        region.commit_command(CatalogCommand::RaiseLevel(crate::store::catalog::LEVEL));
     }
     us.join(&eu).await;
     tokio::join!(eu.wait_until_connected(&us), us.wait_until_connected(&eu));
@@ -77,7 +77,10 @@ fn build_link_cut(peer: &str) -> admin::DrillSpec {
 #[tokio::test]
 async fn peer_receives_effects_except_faults_and_those_of_unexported_services() {
     let (eu, us) = start_peers().await;
-    eu.commit_command(crate::catalog::testing::grant_services("shop/pay", &["secret.shop"]));
+    eu.commit_command(crate::store::catalog::testing::grant_services(
+        "shop/pay",
+        &["secret.shop"],
+    ));
     eu.attach_workload("w1", &["pay.shop", "secret.shop"]);
     eu.commit_command(export_to("pay.shop", ExportAudience::Everybody));
     let fault = admin::DrillSpec {

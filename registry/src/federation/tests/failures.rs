@@ -4,9 +4,9 @@
 use super::*;
 use crate::federation::PeerJoinError;
 use crate::{
-    authority::rotate::RotationTiming,
-    catalog::{CatalogState, DivergenceSubject, RotateStep, RotationStage},
-    node::{CaRotationTask, NodeDataDir},
+    identity::authority::rotate::RotationTiming,
+    node::lifecycle::{CaRotationTask, NodeDataDir},
+    store::catalog::{CatalogState, DivergenceSubject, RotateStep, RotationStage},
 };
 
 impl FederatedTestRegion {
@@ -191,9 +191,11 @@ async fn root_rotation_does_not_interrupt_federation() {
     })
     .await;
     eu.home.has_unreachable_node.store(true, Ordering::SeqCst);
-    let known = crate::node::read_rotation_snapshot(&eu.hub.state(), &eu.federation, &*eu.home).unwrap();
-    let action = crate::node::next_rotation_action(&known, WallClock::system().wall(), pace);
-    assert!(matches!(action, crate::authority::rotate::RotationAction::WaitFor(it) if it[0].as_str() == "eu"));
+    let known = crate::node::lifecycle::read_rotation_snapshot(&eu.hub.state(), &eu.federation, &*eu.home).unwrap();
+    let action = crate::node::lifecycle::next_rotation_action(&known, WallClock::system().wall(), pace);
+    assert!(
+        matches!(action, crate::identity::authority::rotate::RotationAction::WaitFor(it) if it[0].as_str() == "eu")
+    );
     eu.home.has_unreachable_node.store(false, Ordering::SeqCst);
     for _ in 0..500 {
         rotator.tick().await.unwrap();
@@ -247,7 +249,10 @@ async fn root_rotation_does_not_interrupt_federation() {
 
 impl RawPeerStream {
     /// A registry identity issued by the given, possibly retired, CA.
-    fn identity_from_ca(region: &FederatedTestRegion, record: &crate::catalog::AuthorityRecord) -> LocalIdentity {
+    fn identity_from_ca(
+        region: &FederatedTestRegion,
+        record: &crate::store::catalog::AuthorityRecord,
+    ) -> LocalIdentity {
         let (state, now) = (region.hub.state(), clock::wall());
         let domain = state.trust_domain().unwrap();
         let authority = IssuingCa::from_record(record, domain).unwrap();
@@ -303,7 +308,7 @@ async fn removed_peer_loses_imports_and_cannot_reconnect() {
     eu.commit_command(CatalogCommand::AttachGateway(Box::new(build_gateway_lease(
         "gw-eu", "eu",
     ))));
-    eu.commit_command(CatalogCommand::PutTenant(crate::catalog::testing::build_tenant(
+    eu.commit_command(CatalogCommand::PutTenant(crate::store::catalog::testing::build_tenant(
         "acme",
         &["shop"],
         "eu",
@@ -398,11 +403,11 @@ async fn both_regions_report_a_conflict_and_keep_their_own_definition() {
         lease.identity = parse_id(&format!("spiffe://{}.test/ns/shop/sa/pay", region.name));
         lease.cluster = parse_id(&format!("{}-1", region.name));
         lease.services[0].endpoint = parse_id(&format!("ep-{}", region.name));
-        lease.services[0].ports = vec![crate::catalog::testing::build_port("", number, protocol)];
+        lease.services[0].ports = vec![crate::store::catalog::testing::build_port("", number, protocol)];
         if region.name == us.name {
             lease.services[0]
                 .ports
-                .push(crate::catalog::testing::build_port("", 90, protocol));
+                .push(crate::store::catalog::testing::build_port("", 90, protocol));
         }
         region.commit_command(CatalogCommand::AttachWorkload(Arc::new(lease)));
         region.commit_command(CatalogCommand::PutExport(mesh::model::Export {

@@ -198,7 +198,7 @@ impl InMemoryRegion {
         );
         let home = Arc::new(FakeLocalRegion {
             world: Mutex::new(TestCatalog {
-                state: crate::catalog::CatalogState::default(),
+                state: crate::store::catalog::CatalogState::default(),
                 revision: 0,
                 at: 0,
             }),
@@ -212,8 +212,8 @@ impl InMemoryRegion {
             clock: clock.clone(),
             quota_coordinator: QuotaCoordinator::new(&MetricsRegistry::default()),
         });
-        home.commit(crate::catalog::testing::init_command(name, 7));
-        let mut record = crate::catalog::testing::build_peer_record(peer);
+        home.commit(crate::store::catalog::testing::init_command(name, 7));
+        let mut record = crate::store::catalog::testing::build_peer_record(peer);
         record.addresses = vec![format!("{peer}.test:15016")];
         record.incarnation = mesh::model::Incarnation(7);
         home.commit(CatalogCommand::PutPeer(record));

@@ -134,7 +134,8 @@ async fn reconnected_stream_resumes_from_cursor() {
         full: true,
         ..pb::Update::default()
     };
-    theirs.upserts = vec![CatalogResource::Service(crate::catalog::testing::build_service("far.shop", "ap")).into()];
+    theirs.upserts =
+        vec![CatalogResource::Service(crate::store::catalog::testing::build_service("far.shop", "ap")).into()];
     let kind = Some(Kind::Update(theirs));
     second.out.send(PeerMessage { kind }).await.unwrap();
     eu.wait_for_state("its service", |state| state.service(&parse_id("far.shop")).is_some())

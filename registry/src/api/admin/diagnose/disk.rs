@@ -5,7 +5,7 @@ use std::{io, sync::Arc, time::Duration};
 use mesh::runtime::clock;
 use proto::admin::v1 as pb;
 
-use crate::raft::storage::FileSystem;
+use crate::store::raft::storage::FileSystem;
 
 /// Temporary file in the replica's directory, removed after the probe.
 const FILE: &str = "diagnose.tmp";
@@ -55,7 +55,7 @@ fn measure_fsync_latency(files: &dyn FileSystem) -> io::Result<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::storage::DataDirectory;
+    use crate::store::raft::storage::DataDirectory;
 
     #[test]
     fn probe_cleans_up_and_fails_on_missing_directory() {

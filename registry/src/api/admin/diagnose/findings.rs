@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mesh::model::View;
 use proto::admin::v1::NodeFinding;
 
-use crate::{catalog::CatalogState, context::NodeContext};
+use crate::{node::context::NodeContext, store::catalog::CatalogState};
 
 pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &View) -> Vec<NodeFinding> {
     let (mut findings, config) = (context.lockouts.list(state), &context.config);

@@ -11,7 +11,7 @@ use mesh::{
 use proto::admin::v1 as pb;
 
 use super::dns::local_dial_address;
-use crate::{catalog::CatalogState, context::NodeContext};
+use crate::{node::context::NodeContext, store::catalog::CatalogState};
 
 /// Timeout per probe: enough for a distant region, and shorter than the timeout of the client.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

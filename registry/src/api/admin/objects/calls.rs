@@ -219,7 +219,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::catalog::testing::{build_endpoint, build_service, parse_id};
+    use crate::store::catalog::testing::{build_endpoint, build_service, parse_id};
 
     fn preview_with_policy(kind: &str, spec: &Value) -> ChangePreview {
         let update = |upserts| CatalogUpdate {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mesh::route::{find_delegation_partners, find_required_exports};
 
 use super::effects::ChangePreview;
-use crate::catalog::{CatalogCommand, CatalogState, ObjectChange};
+use crate::store::catalog::{CatalogCommand, CatalogState, ObjectChange};
 
 /// Sets the exports that each object requires, if it delegates or is a delegate and `commands` change it or one of its
 /// partners. Adds a command for each such object that is not changed itself.

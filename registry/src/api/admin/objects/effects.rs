@@ -14,7 +14,7 @@ use mesh::{
 use proto::admin::v1 as pb;
 
 use super::ApplyStep;
-use crate::catalog::CatalogState;
+use crate::store::catalog::CatalogState;
 
 /// The most services that a preview shows for wildcard hosts and delegates. A wildcard can match all of them.
 const INDIRECT_SERVICES_MAX: usize = 100;

@@ -18,10 +18,12 @@ use tracing::warn;
 
 use super::{AdminHandler, ApplyStep};
 use crate::{
-    authz::CallerRole,
-    catalog::CatalogState,
-    context::{ApiResult, NodeContext},
-    machine::delayed_interval,
+    identity::authz::CallerRole,
+    node::{
+        context::{ApiResult, NodeContext},
+        environment::delayed_interval,
+    },
+    store::catalog::CatalogState,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use proto::admin::v1 as pb;
 use serde_json::Value;
 
 use super::{ApplyStep, extract_object_name, ingresses};
-use crate::catalog::CatalogState;
+use crate::store::catalog::CatalogState;
 
 fn parse_body(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_default()

@@ -11,8 +11,8 @@ use super::{
     records::{find_export_record, find_import_record},
 };
 use crate::{
-    catalog::{CatalogState, ObjectGeneration, ObjectHistory},
-    context::ApiResult,
+    node::context::ApiResult,
+    store::catalog::{CatalogState, ObjectGeneration, ObjectHistory},
 };
 
 impl AdminHandler {

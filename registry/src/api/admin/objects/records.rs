@@ -12,10 +12,10 @@ use proto::admin::v1 as pb;
 use super::{AdminHandler, ApplyStep, extract_object_name};
 use crate::{
     api::admin::lookup,
-    authz::CallerRole,
-    catalog::{CatalogCommand, CatalogState},
-    context::ApiResult,
     error::check_parsed_field,
+    identity::authz::CallerRole,
+    node::context::ApiResult,
+    store::catalog::{CatalogCommand, CatalogState},
 };
 
 pub(super) fn is_catalog_record_kind(kind: &str) -> bool {

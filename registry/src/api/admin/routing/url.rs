@@ -29,9 +29,9 @@ use crate::{
         },
         fields::invalid_field,
     },
-    catalog::CatalogState,
-    context::ApiResult,
     error::{RegistryApiError, check_parsed_field},
+    node::context::ApiResult,
+    store::catalog::CatalogState,
 };
 
 /// A request from outside the mesh.

@@ -17,11 +17,9 @@ use proto::{admin::v1::TrafficRequest, registry::v1 as pb};
 
 use crate::{
     api::admin::ingresses::{list_ingresses, selects_ingress},
-    catalog::CatalogState,
-    cluster_rpc::NodeClients,
-    context::NodeContext,
-    monitor::legacy_gaps,
-    raft::NodeStatus,
+    node::{cluster_rpc::NodeClients, context::NodeContext},
+    operations::monitor::legacy_gaps,
+    store::{catalog::CatalogState, raft::NodeStatus},
 };
 
 /// Maximum number of objects listed.

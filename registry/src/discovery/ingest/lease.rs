@@ -1,0 +1,245 @@
+//! Decides when leases expire, both those with a stream on this node and orphaned ones. Never reports a lease early,
+//! and proposes nothing. Deterministic, no I/O.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use mesh::model::NodeId;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::store::catalog::LeaseHolderId;
+
+/// How long to wait before proposing the same expiry again.
+const REPROPOSE_AFTER: Duration = Duration::from_secs(5);
+
+/// Identifies one attachment of a lease: its holder and epoch.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseEpoch {
+    pub lessee: LeaseHolderId,
+    /// The lease's fencing token, assigned when its holder attached.
+    pub epoch: u64,
+}
+
+/// Last heartbeat times of the leases on this node, shared by the streams and the expiry task. Clones share state.
+#[derive(Clone, Debug, Default)]
+pub struct LocalLeases {
+    /// This lock is never held across an await.
+    held: Arc<Mutex<LeaseHeartbeats>>,
+}
+
+impl LocalLeases {
+    pub(super) fn lock(&self) -> MutexGuard<'_, LeaseHeartbeats> {
+        self.held.lock()
+    }
+
+    /// Records an attach or heartbeat. Ignored if the epoch is stale.
+    pub fn renew(&self, term: &LeaseEpoch, now: Instant) {
+        self.lock().renew(term, now);
+    }
+
+    /// Stops tracking a lease that ended or moved, unless a newer epoch is tracked.
+    pub fn forget(&self, term: &LeaseEpoch) {
+        self.lock().forget(term);
+    }
+}
+
+/// The leases with streams on this node, and their last heartbeats.
+#[derive(Debug, Default)]
+pub(crate) struct LeaseHeartbeats {
+    leases: BTreeMap<LeaseHolderId, TrackedLease>,
+}
+
+#[derive(Debug)]
+struct TrackedLease {
+    epoch: u64,
+    /// The expiry timer, which restarts at each heartbeat.
+    timer: ExpiryTimer,
+}
+
+/// Decides when to propose the expiry of a lease, and when to propose it again.
+#[derive(Debug)]
+struct ExpiryTimer {
+    started: Instant,
+    proposed: Option<Instant>,
+}
+
+impl ExpiryTimer {
+    fn new(started: Instant) -> Self {
+        Self {
+            started,
+            proposed: None,
+        }
+    }
+
+    /// Whether `timeout` has passed. Returns true at most once per `REPROPOSE_AFTER`.
+    fn take_due(&mut self, timeout: Duration, now: Instant) -> bool {
+        let has_passed = |since, wait| now.saturating_duration_since(since) >= wait;
+        let is_due =
+            has_passed(self.started, timeout) && self.proposed.is_none_or(|at| has_passed(at, REPROPOSE_AFTER));
+        if is_due {
+            self.proposed = Some(now);
+        }
+        is_due
+    }
+}
+
+impl LeaseHeartbeats {
+    pub(crate) fn renew(&mut self, term: &LeaseEpoch, now: Instant) {
+        let (epoch, timer) = (term.epoch, ExpiryTimer::new(now));
+        match self.leases.get_mut(&term.lessee) {
+            Some(lease) if lease.epoch > epoch => {}
+            Some(lease) => *lease = TrackedLease { epoch, timer },
+            None => _ = self.leases.insert(term.lessee.clone(), TrackedLease { epoch, timer }),
+        }
+    }
+
+    pub(crate) fn forget(&mut self, term: &LeaseEpoch) {
+        if self.leases.get(&term.lessee).is_some_and(|it| it.epoch <= term.epoch) {
+            self.leases.remove(&term.lessee);
+        }
+    }
+
+    pub(crate) fn contains(&self, lessee: &LeaseHolderId) -> bool {
+        self.leases.contains_key(lessee)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// Leases with no heartbeat for `ttl`. Each is returned again only after `REPROPOSE_AFTER`.
+    pub(crate) fn take_expired(&mut self, ttl: Duration, now: Instant) -> Vec<LeaseEpoch> {
+        let due = self.leases.iter_mut().filter_map(|(lessee, lease)| {
+            lease.timer.take_due(ttl, now).then(|| LeaseEpoch {
+                lessee: lessee.clone(),
+                epoch: lease.epoch,
+            })
+        });
+        due.collect()
+    }
+}
+
+/// A lease in the catalog and the node that it attached through.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LeaseWithNode {
+    pub lease: LeaseEpoch,
+    /// The node that held its stream when it attached.
+    pub holder: NodeId,
+}
+
+/// Tracks how long leases have been without a live node.
+#[derive(Debug, Default)]
+pub(crate) struct OrphanedLeases {
+    since: BTreeMap<LeaseEpoch, ExpiryTimer>,
+}
+
+impl OrphanedLeases {
+    /// Returns the leases for which `orphan` has held for `timeout`. An agent that reattached in that time would have a
+    /// new epoch.
+    pub(crate) fn take_expired(
+        &mut self,
+        leases: impl IntoIterator<Item = LeaseWithNode>,
+        orphan: impl Fn(&LeaseWithNode) -> bool,
+        timeout: Duration,
+        now: Instant,
+    ) -> Vec<LeaseEpoch> {
+        let mut before = std::mem::take(&mut self.since);
+        let mut due = Vec::new();
+        for LeaseWithNode { lease, .. } in leases.into_iter().filter(orphan) {
+            let mut timer = before.remove(&lease).unwrap_or(ExpiryTimer::new(now));
+            if timer.take_due(timeout, now) {
+                due.push(lease.clone());
+            }
+            self.since.insert(lease, timer);
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "any instant will do as the beginning")]
+mod tests {
+    use mesh::model::WorkloadId;
+
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(10);
+
+    fn build_lease_epoch(name: &str, epoch: u64) -> LeaseEpoch {
+        LeaseEpoch {
+            lessee: LeaseHolderId::Workload(WorkloadId::parse(name).expect("valid")),
+            epoch,
+        }
+    }
+
+    #[test]
+    fn expired_lease_is_reported_once_per_retry_interval() {
+        let (mut held, start) = (LeaseHeartbeats::default(), Instant::now());
+        held.renew(&build_lease_epoch("pay-1", 1), start);
+        assert!(
+            held.take_expired(TTL, start + TTL - Duration::from_millis(1))
+                .is_empty()
+        );
+        assert_eq!(held.take_expired(TTL, start + TTL), [build_lease_epoch("pay-1", 1)]);
+        assert!(
+            held.take_expired(TTL, start + TTL).is_empty(),
+            "its expiry is on the way"
+        );
+        assert_eq!(
+            held.take_expired(TTL, start + TTL + REPROPOSE_AFTER).len(),
+            1,
+            "it got lost"
+        );
+        held.forget(&build_lease_epoch("pay-1", 1));
+        assert!(!held.contains(&build_lease_epoch("pay-1", 1).lessee));
+    }
+
+    #[test]
+    fn only_current_epoch_renews_a_lease() {
+        let (mut held, start) = (LeaseHeartbeats::default(), Instant::now());
+        held.renew(&build_lease_epoch("pay-1", 2), start);
+        held.renew(&build_lease_epoch("pay-1", 1), start + TTL);
+        assert_eq!(held.take_expired(TTL, start + TTL), [build_lease_epoch("pay-1", 2)]);
+        held.renew(&build_lease_epoch("pay-1", 2), start + TTL);
+        assert!(held.take_expired(TTL, start + TTL + REPROPOSE_AFTER).is_empty());
+        held.forget(&build_lease_epoch("pay-1", 1));
+        assert!(
+            held.contains(&build_lease_epoch("pay-1", 2).lessee),
+            "a stale epoch does not remove the lease"
+        );
+    }
+
+    #[test]
+    fn orphan_expires_after_timeout_and_reattach_resets_it() {
+        let (mut orphans, start) = (OrphanedLeases::default(), Instant::now());
+        let lease = |epoch| LeaseWithNode {
+            lease: build_lease_epoch("pay-1", epoch),
+            holder: NodeId(2),
+        };
+        let gone = |known: &LeaseWithNode| known.holder == NodeId(2);
+        let mut ask = |epoch, after| orphans.take_expired([lease(epoch)], gone, TTL, start + after);
+        assert!(ask(1, Duration::ZERO).is_empty());
+        assert_eq!(ask(1, TTL), [build_lease_epoch("pay-1", 1)]);
+        assert!(ask(1, TTL).is_empty(), "proposed already");
+        assert!(ask(2, TTL).is_empty(), "it attached again: a new term");
+        assert_eq!(ask(2, TTL * 2), [build_lease_epoch("pay-1", 2)]);
+    }
+
+    #[test]
+    fn recovered_node_resets_orphan_timer() {
+        let (mut orphans, start) = (OrphanedLeases::default(), Instant::now());
+        let lease = || LeaseWithNode {
+            lease: build_lease_epoch("pay-1", 1),
+            holder: NodeId(2),
+        };
+        assert!(orphans.take_expired([lease()], |_| true, TTL, start).is_empty());
+        assert!(orphans.take_expired([lease()], |_| false, TTL, start + TTL).is_empty());
+        assert!(
+            orphans.take_expired([lease()], |_| true, TTL, start + TTL).is_empty(),
+            "the timer restarted"
+        );
+    }
+}

@@ -1,0 +1,60 @@
+//! The health of the region's services: gathers the evidence for [`mesh::health`], and turns changes of the assessment
+//! into events and metrics. Works on any node, without a quorum.
+
+mod evidence;
+mod measure;
+mod monitor;
+mod transitions;
+
+use mesh::{
+    health::{assess_service, sort_worst_first},
+    model::ServiceName,
+};
+use proto::admin::v1 as pb;
+
+use self::{evidence::EvidenceSource, measure::measure_region};
+pub(crate) use self::{measure::summarize_node, monitor::monitor_services};
+use crate::{
+    measurements::observe::{health_cache::HealthMeasurements, traffic::HEALTH_WINDOW},
+    node::{cluster_rpc::NodeClients, context::NodeContext},
+};
+
+/// Assesses one service or all, by measurements that are at most a second old. Leaves `position` unset.
+pub(crate) async fn assess_services(context: &NodeContext, service: Option<&ServiceName>) -> pb::ServiceHealthList {
+    let measurements = measure_region(context, &mut NodeClients::default()).await;
+    pb::ServiceHealthList {
+        position: None,
+        services: assess_measurements(context, &measurements, service),
+        over_ms: HEALTH_WINDOW.as_secs() * 1_000,
+        measured_at_ms: measurements.measured_at.0,
+        unanswered: measurements.unanswered.clone(),
+    }
+}
+
+/// The IDs of the gateways that proxies of this region have ejected.
+pub(crate) async fn list_unreachable_gateways(context: &NodeContext) -> Vec<String> {
+    let state = context.replica.state();
+    let mut ids: Vec<_> = state.gateways().map(|gateway| gateway.id.to_string()).collect();
+    if !ids.is_empty() {
+        let measurements = measure_region(context, &mut NodeClients::default()).await;
+        ids.retain(|id| measurements.conditions.contains_key(id));
+    }
+    ids
+}
+
+fn assess_measurements(
+    context: &NodeContext,
+    measurements: &HealthMeasurements,
+    service: Option<&ServiceName>,
+) -> Vec<pb::ServiceHealth> {
+    let (state, view) = (context.replica.state(), context.views.load());
+    let source = EvidenceSource::new(&state, &view, measurements, context.now());
+    let services: Vec<_> = match service {
+        Some(name) => state.service(name).into_iter().collect(),
+        None => state.services().collect(),
+    };
+    let assessed = services.iter().map(|service| assess_service(source.collect(service)));
+    let mut assessed: Vec<_> = assessed.collect();
+    sort_worst_first(&mut assessed);
+    assessed
+}

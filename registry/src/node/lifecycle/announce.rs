@@ -1,0 +1,30 @@
+//! Updates this node's Raft membership entry when `[advertise]` or `node.zone` has changed across a restart.
+
+use std::{sync::Arc, time::Duration};
+
+use mesh::runtime::ExponentialBackoff;
+use tracing::{info, warn};
+
+use super::init::build_membership_entry;
+use crate::{node::context::NodeContext, store::raft::NodeStatus};
+
+/// Retries until the Raft membership matches this node's configuration.
+pub(crate) async fn announce_addresses(context: Arc<NodeContext>) {
+    let own = build_membership_entry(&context.config);
+    // The region may have no leader yet.
+    let mut backoff = ExponentialBackoff::new(Duration::from_millis(200), Duration::from_secs(10));
+    loop {
+        let is_own = |status: &NodeStatus| status.id == context.node;
+        // If this node is not a member yet, the node that admits it already has its addresses.
+        if let Some(known) = context.replica.nodes().into_iter().find(is_own) {
+            if known.node == own {
+                return;
+            }
+            match context.replica.announce_address(own.clone()).await {
+                Ok(()) => info!(from = ?known.node, to = ?own, "announced this node's new address"),
+                Err(error) => warn!(%error, "cannot announce this node's new address yet; retrying"),
+            }
+        }
+        tokio::time::sleep(backoff.next_wait()).await;
+    }
+}

@@ -1,0 +1,123 @@
+//! Recovers the log at startup. See `log` for the states a crash can leave.
+
+use std::{collections::VecDeque, io, sync::Arc};
+
+use tracing::{info, warn};
+
+use super::{
+    LogError, SegmentLimits, SegmentedLog,
+    frame::{self, SegmentHeaderError, SegmentScan, SegmentTail},
+    segment::{self, LOG_DIR, LogSegment, segment_path},
+};
+use crate::store::raft::{
+    storage::{FileSystem, StorageFile},
+    type_config::LogId,
+};
+
+/// Opens the log in a data directory, ignoring entries up to `purged`. Blocks while reading it.
+pub(crate) fn recover_log(
+    files: Arc<dyn FileSystem>,
+    purged: Option<LogId>,
+    limits: SegmentLimits,
+) -> Result<SegmentedLog, LogError> {
+    let in_folder = |source| LogError::in_file(&*files, LOG_DIR, source);
+    files.make_folder(LOG_DIR).map_err(in_folder)?;
+    let firsts = prune_and_list_segments(&*files, purged).map_err(in_folder)?;
+    let mut log = SegmentedLog {
+        limits,
+        segments: VecDeque::new(),
+        purged,
+        last: None,
+        committed: 0,
+        broken: false,
+        usage: Arc::default(),
+        files,
+    };
+    let begins_by = purged.map_or(1, |purged| purged.index + 1);
+    for (at, &first) in firsts.iter().enumerate() {
+        let expected = log.segments.back().map(LogSegment::next_index);
+        if expected.map_or(first > begins_by, |expected| first != expected) {
+            return Err(LogError::Gap {
+                file: log.files.display(&segment_path(first)),
+                missing: expected.unwrap_or(begins_by),
+            });
+        }
+        let is_newest = at + 1 == firsts.len();
+        let (segment, found) = recover_segment(&*log.files, first, is_newest)?;
+        log.segments.push_back(segment);
+        log.last = found.last.map_or(log.last, |head| Some(head.log_id));
+        log.committed = log.committed.max(found.committed);
+    }
+    if let Some(purged) = purged.filter(|purged| log.ends_before(purged.index)) {
+        log.last = None;
+        log.purge(purged)?;
+    }
+    log.preallocate();
+    log.publish_usage();
+    info!(files = log.segments.len(), last = ?log.last().map(|last| last.index), "log loaded");
+    Ok(log)
+}
+
+/// Deletes purged and unfinished files. Returns the first index of each remaining segment, in order.
+fn prune_and_list_segments(files: &dyn FileSystem, purged: Option<LogId>) -> io::Result<Vec<u64>> {
+    let mut firsts = Vec::new();
+    for file in files.list(LOG_DIR)? {
+        match segment::parse_first_index(&file) {
+            Some(first) => firsts.push(first),
+            None => files.remove(&format!("{LOG_DIR}/{file}"))?,
+        }
+    }
+    firsts.sort_unstable();
+    let begin = purged.map_or(0, |purged| {
+        let before = firsts.partition_point(|first| *first <= purged.index + 1);
+        before.saturating_sub(1)
+    });
+    for &first in &firsts[..begin] {
+        files.remove(&segment_path(first))?;
+    }
+    files.sync_directory(LOG_DIR)?;
+    firsts.drain(..begin);
+    Ok(firsts)
+}
+
+fn recover_segment(files: &dyn FileSystem, first: u64, is_newest: bool) -> Result<(LogSegment, SegmentScan), LogError> {
+    let name = files.display(&segment_path(first));
+    let failed = |source| LogError::in_file(files, &segment_path(first), source);
+    let file = files.open(&segment_path(first)).map_err(failed)?;
+    let bytes = read_whole_file(&*file).map_err(failed)?;
+    let damaged = |offset: usize| LogError::Damaged {
+        file: name.clone(),
+        offset: offset as u64,
+    };
+    match frame::read_segment_header(&bytes) {
+        Ok(found) if found == first => {}
+        Ok(_) | Err(SegmentHeaderError::Damaged) => return Err(damaged(0)),
+        Err(SegmentHeaderError::Newer(found)) => return Err(LogError::Newer { file: name, found }),
+    }
+    let mut found = frame::scan_segment(&bytes, first);
+    match (found.tail, is_newest) {
+        (SegmentTail::Clean, false) => {}
+        (SegmentTail::Damaged, _) | (SegmentTail::Torn, false) => return Err(damaged(found.end)),
+        (SegmentTail::Clean, true) => file.sync().map_err(failed)?, // a killed process may have written without syncing
+        (SegmentTail::Torn, true) => {
+            warn!(
+                file = name,
+                at = found.end,
+                bytes = bytes.len() - found.end,
+                "dropped an incomplete entry at the end of the log, left by a crash; it was never acknowledged"
+            );
+            file.set_length(found.end as u64).map_err(failed)?;
+            file.sync().map_err(failed)?;
+        }
+    }
+    let offsets = std::mem::take(&mut found.offsets);
+    Ok((LogSegment::from_scan(first, file, offsets, found.end as u64), found))
+}
+
+fn read_whole_file(file: &dyn StorageFile) -> io::Result<Vec<u8>> {
+    let length = usize::try_from(file.length()?).map_err(io::Error::other)?;
+    let mut bytes = vec![0; length];
+    let read = file.read_at(0, &mut bytes)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
