@@ -35,6 +35,7 @@ QUICK_CHECKS: dict[str, Check] = {
     "forwarded-ipv6": requests.check_forwarded_ipv6,
     "forwarding-headers": requests.check_forwarding_headers,
     "error-responses": requests.check_error_responses,
+    "stalled-body": requests.check_stalled_body,
     "websocket": requests.check_websocket,
     "istio-gateway": requests.check_istio_gateway,
     "external-destination": requests.check_external_destination,

@@ -75,6 +75,16 @@ class LoginHandler(HttpHandler):
             self.wfile.write(b"#" * size)
 
 
+class StallingHandler(HttpHandler):
+    """Sends half of the body for a path that ends in `/stall`, and keeps the connection open."""
+
+    def do_GET(self) -> None:
+        self.send_response(200)
+        self.send_header("Content-Length", "2")
+        self.end_headers()
+        self.wfile.write(b"#" if self.path.endswith("/stall") else b"##")
+
+
 def start_login_service() -> int:
     return BackgroundServer(LoginHandler).port
 

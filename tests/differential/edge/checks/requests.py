@@ -3,10 +3,13 @@
 import hashlib
 import random
 import re
+import time
+from contextlib import closing
+from http.client import HTTPSConnection
 
 from websockets.sync.client import connect
 
-from differential.checks import expect
+from differential.checks import eventually, expect
 from differential.edge.checks.site import (
     BLOCKED_ADDRESS,
     BODY_BYTES_MAX,
@@ -175,6 +178,22 @@ def check_error_responses(site: Site) -> None:
         expect(f"{response.command}: headers", [name for name in response.headers if "isthmus" in name], [])
     response = site.curl(f"http://pay.{NAMESPACE}/", "--proxy", f"http://{BLOG}:80", "--proxytunnel")
     expect(response.command, response.facts["http_connect"], 400)
+
+
+def check_stalled_body(site: Site) -> None:
+    def leave_and_list_failures() -> list[str]:
+        with closing(HTTPSConnection(SHOP, timeout=30, context=site.lab.build_client_context())) as connection:
+            for path, body in [("fast", b"##")] * 20 + [("stall", b"#")]:
+                connection.request("GET", f"/files/{path}")
+                response = connection.getresponse()
+                expect(path, (response.status, response.read(len(body))), (200, body))
+            time.sleep(3)
+        rows = site.lab.query("eu", "top")["rows"]
+        return [reason for row in rows if row["service"] == f"files.{NAMESPACE}" for reason in row["failed"]]
+
+    site.wait_for_status(200, f"https://{SHOP}/files/fast")
+    # Each attempt stalls again: on a busy machine, one wait may not be unusually long.
+    eventually("`top` counts caller-left", lambda: "caller-left" in leave_and_list_failures())
 
 
 def check_websocket(site: Site) -> None:

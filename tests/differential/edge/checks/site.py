@@ -7,7 +7,12 @@ from typing import Any
 
 from differential.checks import expect
 from differential.edge.certificates import Authority
-from differential.edge.checks.applications import DescribingServer, start_login_service, start_websocket_echo
+from differential.edge.checks.applications import (
+    DescribingServer,
+    StallingHandler,
+    start_login_service,
+    start_websocket_echo,
+)
 from differential.edge.lab import BLOG, SHOP, VAULT, WIKI, Lab
 from differential.edge.objects import (
     GATEWAY,
@@ -23,6 +28,7 @@ from differential.edge.objects import (
     set_request_header,
 )
 from differential.mesh import Daemon, Service, try_program, wait_until
+from differential.servers import BackgroundServer
 
 REQUIRED_CERTIFICATE_PORT, OPTIONAL_CERTIFICATE_PORT, PROXY_PROTOCOL_PORT, TCP_PORT = 8443, 8444, 9443, 7000
 TRUSTED_ADDRESS, BLOCKED_ADDRESS, CLIENT_ADDRESS = "127.0.0.2", "127.0.0.66", "127.0.0.9"
@@ -72,6 +78,7 @@ class Site:
             Service("login", 80, self.login_port),
             Service("pay", 80, self.application.port),
             Service("chat", 80, start_websocket_echo()),
+            Service("files", 80, BackgroundServer(StallingHandler).port),
             Service("vault", 443, DescribingServer(tls=self.vault_pair).port, "tcp"),
         ]
         lab.start_region("eu")
@@ -141,6 +148,7 @@ def build_routes() -> list[Json]:
             ["shop", "required", "optional", "balanced"],
             build_named_rule("/", "shop"),
             build_rule("/chat", "chat"),
+            build_rule("/files", "files"),
             build_rule("/missing", "no-such-service"),
         ),
         build_route("blog", ["blog"], build_named_rule("/", "blog")),
