@@ -23,7 +23,6 @@ use tonic::{Code, Status};
 use super::AdminHandler;
 use crate::{
     error::{RegistryApiError, is_retryable_status},
-    identity::authz::HTTP_ENDPOINTS,
     node::context::ApiResult,
 };
 
@@ -61,14 +60,21 @@ pub(crate) fn build_http_router(
 ) -> Router {
     let slots = Arc::new(Semaphore::new(requests_max));
     let (views, serves_catalog) = (admin.context.views.clone(), admin.context.config.serves_http_catalog);
-    let mut reads = Router::new();
-    for &(path, _) in HTTP_ENDPOINTS.iter().filter(|(path, _)| path.starts_with("/v1/")) {
-        reads = match path {
-            "/v1/services/{service}/endpoints" => reads.route(path, get(serve_endpoints)),
-            _ => reads.route(path, get(serve_admin_read)),
-        };
-    }
-    let mut reads = reads.with_state(admin).merge(admin::view_routes(views));
+    let mut reads = Router::new()
+        .route("/v1/status", get(serve_admin_read))
+        .route("/v1/services", get(serve_admin_read))
+        .route("/v1/services/{service}/endpoints", get(serve_endpoints))
+        .route("/v1/health", get(serve_admin_read))
+        .route("/v1/tenants", get(serve_admin_read))
+        .route("/v1/exports", get(serve_admin_read))
+        .route("/v1/peers", get(serve_admin_read))
+        .route("/v1/drills", get(serve_admin_read))
+        .route("/v1/drill-runs", get(serve_admin_read))
+        .route("/v1/drill-runs/{id}", get(serve_admin_read))
+        .route("/v1/resolve", get(serve_admin_read))
+        .route("/v1/why", get(serve_admin_read))
+        .with_state(admin)
+        .merge(admin::view_routes(views));
     let refuse = async |_: Request, _: Next| {
         (
             StatusCode::FORBIDDEN,

@@ -97,11 +97,7 @@ const CONSTANTS: [(&str, &str, &str); 29] = [
         "registry/src/store/catalog/drill_run.rs",
         "DRILL_REPORTS_MAX",
     ),
-    (
-        "drill-rows",
-        "registry/src/measurements/observe/drill_traffic.rs",
-        "ROWS_MAX",
-    ),
+    ("drill-rows", "registry/src/measurements/observe/counts.rs", "ROWS_MAX"),
     (
         "drill-gauges",
         "registry/src/measurements/observe/drill_traffic.rs",
