@@ -318,7 +318,7 @@ impl ResponseWriter for CollectedResponse {
     }
 
     fn send_head(&mut self, head: response::Parts, _end_of_stream: bool) -> Result<(), BodyError> {
-        self.head = Some(head);
+        self.head = self.bytes_max.map(|_| head);
         Ok(())
     }
 

@@ -193,7 +193,6 @@ impl OutboundConfig {
     }
 
     fn validate(&self, section: &ConfigSection, upstreams: &[ConfigSection]) {
-        
         if !(0.0..=1.0).contains(&self.retry_ratio) {
             section.add_error("retry_ratio", format!("{} is not between 0 and 1", self.retry_ratio));
         }
