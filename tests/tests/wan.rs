@@ -15,16 +15,23 @@ use lab::wan::{
     Scenario, drill_scenarios, generate_scenario, report, run_scenario, scenarios, simulate_scenario, with_tool_checks,
 };
 use test_support::require;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Each run has sixteen processes, and needs about a core to measure them truly.
-static CORES: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));
+/// Waits until this many cores are free of other runs. A starved run would measure the machine instead of the mesh.
+fn reserve_cores(count: u32) -> SemaphorePermit<'static> {
+    static CORES: LazyLock<Semaphore> =
+        LazyLock::new(|| Semaphore::new(available_parallelism().map_or(2, |cores| cores.get().max(2))));
+    let runtime = tokio::runtime::Builder::new_current_thread().build();
+    let cores = runtime.expect("a runtime starts").block_on(CORES.acquire_many(count));
+    cores.expect("the semaphore stays open")
+}
 
 /// Runs a scenario for this many seconds after its event, and fails with its timeline unless all checks pass.
 #[track_caller]
 fn assert_scenario(name: &str, seconds: u32, checks: &[Check]) {
     let mut scenario = find_scenario(name);
     scenario.seconds = seconds;
+    let _core = reserve_cores(1);
     assert_checks(&scenario, checks);
 }
 
@@ -37,6 +44,8 @@ fn find_scenario(name: &str) -> Scenario {
 /// Checks that every tool is right at some time. How soon is for the scoreboard to measure.
 #[track_caller]
 fn assert_tools(name: &str) {
+    // The operator keeps starting commands.
+    let _cores = reserve_cores(2);
     let scenario = with_tool_checks(find_scenario(name));
     let without_time_limit = |check: &Check| match check.metric {
         Output(SecondsToName(..)) => check.metric.at_most(f64::MAX),
@@ -50,8 +59,6 @@ fn assert_tools(name: &str) {
 
 #[track_caller]
 fn assert_checks(scenario: &Scenario, checks: &[Check]) {
-    let runtime = tokio::runtime::Builder::new_current_thread().build();
-    let _core = runtime.expect("a runtime starts").block_on(CORES.acquire());
     let dir = tempfile::tempdir().expect("the temporary directory is writable");
     let isthmus = ProxyUnderTest::Isthmus(tests::find_isthmus_binary());
     let recording = run_scenario(scenario, &isthmus, dir.path()).expect("the lab runs");
@@ -213,6 +220,7 @@ fn assert_simulated(scenario: &Scenario) {
 
 #[test]
 fn real_applications_meet_their_bars_in_the_simulation() {
+    let _core = reserve_cores(1);
     let names = "busy-errors hang-moves short-outage short-pause body-hangs-grpc body-cut route-hangs route-hangs-at-start \
         errors-3 chain-1 chain-2 chain-3 chain-4 slow-reports serial-client quiet-fleet-bad-client shedding-workers shedding-rate \
         slow-dependency slower-guests cold-refuge shedding-small busy-hang zone-busy zone-hangs no-room-chain \
@@ -222,6 +230,7 @@ fn real_applications_meet_their_bars_in_the_simulation() {
 
 #[test]
 fn generated_scenarios_meet_their_references_in_the_simulation() {
+    let _core = reserve_cores(1);
     // Among them are guests that meet a chain or a refuge that slows down, a refuge that hangs while it looks
     // full, and one with a single full replica.
     for seed in [
@@ -233,6 +242,7 @@ fn generated_scenarios_meet_their_references_in_the_simulation() {
 
 #[test]
 fn patient_guests_of_a_full_chain_lose_little_more_than_by_waiting_at_home() {
+    let _core = reserve_cores(1);
     let mut scenario = generate_scenario(397).expect("the references can be computed");
     // The first client misses the scoreboard's bar of 10.1 %. Without failover, most of its requests outlast the hang.
     scenario.checks[0] = FailedPercent.at_most(12.0);
@@ -241,6 +251,7 @@ fn patient_guests_of_a_full_chain_lose_little_more_than_by_waiting_at_home() {
 
 #[test]
 fn guests_find_the_room_of_a_refuge_whatever_their_timing() {
+    let _core = reserve_cores(1);
     for name in ["cold-refuge", "refuge-after-burst"] {
         (1..6).for_each(|run| assert_simulated(&find_scenario(name).reseeded(run)));
     }
