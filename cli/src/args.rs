@@ -61,7 +61,7 @@ Exit codes: 0 done · 1 failed · 2 wrong usage or a value that was refused as m
             4 refused or in conflict with what is there · 5 the registry could not be reached
 ";
 
-/// Multi-cluster federation gateway and service registry.
+/// A multi-cluster service mesh: service registry, federation gateway and sidecar proxy.
 #[derive(Debug, Parser)]
 #[command(name = "isthmus", version = env!("ISTHMUS_VERSION"), about, after_help = AFTER_HELP, propagate_version = true)]
 pub(crate) struct Cli {

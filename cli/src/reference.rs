@@ -85,7 +85,7 @@ fn render_commands_page() -> String {
     for (title, names) in COMMAND_GROUPS {
         page += &format!("\n## {title} commands\n");
         for command in find_group_commands(&root, names) {
-            page += &render_command("isthmus", command, &mut described);
+            page += &render_command("isthmus", &root, command, &mut described);
         }
     }
     page
@@ -95,7 +95,7 @@ fn render_commands_page() -> String {
 type DescribedOptions = BTreeMap<String, String>;
 
 /// A section for the command, followed by one for each of its subcommands.
-fn render_command(parent: &str, command: &Command, described: &mut DescribedOptions) -> String {
+fn render_command(parent: &str, above: &Command, command: &Command, described: &mut DescribedOptions) -> String {
     let path = format!("{parent} {}", command.get_name());
     let about = command.get_long_about().or(command.get_about());
     let about = escape_markdown(&about.map(ToString::to_string).unwrap_or_default());
@@ -105,10 +105,13 @@ fn render_command(parent: &str, command: &Command, described: &mut DescribedOpti
     if usage != [format!("{path} [OPTIONS]")] {
         text += &format!("\n`{}`\n", usage.join("` or `"));
     }
-    let arguments = command.get_arguments().filter(|argument| !argument.is_global_set());
+    // A global option stands under the command that declares it.
+    let is_inherited =
+        |argument: &Arg| argument.is_global_set() && above.get_arguments().any(|other| other == argument);
+    let arguments = command.get_arguments().filter(|argument| !is_inherited(argument));
     text += &render_arguments(&path, arguments, described);
     for subcommand in command.get_subcommands().filter(|command| !command.is_hide_set()) {
-        text += &render_command(&path, subcommand, described);
+        text += &render_command(&path, command, subcommand, described);
     }
     text
 }

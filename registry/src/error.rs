@@ -127,7 +127,7 @@ pub(crate) enum RegistryApiError {
         level: u32,
     },
     /// The catalog is not initialized yet, because the node is still catching up.
-    #[error("this node has no catalogue yet; use another one or try again later")]
+    #[error("this node has no catalog yet; use another one or try again later")]
     Empty,
     /// The caller may not obtain this identity.
     #[error(transparent)]
@@ -136,7 +136,7 @@ pub(crate) enum RegistryApiError {
     #[error("cannot issue the certificate: {0}")]
     Authority(String),
     /// The catalog returned an unexpected reply, probably because the leader runs a newer version.
-    #[error("unexpected result from the catalogue; run the same version on all nodes")]
+    #[error("unexpected result from the catalog; run the same version on all nodes")]
     Unexpected,
 }
 

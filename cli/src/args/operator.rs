@@ -235,8 +235,9 @@ pub(crate) struct WhyArgs {
     /// Where the request comes from: a workload's id, or REGION[/ZONE]. A single argument is the destination, and the
     /// source is then the connected region
     // With clap's `allow_missing_positional`, no option could stand between the two arguments.
-    pub(crate) source: String,
-    /// The destination: <name>.<namespace>[:port], any name that DNS resolves, or the URL of a request to an ingress
+    pub(crate) source: Option<String>,
+    /// The destination: <name>.<namespace>[:port], a service's DNS name, or the URL of a request to an ingress
+    #[arg(required_unless_present = "source")]
     pub(crate) destination: Option<String>,
     /// The request's method [default: GET]
     #[arg(long, default_value = "", hide_default_value = true)]

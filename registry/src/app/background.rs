@@ -66,7 +66,7 @@ pub(super) fn spawn_background_tasks(
     let quotas = context.replica.quota_coordinator().clone();
     let quotas = quotas.run(context.replica.clone(), tasks.shutdown().clone());
     tasks.spawn("quotas", StopProcess, quotas);
-    let pending = ready.hold("a leader, a vote and the region's catalogue");
+    let pending = ready.hold("a leader, a vote and the region's catalog");
     let first_read = wait_until_serving(node()).map(move |()| drop(pending));
     let sharing = node();
     let sharing = async move { sharing.replica.broadcast_outcomes().await };

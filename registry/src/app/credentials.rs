@@ -80,7 +80,7 @@ pub(super) fn refresh_identity_from_catalog(
     if certificate_kind == StartupCertificate::Placeholder && state.authority().is_none() {
         return Err(RegistryNodeError::Spoiled {
             path: disk.identity_dir(),
-            fault: "certificate expired before this node received the region's catalogue",
+            fault: "certificate expired before this node received the region's catalog",
         });
     }
     identity.replace_bundles(state.bundles().cloned());

@@ -41,8 +41,8 @@ pub(crate) use metric_handles;
 
 metric_handles! {
     pub struct RegistryMetricHandles {
-        services: gauge("isthmus_registry_services", "services in the catalogue, imported ones included"),
-        endpoints: gauge("isthmus_registry_endpoints", "endpoints in the catalogue, imported ones included"),
+        services: gauge("isthmus_registry_services", "services in the catalog, imported ones included"),
+        endpoints: gauge("isthmus_registry_endpoints", "endpoints in the catalog, imported ones included"),
         unverified: gauge("isthmus_registry_endpoints_unverified",
             "endpoints that mass-loss protection keeps in service"),
         peers: gauge("isthmus_registry_peers", "peer regions"),

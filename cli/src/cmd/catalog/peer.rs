@@ -77,7 +77,7 @@ pub(crate) async fn run(context: &CommandContext, command: PeerCommand) -> CliRe
 fn render_joined_peer(peer: &Peer) -> String {
     format!(
         "{} (trust domain {}) is now a peer\n\
-         it sees services exported to all; export more with `isthmus export SERVICE --to {}`",
+         it sees services exported to all\n  next: export more with `isthmus export SERVICE --to {}`",
         peer.region, peer.trust_domain, peer.region
     )
 }

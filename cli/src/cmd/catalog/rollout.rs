@@ -102,7 +102,7 @@ async fn send_rollout_command(context: &CommandContext, args: RolloutArgs, order
     };
     let reply = rpc!(client.apply(request)).await?;
     let (order, full) = (order.as_str(), format!("{}/{}", name.namespace, name.name));
-    let text = format!("{order} requested for {full}; follow it with `isthmus rollout status {full}`");
+    let text = format!("{order} requested for {full}\n  next: isthmus rollout status {full}");
     context.print_output(&reply.position, |_| text)
 }
 

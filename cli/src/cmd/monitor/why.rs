@@ -29,9 +29,10 @@ struct RouteExplanation {
 
 pub(crate) async fn run(context: &CommandContext, args: WhyArgs) -> CliResult {
     let client = context.connect_client().await?;
+    let first = args.source.unwrap_or_default();
     let (source, destination) = match args.destination {
-        Some(destination) => (args.source, destination),
-        None => (status::fetch_region_name(&client).await?, args.source),
+        Some(destination) => (first, destination),
+        None => (status::fetch_region_name(&client).await?, first),
     };
     let request = WhyRequest {
         read: client.read_options(),

@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &CommandContext, command: CaCommand) -> CliResu
     match command {
         CaCommand::Rotate => {
             let done = rpc!(client.rotate_authority(RotateAuthorityRequest {})).await?;
-            let text = "root rotation started; follow it with `isthmus ca status`";
+            let text = "root rotation started\n  next: isthmus ca status";
             context.print_output(&done, |_| text.to_owned())
         }
         CaCommand::Request { cancel: true, .. } => {

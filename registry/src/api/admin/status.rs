@@ -240,13 +240,13 @@ fn add_consistency_warnings(facts: &StatusWarningInputs<'_>, out: &mut Vec<Strin
     if facts.diverged.len() > voters / 2 {
         let leader = facts.nodes.iter().find(|node| node.leader).map_or(0, |node| node.id.0);
         out.push(format!(
-            "the catalogue of the leader, node {leader}, differs from most nodes'; replace it: isthmus registry remove-node \
+            "the catalog of the leader, node {leader}, differs from most nodes'; replace it: isthmus registry remove-node \
              {leader}, then join a new one"
         ));
     } else {
         for node in &facts.diverged {
             out.push(format!(
-                "the catalogue of node {node} differs from the leader's; replace it: isthmus registry remove-node {node}, \
+                "the catalog of node {node} differs from the leader's; replace it: isthmus registry remove-node {node}, \
                  then join a new one"
             ));
         }

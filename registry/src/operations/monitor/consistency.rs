@@ -85,10 +85,10 @@ impl ConsistencyChecker {
     async fn propose(&mut self, command: CatalogCommand) {
         match &command {
             CatalogCommand::PutFinding { finding: Some(_), .. } => {
-                error!(node = %self.node, "this node's catalogue differs from the leader's; see isthmus status");
+                error!(node = %self.node, "this node's catalog differs from the leader's; see isthmus status");
             }
             CatalogCommand::PutFinding { finding: None, .. } => {
-                info!(node = %self.node, "this node's catalogue matches the leader's again");
+                info!(node = %self.node, "this node's catalog matches the leader's again");
             }
             _ => {}
         }
@@ -136,7 +136,7 @@ impl ConsistencyChecker {
 fn register_divergence_gauge(metrics: &MetricsRegistry, subject: &DivergenceSubject) -> Gauge {
     metrics.gauge(
         "isthmus_registry_diverged",
-        "1 while imported services differ from the peer's, or a node's catalogue differs from the leader's",
+        "1 while imported services differ from the peer's, or a node's catalog differs from the leader's",
         &[("copy", &subject.to_string())],
     )
 }

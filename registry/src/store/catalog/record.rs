@@ -23,7 +23,7 @@ pub enum RecordError {
     #[error("record {key:?} has layout {found}, this version reads {VERSION}; run the version that wrote it")]
     Version { key: Vec<u8>, found: u8 },
     #[error(
-        "the catalogue is at feature level {found}, but this binary supports only {LEVEL}; use the version that the \
+        "the catalog is at feature level {found}, but this binary supports only {LEVEL}; use the version that the \
          region's other nodes run"
     )]
     Level { found: u32 },

@@ -197,7 +197,7 @@ impl ReplicaDisk {
             ),
             apply_seconds: metrics.histogram(
                 "isthmus_raft_apply_seconds",
-                "time to apply a batch of committed entries to the catalogue",
+                "time to apply a batch of committed entries to the catalog",
                 &[],
             ),
         };

@@ -29,7 +29,7 @@ pub enum ReplicaOpenError {
     OtherNode { path: PathBuf, found: u64, wanted: u64 },
     #[error("{} is not empty; a restore needs an empty directory", path.display())]
     NotEmpty { path: PathBuf },
-    #[error("cannot read the log or catalogue in {}: {reason}", path.display())]
+    #[error("cannot read the log or catalog in {}: {reason}", path.display())]
     Storage { path: PathBuf, reason: String },
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),

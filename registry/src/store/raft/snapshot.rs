@@ -46,7 +46,7 @@ pub enum SnapshotError {
     /// The snapshot is corrupt or truncated.
     #[error("snapshot is damaged in part {frame} (0 = header); use another copy")]
     Damaged { frame: u64 },
-    #[error("snapshot does not contain a valid catalogue")]
+    #[error("snapshot does not contain a valid catalog")]
     Records(#[source] RecordError),
 }
 

@@ -46,7 +46,7 @@ pub struct SubscriberTable {
 
 metric_handles! {
     pub(super) struct WatchMetrics {
-        revision: gauge("isthmus_registry_revision", "revision of the catalogue on this node"),
+        revision: gauge("isthmus_registry_revision", "revision of the catalog on this node"),
         subscribers: gauge("isthmus_watch_subscribers", "open subscriptions on this node"),
         published: histogram("isthmus_watch_commit_to_published_seconds",
             "time from the proposal of a change to its publication on this node; compares the clocks of two nodes"),

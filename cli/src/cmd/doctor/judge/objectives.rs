@@ -31,7 +31,7 @@ pub(super) fn check_objectives(case: &DiagnosisContext<'_>, findings: &mut Docto
         // Count the SLOs in each state, using the state names of `isthmus slo`.
         let mut states = BTreeMap::<_, u64>::new();
         rows.iter().for_each(|row| *states.entry(&row.state).or_default() += 1);
-        let describe = |(state, count)| format!("{}: {state}", pluralize(count, "promise"));
+        let describe = |(state, count)| format!("{}: {state}", pluralize(count, "objective"));
         findings.add_ok(&join_items(states.into_iter().map(describe), ", "));
     }
 }

@@ -40,13 +40,17 @@ pub(super) fn render_text(run: &pb::DrillRun) -> String {
 pub(super) fn build_blocks(run: &pb::DrillRun, rows_max: usize) -> Vec<ReportBlock> {
     let mut blocks = vec![Facts(list_facts(run)), Warnings(list_gaps(run))];
     if let Some(measured) = &run.measurements {
-        blocks.push(Table("Lost requests", build_loss_table(measured), ""));
-        for (title, mut table) in [
-            ("Services", build_service_table(measured)),
-            ("Guards", build_guard_table(measured)),
+        blocks.push(Table(
+            "Lost requests",
+            build_loss_table(measured),
+            "no measured request was lost",
+        ));
+        for (title, mut table, if_empty) in [
+            ("Services", build_service_table(measured), ""),
+            ("Guards", build_guard_table(measured), "this drill had no guards"),
         ] {
             let more = table.truncate(rows_max);
-            blocks.push(Table(title, table, ""));
+            blocks.push(Table(title, table, if_empty));
             if more > 0 {
                 blocks.push(Paragraph(format!("and {more} more, in the JSON and HTML reports")));
             }

@@ -1,5 +1,7 @@
 //! Lays out the access report for a terminal and for HTML. Deterministic, no I/O.
 
+use std::collections::BTreeMap;
+
 use maud::html;
 
 use super::{compare::MultiRegionReport, guardrails, personal_data, report::AccessReport, trust_domains};
@@ -46,7 +48,7 @@ pub(super) fn build_comparison_blocks(report: &MultiRegionReport) -> Vec<ReportB
     let table = report.build_difference_table();
     let differences = Table("Differences between the regions", table, "no differences");
     let regions = report.regions.iter().flat_map(build_blocks);
-    regions.chain([differences]).collect()
+    [differences].into_iter().chain(regions).collect()
 }
 
 pub(super) fn render_html(blocks: &[ReportBlock]) -> String {
@@ -94,11 +96,19 @@ fn build_caller_table(report: &AccessReport) -> TextTable {
 }
 
 fn build_exception_table(report: &AccessReport) -> TextTable {
-    let mut table = TextTable::new("SERVICE | EXCEPTION | BY | OBJECT CHANGED");
+    // One object can cover every service of a namespace.
+    let mut services = BTreeMap::<_, Vec<&str>>::new();
     for service in &report.services {
         for it in &service.exceptions {
-            table.add_row(&[&service.name, &it.what, &it.by, &format_utc(it.changed_at_ms)]);
+            services
+                .entry((&it.by, &it.what, it.changed_at_ms))
+                .or_default()
+                .push(&service.name);
         }
+    }
+    let mut table = TextTable::new("EXCEPTION | BY | OBJECT CHANGED | SERVICES");
+    for ((by, what, changed_at_ms), names) in services {
+        table.add_row(&[what, by, &format_utc(changed_at_ms), &names.join(", ")]);
     }
     table
 }

@@ -239,7 +239,7 @@ pub(crate) fn sample_revocation_changes() -> Vec<(&'static str, RevocationChange
     })
 }
 
-/// A catalogue with a record of every kind.
+/// A catalog with a record of every kind.
 fn build_full_catalog() -> CatalogState {
     let mut world = TestCatalog::new("eu");
     world.apply_command(CatalogCommand::RaiseLevel(LEVEL));
