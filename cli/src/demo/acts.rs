@@ -36,8 +36,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Limits on lost requests, failover time, convergence time and memory. The demo fails if one is exceeded.
 const LOST_WITH_A_REGION_MAX: u64 = 2;
-const SHIFT_MAX: Duration = Duration::from_secs(3);
+const SHIFT_MAX: Duration = Duration::from_secs(3).saturating_mul(SLOWDOWN);
 const CONVERGENCE_P99_MAX_MS: f64 = 500.0;
+/// Multiplies the limits on time: an unoptimized build needs several times the CPU, and saturates a small machine.
+const SLOWDOWN: u32 = if cfg!(debug_assertions) { 3 } else { 1 };
 const MEMORY_MAX_MB: [(&str, f64); 3] = [("proxy", 25.0), ("gateway", 25.0), ("ingress", 25.0)];
 
 /// Runs the scenarios and holds the state that they share.
@@ -179,8 +181,11 @@ impl ScenarioRunner<'_> {
         let LatencyPercentiles { p50, p99 } = self.report.convergence_ms;
         let text = format!("  {} measurements: p50 {p50:.0}ms, p99 {p99:.0}ms", spans.len());
         self.display.print_line(&text);
-        let text = format!("convergence: p99 is {p99:.0}ms; the limit is {CONVERGENCE_P99_MAX_MS:.0}ms");
-        self.check_guarantee(p99 < CONVERGENCE_P99_MAX_MS, text);
+        let limit = CONVERGENCE_P99_MAX_MS * f64::from(SLOWDOWN);
+        self.check_guarantee(
+            p99 < limit,
+            format!("convergence: p99 is {p99:.0}ms; the limit is {limit:.0}ms"),
+        );
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 const SERVES_PERCENT: f64 = 95.0;
 /// Limits on lost requests and on latency while a region is frozen. The demo fails if one is exceeded.
 const LOST_PERCENT_MAX: f64 = 0.2;
-const SLOWEST_MAX: Duration = Duration::from_secs(3);
+const SLOWEST_MAX: Duration = Duration::from_secs(3).saturating_mul(super::SLOWDOWN);
 
 /// Freezes the second region, then resumes it. Expects that the callers' region has no workloads and has failed over to
 /// the second.
@@ -55,10 +55,10 @@ pub(super) async fn freeze_region(runner: &mut ScenarioRunner<'_>) -> CliResult 
         ("the slowest response took", Some(silence.slowest()), SLOWEST_MAX),
         ("callers were affected for", shift, SHIFT_MAX),
     ] {
-        let span = span.unwrap_or(FREEZE_DURATION);
-        let shown = format_duration(span);
+        let is_in_time = span.is_some_and(|span| span < max);
+        let shown = format_duration(span.unwrap_or(FREEZE_DURATION));
         let text = format!("region-silent: {figure} {shown}; the limit is {max:?}");
-        runner.check_guarantee(span < max, text);
+        runner.check_guarantee(is_in_time, text);
     }
     Ok(())
 }
