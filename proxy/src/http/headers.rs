@@ -14,6 +14,9 @@ use mesh::{
     traffic::{Reason, RequestResult},
 };
 
+/// Maximum number of headers in a message.
+pub(crate) const HEADERS_MAX: usize = 1_000;
+
 /// The client's identity. Only the server-side proxy sets it.
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 /// The request ID. A value set by the application is preserved.

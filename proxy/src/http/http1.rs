@@ -20,9 +20,7 @@ pub(crate) use self::{
     server::serve_http1_connection,
     writer::Http1Writer,
 };
-pub(crate) use super::error::Http1ParseError;
+pub(crate) use super::{error::Http1ParseError, headers::HEADERS_MAX};
 
 /// Maximum size of a message's header section, and of its trailers.
 pub(crate) const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of headers in a message.
-pub(crate) const HEADERS_MAX: usize = 1_000;

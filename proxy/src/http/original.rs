@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use http::{Extensions, HeaderMap, request};
 
-use super::http1::HEADERS_MAX;
+use super::headers::HEADERS_MAX;
 
 /// Follows each name in [`HeaderNames`]. A name cannot contain it.
 const NAME_END: u8 = b':';

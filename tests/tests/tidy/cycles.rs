@@ -1,7 +1,7 @@
 //! No file imports a file that imports it back, directly or through others.
 //!
-//! A name counts for the file that defines it, however it is re-exported. A module and the files below it are one
-//! unit, since Rust lets a type's methods spread over them. The rule reads tokens and does not expand macros.
+//! A name counts for the file that defines it, however it is re-exported. A file may use the modules that enclose it,
+//! since Rust lets a type's methods spread over the files below it. The rule reads tokens and does not expand macros.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ fn build_import_graph<'a>(modules: &'a [ModuleSource<'a>]) -> ImportGraph<'a> {
     for from in modules.iter().filter(|module| !module.path.contains(&"compat")) {
         for reference in &from.references {
             let to = find_defining_module(modules, &reference.path);
-            if !from.path.starts_with(&to.path) && !to.path.starts_with(&from.path) {
+            if !from.path.starts_with(&to.path) {
                 let name = reference.path.last().expect("only the root has an empty path");
                 graph.entry(&from.file).or_default().insert(&to.file, name);
             }

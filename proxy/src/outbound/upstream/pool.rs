@@ -3,58 +3,24 @@
 //! retired once its replacement is open. Retired connections drain, under a limit of their own.
 
 mod connection;
+mod context;
 mod spare_backoff;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use mesh::{
-    model::ServiceName,
-    runtime::{ExitPolicy, TaskSupervisor},
-};
+use mesh::{model::ServiceName, runtime::ExitPolicy};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tracing::debug;
 
-pub(crate) use self::connection::ConnectionLease;
-use self::{connection::PooledConnection, spare_backoff::SpareDialBackoff};
+pub(crate) use self::{connection::ConnectionLease, context::ConnectionPoolContext};
+use self::{connection::PooledConnection, context::OVERLOAD_FACTOR, spare_backoff::SpareDialBackoff};
 use super::{
-    dial::{UpstreamDialError, UpstreamDialer, UpstreamEndpoint},
+    dial::{UpstreamDialError, UpstreamEndpoint},
     direct::DirectUpstream,
-    open_connections::OpenConnections,
 };
-use crate::http::{
-    keepalive::{ConnectionStatus, KeepAliveConfig},
-    memory::MemoryBudget,
-    multiplexed::ConnectionDriver,
-};
-
-/// Connections may carry this multiple of their normal request limit before requests wait for a new one or are
-/// rejected.
-const OVERLOAD_FACTOR: u32 = 4;
-
-/// Configuration and dependencies shared by all endpoint pools.
-pub(crate) struct ConnectionPoolContext {
-    pub(crate) dialer: UpstreamDialer,
-    /// Includes tunnels, and connections whose pool has been dropped.
-    pub(crate) connections: OpenConnections,
-    pub(crate) tasks: TaskSupervisor,
-    pub(crate) memory: MemoryBudget,
-    pub(crate) keepalive: KeepAliveConfig,
-    pub(crate) idle: Duration,
-    pub(crate) age: Duration,
-    pub(crate) connections_max: usize,
-    pub(crate) draining_max: usize,
-    pub(crate) requests_per_connection: u32,
-}
-
-impl ConnectionPoolContext {
-    /// How many concurrent requests one pool can carry.
-    pub(crate) fn requests_max(&self) -> usize {
-        let per_connection = self.requests_per_connection.saturating_mul(OVERLOAD_FACTOR);
-        self.connections_max.saturating_mul(per_connection as usize)
-    }
-}
+use crate::http::{keepalive::ConnectionStatus, multiplexed::ConnectionDriver};
 
 type ConnectionLeaseResult = Result<ConnectionLease, UpstreamDialError>;
 /// Receives `None` if the new connection has no stream left for the request.
