@@ -51,7 +51,8 @@ class Comparison:
         def run_case(case: int) -> None:
             self._compare(case, issuers[case // CASES_PER_ISSUER], key_sets[case // CASES_PER_ISSUER])
 
-        with ThreadPoolExecutor(64) as pool:
+        # More at once would keep an unoptimized proxy from answering keepalive pings in time.
+        with ThreadPoolExecutor(12) as pool:
             list(pool.map(run_case, cases))
         self._mesh.check_alive()
 
