@@ -61,7 +61,7 @@ differential SUITE *ARGS:
     isthmus=$(realpath "${CARGO_TARGET_DIR:-target}/release/isthmus") && cd tests && python3 -m differential {{SUITE}} --isthmus "$isthmus" {{ARGS}}
 
 # Repeats the figures of docs/benchmarks.md; needs root and the peers that it names.
-figures: (demo "--duration 30s") (scoreboard "--runs 1") (bench-data-plane "--figures pair,grpc,tunnels,memory --rounds 7 --seconds 0.6") (bench-registry "--figures writes,watch --seconds 4")
+figures: (demo "--duration 30s") (bench-data-plane "--figures pair,grpc --rounds 7 --seconds 0.6") (scoreboard "--runs 1")
 
 # Benchmarks the registry against etcd (Debian: etcd-server).
 bench-registry *ARGS:
