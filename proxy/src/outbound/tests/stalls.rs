@@ -178,6 +178,8 @@ async fn idle_streams_are_not_measured_by_the_pause_of_an_earlier_one() {
     let mut world = ProxyTestMesh::new();
     let watch = world.start_custom_application(|mut stream, requests| async move {
         let _ = stream.read(&mut [0; 4096]).await;
+        // Some request always waits for its head, which must not add to the silence of the open streams.
+        tokio::time::sleep(Duration::from_millis(150)).await;
         let head = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
         stream.write_all(head).await.unwrap();
         if requests.fetch_add(1, Ordering::Relaxed) == 0 {

@@ -326,13 +326,21 @@ impl Judge<'_> {
     fn find_unknown_kinds(&self, window: &OutcomeWindow, silences: Option<&Silences>) -> Vec<(RequestKind, bool)> {
         let awaits_response = |sample: &&Sample| is_unanswered(sample) && sample.phase == AttemptPhase::Response;
         let waiting = window.samples.iter().filter(awaits_response);
-        let mut kinds: Vec<_> = waiting.map(|sample| sample.kind).collect();
+        let mut kinds: Vec<_> = waiting.clone().map(|sample| sample.kind).collect();
         kinds.sort_unstable();
         kinds.dedup();
         kinds.retain(|kind| self.latencies.get(*kind).is_none());
         let keeps_coming = |kind| {
             let silence = silences.and_then(|all| all.silences.get(&(kind, Silences::OPEN)));
-            silence.is_some_and(|it| it.first + UNKNOWN_WAIT < it.last && self.now < it.last + UNKNOWN_WAIT)
+            silence.is_some_and(|it| {
+                // A silence includes idle streams, which have their response.
+                let mut starts = waiting
+                    .clone()
+                    .filter(|sample| sample.kind == kind)
+                    .map(|sample| sample.waiting(self.now).0);
+                self.now < it.last + UNKNOWN_WAIT
+                    && starts.any(|since| it.first <= since && since + UNKNOWN_WAIT < it.last)
+            })
         };
         kinds.into_iter().map(|kind| (kind, keeps_coming(kind))).collect()
     }
