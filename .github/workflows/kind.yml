@@ -94,14 +94,8 @@ jobs:
         run: |
           read -ra stories <<<"$STORIES"
           isthmus kind test --software-image "$SOFTWARE_IMAGE" "${stories[@]}"
-      - name: Collect the clusters' logs
-        if: failure()
-        run: |
-          for cluster in $(kind get clusters); do
-            kind export logs --name "$cluster" "logs/$cluster" || true
-          done
       - uses: actions/upload-artifact@v6
-        if: failure()
+        if: always()
         with:
-          name: logs-${{ matrix.family }}
-          path: logs
+          name: results-${{ matrix.family }}
+          path: kind-results

@@ -3,9 +3,12 @@
 
 mod cluster;
 mod command;
+mod diagnostics;
+mod fault;
 mod image;
 mod ingress;
 mod install;
+mod junit;
 mod load;
 mod load_report;
 mod manifest;
@@ -21,9 +24,9 @@ use std::{path::PathBuf, sync::Arc};
 use admin_client::failure::{CliError, CliResult};
 use mesh::runtime::clock;
 
-pub use self::cluster::ClusterFault;
+pub use self::fault::ClusterFault;
 use self::{
-    cluster::{CLUSTER_PREFIX, KindCluster},
+    cluster::{CLUSTER_PREFIX, KindCluster, docker},
     command::{ToolCommand, require_program},
 };
 
@@ -49,6 +52,8 @@ pub struct KindOptions {
 /// The kind clusters on this machine whose names begin with `isthmus-`.
 pub struct KindLab {
     options: Arc<KindOptions>,
+    is_highly_available: bool,
+    results: Option<PathBuf>,
 }
 
 impl KindLab {
@@ -57,11 +62,31 @@ impl KindLab {
         for program in ["docker", "kind", "kubectl"] {
             require_program(program, "isthmus kind needs docker, kind and kubectl on PATH")?;
         }
-        let version = ToolCommand::new("docker").words("version").run();
+        let version = docker("version").run();
         version.map_err(|error| error.context("docker does not answer; start it"))?;
         Ok(Self {
             options: Arc::new(options),
+            is_highly_available: false,
+            results: None,
         })
+    }
+
+    /// Makes [`Self::up`] create three nodes in each cluster, and install as `isthmus install --ha` does.
+    #[must_use]
+    pub fn with_high_availability(self, is_highly_available: bool) -> Self {
+        Self {
+            is_highly_available,
+            ..self
+        }
+    }
+
+    /// Makes [`Self::test`] write its JUnit report, and the logs of failed stories, to a directory.
+    #[must_use]
+    pub fn with_results(self, directory: PathBuf) -> Self {
+        Self {
+            results: Some(directory),
+            ..self
+        }
     }
 
     /// Breaks a region's cluster. `from` limits a cut to the link with one other region.
@@ -73,7 +98,7 @@ impl KindLab {
         }
     }
 
-    /// Undoes [`Self::break_region`].
+    /// Undoes [`Self::break_region`], and waits until the region accepts commands.
     pub fn heal_region(&self, region: &str) -> CliResult {
         self.find_cluster(region)?.heal(&self.list_clusters()?)
     }

@@ -68,6 +68,8 @@ spec:
     metadata: {labels: {app: orders}}
     spec:
       serviceAccountName: orders
+      topologySpreadConstraints:
+        - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app: orders}}}
       containers:
         - name: app
           image: __IMAGE__

@@ -29,6 +29,9 @@ pub(crate) enum KindCommand {
         /// Number of clusters, for the regions eu, us and ap. Most scenarios need two; failover needs three
         #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=3))]
         clusters: u8,
+        /// Give each cluster three nodes, and install as `isthmus install --ha` does
+        #[arg(long)]
+        ha: bool,
         /// Set a chart value, as for `isthmus install`. The scenarios keep it. Repeatable
         #[arg(long, value_name = "KEY=VALUE")]
         set: Vec<String>,
@@ -44,6 +47,9 @@ pub(crate) enum KindCommand {
         /// Run only these scenarios [default: all but helm and uninstall]
         #[arg(value_name = "STORY")]
         stories: Vec<String>,
+        /// Where to write junit.xml, and the logs and events of failed scenarios
+        #[arg(long, value_name = "DIR", default_value = "kind-results")]
+        results: PathBuf,
         /// The chart that the scenario helm upgrades to
         #[arg(long, value_name = "DIR")]
         chart: Option<PathBuf>,
@@ -59,7 +65,7 @@ pub(crate) enum KindCommand {
         #[arg(long, value_name = "REGION")]
         from: Option<String>,
     },
-    /// Undo `break`
+    /// Undo `break`, and wait for the region
     Heal {
         /// The region to heal
         region: String,

@@ -30,14 +30,20 @@ pub(super) fn run(args: KindArgs) -> CliResult {
     match args.command {
         KindCommand::Up {
             clusters,
+            ha,
             set,
             chart,
             gateway_api,
         } => {
             let regions = &REGIONS[..usize::from(clusters)];
-            lab.up(regions, chart.as_deref(), set, gateway_api.as_deref())
+            lab.with_high_availability(ha)
+                .up(regions, chart.as_deref(), set, gateway_api.as_deref())
         }
-        KindCommand::Test { stories, chart } => lab.test(&stories, chart.as_deref()),
+        KindCommand::Test {
+            stories,
+            results,
+            chart,
+        } => lab.with_results(results).test(&stories, chart.as_deref()),
         KindCommand::Break { how, region, from } => {
             let fault = match how.as_str() {
                 "pause" => ClusterFault::Pause,

@@ -374,6 +374,7 @@ fn run_kind_with_stubs(kubectl: &str, arguments: &[&str]) -> Output {
         .current_dir(&dir)
         .env("PATH", path)
         .env("KUBECTL_SCRIPT", kubectl)
+        .env("KUBECONFIG", "/dev/null")
         .env("IMAGE", "shop:1");
     command.arg("kind").args(arguments).output().unwrap()
 }
@@ -410,6 +411,37 @@ fn kind_test_passes_only_with_requests_and_no_failures() {
             exit_code(&output) == exit && stdout_text(&output).contains(text),
             "{output:?}"
         );
+    }
+}
+
+#[test]
+fn kind_test_blames_the_machine_only_for_timeouts_and_keeps_its_results() {
+    for (failure, pressure, status, element) in [
+        ("no response within 5s", 95, "SLOW", "<error "),
+        ("no response within 5s", 20, "FAILED", "<failure "),
+        ("403 Forbidden", 95, "FAILED", "<failure "),
+    ] {
+        let kubectl = format!(
+            r#"case "$*" in
+                *demo-load*) echo "1 requests=5 failed=1 slowest_ms=2 us=4 ({failure})" ;;
+                *pressure*) echo some avg10={pressure}.00 avg60=1.00 avg300=99.00 total=1000 ;;
+                *--version) echo "isthmus 1.2.3 (abc)" ;;
+                *events*) echo BackOff ;;
+            esac"#
+        );
+        let results = tempfile::tempdir().unwrap();
+        let output = run_kind_with_stubs(
+            &kubectl,
+            &["test", "remote", "--results", results.path().to_str().unwrap()],
+        );
+        assert!(
+            exit_code(&output) == 1 && stdout_text(&output).contains(status),
+            "{output:?}"
+        );
+        let read = |file| fs::read_to_string(results.path().join(file)).unwrap();
+        let report = read("junit.xml");
+        assert!(report.contains(element) && report.contains("1.2.3 (abc)"), "{report}");
+        assert_eq!(read("remote/us/events.txt"), "BackOff\n");
     }
 }
 

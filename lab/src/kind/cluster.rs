@@ -1,6 +1,6 @@
-//! One kind cluster, which is one region: the commands that address it, and the faults that break it.
+//! One kind cluster, which is one region, and the commands that address it.
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{fmt, sync::Arc};
 
 use admin_client::failure::CliResult;
 
@@ -8,27 +8,6 @@ use super::{KindOptions, command::ToolCommand};
 
 /// A cluster's name is this prefix and its region.
 pub(super) const CLUSTER_PREFIX: &str = "isthmus-";
-
-/// A way to break a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterFault {
-    /// Freezes all its processes.
-    Pause,
-    /// Stops it abruptly.
-    Kill,
-    /// Drops its packets to other clusters.
-    Cut,
-}
-
-impl fmt::Display for ClusterFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Pause => "pause",
-            Self::Kill => "kill",
-            Self::Cut => "cut",
-        })
-    }
-}
 
 /// A handle of a cluster, which need not exist yet. It is displayed as its region.
 #[derive(Clone)]
@@ -88,47 +67,16 @@ impl KindCluster {
         Ok(if ranges.run()?.contains(':') { "[::]" } else { "0.0.0.0" })
     }
 
-    /// Breaks this cluster. A cut separates it from `others`, which may include itself.
-    pub(super) fn inject_fault(&self, fault: ClusterFault, others: &[Self]) -> CliResult {
-        match fault {
-            ClusterFault::Pause => self.docker("pause").run().map(drop),
-            ClusterFault::Kill => self.docker("kill").run().map(drop),
-            ClusterFault::Cut => {
-                for address in self.list_other_addresses(others)? {
-                    let route = format!("ip route replace blackhole {address}");
-                    self.docker("exec").words(&route).run()?;
-                }
-                Ok(())
-            }
-        }
+    /// The names of all nodes, also of stopped ones. The control plane comes first.
+    pub(super) fn list_nodes(&self) -> CliResult<Vec<String>> {
+        let mut nodes: Vec<_> = self.kind("get nodes").run()?.lines().map(str::to_owned).collect();
+        nodes.sort_unstable();
+        Ok(nodes)
     }
+}
 
-    /// Undoes every fault, whichever was injected.
-    pub(super) fn heal(&self, others: &[Self]) -> CliResult {
-        self.docker("unpause").run_ignoring_failure();
-        self.docker("start").run()?;
-        for address in self.list_other_addresses(others)? {
-            let route = format!("ip route del blackhole {address}");
-            self.docker("exec").words(&route).run_ignoring_failure();
-        }
-        Ok(())
-    }
-
-    fn docker(&self, verb: &str) -> ToolCommand {
-        ToolCommand::new("docker").arg(verb).arg(self.node())
-    }
-
-    /// The addresses of the other clusters' nodes. A node that is not running has none.
-    fn list_other_addresses(&self, others: &[Self]) -> CliResult<Vec<IpAddr>> {
-        let format =
-            "{{.NetworkSettings.Networks.kind.IPAddress}} {{.NetworkSettings.Networks.kind.GlobalIPv6Address}}";
-        let mut addresses = Vec::new();
-        for other in others.iter().filter(|other| other.region != self.region) {
-            let listed = other.docker("inspect").arg("--format").arg(format).run()?;
-            addresses.extend(listed.split_whitespace().filter_map(|word| word.parse::<IpAddr>().ok()));
-        }
-        Ok(addresses)
-    }
+pub(super) fn docker(words: &str) -> ToolCommand {
+    ToolCommand::new("docker").words(words)
 }
 
 impl fmt::Display for KindCluster {

@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use admin_client::failure::{CliError, CliResult};
 
-use super::{KindOptions, cluster::KindCluster, command::ToolCommand};
+use super::{
+    KindOptions,
+    cluster::{KindCluster, docker},
+    command::ToolCommand,
+};
 
 const SOFTWARE_DOCKERFILE: &str = include_str!("../../../tests/kind/software.Dockerfile");
 /// A release build without a cache takes about half an hour on one core.
@@ -23,13 +27,13 @@ pub(super) fn split_image_name(image: &str) -> CliResult<(&str, &str)> {
 
 fn has_image(image: &str) -> CliResult<bool> {
     split_image_name(image)?;
-    let id = ToolCommand::new("docker").words("images --quiet").arg(image).run()?;
+    let id = docker("images --quiet").arg(image).run()?;
     Ok(!id.is_empty())
 }
 
 fn start_build(options: &KindOptions, image: &str) -> ToolCommand {
     options.report(&format!("building image {image}"));
-    let command = ToolCommand::new("docker").words("build --quiet --tag");
+    let command = docker("build --quiet --tag");
     command.arg(image).timeout(BUILD_TIMEOUT)
 }
 

@@ -47,7 +47,11 @@ impl KindCluster {
             return self.helm_with_values("template", chart, settings)?.run();
         }
         let image = split_image_name(&self.options.image)?;
-        let mut install = self.isthmus("install");
+        let mut install = self.isthmus(if settings.is_highly_available {
+            "install --ha"
+        } else {
+            "install"
+        });
         for assignment in settings.list_assignments(&self.region, image, |_| true) {
             install = install.arg("--set").arg(assignment);
         }
@@ -90,7 +94,10 @@ impl KindCluster {
         let has_section = |name: &str| defaults.lines().any(|line| line.strip_suffix(':') == Some(name));
         let image = split_image_name(&self.options.image)?;
         let values = build_helm_values(&settings.list_assignments(&self.region, image, has_section))?;
-        let command = self.helm(verb).arg("isthmus").arg(chart);
+        let mut command = self.helm(verb).arg("isthmus").arg(chart);
+        if settings.is_highly_available {
+            command = command.arg("--values").arg(chart.join("values-ha.yaml"));
+        }
         Ok(command.words("--values -").input(values.to_string()))
     }
 }

@@ -73,6 +73,13 @@ impl LoadReport {
         self.requests() > 0 && self.failed() == 0
     }
 
+    /// Like [`Self::is_clean`], but accepts requests that got no response in time.
+    pub(super) fn is_clean_but_for_timeouts(&self) -> bool {
+        let is_timeout = |text: &String| text.starts_with("(no response within");
+        let mut failed = self.intervals.iter().filter(|interval| interval.failed > 0);
+        self.requests() > 0 && failed.all(|interval| interval.failure.as_ref().is_some_and(is_timeout))
+    }
+
     pub(super) fn responses_from(&self, backend: &str) -> u64 {
         let counts = self.intervals.iter().filter_map(|one| one.responses.get(backend));
         counts.sum()

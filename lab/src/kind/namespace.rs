@@ -13,7 +13,7 @@ use super::{
 };
 
 /// How long pods may take to start or stop, on a machine that is busy with several clusters.
-const POD_TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const POD_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a change may take to have its effect. Includes the 30 s for which CoreDNS caches a response.
 pub(super) const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The readiness gate of pods in the lab's manifests.
@@ -103,6 +103,12 @@ impl LabNamespace {
         let workload = format!("deployment/{deployment}");
         self.kubectl("rollout restart").arg(&workload).run()?;
         self.wait_for_rollout(&workload)
+    }
+
+    /// Like [`Self::restart`], and also waits until the old pods are gone.
+    pub(super) fn roll(&self, deployment: &str) -> CliResult {
+        self.restart(deployment)?;
+        self.wait_for_terminating_pods()
     }
 
     /// Deletes the pods labeled `app=NAME`, with all commands that run in them, and waits for the new ones.

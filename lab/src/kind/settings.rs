@@ -19,6 +19,8 @@ pub(super) struct InstallSettings {
     pub(super) chart: Option<PathBuf>,
     /// Chart values as `KEY=VALUE`. The last one for a key wins.
     pub(super) values: Vec<String>,
+    /// Whether the chart's `values-ha.yaml` applies.
+    pub(super) is_highly_available: bool,
     /// Leaves `sidecar.resources` at the chart's default. Not stored.
     pub(super) has_default_sidecar_resources: bool,
 }
@@ -34,17 +36,19 @@ impl InstallSettings {
         Ok(Self {
             chart: stored["chart"].as_str().map(PathBuf::from),
             values: values.filter_map(Value::as_str).map(str::to_owned).collect(),
+            is_highly_available: stored["ha"] == true,
             has_default_sidecar_resources: false,
         })
     }
 
     pub(super) fn to_config_map(&self) -> Value {
         let chart = self.chart.as_ref().map(|chart| chart.to_string_lossy());
+        let settings = json!({"chart": chart, "values": self.values, "ha": self.is_highly_available});
         json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": CONFIG_MAP, "namespace": "default"},
-            "data": {"settings": json!({"chart": chart, "values": self.values}).to_string()},
+            "data": {"settings": settings.to_string()},
         })
     }
 

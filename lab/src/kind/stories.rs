@@ -5,6 +5,7 @@ mod drills;
 mod failover;
 mod ingress;
 mod nginx;
+mod nodes;
 mod peering;
 mod pods;
 mod postgres;
@@ -14,16 +15,32 @@ mod traffic;
 mod uninstall;
 mod upgrade;
 
-use std::path::Path;
+use std::{fs, path::Path};
 
 use admin_client::failure::{CliError, CliResult};
 
-use super::{KindLab, install::find_chart, story::StoryRun};
+use super::{
+    KindLab,
+    install::find_chart,
+    junit::{Outcome, StoryResult, render_junit},
+    story::StoryRun,
+};
 
 struct Story {
     name: &'static str,
     clusters_min: usize,
     run: fn(&StoryRun<'_>) -> CliResult,
+}
+
+impl Story {
+    fn run_if_possible(&self, run: &StoryRun<'_>) -> CliResult {
+        if run.clusters.len() >= self.clusters_min {
+            return (self.run)(run);
+        }
+        let count = if self.clusters_min == 2 { "two" } else { "three" };
+        run.skip(&format!("needs {count} regions"));
+        Ok(())
+    }
 }
 
 const fn story(name: &'static str, clusters_min: usize, run: fn(&StoryRun<'_>) -> CliResult) -> Story {
@@ -60,6 +77,9 @@ const STORIES: &[Story] = &[
     story("registry", 1, control_plane::delete_registry_pods),
     story("three", 1, control_plane::grow_and_shrink_registry),
     story("peer", 2, peering::peer_by_object),
+    story("drain", 2, nodes::drain_node),
+    story("node", 2, nodes::kill_node),
+    story("reboot", 2, nodes::restart_cluster),
     story("silent", 3, failover::pause_serving_cluster),
     story("cut", 3, failover::cut_serving_cluster),
     story("dead", 3, failover::kill_serving_cluster),
@@ -107,20 +127,59 @@ impl KindLab {
             let text = format!("the story {name} needs two clusters or more; run isthmus kind up");
             return Err(CliError::failed(text));
         }
-        let mut failed = Vec::new();
+        let mut results = Vec::new();
+        let mut version = clusters[0].read_version().unwrap_or_else(|_| "unknown".to_owned());
+        // Replaces the report of an earlier run.
+        self.write_report(&render_junit(&version, &results));
         for story in stories {
             let run = StoryRun::new(story.name, &clusters, chart.as_deref());
-            if clusters.len() < story.clusters_min {
-                let count = if story.clusters_min == 2 { "two" } else { "three" };
-                run.skip(&format!("needs {count} regions"));
-            } else if !run.execute(story.run) {
-                failed.push(story.name);
+            results.push(run.execute(|run| story.run_if_possible(run), self.results.as_deref()));
+            // A story may upgrade Isthmus, or remove it.
+            version = clusters[0].read_version().unwrap_or(version);
+            // After each story, so that an interrupted run leaves its results.
+            self.write_report(&render_junit(&version, &results));
+        }
+        self.conclude(&results)
+    }
+
+    fn write_report(&self, xml: &str) {
+        if let Some(directory) = &self.results
+            && let Err(error) = fs::create_dir_all(directory).and_then(|()| fs::write(directory.join("junit.xml"), xml))
+        {
+            let shown = directory.display();
+            self.options.report(&format!(
+                "warning cannot write to {shown}: {error}; choose another directory with --results"
+            ));
+        }
+    }
+
+    fn conclude(&self, results: &[StoryResult]) -> CliResult {
+        let mut lines = Vec::new();
+        for (outcome, heading) in [
+            (Outcome::Failed, "failed stories"),
+            (
+                Outcome::TooSlow,
+                "the machine was too slow for these stories; stop other work, and repeat",
+            ),
+        ] {
+            let names: Vec<_> = results
+                .iter()
+                .filter(|it| it.outcome() == outcome)
+                .map(|it| it.name)
+                .collect();
+            if !names.is_empty() {
+                lines.push(format!("{heading}: {}", names.join(" ")));
             }
         }
-        match failed.is_empty() {
-            true => Ok(()),
-            false => Err(CliError::failed(format!("failed stories: {}", failed.join(" ")))),
+        if lines.is_empty() {
+            return Ok(());
         }
+        lines.extend(
+            self.results
+                .iter()
+                .map(|directory| format!("see the logs and events in {}", directory.display())),
+        );
+        Err(CliError::failed(lines.join("\n")))
     }
 }
 

@@ -1,16 +1,19 @@
 //! The state of a running story: its clusters, its verdicts, and what to undo when it ends.
 
-use std::{
-    cell::{Cell, RefCell},
-    path::Path,
-};
+use std::{cell::RefCell, path::Path};
 
 use admin_client::failure::{CliError, CliResult};
 use mesh::runtime::clock;
 
 use super::{
-    cluster::KindCluster, command::ToolCommand, image::load_software_image, load_report::LoadReport,
-    manifest::include_manifest, namespace::LabNamespace,
+    cluster::KindCluster,
+    command::{ToolCommand, map_in_parallel, sleep_seconds},
+    image::load_software_image,
+    junit::{Outcome, StoryResult},
+    load::{LoadClient, RunningLoad, UNTIL_POD_ENDS},
+    load_report::LoadReport,
+    manifest::include_manifest,
+    namespace::LabNamespace,
 };
 
 const STRICT: &str = include_manifest!("strict.yaml");
@@ -24,7 +27,7 @@ pub(super) struct StoryRun<'a> {
     /// The directory of `--chart`.
     pub(super) chart: Option<&'a Path>,
     cleanups: RefCell<Vec<Cleanup>>,
-    has_failed: Cell<bool>,
+    checks: RefCell<Vec<(Outcome, String)>>,
 }
 
 impl<'a> StoryRun<'a> {
@@ -34,23 +37,42 @@ impl<'a> StoryRun<'a> {
             clusters,
             chart,
             cleanups: RefCell::default(),
-            has_failed: Cell::new(false),
+            checks: RefCell::default(),
         }
     }
 
-    /// Runs the story and then its cleanups, the last one first, whatever fails. Returns whether everything passed.
-    pub(super) fn execute(self, story: fn(&StoryRun<'_>) -> CliResult) -> bool {
+    /// Runs the story and then its cleanups, the last one first, whatever fails. A story that does not pass
+    /// leaves its logs under `results`.
+    pub(super) fn execute(self, story: impl FnOnce(&Self) -> CliResult, results: Option<&Path>) -> StoryResult {
         let started = clock::now();
         if let Err(error) = story(&self) {
             self.report_error(&error);
         }
+        // Before the cleanups, which delete pods.
+        let mut unsaved = results;
+        let mut save_logs_once = || {
+            let has_failed = self
+                .checks
+                .borrow()
+                .iter()
+                .any(|(outcome, _)| *outcome > Outcome::Passed);
+            if let Some(results) = unsaved.take_if(|_| has_failed) {
+                self.save_logs(&results.join(self.name));
+            }
+        };
+        save_logs_once();
         for cleanup in self.cleanups.take().into_iter().rev() {
             if let Err(error) = cleanup() {
                 self.report_error(&error.context("cleanup failed"));
+                save_logs_once();
             }
         }
         self.report("took", &format!("{} s", started.elapsed().as_secs()));
-        !self.has_failed.get()
+        StoryResult {
+            name: self.name,
+            checks: self.checks.take(),
+            duration: started.elapsed(),
+        }
     }
 
     /// The first region, in which the clients run.
@@ -64,17 +86,48 @@ impl<'a> StoryRun<'a> {
     }
 
     pub(super) fn verdict(&self, has_passed: bool, text: &str) {
-        self.has_failed.set(self.has_failed.get() || !has_passed);
-        self.report(if has_passed { "ok" } else { "FAILED" }, text);
+        self.timed_verdict(has_passed, true, text);
+    }
+
+    /// Like [`Self::verdict`], with a limit on time. Only missing that limit can be the machine's fault.
+    pub(super) fn timed_verdict(&self, is_correct: bool, is_in_time: bool, text: &str) {
+        if is_correct && is_in_time {
+            self.record(Outcome::Passed, text);
+        } else if is_correct && let Some(percent) = self.here().find_cpu_shortage() {
+            self.record(
+                Outcome::TooSlow,
+                &format!("{text}; processes waited for a CPU {percent:.0}% of the time"),
+            );
+        } else {
+            self.record(Outcome::Failed, text);
+        }
     }
 
     /// Passes if requests were sent and none of them failed.
     pub(super) fn expect_no_failures(&self, what: &str, report: &LoadReport) {
-        self.verdict(report.is_clean(), &format!("{what}: {report}"));
+        self.timed_verdict(
+            report.is_clean_but_for_timeouts(),
+            report.is_clean(),
+            &format!("{what}: {report}"),
+        );
+    }
+
+    /// Sends `rate` requests per second until the story ends, so that the load covers a change of any length.
+    pub(super) fn start_load(&self, client: LoadClient, target: &str, rate: u32) -> CliResult<RunningLoad> {
+        let load = client.start(target, rate, UNTIL_POD_ENDS);
+        self.defer(move || client.replace_pod());
+        load
+    }
+
+    /// Passes if no request of a running load has failed since its last report, nor fails in the next seconds.
+    pub(super) fn expect_no_new_failures(&self, what: &str, load: &mut RunningLoad) -> CliResult {
+        sleep_seconds(3);
+        self.expect_no_failures(what, &load.take_report()?);
+        Ok(())
     }
 
     pub(super) fn skip(&self, reason: &str) {
-        self.report("skipped", reason);
+        self.record(Outcome::Skipped, reason);
     }
 
     /// Runs `cleanup` when the story ends.
@@ -128,7 +181,26 @@ impl<'a> StoryRun<'a> {
     }
 
     fn report_error(&self, error: &CliError) {
-        self.verdict(false, &error.to_string().replace('\n', "\n    "));
+        let text = error.to_string();
+        let is_timeout = text.lines().next().is_some_and(|line| line.contains("timed out"));
+        self.timed_verdict(is_timeout, false, &text.replace('\n', "\n    "));
+    }
+
+    fn save_logs(&self, directory: &Path) {
+        let saved = map_in_parallel(self.clusters, |cluster| {
+            cluster.save_logs(&directory.join(&cluster.region))
+        });
+        if let Err(error) = saved.into_iter().collect::<CliResult>() {
+            self.report(
+                "warning",
+                &format!("cannot save logs in {}: {error}", directory.display()),
+            );
+        }
+    }
+
+    fn record(&self, outcome: Outcome, text: &str) {
+        self.checks.borrow_mut().push((outcome, text.to_owned()));
+        self.report(&outcome.to_string(), text);
     }
 
     fn report(&self, status: &str, text: &str) {

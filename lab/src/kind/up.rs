@@ -16,6 +16,7 @@ use super::{
     settings::InstallSettings,
 };
 
+const THREE_NODES: &str = include_manifest!("three-nodes.yaml");
 const SHOP: &str = include_manifest!("shop.yaml");
 const STOCK_EXPORT: &str = include_manifest!("stock-export.yaml");
 
@@ -38,6 +39,7 @@ impl KindLab {
         let mut settings = InstallSettings {
             chart: chart.map(find_chart).transpose()?,
             values,
+            is_highly_available: self.is_highly_available,
             ..InstallSettings::default()
         };
         // Find a wrong value before minutes are spent on the image and the clusters.
@@ -49,7 +51,7 @@ impl KindLab {
         let existing = self.list_clusters()?;
         for cluster in &clusters {
             if !existing.iter().any(|other| other.region == cluster.region) {
-                create_cluster(cluster)?;
+                create_cluster(cluster, &settings)?;
             }
             load_image(cluster, &options.image)?;
         }
@@ -82,13 +84,15 @@ impl KindLab {
     }
 }
 
-fn create_cluster(cluster: &KindCluster) -> CliResult {
+fn create_cluster(cluster: &KindCluster, settings: &InstallSettings) -> CliResult {
     let mut create = cluster.kind("create cluster --quiet --wait 180s");
     if let Some(image) = &cluster.options.node_image {
         create = create.arg("--image").arg(image);
     }
     if let Some(file) = &cluster.options.kind_config {
         create = create.arg("--config").arg(file);
+    } else if settings.is_highly_available {
+        create = create.words("--config -").input(THREE_NODES);
     }
     // The first run downloads the node image.
     create.timeout(Duration::from_secs(3600)).run().map(drop)

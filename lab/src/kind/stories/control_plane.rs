@@ -23,25 +23,26 @@ pub(super) fn rotate_root(story: &StoryRun<'_>) -> CliResult {
 
 /// Restarts every mesh component and the servers, as an upgrade does.
 pub(super) fn restart_everything(story: &StoryRun<'_>) -> CliResult {
-    let load = story.here().web().start("orders.shop", 200, 60)?;
-    sleep_seconds(2);
+    let mut load = story.start_load(story.here().web(), "orders.shop", 200)?;
     for cluster in story.clusters {
         let system = cluster.system();
-        system.kubectl("rollout restart deployment,statefulset").run()?;
+        system
+            .kubectl("rollout restart deployment,statefulset,daemonset")
+            .run()?;
         system.wait_for_rollouts()?;
+        system.wait_for_terminating_pods()?;
     }
-    story.there().shop().restart("orders")?;
-    story.expect_no_failures("everything starts again, one after the other", &load.finish()?);
-    Ok(())
+    story.there().shop().roll("orders")?;
+    story.expect_no_new_failures("everything starts again, one after the other", &mut load)
 }
 
 pub(super) fn delete_registry_pods(story: &StoryRun<'_>) -> CliResult {
     let (here, system) = (story.here(), story.here().system());
-    let load = here.web().start("pay.shop", 200, 40)?;
-    sleep_seconds(2);
-    system.kubectl(DELETE_REGISTRY_PODS).arg("--wait=false").run()?;
+    let mut load = story.start_load(here.web(), "pay.shop", 200)?;
+    system.kubectl(DELETE_REGISTRY_PODS).run()?;
+    system.wait_for_pods(&["isthmus-registry-0"])?;
     system.wait_for_rollout(REGISTRY)?;
-    story.expect_no_failures("all registry pods are deleted", &load.finish()?);
+    story.expect_no_new_failures("all registry pods are deleted", &mut load)?;
     here.isthmus("status").run().map(drop)
 }
 
@@ -59,7 +60,7 @@ pub(super) fn grow_and_shrink_registry(story: &StoryRun<'_>) -> CliResult {
     let (cluster, restored) = (here.clone(), usual.clone());
     story.defer(move || cluster.install(&restored));
 
-    let load = here.web().start("pay.shop", 50, 120)?;
+    let mut load = story.start_load(here.web(), "pay.shop", 50)?;
     here.install(&usual.with_value("registry.replicas=3"))?;
     settle()?;
     let lose_volume = "delete persistentvolumeclaim/data-isthmus-registry-1 pod/isthmus-registry-1";
@@ -71,6 +72,5 @@ pub(super) fn grow_and_shrink_registry(story: &StoryRun<'_>) -> CliResult {
     let shrunk = "wait --for delete pod/isthmus-registry-1 pod/isthmus-registry-2 --timeout 120s";
     system.kubectl(shrunk).run()?;
     settle()?;
-    story.expect_no_failures("three registry nodes lose a volume, then all pods", &load.finish()?);
-    Ok(())
+    story.expect_no_new_failures("three registry nodes lose a volume, then all pods", &mut load)
 }

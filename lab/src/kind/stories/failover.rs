@@ -3,10 +3,10 @@
 use admin_client::failure::{CliError, CliResult};
 use mesh::runtime::clock;
 
-use crate::kind::{cluster::ClusterFault, command::sleep_seconds, story::StoryRun};
+use crate::kind::{command::sleep_seconds, fault::ClusterFault, story::StoryRun};
 
 /// Requests that were in flight when the cluster broke may fail.
-const FAILED_REQUESTS_MAX: u64 = 24;
+pub(super) const FAILED_REQUESTS_MAX: u64 = 24;
 
 pub(super) fn pause_serving_cluster(story: &StoryRun<'_>) -> CliResult {
     break_serving_cluster(story, ClusterFault::Pause, 3000)
@@ -33,12 +33,14 @@ fn break_serving_cluster(story: &StoryRun<'_>, fault: ClusterFault, recovery_ms_
     let (healed, clusters) = (victim.clone(), story.clusters.to_vec());
     story.defer(move || healed.heal(&clusters));
 
+    let commands = victim.prepare_fault(fault, story.clusters)?;
     let broken_at = clock::wall().0;
-    victim.inject_fault(fault, story.clusters)?;
+    commands.into_iter().try_for_each(|command| command.run().map(drop))?;
     let report = load.finish()?;
     let took = report.recovery_ms(broken_at);
-    story.verdict(
-        took < recovery_ms_max && report.failed() <= FAILED_REQUESTS_MAX,
+    story.timed_verdict(
+        report.failed() <= FAILED_REQUESTS_MAX,
+        took < recovery_ms_max,
         &format!("{victim}: {fault}; callers noticed it for {took} ms: {report}"),
     );
     Ok(())

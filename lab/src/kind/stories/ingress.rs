@@ -2,7 +2,7 @@
 
 use admin_client::failure::CliResult;
 
-use crate::kind::{command::sleep_seconds, ingress::INGRESS_HOST, load::UNTIL_POD_ENDS, story::StoryRun};
+use crate::kind::{command::sleep_seconds, ingress::INGRESS_HOST, story::StoryRun};
 
 pub(super) fn fail_over(story: &StoryRun<'_>) -> CliResult {
     let (here, caller) = (story.here(), story.here().plain_caller());
@@ -27,8 +27,7 @@ pub(super) fn fail_over(story: &StoryRun<'_>) -> CliResult {
         return Ok(());
     }
 
-    let mut load = caller.start(INGRESS_HOST, 100, UNTIL_POD_ENDS)?;
-    story.defer(move || caller.replace_pod());
+    let mut load = story.start_load(caller, INGRESS_HOST, 100)?;
     story.remove_pods("pay", 2)?;
     let pods_gone = here
         .shop()

@@ -33,15 +33,20 @@ pub(super) fn add_pods(story: &StoryRun<'_>) -> CliResult {
     shop.wait_for_rollout("deployment/fresh")?;
     there.isthmus("export fresh.shop --to all").run()?;
     let watch = shop.watch_pods("fresh")?;
-    let load = here.web().start("fresh.shop", 500, PODS as u64 * 3 + 5)?;
+    here.web().wait_for("fresh.shop", LoadReport::is_clean)?;
+    let mut load = story.start_load(here.web(), "fresh.shop", 500)?;
     for replicas in 2..=PODS + 1 {
         sleep_seconds(3);
         shop.scale("fresh", replicas)?;
     }
-    let report = load.finish()?;
+    shop.wait_for_rollout("deployment/fresh")?;
+    // Longer than the limit, so that a pod without requests misses it.
+    sleep_seconds(3);
+    let report = load.take_report()?;
     let slowest = find_slowest_arrival_ms(&watch.events(), &report);
-    story.verdict(
-        slowest < PROPAGATION_MS_MAX && report.is_clean(),
+    story.timed_verdict(
+        report.is_clean(),
+        slowest < PROPAGATION_MS_MAX,
         &format!(
             "{PODS} new pods in {there}, each called from {here} at most {slowest} ms after it was ready: {}",
             report.totals()
@@ -93,8 +98,9 @@ pub(super) fn remove_pods_from_service(story: &StoryRun<'_>) -> CliResult {
         let (report, events) = (load.finish()?, watch.events());
         for (pod, what) in [("demoted", "loses its label"), ("gated", "turns unready")] {
             let took = measure_removal_ms(pod, &events, &report)?;
-            story.verdict(
-                took < PROPAGATION_MS_MAX && report.is_clean(),
+            story.timed_verdict(
+                report.is_clean(),
+                took < PROPAGATION_MS_MAX,
                 &format!("a pod in {there} {what}; requests from {cluster} reach it for {took} ms more: {report}"),
             );
         }
@@ -147,10 +153,11 @@ pub(super) fn update_on_saturated_node(story: &StoryRun<'_>) -> CliResult {
         if update == UPDATES {
             namespace.wait_for_terminating_pods()?;
         }
-        story.expect_no_failures(
-            &format!("update {update} of {UPDATES} at 500 requests/s on a saturated node, sidecars request {request}"),
-            &load.take_report()?,
-        );
+        let what =
+            format!("update {update} of {UPDATES} at 500 requests/s on a saturated node, sidecars request {request}");
+        // The lack of CPU is the story's own doing, and excuses no timeout.
+        let report = load.take_report()?;
+        story.verdict(report.is_clean(), &format!("{what}: {report}"));
     }
     Ok(())
 }

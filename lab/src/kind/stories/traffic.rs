@@ -24,21 +24,19 @@ pub(super) fn call_other_region(story: &StoryRun<'_>) -> CliResult {
 }
 
 pub(super) fn update_servers(story: &StoryRun<'_>) -> CliResult {
-    let load = story.here().web().start("orders.shop", 500, 30)?;
-    sleep_seconds(2);
-    story.there().shop().restart("orders")?;
+    let mut load = story.start_load(story.here().web(), "orders.shop", 500)?;
+    story.there().shop().roll("orders")?;
     let what = "orders is updated under 500 requests/s from another cluster";
-    story.expect_no_failures(what, &load.finish()?);
-    Ok(())
+    story.expect_no_new_failures(what, &mut load)
 }
 
 pub(super) fn lose_local_pods(story: &StoryRun<'_>) -> CliResult {
     let here = story.here();
-    let load = here.web().start("pay.shop", 200, 20)?;
-    sleep_seconds(2);
+    let mut load = story.start_load(here.web(), "pay.shop", 200)?;
     story.remove_pods("pay", 2)?;
-    story.expect_no_failures(&format!("{here} loses its pods of pay"), &load.finish()?);
-    Ok(())
+    here.shop().wait_for_rollout("deployment/pay")?;
+    here.shop().wait_for_terminating_pods()?;
+    story.expect_no_new_failures(&format!("{here} loses its pods of pay"), &mut load)
 }
 
 /// Neither side has a sidecar. Calls the address, because not every CoreDNS resolves multi-cluster names.
@@ -48,12 +46,10 @@ pub(super) fn call_without_sidecars(story: &StoryRun<'_>) -> CliResult {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("[{address}]:80"),
     };
-    let load = caller.start(&target, 200, 30)?;
-    sleep_seconds(2);
-    story.there().namespace("old").restart("stock")?;
+    let mut load = story.start_load(caller, &target, 200)?;
+    story.there().namespace("old").roll("stock")?;
     let what = "pods without a sidecar are updated while others call them from another cluster";
-    story.expect_no_failures(what, &load.finish()?);
-    Ok(())
+    story.expect_no_new_failures(what, &mut load)
 }
 
 /// Only the other cluster has the Service, and its pod addresses are unreachable from this one.
@@ -82,9 +78,9 @@ pub(super) fn require_mutual_tls(story: &StoryRun<'_>) -> CliResult {
     sleep_seconds(2);
     let plain = here.plain_caller().call("pay.shop.svc.cluster.local/buy", 50, 4)?;
     let by_address = here.web().call("pay-pods.shop:8080/buy", 50, 4)?;
-    let load = here.web().start("pay.shop", 200, 20)?;
-    here.shop().restart("pay")?;
-    let report = load.finish()?;
+    let mut load = story.start_load(here.web(), "pay.shop", 200)?;
+    here.shop().roll("pay")?;
+    let report = load.take_report()?;
     story.verdict(
         plain.requests() > 0 && plain.failed() == plain.requests() && by_address.is_clean() && report.is_clean(),
         &format!(

@@ -6,7 +6,6 @@ use admin_client::failure::{CliError, CliResult};
 use crate::kind::{
     cluster::KindCluster,
     command::{retry, sleep_seconds},
-    load::UNTIL_POD_ENDS,
     manifest::include_manifest,
     namespace::EFFECT_TIMEOUT,
     story::StoryRun,
@@ -24,9 +23,7 @@ pub(super) fn remove_isthmus(story: &StoryRun<'_>) -> CliResult {
     shop.kubectl("patch deployment pay --patch").arg(PRE_STOP_PATCH).run()?;
     shop.wait_for_rollout("deployment/pay")?;
     shop.wait_for_terminating_pods()?;
-    let caller = here.plain_caller();
-    let mut load = caller.start("pay.shop.svc.cluster.local", 100, UNTIL_POD_ENDS)?;
-    story.defer(move || caller.replace_pod());
+    let mut load = story.start_load(here.plain_caller(), "pay.shop.svc.cluster.local", 100)?;
     sleep_seconds(2);
 
     here.kubectl("label namespace shop isthmus.dev/inject-").run()?;

@@ -36,14 +36,12 @@ pub(super) fn apply_new_manifests(story: &StoryRun<'_>) -> CliResult {
         )));
     }
     load_new_image(story)?;
-    let load = story.here().web().start("orders.shop", 200, 90)?;
-    sleep_seconds(2);
+    let mut load = story.start_load(story.here().web(), "orders.shop", 200)?;
     for cluster in story.clusters {
         cluster.reinstall(&cluster.read_settings()?)?;
     }
-    story.there().shop().restart("orders")?;
-    story.expect_no_failures(&format!("from {before} to {image}"), &load.finish()?);
-    Ok(())
+    story.there().shop().roll("orders")?;
+    story.expect_no_new_failures(&format!("from {before} to {image}"), &mut load)
 }
 
 /// Runs `helm upgrade` while the old sidecars keep running, then replaces the servers' sidecars, then the client's.
@@ -70,7 +68,9 @@ pub(super) fn upgrade_with_helm(story: &StoryRun<'_>) -> CliResult {
     let upgraded = upgrade_releases(story)
         .and_then(|()| judge(&format!("from {before} to {image}, with the old sidecars")))
         .and_then(|()| restart_servers(story))
-        .and_then(|()| judge("the servers get new sidecars"));
+        .and_then(|()| judge("the servers get new sidecars"))
+        .and_then(|()| roll_back_a_change(story))
+        .and_then(|()| judge("a change is rolled back"));
     // This also ends the loads after an error.
     let replaced = web.replace_pod();
     upgraded.and(replaced)?;
@@ -93,6 +93,15 @@ fn upgrade_releases(story: &StoryRun<'_>) -> CliResult {
     // The old sidecars need time to attach to the new registries and act on their updates.
     sleep_seconds(10);
     Ok(())
+}
+
+/// Stays within the new release: the upgrade has raised the feature level, which older registries refuse.
+fn roll_back_a_change(story: &StoryRun<'_>) -> CliResult {
+    let there = story.there();
+    there.reinstall(&there.read_settings()?.with_value("podAnnotations.lab=changed"))?;
+    there.helm("rollback isthmus").run()?;
+    there.system().wait_for_rollouts()?;
+    there.system().wait_for_terminating_pods()
 }
 
 fn restart_servers(story: &StoryRun<'_>) -> CliResult {
