@@ -105,7 +105,7 @@ pub(crate) async fn serve_peer_query(
     answer
 }
 
-/// The answer has no reports if no node knows the drill.
+/// The response has no reports if no node knows the drill.
 pub(super) async fn fetch_own_region(context: &NodeContext, query: &DrillTrafficQuery) -> DrillTrafficAnswer {
     let loads = async {
         query.wants_loads.then_some(())?;
