@@ -5,6 +5,7 @@ import http.client
 import json
 import ssl
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -111,12 +112,21 @@ class KubernetesApi:
         return True
 
     def watch(self, path: str) -> Iterator[tuple[str, Object]]:
-        """Yields the type and the object of each event, starting with the objects that exist."""
+        """Yields the type and the object of each event, starting with the objects that exist.
+
+        Starts over after a restart of the API server, and misses deletions in between.
+        """
+        while True:
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                if self.is_ready():
+                    yield from self._watch_once(path)
+            time.sleep(0.2)
+
+    def _watch_once(self, path: str) -> Iterator[tuple[str, Object]]:
         with self._send("GET", f"{path}?watch=1&resourceVersion=0&timeoutSeconds=86400", None, None) as response:
             for line in response:
                 event = json.loads(line)
                 yield event["type"], event["object"]
-        raise SetupError(f"the watch of {path} ended")
 
     def kubectl(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         cache = self.kubeconfig.with_name("kubectl-cache")

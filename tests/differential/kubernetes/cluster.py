@@ -5,6 +5,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from differential.kubernetes.api import ApiError, Object, build_object, build_path, pluralize
+from differential.kubernetes.api_proxy import ApiProxy
 from differential.kubernetes.control_plane import ControlPlane
 from differential.kubernetes.kubelet import filesystem, network
 from differential.kubernetes.kubelet.node import NODE, Kubelet
@@ -30,25 +31,26 @@ def build_definition(kind: str, group: str, scope: str = "Namespaced") -> Object
 
 
 class Cluster:
-    def __init__(self, isthmus: Path, directory: Path) -> None:
+    def __init__(self, isthmus: Path, directory: Path, *, has_api_proxy: bool = False) -> None:
         require_tools(*TOOLS, *(program for programs in filesystem.PROGRAMS.values() for program in programs))
         self.isthmus = str(isthmus)
         filesystem.build_image(isthmus)
         network.create_node_network()
-        self._control_plane = ControlPlane(directory)
-        self.api = self._control_plane.start_api_server(Path("/run/etcd"))
+        self.control_plane = ControlPlane(directory)
+        self.api = self.control_plane.start_api_server(Path("/run/etcd"))
+        self.api_proxy = ApiProxy(self.control_plane.certificate) if has_api_proxy else None
         self.kubelet = Kubelet(self.api, directory / "pods")
         self.kubelet.start()
-        self._control_plane.start_controllers(self.api)
-        self._control_plane.start_kube_proxy(self.api, NODE)
-        self._control_plane.start_dns(self.api)
+        self.control_plane.start_controllers(self.api)
+        self.control_plane.start_kube_proxy(self.api, NODE)
+        self.control_plane.start_dns(self.api)
         for kind, group in ISTIO_KINDS.items():
             self.api.create("", build_definition(kind, group))
 
     def wait_until(self, what: str, namespace: str, condition: Callable[[], object]) -> None:
         """After a timeout, the error describes the pods of `namespace` that are not ready."""
         try:
-            wait_until(what, lambda: self._control_plane.require_running() and condition())
+            wait_until(what, lambda: self.control_plane.require_running() and condition())
         except SetupError as error:
             lines = [str(error)]
             for pod in self.kubelet.list_pods(namespace):

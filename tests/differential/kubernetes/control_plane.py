@@ -1,6 +1,8 @@
 """Starts Kubernetes' own programs. They end with the PID namespace."""
 
+import contextlib
 import json
+from collections.abc import Iterator
 from pathlib import Path
 
 from differential.kubernetes.api import ADMIN_TOKEN, KubernetesApi, build_object
@@ -35,7 +37,7 @@ class ControlPlane:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._certificate = directory / "certificates/apiserver.crt"
+        self.certificate = directory / "certificates/apiserver.crt"
         self._processes: list[Process] = []
 
     def _start(self, program: str, *arguments: str) -> None:
@@ -55,7 +57,7 @@ class ControlPlane:
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
             f"--advertise-address={HOST_ADDRESS}",
-            f"--cert-dir={self._certificate.parent}",
+            f"--cert-dir={self.certificate.parent}",
             "--token-auth-file=tokens.csv",
             "--authorization-mode=RBAC",
             "--allow-privileged",
@@ -67,18 +69,31 @@ class ControlPlane:
             *flags,
         )
         # The key is written after the certificate.
-        certificate_key = self._certificate.with_suffix(".key")
+        certificate_key = self.certificate.with_suffix(".key")
         wait_until("the API server has a certificate", lambda: self.require_running() and certificate_key.exists())
-        api = KubernetesApi(HOST_ADDRESS, self._certificate, self.directory / "kubeconfig")
+        api = KubernetesApi(HOST_ADDRESS, self.certificate, self.directory / "kubeconfig")
         wait_until("the API server is ready", lambda: self.require_running() and api.is_ready())
         return api
+
+    @contextlib.contextmanager
+    def stop_api_server(self, api: KubernetesApi) -> Iterator[None]:
+        """Kills it, and starts it again after the block."""
+        server = next(process for process in self._processes if process.log.stem == "kube-apiserver")
+        assert isinstance(server.args, list)
+        self._processes.remove(server)
+        server.stop()
+        try:
+            yield
+        finally:
+            self._start(*server.args)
+            wait_until("the API server is ready", lambda: self.require_running() and api.is_ready())
 
     def start_controllers(self, api: KubernetesApi) -> None:
         self._start(
             "kube-controller-manager",
             f"--kubeconfig={api.kubeconfig}",
             f"--controllers={CONTROLLERS}",
-            f"--root-ca-file={self._certificate}",
+            f"--root-ca-file={self.certificate}",
             "--leader-elect=false",
             "--secure-port=0",
             "--kube-api-qps=200",

@@ -206,7 +206,7 @@ class Namespace:
             yield started
         finally:
             outputs = [client.communicate()[0] for client in clients]
-        last = [dict(line.split() for line in output.splitlines()).get(pod, started[0]) for output in outputs]
+        last = [dict(line.split()[:2] for line in output.splitlines()).get(pod, started[0]) for output in outputs]
         meshed, plain = (f"{max(float(began) - started[0], 0):.2f} s" for began in last)
         meshed = meshed if self.is_same else f"more than {meshed}"
         self.is_same &= was_same

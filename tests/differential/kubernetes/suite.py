@@ -17,6 +17,7 @@ from differential.kubernetes.scenarios import (
     migration,
     new_routes,
     operations,
+    outages,
     personal_data,
     routing,
     scale,
@@ -54,18 +55,26 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
 # These change the installation, so they run alone, in this order.
 EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
     "registry-down": routing.stop_registry,
+    "webhook-down": outages.stop_webhook,
     "guardrail": guardrails.override_permissive,
     "check": operations.check_installation,
     "restricted": admission.run_restricted,
     "cni-agent-down": admission.stop_cni_agent,
 }
 SCENARIOS = CONCURRENT | EXCLUSIVE
+# These take minutes, so they run only by name, one after the other.
+API_OUTAGES: dict[str, Callable[[Namespace], None]] = {
+    "api-errors": lambda space: outages.inject_api_fault(space, "errors", 20),
+    "api-slow": lambda space: outages.inject_api_fault(space, "slow", 40),
+    "api-expired": lambda space: outages.inject_api_fault(space, "expired", 20),
+    "api-down": outages.stop_api_server,
+}
 # Each of these runs only by itself.
 MEASUREMENTS: dict[str, Callable[[Namespace, argparse.Namespace], None]] = {
     "scale": lambda space, args: scale.measure(space, args.pods, args.seconds, args.seed),
     "new-routes": lambda space, args: new_routes.measure(space, args.routes, args.seed),
 }
-CHOICES = f"some of {', '.join(SCENARIOS)}; or one of {', '.join(MEASUREMENTS)}"
+CHOICES = f"some of {', '.join(SCENARIOS | API_OUTAGES)}; or one of {', '.join(MEASUREMENTS)}"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -81,13 +90,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     names = args.only.split(",") if args.only else list(SCENARIOS)
-    scenarios, exclusive = SCENARIOS, list(EXCLUSIVE)
+    scenarios, exclusive = SCENARIOS | API_OUTAGES, [*EXCLUSIVE, *API_OUTAGES]
     if args.only in MEASUREMENTS:
         scenarios, exclusive = {args.only: lambda space: MEASUREMENTS[args.only](space, args)}, names
     if unknown := [name for name in names if name not in scenarios]:
         raise SetupError(f"unknown scenario {unknown[0]}; use {CHOICES}")
     differences, started = Differences(args), time.monotonic()
-    cluster = Cluster(args.isthmus, args.directory)
+    cluster = Cluster(args.isthmus, args.directory, has_api_proxy=any(name in API_OUTAGES for name in names))
     cluster.install()
     print(f"cluster: ready ({time.monotonic() - started:.0f} s)", flush=True)
 

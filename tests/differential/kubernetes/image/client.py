@@ -2,7 +2,7 @@
 
 The requests are sent at once, each on its own connection, because kube-proxy balances connections. With COUNT 0, it
 prints "started", sends one request after the other until its input is closed, and then prints for each pod when the
-last request that reached it began.
+last request that reached it began, the number of requests, and the last response.
 """
 
 import select
@@ -46,14 +46,16 @@ def try_request(protocol: str, host: str, address: str, port: int, path: str) ->
 
 
 def send_until_closed(host: str, address: str, port: int) -> None:
-    last: dict[str, float] = {}
+    last: dict[str, tuple[float, int, str]] = {}
     while not select.select([sys.stdin], [], [], PAUSE_SECONDS)[0]:
         is_first, began = not last, time.monotonic()
-        last[try_request("http", host, address, port, "/").split()[0]] = began
+        response = try_request("http", host, address, port, "/")
+        pod = response.split()[0]
+        last[pod] = (began, last[pod][1] + 1 if pod in last else 1, response)
         if is_first:
             print("started", flush=True)
-    for pod, began in last.items():
-        print(pod, began)
+    for pod, result in last.items():
+        print(pod, *result)
 
 
 def send_together(protocol: str, host: str, addresses: list[str], port: int, count: int) -> None:

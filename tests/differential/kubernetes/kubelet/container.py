@@ -60,7 +60,7 @@ class Container:
         self._prefix = prefix
         self._environment = environment
         self._log = log
-        self._restarts = 0
+        self.restarts = 0
         self._hook: threading.Thread | None = None
         self._is_signaled = False
         self._start()
@@ -157,7 +157,7 @@ class Container:
         self.is_started = self.is_ready = False
         self._restart_at = self._restart_at or time.monotonic() + RESTART_DELAY_SECONDS
         if time.monotonic() >= self._restart_at:
-            self._restarts += 1
+            self.restarts += 1
             self._start()
 
     def stop(self, *, may_signal: bool) -> None:
@@ -177,4 +177,4 @@ class Container:
         state: Object = {"running": {"startedAt": self._started_at}}
         if (code := self.exit_code) is not None:
             state = {"terminated": {"exitCode": code if code >= 0 else 128 - code, "startedAt": self._started_at}}
-        return {"state": state, "ready": self.is_ready, "started": self.is_started, "restartCount": self._restarts}
+        return {"state": state, "ready": self.is_ready, "started": self.is_started, "restartCount": self.restarts}

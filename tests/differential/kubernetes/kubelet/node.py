@@ -88,7 +88,7 @@ class Kubelet:
         """kube-proxy routes these addresses, as it does for a cloud's."""
         addresses = iter(LOAD_BALANCER_NETWORK.hosts())
         for event, service in self._api.watch(build_path("Service")):
-            if event == "ADDED" and service["spec"]["type"] == "LoadBalancer":
+            if event == "ADDED" and service["spec"]["type"] == "LoadBalancer" and not service["status"]["loadBalancer"]:
                 path = build_path("Service", service["metadata"]["namespace"], service["metadata"]["name"])
                 status = {"loadBalancer": {"ingress": [{"ip": str(next(addresses))}]}}
                 self._api.request("PATCH", f"{path}/status", {"status": status})

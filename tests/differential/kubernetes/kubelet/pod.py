@@ -147,7 +147,10 @@ class PodWorker:
             entry | {"lastTransitionTime": format_now()} for entry in status["conditions"] if entry not in previous
         ]
         patch = {"metadata": {"uid": self._metadata["uid"]}, "status": status | {"conditions": changed}}
-        self._send("PATCH", f"{self._path}/status", patch)
+        try:
+            self._send("PATCH", f"{self._path}/status", patch)
+        except ConnectionError:
+            return  # The API server is down. The next update tries again.
         self._reported, self.is_ready = status, is_ready
 
     def _send(self, method: str, path: str, body: Object) -> None:
