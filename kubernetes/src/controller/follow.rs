@@ -92,6 +92,20 @@ pub(super) fn reflect_kind_filtered(
     labels: &str,
     is_relevant: impl Fn(&DynamicObject) -> bool + Send + 'static,
 ) -> (Store<DynamicObject>, WatchChangeStream) {
+    let (held, events) = reflect_kind_events(client, kind, labels);
+    let changes = events.map(move |event| match event {
+        Some(Event::Apply(object) | Event::Delete(object)) => is_relevant(&object),
+        event => event.is_some(),
+    });
+    (held, changes.boxed())
+}
+
+/// Like [`reflect_kind`], but yields each event, or `None` for an error.
+pub(super) fn reflect_kind_events(
+    client: &Client,
+    kind: &ApiResource,
+    labels: &str,
+) -> (Store<DynamicObject>, BoxStream<'static, Option<Event<DynamicObject>>>) {
     let writer = Writer::new(kind.clone());
     let held = writer.as_reader();
     let api = Api::<DynamicObject>::all_with(client.clone(), kind);
@@ -99,10 +113,7 @@ pub(super) fn reflect_kind_filtered(
     let watch = watcher(api, settings).default_backoff();
     let watch = watch.modify(|object| object.metadata.managed_fields = None);
     let what = kind.kind.clone();
-    let events = reflector::reflector(writer, watch).map(move |event| match log_watch_error(&what, event) {
-        Some(Event::Apply(object) | Event::Delete(object)) => is_relevant(&object),
-        event => event.is_some(),
-    });
+    let events = reflector::reflector(writer, watch).map(move |event| log_watch_error(&what, event));
     (held, events.boxed())
 }
 

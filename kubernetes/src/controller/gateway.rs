@@ -44,7 +44,7 @@ use self::{
     provisioned::ProvisionedObjects,
     references::ReferencedObjects,
     resources::GatewayResources,
-    selection::{OwnParents, filter_kind},
+    selection::{OwnParents, RouteSelection, filter_kind},
     status::{EvaluatedGateway, GatewayDeployment, StatusRenderer},
     stored::StoredView,
 };
@@ -105,6 +105,7 @@ pub(super) struct GatewayReconciler<'a> {
     definitions: ReferencedObjects<String>,
     services: BackendExistence,
     stored: StoredView,
+    last_selection: RouteSelection,
     retry_at: Option<Instant>,
 }
 
@@ -132,6 +133,7 @@ impl<'a> GatewayReconciler<'a> {
             ca_bundles: ReferencedObjects::ca_bundles(),
             services: BackendExistence::new(context.discovery, context.views),
             stored: StoredView::default(),
+            last_selection: RouteSelection::default(),
             retry_at: None,
         })
     }
@@ -172,14 +174,21 @@ impl<'a> GatewayReconciler<'a> {
             let fields = json!({"data": {"ca.crt": pem}});
             wanted.extend([build_excerpt("ConfigMap", name, fields)]);
         }
-        for name in selection::list_selectable_namespaces(&needed) {
-            let key = ObjectRef::new_with(&name, ApiResource::erase::<Namespace>(&()));
+        let namespaces = selection::list_selectable_namespaces(&needed);
+        for name in namespaces.iter().flatten() {
+            let key = ObjectRef::new_with(name, ApiResource::erase::<Namespace>(&()));
             if let Some(namespace) = self.namespaces.get(&key) {
                 let fields = json!({"metadata": {"labels": namespace.labels()}});
-                wanted.extend([build_excerpt("Namespace", &ObjectName::new(&name, &name), fields)]);
+                wanted.extend([build_excerpt("Namespace", &ObjectName::new(name, name), fields)]);
             }
         }
+        self.last_selection = RouteSelection { own, namespaces };
         Some(wanted)
+    }
+
+    /// Whether the last [`Self::select_objects`] would have added this route, and nothing else because of it.
+    pub(super) fn is_independent_route(&self, object: &ClusterObject<'_>) -> bool {
+        self.last_selection.is_independent_route(object)
     }
 
     /// The writes for the cluster's complete lists of `objects`, given what the registry has.

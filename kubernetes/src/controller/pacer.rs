@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesh::runtime::clock;
 use tokio::time::Instant;
 
 /// After each run, the job rests for a multiple of the time that it took. So only changes that arrive quickly are
@@ -38,6 +39,8 @@ impl JobPacer {
     /// Cancel-safe.
     pub(super) async fn wait_until_due(&self) {
         match self.due {
+            // A timer would wait for its next tick.
+            Some(due) if due <= clock::now() => {}
             Some(due) => tokio::time::sleep_until(due).await,
             None => std::future::pending().await,
         }
@@ -46,11 +49,21 @@ impl JobPacer {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn due_job_does_not_wait_for_a_timer_tick() {
+        tokio::time::advance(Duration::from_micros(100)).await;
+        let mut pacer = JobPacer::new(3, Duration::from_millis(300));
+        pacer.schedule(clock::now());
+        assert_eq!(pacer.wait_until_due().now_or_never(), Some(()));
+    }
 
     #[test]
     fn first_change_is_due_at_once_and_the_next_ones_share_a_run() {
-        let start = mesh::runtime::clock::now();
+        let start = clock::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut pacer = JobPacer::new(3, Duration::from_millis(300));
         // Two changes, when their run is due, and when it ends.

@@ -5,17 +5,25 @@ pub(super) mod conversions;
 pub(super) mod object;
 pub(super) mod status;
 
-use std::{slice, sync::LazyLock, time::Duration};
+use std::{
+    slice,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, future::OptionFuture, stream::SelectAll};
-use kube::{Client, core::DynamicObject, runtime::reflector::Store};
+use kube::{
+    Client,
+    core::DynamicObject,
+    runtime::{reflector::Store, watcher::Event},
+};
 use mesh::{rules::ObjectKind, runtime::clock};
 use tokio::sync::watch;
 use tracing::info;
 
 use self::conversions::ConversionCache;
 use super::{
-    follow::{DEBOUNCE, DesiredObjects, is_store_synced, publish_desired_objects, reflect_kind},
+    follow::{DEBOUNCE, DesiredObjects, is_store_synced, publish_desired_objects, reflect_kind_events},
     gateway::{GatewayContext, GatewayReconciler, INGRESS_KINDS},
     kinds::{self, ClusterObject, InstalledKind},
     objects::{EXCERPT_KINDS, RegistryObjects, RegistrySyncReport},
@@ -23,6 +31,7 @@ use super::{
     pending_write::{self, KubeWriteOp, PendingKubeWrite},
     registry::RegistryAdminClient,
 };
+use crate::rule_object::GATEWAY_API;
 
 /// While rules keep changing, selecting them for the registry takes at most a quarter of the time.
 const SELECTION_REST_FACTOR: u32 = 3;
@@ -75,11 +84,13 @@ pub(super) async fn plan_rule_changes(
 ) {
     let (mut stores, mut events) = (Vec::new(), SelectAll::new());
     for source in sources {
-        let (held, changes) = reflect_kind(client, &source.resource, "");
+        let (held, changes) = reflect_kind_events(client, &source.resource, "");
         stores.push((source, held));
-        events.push(changes);
+        events.push(changes.map(move |event| (source, event)));
     }
     let mut conversions = ConversionCache::default();
+    // The objects that were created or updated since the last selection; `None` if anything else has changed.
+    let mut applied: Option<Vec<ClusterObject<'_>>> = None;
     let mut selection = JobPacer::new(SELECTION_REST_FACTOR, DEBOUNCE);
     let mut planning = JobPacer::new(STATUS_REST_FACTOR, STATUS_REST_MAX);
     // Until the lists are complete, missing objects would look deleted.
@@ -87,17 +98,27 @@ pub(super) async fn plan_rule_changes(
     selection.schedule(clock::now() + DEBOUNCE);
     loop {
         tokio::select! {
-            Some(is_new) = events.next() => if is_new {
+            Some((source, event)) = events.next() => if let Some(event) = event {
+                match (event, &mut applied) {
+                    (Event::Apply(object), Some(applied)) => applied.push((source, Arc::new(object))),
+                    _ => applied = None,
+                }
                 selection.schedule(clock::now());
             },
             Some(()) = OptionFuture::from(gateways.as_mut().map(GatewayReconciler::changed)) => {
+                applied = None;
                 selection.schedule(clock::now());
             }
             Ok(()) = report.changed() => planning.schedule(clock::now()),
             () = selection.wait_until_due() => {
                 let started = clock::now();
-                if is_synced() && let Some(all) = select_objects(&stores, gateways.as_mut(), &mut conversions) {
+                let updated = applied.take().and_then(|applied| {
+                    update_selection(wanted.borrow().as_deref()?, &applied, gateways.as_ref(), &mut conversions)
+                });
+                let select_all = || select_objects(&stores, gateways.as_mut(), &mut conversions);
+                if is_synced() && let Some(all) = updated.or_else(select_all) {
                     publish_desired_objects(wanted, Some(all));
+                    applied = Some(Vec::new());
                 }
                 conversions.prune(wanted.borrow().clone().unwrap_or_default());
                 selection.record_run(started, clock::now());
@@ -116,6 +137,25 @@ pub(super) async fn plan_rule_changes(
             }
         }
     }
+}
+
+/// Gives the result of [`select_objects`] without reading the unchanged objects, which takes 20 ms for 3,000 routes.
+/// `None` if one of `applied` can affect which others are selected.
+fn update_selection(
+    selected: &RegistryObjects,
+    applied: &[ClusterObject<'_>],
+    gateways: Option<&GatewayReconciler<'_>>,
+    conversions: &mut ConversionCache,
+) -> Option<RegistryObjects> {
+    let convert = |object: &ClusterObject<'_>| {
+        let is_independent =
+            object.0.resource.group != GATEWAY_API || gateways.is_some_and(|it| it.is_independent_route(object));
+        is_independent.then(|| conversions.convert(object))?
+    };
+    let converted: Vec<_> = applied.iter().map(convert).collect::<Option<_>>()?;
+    let mut all = selected.clone();
+    all.extend(converted);
+    Some(all)
 }
 
 /// The registry's desired objects; `None` while the gateway reconciler does not know its part.

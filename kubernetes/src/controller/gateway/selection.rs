@@ -64,6 +64,22 @@ impl OwnParents {
     }
 }
 
+/// What decides whether a route is selected, and what is selected with it.
+#[derive(Debug, Default)]
+pub(super) struct RouteSelection {
+    pub(super) own: OwnParents,
+    /// See [`list_selectable_namespaces`].
+    pub(super) namespaces: Option<BTreeSet<String>>,
+}
+
+impl RouteSelection {
+    pub(super) fn is_independent_route(&self, entry @ (source, object): &ClusterObject<'_>) -> bool {
+        let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
+        let has_labels = self.namespaces.as_ref().is_none_or(|all| all.contains(namespace));
+        source.kind.ends_with("Route") && has_labels && self.own.needs(entry)
+    }
+}
+
 /// The objects of one kind of the Gateway API.
 pub(super) fn filter_kind<'a>(
     objects: &'a [ClusterObject<'_>],
@@ -173,8 +189,8 @@ fn is_core_group(reference: &Value) -> bool {
     matches!(reference["group"].as_str(), None | Some("" | "core"))
 }
 
-/// The namespaces whose labels a selector may be compared with: none, unless some listener has a selector.
-pub(super) fn list_selectable_namespaces(needed: &[ClusterObject<'_>]) -> BTreeSet<String> {
+/// The namespaces whose labels a selector may be compared with; `None` unless some listener has a selector.
+pub(super) fn list_selectable_namespaces(needed: &[ClusterObject<'_>]) -> Option<BTreeSet<String>> {
     let has_selector = |(_, object): &ClusterObject<'_>| {
         let spec = &object.data["spec"];
         let routes = get_json_array(spec, "listeners").iter().map(|it| &it["allowedRoutes"]);
@@ -182,10 +198,10 @@ pub(super) fn list_selectable_namespaces(needed: &[ClusterObject<'_>]) -> BTreeS
         allowed.any(|allowed| allowed["namespaces"]["from"] == "Selector")
     };
     if !needed.iter().any(has_selector) {
-        return BTreeSet::new();
+        return None;
     }
     let children = needed
         .iter()
         .filter(|(source, _)| source.kind == "ListenerSet" || source.kind.ends_with("Route"));
-    children.filter_map(|(_, object)| object.namespace()).collect()
+    Some(children.filter_map(|(_, object)| object.namespace()).collect())
 }

@@ -190,6 +190,47 @@ async fn gateway_is_deployed_and_reports_its_routes() {
     Box::pin(cluster.run(IngressServiceType::LoadBalancer, steps)).await;
 }
 
+#[test]
+fn only_an_own_route_that_needs_no_new_labels_is_independent() {
+    let mut selection = RouteSelection::default();
+    selection.own.gateways.insert(ObjectName::new("shop", "public"));
+    for (kind, parent, labeled, expected) in [
+        ("HTTPRoute", "public", None, true),
+        ("HTTPRoute", "public", Some("shop"), true),
+        ("HTTPRoute", "public", Some("other"), false),
+        ("HTTPRoute", "theirs", None, false),
+        ("Gateway", "public", None, false),
+        ("ReferenceGrant", "public", None, false),
+    ] {
+        selection.namespaces = labeled.map(|name| [name.to_owned()].into());
+        let resource = ApiResource::from_gvk(&kube::core::GroupVersionKind::gvk(GATEWAY_API, "v1", kind));
+        let object = DynamicObject::new("public", &resource).within("shop");
+        let object = Arc::new(object.data(json!({"spec": {"parentRefs": [{"name": parent}]}})));
+        let found = selection.is_independent_route(&(&InstalledKind { kind, resource }, object));
+        assert_eq!(found, expected, "{kind} {parent} {labeled:?}");
+    }
+}
+
+#[tokio::test]
+async fn selection_follows_single_changes_of_a_route() {
+    let cluster = TestCluster::start().await;
+    cluster.put("Gateway", "shop", "public", &build_gateway_spec(CLASS));
+    let wait_for_count = async |count| {
+        let has_count = |all: &DesiredObjects| all.as_ref().is_some_and(|all| all.len() == count);
+        cluster.wanted.subscribe().wait_for(has_count).await.unwrap();
+    };
+    let steps = async {
+        cluster.wait_for_reason("Programmed", "AddressNotAssigned").await;
+        for (parent, count) in [("public", 2), ("theirs", 1), ("public", 2)] {
+            cluster.put("HTTPRoute", "shop", "pay", &json!({"parentRefs": [{"name": parent}]}));
+            wait_for_count(count).await;
+        }
+        cluster.server.delete(GROUP, "httproutes", "shop", "pay");
+        wait_for_count(1).await;
+    };
+    Box::pin(cluster.run(IngressServiceType::LoadBalancer, steps)).await;
+}
+
 #[tokio::test]
 async fn access_to_a_secret_in_another_namespace_follows_the_grant() {
     let cluster = TestCluster::start().await;

@@ -57,7 +57,7 @@ fn build_http_route(parents: &[(&str, &str)]) -> DynamicObject {
 }
 
 const SERVICE: (&str, &str) = ("", "Service");
-const GATEWAY: (&str, &str) = (crate::rule_object::GATEWAY_API, "Gateway");
+const GATEWAY: (&str, &str) = (GATEWAY_API, "Gateway");
 
 fn build_test_finding(path: &str, verdict: FindingSeverity, text: &str) -> FieldFinding {
     FieldFinding {
@@ -477,6 +477,23 @@ fn crd_schemas_match_the_parsed_fields() {
     assert!(examples.is_empty(), "no definition: {examples:?}");
     let own = KINDS.iter().filter(|(group, _)| *group == "isthmus.dev");
     assert_eq!(own.count(), 8, "each watched kind has a CRD");
+}
+
+#[test]
+fn applied_rules_update_the_selection_in_order() {
+    let kind = build_installed_kind("networking.istio.io", "VirtualService");
+    let build = |name, host| (&kind, Arc::new(parse_test_object(build_virtual_service(name, host))));
+    let (mut cache, old) = (ConversionCache::default(), build("old", "host"));
+    let before = RegistryObjects::from_iter(cache.convert(&old));
+    let applied = [build("pay", "hots"), build("pay", "host")];
+    let expected = [&old, &applied[1]].map(|it| cache.convert(it).unwrap());
+    assert_eq!(
+        update_selection(&before, &applied, None, &mut cache),
+        Some(expected.into())
+    );
+    let kind = build_installed_kind(GATEWAY_API, "HTTPRoute");
+    let foreign = [(&kind, Arc::new(build_http_route(&[GATEWAY])))];
+    assert_eq!(update_selection(&before, &foreign, None, &mut cache), None);
 }
 
 #[test]
