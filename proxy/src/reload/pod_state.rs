@@ -58,6 +58,8 @@ pub(crate) struct PodStateTracker {
     /// When the versions of the metadata and of the memberships were first received.
     metadata_since: Instant,
     memberships_since: Instant,
+    /// Whether a registry node has been too far behind to know the pod before the first report.
+    was_unknown: bool,
     file: PathBuf,
 }
 
@@ -83,6 +85,7 @@ impl PodStateTracker {
             state,
             metadata_since: now,
             memberships_since: now,
+            was_unknown: false,
             file,
         }
     }
@@ -109,6 +112,12 @@ impl PodStateTracker {
             }
             return;
         }
+        self.was_unknown |= state.metadata.is_none() && report.metadata.is_none();
+        // Such a pod already serves by selectors. The node's watch of pods may catch up before that of EndpointSlices, so
+        // it goes on until a slice lists it.
+        let is_unlisted = report.memberships.as_ref().is_none_or(|it| it.services.is_empty());
+        let keeps_selectors =
+            self.was_unknown && state.memberships.is_none() && report.metadata.is_some() && is_unlisted;
         if let Some(mut metadata) = report.metadata {
             let held = state.metadata.as_ref().and_then(|held| held.version);
             if accept_version(metadata.version, held, &mut self.metadata_since, now) {
@@ -120,7 +129,9 @@ impl PodStateTracker {
             }
             state.unavailable.clear();
         }
-        if let Some(memberships) = report.memberships {
+        if keeps_selectors {
+            state.memberships = None;
+        } else if let Some(memberships) = report.memberships {
             let held = state.memberships.as_ref().and_then(|held| held.version);
             if accept_version(memberships.version, held, &mut self.memberships_since, now) {
                 state.memberships = Some(memberships);
@@ -260,6 +271,25 @@ mod tests {
             "replica in [replica]",
             "listed after the held state arrived"
         );
+    }
+
+    #[test]
+    fn pod_that_started_unknown_keeps_its_services_until_a_slice_lists_it() {
+        let (now, listed) = (clock::now(), build_report("web", 1, 1, 0));
+        let (mut without_address, mut unlisted) = (listed.clone(), listed.clone());
+        without_address.memberships = None;
+        unlisted.memberships.as_mut().unwrap().services.clear();
+        let mut tracker = PodStateTracker::new(pb::PodState::default(), PathBuf::new(), now);
+        for (report, expected) in [
+            (pb::PodState::default(), "? in [?]"),
+            (without_address, "web in [?]"),
+            (unlisted.clone(), "web in [?]"),
+            (listed, "web in [web]"),
+            (unlisted, "web in []"),
+        ] {
+            tracker.merge(report, now);
+            assert_eq!(describe(&tracker.pod()), expected);
+        }
     }
 
     #[test]
