@@ -32,7 +32,7 @@ use crate::{
     cluster::KubeClusterError,
     inject,
     pod::has_sidecar,
-    watch::{NON_TERMINATED_PODS, WATCH_SECONDS, log_watch_error},
+    watch::{NON_TERMINATED_PODS, WATCH_SECONDS, WatchBackoff, log_watch_error},
 };
 
 #[doc(hidden)]
@@ -218,8 +218,8 @@ async fn watch_pods_and_imports(client: Client, pods: ClusterPods, on_event: imp
     let all = Api::all_with(client.clone(), &ApiResource::erase::<ClusterPod>(&()));
     let services = Api::<Service>::namespaced(client, system::NAMESPACE);
     let leading = settings.clone().labels(&[IMPORT_LABEL.0, IMPORT_LABEL.1].join("="));
-    let mut changed_pods = pin!(watcher(all, settings.fields(NON_TERMINATED_PODS)).default_backoff());
-    let mut changed_services = pin!(watcher(services, leading).default_backoff());
+    let mut changed_pods = pin!(watcher(all, settings.fields(NON_TERMINATED_PODS)).backoff(WatchBackoff::default()));
+    let mut changed_services = pin!(watcher(services, leading).backoff(WatchBackoff::default()));
     let (mut held, mut new_services, mut new_pods) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     let (mut has_pods, mut has_services, mut is_complete) = (false, false, false);
     let mut selectors = Vec::new();

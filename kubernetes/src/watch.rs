@@ -1,5 +1,5 @@
-//! What all watches of the API server share: their timeout, the filter for running pods, and error logging. Also
-//! the watch of a single object.
+//! What all watches of the API server share: their timeout and backoff, the filter for running pods, and error
+//! logging. Also the watch of a single object.
 
 use std::{fmt, time::Duration};
 
@@ -10,7 +10,10 @@ use futures_util::{
 use kube::{
     Api, Client,
     core::{ApiResource, DynamicObject},
-    runtime::watcher::{self, Event, watcher},
+    runtime::{
+        utils::Backoff,
+        watcher::{self, Event, watcher},
+    },
 };
 use mesh::{
     model::ObjectId,
@@ -27,6 +30,31 @@ pub(crate) const NON_TERMINATED_PODS: &str = "status.phase!=Succeeded,status.pha
 const RETRY: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 /// How long a new watch may be forbidden before its object counts as missing.
 const PERMISSION_WAIT: Duration = Duration::from_secs(15);
+
+/// Backoff of a watch that only a few replicas run. With the default of `kube`, it can stay behind for up to a minute
+/// after the API server has recovered.
+pub(crate) struct WatchBackoff(ExponentialBackoff);
+
+impl Default for WatchBackoff {
+    fn default() -> Self {
+        // Every attempt to list resets the backoff, so the first wait must not be short.
+        Self(ExponentialBackoff::new(Duration::from_millis(1_600), RETRY.1))
+    }
+}
+
+impl Iterator for WatchBackoff {
+    type Item = Duration;
+
+    fn next(&mut self) -> Option<Duration> {
+        Some(self.0.next_wait())
+    }
+}
+
+impl Backoff for WatchBackoff {
+    fn reset(&mut self) {
+        self.0.reset();
+    }
+}
 
 /// Logs a watch error and returns `None`. The watcher restarts by itself.
 pub(crate) fn log_watch_error<K>(what: &str, event: Result<Event<K>, impl fmt::Display>) -> Option<Event<K>> {

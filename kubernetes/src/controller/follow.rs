@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     discovery::ClusterDiscovery,
-    watch::{WATCH_SECONDS, log_watch_error},
+    watch::{WATCH_SECONDS, WatchBackoff, log_watch_error},
 };
 
 /// Debounce delay for bursts of events. A new pod takes longer than this to start.
@@ -110,7 +110,7 @@ pub(super) fn reflect_kind_events(
     let held = writer.as_reader();
     let api = Api::<DynamicObject>::all_with(client.clone(), kind);
     let settings = watcher::Config::default().timeout(WATCH_SECONDS).labels(labels);
-    let watch = watcher(api, settings).default_backoff();
+    let watch = watcher(api, settings).backoff(WatchBackoff::default());
     let watch = watch.modify(|object| object.metadata.managed_fields = None);
     let what = kind.kind.clone();
     let events = reflector::reflector(writer, watch).map(move |event| log_watch_error(&what, event));
