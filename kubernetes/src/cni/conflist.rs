@@ -34,10 +34,12 @@ pub(super) fn chain_plugin(conf_dir: &Path, bin_dir: &Path, socket: &Path) -> Re
         return Err(ConflistError::Missing(conf_dir.into()));
     };
     let entry = json!({"type": PLUGIN, "socket": socket.to_string_lossy()});
+    // k3s links its plugins into a directory that the agent does not mount, so links are not followed.
+    let exists = |name: &str| bin_dir.join(name).symlink_metadata().is_ok_and(|found| !found.is_dir());
     let is_installed = |plugin: &Value| {
         plugin["type"]
             .as_str()
-            .is_some_and(|name| name != PLUGIN && bin_dir.join(name).is_file())
+            .is_some_and(|name| name != PLUGIN && exists(name))
     };
     let is_changed = update_file(&path, |plugins| {
         // A listed plugin that the runtime cannot find would stop every pod.
@@ -187,5 +189,14 @@ mod tests {
         let mut plugins = vec![network.clone(), stale, other.clone()];
         assert!(set_entry(&mut plugins, Some(&own)));
         assert_eq!(plugins, [network, other, own]);
+    }
+
+    #[test]
+    fn network_plugin_may_link_to_a_directory_that_is_not_mounted() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, list) = (directory.path(), directory.path().join("10-net.conflist"));
+        fs::write(&list, NETWORK).unwrap();
+        symlink(root.join("not-mounted/cni"), root.join("ptp")).unwrap();
+        assert_eq!(chain_plugin(root, root, &root.join("agent.sock")).unwrap(), Some(list));
     }
 }
