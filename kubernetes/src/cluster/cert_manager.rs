@@ -11,6 +11,7 @@ use kube::{
 };
 use mesh::identity::system;
 use serde_json::{Value, json};
+use tracing::warn;
 
 use super::{KubeClusterClient, KubeClusterError, with_api_timeout};
 
@@ -33,6 +34,7 @@ pub enum CertificateRequestOutcome {
 
 impl KubeClusterClient {
     /// Submits a PEM request to the `issuerRef`, unless it is already submitted, and waits briefly for the outcome.
+    /// The request is also pending after an API error that a retry may resolve.
     pub async fn request_ca_certificate(
         &self,
         issuer: &Value,
@@ -49,26 +51,54 @@ impl KubeClusterClient {
             "usages": ["cert sign", "crl sign"],
             "issuerRef": issuer,
         });
-        let mut outcome = read_outcome(&Box::pin(submit(&api, &resource, spec)).await?.data["status"]);
-        for _ in 0..POLLS_MAX {
-            if !matches!(outcome, CertificateRequestOutcome::Pending(_)) {
-                break;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            outcome = read_outcome(&with_api_timeout(api.get(NAME)).await?.data["status"]);
+        match Box::pin(wait_for_outcome(&api, &resource, &spec)).await {
+            Err(error) if is_transient(&error) => Ok(CertificateRequestOutcome::Pending(format!(
+                "cannot submit or read CertificateRequest {}/{NAME}: {error}",
+                system::NAMESPACE
+            ))),
+            result => result,
         }
-        if let CertificateRequestOutcome::Issued { .. } | CertificateRequestOutcome::Failed(_) = outcome {
-            with_api_timeout(api.delete(NAME, &DeleteParams::default())).await?;
-        }
-        Ok(outcome)
     }
+}
+
+/// An API server that is starting can refuse requests that it will allow, so 401 and 403 count too.
+fn is_transient(error: &KubeClusterError) -> bool {
+    match error {
+        KubeClusterError::Api(kube::Error::Api(status)) => matches!(status.code, 401 | 403 | 408 | 409 | 429 | 500..),
+        _ => true,
+    }
+}
+
+async fn wait_for_outcome(
+    api: &Api<DynamicObject>,
+    resource: &ApiResource,
+    spec: &Value,
+) -> Result<CertificateRequestOutcome, KubeClusterError> {
+    let mut outcome = read_outcome(&submit(api, resource, spec).await?.data["status"]);
+    for _ in 0..POLLS_MAX {
+        if !matches!(outcome, CertificateRequestOutcome::Pending(_)) {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // If the request was deleted, the next call submits it again.
+        let Some(request) = with_api_timeout(api.get_opt(NAME)).await? else {
+            break;
+        };
+        outcome = read_outcome(&request.data["status"]);
+    }
+    if let CertificateRequestOutcome::Issued { .. } | CertificateRequestOutcome::Failed(_) = outcome
+        && let Err(error) = with_api_timeout(api.delete(NAME, &DeleteParams::default())).await
+    {
+        warn!(%error, "cannot delete CertificateRequest {NAME}; the next request replaces it");
+    }
+    Ok(outcome)
 }
 
 /// A spec is immutable, so an object for another request or issuer is replaced.
 async fn submit(
     api: &Api<DynamicObject>,
     resource: &ApiResource,
-    spec: Value,
+    spec: &Value,
 ) -> Result<DynamicObject, KubeClusterError> {
     if let Some(known) = with_api_timeout(api.get_opt(NAME)).await? {
         if ["request", "issuerRef"]
@@ -125,6 +155,10 @@ fn read_outcome(status: &Value) -> CertificateRequestOutcome {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use kube::{Client, client::Body};
+
     use super::*;
 
     #[test]
@@ -142,6 +176,52 @@ mod tests {
             let status = json!({"conditions": conditions, "certificate": STANDARD.encode("signed")});
             let outcome = format!("{:?}", read_outcome(&status));
             assert!(outcome.starts_with(variant) && outcome.contains(text), "{outcome}");
+        }
+    }
+
+    /// Serves a lookup, the creation, a poll and the deletion. One of them fails with `code`, or without a response.
+    async fn request_with_failure(failing: usize, code: Option<u16>) -> String {
+        let mut step = 0;
+        let respond = move |_: http::Request<Body>| {
+            let failure = |code: u16| {
+                (
+                    code,
+                    json!({"status": "Failure", "code": code, "reason": if code == 404 { "NotFound" } else { "" }}),
+                )
+            };
+            let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+            let response = match step {
+                _ if step == failing => code.map(failure),
+                0 => Some(failure(404)),
+                1 => Some((201, json!({"metadata": {}}))),
+                _ => Some((200, json!({"metadata": {}, "status": ready}))),
+            };
+            step += 1;
+            let response = response.map(|(code, body)| {
+                let body = Body::from(body.to_string().into_bytes());
+                http::Response::builder().status(code).body(body).unwrap()
+            });
+            std::future::ready(response.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionReset)))
+        };
+        let cluster = KubeClusterClient::with_client(Client::new(tower::service_fn(respond), "default"));
+        let result = cluster.request_ca_certificate(&json!({}), "pem", POLL_INTERVAL).await;
+        format!("{result:?}")
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_permanent_api_error_fails_the_request() {
+        let mut cases = vec![
+            (1, Some(404), "Err"),
+            (1, Some(422), "Err"),
+            (2, Some(404), "Ok(Pending"),
+        ];
+        for code in [None, Some(403), Some(409), Some(429), Some(500)] {
+            cases.extend((0..3).map(|step| (step, code, "Ok(Pending")));
+            cases.push((3, code, "Ok(Issued"));
+        }
+        for (step, code, expected) in cases {
+            let result = request_with_failure(step, code).await;
+            assert!(result.starts_with(expected), "step {step}, {code:?}: {result}");
         }
     }
 }

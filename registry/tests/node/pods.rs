@@ -35,7 +35,11 @@ use tonic::{Code, Status};
 use crate::world::*;
 
 /// A fake cluster with plaintext tokens: `eyJ.NAMESPACE/ACCOUNT/POD.x`.
-struct FakePodTokens;
+#[derive(Default)]
+struct FakePodTokens {
+    /// Makes the next review fail.
+    is_away: AtomicBool,
+}
 
 impl PodAuthenticator for FakePodTokens {
     /// Looks up a pod without a sidecar. In this fake cluster, those are the pods named `ACCOUNT-bare`.
@@ -55,6 +59,7 @@ impl PodAuthenticator for FakePodTokens {
         Box::pin(async move {
             let claims = token.split('.').nth(1).unwrap();
             match claims.split('/').collect::<Vec<_>>().as_slice() {
+                _ if self.is_away.swap(false, Ordering::Relaxed) => Err(PodAuthError::Away("status 500".into())),
                 ["away"] => Err(PodAuthError::Away("no route".into())),
                 [namespace, account, pod] => Ok(PodIdentity {
                     namespace: namespace.parse().unwrap(),
@@ -69,7 +74,7 @@ impl PodAuthenticator for FakePodTokens {
 
 fn env_with_fake_pods(config: &Config) -> NodeEnvironment {
     NodeEnvironment {
-        pods: Some(Arc::new(FakePodTokens)),
+        pods: Some(Arc::new(FakePodTokens::default())),
         ..NodeEnvironment::real(config)
     }
 }
@@ -175,6 +180,35 @@ async fn pod_gets_certificate_only_for_its_own_account_and_name() {
         .expect_err("no cluster");
     assert!(refused.message().contains("isthmus token"), "{refused}");
     elsewhere.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn registry_pod_joins_after_a_failed_token_review() {
+    let environment = |config: &Config| NodeEnvironment {
+        pods: Some(Arc::new(FakePodTokens { is_away: true.into() })),
+        ..NodeEnvironment::real(config)
+    };
+    let region = TestRegistryRegion::start_with_environment("eu", "", environment).await;
+    let dir = tempfile::tempdir().unwrap();
+    let pod = PodCredentials {
+        token_file: dir.path().join("token"),
+        region: "eu".parse().unwrap(),
+        trust_domain: "eu".parse().unwrap(),
+        anchors: region.bundle().anchors().map(|der| der.to_vec()).collect(),
+        stands_for: None,
+    };
+    fs::write(&pod.token_file, build_pod_token("isthmus-system/registry/localhost")).unwrap();
+    let addresses = vec![region.running.addresses.raft.to_string()];
+    let ([port], mut config) = (pick_free_ports(), build_config(&dir.path().join("node"), ""));
+    config.listen.raft = ([127, 0, 0, 1], port).into();
+    config.advertise.raft = format!("localhost:{port}");
+    let (invitation, stop) = (NodeJoinCredential::Pod { pod, addresses }, Shutdown::default());
+    let node = Box::pin(registry::start(config, Some(invitation), stop.clone()))
+        .await
+        .unwrap();
+    stop.trigger();
+    node.wait_until_stopped().await.unwrap();
+    region.shutdown().await;
 }
 
 /// The pod is named `localhost` so that its address resolves to this machine.

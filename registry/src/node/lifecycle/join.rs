@@ -42,6 +42,8 @@ pub enum NodeJoinCredential {
 /// The secret to present, and how to reach and verify the region.
 struct JoinParams {
     secret: String,
+    /// A pod's token may be presented again. A node token works only once.
+    is_secret_reusable: bool,
     region: RegionId,
     trust_domain: TrustDomain,
     anchors: Vec<Vec<u8>>,
@@ -56,6 +58,7 @@ impl NodeJoinCredential {
                 token.check_not_expired(clock::wall())?;
                 Ok(JoinParams {
                     secret: URL_SAFE_NO_PAD.encode(token.secret.as_bytes()),
+                    is_secret_reusable: false,
                     region: token.region,
                     trust_domain: token.trust_domain,
                     anchors: token.anchors,
@@ -67,6 +70,7 @@ impl NodeJoinCredential {
                 let token = read.map_err(RegistryNodeError::at_path(&pod.token_file))?;
                 Ok(JoinParams {
                     secret: token.trim().to_owned(),
+                    is_secret_reusable: true,
                     region: pod.region,
                     trust_domain: pod.trust_domain,
                     anchors: pod.anchors,
@@ -112,6 +116,7 @@ pub(crate) async fn replace_damaged_member(
     };
     let params = JoinParams {
         secret: old.chain_pem(),
+        is_secret_reusable: false,
         region: member.metadata.region,
         trust_domain: member.metadata.trust_domain,
         anchors: bundle.anchors().map(|der| der.to_vec()).collect(),
@@ -164,7 +169,7 @@ async fn request_membership(
     Ok((svid, metadata))
 }
 
-/// Connects to any node, with retries, and sends the join request once. The token is never presented twice.
+/// Connects to any node, with retries, and sends the join request. Only a reusable secret is presented twice.
 async fn send_join_request(params: &JoinParams, request: JoinRequest) -> Result<JoinReply, RegistryNodeError> {
     let domain = &params.trust_domain;
     let trust = BootstrapTrust::new(domain.clone(), &params.region, params.anchors.clone())?;
@@ -174,11 +179,21 @@ async fn send_join_request(params: &JoinParams, request: JoinRequest) -> Result<
         call: Some(CALL_TIMEOUT),
         ..ChannelTimeouts::default()
     };
-    let began = clock::now();
+    let mut began = clock::now();
     let mut backoff = ExponentialBackoff::new(Duration::from_millis(200), Duration::from_secs(5));
-    let channel = loop {
+    loop {
         let source = match grpc::connect_any_node(&params.addresses, &credentials, &expect, timeouts).await {
-            Ok(channel) => break channel,
+            Ok(channel) => match RaftClient::new(channel).join(request.clone()).await {
+                Ok(reply) => return Ok(reply.into_inner()),
+                // For example, the Kubernetes API server did not review the token.
+                Err(status) if params.is_secret_reusable && status.code() == tonic::Code::Unavailable => {
+                    warn!(error = status.message(), "cannot join the region yet; retrying");
+                    tokio::time::sleep(backoff.next_wait()).await;
+                    began = clock::now();
+                    continue;
+                }
+                Err(status) => return Err(RegistryNodeError::JoinRefused(status.message().to_owned())),
+            },
             Err(source) => source,
         };
         let waited = clock::now().saturating_duration_since(began);
@@ -188,9 +203,5 @@ async fn send_join_request(params: &JoinParams, request: JoinRequest) -> Result<
         }
         warn!(error = %source, "no node of the region has responded yet; retrying");
         tokio::time::sleep(backoff.next_wait()).await;
-    };
-    match RaftClient::new(channel).join(request).await {
-        Ok(reply) => Ok(reply.into_inner()),
-        Err(status) => Err(RegistryNodeError::JoinRefused(status.message().to_owned())),
     }
 }
