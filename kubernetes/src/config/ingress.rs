@@ -15,6 +15,9 @@ pub struct IngressSettings {
     pub(crate) enabled: bool,
     /// Pods for each Gateway; 0 leaves the number unset.
     pub(crate) replicas: u16,
+    /// How long a stopping pod still accepts connections. Cloud load balancers need up to 20 s to notice.
+    #[serde(rename = "drainDelaySeconds")]
+    pub(crate) drain_delay_seconds: u16,
     pub(crate) service: IngressServiceSettings,
     /// Keys of the pods' `[ingress]` table.
     pub(crate) config: BTreeMap<String, Value>,
@@ -52,6 +55,7 @@ impl Default for IngressSettings {
         Self {
             enabled: false,
             replicas: 1,
+            drain_delay_seconds: 25,
             service: IngressServiceSettings::default(),
             config: BTreeMap::new(),
             resources: SidecarResources::default(),

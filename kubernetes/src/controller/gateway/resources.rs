@@ -34,6 +34,8 @@ const NAME_BYTES_MAX: usize = 63;
 const METRICS_PORT: u16 = 15090;
 /// The pod's own ports, which a listener must not expose.
 pub(super) const RESERVED_PORTS: [u16; 2] = [READY_PORT, METRICS_PORT];
+/// The time that a pod gets after `drain.delay`: the default `drain.deadline`, and 5 s to exit.
+const STOP_SECONDS: u32 = 25;
 const RBAC: &str = "rbac.authorization.k8s.io";
 
 /// Builds the objects of one Gateway.
@@ -131,6 +133,7 @@ impl<'a> GatewayResources<'a> {
             "serviceAccountName": self.name,
             "automountServiceAccountToken": true,
             "enableServiceLinks": false,
+            "terminationGracePeriodSeconds": u32::from(settings.drain_delay_seconds) + STOP_SECONDS,
             "nodeSelector": {"kubernetes.io/os": "linux"},
             "topologySpreadConstraints": [spread("topology.kubernetes.io/zone"), spread("kubernetes.io/hostname")],
             "securityContext": {
@@ -204,7 +207,7 @@ impl<'a> GatewayResources<'a> {
             ("admin.ready", text(&format!("[::]:{READY_PORT}"))),
             ("admin.metrics", text(&format!("[::]:{METRICS_PORT}"))),
             // Time for kube-proxy and the load balancer to stop sending new connections.
-            ("drain.delay", text("5s")),
+            ("drain.delay", text(&format!("{}s", settings.drain_delay_seconds))),
         ];
         let mut arguments = vec!["ingress".to_owned(), "--kubernetes".to_owned()];
         // JSON's strings, numbers and lists are TOML too.
@@ -324,5 +327,27 @@ mod tests {
             (&json!("web"), &json!("x"))
         );
         assert_eq!(metadata["labels"][INGRESS_LABEL], "public-isthmus");
+    }
+
+    #[test]
+    fn stopping_pod_outlasts_the_load_balancer() {
+        let mesh = InjectionConfig {
+            region: "eu".into(),
+            cluster: "eu".into(),
+            trust_domain: "eu".into(),
+            roots_pem: String::new(),
+            image: "isthmus".into(),
+            resources: inject::SidecarResources::default(),
+            cni: false,
+            registry: Vec::new(),
+        };
+        for (values, delay, grace) in [(json!({}), 25, 50), (json!({"drainDelaySeconds": 90}), 90, 115)] {
+            let settings = serde_json::from_value(values).unwrap();
+            let deployment = GatewayResources::new(&build_gateway()).build_deployment(&settings, &mesh);
+            let pod = &deployment["spec"]["template"]["spec"];
+            let arguments = pod["containers"][0]["args"].as_array().unwrap();
+            assert!(arguments.contains(&format!(r#"--set=drain.delay="{delay}s""#).into()));
+            assert_eq!(pod["terminationGracePeriodSeconds"], grace);
+        }
     }
 }
