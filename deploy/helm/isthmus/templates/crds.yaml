@@ -157,13 +157,15 @@ spec:
                 targetRefs:
                   description: The Gateways that this applies to, instead of a selector.
                   type: array
-                  items:
+                  items: &target
+                    description: A Gateway that this applies to.
                     type: object
                     required: [kind, name]
                     properties:
                       group: {description: Must be gateway.networking.k8s.io., type: string}
                       kind: {description: Gateway or GatewayClass., type: string}
                       name: {description: The name of the target., type: string}
+                targetRef: *target
                 {{- include "isthmus.workloadSelector" . }}
                 dryRun:
                   description: Counts and logs requests over the limits instead of rejecting them.
