@@ -189,7 +189,8 @@ impl KubeClusterClient {
     pub async fn run_discovery(&self, discovery: &ClusterDiscovery) {
         let policies = discovery.follow_network_policies(self.client.clone());
         let probe = discovery.probe_api_server(self.client.clone());
-        tokio::join!(discovery.run(self.client.clone()), policies, probe);
+        let nodes = discovery.follow_nodes(self.client.clone());
+        tokio::join!(discovery.run(self.client.clone()), policies, nodes, probe);
     }
 
     fn system_namespace_api<K>(&self) -> Api<K>

@@ -1,6 +1,6 @@
 //! One index of the cluster's pods, Services and EndpointSlices, and the watches that feed it. Every registry node and
-//! the leading controller run their own. A registry node's also has the NetworkPolicies. An API server outage
-//! leaves the index unchanged.
+//! the leading controller run their own. A registry node's also has the NetworkPolicies and the nodes' zones. An API
+//! server outage leaves the index unchanged.
 
 mod index;
 mod ingress_policy;

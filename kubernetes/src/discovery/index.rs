@@ -1,5 +1,6 @@
 //! The index of pods, Services and EndpointSlices, and its queries. `update` applies watch events.
 
+mod topology;
 mod update;
 
 use std::{
@@ -25,6 +26,7 @@ pub enum WatchedKind {
     Services,
     EndpointSlices,
     NetworkPolicies,
+    Nodes,
 }
 
 impl WatchedKind {
@@ -36,6 +38,7 @@ impl WatchedKind {
             Self::Services => "services",
             Self::EndpointSlices => "endpointslices",
             Self::NetworkPolicies => "networkpolicies",
+            Self::Nodes => "nodes",
         }
     }
 }
@@ -117,7 +120,7 @@ type PodGroups = HashMap<(Labels, ServiceAccount), usize>;
 /// The cluster's pods, Services and EndpointSlices. Its size follows the cluster's.
 #[derive(Debug, Default)]
 pub struct DiscoveryIndex {
-    statuses: [WatchStatus; 4],
+    statuses: [WatchStatus; 5],
     pods: HashMap<ObjectName, Arc<PodInfo>>,
     /// An address has several pods if it is reused before the previous pod's last events arrive.
     pods_by_address: HashMap<IpAddr, Vec<Arc<PodInfo>>>,
@@ -127,6 +130,7 @@ pub struct DiscoveryIndex {
     slices_by_service: HashMap<ObjectName, Vec<Arc<SliceInfo>>>,
     slices_by_address: HashMap<IpAddr, Vec<Arc<SliceInfo>>>,
     ingress_policies: BTreeMap<ObjectName, IngressPolicy>,
+    zones_by_node: HashMap<Arc<str>, String>,
 }
 
 impl DiscoveryIndex {

@@ -74,6 +74,7 @@ pub(crate) type WatchedPod = Object<WatchedPodSpec, WatchedPodStatus>;
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct WatchedPodSpec {
     service_account_name: String,
+    node_name: String,
     host_network: bool,
     init_containers: Vec<WatchedContainer>,
 }
@@ -138,6 +139,9 @@ pub struct PodInfo {
     pub addresses: Box<[IpAddr]>,
     /// The addresses of the pod's node, one per IP family.
     pub node_addresses: Box<[IpAddr]>,
+    /// Empty until the pod is scheduled.
+    #[doc(hidden)]
+    pub node: Box<str>,
     pub has_sidecar: bool,
     /// Whether the sidecar predates EndpointSlice reports, and so registers only for Services that select its pod.
     pub has_legacy_sidecar: bool,
@@ -167,6 +171,7 @@ impl PodInfo {
             labels: metadata.labels.unwrap_or_default().into_iter().collect(),
             addresses: parse_addresses(&status.pod_ip, &status.pod_ips),
             node_addresses: parse_addresses(&status.host_ip, &status.host_ips),
+            node: spec.node_name.into(),
             has_sidecar: sidecar.is_some(),
             has_legacy_sidecar: sidecar.is_some_and(WatchedContainer::is_legacy_sidecar),
             is_host_network: spec.host_network,
@@ -293,6 +298,10 @@ pub struct SliceEndpoint {
     pub hostname: Option<Box<str>>,
     pub zone: Option<Box<str>>,
     pub node: Option<Box<str>>,
+    #[doc(hidden)]
+    pub hinted_nodes: Box<[String]>,
+    #[doc(hidden)]
+    pub hinted_zones: Box<[String]>,
     /// The `targetRef`, if it is a pod.
     pub pod: Option<PodReference>,
 }
@@ -381,6 +390,7 @@ fn read_endpoint(endpoint: Endpoint, namespace: &Arc<str>) -> Option<SliceEndpoi
             uid: target.uid.map(Into::into),
         })
     });
+    let hints = endpoint.hints.unwrap_or_default();
     Some(SliceEndpoint {
         address: endpoint.addresses.first()?.parse().ok()?,
         conditions: EndpointConditions {
@@ -391,6 +401,8 @@ fn read_endpoint(endpoint: Endpoint, namespace: &Arc<str>) -> Option<SliceEndpoi
         hostname: endpoint.hostname.map(Into::into),
         zone: endpoint.zone.map(Into::into),
         node: endpoint.node_name.map(Into::into),
+        hinted_nodes: hints.for_nodes.into_iter().flatten().map(|it| it.name).collect(),
+        hinted_zones: hints.for_zones.into_iter().flatten().map(|it| it.name).collect(),
         pod,
     })
 }

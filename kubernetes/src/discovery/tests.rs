@@ -185,3 +185,55 @@ fn addresses_of_a_node_are_known_from_its_pods() {
     let found = ["192.0.2.1", "2001:db8::1", "10.0.0.1"].map(|address| index.is_node_address(address.parse().unwrap()));
     assert_eq!(found, [true, true, false]);
 }
+
+#[tokio::test]
+async fn pod_follows_the_zone_of_its_node() {
+    let server = crate::controller::testing::MockApiServer::start().await;
+    let (discovery, name, mut pod) = (ClusterDiscovery::default(), name_in_shop("db-1"), build_db_pod(1));
+    pod["spec"]["nodeName"] = "one".into();
+    discovery.update(|index| index.put_pod(pod));
+    let mut changes = discovery.watch_pod(&name);
+    let read_labels = || discovery.read(|index| index.labels_with_zone(index.pod(&name).unwrap()));
+    let steps = async {
+        for zone in ["x", "y"] {
+            let metadata = json!({"name": "one", "labels": {"topology.kubernetes.io/zone": zone}});
+            server.put("api/v1", "nodes", json!({"metadata": metadata}));
+            while read_labels().get(mesh::model::NODE_ZONE_LABEL) != Some(zone) {
+                changes.changed().await.unwrap();
+            }
+        }
+    };
+    tokio::select! {
+        () = discovery.follow_nodes(server.client()) => {}
+        done = tokio::time::timeout(std::time::Duration::from_secs(30), steps) => done.unwrap(),
+    }
+}
+
+#[test]
+fn hints_count_only_if_all_ready_endpoints_have_them() {
+    let own = json!({"forZones": [{"name": "x"}], "forNodes": [{"name": "one"}]});
+    let usual = json!({"nodes": {}, "zones": {}});
+    let moved = json!({"nodes": null, "zones": {"10.1.0.2": ["y"]}});
+    let build_endpoint = |address: &str, hints: &Value, ready: bool| json!({"addresses": [address], "conditions": {"ready": ready}, "zone": "x", "nodeName": "one", "hints": hints});
+    for (hints, ready, expected) in [
+        (&own, true, &usual),
+        (&Value::Null, false, &usual),
+        (&Value::Null, true, &Value::Null),
+        (&json!({"forZones": [{"name": "y"}]}), true, &moved),
+    ] {
+        let mut index = DiscoveryIndex::synced();
+        index.put_service(service_json("db", json!({})));
+        let endpoints = [
+            build_endpoint("10.1.0.1", &own, true),
+            build_endpoint("10.1.0.2", hints, ready),
+        ];
+        index.put_slice(slice_json("db-a", "db", &endpoints));
+        let service = index.service(&name_in_shop("db")).unwrap();
+        assert_eq!(json!(index.topology_hints(service)), *expected, "{hints} {ready}");
+        let labels = index.endpoints(&service.name)[0].endpoint.placement_labels(service);
+        assert_eq!(
+            Vec::from_iter(labels),
+            [("isthmus.dev/node", "one"), ("isthmus.dev/node-zone", "x")]
+        );
+    }
+}

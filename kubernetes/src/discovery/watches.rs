@@ -4,13 +4,13 @@ use std::{fmt::Debug, mem, pin::pin, time::Duration};
 
 use futures_util::StreamExt;
 use k8s_openapi::api::{
-    core::v1::{Pod, Service},
+    core::v1::{Node, Pod, Service},
     discovery::v1::EndpointSlice,
     networking::v1::NetworkPolicy,
 };
 use kube::{
     Api, Client,
-    core::ApiResource,
+    core::{ApiResource, PartialObjectMeta},
     runtime::{
         WatchStreamExt,
         watcher::{self, Event, watcher},
@@ -46,6 +46,11 @@ impl ClusterDiscovery {
     /// Keeps the NetworkPolicies up to date. Never returns.
     pub(crate) async fn follow_network_policies(&self, client: Client) {
         Box::pin(self.follow(Api::<NetworkPolicy>::all(client), build_watch_config())).await;
+    }
+
+    /// Keeps the nodes' zones up to date. Never returns.
+    pub(crate) async fn follow_nodes(&self, client: Client) {
+        Box::pin(self.follow(Api::<PartialObjectMeta<Node>>::all(client), build_watch_config())).await;
     }
 
     /// Keeps [`Self::is_cut_off`] up to date. A watch is no evidence: it notices a silent network only when it times out.

@@ -13,6 +13,7 @@ mod policy;
 mod revision;
 mod service;
 mod tenant;
+mod topology;
 mod transport;
 mod wire;
 
@@ -35,6 +36,7 @@ pub use service::{
     Port, Protocol, Service, VIRTUAL_V4, VIRTUAL_V6, compute_virtual_ips, is_virtual_address, is_virtual_pod,
 };
 pub use tenant::{Tenant, TenantQuota};
+pub use topology::{HintExceptions, KUBERNETES_ZONE_LABEL, NODE_ZONE_LABEL, TopologyHints};
 pub use transport::{DirectSource, DirectTarget, DirectTls, EndpointTransport, check_direct_address};
 pub use wire::WireError;
 

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf, time::Duration};
 
 use mesh::{
-    model::{FRONTED_ADDRESS_LABEL, NODE_LABEL},
+    model::{FRONTED_ADDRESS_LABEL, NODE_LABEL, NODE_ZONE_LABEL},
     ops::write_atomically,
     runtime::clock,
 };
@@ -121,8 +121,12 @@ impl PodStateTracker {
         if let Some(mut metadata) = report.metadata {
             let held = state.metadata.as_ref().and_then(|held| held.version);
             if accept_version(metadata.version, held, &mut self.metadata_since, now) {
-                let last_ports = state.metadata.take().and_then(|held| held.open_ports);
-                metadata.open_ports = metadata.open_ports.or(last_ports);
+                // A registry node may report before it has listed the NetworkPolicies and the Kubernetes nodes.
+                let mut last = state.metadata.take().unwrap_or_default();
+                metadata.open_ports = metadata.open_ports.or(last.open_ports);
+                if let Some((key, zone)) = last.labels.remove_entry(NODE_ZONE_LABEL) {
+                    metadata.labels.entry(key).or_insert(zone);
+                }
                 state.metadata = Some(metadata);
                 // A pod without an address is in no EndpointSlice.
                 state.memberships.get_or_insert_default();
@@ -348,5 +352,17 @@ mod tests {
         assert_eq!(describe(&published.borrow()), "primary in [primary]");
         assert_eq!(describe(&load("10.0.0.5").pod()), "primary in [primary]");
         assert_eq!(describe(&load("10.0.0.6").pod()), "primary in []");
+    }
+
+    #[test]
+    fn report_without_a_zone_keeps_the_last_one() {
+        let mut tracker = PodStateTracker::new(pb::PodState::default(), PathBuf::new(), clock::now());
+        for (zone, expected) in [(Some("x"), "x"), (None, "x"), (Some("y"), "y")] {
+            let mut report = pb::PodState::default();
+            let labels = &mut report.metadata.get_or_insert_default().labels;
+            labels.extend(zone.map(|zone| (NODE_ZONE_LABEL.to_owned(), zone.to_owned())));
+            tracker.merge(report, clock::now());
+            assert_eq!(tracker.pod().labels.unwrap()[NODE_ZONE_LABEL], expected);
+        }
     }
 }

@@ -6,7 +6,10 @@ use std::{
 };
 
 use mesh::{
-    model::{ClusterId, DirectSource, Endpoint, EndpointState, ExportAudience, NODE_LABEL, Port, ServiceName, View},
+    model::{
+        ClusterId, DirectSource, Endpoint, EndpointState, ExportAudience, NODE_LABEL, NODE_ZONE_LABEL, Port,
+        ServiceName, View,
+    },
     rules::{
         ServiceSelectorSpec, Spec,
         access::{EffectiveMtlsModes, MtlsMode, PolicyWorkload},
@@ -91,7 +94,7 @@ fn is_listed_as_pod(endpoint: &Endpoint) -> bool {
         && endpoint
             .labels
             .iter()
-            .any(|(key, _)| key != NODE_LABEL && key != personal_data::KEY)
+            .any(|(key, _)| ![NODE_LABEL, NODE_ZONE_LABEL, personal_data::KEY].contains(&key))
 }
 
 /// Leaves out the ports where STRICT applies: the last hop leaves the cluster without mutual TLS.

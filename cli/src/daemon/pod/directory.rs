@@ -29,7 +29,10 @@ impl PodDirectory for WatchedPodDirectory {
             let slices_version = index.status(WatchedKind::EndpointSlices).resource_version;
             Ok(index.pod(&name).and_then(|pod| {
                 Some(PodSnapshot {
-                    pod: to_cluster_pod(pod)?,
+                    pod: ClusterPod {
+                        labels: index.labels_with_zone(pod),
+                        ..to_cluster_pod(pod)?
+                    },
                     version: to_observed_version(pod.resource_version, pods_listed_at),
                     open_ports: find_open_ports(index, pod),
                     memberships: pb::PodMemberships {

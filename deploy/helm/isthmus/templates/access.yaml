@@ -45,7 +45,8 @@ rules:
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   # To keep a sidecar's inbound port from leading to ports that a NetworkPolicy blocks.
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
-  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+  # Also to tell sidecars the zone of their node.
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

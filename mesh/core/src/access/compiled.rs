@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use super::objects_in_scope;
 use crate::{
-    model::{Endpoint, Labels, NODE_LABEL, Namespace},
+    model::{Endpoint, Labels, NODE_LABEL, NODE_ZONE_LABEL, Namespace},
     rules::{
         ParsedObject, PathPrefixFilter, Spec,
         access::{
@@ -33,12 +33,13 @@ impl PolicyWorkload {
     #[must_use]
     pub fn from_endpoint(endpoint: &Endpoint) -> Self {
         let account = endpoint.identity.workload();
+        let is_placement = |key: &str| key == NODE_LABEL || key == NODE_ZONE_LABEL;
         Self {
             namespace: account.map_or_else(|| endpoint.service.namespace().clone(), |(namespace, _)| namespace),
             // Replicas on different nodes are one workload.
-            labels: match endpoint.labels.get(NODE_LABEL) {
-                Some(_) => endpoint.labels.iter().filter(|(key, _)| *key != NODE_LABEL).collect(),
-                None => endpoint.labels.clone(),
+            labels: match endpoint.labels.iter().any(|(key, _)| is_placement(key)) {
+                true => endpoint.labels.iter().filter(|(key, _)| !is_placement(key)).collect(),
+                false => endpoint.labels.clone(),
             },
             mesh: vec![endpoint.identity.trust_domain()],
         }

@@ -345,7 +345,7 @@ impl ClassifiedEndpoints {
                 TierKey::Zone if self.merges_zones => TierKey::Region,
                 tier => tier.clone(),
             },
-            EndpointGroup::for_endpoint(endpoint, query, &settings.distribution),
+            EndpointGroup::for_endpoint(endpoint, query, settings),
         );
         let full = f64::from(endpoint.weight.max(1));
         let (rank, reason) = match rank_endpoint(query, settings, evidence, endpoint) {

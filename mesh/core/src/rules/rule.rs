@@ -154,7 +154,9 @@ impl Spec {
             Self::Failover(policy) => policy.service.iter().collect(),
             Self::Objective(objective) => vec![&objective.service],
             Self::Split(split) => vec![&split.progress.service],
-            Self::Selector(selector) if selector.has_session_affinity || selector.is_node_local => {
+            Self::Selector(selector)
+                if selector.has_session_affinity || selector.is_node_local || selector.topology_hints.is_some() =>
+            {
                 vec![&selector.service]
             }
             _ => Vec::new(),

@@ -1,8 +1,8 @@
 //! Groups endpoints by the traffic distribution that applies to them. Deterministic, no I/O.
 
-use super::{RouteQuery, RouteSource, is_stand_in};
+use super::{RouteQuery, RouteSource, is_stand_in, settings::FailoverSettings};
 use crate::{
-    model::{ClusterId, Endpoint, Labels, Locality},
+    model::{ClusterId, Endpoint, Labels, Locality, TopologyHints},
     route::TierKey,
     rules::{PriorityCriterion, PriorityKey, TrafficDistribution},
 };
@@ -20,12 +20,15 @@ pub struct EndpointGroup {
 }
 
 impl EndpointGroup {
-    pub(super) fn for_endpoint(
-        endpoint: &Endpoint,
-        query: &RouteQuery<'_>,
-        distribution: &TrafficDistribution,
-    ) -> Self {
-        let mut group = Self::by_locality(endpoint, query.source, distribution);
+    pub(super) fn for_endpoint(endpoint: &Endpoint, query: &RouteQuery<'_>, settings: &FailoverSettings<'_>) -> Self {
+        let source = query.source;
+        let mut group = Self::by_locality(endpoint, source, &settings.distribution);
+        if let Some(hints) = settings.hints {
+            let hinted = hints
+                .find_priority(endpoint, &source.client.labels)
+                .filter(|_| endpoint.cluster == source.cluster);
+            group.priority = hinted.unwrap_or(TopologyHints::FALLBACK_PRIORITY);
+        }
         if is_stand_in(query, endpoint) {
             group.priority += STAND_IN_PRIORITY;
         }

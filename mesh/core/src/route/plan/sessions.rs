@@ -27,12 +27,12 @@ impl FailoverPlan {
     /// group. `query` is the one that the plan was built for.
     #[must_use]
     pub fn absent_session_owners(&self, query: &RouteQuery<'_>) -> Vec<Vec<&Endpoint>> {
-        let distribution = FailoverSettings::resolve(query).distribution;
+        let settings = FailoverSettings::resolve(query);
         let owners = |tier: &LocalityTier| {
             let in_region = self.reserve.iter().filter(|it| it.tier.is_in_region_of(&tier.key));
             in_region
                 .map(|candidate| &*candidate.endpoint)
-                .filter(|endpoint| EndpointGroup::for_endpoint(endpoint, query, &distribution) == tier.group)
+                .filter(|endpoint| EndpointGroup::for_endpoint(endpoint, query, &settings) == tier.group)
                 .collect()
         };
         self.tiers.iter().map(owners).collect()

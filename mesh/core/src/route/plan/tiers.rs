@@ -9,7 +9,7 @@ use super::{
     spill::WeightedTier,
 };
 use crate::{
-    model::{Endpoint, EndpointState},
+    model::{Endpoint, EndpointState, TopologyHints},
     route::{HealthObservations, OVERPROVISIONING, TierKey, sort_peer_regions},
 };
 
@@ -130,8 +130,14 @@ impl TierBuilder<'_> {
             PlanAvailability::Healthy => available / ids.map(|id| self.full_weight(id)).sum::<f64>(),
             PlanAvailability::LastResort | PlanAvailability::Nobody => 1.0,
         };
+        // As with kube-proxy, hinted endpoints take all traffic while one of them is left.
+        let is_hinted = self.settings.hints.is_some() && tier.group.priority < TopologyHints::FALLBACK_PRIORITY;
         let weighted = WeightedTier {
-            can: (health * OVERPROVISIONING).min(1.0),
+            can: if is_hinted {
+                1.0
+            } else {
+                (health * OVERPROVISIONING).min(1.0)
+            },
             keep: tier.keep,
             share_max: tier.steering.keep,
             level: first(&|other| is_same_level(&other.key, other.group)),

@@ -4,7 +4,7 @@
 use std::{net::IpAddr, time::Duration};
 
 use crate::{
-    model::{ClusterId, Labels, Protocol, ServiceAccount, ServiceName, check_direct_address},
+    model::{ClusterId, Labels, Protocol, ServiceAccount, ServiceName, TopologyHints, check_direct_address},
     rules::{ObjectMetadata, SpecField},
 };
 
@@ -44,6 +44,8 @@ pub struct ServiceSelectorSpec {
     pub affinity_timeout: Option<Duration>,
     /// `internalTrafficPolicy: Local`: a pod uses only the endpoints on its node.
     pub is_node_local: bool,
+    #[doc(hidden)]
+    pub topology_hints: Option<Box<TopologyHints>>,
     /// Whether clients must use ordinary TLS for endpoints without a sidecar.
     pub has_endpoint_tls: bool,
     /// Whether the Service has no backends, although it may still list accounts.
@@ -112,6 +114,7 @@ pub(in crate::rules) fn read_service_selector(
     let ports = spec.get("ports").required();
     ports.reject_if_empty("is empty; a service has at least one port");
     let affinity_seconds = own.annotations.get(AFFINITY_SECONDS_ANNOTATION);
+    let hints = own.annotations.get(TopologyHints::ANNOTATION);
     Some(ServiceSelectorSpec {
         service: own.service()?,
         labels,
@@ -125,6 +128,7 @@ pub(in crate::rules) fn read_service_selector(
             .and_then(|text| text.parse().ok())
             .map(Duration::from_secs),
         is_node_local: own.annotations.get(INTERNAL_TRAFFIC_POLICY_ANNOTATION) == Some("Local"),
+        topology_hints: hints.and_then(|text| serde_json::from_str(text).ok()),
         has_endpoint_tls: own.annotations.get(ENDPOINT_TLS_ANNOTATION) == Some("true"),
         is_vacant: own.annotations.get(NO_BACKENDS_ANNOTATION) == Some("true"),
         has_personal_data: false,
