@@ -20,6 +20,8 @@ use crate::{
 
 /// Longer than the 10 s that the API server waits for a webhook, so that its error arrives.
 const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How the API server reports a call without a response. Every webhook URL contains `timeout` alone.
+const TIMEOUT_PHRASES: [&str; 4] = ["deadline exceeded", "i/o timeout", "Client.Timeout", "timed out"];
 const EVENTS_MAX: u32 = 200;
 /// The most workloads of one namespace that are looked up for their events.
 const WORKLOADS_MAX: usize = 10;
@@ -84,6 +86,12 @@ impl PodRejection {
             }
             RejectionCause::QuotaExceeded => {
                 format!("raise the quota, which sidecars count toward: kubectl describe quota --namespace {namespace}")
+            }
+            // Without a running controller, the call fails at once.
+            RejectionCause::Webhook if TIMEOUT_PHRASES.iter().any(|phrase| self.message.contains(phrase)) => {
+                "a firewall or NetworkPolicy probably blocks the API server from port 15017 of the controller's pods; \
+                 allow that port from the control plane (a private GKE cluster allows only 443 and 10250)"
+                    .to_owned()
             }
             RejectionCause::Webhook => {
                 "the API server must reach port 15017 of the controller's pods; check them, the \
@@ -279,6 +287,21 @@ mod tests {
             ),
         ] {
             assert_eq!(lacks_pods(kind, &workload), lacks, "{kind} {workload}");
+        }
+    }
+
+    #[test]
+    fn webhook_timeout_points_to_the_firewall() {
+        let call = r#"failed calling webhook "pod.inject.isthmus.dev": failed to call webhook: Post"#;
+        let url = "https://isthmus-controller.isthmus-system.svc:443/inject?timeout=10s";
+        for (cause, is_firewall) in [
+            ("context deadline exceeded", true),
+            ("dial tcp 10.1.0.2:15017: i/o timeout", true),
+            ("no endpoints available for service", false),
+        ] {
+            let message = format!("Internal error occurred: {call} {url:?}: {cause}");
+            let finding = PodRejection::from_message(&message).to_finding("shop");
+            assert_eq!(format!("{finding:?}").contains("private GKE"), is_firewall, "{cause}");
         }
     }
 }
