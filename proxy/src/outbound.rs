@@ -24,6 +24,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use mesh::identity::TrustDomain;
 use mesh::{
     identity::LocalIdentity,
     model::{Labels, Namespace, PodAddresses, ServiceName},
@@ -145,7 +146,8 @@ impl OutboundProxy {
         let address = settings.listen;
         let (mut pods, pod_dialer) = (PodDirectory::new(deps.pods.clone()), deps.pod_dialer.take());
         pods.has_endpoint_addresses = settings.consul_names;
-        let shared = Arc::new(build_outbound_state(settings, deps));
+        let pod_trust_domain = pod_dialer.is_some().then(|| deps.identity.trust_domain());
+        let shared = Arc::new(build_outbound_state(settings, deps, pod_trust_domain));
         let egress = Arc::new(EgressState::new(Arc::clone(&shared), pods, pod_dialer));
         pool_metrics::register_pool_metrics(&shared);
         // Apply tenant limits before the first request arrives.
@@ -347,7 +349,11 @@ fn upstream_authority(upstream: &UpstreamListenerConfig) -> Arc<str> {
     }
 }
 
-fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> OutboundState {
+fn build_outbound_state(
+    settings: OutboundConfig,
+    deps: OutboundDeps,
+    pod_trust_domain: Option<TrustDomain>,
+) -> OutboundState {
     let views = deps.demand.views().clone();
     let health = Arc::new(HealthTracker {
         limits: settings.eject,
@@ -358,6 +364,7 @@ fn build_outbound_state(settings: OutboundConfig, deps: OutboundDeps) -> Outboun
         ejections: EjectionCounters::new(&deps.metrics),
     });
     let builder = RouteBuilder {
+        pod_trust_domain,
         locality: deps.source.locality,
         cluster: deps.source.cluster,
         client: deps.source.client.into(),

@@ -25,7 +25,7 @@ mod tier;
 pub mod what_if;
 
 pub use client::{ClientAttributes, LiveClient};
-pub use cluster_ip::may_dial_cluster_ip;
+pub use cluster_ip::{build_cluster_ip_entry, may_dial_cluster_ip, may_require_mutual_tls};
 pub use egress::{
     AuthServiceEgress, EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes,
     EgressGatewayTarget, EgressRoutes, EgressRoutesCache, ExternalRoute,

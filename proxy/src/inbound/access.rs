@@ -25,6 +25,7 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use bytes::Bytes;
 use http::{header::HOST, request};
+use mesh::rules::access::MtlsMode;
 use mesh::{
     identity::SpiffeId,
     model::{Labels, Namespace, View},
@@ -258,6 +259,10 @@ impl InboundAuthorizer {
             result.map_err(|(_, reason)| reason)?;
         }
         self.evaluate_policies(&access, origin, None)
+    }
+
+    pub(super) fn is_strict(&self, port: u16) -> bool {
+        matches!(self.modes.load().for_port(port), Some((MtlsMode::Strict, _)))
     }
 
     /// Authorizes a request and returns its JWT claims. Rewrites the path to the normalized form that the policies saw.

@@ -118,7 +118,7 @@ async fn serve_inbound_connection(
         && let Some(to) = original_destination(&stream)
     {
         captured = tokio::select! {
-            found = plain::detect_tls_on_http_port(shared, &stream, to) => found,
+            found = plain::detect_mutual_tls(shared, &stream, to) => found,
             () = slot.evicted() => return Err(InboundConnectionError::Evicted),
         };
         if captured.is_none() {
@@ -247,7 +247,13 @@ async fn handshake_and_admit(
     let served = shared.served.load();
     let pod_name = start.client_hello().server_name().and_then(PodSni::parse);
     let found = match (captured, pod_name) {
-        (Some((service, port)), _) => Ok((Some(service), port.clone())),
+        (Some((service, port)), _) => {
+            // Several services can share the application's port, and a sidecar names the one that it calls.
+            let named = admit::find_service(&served, start.client_hello().server_name()).ok();
+            let named = named.filter(|(_, it)| (it.application, it.protocol) == (port.application, port.protocol));
+            let (service, port) = named.unwrap_or((service, port));
+            Ok((Some(service), port.clone()))
+        }
         (None, Some(PodSni { port })) => {
             let listener = start.io.socket.local_addr().map_err(InboundConnectionError::Tls)?;
             match pod_port::find_pod_port(&shared.settings, &served, listener, port) {

@@ -2,7 +2,7 @@
 //! PeerAuthentication may reject them, and client identity headers are stripped. They count as pending handshakes and
 //! can be evicted, so they never crowd out mesh traffic.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mesh::{
     model::Protocol,
@@ -23,26 +23,50 @@ use super::{
     pod_port,
     settings::{InboundService, ServedPort},
 };
-use crate::http::{call::ResponseOutcome, http1::Http1Writer, memory::FlowControlWindows, relay::relay_streams};
+use crate::http::{
+    call::ResponseOutcome, http1::Http1Writer, memory::FlowControlWindows, relay::relay_streams, tunnel::ALPN_TUNNEL,
+};
 
 /// The first byte of a TLS handshake. No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Returns the HTTP port at `to` if the client starts TLS there, as a SPIFFE client without a proxy does. On other ports,
-/// TLS is the application's own.
-pub(super) async fn detect_tls_on_http_port(
+/// How long a `STRICT` TCP port waits for a sidecar's ClientHello. It delays the refusal of a silent client.
+const HELLO_WAIT: Duration = Duration::from_millis(500);
+
+/// Returns the port at `to` if the client starts mutual TLS there, as a SPIFFE client without a proxy does, or a sidecar
+/// that calls a cluster IP. On a TCP port that admits plain text, TLS is the application's own.
+pub(super) async fn detect_mutual_tls(
     shared: &InboundState,
     stream: &TcpStream,
     to: SocketAddr,
 ) -> Option<(InboundService, ServedPort)> {
+    if !find_captured_port(shared, to)?.1.protocol.is_http() {
+        let is_sidecar = shared.authorizer.is_strict(to.port())
+            && tokio::time::timeout(HELLO_WAIT, offers_tunnel(stream)).await == Ok(true);
+        return find_captured_port(shared, to).filter(|_| is_sidecar);
+    }
     let find = || find_captured_port(shared, to).filter(|(_, port)| port.protocol.is_http());
-    find()?;
     let mut first = [0];
     // A silent client counts as plaintext.
     let peek = tokio::time::timeout(shared.settings.handshake_timeout, stream.peek(&mut first));
     shared.accept.run_until_triggered(peek).await?.ok()?.ok()?;
     // The services may have changed during the wait.
     (first == [TLS_HANDSHAKE]).then(find)?
+}
+
+/// Whether the client starts TLS with the ALPN token of sidecars. Consumes nothing, and needs a timeout.
+async fn offers_tunnel(stream: &TcpStream) -> bool {
+    let (mut buffer, token) = (vec![0; 4096], ALPN_TUNNEL[0]);
+    while let Ok(length @ 1..) = stream.peek(&mut buffer).await
+        && buffer[0] == TLS_HANDSHAKE
+    {
+        if buffer[..length].windows(token.len()).any(|bytes| bytes == token) {
+            return true;
+        }
+        // A peek does not wait for the next segment.
+        tokio::time::sleep(HELLO_WAIT / 20).await;
+    }
+    false
 }
 
 /// Serves a connection whose original destination is `to`.
@@ -173,6 +197,25 @@ async fn relay_plaintext(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_sidecars_hello_starts_mutual_tls_on_a_tcp_port() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for (sent, expected) in [
+            ("\x16..isthmus-tcp/1", true),
+            ("\x16..h2", false),
+            ("SET isthmus-tcp/1", false),
+        ] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            tokio::io::AsyncWriteExt::write_all(&mut client, sent.as_bytes())
+                .await
+                .unwrap();
+            let (server, _) = listener.accept().await.unwrap();
+            server.readable().await.unwrap();
+            let offered = tokio::time::timeout(HELLO_WAIT, offers_tunnel(&server)).await;
+            assert_eq!(offered == Ok(true), expected, "{sent:?}");
+        }
+    }
 
     #[test]
     fn a_dual_stack_pods_second_address_reaches_the_declared_port() {

@@ -1,5 +1,6 @@
 //! Tests over real sockets, from a client through an outbound and an inbound proxy to an application.
 
+mod cluster_ip;
 mod connections;
 mod demand;
 mod direct_endpoints;

@@ -1,15 +1,121 @@
-//! Decides whether a connection may go to a Service's cluster IP in plain text while the mesh has not loaded the
-//! service's endpoints. Deterministic, no I/O.
+//! Decides how a Service or a pod may be called while the registry cannot say which pods there are. Deterministic, no I/O.
 
-use std::net::SocketAddr;
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
-use super::{RouteSource, RouteTable, matcher::resolve_target, policy::requires_istio_mutual};
+use super::{
+    RouteSource, RouteTable, RouteTarget, find_subset, matcher::resolve_target, policy::requires_istio_mutual,
+};
 use crate::{
     access::{EffectiveMtlsModes, objects_in_scope},
-    model::{Labels, Namespace},
+    model::{DirectTarget, Endpoint, EndpointId, EndpointState, EndpointTransport, Labels, Namespace},
     rules::{ServiceSelectorSpec, Spec, access::MtlsMode},
-    view::View,
+    spiffe::TrustDomain,
+    view::{ServiceEntry, View},
 };
+
+/// Each endpoint has its own connections, so several spread the load and let a retry reach another pod.
+const CLUSTER_IP_ENDPOINTS: usize = 4;
+
+/// Returns the target's service with its cluster IP in place of its endpoints. They use mutual TLS if a policy could
+/// depend on it, and otherwise plain text, because the pods may have no sidecar. `None` if the cluster IP could lead to
+/// a pod outside the target, or cannot carry the mutual TLS.
+#[must_use]
+pub fn build_cluster_ip_entry(
+    view: &View,
+    source: &RouteSource,
+    domain: &TrustDomain,
+    target: &RouteTarget,
+) -> Option<ServiceEntry> {
+    let (service, port, subset) = (&target.service, target.port, target.subset.as_deref());
+    let (selector, namespace) = (view.kubernetes_service(service, &source.cluster)?, service.namespace());
+    let (mut entry, address) = (
+        ServiceEntry::clone(view.entry_of(service)?),
+        *selector.cluster_ips.first()?,
+    );
+    let has_all_pods = |name| {
+        let subset = find_subset(&entry, view.region(), service, &source.client, name);
+        subset.is_some_and(|subset| selector.labels.has_all(&subset.labels))
+    };
+    let is_local = entry.service.as_ref()?.origins.contains(view.region()?)
+        && target
+            .region
+            .as_ref()
+            .is_none_or(|region| *region == source.locality.region)
+        && selector.ports.iter().any(|listed| listed.number == port);
+    if !is_local || !subset.is_none_or(has_all_pods) {
+        return None;
+    }
+    let needs_identity = selector.has_endpoint_tls
+        || requires_istio_mutual(&entry, view.region(), (service, port, subset), &source.client)
+        || has_server_policy(view, selector);
+    // On a TCP port that admits plain text, TLS belongs to the application.
+    let accepts_mutual_tls = target.protocol.is_http()
+        || is_strict(
+            view,
+            namespace,
+            &selector.labels,
+            selector.application_port(port).unwrap_or(0),
+        );
+    let transport = match needs_identity {
+        true => accepts_mutual_tls.then_some(EndpointTransport::MutualTls)?,
+        false => EndpointTransport::Direct(Arc::new(DirectTarget {
+            ports: [(port, port)].into(),
+            ..DirectTarget::default()
+        })),
+    };
+    let bits = match address {
+        IpAddr::V4(address) => address.to_bits().into(),
+        IpAddr::V6(address) => address.to_bits(),
+    };
+    // Routes share connections by endpoint ID, so each transport has its own.
+    let prefix = format!("cluster-ip-{bits:x}-{}", transport.as_str());
+    for index in 0..CLUSTER_IP_ENDPOINTS {
+        let endpoint = Endpoint {
+            id: EndpointId::parse(&format!("{prefix}-{index}")).ok()?,
+            service: service.clone(),
+            locality: source.locality.clone(),
+            cluster: source.cluster.clone(),
+            address,
+            inbound_port: port,
+            state: EndpointState::Ready,
+            weight: 100,
+            capacity_rps: 0,
+            labels: selector.labels.clone(),
+            // A placeholder: the pod may have any of the selector's accounts.
+            identity: domain.id(),
+            ports: vec![port],
+            unverified: false,
+            hostname: String::new(),
+            transport: transport.clone(),
+        };
+        entry.endpoints.insert(endpoint.id.clone(), Arc::new(endpoint));
+    }
+    Some(entry)
+}
+
+/// Whether `port` may be `STRICT` at a pod with unknown labels in `namespace`, or in any namespace if that is unknown.
+#[must_use]
+pub fn may_require_mutual_tls(view: &View, namespace: Option<&Namespace>, port: u16) -> bool {
+    view.local_objects().any(|parsed| match (&parsed.rule, namespace) {
+        (Spec::PeerMode(spec), _) => is_strict(
+            view,
+            namespace.unwrap_or(parsed.object.id.namespace()),
+            &spec.selector,
+            port,
+        ),
+        (_, None) => parsed.guardrail().is_some(),
+        (_, Some(_)) => false,
+    }) || namespace.is_some_and(|namespace| is_strict(view, namespace, &Labels::default(), port))
+}
+
+/// No port is 0, so that stands for all ports without a mode of their own.
+fn is_strict(view: &View, namespace: &Namespace, labels: &Labels, port: u16) -> bool {
+    let modes = EffectiveMtlsModes::for_labels(view, namespace, labels);
+    matches!(modes.for_port(port), Some((MtlsMode::Strict, _)))
+}
 
 /// Whether `to` is a cluster IP that a client in the namespace `own` may dial without the mesh. The client would then
 /// have no identity and apply no rules, so nothing may depend on either. The pods are unknown, so every policy that
@@ -51,9 +157,7 @@ fn has_server_policy(view: &View, selector: &ServiceSelectorSpec) -> bool {
         Spec::PeerMode(_) | Spec::Tokens(_) => false,
         rule => rule.inbound_selector().is_some_and(may_select),
     });
-    // No port is 0, so this is the mode of all ports that have none of their own.
-    let modes = EffectiveMtlsModes::for_labels(view, namespace, &selector.labels);
-    has_policy || matches!(modes.for_port(0), Some((MtlsMode::Strict, _)))
+    has_policy || is_strict(view, namespace, &selector.labels, 0)
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ pub(crate) async fn resolve_captured_destination(
         && matches!(found, Err(OutboundError::UnknownService(_)))
         && !is_virtual_pod(to.ip())
         && known.as_ref().is_none_or(|pod| pod.may_be_gone())
-        && let Some(connection) = Box::pin(dialer.connect(shared, to)).await?
+        && let Some(connection) = Box::pin(dialer.connect(shared, to, known.as_deref())).await?
     {
         return Ok(ConnectionDestination::Connected(Box::new(connection)));
     }

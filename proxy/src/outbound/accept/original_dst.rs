@@ -37,7 +37,7 @@ pub(crate) fn should_pass_through(
     }
     let params = &shared.routes.builder;
     match found {
-        Ok(slot) => {
+        Ok(slot) if !slot.load().uses_cluster_ip => {
             let route = slot.load();
             let requires_mutual_tls = || {
                 let (source, port) = (params.source(), (&route.target.service, route.target.port, None));
@@ -45,7 +45,7 @@ pub(crate) fn should_pass_through(
             };
             route.has_no_endpoint() && !route.table.has_rules() && !requires_mutual_tls()
         }
-        Err(OutboundError::EndpointsUnknown(_)) => {
+        Ok(_) | Err(OutboundError::EndpointsUnknown(_)) => {
             route::may_dial_cluster_ip(&shared.views.load(), &params.source(), &params.namespace, to)
         }
         Err(refusal) => matches!(refusal, OutboundError::UnknownService(_)),

@@ -1,7 +1,7 @@
 //! Mutual TLS to a pod of this Kubernetes cluster that the view does not know: any port, with or without a Service. The
-//! registry says which identity the address must present.
+//! registry says which identity the address must present. Without the registry, any of this trust domain is accepted.
 //!
-//! Where the pod cannot take such a connection, the caller uses plain text, and the pod's PeerAuthentication decides.
+//! Where the pod cannot take such a connection, the caller uses plain text, unless that might reach a `STRICT` port.
 
 mod cache;
 mod lookup;
@@ -16,10 +16,11 @@ use std::{
 };
 
 use mesh::{
-    identity::{ALPN_TCP_CLIENT, CertVerifyError, PodSni},
+    identity::{ALPN_TCP_CLIENT, CertVerifyError, ExpectedPeer, PodSni, peer_spiffe_id},
     model::infer_pod_owner,
     net::dial::{DialError, dial_address},
     ops::format_error_chain,
+    route::may_require_mutual_tls,
     runtime::clock,
 };
 use rustls::AlertDescription;
@@ -28,7 +29,10 @@ use tracing::info;
 
 use self::cache::MeshedPod;
 pub(crate) use self::{lookup::PodAddressLookup, source::RegistryPodSource};
-use super::connection::{DirectConnection, new_direct_stream};
+use super::{
+    connection::{DirectConnection, new_direct_stream},
+    pods::PodPort,
+};
 use crate::{
     http::tunnel::TunnelStream,
     inbound::SIDECAR_ADMIN_PORTS,
@@ -97,42 +101,86 @@ pub(crate) struct PodAddressDialer {
 }
 
 impl PodAddressDialer {
-    /// Opens a mutual TLS connection to `to`. Returns `None` if the connection has to be made in plain text.
+    /// Opens a mutual TLS connection to `to`. Returns `None` if the connection has to be made in plain text, or to
+    /// `listed`, the endpoint that the view has at this address.
     pub(crate) async fn connect(
         &self,
         shared: &OutboundState,
         to: SocketAddr,
+        listed: Option<&PodPort>,
     ) -> Result<Option<DirectConnection>, OutboundError> {
         let (address, cache) = (to.ip(), &self.lookup.cache);
         let is_proxy_port = to.port() == self.inbound_port || SIDECAR_ADMIN_PORTS.contains(&to.port());
         if is_proxy_port || !may_be_pod(address, self.own_address) || cache.lock().is_plaintext(to, clock::now()) {
             return Ok(None);
         }
-        let Some(pod) = self.lookup.find(address).await else {
-            return Ok(None);
+        let may_ask_address = || {
+            listed.is_none()
+                && shared.views.load().selector_by_cluster_ip(address).is_none()
+                && !cache.lock().is_silent(address)
         };
-        let mut dialed = self.dial(shared, to, &pod).await;
+        let mut pod = match self.lookup.find(address).await {
+            Ok(Some(pod)) => Some(pod),
+            Err(lookup::LookupUnavailable) if may_ask_address() => None,
+            Ok(None) | Err(lookup::LookupUnavailable) => return Ok(None),
+        };
+        let mut dialed = self.dial(shared, to, pod.as_deref()).await;
         let mut is_confirmed = false;
-        if !matches!(
-            dialed,
-            Ok(_) | Err(PodDialError::Unsupported | PodDialError::Revoked(_))
-        ) {
+        if pod.is_some()
+            && !matches!(
+                dialed,
+                Ok(_) | Err(PodDialError::Unsupported | PodDialError::Revoked(_))
+            )
+        {
             // Another pod may have the address by now.
             match self.lookup.refresh(address).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(current)) => {
                     is_confirmed = true;
-                    if current != pod {
-                        dialed = self.dial(shared, to, &current).await;
+                    if pod.as_ref() != Some(&current) {
+                        pod = Some(current);
+                        dialed = self.dial(shared, to, pod.as_deref()).await;
                     }
+                }
+                Err(lookup::LookupUnavailable)
+                    if matches!(dialed, Err(PodDialError::Handshake(_))) && may_ask_address() =>
+                {
+                    pod = None;
+                    dialed = self.dial(shared, to, None).await;
                 }
                 Err(lookup::LookupUnavailable) => {}
             }
         }
         match dialed {
             Ok(connection) => shared.charge_tenant().map(|()| Some(connection)),
+            // Nothing suggests that the address is a pod's.
+            Err(PodDialError::ConnectFailed) if pod.is_none() => Ok(None),
+            Err(error) if self.may_reach_strict_port(shared, to, pod.as_deref(), &error) => {
+                Err(OutboundError::unreachable(to, &error))
+            }
             Err(error) => self.allow_plaintext(shared, to, &error, is_confirmed).map(|()| None),
         }
+    }
+
+    /// Whether plain text after `error` might reach a sidecar that requires mutual TLS.
+    fn may_reach_strict_port(
+        &self,
+        shared: &OutboundState,
+        to: SocketAddr,
+        pod: Option<&MeshedPod>,
+        error: &PodDialError,
+    ) -> bool {
+        let may_be_captured = match error {
+            // The sidecar asks for a direct connection, or none runs.
+            PodDialError::Unsupported | PodDialError::ConnectFailed => false,
+            // The firewall of a host outside the cluster drops packets too.
+            PodDialError::ConnectTimedOut => pod.is_some(),
+            // An earlier release has no other way to ask for a direct connection.
+            PodDialError::Closed => pod.is_none() || self.lookup.cache.lock().has_connected(to.ip()),
+            PodDialError::Handshake(_) | PodDialError::Revoked(_) => true,
+        };
+        let namespace = pod.and_then(|pod| Some(pod.identity.workload()?.0));
+        may_be_captured && may_require_mutual_tls(&shared.views.load(), namespace.as_ref(), to.port())
     }
 
     /// Decides whether a failed connection may be repeated in plain text. `is_confirmed` is set if the registry has
@@ -156,6 +204,9 @@ impl PodAddressDialer {
             PodDialError::Unsupported => true,
             PodDialError::ConnectFailed | PodDialError::Handshake(_) => false,
         };
+        if matches!(error, PodDialError::ConnectTimedOut) {
+            self.lookup.cache.lock().mark_silent(to.ip());
+        }
         if is_lasting {
             let evicted = self.lookup.cache.lock().mark_plaintext(to, clock::now());
             self.lookup.evicted.increment(evicted as u64);
@@ -172,7 +223,7 @@ impl PodAddressDialer {
         &self,
         shared: &OutboundState,
         to: SocketAddr,
-        pod: &MeshedPod,
+        pod: Option<&MeshedPod>,
     ) -> Result<DirectConnection, PodDialError> {
         let (dialer, limit) = (&shared.pool.dialer, shared.pool.dialer.timeout);
         let tcp = dial_address(SocketAddr::new(to.ip(), self.inbound_port), limit).await;
@@ -181,15 +232,21 @@ impl PodAddressDialer {
             DialError::Connect { .. } | DialError::Resolve { .. } => PodDialError::ConnectFailed,
         })?;
         let name = PodSni { port: to.port() }.server_name();
-        let handshake = dialer.connect_mutual_tls(tcp, name, &pod.identity, ALPN_TCP_CLIENT);
+        let expected = match pod {
+            Some(pod) => ExpectedPeer::id(pod.identity.clone()),
+            None => ExpectedPeer::TrustDomain(dialer.identity.trust_domain()),
+        };
+        let handshake = dialer.connect_mutual_tls(tcp, name, &expected, ALPN_TCP_CLIENT);
         let tls = match tokio::time::timeout(limit, handshake).await {
             Ok(tls) => tls.map_err(|error| PodDialError::from_handshake(&error))?,
             Err(_) => return Err(PodDialError::Handshake(format!("no handshake within {limit:?}"))),
         };
         self.lookup.cache.lock().mark_connected(to.ip());
         let region = &shared.routes.builder.locality.region;
-        let server = WorkloadLabels::new(&pod.identity, region, |key| {
-            infer_pod_owner(&pod.name).filter(|_| key == DEPLOYMENT_LABEL)
+        let identity = peer_spiffe_id(tls.get_ref().1).ok().flatten();
+        let identity = identity.ok_or_else(|| PodDialError::Handshake("no SPIFFE ID".to_owned()))?;
+        let server = WorkloadLabels::new(&identity, region, |key| {
+            infer_pod_owner(&pod?.name).filter(|_| key == DEPLOYMENT_LABEL)
         });
         let (edge, settings) = (shared.telemetry.outbound_pod_metrics(&server), shared.settings.load());
         let stream = TunnelStream::new(tls, settings.tunnel_silence_max, settings.tunnel_idle);

@@ -253,6 +253,7 @@ pub(crate) async fn connect_to_pod(
         })?,
         has_others: false,
         allows_fallback: false,
+        cluster_ip_peers: None,
         connect_timeout: None,
         connection_requests_max: None,
         outliers: None,

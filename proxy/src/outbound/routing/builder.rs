@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, vec::IntoIter};
 
 use mesh::{
+    identity::{ExpectedPeer, TrustDomain},
     model::{ClusterId, Locality, Namespace, RegionId, ServiceEntry, ServiceName, View},
     ops::MetricsRegistry,
     route::{
@@ -48,6 +49,8 @@ pub enum RouteLookupError {
 pub(crate) struct RouteBuilder {
     pub(crate) locality: Locality,
     pub(crate) cluster: ClusterId,
+    /// Set for a pod's sidecar, which can call a cluster IP in place of endpoints that are not loaded.
+    pub(crate) pod_trust_domain: Option<TrustDomain>,
     /// The workload's namespace and current labels.
     pub(crate) client: LiveClient,
     /// The default namespace for short names.
@@ -78,6 +81,33 @@ impl RouteBuilder {
         }
     }
 
+    /// Returns the endpoints at the target's cluster IP, or `None` if its real ones are loaded.
+    fn build_cluster_ip_entry(
+        &self,
+        view: &View,
+        target: &RouteTarget,
+    ) -> Result<Option<ServiceEntry>, RouteLookupError> {
+        if view.holds_endpoints_of(&target.service) {
+            return Ok(None);
+        }
+        let domain = self.pod_trust_domain.as_ref();
+        let entry = domain.and_then(|domain| route::build_cluster_ip_entry(view, &self.source(), domain, target));
+        entry
+            .map(Some)
+            .ok_or_else(|| RouteLookupError::Endpoints(target.service.clone()))
+    }
+
+    /// Returns the identities behind the service's cluster IP, or `None` if its endpoints are loaded.
+    fn find_cluster_ip_peers(&self, view: &View, service: &ServiceName) -> Option<ExpectedPeer> {
+        let domain = self
+            .pod_trust_domain
+            .as_ref()
+            .filter(|_| !view.holds_endpoints_of(service))?;
+        let accounts = view.kubernetes_service(service, &self.cluster)?.accounts.iter();
+        let ids = accounts.map(|account| domain.workload_id(service.namespace(), account));
+        Some(ExpectedPeer::Ids(Arc::new(ids.collect())))
+    }
+
     pub(super) fn build_route(
         &self,
         cache: &mut RouteCache,
@@ -88,6 +118,7 @@ impl RouteBuilder {
         let unknown = || RouteLookupError::Target(TargetError::Unknown(target.service.clone()));
         let (service, entry) = view.service(&target.service).ok_or_else(unknown)?;
         service.port(target.port).ok_or_else(unknown)?;
+        let cluster_ip = self.build_cluster_ip_entry(view, &target)?;
         let source = self.source();
         let client = &source.client;
         let newest = RouteTable::compile(view, entry, &target, client);
@@ -110,7 +141,11 @@ impl RouteBuilder {
         let subset = subset.transpose()?;
         let entry = subset.as_ref().unwrap_or(entry);
         let key = (target.service.clone(), target.subset.clone());
-        let memory = cache.memory.entry(key).or_default();
+        // A cluster IP leaves no history, or the real endpoints would later count as recovering.
+        let memory = match cluster_ip {
+            Some(_) => &mut route::TierRecoveryTracker::default(),
+            None => cache.memory.entry(key).or_default(),
+        };
         let usable = route::group_ready_endpoints(entry, &self.locality);
         let arrivals = memory.observe_all(&usable, now, &self.health.pace);
         // Reset endpoint health only when routing to the whole service: an endpoint that is new to a subset may not be
@@ -123,6 +158,7 @@ impl RouteBuilder {
             };
             cache.endpoints.entry(id).or_default().reset(fresh);
         }
+        let entry = cluster_ip.as_ref().unwrap_or(entry);
         let policy = traffic_policy.as_deref();
         let algorithm = policy.map(TrafficPolicyState::lb_algorithm);
         let is_hashed = matches!(algorithm, Some(LbAlgorithm::Hash(_)));
@@ -176,7 +212,9 @@ impl RouteBuilder {
             label: format!("{}:{}", target.service, target.port),
             table: kept.map_or(newest, |kept| kept.table.clone()),
             traffic_policy,
-            has_personal_data: built_from.1.has_personal_data(),
+            // The tag is on the endpoints, so unknown ones count as tagged.
+            has_personal_data: cluster_ip.is_some() || built_from.1.has_personal_data(),
+            uses_cluster_ip: cluster_ip.is_some(),
             built_from,
             backends,
             level: plan.level,
@@ -272,6 +310,7 @@ impl RouteBuilder {
         let mut gateways: BTreeMap<ClusterId, Arc<[TrackedGateway]>> = BTreeMap::new();
         let limits = policy.and_then(|state| state.policy.pool.as_ref());
         let (has_others, uses_errors) = (plan.candidates().nth(1).is_some(), plan.evidence.errors);
+        let cluster_ip_peers = self.find_cluster_ip_peers(query.view, &target.service);
         move |candidate| {
             let gateways = match &candidate.via {
                 EndpointPath::Direct => Arc::default(),
@@ -310,7 +349,8 @@ impl RouteBuilder {
                     stats,
                     gateways,
                     has_others,
-                    allows_fallback: target.subset.is_none(),
+                    allows_fallback: target.subset.is_none() || cluster_ip_peers.is_some(),
+                    cluster_ip_peers: cluster_ip_peers.clone(),
                     connect_timeout: limits.and_then(|limits| limits.connect_timeout),
                     connection_requests_max: limits
                         .and_then(|limits| limits.connection_requests_max.filter(|max| *max > 0)),

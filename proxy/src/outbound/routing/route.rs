@@ -36,6 +36,8 @@ pub(crate) struct OutboundRoute {
     /// The other services that this route's rules send traffic to, with their catalog entries when the route was built.
     pub(crate) backends: Vec<(ServiceName, Option<Arc<ServiceEntry>>)>,
     pub(crate) has_personal_data: bool,
+    /// The service's endpoints could not be loaded, so the route leads to its cluster IP.
+    pub(crate) uses_cluster_ip: bool,
     pub(crate) level: PlanAvailability,
     /// The reason to give clients if no endpoint is usable and a FailoverPolicy or a drill excludes some.
     pub(crate) exclusion_reason: Option<String>,
@@ -72,6 +74,7 @@ impl OutboundRoute {
         };
         same_surroundings
             && !self.is_time_dependent
+            && !self.uses_cluster_ip
             && view.service(&self.target.service).is_some_and(is_same_entry)
             && self.backends.iter().all(is_same)
     }

@@ -20,13 +20,6 @@ use super::{
 };
 use crate::outbound::upstream::{dial::TrackedGateway, health::EndpointStats, pool::EndpointPool};
 
-fn require_loaded_endpoints(view: &View, target: RouteTarget) -> Result<RouteTarget, RouteLookupError> {
-    match view.holds_endpoints_of(&target.service) {
-        true => Ok(target),
-        false => Err(RouteLookupError::Endpoints(target.service)),
-    }
-}
-
 /// The result of evaluating the outcomes of all routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SteeringActivity {
@@ -57,28 +50,28 @@ impl RouteManager {
         }
     }
 
-    /// Returns the route for an authority, building it on first use.
-    pub(crate) fn find(&self, authority: &str) -> Result<Arc<SharedRouteHandle>, RouteLookupError> {
-        let view = self.views.load();
-        self.get_or_build(&view, self.resolve(authority, &view)?)
-    }
-
-    /// Returns the route for a rule's backend, building it on first use.
-    pub(crate) fn find_backend_route(&self, target: RouteTarget) -> Result<Arc<SharedRouteHandle>, RouteLookupError> {
-        let view = self.views.load();
-        self.get_or_build(&view, require_loaded_endpoints(&view, target)?)
+    pub(crate) fn resolve_target(&self, authority: &str) -> Result<RouteTarget, TargetError> {
+        matcher::resolve_target(
+            authority,
+            &self.views.load(),
+            &self.builder.namespace,
+            &self.builder.cluster,
+        )
     }
 
     pub(crate) fn endpoint_stats(&self, id: &EndpointId) -> Arc<EndpointStats> {
         self.cache.lock().endpoint_stats(id)
     }
 
-    fn get_or_build(&self, view: &View, target: RouteTarget) -> Result<Arc<SharedRouteHandle>, RouteLookupError> {
+    /// Returns the target's route, building it on first use.
+    pub(crate) fn get_or_build(&self, target: RouteTarget) -> Result<Arc<SharedRouteHandle>, RouteLookupError> {
         let mut cache = self.cache.lock();
         if let Some(slot) = cache.slots.get(&target) {
             return Ok(Arc::clone(slot));
         }
-        let route = self.builder.build_route(&mut cache, view, target.clone())?;
+        let route = self
+            .builder
+            .build_route(&mut cache, &self.views.load(), target.clone())?;
         let slot = SharedRouteHandle::new(route, self.builder.retry_ratio);
         cache.slots.insert(target, Arc::clone(&slot));
         Ok(slot)
@@ -87,7 +80,10 @@ impl RouteManager {
     /// Resolves an authority to a target whose endpoints are loaded.
     fn resolve(&self, authority: &str, view: &View) -> Result<RouteTarget, RouteLookupError> {
         let target = matcher::resolve_target(authority, view, &self.builder.namespace, &self.builder.cluster)?;
-        require_loaded_endpoints(view, target)
+        match view.holds_endpoints_of(&target.service) {
+            true => Ok(target),
+            false => Err(RouteLookupError::Endpoints(target.service)),
+        }
     }
 
     /// Returns every route that has been built.
@@ -112,14 +108,16 @@ impl RouteManager {
             if holds && !is_steered && old.is_up_to_date(&view, same_surroundings) {
                 continue;
             }
+            // The next call to a service that was unloaded must ask for its endpoints first.
+            let is_kept = holds || old.uses_cluster_ip;
             match self.builder.build_route(&mut cache, &view, target.clone()) {
-                Ok(new) if holds && Arc::ptr_eq(&new.built_from.0, &old.built_from.0) => {
+                Ok(new) if is_kept && Arc::ptr_eq(&new.built_from.0, &old.built_from.0) => {
                     any_time_dependent |= new.is_time_dependent;
                     slot.store(new);
                 }
                 // The service definition changed, so an authority may now resolve to another port. Mark the cached
                 // route stale so that callers resolve again, and store the rebuilt route to keep its retained rules.
-                Ok(new) if holds && new.matches_port_protocol() => {
+                Ok(new) if is_kept && new.matches_port_protocol() => {
                     any_time_dependent |= new.is_time_dependent;
                     slot.mark_stale();
                     let handle = SharedRouteHandle::new(new, self.builder.retry_ratio);

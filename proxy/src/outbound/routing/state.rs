@@ -7,7 +7,7 @@ use foldhash::fast::RandomState;
 use mesh::{
     model::{Protocol, View},
     ops::MetricsRegistry,
-    route::{RouteTarget, eject::MonotonicTime, matcher},
+    route::{RouteTarget, TargetError, eject::MonotonicTime, matcher},
     runtime::{DrainTracker, Shutdown, TaskSupervisor, WorkerPool},
     subscribe::{EndpointLoader, UsageReporter, ViewReader, demand::EndpointsNotLoaded},
 };
@@ -150,7 +150,7 @@ impl OutboundWorker {
             return Ok(Arc::clone(slot));
         }
         // Box the cold path to keep the request future small.
-        let slot = Box::pin(self.look_up_route(|routes| routes.find(authority))).await?;
+        let slot = Box::pin(self.look_up_route(self.shared.routes.resolve_target(authority))).await?;
         Ok(cache_route(&self.names, authority.into(), slot))
     }
 
@@ -162,7 +162,7 @@ impl OutboundWorker {
         if let Some(slot) = self.targets.lock().get(target).filter(|slot| !slot.is_stale()) {
             return Ok(Arc::clone(slot));
         }
-        let slot = Box::pin(self.look_up_route(|routes| routes.find_backend_route(target.clone()))).await?;
+        let slot = Box::pin(self.look_up_route(Ok(target.clone()))).await?;
         Ok(cache_route(&self.targets, target.clone(), slot))
     }
 
@@ -204,27 +204,23 @@ impl OutboundWorker {
         })
     }
 
-    /// Looks up a route. On the first use of a service, waits a limited time for its endpoints.
+    /// Looks up a route. On the first use of a service, waits a limited time for its endpoints, and then tries its cluster IP.
     async fn look_up_route(
         &self,
-        find: impl Fn(&RouteManager) -> Result<Arc<SharedRouteHandle>, RouteLookupError>,
+        target: Result<RouteTarget, TargetError>,
     ) -> Result<Arc<SharedRouteHandle>, OutboundError> {
-        let routes = &self.shared.routes;
-        let found = match find(routes) {
-            Err(RouteLookupError::Endpoints(service)) => {
-                let wanted = self.shared.demand.ensure_loaded(&service).await;
-                wanted.map_err(OutboundError::EndpointsUnknown)?;
-                find(routes)
-            }
-            found => found,
-        };
-        found.map_err(|missing| match missing {
-            RouteLookupError::Target(error) => OutboundError::UnknownService(error.to_string()),
-            // The service's endpoints were loaded, but were unloaded again before the lookup.
-            RouteLookupError::Endpoints(service) => OutboundError::EndpointsUnknown(EndpointsNotLoaded {
-                service,
-                silent_for: None,
-            }),
-        })
+        let unknown = |error: TargetError| OutboundError::UnknownService(error.to_string());
+        let target = target.map_err(unknown)?;
+        let loaded = self.shared.demand.ensure_loaded(&target.service).await;
+        self.shared
+            .routes
+            .get_or_build(target)
+            .map_err(|missing| match missing {
+                RouteLookupError::Target(error) => unknown(error),
+                RouteLookupError::Endpoints(service) => OutboundError::EndpointsUnknown(EndpointsNotLoaded {
+                    service,
+                    silent_for: loaded.err().and_then(|error| error.silent_for),
+                }),
+            })
     }
 }

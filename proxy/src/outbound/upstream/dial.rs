@@ -12,7 +12,7 @@ use std::{
 };
 
 use mesh::{
-    identity::{ALPN_H2, ALPN_HTTP_CLIENT, ALPN_MUX, Alpn, ExpectedPeer, LocalIdentity, SpiffeId, sni::MeshSni},
+    identity::{ALPN_H2, ALPN_HTTP_CLIENT, ALPN_MUX, Alpn, ExpectedPeer, LocalIdentity, sni::MeshSni},
     model::{Endpoint, Gateway, ServiceName, View},
     net::{
         dial::dial_address,
@@ -100,6 +100,8 @@ pub(crate) struct UpstreamEndpoint {
     /// Whether another endpoint of the service with the same identity may stand in, if this one's ID is unknown at the
     /// other end. False for a subset and for a single pod.
     pub(crate) allows_fallback: bool,
+    /// Set if the address is a cluster IP: the identities of the Service's pods, which replace the endpoint's.
+    pub(crate) cluster_ip_peers: Option<ExpectedPeer>,
     /// `connectTimeout` of the service's DestinationRule.
     pub(crate) connect_timeout: Option<Duration>,
     /// `maxRequestsPerConnection` of the service's DestinationRule. Never 0.
@@ -201,7 +203,8 @@ impl UpstreamDialer {
     ) -> Result<UpstreamTlsConnection, UpstreamDialError> {
         let id = &upstream.endpoint.id;
         // The view may be stale. Without an ID in the SNI, the other end picks the endpoint.
-        let subsets = std::iter::once(Some(id.clone())).chain(upstream.allows_fallback.then_some(None));
+        let exact = upstream.cluster_ip_peers.is_none().then(|| Some(id.clone()));
+        let subsets = exact.into_iter().chain(upstream.allows_fallback.then_some(None));
         for subset in subsets {
             let began = self.health.started.elapsed();
             let sni = MeshSni::new(service.clone(), port, subset);
@@ -267,11 +270,11 @@ impl UpstreamDialer {
         &self,
         tcp: TcpStream,
         name: ServerName<'static>,
-        server: &SpiffeId,
+        server: &ExpectedPeer,
         alpn: Alpn,
     ) -> io::Result<TlsStream<ReadAheadSocket>> {
         let changes = self.identity.changed();
-        let connector = TlsConnector::from(self.identity.client_config(&ExpectedPeer::id(server.clone()), alpn));
+        let connector = TlsConnector::from(self.identity.client_config(server, alpn));
         let mut stream = connector.connect(name, ReadAheadSocket::new(tcp)).await?;
         let (socket, session) = stream.get_mut();
         let chain = session.peer_certificates().unwrap_or_default();
@@ -292,7 +295,9 @@ impl UpstreamDialer {
             .server_name()
             .map_err(|error| HandshakeError::Other(error.to_string()))?;
         let began = clock::now();
-        let stream = self.connect_mutual_tls(tcp, name, &endpoint.identity, alpn).await?;
+        let server = upstream.cluster_ip_peers.clone();
+        let server = server.unwrap_or_else(|| ExpectedPeer::id(endpoint.identity.clone()));
+        let stream = self.connect_mutual_tls(tcp, name, &server, alpn).await?;
         if let Some(gateway) = gateway {
             gateway.stats.record_activity(self.health.started.elapsed());
         }

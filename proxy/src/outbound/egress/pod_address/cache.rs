@@ -46,6 +46,8 @@ struct AddressEntry {
     holder: AddressHolder,
     /// The last use of a pod's entry, or the time of a negative answer.
     at: Instant,
+    /// The inbound port has timed out since a negative answer.
+    is_silent: bool,
 }
 
 /// The registry's answers by address, and the ports that take no mutual TLS.
@@ -84,7 +86,14 @@ impl PodAddressCache {
             (None, _) => AddressHolder::NoPod { ttl: NEGATIVE_TTL.0 },
         };
         let evicted = make_room(&mut self.addresses, |entry| entry.at);
-        self.addresses.insert(address, AddressEntry { holder, at: now });
+        self.addresses.insert(
+            address,
+            AddressEntry {
+                holder,
+                at: now,
+                is_silent: false,
+            },
+        );
         evicted
     }
 
@@ -99,6 +108,17 @@ impl PodAddressCache {
     pub(super) fn has_connected(&self, address: IpAddr) -> bool {
         let holder = self.addresses.get(&address).map(|entry| &entry.holder);
         matches!(holder, Some(AddressHolder::Pod { has_connected, .. }) if *has_connected)
+    }
+
+    /// Records a timeout. If the registry's last answer was negative too, the address is not tried again before the next.
+    pub(super) fn mark_silent(&mut self, address: IpAddr) {
+        if let Some(entry) = self.addresses.get_mut(&address) {
+            entry.is_silent = matches!(entry.holder, AddressHolder::NoPod { .. });
+        }
+    }
+
+    pub(super) fn is_silent(&self, address: IpAddr) -> bool {
+        self.addresses.get(&address).is_some_and(|entry| entry.is_silent)
     }
 
     /// Records that a port takes no mutual TLS, and returns the number of entries that were evicted for it.
@@ -134,6 +154,21 @@ mod tests {
     use mesh::runtime::clock;
 
     use super::*;
+
+    #[test]
+    fn timeout_outside_the_mesh_is_remembered_until_the_next_answer() {
+        let (mut cache, address, now) = (
+            PodAddressCache::default(),
+            IpAddr::from([10, 0, 0, 9]),
+            mesh::runtime::clock::now(),
+        );
+        for was_answered in [false, true] {
+            cache.mark_silent(address);
+            assert_eq!(cache.is_silent(address), was_answered);
+            cache.insert(address, None, now);
+            assert!(!cache.is_silent(address));
+        }
+    }
 
     const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 5));
 

@@ -96,12 +96,12 @@ impl PodAddressLookup {
     }
 
     /// Returns the pod at `address`, if it is known to have a sidecar.
-    pub(super) async fn find(&self, address: IpAddr) -> Option<Arc<MeshedPod>> {
+    pub(super) async fn find(&self, address: IpAddr) -> Result<Option<Arc<MeshedPod>>, LookupUnavailable> {
         let cached = self.cache.lock().get(address, clock::now());
         match cached {
-            CachedHolder::Pod(pod) => Some(pod),
-            CachedHolder::NoPod => None,
-            CachedHolder::Unknown => self.refresh(address).await.ok()?,
+            CachedHolder::Pod(pod) => Ok(Some(pod)),
+            CachedHolder::NoPod => Ok(None),
+            CachedHolder::Unknown => self.refresh(address).await,
         }
     }
 
@@ -136,7 +136,7 @@ impl PodAddressLookup {
                 // Dropping a request ends its wait.
                 batch.clear();
                 while queue.try_recv().is_ok() {}
-                warn!(%error, "cannot look up pod addresses; connections to unknown addresses use plain text");
+                warn!(%error, "cannot look up pod addresses; unknown addresses may present any identity of the trust domain");
                 self.wait_for_recovery(&mut source, &addresses).await;
             }
             for (_, done) in batch.drain(..) {
@@ -199,7 +199,7 @@ mod tests {
         let outside = IpAddr::from([10, 0, 0, 7]);
         for _ in 0..2 {
             let found = join_all([POD, outside].repeat(10).into_iter().map(|to| lookup.find(to))).await;
-            assert_eq!(found.iter().flatten().count(), 10);
+            assert_eq!(found.iter().flatten().flatten().count(), 10);
         }
         assert_eq!(source.state.lock().calls, [[POD, outside]]);
     }
@@ -207,24 +207,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_outage_keeps_known_pods_delays_nothing_and_ends_by_itself() {
         let (lookup, source) = start_lookup();
-        assert!(lookup.find(POD).await.is_some());
+        assert!(lookup.find(POD).await.unwrap().is_some());
         source.state.lock().is_down = true;
         assert_eq!(lookup.refresh(POD).await, Err(LookupUnavailable));
         let (began, calls) = (clock::now(), source.state.lock().calls.len());
-        assert!(lookup.find(POD).await.is_some() && lookup.find(OTHER).await.is_none());
+        assert!(lookup.find(POD).await.unwrap().is_some() && lookup.find(OTHER).await.is_err());
         assert_eq!((clock::now(), source.state.lock().calls.len()), (began, calls));
         source.state.lock().is_down = false;
         sleep(RETRY.1).await;
-        assert!(lookup.find(OTHER).await.is_some());
+        assert!(lookup.find(OTHER).await.unwrap().is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn nothing_is_asked_while_the_subscription_is_down() {
         let (lookup, source) = start_lookup();
         lookup.contact.set_connected(false);
-        assert!(lookup.find(POD).await.is_some(), "a routine reconnect is no outage");
+        assert!(
+            lookup.find(POD).await.unwrap().is_some(),
+            "a routine reconnect is no outage"
+        );
         sleep(OUTAGE_MIN).await;
-        assert!(lookup.find(OTHER).await.is_none());
+        assert!(lookup.find(OTHER).await.is_err());
         assert_eq!(source.state.lock().calls, [[POD]]);
     }
 }

@@ -156,9 +156,9 @@ async fn address_reused_by_a_pod_without_a_sidecar_gets_plain_text() {
 }
 
 #[tokio::test]
-async fn older_server_and_unavailable_registry_fall_back_to_plain_text() {
-    for (is_pod, is_down) in [(false, false), (true, true)] {
-        let pair = PodPair::start(is_pod).await;
+async fn older_server_gets_plain_text_with_and_without_the_registry() {
+    for is_down in [false, true] {
+        let pair = PodPair::start(false).await;
         pair.pods.state.lock().is_down = is_down;
         for _ in 0..2 {
             let response = pair.get_headers().await;
@@ -168,7 +168,7 @@ async fn older_server_and_unavailable_registry_fall_back_to_plain_text() {
             );
         }
         let counted = "isthmus_pod_plaintext_fallbacks_total{reason=\"unsupported\"}";
-        assert_eq!(pair.world.metrics.render().contains(counted), !is_pod);
+        assert!(pair.world.metrics.render().contains(counted));
     }
 }
 
@@ -194,4 +194,57 @@ async fn older_server_that_closes_without_an_alert_gets_plain_text() {
     let counted = "isthmus_pod_plaintext_fallbacks_total{reason=\"unsupported\"}";
     assert!(world.metrics.render().contains(counted));
     world.tasks.shutdown().trigger();
+}
+
+#[tokio::test]
+async fn new_and_reused_addresses_get_mutual_tls_without_the_registry() {
+    for is_reused in [false, true] {
+        let pair = PodPair::start(true).await;
+        if is_reused {
+            pair.set_identity("db");
+            assert_eq!(pair.get_headers().await, "");
+        }
+        pair.pods.state.lock().is_down = true;
+        assert!(pair.get_headers().await.contains(CLIENT_ID), "{is_reused}");
+    }
+}
+
+#[tokio::test]
+async fn without_the_registry_plain_text_never_follows_a_failed_handshake_under_strict() {
+    for (mode, has_sidecar, is_served) in [
+        ("STRICT", true, false),
+        ("STRICT", false, true),
+        ("PERMISSIVE", true, true),
+    ] {
+        let mut world = ProxyTestMesh::new();
+        world.pod_address = Some(LOOPBACK);
+        world.put_object(
+            "security.istio.io/v1",
+            "PeerAuthentication",
+            "default",
+            &json!({"mtls": {"mode": mode}}),
+        );
+        let application = world.start_application("pay").await;
+        // Its certificate is from another trust domain.
+        let server = world.start_workload("ep-1", "pay.shop", "us", application);
+        world.resources.pop();
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind((LOOPBACK, 0).into()).unwrap();
+        let inbound = if has_sidecar {
+            server.inbound.address()
+        } else {
+            closed.local_addr().unwrap()
+        };
+        let pods = FakePodSource::default();
+        pods.state.lock().is_down = true;
+        world.pod_dialer = Some(PodAddressDialer {
+            lookup: PodAddressLookup::spawn(pods, Arc::clone(&world.contact), &world.tasks, &world.metrics),
+            own_address: LOOPBACK,
+            inbound_port: inbound.port(),
+        });
+        let client = EntryPointClient::start(&mut world, "localhost", server.application.address.port());
+        let response = client.get(CAPTURED, "/", "").await;
+        assert_eq!(response.starts_with("HTTP/1.1 200"), is_served, "{mode}, {has_sidecar}");
+        world.tasks.shutdown().trigger();
+    }
 }
