@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use mesh::model::TopologyHints;
 use mesh::{
     identity::system,
     model::{ClusterId, ServiceName},
@@ -158,6 +159,9 @@ fn build_selector_object(
     if service.is_node_local {
         object["metadata"]["annotations"][INTERNAL_TRAFFIC_POLICY_ANNOTATION] = "Local".into();
     }
+    if let Some(hints) = index.topology_hints(service) {
+        object["metadata"]["annotations"][TopologyHints::ANNOTATION] = json!(hints).to_string().into();
+    }
     if service.has_personal_data {
         object["metadata"]["labels"][personal_data::KEY] = "true".into();
     }
@@ -299,6 +303,16 @@ mod tests {
             let is_tagged = matches!(spec, mesh::rules::Spec::Selector(it) if it.has_personal_data);
             assert_eq!(is_tagged, value == "true", "{place}");
         }
+    }
+
+    #[test]
+    fn hints_become_an_annotation() {
+        let mut index = DiscoveryIndex::synced();
+        index.put_service(build_pay_service());
+        let endpoint = json!({"addresses": ["10.1.0.1"], "zone": "x", "hints": {"forZones": [{"name": "x"}]}});
+        index.put_slice(slice_json("pay-a", "pay", &[endpoint]));
+        let (_, spec) = mesh::rules::parse_object(&generate_objects(&index)[0]).0.unwrap();
+        assert!(matches!(spec, mesh::rules::Spec::Selector(it) if it.topology_hints.is_some()));
     }
 
     #[test]

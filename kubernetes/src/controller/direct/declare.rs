@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use mesh::{
     limits::{DIRECT_ENDPOINTS, SERVICE_PORTS},
     model::{
-        ClusterId, DirectSource, DirectTarget, DirectTls, EndpointState, FRONTED_ADDRESS_LABEL, Labels, NODE_LABEL,
-        Port, ServiceName, Zone, check_direct_address, fit_labels,
+        ClusterId, DirectSource, DirectTarget, DirectTls, EndpointState, FRONTED_ADDRESS_LABEL, KUBERNETES_ZONE_LABEL,
+        Labels, Port, ServiceName, Zone, check_direct_address, fit_labels,
     },
     rules::personal_data,
 };
@@ -16,9 +16,6 @@ use proto::{
 };
 
 use crate::discovery::{DiscoveryIndex, PodInfo, ServiceEndpoint, ServiceInfo};
-
-/// The pod label from which a sidecar takes its zone.
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// What the registry is told about one Service. The default takes the Service out of the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -116,7 +113,7 @@ fn read_endpoint(service: &ServiceInfo, found: &ServiceEndpoint<'_>, tls: Option
         source: DirectSource::EndpointSlice,
     };
     // A pod must be in the same zone as with a sidecar, or clients would prefer its neighbors that have one.
-    let zone = pod.map_or(endpoint.zone.as_deref(), |pod| pod.labels.get(ZONE_LABEL));
+    let zone = pod.map_or(endpoint.zone.as_deref(), |pod| pod.labels.get(KUBERNETES_ZONE_LABEL));
     let mut labels = pod.map(|pod| pod.labels.clone()).unwrap_or_default();
     if service.has_personal_data {
         labels = personal_data::tag_endpoint(&labels);
@@ -133,10 +130,7 @@ fn read_endpoint(service: &ServiceInfo, found: &ServiceEndpoint<'_>, tls: Option
         address: endpoint.address,
         target,
         state,
-        labels: match endpoint.node.as_deref().filter(|_| service.is_node_local) {
-            Some(node) => labels.iter().chain([(NODE_LABEL, node)]).collect(),
-            None => labels,
-        },
+        labels: labels.iter().chain(endpoint.placement_labels(service)).collect(),
         zone: zone.and_then(|zone| zone.parse().ok()),
         hostname: endpoint.hostname.clone(),
     })

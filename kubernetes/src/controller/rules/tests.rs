@@ -320,7 +320,10 @@ fn build_exclusive_access_specs(kind: &str) -> Vec<Value> {
     let descriptor = json!({"key": "generic_key", "rate_limit": {"unit": "second", "requests_per_unit": 1}});
     let http = json!({"path": "/check", "allowedHeaders": ["cookie"], "allowedResponseHeaders": ["x-user"]});
     match kind {
-        "RequestLimit" => vec![json!({"targetRefs": [gateway], "descriptors": [descriptor]})],
+        "RequestLimit" => vec![
+            json!({"targetRefs": [gateway], "descriptors": [descriptor]}),
+            json!({"targetRef": gateway, "descriptors": [descriptor]}),
+        ],
         "ExternalAuthorization" => vec![
             json!({"address": "opa:9191", "grpc": {"allowedHeaders": ["cookie"]}, "forwardBody": {"maxSize": 1024}}),
             json!({"address": "login:80", "protocol": "HTTP", "http": http}),
@@ -431,9 +434,9 @@ fn collect_schema_drift(object: &Value, pointer: &str, schema: &Value, drift: &m
 #[test]
 fn crds_declare_the_keys_and_values_that_the_parsers_ask_for() {
     let left_out = [
-        // Istio's older spelling of `targetRefs`.
-        "RequestLimit /spec/targetRef",
         // The parsers read these only to report that they are not supported.
+        "RequestLimit /spec/targetRef/namespace",
+        "RequestLimit /spec/targetRef/sectionName",
         "RequestLimit /spec/targetRefs/0/namespace",
         "RequestLimit /spec/targetRefs/0/sectionName",
         "RequestPriority /spec/targetRef",
