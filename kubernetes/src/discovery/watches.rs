@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use super::{ClusterDiscovery, index::IndexedObject, objects::WatchedPod};
-use crate::watch::{NON_TERMINATED_PODS, WATCH_SECONDS, log_watch_error};
+use crate::watch::{NON_TERMINATED_PODS, WATCH_SECONDS, WatchBackoff, log_watch_error};
 
 /// Page size of lists. Kept small, because a whole page is held in memory and pods are large.
 const OBJECTS_PER_PAGE: u32 = 200;
@@ -91,7 +91,7 @@ impl ClusterDiscovery {
     where
         K: IndexedObject + Clone + Debug + DeserializeOwned + Send + 'static,
     {
-        let mut events = pin!(watcher(api, config).default_backoff());
+        let mut events = pin!(watcher(api, config).backoff(WatchBackoff::default()));
         let (mut list, mut listed_at, mut has_listed) = (Vec::new(), clock::now(), false);
         while let Some(event) = events.next().await {
             if event.as_ref().is_err_and(is_forbidden) {

@@ -11,6 +11,7 @@ from differential.kubernetes.namespace import Namespace
 from differential.kubernetes.scenarios import (
     admission,
     consul,
+    first_calls,
     guardrails,
     headless,
     membership,
@@ -55,6 +56,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
 # These change the installation, so they run alone, in this order.
 EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
     "registry-down": routing.stop_registry,
+    "first-calls": first_calls.call_without_registry,
     "webhook-down": outages.stop_webhook,
     "guardrail": guardrails.override_permissive,
     "check": operations.check_installation,
