@@ -145,7 +145,6 @@ impl PodAddressDialer {
                 Err(lookup::LookupUnavailable)
                     if matches!(dialed, Err(PodDialError::Handshake(_))) && may_ask_address() =>
                 {
-                    pod = None;
                     dialed = self.dial(shared, to, None).await;
                 }
                 Err(lookup::LookupUnavailable) => {}
@@ -175,8 +174,10 @@ impl PodAddressDialer {
             PodDialError::Unsupported | PodDialError::ConnectFailed => false,
             // The firewall of a host outside the cluster drops packets too.
             PodDialError::ConnectTimedOut => pod.is_some(),
+            // Another mesh's proxy may listen on that port.
+            PodDialError::Closed if pod.is_none() => !self.lookup.cache.lock().had_no_pod(to.ip()),
             // An earlier release has no other way to ask for a direct connection.
-            PodDialError::Closed => pod.is_none() || self.lookup.cache.lock().has_connected(to.ip()),
+            PodDialError::Closed => self.lookup.cache.lock().has_connected(to.ip()),
             PodDialError::Handshake(_) | PodDialError::Revoked(_) => true,
         };
         let namespace = pod.and_then(|pod| Some(pod.identity.workload()?.0));

@@ -110,6 +110,13 @@ impl PodAddressCache {
         matches!(holder, Some(AddressHolder::Pod { has_connected, .. }) if *has_connected)
     }
 
+    /// Whether the registry's last result was negative, even if it has expired.
+    pub(super) fn had_no_pod(&self, address: IpAddr) -> bool {
+        self.addresses
+            .get(&address)
+            .is_some_and(|entry| matches!(entry.holder, AddressHolder::NoPod { .. }))
+    }
+
     /// Records a timeout. If the registry's last answer was negative too, the address is not tried again before the next.
     pub(super) fn mark_silent(&mut self, address: IpAddr) {
         if let Some(entry) = self.addresses.get_mut(&address) {

@@ -248,3 +248,33 @@ async fn without_the_registry_plain_text_never_follows_a_failed_handshake_under_
         world.tasks.shutdown().trigger();
     }
 }
+
+#[tokio::test]
+async fn pod_of_another_mesh_stays_reachable_without_the_registry() {
+    let mut world = ProxyTestMesh::new();
+    world.put_object(
+        "security.istio.io/v1",
+        "PeerAuthentication",
+        "default",
+        &json!({"mtls": {"mode": "STRICT"}}),
+    );
+    let application = world.start_application("pay").await;
+    let foreign = world.start_custom_application(|mut stream, hellos| async move {
+        let _ = stream.read(&mut [0; 4096]).await;
+        hellos.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    });
+    let (foreign, pods) = (foreign.await, FakePodSource::default());
+    world.pod_dialer = Some(PodAddressDialer {
+        lookup: PodAddressLookup::spawn(pods.clone(), Arc::clone(&world.contact), &world.tasks, &world.metrics),
+        own_address: LOOPBACK,
+        inbound_port: foreign.address.port(),
+    });
+    let client = EntryPointClient::start(&mut world, "localhost", application.address.port());
+    eventually("the negative result expires", async || {
+        client.assert_responses(&[CAPTURED], ("/", ""), (200, "pay")).await;
+        pods.state.lock().is_down = true;
+        foreign.requests.load(std::sync::atomic::Ordering::Relaxed) > 0
+    })
+    .await;
+    world.tasks.shutdown().trigger();
+}
