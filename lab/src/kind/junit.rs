@@ -7,8 +7,8 @@ use mesh::input::escape_chars;
 /// The outcome of a check. A story has the greatest of its checks' outcomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Outcome {
-    Skipped,
     Passed,
+    Skipped,
     /// It missed a limit on time while the machine was short of CPU, which says nothing about Isthmus.
     TooSlow,
     Failed,
@@ -32,10 +32,18 @@ pub(super) struct StoryResult {
 }
 
 impl StoryResult {
+    pub(super) fn pending(name: &'static str) -> Self {
+        Self {
+            name,
+            checks: Vec::new(),
+            duration: Duration::ZERO,
+        }
+    }
+
     /// The first check with the story's outcome.
     pub(super) fn deciding_check(&self) -> (Outcome, &str) {
         let worst = self.checks.iter().rev().max_by_key(|(outcome, _)| *outcome);
-        worst.map_or((Outcome::Failed, "the story checked nothing"), |(outcome, text)| {
+        worst.map_or((Outcome::Failed, "the story has no result"), |(outcome, text)| {
             (*outcome, text)
         })
     }
@@ -106,8 +114,8 @@ mod tests {
     #[test]
     fn worst_check_decides_and_no_check_is_a_failure() {
         let results = [
-            &[Passed, Skipped][..],
-            &[Skipped],
+            &[Passed][..],
+            &[Passed, Skipped],
             &[TooSlow, Passed],
             &[Failed, TooSlow],
             &[],

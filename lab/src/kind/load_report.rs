@@ -65,7 +65,12 @@ impl LoadReport {
     }
 
     pub(super) fn failed(&self) -> u64 {
-        self.intervals.iter().map(|interval| interval.failed).sum()
+        self.failed_after(i64::MIN)
+    }
+
+    pub(super) fn failed_after(&self, at_ms: i64) -> u64 {
+        let later = self.intervals.iter().filter(|interval| interval.start_ms > at_ms);
+        later.map(|interval| interval.failed).sum()
     }
 
     /// Whether requests were sent and none of them failed.

@@ -127,13 +127,13 @@ impl KindLab {
             let text = format!("the story {name} needs two clusters or more; run isthmus kind up");
             return Err(CliError::failed(text));
         }
-        let mut results = Vec::new();
+        let mut results: Vec<_> = stories.iter().map(|story| StoryResult::pending(story.name)).collect();
         let mut version = clusters[0].read_version().unwrap_or_else(|_| "unknown".to_owned());
         // Replaces the report of an earlier run.
         self.write_report(&render_junit(&version, &results));
-        for story in stories {
+        for (index, story) in stories.iter().enumerate() {
             let run = StoryRun::new(story.name, &clusters, chart.as_deref());
-            results.push(run.execute(|run| story.run_if_possible(run), self.results.as_deref()));
+            results[index] = run.execute(|run| story.run_if_possible(run), self.results.as_deref());
             // A story may upgrade Isthmus, or remove it.
             version = clusters[0].read_version().unwrap_or(version);
             // After each story, so that an interrupted run leaves its results.

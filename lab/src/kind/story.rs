@@ -55,7 +55,7 @@ impl<'a> StoryRun<'a> {
                 .checks
                 .borrow()
                 .iter()
-                .any(|(outcome, _)| *outcome > Outcome::Passed);
+                .any(|(outcome, _)| *outcome >= Outcome::TooSlow);
             if let Some(results) = unsaved.take_if(|_| has_failed) {
                 self.save_logs(&results.join(self.name));
             }

@@ -9,6 +9,9 @@ use crate::kind::{
     story::StoryRun,
 };
 
+/// Requests that are sent within this time may be in flight to a node that has just died.
+const DETECTION_MS: i64 = 3000;
+
 pub(super) fn drain_node(story: &StoryRun<'_>) -> CliResult {
     disturb_worker(story, 0, |node| {
         let there = story.there();
@@ -51,12 +54,13 @@ fn disturb_worker(story: &StoryRun<'_>, failed_max: u64, disturb: impl FnOnce(&s
         .map(|cluster| story.start_load(cluster.web(), "orders.shop", 100));
     let loads: Vec<RunningLoad> = loads.collect::<CliResult<_>>()?;
     sleep_seconds(2);
+    let began = clock::wall().0;
     disturb(&node)?;
     sleep_seconds(5);
     for (cluster, mut load) in callers.iter().zip(loads) {
         let report = load.take_report()?;
         story.verdict(
-            report.failed() <= failed_max,
+            report.failed() <= failed_max && report.failed_after(began + DETECTION_MS) == 0,
             &format!("{cluster} calls orders, which loses {node}: {report}"),
         );
     }
