@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesh::{
-    model::View,
+    model::{EndpointState, Gateway, View},
     net::resolver::prefetch_peer,
     route::{
         HealthState, RouteTarget,
@@ -126,12 +126,39 @@ pub(crate) fn apply_latest_view(egress: &EgressState) {
     let shared = &egress.shared;
     let (view, now) = (shared.views.load(), shared.health.started.elapsed());
     let namespace = &shared.routes.builder.namespace;
-    if !view.has_same_mesh_objects(&shared.applied_view.swap(Arc::clone(&view))) {
+    let previous = shared.applied_view.swap(Arc::clone(&view));
+    leave_draining_gateways(shared, &previous, &view);
+    if !view.has_same_mesh_objects(&previous) {
         apply_objects(egress, &view);
     }
     view.gateways().for_each(|gateway| prefetch_peer(&gateway.address));
     let metrics = &shared.metrics.metrics;
     shared.tenant_limiter.update(&view, namespace, metrics, now);
+}
+
+/// Retires the connections through gateways that have begun to drain and have a replacement. A gateway sees only
+/// ciphertext, so it cannot ask for that, and would cut their requests at its deadline.
+fn leave_draining_gateways(shared: &OutboundState, previous: &View, view: &View) {
+    let should_leave = |view: &View, gateway: &Gateway| {
+        let all = || view.gateways_into(&gateway.cluster);
+        all().any(|it| it.id == gateway.id && it.state == EndpointState::Draining)
+            && all().any(|it| it.state == EndpointState::Ready)
+    };
+    let draining = view.gateways().filter(|it| it.state == EndpointState::Draining);
+    for gateway in draining.filter(|it| should_leave(view, it) && !should_leave(previous, it)) {
+        for connection in shared.pool.connections.list() {
+            // By address: behind a load balancer, any of the gateways may have taken the connection.
+            if connection
+                .path
+                .gateway
+                .as_ref()
+                .is_some_and(|it| it.address == gateway.address)
+                && let Some(status) = connection.status.upgrade()
+            {
+                status.retire();
+            }
+        }
+    }
 }
 
 /// Applies the egress rules and telemetry settings that select the workload by its current labels.

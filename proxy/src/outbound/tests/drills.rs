@@ -261,3 +261,27 @@ async fn traffic_returns_as_soon_as_a_fault_ends() {
     assert_eq!(Vec::from_iter(responders), ["eu"]);
     world.tasks.shutdown().trigger();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooled_requests_leave_a_draining_gateway_behind_a_load_balancer() {
+    let mut world = ProxyTestMesh::new();
+    let application = world.start_application("us").await;
+    let pay = world.start_workload("ep-us", "pay.shop", "us", application);
+    let balancer = world.start_gateway(vec![pay.endpoint.clone()]).await;
+    world.add_gateway("gw-1", "us", balancer.address);
+    let client = world.start_client_proxy(ProxyTestMesh::outbound_config());
+    wait_for_responder(&client, "us").await;
+    let before = balancer.connections.load(Ordering::Relaxed);
+    world.add_gateway("gw-2", "us", balancer.address);
+    let Some(mesh::model::CatalogResource::Gateway(added)) = world.resources.last_mut() else {
+        unreachable!()
+    };
+    added.state = mesh::model::EndpointState::Draining;
+    world.publish_catalog_view();
+    eventually("a new connection is used", async || {
+        assert_eq!(send_test_get(client.address(), "pay.shop", "/").await.status, 200);
+        balancer.connections.load(Ordering::Relaxed) > before
+    })
+    .await;
+    world.tasks.shutdown().trigger();
+}
