@@ -47,7 +47,8 @@ spec:
   replicas: 2
   selector: {matchLabels: {app: pay}}
   template:
-    metadata: {labels: {app: pay}}
+    # With less, a busy API server on the same node stops the servers for seconds.
+    metadata: {labels: {app: pay}, annotations: {isthmus.dev/proxy-cpu: 40m}}
     spec:
       serviceAccountName: pay
       containers:
@@ -65,7 +66,7 @@ spec:
   replicas: __ORDERS__
   selector: {matchLabels: {app: orders}}
   template:
-    metadata: {labels: {app: orders}}
+    metadata: {labels: {app: orders}, annotations: {isthmus.dev/proxy-cpu: 40m}}
     spec:
       serviceAccountName: orders
       topologySpreadConstraints:

@@ -416,14 +416,14 @@ fn kind_test_passes_only_with_requests_and_no_failures() {
 
 #[test]
 fn kind_test_blames_the_machine_only_for_timeouts_and_keeps_its_results() {
-    for (failure, pressure, status, element) in [
-        ("no response within 5s", 95, "SLOW", "<error "),
-        ("no response within 5s", 20, "FAILED", "<failure "),
-        ("403 Forbidden", 95, "FAILED", "<failure "),
+    for (slowest, pressure, status, element) in [
+        (5000, 95, "SLOW", "<error "),
+        (5000, 20, "FAILED", "<failure "),
+        (2, 95, "FAILED", "<failure "),
     ] {
         let kubectl = format!(
             r#"case "$*" in
-                *demo-load*) echo "1 requests=5 failed=1 slowest_ms=2 us=4 ({failure})" ;;
+                *demo-load*) echo "1 requests=5 failed=1 slowest_ms={slowest} us=4" ;;
                 *pressure*) echo some avg10={pressure}.00 avg60=1.00 avg300=99.00 total=1000 ;;
                 *--version) echo "isthmus 1.2.3 (abc)" ;;
                 *events*) echo BackOff ;;

@@ -1,6 +1,15 @@
 //! What explains a story's result: the version that ran, the machine's load, and the clusters' logs.
 
-use std::{fs, path::Path, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use admin_client::failure::CliResult;
 
@@ -9,7 +18,41 @@ use super::cluster::{KindCluster, docker};
 /// The cluster may be paused or dead.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// A machine is too slow if processes wait for a CPU for this percentage of the time.
-const CPU_PRESSURE_MAX: f64 = 80.0;
+const CPU_PRESSURE_MAX: u32 = 80;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Tracks the highest CPU pressure until it is dropped, because a load is judged long after its requests.
+pub(super) struct CpuMonitor {
+    cluster: KindCluster,
+    peak: Arc<AtomicU32>,
+}
+
+impl CpuMonitor {
+    pub(super) fn start(cluster: &KindCluster) -> Self {
+        let monitor = Self {
+            cluster: cluster.clone(),
+            peak: Arc::default(),
+        };
+        let (cluster, peak) = (cluster.clone(), Arc::downgrade(&monitor.peak));
+        thread::spawn(move || {
+            loop {
+                thread::sleep(SAMPLE_INTERVAL);
+                let Some(peak) = peak.upgrade() else { return };
+                peak.fetch_max(cluster.read_cpu_pressure().unwrap_or(0), Ordering::Relaxed);
+            }
+        });
+        monitor
+    }
+
+    /// The highest pressure so far, if it is too high.
+    pub(super) fn find_shortage(&self) -> Option<u32> {
+        let peak = self
+            .peak
+            .load(Ordering::Relaxed)
+            .max(self.cluster.read_cpu_pressure().unwrap_or(0));
+        (peak >= CPU_PRESSURE_MAX).then_some(peak)
+    }
+}
 
 impl KindCluster {
     /// What the installed `isthmus --version` prints.
@@ -20,19 +63,11 @@ impl KindCluster {
         exec.timeout(QUERY_TIMEOUT).run()
     }
 
-    /// The recent CPU pressure, if it is too high. A node reports it, because Docker may run in a virtual machine.
-    pub(super) fn find_cpu_shortage(&self) -> Option<f64> {
+    /// The CPU pressure of the last 10 s. A node reports it, because Docker may run in a virtual machine.
+    fn read_cpu_pressure(&self) -> Option<u32> {
         let read = docker("exec").arg(self.node()).words("cat /proc/pressure/cpu");
         let text = read.timeout(QUERY_TIMEOUT).run().ok()?;
-        let fields = text
-            .lines()
-            .next()?
-            .split(' ')
-            .filter_map(|field| field.split_once('='));
-        let recent = fields.filter(|(name, _)| matches!(*name, "avg10" | "avg60"));
-        recent
-            .filter_map(|(_, percent)| percent.parse().ok())
-            .find(|percent| *percent >= CPU_PRESSURE_MAX)
+        text.strip_prefix("some avg10=")?.split('.').next()?.parse().ok()
     }
 
     /// Saves as much as the cluster can still tell. Includes no Secrets.

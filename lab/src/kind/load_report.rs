@@ -78,11 +78,22 @@ impl LoadReport {
         self.requests() > 0 && self.failed() == 0
     }
 
-    /// Like [`Self::is_clean`], but accepts requests that got no response in time.
+    /// Like [`Self::is_clean`], but accepts timeouts, and failures around the time of a slow response.
     pub(super) fn is_clean_but_for_timeouts(&self) -> bool {
-        let is_timeout = |text: &String| text.starts_with("(no response within");
+        let is_slow = |it: &&LoadInterval| {
+            it.slowest_ms > SLOW_MS
+                || it
+                    .failure
+                    .as_ref()
+                    .is_some_and(|text| text.starts_with("(no response within"))
+        };
+        let slow = self.intervals.iter().filter(is_slow);
         let mut failed = self.intervals.iter().filter(|interval| interval.failed > 0);
-        self.requests() > 0 && failed.all(|interval| interval.failure.as_ref().is_some_and(is_timeout))
+        self.requests() > 0
+            && failed.all(|one| {
+                slow.clone()
+                    .any(|other| one.start_ms.abs_diff(other.start_ms) < 3 * SLOW_MS)
+            })
     }
 
     pub(super) fn responses_from(&self, backend: &str) -> u64 {

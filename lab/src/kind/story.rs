@@ -8,6 +8,7 @@ use mesh::runtime::clock;
 use super::{
     cluster::KindCluster,
     command::{ToolCommand, map_in_parallel, sleep_seconds},
+    diagnostics::CpuMonitor,
     image::load_software_image,
     junit::{Outcome, StoryResult},
     load::{LoadClient, RunningLoad, UNTIL_POD_ENDS},
@@ -28,6 +29,7 @@ pub(super) struct StoryRun<'a> {
     pub(super) chart: Option<&'a Path>,
     cleanups: RefCell<Vec<Cleanup>>,
     checks: RefCell<Vec<(Outcome, String)>>,
+    cpu: CpuMonitor,
 }
 
 impl<'a> StoryRun<'a> {
@@ -38,6 +40,7 @@ impl<'a> StoryRun<'a> {
             chart,
             cleanups: RefCell::default(),
             checks: RefCell::default(),
+            cpu: CpuMonitor::start(&clusters[0]),
         }
     }
 
@@ -93,10 +96,10 @@ impl<'a> StoryRun<'a> {
     pub(super) fn timed_verdict(&self, is_correct: bool, is_in_time: bool, text: &str) {
         if is_correct && is_in_time {
             self.record(Outcome::Passed, text);
-        } else if is_correct && let Some(percent) = self.here().find_cpu_shortage() {
+        } else if is_correct && let Some(percent) = self.cpu.find_shortage() {
             self.record(
                 Outcome::TooSlow,
-                &format!("{text}; processes waited for a CPU {percent:.0}% of the time"),
+                &format!("{text}; processes waited for a CPU up to {percent}% of the time"),
             );
         } else {
             self.record(Outcome::Failed, text);
