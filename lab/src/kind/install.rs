@@ -77,14 +77,15 @@ impl KindCluster {
 
     /// Deletes Isthmus and its data. The caller checks what is left.
     pub(super) fn uninstall(&self, settings: &InstallSettings) -> CliResult {
-        let delete = self.kubectl("delete --ignore-not-found --timeout 180s");
-        let delete = if settings.chart.is_some() {
+        let delete = |what| self.kubectl("delete --ignore-not-found --timeout 180s").words(what);
+        if settings.chart.is_some() {
             self.helm("uninstall isthmus").run()?;
-            delete.words("namespace isthmus-system")
-        } else {
-            delete.words("-f -").input(self.render_chart(settings)?)
-        };
-        delete.run_ignoring_failure();
+            delete("namespace isthmus-system").run_ignoring_failure();
+        }
+        // Helm keeps the CRDs, and with them the users' objects.
+        delete("-f -")
+            .input(self.render_chart(settings)?)
+            .run_ignoring_failure();
         Ok(())
     }
 
