@@ -8,6 +8,7 @@ mod command_line;
 mod config_keys;
 mod endpoints;
 mod invocations;
+mod kind_lab;
 mod region;
 mod scenario;
 mod sources;
