@@ -29,15 +29,10 @@ fn commands_page_is_current() {
 #[test]
 fn configuration_page_is_current() {
     let mut page = render_page_header("Configuration", "the templates in `deploy/config`") + CONFIGURATION_INTRO;
-    let mut described = DescribedOptions::new();
     for daemon in ["registry", "gateway", "proxy", "ingress", "egress-gateway"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../deploy/config/{daemon}.toml"));
         page += &format!("\n## isthmus {daemon}\n");
-        page += &link_repeated_descriptions(
-            daemon,
-            &render_template(&fs::read_to_string(path).unwrap()),
-            &mut described,
-        );
+        page += &render_template(&fs::read_to_string(path).unwrap());
     }
     assert_page_is_current("configuration.md", &page);
 }
@@ -201,24 +196,6 @@ fn render_template(template: &str) -> String {
         comments.clear();
     }
     text
-}
-
-/// Replaces each long description that an earlier daemon has for the same key with a link to that daemon.
-fn link_repeated_descriptions(daemon: &str, tables: &str, described: &mut DescribedOptions) -> String {
-    let render = |line: &str| {
-        if let [key, value, description] = line.split(" | ").collect::<Vec<_>>()[..]
-            && description.len() > 60
-        {
-            let first = described
-                .entry(format!("{key}{description}"))
-                .or_insert_with(|| daemon.to_owned());
-            if first != daemon {
-                return format!("{key} | {value} | See [{first}](#isthmus-{first}). |\n");
-            }
-        }
-        format!("{line}\n")
-    };
-    tables.lines().map(render).collect()
 }
 
 fn render_table_row(cells: &[&str]) -> String {
