@@ -94,7 +94,7 @@ impl UpgradeDeployment {
     pub fn add_gateway(&mut self, name: &str) -> Result<&mut UpgradableDaemon> {
         let [listen, admin] = self.allocate_addresses()?;
         let agent = self.agent_settings(name, admin);
-        // Shorten the drain timeout from its default of 30 s, because pooled tunnels stay open until it expires.
+        // Shorten the drain timeout from its default of 30 s, because pooled tunnels can stay open until it expires.
         let text = format!("id = '{name}'\nlisten = '{listen}'\n{agent}[timeouts]\ndrain = '3s'\n");
         self.add_daemon(name, "gateway", (listen, admin), &text)
     }
