@@ -33,6 +33,7 @@ use crate::{
             endpoint::RouteEndpoint,
             load_balancer::RetryEndpointExclusion,
             outcome::{self, AttemptError},
+            pool::ConnectionLease,
             replay::ReplayBody,
             request::{self, UpstreamResponse},
             timeout::RequestDeadline,
@@ -259,11 +260,15 @@ impl<'a, B: ReadBody> ActiveRequest<'a, B> {
         if let Some(delay) = self.hedge_delay(call) {
             return Box::pin(self.attempt_hedged(endpoint, delay, per_try, call, respond)).await;
         }
-        let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try));
+        let (balancer, has_retry) = (&self.router.route.balancer, self.attempts.attempts_left() > 1);
+        // A paused server may still respond, which beats an error. Behind a gateway, the fault may be the gateway's.
+        let should_leave =
+            |lease: &ConnectionLease| has_retry && (lease.gateway().is_some() || balancer.has_alternative(endpoint));
+        let (client, timeouts) = (&self.router.local.upstream, (&mut self.deadline, per_try, should_leave));
         let sampling = self.attempts.sampling();
         // A write is not given up, even an idempotent one: the application could still apply it after the client's next write.
         let is_read = self.limiter.is_repeatable && call.head.method.is_safe();
-        let may_leave = self.body.is_end_stream() && is_read && self.attempts.attempts_left() > 1;
+        let may_leave = self.body.is_end_stream() && is_read && has_retry;
         tokio::select! {
             biased; // A response wins over a stall.
             result = request::send_attempt(client, endpoint, sampling, call, &mut self.body, timeouts, respond) => result,

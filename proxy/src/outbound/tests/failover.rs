@@ -228,6 +228,44 @@ async fn request_fails_over_from_unresponsive_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn read_without_an_alternative_waits_for_a_paused_server() {
+    for tries_max in [1, 3] {
+        let mut world = ProxyTestMesh::new();
+        let application = world.start_application("pay").await;
+        let server = world.start_workload("ep-eu", "pay.shop", "eu", application);
+        let (inbound, pause) = (server.inbound.address(), mesh::runtime::Shutdown::default());
+        let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        for resource in &mut world.resources {
+            if let CatalogResource::Endpoint(endpoint) = resource {
+                Arc::make_mut(endpoint).inbound_port = relay.local_addr().unwrap().port();
+            }
+        }
+        let mut settings = ProxyTestMesh::outbound_config();
+        (settings.tries_max, settings.silence_max) = (tries_max, TEST_TIMEOUT);
+        let (paused, length) = (pause.clone(), settings.silence * 5);
+        world
+            .tasks
+            .spawn("relay", mesh::runtime::ExitPolicy::Ignore, async move {
+                let (mut client, _) = relay.accept().await.unwrap();
+                drop(relay);
+                let mut server = tokio::net::TcpStream::connect(inbound).await.unwrap();
+                let mut copy = std::pin::pin!(tokio::io::copy_bidirectional(&mut client, &mut server));
+                tokio::select! {
+                    biased;
+                    () = paused.triggered() => tokio::time::sleep(length).await,
+                    _ = &mut copy => return,
+                }
+                let _ = copy.await;
+            });
+        let caller = world.start_client_proxy(settings);
+        assert_eq!(send_test_get(caller.address(), "pay.shop", "/").await.body, "pay");
+        pause.trigger();
+        assert_eq!(send_test_get(caller.address(), "pay.shop", "/").await.body, "pay");
+        world.tasks.shutdown().trigger();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn gateway_failure_does_not_eject_endpoint() {
     let mut world = ProxyTestMesh::new();
     let far = world.start_application("far").await;

@@ -193,6 +193,12 @@ impl LoadBalancer {
                 .any(|it| it.is_same_endpoint(endpoint))
     }
 
+    /// Whether any other endpoint is not ejected.
+    pub(crate) fn has_alternative(&self, endpoint: &RouteEndpoint) -> bool {
+        let mut endpoints = self.tiers.iter().flat_map(|tier| &tier.endpoints);
+        endpoints.any(|other| !other.is_same_endpoint(endpoint) && !other.upstream.is_ejected())
+    }
+
     /// Picks an endpoint that is not in `tried`. `key` is the consistent hashing key, if any.
     pub(crate) fn pick(
         &self,

@@ -135,14 +135,18 @@ impl UpstreamResponse {
     }
 }
 
-/// Sends a request to one endpoint.
+/// Sends a request to one endpoint. `should_leave` decides whether to give up on a connection that has become unresponsive.
 pub(crate) async fn send_attempt(
     client: &UpstreamClient,
     endpoint: &RouteEndpoint,
     sampling: Sampling,
     call: &ProxyRequest,
     request: &mut ReplayBody<impl ReadBody>,
-    (deadline, per_try): (&mut RequestDeadline, Option<Duration>),
+    (deadline, per_try, should_leave): (
+        &mut RequestDeadline,
+        Option<Duration>,
+        impl Fn(&ConnectionLease) -> bool,
+    ),
     respond: &mut impl ResponseWriter,
 ) -> Result<UpstreamResponse, AttemptError> {
     let upstream = &endpoint.upstream;
@@ -185,10 +189,11 @@ pub(crate) async fn send_attempt(
     let result = {
         let transport = lease.transport();
         let mut is_uploading = !request.is_end_stream() && sampling != Sampling::Queued;
-        let mut unresponsive = std::pin::pin!(transport.wait_unresponsive());
+        let (mut unresponsive, mut has_changed) = (std::pin::pin!(transport.wait_unresponsive()), false);
         let stop = |cx: &mut Context<'_>, request: &ReplayBody<_>, is_uploaded| {
-            let has_changed = can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
-            if (has_changed || can_fail_over && transport.status().is_unresponsive()) && request.can_replay() {
+            // Polled only for its wake-up, and never after it has completed.
+            has_changed = has_changed || can_fail_over && unresponsive.as_mut().poll(cx).is_ready();
+            if can_fail_over && transport.status().is_unresponsive() && request.can_replay() && should_leave(&lease) {
                 return Poll::Ready(AttemptError::Unresponsive(reason("stopped answering")));
             }
             let is_uploaded = is_uploaded || call.upgrade.is_some();
