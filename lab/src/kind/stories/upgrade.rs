@@ -106,8 +106,6 @@ fn roll_back_a_change(story: &StoryRun<'_>) -> CliResult {
 
 fn restart_servers(story: &StoryRun<'_>) -> CliResult {
     let (here, there) = (story.here().shop(), story.there().shop());
-    here.restart("pay")?;
-    there.restart("orders")?;
-    here.wait_for_terminating_pods()?;
-    there.wait_for_terminating_pods()
+    here.roll("pay")?;
+    there.roll("orders")
 }
