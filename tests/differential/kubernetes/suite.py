@@ -55,6 +55,7 @@ CONCURRENT: dict[str, Callable[[Namespace], None]] = {
 }
 # These change the installation, so they run alone, in this order.
 EXCLUSIVE: dict[str, Callable[[Namespace], None]] = {
+    "topology-hints": routing.follow_topology_hints,
     "registry-down": routing.stop_registry,
     "first-calls": first_calls.call_without_registry,
     "webhook-down": outages.stop_webhook,

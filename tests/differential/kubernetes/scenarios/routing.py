@@ -1,7 +1,7 @@
 """The ways to reach a Service or a pod."""
 
 from differential.kubernetes.api import build_path
-from differential.kubernetes.kubelet.node import OTHER_NODE
+from differential.kubernetes.kubelet.node import NODE, OTHER_NODE
 from differential.kubernetes.manifests import HTTP_PORT, STRICT, TCP_PORT
 from differential.kubernetes.namespace import FAILED, Call, Namespace, lookup
 from differential.mesh import HOST_ADDRESS
@@ -78,6 +78,38 @@ def keep_traffic_local(space: Namespace) -> None:
     space.compare("Local", WEB, {"near"})
     space.set_ready("near", False)
     space.compare("Local, without a ready pod on the node", WEB, {FAILED})
+
+
+def set_zone(space: Namespace, node: str, zone: str | None) -> None:
+    labels = {"topology.kubernetes.io/zone": zone}
+    space.cluster.api.request("PATCH", build_path("Node", name=node), {"metadata": {"labels": labels}})
+
+
+def follow_topology_hints(space: Namespace) -> None:
+    try:
+        set_zone(space, NODE, "x")
+        set_zone(space, OTHER_NODE, "y")
+        space.add_service()
+        space.add_pod("near")
+        space.add_pod("plain", sidecar=False)
+        space.add_pod("far", spec={"nodeName": OTHER_NODE})
+        space.add_clients()
+        space.compare("without hints", WEB, {"near", "plain", "far"})
+        space.patch("Service", "web", {"spec": {"trafficDistribution": "PreferClose"}})
+        space.compare("PreferClose", WEB, {"near", "plain"})
+        space.compare("PreferClose, TCP", WEB_TCP, {"near", "plain"})
+        space.set_ready("near", False)
+        space.compare("one ready pod in the zone", WEB, {"plain"})
+        space.set_ready("plain", False)
+        space.compare("no ready pod in the zone", WEB, {"far"})
+        set_zone(space, OTHER_NODE, "x")
+        space.set_ready("near", True)
+        space.compare("the other node joins the zone", WEB, {"near", "far"})
+        space.patch("Service", "web", {"spec": {"trafficDistribution": "PreferSameNode"}})
+        space.compare("PreferSameNode", WEB, {"near"})
+    finally:
+        for node in (NODE, OTHER_NODE):
+            set_zone(space, node, None)
 
 
 def call_pod_addresses(space: Namespace) -> None:
