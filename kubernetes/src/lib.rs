@@ -20,3 +20,4 @@ pub mod webhook;
 pub use app::{Error, run};
 pub use config::{Config, IngressSettings};
 pub use controller::gateway::resources::derive_resource_name as derive_ingress_name;
+pub use watch::connect_api_server;

@@ -33,7 +33,7 @@ pub(crate) async fn run_ingress(args: &IngressArgs) -> CliResult {
     let (file, config) = ReloadableConfig::read(settings, parse_ingress_config)?;
     file.reload_on_hangup(signal(SignalKind::hangup())?, |_| false, drop, &stop);
     let cluster = match args.kubernetes {
-        true => Some(ClusterSecrets::new(kube::Client::try_default().await.or_fail()?)),
+        true => Some(ClusterSecrets::new(kubernetes::connect_api_server().await.or_fail()?)),
         false => None,
     };
     match start_with_secrets(config, cluster, stop).await? {

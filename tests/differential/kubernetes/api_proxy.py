@@ -17,7 +17,7 @@ from differential.kubernetes.api import API_PORT, Object
 from differential.kubernetes.control_plane import API_SERVICE_ADDRESS
 from differential.mesh import HOST_ADDRESS, SetupError, run_program
 
-Fault = Literal["errors", "slow", "expired"]
+Fault = Literal["errors", "slow", "expired", "silent"]
 
 PORT = 6444
 DELAY_SECONDS = 5
@@ -85,7 +85,10 @@ class ApiRequestHandler(BaseHTTPRequestHandler):
         if fault == "errors":
             code, reason = ERRORS[self.server.affected_requests % len(ERRORS)]
             self._send_object(code, build_status(code, reason))
-        elif fault == "expired":
+        elif fault == "silent" and not is_watch:
+            # Never responds. The watches expire, so their lists end up here.
+            self.rfile.read()
+        elif fault in ("expired", "silent"):
             self._send_object(200, {"type": "ERROR", "object": build_status(410, "Expired")})
         else:
             time.sleep(DELAY_SECONDS if fault == "slow" else 0)

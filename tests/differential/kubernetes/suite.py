@@ -70,6 +70,7 @@ API_OUTAGES: dict[str, Callable[[Namespace], None]] = {
     "api-errors": lambda space: outages.inject_api_fault(space, "errors", 20),
     "api-slow": lambda space: outages.inject_api_fault(space, "slow", 40),
     "api-expired": lambda space: outages.inject_api_fault(space, "expired", 20),
+    "api-silent": lambda space: outages.inject_api_fault(space, "silent", 55),
     "api-down": outages.stop_api_server,
 }
 # Each of these runs only by itself.
