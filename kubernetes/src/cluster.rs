@@ -58,7 +58,7 @@ const KEYS_INTERVAL: Duration = Duration::from_secs(300);
 #[derive(Debug, Error)]
 pub enum KubeClusterError {
     /// The API server is unreachable or rejected the request.
-    #[error("Kubernetes API: {0}")]
+    #[error("Kubernetes API: {}", describe_api_error(.0))]
     Api(#[from] kube::Error),
     #[error("Kubernetes API server did not respond within {API_TIMEOUT:?}")]
     Silent,
@@ -72,6 +72,14 @@ pub enum KubeClusterError {
     /// The OpenID discovery documents are unusable.
     #[error("Kubernetes API server publishes no token issuer or no signing keys")]
     Keys,
+}
+
+/// `kube` appends a debug dump to the API server's message.
+fn describe_api_error(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => format!("{} ({} {})", status.message, status.code, status.reason),
+        other => other.to_string(),
+    }
 }
 
 impl KubeClusterError {

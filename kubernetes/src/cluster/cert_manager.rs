@@ -1,5 +1,5 @@
 //! Has cert-manager sign the region's issuing certificate. The CertificateRequest has a fixed name, so that a new leader
-//! finds it and none are left behind.
+//! finds it and the next request replaces a canceled one.
 
 use std::time::Duration;
 
@@ -222,6 +222,7 @@ mod tests {
         for (step, code, expected) in cases {
             let result = request_with_failure(step, code).await;
             assert!(result.starts_with(expected), "step {step}, {code:?}: {result}");
+assert!(expected == "Err" || !result.contains("Status {"), "{result}");
         }
     }
 }
