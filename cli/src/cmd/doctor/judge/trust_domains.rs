@@ -16,7 +16,10 @@ pub(super) fn check_foreign_bundles(case: &DiagnosisContext<'_>, findings: &mut 
         let seen = format!("the bundle of {} was fetched {age} ago", domain.name);
         if domain.stale || !domain.error.is_empty() {
             let seen = format!("{seen}: {}", non_empty_or(&domain.error, "no attempt since"));
-            let next = format!("check {} from the registry nodes", domain.url);
+            let next = format!(
+                "check {} from the registry nodes; if its roots were replaced, add it again with --bundle",
+                domain.url
+            );
             findings.add_warning("foreign-bundle-stale", &seen, &next);
         } else if domain.roots == 0 {
             let seen = format!("{seen} and has no unexpired X.509 roots, so all its clients are refused");
