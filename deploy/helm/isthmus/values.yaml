@@ -114,7 +114,8 @@ ingress:
   # Pods for each Gateway. 0 leaves the number to `kubectl scale` or an autoscaler.
   replicas: 1
   # How long a stopping pod still accepts connections. Must exceed the time that the load balancer needs to notice.
-  drainDelaySeconds: 25
+  # Unset, because images before 0.4.0 refuse the key.
+  # drainDelaySeconds: 25
   service:
     # LoadBalancer, NodePort or ClusterIP. With the last two, a Gateway's address is its Service's cluster IP.
     type: LoadBalancer

@@ -100,6 +100,13 @@ mod tests {
     }
 
     #[test]
+    fn default_values_suit_an_older_controller() {
+        let has_key = |values: &[&str]| find_setting(&render(values)).unwrap().contains("drainDelaySeconds");
+        assert!(!has_key(&["ingress.enabled=true"]));
+        assert!(has_key(&["ingress.enabled=true", "ingress.drainDelaySeconds=90"]));
+    }
+
+    #[test]
     fn chart_passes_its_values_and_grants_permissions_only_when_enabled() {
         let is_role = |object: &Value| object["metadata"]["name"] == "isthmus-controller-ingress";
         let disabled = render(&[]);

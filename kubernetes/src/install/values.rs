@@ -41,17 +41,17 @@ impl ChartValues {
             nearest: find_nearest_key(key, &known),
         };
         let (_, rule) = known.iter().find(|(name, _)| name == key).ok_or_else(unknown)?;
-        let place = self.0.pointer_mut(&format!("/{}", key.replace('.', "/")));
         let value = parse_value(given, rule).and_then(|value| match key {
             // The controller would refuse to start, and the schema can compare no quantities.
             "sidecar.resources" | "ingress.resources" => given.parse::<SidecarResources>().map(|_| value),
             _ => Ok(value),
         });
-        *place.ok_or_else(unknown)? = value.map_err(|expected| InstallError::Invalid {
+        let value = value.map_err(|expected| InstallError::Invalid {
             key: key.to_owned(),
             given: given.to_owned(),
             expected,
         })?;
+        *key.split('.').fold(&mut self.0, |parent, name| &mut parent[name]) = value;
         Ok(())
     }
 
@@ -261,7 +261,9 @@ mod tests {
         let mut known = Vec::new();
         collect_leaf_keys(&schema, "", &mut known);
         let mut known: Vec<_> = known.into_iter().map(|(name, _)| name).collect();
-        let mut explained = Vec::new();
+        // This key is explained, but left unset.
+        assert!(DEFAULTS.contains("# drainDelaySeconds: "));
+        let mut explained = vec!["ingress.drainDelaySeconds".to_owned()];
         collect_value_keys(ChartValues::highly_available().as_json(), "", &mut explained);
         known.sort();
         explained.sort();
