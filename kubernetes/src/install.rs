@@ -207,6 +207,18 @@ mod tests {
     }
 
     #[test]
+    fn pods_leave_their_service_before_they_stop_listening() {
+        let objects = render_test_install(ChartValues::default(), &[]);
+        for name in ["Deployment isthmus-gateway", "Deployment isthmus-controller"] {
+            let container = &objects[name]["spec"]["template"]["spec"]["containers"][0];
+            assert!(
+                container["lifecycle"]["preStop"]["sleep"]["seconds"].as_u64() >= Some(5),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
     fn mcs_crds_can_be_disabled() {
         let kind = "CustomResourceDefinition serviceimports.multicluster.x-k8s.io";
         assert!(render_test_install(ChartValues::default(), &[]).contains_key(kind));

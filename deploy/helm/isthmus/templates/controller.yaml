@@ -114,6 +114,8 @@ spec:
             httpGet: {path: /ready, port: probes}
             periodSeconds: 2
             timeoutSeconds: 5
+          # The API server calls the webhook until the pod has left the Service.
+          lifecycle: {preStop: {sleep: {seconds: 5}}}
           resources: {{ .Values.controller.resources | toJson }}
           securityContext:
             allowPrivilegeEscalation: false

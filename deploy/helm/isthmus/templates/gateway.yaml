@@ -52,8 +52,8 @@ spec:
     spec:
       serviceAccountName: gateway
       automountServiceAccountToken: true
-      # Longer than timeouts.drain, so that open tunnels can finish.
-      terminationGracePeriodSeconds: 40
+      # Longer than the sum of preStop and timeouts.drain, so that open tunnels can finish.
+      terminationGracePeriodSeconds: 50
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -132,6 +132,9 @@ spec:
             httpGet: {path: /ready, port: probes}
             periodSeconds: 2
             timeoutSeconds: 5
+          # All gateways share the Service's address. A drain closes the listener and makes clients reconnect, so it
+          # must wait until kube-proxy has removed the pod.
+          lifecycle: {preStop: {sleep: {seconds: 10}}}
           resources: {{ .Values.gateway.resources | toJson }}
           securityContext:
             allowPrivilegeEscalation: false
