@@ -222,7 +222,7 @@ mod tests {
         for (step, code, expected) in cases {
             let result = request_with_failure(step, code).await;
             assert!(result.starts_with(expected), "step {step}, {code:?}: {result}");
-assert!(expected == "Err" || !result.contains("Status {"), "{result}");
+            assert!(expected == "Err" || !result.contains("Status {"), "{result}");
         }
     }
 }
