@@ -11,6 +11,8 @@ pub mod http_client;
 pub mod keyed_counter;
 pub mod listen;
 pub mod nodes;
+#[doc(hidden)]
+pub mod oidc;
 pub mod pending_handshakes;
 pub mod probe;
 pub mod resolver;

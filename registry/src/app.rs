@@ -188,6 +188,7 @@ async fn assemble_node(
         traffic: TrafficStore::load(&config.data_dir, wall),
         loads: Default::default(),
         lockouts: Default::default(),
+        stale_issuers: Default::default(),
         drill_traffic: Default::default(),
         drill_connections: Default::default(),
         objectives: Default::default(),

@@ -13,7 +13,7 @@ use crate::{
     discovery::registration::RegistrationError,
     federation::PeerJoinError,
     identity::{
-        authority::{AuthorityError, attest::AttestationError, pods::PodAuthError},
+        authority::{AuthorityError, attest::AttestationError, oidc::OidcError, pods::PodAuthError},
         authz::MethodAuthzError,
     },
     store::{
@@ -68,6 +68,9 @@ pub(crate) enum RegistryApiError {
     /// A token is malformed or of the wrong kind.
     #[error("token: {0}")]
     Token(String),
+    /// An OpenID Connect token is refused or required.
+    #[error(transparent)]
+    Oidc(#[from] OidcError),
     /// Kubernetes did not authenticate the pod's token.
     #[error("pod token: {0}")]
     Pods(#[from] PodAuthError),
@@ -178,7 +181,8 @@ impl RegistryApiError {
             Self::MethodDenied(MethodAuthzError::Tenant { .. }) | Self::OutsideTenant(_) => {
                 (Code::PermissionDenied, Never)
             }
-            Self::Revoked(_) => (Code::PermissionDenied, Never),
+            Self::Oidc(error) if error.is_temporary() => (Code::Unavailable, Later),
+            Self::Oidc(_) | Self::Revoked(_) => (Code::PermissionDenied, Never),
             Self::LeaseGone(_) => (Code::Aborted, Later),
             Self::HeartbeatTimeout(_) => (Code::DeadlineExceeded, Later),
             Self::Stopping | Self::StalePods | Self::Empty => (Code::Unavailable, Later),

@@ -30,6 +30,8 @@ pub use isthmus::egress::{EgressAllowRule, EgressPolicySpec};
 pub use isthmus::expiry;
 pub use isthmus::failover::FailoverPolicySpec;
 pub use isthmus::objective::{SloSpec, SloTarget};
+#[doc(hidden)]
+pub use isthmus::oidc;
 pub use isthmus::records::RecordSpec;
 pub use isthmus::rollout::{self, RolloutSpec};
 pub use isthmus::selector::{

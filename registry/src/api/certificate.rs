@@ -6,16 +6,18 @@ use std::{sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use mesh::{
-    identity::{JoinToken, SpiffeId, SystemRole, TokenKind, TokenSecret, system},
+    identity::{JoinToken, SpiffeId, SystemRole, TokenKind, TokenSecret, jwt::OIDC_TOKEN_PREFIX, system},
     model::{Namespace, Timestamp, WorkloadId},
-    net::grpc::{CertificateExpiry, GrpcCaller},
+    net::grpc::GrpcCaller,
     runtime::clock,
 };
-use proto::registry::v1::{self as pb, certificates_server::Certificates};
-use tonic::{Request, Response, Status};
+use proto::registry::v1 as pb;
 use tracing::info;
 
-use super::rejoin::{ReturningMachine, is_certificate_chain};
+use super::{
+    oidc,
+    rejoin::{ReturningMachine, is_certificate_chain},
+};
 use crate::{
     api::fields::{invalid_field, parse_optional},
     discovery::{direct::FrontedAddress, registration::RegistrationError},
@@ -40,23 +42,11 @@ type NamedIdentity = (SpiffeId, Option<Arc<str>>);
 
 pub(crate) struct CertificateApi(pub(crate) Arc<NodeContext>);
 
-#[tonic::async_trait]
-impl Certificates for CertificateApi {
-    async fn issue(&self, request: Request<pb::IssueRequest>) -> Result<Response<pb::IssueReply>, Status> {
-        let caller = GrpcCaller::from_request(&request).cloned();
-        let expiry = CertificateExpiry::from_request(&request);
-        let answer = self.handle_issue(caller, expiry, request.into_inner()).await;
-        if answer.is_err() {
-            self.0.metrics.issue_refused.increment(1);
-        }
-        Ok(Response::new(answer?))
-    }
-}
-
 impl CertificateApi {
-    async fn handle_issue(
+    pub(super) async fn handle_issue(
         &self,
         caller: Option<GrpcCaller>,
+        start: Option<Timestamp>,
         expiry: Option<Timestamp>,
         request: pb::IssueRequest,
     ) -> ApiResult<pb::IssueReply> {
@@ -66,8 +56,11 @@ impl CertificateApi {
         let workload: Option<WorkloadId> = parse_optional("workload_id", &request.workload_id)?;
         let context = &self.0;
         let (now, mut operator_lifetime) = (clock::wall(), OPERATOR_LIFETIME);
+        let from = caller.as_ref().map(|it| it.address.ip().to_string());
+        let (from, mut oidc_grant) = (from.unwrap_or_default(), None);
         let (id, name) = if request.join_token.is_empty() {
             let renewed = self.renewal_identity(caller, workload)?;
+            oidc::check_self_renewal(context, &renewed.0, start.unwrap_or_default())?;
             // An operator's access must end, so a renewal may change the key but not the expiry.
             operator_lifetime = remaining_certificate_lifetime(expiry, now)?;
             context.metrics.issued_by_svid.increment(1);
@@ -79,10 +72,15 @@ impl CertificateApi {
                     "only a proxy or gateway outside Kubernetes can rejoin with its key",
                 ));
             }
-            let from = caller.map(|it| it.address.ip().to_string()).unwrap_or_default();
             machine.admit(context, &from).await?;
             context.metrics.issued_by_svid.increment(1);
             (machine.id, machine.name)
+        } else if let Some(token) = request.join_token.strip_prefix(OIDC_TOKEN_PREFIX) {
+            let (id, grant) = oidc::admit_machine(context, token, workload.as_ref()).await?;
+            oidc_grant = Some(grant);
+            context.metrics.issued_by_token.increment(1);
+            let name = context.replica.state().system_certificate_name(&id);
+            (id, name.or(workload.map(|it| it.as_str().into())))
         } else if is_pod_token(&request.join_token) {
             let of_pod = self.pod_identity(&request.join_token, &request.pod, workload).await?;
             if system::parse_system_role(&of_pod.0) == Some(SystemRole::OperatorRead) {
@@ -111,6 +109,10 @@ impl CertificateApi {
         let subject = CertificateSubject::new(&id, name.as_deref());
         let reply = sign_csr(&context.replica.state(), &request.csr, subject, lifetime, now)?;
         info!(%id, ?name, not_after = reply.not_after_ms, "certificate issued");
+        if let Some(grant) = oidc_grant {
+            let (binding, subject) = (grant.name, grant.claims.text(&["sub"]));
+            info!(target: "audit", %id, name = name.as_deref(), binding, subject, from, "joined with a platform's token");
+        }
         Ok(reply)
     }
 

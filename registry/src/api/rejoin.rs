@@ -45,6 +45,7 @@ pub(super) fn is_certificate_chain(token: &str) -> bool {
 pub(super) struct ReturningMachine {
     pub(super) id: SpiffeId,
     pub(super) name: Option<Arc<str>>,
+    not_before: Timestamp,
     not_after: Timestamp,
     has_key: bool,
 }
@@ -79,6 +80,7 @@ impl ReturningMachine {
         Ok(Self {
             id,
             name: leaf_dns_name(leaf),
+            not_before: validity.not_before,
             not_after: validity.not_after,
             has_key,
         })
@@ -102,6 +104,7 @@ impl ReturningMachine {
     pub(super) async fn admit(&self, context: &NodeContext, from: &str) -> ApiResult<()> {
         // A node that is cut off could have missed a revocation and its undoing.
         context.replica.linearize().await?;
+        super::oidc::check_self_renewal(context, &self.id, self.not_before)?;
         let state = context.replica.state();
         if let Err(refusal) = self.check(&state, context.config.rejoin_within, context.now()) {
             context
@@ -149,6 +152,7 @@ mod tests {
             let machine = ReturningMachine {
                 id,
                 name: name.map(Arc::from),
+                not_before: Timestamp(0),
                 not_after: Timestamp(0),
                 has_key: true,
             };

@@ -24,7 +24,7 @@ use crate::{
         drill,
         monitor::{
             consistency::ConsistencyChecker, foreign_bundles::poll_foreign_bundles, gauges::update_gauges, legacy_gaps,
-            peer_traffic, pod_watch, saving, workload_entries,
+            oidc_keys::poll_oidc_keys, peer_traffic, pod_watch, saving, workload_entries,
         },
         rollout,
     },
@@ -60,6 +60,7 @@ pub(super) fn spawn_background_tasks(
     spawn("workload-entries", StopProcess, entries.boxed());
     spawn("pod-watch", Ignore, pod_watch::monitor_pod_watch(node()).boxed());
     spawn("foreign-bundles", StopProcess, poll_foreign_bundles(node()).boxed());
+    spawn("oidc-keys", StopProcess, poll_oidc_keys(node()).boxed());
     spawn("renewal", StopProcess, CertificateRenewalTask::run(node()).boxed());
     spawn("announce", Ignore, lifecycle::announce_addresses(node()).boxed());
     spawn("gauges", StopProcess, update_gauges(node(), metrics.clone()).boxed());

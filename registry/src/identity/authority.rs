@@ -5,6 +5,8 @@ pub mod attest;
 mod certificate;
 pub(crate) mod external;
 mod issue;
+#[doc(hidden)]
+pub mod oidc;
 pub mod pods;
 mod root;
 pub mod rotate;

@@ -149,6 +149,8 @@ macro_rules! with_grpc_methods {
             "registry.v1.Certificates" {
                 "Issue" [Newcomer Workload Gateway Reader]
                     "its token's identity, or a renewal of its own; for a workload, only its own name";
+                "GetLoginOptions" [Newcomer] "an issuer's URL, client ID, scopes and roots";
+                "Login" [Newcomer] "with an ID token that an OidcBinding accepts";
             }
             "admin.v1.Admin" {
                 "GetStatus" [Reader] fn get_status(pb::StatusRequest) -> pb::Status,
@@ -226,7 +228,7 @@ macro_rules! with_grpc_methods {
                 "ListRevocations" [Reader] fn list_revocations(pb::ReadOptions) -> pb::RevocationList;
                 "GetRevocationGaps" [Registry]
                     fn get_revocation_gaps(pb::RevocationGapsRequest) -> pb::RevocationGapList;
-                "Apply" [Operator] "import policies need the role administer"
+                "Apply" [Operator] "import policies and OpenID Connect need the role administer"
                     fn apply(pb::ApplyRequest) -> pb::ApplyReply, tenant "objects that affect only itself";
                 "ListObjects" [Reader] fn list_objects(pb::ListObjectsRequest) -> pb::ObjectList,
                     tenant "its objects, and region-wide policies";

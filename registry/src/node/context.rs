@@ -5,7 +5,7 @@ mod drill_traffic;
 mod peer_queries;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
 };
 
@@ -60,6 +60,8 @@ pub(crate) struct NodeContext {
     pub(crate) traffic: TrafficStore,
     pub(crate) loads: LoadStore,
     pub(crate) lockouts: LockoutTable,
+    /// The OpenID Connect issuers whose keys this node should fetch. A leaf lock.
+    pub(crate) stale_issuers: Mutex<BTreeSet<String>>,
     pub(crate) drill_traffic: DrillTrafficStore,
     /// For collecting the `drill_traffic` of the other nodes.
     pub(crate) drill_connections: NodeConnections,

@@ -4,6 +4,7 @@ pub(crate) mod consistency;
 pub(crate) mod foreign_bundles;
 pub(crate) mod gauges;
 pub(crate) mod legacy_gaps;
+pub(crate) mod oidc_keys;
 pub(crate) mod peer_traffic;
 pub(crate) mod pod_watch;
 pub(crate) mod revocation_gaps;

@@ -23,6 +23,7 @@ pub(crate) mod level_2;
 pub(crate) mod limits;
 pub mod merge;
 mod object;
+mod oidc;
 mod part;
 mod publish;
 mod query;
@@ -50,6 +51,7 @@ pub use command::{
 pub use direct::{DirectEndpointChange, DirectEndpointRecord, DirectSetKey};
 pub use drill_run::{DrillPhase, DrillRunRecord, DrillRunState};
 pub(crate) use effects::parse_drill_effect;
+pub(crate) use entry::OidcIssuerRecord;
 pub use entry::{GatewayLeaseRecord, PeerImportState, ServiceDefinition, WorkloadLeaseRecord};
 pub use finding::{DigestCheckpoint, DivergenceFinding, DivergenceSubject};
 pub use lease::{GatewayLease, LeaseHolderId, WorkloadLease, WorkloadService};

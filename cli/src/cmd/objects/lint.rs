@@ -140,7 +140,7 @@ fn check_record_limits(record: &RecordSpec) -> Result<(), limits::LimitError> {
     match record {
         RecordSpec::Tenant(_, namespaces, _) => limits::TENANT_NAMESPACES.check(namespaces.len()),
         RecordSpec::Export(_, ExportAudience::Regions(regions)) => limits::EXPORT_REGIONS.check(regions.len()),
-        RecordSpec::Export(..) => Ok(()),
+        RecordSpec::Export(..) | RecordSpec::OidcIssuer(..) | RecordSpec::OidcBinding(..) => Ok(()),
         RecordSpec::Import(_, services) => limits::IMPORT_SERVICES.check(services.len()),
     }
 }

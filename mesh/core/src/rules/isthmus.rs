@@ -8,6 +8,7 @@ pub(super) mod egress;
 pub mod expiry;
 pub(super) mod failover;
 pub(super) mod objective;
+pub mod oidc;
 pub(super) mod open_slo;
 pub(super) mod records;
 pub mod rollout;

@@ -54,7 +54,7 @@ pub enum Spec {
     Selector(Arc<ServiceSelectorSpec>),
     /// A ClusterExport, with which Kubernetes controllers announce a cluster's ServiceExport to other regions.
     Exported(ServiceName),
-    /// A Tenant, ServiceExport or ImportPolicy. The registry stores these as typed records, so they never appear among
+    /// A Tenant, ServiceExport or the like. The registry stores these as typed records, so they never appear among
     /// a catalog view's objects.
     Record(RecordSpec),
     /// An object that belongs to Kubernetes or another system and is not stored.

@@ -11,6 +11,7 @@ use aws_lc_rs::{
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 #[doc(hidden)]
@@ -62,6 +63,17 @@ enum KeyMaterial {
     Rsa(Vec<u8>, Vec<u8>),
     /// An elliptic curve public key: the curve's name and a point on it.
     Curve(String, Vec<u8>),
+}
+
+/// Precedes a platform's token in a certificate request, so that no registry of any release shows it to Kubernetes.
+#[doc(hidden)]
+pub const OIDC_TOKEN_PREFIX: &str = "oidc:";
+
+/// SHA-256 in base64url: the challenge for a PKCE verifier, and the nonce for a CSR.
+#[doc(hidden)]
+#[must_use]
+pub fn hash_to_base64url(bytes: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(Sha256::digest(bytes))
 }
 
 fn decode_base64url(text: &str) -> Option<Vec<u8>> {

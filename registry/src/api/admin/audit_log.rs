@@ -7,6 +7,7 @@ use mesh::{
     identity::TenantOperator,
     model::{Export, ExportAudience, ImportPolicy, OverrideId, ServiceName, Tenant, TenantId},
     net::grpc::{CertificateExpiry, CertificateStart, GrpcCaller},
+    rules::RecordSpec,
 };
 use tracing::info;
 
@@ -86,6 +87,10 @@ fn describe_changed_resource(command: &CatalogCommand, state: &CatalogState) -> 
         CatalogCommand::PutToken(record) => describe_token(state, record),
         CatalogCommand::PutTrustDomain(record) => describe_trust_domain(state, record.domain.name()),
         CatalogCommand::RemoveTrustDomain(name) => describe_trust_domain(state, name),
+        CatalogCommand::SetOidcIssuer { name, .. } => describe_spec("OidcIssuer", name, state.oidc_issuer_spec(name)),
+        CatalogCommand::SetOidcBinding { name, .. } => {
+            describe_spec("OidcBinding", name, state.oidc_binding_spec(name))
+        }
         CatalogCommand::RemovePeer(id) => (format!("peer {id}"), state.peer(id).map(|_| "joined".to_owned())),
         CatalogCommand::RepairPeer(region) => {
             let held = state.peer(region).and_then(|peer| peer.held);
@@ -136,6 +141,11 @@ fn describe_changed_resource(command: &CatalogCommand, state: &CatalogState) -> 
         _ => return None,
     };
     Some((resource, value.unwrap_or_else(|| "none".to_owned())))
+}
+
+fn describe_spec(kind: &str, name: &str, record: Option<RecordSpec>) -> (String, Option<String>) {
+    let spec = record.map(|it| it.to_object()["spec"].to_string());
+    (format!("{kind} {name}"), spec)
 }
 
 fn describe_export(state: &CatalogState, service: &ServiceName) -> (String, Option<String>) {

@@ -7,13 +7,17 @@ use mesh::{
     model::{ServiceAccount, TenantId, Timestamp},
     runtime::clock,
 };
-use proto::{admin::v1 as pb, registry::v1::IssueReply};
+use proto::{
+    admin::v1 as pb,
+    registry::v1::{IssueReply, LoginRequest},
+};
+use tracing::info;
 
 use super::AdminHandler;
 use crate::{
-    api::{certificate, fields::invalid_field, tenant_scope::TenantScope},
+    api::{certificate, fields::invalid_field, oidc, tenant_scope::TenantScope},
     error::{RegistryApiError, check_parsed_field},
-    identity::authority::{CertificateSubject, OPERATOR_LIFETIME},
+    identity::authority::{CertificateSubject, OPERATOR_LIFETIME, oidc::OidcCaller},
     node::context::ApiResult,
     operations::lookup,
     store::catalog::{
@@ -24,6 +28,8 @@ use crate::{
 /// Certificates are backdated by a minute, and clocks differ by up to half of that. So those of an earlier tenant with
 /// the same name begin at least this long before the current one was created.
 const EARLIER_TENANT_MARGIN: Duration = Duration::from_secs(30);
+/// Leaving a group does not end a certificate, so it lasts only one working day.
+const LOGIN_LIFETIME: Duration = Duration::from_secs(12 * 3_600);
 
 impl AdminHandler {
     /// What the caller may do. Fails also if its certificate is from an earlier tenant with the same name.
@@ -36,6 +42,21 @@ impl AdminHandler {
             return Err(RegistryApiError::OutsideTenant(text));
         }
         TenantScope::new(state, operator)
+    }
+
+    /// Adds the person whom an ID token names as an operator, with the role of the token's binding.
+    pub(crate) async fn log_in(mut self, request: LoginRequest, from: Option<String>) -> ApiResult<IssueReply> {
+        let (csr, binding) = (&request.csr, &request.binding);
+        let grant = oidc::authenticate(&self.context, &request.id_token, OidcCaller::Person { csr, binding }).await?;
+        let (name, csr) = (grant.claims.operator_name(), request.csr);
+        let mut role = grant.binding.role.clone().unwrap_or_default();
+        role.extend(grant.binding.tenant.iter().map(|tenant| format!(":{tenant}")));
+        (self.operator, self.personal_expiry) = (name.as_str().into(), Some(clock::wall().plus(LOGIN_LIFETIME)));
+        let issued = self.add_operator(pb::AddOperatorRequest { name, role, csr }).await?;
+        let shown = grant.binding.name_claim.clone().unwrap_or_else(|| vec!["email".into()]);
+        let (subject, person) = (grant.claims.text(&["sub"]), grant.claims.text(&shown));
+        info!(target: "audit", operator = %self.operator, binding = grant.name, subject, person, from, "logged in");
+        Ok(issued)
     }
 
     pub(crate) async fn add_operator(&self, request: pb::AddOperatorRequest) -> ApiResult<IssueReply> {

@@ -12,6 +12,7 @@ mod lapse;
 mod lease;
 mod maintenance;
 mod object;
+mod oidc;
 mod peer;
 mod region;
 mod revocation;
@@ -196,6 +197,14 @@ impl BatchTransaction<'_> {
             CatalogCommand::RemovePeer(region) => self.remove_peer(region),
             CatalogCommand::PutTrustDomain(record) => self.put_trust_domain(record),
             CatalogCommand::RemoveTrustDomain(name) => self.remove_trust_domain(name),
+            CatalogCommand::SetOidcIssuer { name, spec } => self.set_oidc_issuer(name, spec.as_deref()),
+            CatalogCommand::SetOidcBinding { name, spec } => Ok(self.set_oidc_binding(name, spec.as_deref())),
+            CatalogCommand::PutOidcKeys {
+                name,
+                expected,
+                jwks,
+                error,
+            } => self.put_oidc_keys(name, *expected, jwks, error),
             CatalogCommand::Import { peer, set } => self.import_from_peer(peer, set),
             CatalogCommand::PutPeerStatus {
                 peer,

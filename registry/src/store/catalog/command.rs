@@ -14,6 +14,7 @@ use mesh::{
         ImportPolicy, Incarnation, Namespace, NodeId, ObjectId, OverrideId, RegionId, Revision, Service,
         ServiceAccount, ServiceName, Tenant, TenantId, Timestamp, TrafficOverride, WorkloadId,
     },
+    rules::oidc::{OidcBinding, OidcIssuer},
 };
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -188,6 +189,23 @@ pub enum CatalogCommand {
     PutTrustDomain(Box<TrustDomainRecord>),
     RemoveTrustDomain(TrustDomain),
     ChangeRevocations(Box<RevocationChange>),
+    /// Stores an issuer or, without `spec`, removes it.
+    SetOidcIssuer {
+        name: String,
+        spec: Option<Box<OidcIssuer>>,
+    },
+    /// Stores a binding or, without `spec`, removes it.
+    SetOidcBinding {
+        name: String,
+        spec: Option<Box<OidcBinding>>,
+    },
+    /// Stores the result of a fetch, if the issuer still has the revision from before it.
+    PutOidcKeys {
+        name: String,
+        expected: Revision,
+        jwks: String,
+        error: String,
+    },
 }
 
 /// A change of revocations, or of what a later revocation must know. Operators are named by the ID that would revoke them.

@@ -6,7 +6,7 @@ use mesh::{
     model::{TenantId, Timestamp},
 };
 
-use super::CatalogState;
+use super::{CatalogState, WorkloadAccount};
 
 /// An event whose time the catalog keeps.
 #[derive(Clone, Copy, Debug)]
@@ -15,6 +15,8 @@ pub(crate) enum CredentialCutoff<'a> {
     HistoryBegan,
     RevocationUndone(&'a RevocationId),
     TenantCreated(&'a TenantId),
+    /// A binding with `renewWithToken` was changed or removed.
+    TokenBindingEnded(&'a WorkloadAccount),
 }
 
 impl CatalogState {
@@ -24,6 +26,7 @@ impl CatalogState {
             CredentialCutoff::HistoryBegan => format!("history/{}", self.incarnation().0),
             CredentialCutoff::RevocationUndone(id) => format!("undone/{id}"),
             CredentialCutoff::TenantCreated(id) => format!("tenant/{id}"),
+            CredentialCutoff::TokenBindingEnded(account) => format!("oidc/{account}"),
         }
     }
 

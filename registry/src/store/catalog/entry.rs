@@ -1,10 +1,11 @@
-//! Catalog records that stay in the registry: per-region service definitions, leases and peers. Deterministic, no I/O.
+//! Catalog records that stay in the registry: per-region service definitions, leases, peers and issuers. Deterministic, no I/O.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use mesh::{
     identity::TrustDomain,
-    model::{Cursor, EndpointState, Incarnation, Port, RegionId, Timestamp},
+    model::{Cursor, EndpointState, Incarnation, Port, RegionId, Revision, Timestamp},
+    rules::oidc::OidcIssuer,
 };
 use serde::{Deserialize, Serialize};
 
@@ -82,4 +83,15 @@ pub(crate) struct CommittedLease {
     pub(crate) epoch: u64,
     pub(crate) unverified: bool,
     pub(crate) state: EndpointState,
+}
+
+/// An OpenID Connect issuer and its keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OidcIssuerRecord {
+    pub(crate) spec: OidcIssuer,
+    /// The JWK set in use. Empty before the first fetch.
+    pub(crate) jwks: String,
+    /// Why the last fetch failed. Empty if it succeeded.
+    pub(crate) error: String,
+    pub(crate) revision: Revision,
 }

@@ -50,6 +50,8 @@ const CANCEL_SIGNING_LEVEL: u32 = 11;
 pub(crate) const CUTOFF_LEVEL: u32 = 12;
 /// A service can be ready although its workload is not.
 pub(super) const SERVICE_STATES_LEVEL: u32 = 12;
+/// OpenID Connect issuers and bindings.
+const OIDC_LEVEL: u32 = 12;
 
 impl CatalogState {
     /// The region's feature level; 1 if it was never raised.
@@ -111,6 +113,7 @@ impl CatalogCommand {
             Self::ChangeDirectEndpoints(_) => DIRECT_ENDPOINTS_LEVEL,
             Self::ChangeRevocations(_) => REVOCATION_LEVEL,
             Self::PutTrustDomain(_) | Self::RemoveTrustDomain(_) => SPIFFE_LEVEL,
+            Self::SetOidcIssuer { .. } | Self::SetOidcBinding { .. } | Self::PutOidcKeys { .. } => OIDC_LEVEL,
         }
     }
 }

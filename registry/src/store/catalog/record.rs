@@ -139,6 +139,8 @@ impl CatalogState {
             RecordKey::SigningRequest => encode_value(out, self.signing_request.as_ref()?),
             RecordKey::Level => encode_value(out, &self.level).filter(|_| self.level > 0),
             RecordKey::Cutoff(name) => encode_value(out, self.cutoffs.get(name)?),
+            RecordKey::OidcIssuer(name) => encode_value(out, self.oidc_issuers.get(name)?),
+            RecordKey::OidcBinding(name) => encode_value(out, self.oidc_bindings.get(name)?),
             RecordKey::Maintenance(id) => encode_value(out, self.maintenance.get(id)?),
             RecordKey::Account(account) => encode_value(out, self.accounts.get(account)?),
             RecordKey::Object(id) => encode_value(out, self.objects.get(id)?),
@@ -200,6 +202,8 @@ impl CatalogState {
             map_record_keys(&self.token_creators, RecordKey::TokenCreator),
             map_record_keys(&self.cutoffs, RecordKey::Cutoff),
             single(RecordKey::SigningRequest),
+            map_record_keys(&self.oidc_issuers, RecordKey::OidcIssuer),
+            map_record_keys(&self.oidc_bindings, RecordKey::OidcBinding),
             map_record_keys(&self.retired, RecordKey::Retired),
         ];
         kinds.into_iter().flatten()
@@ -268,6 +272,8 @@ impl CatalogState {
             RecordKey::SigningRequest => self.signing_request = Some(decode_value(key, bytes)?),
             RecordKey::Level => self.level = decode_value(key, bytes)?,
             RecordKey::Cutoff(name) => decode_into_map(&mut self.cutoffs, name, key, bytes)?,
+            RecordKey::OidcIssuer(name) => decode_into_map(&mut self.oidc_issuers, name, key, bytes)?,
+            RecordKey::OidcBinding(name) => decode_into_map(&mut self.oidc_bindings, name, key, bytes)?,
             RecordKey::Maintenance(id) => decode_into_map(&mut self.maintenance, id, key, bytes)?,
             RecordKey::Account(account) => decode_into_map(&mut self.accounts, account, key, bytes)?,
             RecordKey::Object(id) => decode_into_map(&mut self.objects, id, key, bytes)?,

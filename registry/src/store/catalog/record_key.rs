@@ -59,6 +59,8 @@ pub(super) enum RecordKey {
     TokenCreator(TokenDigest),
     SigningRequest,
     Cutoff(String),
+    OidcIssuer(String),
+    OidcBinding(String),
     /// The raw key of an obsolete record of release 0.1.0.
     Retired(Vec<u8>),
 }
@@ -143,6 +145,8 @@ impl RecordKey {
             Self::TokenCreator(digest) => [&[38], digest.as_slice()].concat(),
             Self::SigningRequest => vec![39],
             Self::Cutoff(name) => join_key_parts(40, &[name]),
+            Self::OidcIssuer(name) => join_key_parts(41, &[name]),
+            Self::OidcBinding(name) => join_key_parts(42, &[name]),
             Self::Retired(key) => key.clone(),
         }
     }
@@ -201,6 +205,8 @@ impl RecordKey {
             38 => Self::TokenCreator(id.try_into().ok()?),
             39 => Self::SigningRequest,
             40 => Self::Cutoff(part()?.to_owned()),
+            41 => Self::OidcIssuer(part()?.to_owned()),
+            42 => Self::OidcBinding(part()?.to_owned()),
             kind if RETIRED_KINDS.contains(kind) => Self::Retired(key.to_vec()),
             _ => return None,
         };

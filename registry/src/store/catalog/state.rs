@@ -10,12 +10,13 @@ use mesh::{
         OverrideId, RegionId, RegionStatus, Service, ServiceName, StringInterner, Tenant, TenantId, Timestamp,
         TrafficOverride, WorkloadId, compute_virtual_ips,
     },
+    rules::oidc::OidcBinding,
 };
 
 use super::{
     AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
-    FailoverDrill, GatewayLeaseRecord, LeaseHolderId, ObjectHistory, PeerImportState, RootRotation, ServiceDefinition,
-    TokenDigest, TokenRecord, TrustDomainRecord, WorkloadAccount, WorkloadLeaseRecord,
+    FailoverDrill, GatewayLeaseRecord, LeaseHolderId, ObjectHistory, OidcIssuerRecord, PeerImportState, RootRotation,
+    ServiceDefinition, TokenDigest, TokenRecord, TrustDomainRecord, WorkloadAccount, WorkloadLeaseRecord,
     digest::{CatalogDigests, RejectedImports},
     entry::{CommittedLease, RegionMetadata},
     record_key::RecordKey,
@@ -43,6 +44,8 @@ pub struct CatalogState {
     pub(super) revocations: OrdMap<RevocationId, Arc<RevocationRecord>>,
     pub(super) bundles: OrdMap<TrustDomain, Arc<TrustBundle>>,
     pub(super) foreign_domains: OrdMap<TrustDomain, Arc<TrustDomainRecord>>,
+    pub(super) oidc_issuers: OrdMap<String, Arc<OidcIssuerRecord>>,
+    pub(super) oidc_bindings: OrdMap<String, Arc<OidcBinding>>,
     pub(super) authority: Option<Arc<AuthorityRecord>>,
     pub(super) drills: OrdMap<OverrideId, Arc<FailoverDrill>>,
     pub(super) overrides: OrdMap<OverrideId, Arc<TrafficOverride>>,

@@ -55,6 +55,9 @@ tags!(CatalogCommand {
     43 => PutTrustDomain(record),
     44 => RemoveTrustDomain(name),
     45 => ChangeRevocations(change),
+    46 => SetOidcIssuer { name, spec },
+    47 => SetOidcBinding { name, spec },
+    48 => PutOidcKeys { name, expected, jwks, error },
 });
 
 tags!(RevocationChange {

@@ -6,6 +6,7 @@ mod drill_runs;
 pub(crate) mod golden;
 mod leases;
 mod objects;
+pub(crate) mod oidc;
 mod others;
 mod peers;
 mod random;

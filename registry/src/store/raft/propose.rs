@@ -131,6 +131,9 @@ pub(super) fn is_safe_to_retry(command: &CatalogCommand) -> bool {
         | CatalogCommand::RemoveTenant(_)
         | CatalogCommand::PutTrustDomain(_)
         | CatalogCommand::RemoveTrustDomain(_)
+        | CatalogCommand::SetOidcIssuer { .. }
+        | CatalogCommand::SetOidcBinding { .. }
+        | CatalogCommand::PutOidcKeys { .. }
         | CatalogCommand::RemovePeer(_)
         | CatalogCommand::PutBundle(_)
         | CatalogCommand::Rotate(_) => false,

@@ -45,6 +45,7 @@ pub(super) fn check_operator_credentials(case: &DiagnosisContext<'_>, findings: 
 /// Checks the node, issuing and root certificates.
 pub(super) fn check_region_certificates(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
     case.add_node_findings("machine-locked-out", findings);
+    case.add_node_findings("oidc-issuer", findings);
     for report in &case.reports {
         for certificate in report.facts.certificates.iter().filter(|one| one.r#use == "node") {
             let (left, whole) = measure_certificate_lifetime(case, certificate);

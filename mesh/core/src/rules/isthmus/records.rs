@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
+use super::oidc::{OidcBinding, OidcIssuer, render_spec};
 use crate::{
     model::{ExportAudience, Namespace, RegionId, ServiceName, Tenant, TenantId, TenantQuota},
     rules::{API_VERSION, ObjectMetadata, SpecField},
 };
 
-/// A parsed Tenant, ServiceExport or ImportPolicy, which the registry stores as a typed catalog record.
+/// A parsed object that the registry stores as a typed catalog record.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RecordSpec {
     /// A `Tenant`, equivalent to `isthmus tenants set`.
@@ -19,6 +20,10 @@ pub enum RecordSpec {
     Export(ServiceName, ExportAudience),
     /// An `ImportPolicy`, equivalent to `isthmus peer accept`. Without one, everything is imported.
     Import(RegionId, BTreeSet<ServiceName>),
+    /// An `OidcIssuer` and its name.
+    OidcIssuer(String, Box<OidcIssuer>),
+    /// An `OidcBinding` and its name.
+    OidcBinding(String, Box<OidcBinding>),
 }
 
 impl RecordSpec {
@@ -53,6 +58,8 @@ impl RecordSpec {
                 let spec = json!({"services": services});
                 ("ImportPolicy", json!({"name": peer.as_str()}), spec)
             }
+            Self::OidcIssuer(name, it) => ("OidcIssuer", json!({"name": name}), render_spec(it)),
+            Self::OidcBinding(name, it) => ("OidcBinding", json!({"name": name}), render_spec(it)),
         };
         json!({"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec})
     }

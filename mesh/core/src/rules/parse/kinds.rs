@@ -3,11 +3,11 @@
 
 use super::foreign;
 use crate::rules::{
-    ObjectMetadata, Spec, SpecField,
+    ObjectMetadata, RecordSpec, Spec, SpecField,
     access::{limit, peer, policy, priority, provider, same_mesh, token},
     gateway::ISTIO_GATEWAY_KIND,
     gateway_api::{GROUP as GATEWAY_API, connection_route, gateway, grpc_route, http_route, references},
-    isthmus::{drill, drill_effect, egress, failover, objective, open_slo, records, rollout, selector},
+    isthmus::{drill, drill_effect, egress, failover, objective, oidc, open_slo, records, rollout, selector},
     istio::{destination_rule, service_entry, sidecar, telemetry, virtual_service, workload_entry},
 };
 
@@ -157,6 +157,10 @@ const DEFINITIONS: &[KindDefinition] = &[
         |object, spec, _| records::read_tenant(object, spec).map(Spec::Record)),
     define_kind("ImportPolicy", "import", &[ISTHMUS], RECORD | PROTECTS | REGIONAL,
         |object, spec, _| records::read_import_policy(object, spec).map(Spec::Record)),
+    define_kind("OidcIssuer", "oidcissuer", &[ISTHMUS], RECORD | PROTECTS | REGIONAL,
+        |object, _, meta| Some(Spec::Record(RecordSpec::OidcIssuer(meta.name.clone(), oidc::read_issuer(object, meta)?)))),
+    define_kind("OidcBinding", "oidcbinding", &[ISTHMUS], RECORD | PROTECTS | REGIONAL,
+        |object, _, meta| Some(Spec::Record(RecordSpec::OidcBinding(meta.name.clone(), oidc::read_binding(object, meta)?)))),
 ];
 
 /// All kinds, in the order in which the help text lists them.

@@ -30,7 +30,7 @@ impl AdminHandler {
             name.is_some_and(|name| is_named(&name.kind, &name.namespace, &name.name))
         };
         let objects: Vec<_> = if request.history {
-            // Tenants, exports and import policies have no history.
+            // Catalog records have no history.
             let holds = reading.state.object_histories().filter(|(id, _)| has_id(id));
             let rows = holds.flat_map(|(id, hold)| hold.generations.iter().map(|it| build_object_row(id, hold, it)));
             rows.chain(list_record_rows(&reading.state)).filter(is_asked).collect()
@@ -44,7 +44,7 @@ impl AdminHandler {
     }
 }
 
-/// The current configuration objects that `is_wanted` selects, plus all tenants, exports and import policies.
+/// The current configuration objects that `is_wanted` selects, plus all catalog records.
 pub(super) fn list_current_objects(
     state: &CatalogState,
     is_wanted: impl Fn(&ObjectId) -> bool,
@@ -73,7 +73,10 @@ fn list_record_rows(state: &CatalogState) -> impl Iterator<Item = pb::ObjectRow>
     let import = move |region| Some((find_import_record(state, region)?, own, 0));
     let exports = state.exports().filter_map(move |it| export(it));
     let imports = state.peers().map(|peer| &peer.record.region).filter_map(import);
-    let records = tenants.chain(exports).chain(imports);
+    let issuers = state.oidc_issuers().keys().map(|name| state.oidc_issuer_spec(name));
+    let bindings = state.oidc_bindings().keys().map(|name| state.oidc_binding_spec(name));
+    let oidc = issuers.chain(bindings).flatten().map(move |record| (record, own, 0));
+    let records = tenants.chain(exports).chain(imports).chain(oidc);
     records.map(|(record, region, created_at_ms)| {
         let body = record.to_object();
         pb::ObjectRow {

@@ -19,7 +19,7 @@ use crate::{
 };
 
 pub(super) fn is_catalog_record_kind(kind: &str) -> bool {
-    ["Tenant", "ServiceExport", "ImportPolicy"].contains(&kind)
+    ["Tenant", "ServiceExport", "ImportPolicy", "OidcIssuer", "OidcBinding"].contains(&kind)
 }
 
 impl AdminHandler {
@@ -30,6 +30,8 @@ impl AdminHandler {
             RecordSpec::Tenant(id, ..) => find_tenant_record(state, id),
             RecordSpec::Export(service, _) => find_export_record(state, service),
             RecordSpec::Import(peer, _) => find_import_record(state, peer),
+            RecordSpec::OidcIssuer(name, _) => state.oidc_issuer_spec(name),
+            RecordSpec::OidcBinding(name, _) => state.oidc_binding_spec(name),
         };
         let before = held.map(|held| held.to_object().to_string());
         step.set_change(before.as_deref(), Some(&after.to_string()));
@@ -72,13 +74,15 @@ impl AdminHandler {
             }
             RecordSpec::Import(peer, services) => {
                 reject_unknown_peers(&mut step, state, &[peer.clone()].into(), "metadata.name");
-                self.require_administrator(&mut step);
                 CatalogCommand::PutImportPolicy {
                     peer,
                     policy: ImportPolicy::Services(services),
                 }
             }
+            RecordSpec::OidcIssuer(name, spec) => CatalogCommand::SetOidcIssuer { name, spec: Some(spec) },
+            RecordSpec::OidcBinding(name, spec) => CatalogCommand::SetOidcBinding { name, spec: Some(spec) },
         };
+        self.check_role(&command, &mut step);
         if is_changed && step.outcome.change != "refused" {
             step.command = Some(command);
         }
@@ -91,7 +95,16 @@ impl AdminHandler {
         kind: &ObjectKind,
         asked: &pb::ObjectName,
     ) -> ApiResult<ApplyStep> {
+        let name = asked.name.clone();
         let (held, command) = match kind.name {
+            "OidcIssuer" => (
+                state.oidc_issuer_spec(&name),
+                CatalogCommand::SetOidcIssuer { name, spec: None },
+            ),
+            "OidcBinding" => (
+                state.oidc_binding_spec(&name),
+                CatalogCommand::SetOidcBinding { name, spec: None },
+            ),
             "Tenant" => {
                 let id = check_parsed_field("name", asked.name.parse())?;
                 (find_tenant_record(state, &id), CatalogCommand::RemoveTenant(id))
@@ -113,18 +126,17 @@ impl AdminHandler {
         let mut step = ApplyStep::default();
         step.set_change(held.map(|held| held.to_object().to_string()).as_deref(), None);
         if step.outcome.change == "removed" {
-            let needs_administrator = matches!(command, CatalogCommand::PutImportPolicy { .. });
-            step.command = Some(command);
-            if needs_administrator {
-                self.require_administrator(&mut step);
-            }
+            step.command = Some(command.clone());
+            self.check_role(&command, &mut step);
         }
         Ok(step)
     }
 
-    /// Import policies decide where traffic may be sent, so only administrators may change them.
-    fn require_administrator(&self, step: &mut ApplyStep) {
-        if self.who != CallerRole::Administrator {
+    /// Only administrators decide where traffic may be sent, and who gets certificates.
+    fn check_role(&self, command: &CatalogCommand, step: &mut ApplyStep) {
+        use CatalogCommand::{PutExport, PutTenant, RemoveExport, RemoveTenant};
+        let is_for_operators = matches!(command, PutTenant(_) | RemoveTenant(_) | PutExport(_) | RemoveExport(_));
+        if !is_for_operators && self.who != CallerRole::Administrator {
             let text = "needs the role administer: isthmus operators add NAME --role administer";
             step.reject("kind", text);
         }

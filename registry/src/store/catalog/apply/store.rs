@@ -25,7 +25,7 @@ use crate::store::catalog::{
 const PROBES_MAX: u16 = 1024;
 
 /// Inserts a value, or removes the key for `None`. Returns the previous value.
-fn set_map_entry<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
+pub(super) fn set_map_entry<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, key: &K, value: Option<V>) -> Option<V> {
     match value {
         Some(value) => map.insert(key.clone(), value),
         None => map.remove(key),

@@ -7,6 +7,7 @@ use mesh::model::{
 };
 
 use super::{
+    oidc::{put_keys, sample_binding, sample_issuer, set_binding, set_issuer},
     revocations::{add_operator, import_from_us, record_token, revoke},
     trust_domains::put_trust_domain,
 };
@@ -137,6 +138,9 @@ pub(crate) fn sample_commands() -> Vec<(&'static str, CatalogCommand)> {
         ChangeRevocations => revoke("workload/pay-1", false).into(),
         PutTrustDomain => put_trust_domain("partner"),
         RemoveTrustDomain => CatalogCommand::RemoveTrustDomain(parse_id("partner.test")),
+        SetOidcIssuer => set_issuer("cloud", Some(sample_issuer())),
+        SetOidcBinding => set_binding("pay", Some(sample_binding())),
+        PutOidcKeys => put_keys(Revision(40)),
     })
 }
 
@@ -288,6 +292,8 @@ fn build_full_catalog() -> CatalogState {
         record_token(9, "alice").into(),
         put_trust_domain("partner"),
         direct_endpoint_command(),
+        set_issuer("cloud", Some(sample_issuer())),
+        set_binding("pay", Some(sample_binding())),
     ];
     for command in commands {
         let reply = world.apply_command(command.clone());
@@ -315,6 +321,8 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
         RecordKey::Operator(_) => "Operator",
         RecordKey::TokenCreator(_) => "TokenCreator",
         RecordKey::Cutoff(_) => "Cutoff",
+        RecordKey::OidcIssuer(_) => "OidcIssuer",
+        RecordKey::OidcBinding(_) => "OidcBinding",
         RecordKey::Authority => "Authority",
         RecordKey::Drill(_) => "Drill",
         RecordKey::Override(_) => "Override",
@@ -337,7 +345,7 @@ fn record_kind_name(key: &RecordKey) -> &'static str {
     }
 }
 
-const KINDS: usize = 34;
+const KINDS: usize = 36;
 
 fn build_golden_records() -> GoldenFile {
     let mut book = GoldenFile::open("records");

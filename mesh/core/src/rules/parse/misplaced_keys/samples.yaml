@@ -480,3 +480,18 @@ spec:
 apiVersion: v1
 kind: Namespace
 metadata: {name: shop, labels: {team: a}}
+---
+apiVersion: isthmus.dev/v1
+kind: OidcIssuer
+metadata: {name: company}
+spec: {url: "https://id.example", audience: mesh, jwksUri: "https://id.example/keys", clientId: cli, scopes: [groups], deviceFlow: true}
+---
+apiVersion: isthmus.dev/v1
+kind: OidcBinding
+metadata: {name: pay}
+spec: {issuer: company, claims: [{claim: [cloud, project], value: shop}], nameClaim: instance, namespace: shop, serviceAccount: pay, renewWithToken: true}
+---
+apiVersion: isthmus.dev/v1
+kind: OidcBinding
+metadata: {name: team}
+spec: {issuer: company, claims: [{claim: groups, value: shop}], role: operate, tenant: acme}

@@ -1,0 +1,79 @@
+//! Requests to an OpenID Connect provider, over HTTPS only.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{Request, header};
+use rustls::ClientConfig;
+use rustls_pki_types::{CertificateDer, pem::PemObject};
+use serde_json::Value;
+
+use super::{fetch, roots::client_config_builder_for};
+use crate::{ops::format_error_chain, rules::oidc::is_https_url};
+
+/// Providers respond within a second, and one that hangs delays the keys of the others.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+pub struct OidcClient(Option<Arc<ClientConfig>>);
+
+impl OidcClient {
+    /// Trusts these PEM roots, or the system's if the text is empty.
+    pub fn new(roots: &str) -> Result<Self, String> {
+        if roots.is_empty() {
+            return Ok(Self(None));
+        }
+        let roots = CertificateDer::pem_slice_iter(roots.as_bytes()).flatten().collect();
+        let builder = client_config_builder_for(roots, "spec.caCertificates")?;
+        Ok(Self(Some(Arc::new(builder.with_no_client_auth()))))
+    }
+
+    /// Looks up an endpoint, such as `jwks_uri`, in the issuer's discovery document.
+    pub async fn discover(&self, issuer: &str, endpoint: &str) -> Result<String, String> {
+        let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
+        read_endpoint(&self.fetch(&url).await?, issuer, endpoint)
+    }
+
+    pub async fn fetch(&self, url: &str) -> Result<Value, String> {
+        let body = Box::pin(fetch::fetch_document_with_tls(url, TIMEOUT, self.0.clone())).await;
+        let body = body.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
+        serde_json::from_slice(&body).map_err(|_| format!("{url} did not return JSON"))
+    }
+
+    /// Returns the response whatever its status, because OAuth reports errors in the body.
+    pub async fn post_form(&self, url: &str, form: String) -> Result<Value, String> {
+        let request = Request::post(url).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let request = request.header(header::ACCEPT, "application/json").body(form);
+        let request = request.map_err(|error| format!("{url}: {error}"))?;
+        let response = Box::pin(fetch::send_request(request, TIMEOUT, self.0.clone())).await;
+        let (status, body) = response.map_err(|error| format!("{url}: {}", format_error_chain(&error)))?;
+        serde_json::from_slice(&body).map_err(|_| format!("{url} returned {status} without JSON"))
+    }
+}
+
+fn read_endpoint(document: &Value, issuer: &str, endpoint: &str) -> Result<String, String> {
+    if document["issuer"] != issuer {
+        return Err(format!(
+            "the discovery document is for {}, not {issuer:?}",
+            document["issuer"]
+        ));
+    }
+    let url = document[endpoint].as_str().filter(|url| is_https_url(url));
+    url.map(str::to_owned)
+        .ok_or_else(|| format!("{issuer} publishes no {endpoint} with HTTPS"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn discovery_needs_the_exact_issuer_and_https() {
+        let document =
+            serde_json::json!({"issuer": "https://a.test", "good": "https://b.test", "plain": "http://b.test"});
+        assert_eq!(
+            read_endpoint(&document, "https://a.test", "good").unwrap(),
+            "https://b.test"
+        );
+        assert!(read_endpoint(&document, "https://a.test/", "good").is_err());
+        assert!(read_endpoint(&document, "https://a.test", "plain").is_err());
+    }
+}
