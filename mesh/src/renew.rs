@@ -4,6 +4,7 @@
 mod application;
 mod error;
 mod join_credential;
+mod oidc;
 mod persist;
 mod settings;
 
@@ -13,6 +14,8 @@ pub use application::request_application_svid;
 pub use error::ObtainIdentityError;
 pub use join_credential::PodCredentials;
 use metrics::{Counter, Gauge};
+#[doc(hidden)]
+pub use oidc::OidcCredentials;
 use proto::registry::{v1 as pb, v1::certificates_client::CertificatesClient};
 pub use settings::{IdentityConfig, TokenFileError};
 use tokio::time::Instant;
@@ -62,6 +65,8 @@ pub struct ObtainIdentityOptions {
     pub token: Option<String>,
     /// Kubernetes service account credentials, used instead of a join token.
     pub pod: Option<PodCredentials>,
+    #[doc(hidden)]
+    pub oidc: Option<OidcCredentials>,
     /// The region's registry nodes. If empty, the addresses in the token are used.
     pub nodes: RegistryNodes,
     /// The expected identity, if known. A saved SVID that does not match is ignored; an issued one is rejected.
@@ -80,6 +85,7 @@ impl ObtainIdentityOptions {
             directory,
             token,
             pod: None,
+            oidc: None,
             nodes: nodes.into(),
             expected: None,
             workload: None,
@@ -99,6 +105,7 @@ pub async fn obtain_identity(
     metrics: &MetricsRegistry,
 ) -> Result<LocalIdentity, ObtainIdentityError> {
     let credential = JoinCredential::read(settings.token.as_deref(), settings.pod.clone())?;
+    let credential = credential.or_else(|| settings.oidc.clone().map(JoinCredential::Oidc));
     if let Some(credential) = credential
         .as_ref()
         .filter(|_| settings.nodes.all_addresses().is_empty())
@@ -389,8 +396,21 @@ impl SvidRenewer {
         Err(first_error.unwrap_or(CertIssueError::Expired))
     }
 
+    /// Falls back to the platform's token if the registry refuses, as it does under a binding with `renewWithToken`.
+    async fn request_renewal_or_join(&self) -> Result<IssuedSvid, CertIssueError> {
+        let renewed = self.request_renewal().await;
+        if matches!(&renewed, Err(CertIssueError::Status(status)) if status.code() == Code::PermissionDenied)
+            && let Some(OidcCredentials { source, .. }) = self.settings.oidc.clone()
+            && let Some(bundle) = self.identity.bundle(&self.identity.trust_domain())
+        {
+            let credential = JoinCredential::Oidc(OidcCredentials { source, bundle });
+            return Box::pin(exchange_credential(&self.settings, &credential)).await;
+        }
+        renewed
+    }
+
     async fn renew(&self) -> Result<(), CertIssueError> {
-        let (domain, issued) = (self.identity.trust_domain(), self.request_renewal().await?);
+        let (domain, issued) = (self.identity.trust_domain(), self.request_renewal_or_join().await?);
         // Verifying the new certificate may need a newer trust bundle, for example after a CA rotation. The registry
         // watch may not have delivered it yet.
         let known = self.identity.bundle(&domain).map_or(0, |bundle| bundle.sequence());

@@ -28,6 +28,9 @@ pub enum ObtainIdentityError {
         "registry refused the pod's token: {0}; its audience must be isthmus, and the registry must run in this pod's cluster"
     )]
     PodRefused(String),
+    /// No OidcBinding admits the platform's token.
+    #[error("registry refused the platform's token: {0}; see docs/guides/oidc.md")]
+    OidcRefused(String),
     /// The token is for a different service account.
     #[error("join token is for {got}, but the configuration has namespace {namespace}, service account {account}")]
     OtherId {
@@ -59,7 +62,7 @@ pub(super) enum CertIssueError {
     #[error("invalid response from the registry: {0}")]
     InvalidResponse(String),
     #[error("{0}")]
-    PodToken(String),
+    TokenSource(String),
     #[error("certificate expired, and there is no token to get another")]
     Expired,
 }

@@ -3,9 +3,12 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use super::{ObtainIdentityError, error::CertIssueError};
+use super::{ObtainIdentityError, error::CertIssueError, oidc::OidcCredentials};
 use crate::{
-    identity::{BootstrapTrust, BundleError, JoinToken, Svid, TokenError, TokenKind, TrustBundle, TrustDomain},
+    identity::{
+        BootstrapTrust, BundleError, JoinToken, Svid, TokenError, TokenKind, TrustBundle, TrustDomain,
+        jwt::OIDC_TOKEN_PREFIX,
+    },
     model::RegionId,
     runtime::clock,
 };
@@ -34,13 +37,14 @@ pub(super) struct JoinProof {
     pub(super) key_of: Option<Svid>,
 }
 
-/// A join token, a pod's service account token, or the certificate of a machine that was away.
+/// A join token, a pod's or platform's token, or the certificate of a machine that was away.
 pub(super) enum JoinCredential {
     Token {
         word: String,
         token: JoinToken,
     },
     Pod(PodCredentials),
+    Oidc(OidcCredentials),
     Expired {
         chain: String,
         /// Without its key the request fails, but lets the registry tell operators.
@@ -66,7 +70,7 @@ impl JoinCredential {
         match self {
             Self::Token { token, .. } => &token.trust_domain,
             Self::Pod(pod) => &pod.trust_domain,
-            Self::Expired { bundle, .. } => bundle.trust_domain(),
+            Self::Expired { bundle, .. } | Self::Oidc(OidcCredentials { bundle, .. }) => bundle.trust_domain(),
         }
     }
 
@@ -74,14 +78,14 @@ impl JoinCredential {
     pub(super) fn addresses(&self) -> &[String] {
         match self {
             Self::Token { token, .. } => &token.addresses,
-            Self::Pod(_) | Self::Expired { .. } => &[],
+            Self::Pod(_) | Self::Oidc(_) | Self::Expired { .. } => &[],
         }
     }
 
     pub(super) fn check_not_expired(&self) -> Result<(), TokenError> {
         match self {
             Self::Token { token, .. } => token.check_not_expired(clock::wall()),
-            Self::Pod(_) | Self::Expired { .. } => Ok(()),
+            Self::Pod(_) | Self::Oidc(_) | Self::Expired { .. } => Ok(()),
         }
     }
 
@@ -90,7 +94,9 @@ impl JoinCredential {
         match self {
             Self::Token { token, .. } => token.bootstrap_trust(),
             Self::Pod(pod) => BootstrapTrust::new(pod.trust_domain.clone(), &pod.region, pod.anchors.clone()),
-            Self::Expired { bundle, .. } => Ok(BootstrapTrust::from_bundle(Arc::clone(bundle))),
+            Self::Expired { bundle, .. } | Self::Oidc(OidcCredentials { bundle, .. }) => {
+                Ok(BootstrapTrust::from_bundle(Arc::clone(bundle)))
+            }
         }
     }
 
@@ -106,10 +112,15 @@ impl JoinCredential {
                 key_of: svid.clone(),
                 pod: String::new(),
             }),
+            Self::Oidc(oidc) => Ok(JoinProof {
+                join_token: OIDC_TOKEN_PREFIX.to_owned()
+                    + &oidc.source.load().await.map_err(CertIssueError::TokenSource)?,
+                ..JoinProof::default()
+            }),
             Self::Pod(pod) => {
                 let read = crate::input::load_credential(&pod.token_file).await;
                 let path = pod.token_file.display();
-                let text = read.map_err(|error| CertIssueError::PodToken(format!("cannot read {path}: {error}")))?;
+                let text = read.map_err(|error| CertIssueError::TokenSource(format!("cannot read {path}: {error}")))?;
                 Ok(JoinProof {
                     join_token: text.trim().to_owned(),
                     pod: pod.stands_for.clone().unwrap_or_default(),
@@ -124,6 +135,7 @@ impl JoinCredential {
         match self {
             Self::Token { .. } | Self::Expired { .. } => ObtainIdentityError::Refused(reason.to_owned()),
             Self::Pod(_) => ObtainIdentityError::PodRefused(reason.to_owned()),
+            Self::Oidc(_) => ObtainIdentityError::OidcRefused(reason.to_owned()),
         }
     }
 }

@@ -9,8 +9,16 @@ use std::{
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
 
-use super::{ObtainIdentityOptions, PodCredentials};
-use crate::{identity::TrustDomain, model::RegionId, net::nodes::RegistryNodes, ops::ConfigSection};
+use super::{
+    ObtainIdentityOptions, PodCredentials,
+    oidc::{OidcCredentials, OidcTokenSource},
+};
+use crate::{
+    identity::{TrustBundle, TrustDomain},
+    model::RegionId,
+    net::nodes::RegistryNodes,
+    ops::ConfigSection,
+};
 
 /// The `[identity]` configuration section.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +33,10 @@ pub struct IdentityConfig {
     /// token. Requires `identity.anchors` (the region's root certificates as PEM), and `identity.trust_domain` if that
     /// differs from the region name. Default none.
     pub pod: Option<PodCredentials>,
+    /// `identity.oidc_token_file` or `identity.oidc_token_command`: the platform's OpenID Connect token, used instead of
+    /// a join token. Has the same requirements as `pod`. Default none.
+    #[doc(hidden)]
+    pub oidc: Option<OidcCredentials>,
 }
 
 /// The token file cannot be read.
@@ -40,11 +52,13 @@ impl IdentityConfig {
     #[must_use]
     pub fn read(file: &ConfigSection, data_dir: &Path, region: Option<&RegionId>) -> Self {
         let section = file.section("identity");
+        let trust = read_trust(&section, region);
         let settings = Self {
             directory: section.get_or("directory", data_dir.join("identity")),
             token_file: section.optional("token_file"),
             token: section.optional("token"),
-            pod: read_pod_credentials(&section, region),
+            pod: read_pod_credentials(&section, trust.clone()),
+            oidc: read_oidc_credentials(&section, trust),
         };
         let has_token = settings.token.is_some() || settings.token_file.is_some();
         if settings.token.is_some() && settings.token_file.is_some() {
@@ -53,6 +67,14 @@ impl IdentityConfig {
         if settings.pod.is_some() && has_token {
             let error = "cannot be combined with a join token; keep one of them";
             section.add_error("pod_token_file", error);
+        }
+        if settings.oidc.is_some() && (has_token || settings.pod.is_some()) {
+            let given = [
+                ("token", settings.token.is_some()),
+                ("pod_token_file", settings.pod.is_some()),
+            ];
+            let key = given.iter().find(|it| it.1).map_or("token_file", |it| it.0);
+            section.add_error(key, "cannot be combined with an OpenID Connect token; keep one of them");
         }
         section.finish_section();
         settings
@@ -76,6 +98,7 @@ impl IdentityConfig {
         };
         let mut obtain = ObtainIdentityOptions::new(Some(self.directory.clone()), token, nodes);
         obtain.pod = self.pod.clone();
+        obtain.oidc = self.oidc.clone();
         Ok(obtain)
     }
 
@@ -89,8 +112,10 @@ impl IdentityConfig {
     }
 }
 
-fn read_pod_credentials(section: &ConfigSection, region: Option<&RegionId>) -> Option<PodCredentials> {
-    let token_file = section.optional("pod_token_file");
+/// What a join token contains and a JWT does not: the region, its trust domain and its DER roots.
+type RegionTrust = (RegionId, TrustDomain, Vec<Vec<u8>>);
+
+fn read_trust(section: &ConfigSection, region: Option<&RegionId>) -> Option<RegionTrust> {
     let trust_domain = section.optional("trust_domain");
     let anchors = section.optional::<String>("anchors").map(|text| {
         let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
@@ -101,11 +126,35 @@ fn read_pod_credentials(section: &ConfigSection, region: Option<&RegionId>) -> O
     }
     // The caller reports a missing or invalid region, so add no second error here.
     let region = region?;
+    let trust_domain = trust_domain.or_else(|| TrustDomain::parse(region.as_str()).ok())?;
+    Some((region.clone(), trust_domain, anchors.unwrap_or_default()))
+}
+
+fn read_pod_credentials(section: &ConfigSection, trust: Option<RegionTrust>) -> Option<PodCredentials> {
+    let (token_file, (region, trust_domain, anchors)) = (section.optional("pod_token_file")?, trust?);
     Some(PodCredentials {
-        token_file: token_file?,
-        region: region.clone(),
-        trust_domain: trust_domain.or_else(|| TrustDomain::parse(region.as_str()).ok())?,
-        anchors: anchors.unwrap_or_default(),
+        token_file,
+        region,
+        trust_domain,
+        anchors,
         stands_for: None,
     })
+}
+
+fn read_oidc_credentials(section: &ConfigSection, trust: Option<RegionTrust>) -> Option<OidcCredentials> {
+    let file = section.optional("oidc_token_file").map(OidcTokenSource::File);
+    let command = section.optional("oidc_token_command").map(OidcTokenSource::Command);
+    if file.is_some() && command.is_some() {
+        section.add_error(
+            "oidc_token_file",
+            "cannot be combined with oidc_token_command; keep one of them",
+        );
+    }
+    let (source, (region, domain, anchors)) = (file.or(command)?, trust?);
+    let bundle = TrustBundle::new(domain, region, 0, anchors).ok();
+    let Some(bundle) = bundle.filter(|it| it.anchors().len() > 0).map(Into::into) else {
+        section.add_error("anchors", "must hold the region's roots, which verify the registry");
+        return None;
+    };
+    Some(OidcCredentials { source, bundle })
 }
