@@ -18,6 +18,7 @@ pub(crate) use inject::InjectArgs;
 pub(crate) use install::InstallArgs;
 pub(crate) use kind::{KindArgs, KindCommand};
 pub(crate) use local::{RunArgs, UpArgs};
+pub(crate) use login::LoginArgs;
 pub(crate) use migrate::MigrateArgs;
 pub(crate) use objects::{ApplyArgs, DeleteArgs, GetArgs, LintArgs, ObjectArgs, ObjectFileArgs, RollbackArgs};
 pub(crate) use operator::{
@@ -42,6 +43,7 @@ mod inject;
 mod install;
 mod kind;
 mod local;
+mod login;
 mod migrate;
 mod objects;
 mod operator;
@@ -210,6 +212,8 @@ pub(crate) enum CliCommand {
     /// Manage operator credentials for this region
     #[command(subcommand)]
     Operators(OperatorsCommand),
+    /// Get operator credentials for 12 hours through your identity provider
+    Login(LoginArgs),
     /// Ban a workload, account or operator here and in all peers, and close its connections
     #[command(subcommand)]
     Revoke(RevokeCommand),

@@ -93,6 +93,7 @@ pub(crate) async fn run(context: &CommandContext, command: CliCommand) -> CliRes
         CliCommand::Access(command) => security::access::run(context, command).await,
         CliCommand::Accounts { command } => security::accounts::run(context, command).await,
         CliCommand::Operators(command) => security::operators::run(context, command).await,
+        CliCommand::Login(args) => security::login::run(context, args).await,
         CliCommand::Revoke(command) => security::revoke::run(context, command).await,
         CliCommand::Peer(command) => catalog::peer::run(context, command).await,
         CliCommand::TrustDomains { command } => security::trust_domains::run(context, command).await,

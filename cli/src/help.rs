@@ -17,7 +17,10 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &str)] = &[
     ("Multi-Region", "peer export unexport exports what-if drill evacuate"),
     ("Monitoring", "status top slo events dashboard"),
     ("Troubleshooting", "doctor why tap trace"),
-    ("Security", "token accounts operators revoke access ca trust-domains"),
+    (
+        "Security",
+        "token accounts operators login revoke access ca trust-domains",
+    ),
     (
         "Daemon",
         "init registry gateway proxy controller shared-proxy egress-gateway cni capture reload drain",

@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod accounts;
 pub(crate) mod ca;
+pub(crate) mod login;
 pub(crate) mod operators;
 pub(crate) mod revoke;
 pub(crate) mod token;

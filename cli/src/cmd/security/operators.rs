@@ -105,7 +105,12 @@ fn describe_tenant_limit(id: &SpiffeId, role: &str, tenant: &TenantId) -> CliRes
 }
 
 /// Writes the same credential files as `registry init`.
-fn write_credentials(svid: &Svid, issued: &IssueReply, dir: &Path, registry: &[String]) -> anyhow::Result<()> {
+pub(super) fn write_credentials(
+    svid: &Svid,
+    issued: &IssueReply,
+    dir: &Path,
+    registry: &[String],
+) -> anyhow::Result<()> {
     // The response lists the local region's trust bundle first.
     let anchors = issued.bundles.first().map(|bundle| bundle.anchors.as_slice());
     let anchors = anchors.unwrap_or_default().iter();
