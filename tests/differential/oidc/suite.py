@@ -1,0 +1,179 @@
+"""Joins machines and logs people in with the tokens of the npm package `oidc-provider`."""
+
+import argparse
+import json
+import re
+import time
+from functools import partial
+from typing import Any
+
+import jwt
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from differential.checks import (
+    Groups,
+    add_check_arguments,
+    eventually,
+    expect,
+    expect_refusal,
+    list_findings,
+    run_checks,
+)
+from differential.mesh import SETUP_TIMEOUT_SECONDS, Process, fetch_page, require_tools
+from differential.oidc.site import Site, build_object, find_library
+
+
+def bind_machines(**more: object) -> dict[str, Any]:
+    claims = [{"claim": ["cloud", "project"], "value": "shop-prod"}]
+    grant = {"namespace": "shop", "serviceAccount": "pay", "nameClaim": ["cloud", "instance"]}
+    return build_object("OidcBinding", "pay", issuer="cloud", claims=claims, **grant, **more)
+
+
+def bind_group(group: str, **grant: str) -> dict[str, Any]:
+    return build_object("OidcBinding", group, issuer="cloud", claims=[{"claim": "groups", "value": group}], **grant)
+
+
+def wait_for_endpoints(site: Site, count: int) -> None:
+    def has_all() -> bool:
+        site.check_alive()
+        status, page = fetch_page(site.region.registry.admin, "/v1/services/pay.shop/endpoints")
+        return status == 200 and len(json.loads(page)["endpoints"]) == count
+
+    site.region.registry.process.wait_ready(has_all)
+
+
+def wait_for_log(process: Process, text: str) -> None:
+    process.wait_ready(lambda: text in process.log.read_text())
+
+
+def expect_login(site: Site, person: str, code: int, text: str, *options: str) -> str:
+    actual, output = site.log_in(person, *options)
+    assert actual == code and text in output, f"expected exit code {code} and {text!r}, got {actual}: {output}"
+    return output
+
+
+def check_fleet(site: Site) -> None:
+    site.start(bind_machines())
+    for number in range(50):
+        site.boot(f"vm-{number}")
+    wait_for_endpoints(site, 50)
+    audit = [line for line in site.region.registry.log.read_text().splitlines() if "joined with a platform" in line]
+    expect("machines in the audit log", len(set(re.findall(r"vm-\d+", str(audit)))), 50)
+    view = site.directory / "vm-0/view"
+    eventually("the view is saved", view.exists)
+    assert not re.search(b"Oidc|shop-prod|https://", view.read_bytes())
+
+
+def check_keys(site: Site) -> None:
+    site.start(bind_machines(), keys_down=True)
+    site.boot("early")
+    eventually("doctor reports no keys", lambda: "503" in str(list_findings(site, "oidc-issuer")))
+    site.change_provider(keys_down=False)
+    wait_for_endpoints(site, 1)
+    expect("findings", list_findings(site, "oidc-issuer"), [])
+
+    # The new key signs before the registry can know it, and the old one is withdrawn.
+    site.change_provider(kid="second")
+    for number in range(3):
+        site.boot(f"rotated-{number}")
+    wait_for_endpoints(site, 4)
+
+    # A restarted registry tries a fetch, and has only what it stored.
+    site.change_provider(keys_down=True)
+    site.kill(site.region.gateway)
+    site.region.registry.process.stop()
+    site.restart(site.region.registry)
+    eventually("doctor reports the outage", lambda: "last known keys" in str(list_findings(site, "oidc-issuer")))
+    wait_for_log(site.boot("during-outage"), "certificate issued")
+
+
+def check_refusals(site: Site) -> None:
+    site.start(bind_machines())
+    other = site.start_region("us")
+    misled = site.boot("misled", f'--set=registry=["127.0.0.1:{other.api}"]')
+    for process, text in [
+        (site.boot("project", project="other"), "claim cloud.project"),
+        (site.boot("audience", audience="https://other.example"), "claim aud"),
+        (site.boot("region", audience="isthmus:us"), "claim aud"),
+        (site.boot("id", instance="another"), "claim cloud.instance"),
+    ]:
+        code, log = process.wait(SETUP_TIMEOUT_SECONDS), process.log.read_text()
+        assert code and text in log and "shop-prod" not in log and "eyJ" not in log, log
+    wait_for_log(misled, "no registry node responded")
+    everyone = build_object(
+        "OidcBinding", "all", issuer="cloud", claims=[{"claim": "aud", "value": "cli"}], role="read"
+    )
+    expect_refusal(lambda: site.cli("eu", "lint", "-f", "-", stdin=json.dumps(everyone)), "every user")
+
+
+def check_renewal(site: Site) -> None:
+    site.start(bind_machines(renewWithToken=True), registry_toml='certificates.lifetime = "60s"')
+    machine = site.boot("vm")
+    wait_for_log(machine, "certificate renewed")
+    site.cli("eu", "delete", "oidcbinding", "pay")
+    wait_for_log(machine, "has no OidcBinding")
+
+
+def check_token_file(site: Site) -> None:
+    """A gateway outlasts a missing and an expired token, from an issuer with fixed keys."""
+    key, token = ec.generate_private_key(ec.SECP384R1()), site.directory / "token"
+    jwks = json.dumps({"keys": [jwt.algorithms.ECAlgorithm.to_jwk(key.public_key(), as_dict=True)]})
+    grant = {"namespace": "isthmus-system", "serviceAccount": "gateway"}
+    site.start(
+        build_object("OidcIssuer", "fixed", url="offline", jwks=jwks),
+        build_object("OidcBinding", "edge", issuer="fixed", claims=[{"claim": "sub", "value": "edge"}], **grant),
+    )
+    claims = {"iss": "offline", "sub": "edge", "aud": ["isthmus:eu"]}
+    with site.boot_gateway(token) as gateway:
+        wait_for_log(gateway, "no token from identity.oidc_token_file")
+        token.write_text(jwt.encode({**claims, "exp": 1}, key, "ES384"))
+        # Four refusals would end it.
+        gateway.wait_ready(lambda: gateway.log.read_text().count("has expired") >= 4)
+        token.write_text(jwt.encode({**claims, "exp": time.time() + 3600}, key, "ES384"))
+        wait_for_log(gateway, "certificate issued")
+
+
+def check_login(site: Site) -> None:
+    tenant = build_object("Tenant", "acme", namespaces=["shop"])
+    site.start(tenant, bind_group("sre", role="operate"), bind_group("shop", role="operate", tenant="acme"))
+    site.change_provider(groups={"ann": ["all", "sre"], "bob": ["shop"]})
+    eventually("findings", lambda: list_findings(site, "oidc-issuer"), [])
+    output = expect_login(site, "ann", 0, "sa/operator-operate")
+    expect_login(site, "bob", 0, "tenant/acme", "--device")
+    wait_for_log(site.region.registry.process, "ann@example.com")
+    assert "OidcBinding" in site.cli_as("ann", "get") and "Oidc" not in site.cli_as("bob", "get")
+    promotion = json.dumps(bind_group("all", role="administer"))
+    for person, text in [("ann", "role administer"), ("bob", "whole region")]:
+        expect_refusal(partial(site.cli_as, person, "apply", "-f", "-", stdin=promotion), text)
+        expect_refusal(partial(site.cli_as, person, "delete", "oidcissuer", "cloud"), text)
+    expect_refusal(lambda: site.cli("eu", "login", f"--to={site.roots.parent}"), "has other files")
+
+    site.change_provider(groups={"ann": ["all"]})
+    expect_login(site, "ann", 4, "claim groups")
+    site.change_provider(groups={"ann": ["sre", "shop"]})
+    expect_login(site, "ann", 4, "--binding")
+    expect_login(site, "ann", 0, "tenant/acme", "--binding=shop")
+    site.cli("eu", "revoke", "operator", re.findall(r"logged in as (\S+)", output)[0])
+    expect_login(site, "ann", 4, "revoked", "--binding=sre")
+
+
+GROUPS: Groups[Site] = {
+    "default": {
+        "renewal": check_renewal,
+        "keys": check_keys,
+        "login": check_login,
+        "refusals": check_refusals,
+        "file": check_token_file,
+        "fleet": check_fleet,
+    }
+}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    add_check_arguments(parser, GROUPS)
+
+
+def run(args: argparse.Namespace) -> int:
+    require_tools("curl", "node", "openssl")
+    find_library()
+    return run_checks(args, GROUPS, Site)
