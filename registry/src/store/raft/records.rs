@@ -2,7 +2,7 @@
 //! marker naming that entry.
 //!
 //! Applying does not wait for the database, because the log is durable and is replayed at startup. Changed keys are
-//! written together about once a second, with their latest values. The log is purged only up to what has been written.
+//! written together about twice a minute, with their latest values. The log is purged only up to what has been written.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,7 +23,8 @@ pub(crate) const RECORD_PREFIX: u8 = b'r';
 pub(crate) const MARKER: &[u8] = b"m/applied";
 pub(crate) const MEMBERSHIP: &[u8] = b"m/membership";
 /// How long catalog changes are buffered before a database write, and so roughly how much log is replayed at startup.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// Every write takes memory, even of an existing key: sled keeps its current segment, of up to 16 MiB, in a buffer.
+const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of dirty keys that triggers an early write.
 const KEYS_DUE: usize = 4 * 1024;
 /// Number of dirty keys at which applying waits for the database. A batch holds about 2 KB per key until it completes.
@@ -155,4 +156,29 @@ pub(crate) fn put_encoded_value(
 
 pub(crate) fn prefix_record_key(key: &[u8]) -> Vec<u8> {
     [&[RECORD_PREFIX], key].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_record_that_keeps_changing_is_rarely_written() {
+        let applied = Arc::new(AppliedState {
+            state: Arc::default(),
+            last: None,
+            at: Timestamp(0),
+            membership: Default::default(),
+        });
+        let (buffer, mut writes) = (CatalogWriteBuffer::default(), 0);
+        for _ in 0..100 {
+            buffer.mark_dirty(vec![b"lease".to_vec()], &applied).unwrap();
+            tokio::time::advance(Duration::from_secs(1)).await;
+            if buffer.flush_urgency() == FlushUrgency::Now {
+                buffer.discard();
+                writes += 1;
+            }
+        }
+        assert_eq!(writes, 3);
+    }
 }
