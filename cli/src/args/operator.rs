@@ -72,6 +72,18 @@ pub(crate) enum OperatorRole {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PeerCommand {
+    /// Peer regions that you operate: each with all others, or only with the hubs. Keeps existing peerings
+    Connect {
+        /// A name as for --in, context:NAME as for --context, or a path with a slash as for --credentials
+        #[arg(required = true, value_name = "REGION")]
+        regions: Vec<String>,
+        /// Peer the other regions only with this one; can be repeated, and hubs peer with each other
+        #[arg(long = "hub", value_name = "REGION")]
+        hubs: Vec<String>,
+        /// Show what would be done, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Create a token with which another region can join this one
     Token {
         /// Only this region may use the token [default: any]

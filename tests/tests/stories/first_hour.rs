@@ -1,6 +1,7 @@
 //! Runs the commands of the README and the tutorial as written, and checks their output. Only commands that need cargo,
 //! docker or kubectl are skipped. Any other code block that these tests cannot run fails them.
 
+mod peering;
 mod tutorial;
 
 use std::{

@@ -1,5 +1,6 @@
 //! `isthmus peer`: manages federated regions and the services imported from them.
 
+mod connect;
 mod same_mesh;
 
 use proto::admin::v1::{
@@ -15,8 +16,13 @@ use crate::{
 };
 
 pub(crate) async fn run(context: &CommandContext, command: PeerCommand) -> CliResult {
+    if let PeerCommand::Connect { regions, hubs, dry_run } = &command {
+        return Box::pin(connect::run(context, regions, hubs, *dry_run)).await;
+    }
     let client = context.connect_client().await?;
     match command {
+        // Handled above, because it has no single region.
+        PeerCommand::Connect { .. } => Ok(()),
         PeerCommand::Token { for_region, ttl } => {
             let request = CreatePeerTokenRequest {
                 ttl_seconds: ttl.as_secs().max(1),
