@@ -14,6 +14,7 @@ mod digest_update;
 mod direct;
 mod drill_run;
 mod effects;
+mod endpoint_counts;
 mod entry;
 mod finding;
 mod intern;

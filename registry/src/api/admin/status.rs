@@ -62,7 +62,7 @@ impl AdminHandler {
             peers,
             subscribers: context.list_subscribers(),
             services: state.service_count() as u64,
-            endpoints: state.all_endpoints().count() as u64,
+            endpoints: state.endpoint_counts().total(|it| it.all) as u64,
             unverified_endpoints: state.unverified_count() as u64,
             level: state.level(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -101,13 +101,11 @@ pub(super) fn list_ineffective_objects(context: &NodeContext) -> Vec<String> {
 
 /// Services that are down in all regions, excluding those stopped on purpose.
 pub(super) fn list_unavailable_services(state: &CatalogState) -> Vec<String> {
-    let names = state.services().map(|service| service.name);
-    let is_down = |name: &ServiceName| {
-        let states = || state.endpoints(name).map(|endpoint| endpoint.state);
-        let is_serving = |state| matches!(state, EndpointState::Ready | EndpointState::Serving);
-        states().any(|state| state == EndpointState::Unhealthy) && !states().any(is_serving)
+    let is_down = |name: &&ServiceName| {
+        let counts = || state.endpoint_counts().clusters(name).map(|(.., counts)| counts);
+        counts().all(|it| it.serving == 0) && counts().any(|it| it.unhealthy > 0)
     };
-    to_strings(names.filter(is_down))
+    to_strings(state.service_names().filter(is_down))
 }
 
 /// Nodes whose catalog differs from the leader's.

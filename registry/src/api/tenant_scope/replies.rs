@@ -1,15 +1,23 @@
 //! Removes what belongs to other tenants from status, events, taps and route explanations. Deterministic, no I/O.
 
-use mesh::model::Endpoint;
+use mesh::model::{RegionId, ServiceName};
 use proto::admin::v1 as pb;
 
 use super::TenantScope;
 
 impl TenantScope {
-    fn count_endpoints(&self, is_counted: impl Fn(&Endpoint) -> bool) -> u64 {
-        let all = self.state.all_endpoints();
-        all.filter(|it| self.owns_namespace(it.service.namespace().as_str()) && is_counted(it))
-            .count() as u64
+    fn own_service_names(&self) -> impl Iterator<Item = &ServiceName> {
+        let names = self.state.service_names();
+        names.filter(|name| self.owns_namespace(name.namespace().as_str()))
+    }
+
+    fn count_endpoints(&self, is_counted: impl Fn(&RegionId) -> bool) -> u64 {
+        let counts = self.state.endpoint_counts();
+        let clusters = self.own_service_names().flat_map(|name| counts.clusters(name));
+        clusters
+            .filter(|(region, ..)| is_counted(region))
+            .map(|(.., it)| u64::from(it.all))
+            .sum()
     }
 
     /// Keeps the region's nodes, peers and gateways. Fields that are not named here are withheld.
@@ -20,15 +28,12 @@ impl TenantScope {
         status.warnings.retain(|text| self.mentions_own(text));
         status.warnings.iter_mut().for_each(|text| self.redact(text));
         status.peers.iter_mut().for_each(|peer| self.filter_peer(peer));
-        let services = self.state.services();
         pb::Status {
             position: status.position,
             nodes: status.nodes,
             peers: status.peers,
             subscribers: status.subscribers,
-            services: services
-                .filter(|it| self.owns_namespace(it.name.namespace().as_str()))
-                .count() as u64,
+            services: self.own_service_names().count() as u64,
             endpoints: self.count_endpoints(|_| true),
             version: status.version,
             trust_domain: status.trust_domain,
@@ -41,7 +46,7 @@ impl TenantScope {
     }
 
     pub(crate) fn filter_peer(&self, peer: &mut pb::Peer) {
-        peer.imported_endpoints = self.count_endpoints(|it| it.locality.region.as_str() == peer.region);
+        peer.imported_endpoints = self.count_endpoints(|region| region.as_str() == peer.region);
         if let Some(import) = &mut peer.import {
             import.services.retain(|service| self.owns_service(service));
         }

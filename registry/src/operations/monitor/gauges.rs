@@ -55,7 +55,7 @@ impl GaugeUpdater {
     fn update_catalog_gauges(&self, state: &CatalogState) {
         let meters = &self.context.metrics;
         meters.services.set(state.service_count() as f64);
-        meters.endpoints.set(state.all_endpoints().count() as f64);
+        meters.endpoints.set(state.endpoint_counts().total(|it| it.all) as f64);
         meters.unverified.set(state.unverified_count() as f64);
         meters.exports.set(state.exports().count() as f64);
         let own = state.gateways().filter(|it| it.region == self.context.config.region);

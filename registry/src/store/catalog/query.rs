@@ -171,11 +171,17 @@ impl CatalogState {
         endpoints.any(|endpoint| self.is_own_region(&endpoint.locality.region) && !set.contains(endpoint))
     }
 
-    /// The size of every set that has an endpoint. Scans all endpoints.
+    /// The size of every set that has an endpoint. Scans the services that have such a set.
     #[must_use]
     pub fn direct_set_sizes(&self) -> BTreeMap<DirectSetKey, usize> {
         let mut sizes = BTreeMap::new();
-        for set in self.all_endpoints().filter_map(|it| DirectSetKey::from_endpoint(it)) {
+        let has_set = |name: &&ServiceName| self.endpoint_counts.clusters(name).any(|(.., it)| it.direct > 0);
+        let endpoints = self
+            .endpoints
+            .keys()
+            .filter(has_set)
+            .flat_map(|name| self.endpoints(name));
+        for set in endpoints.filter_map(|it| DirectSetKey::from_endpoint(it)) {
             *sizes.entry(set).or_default() += 1;
         }
         sizes

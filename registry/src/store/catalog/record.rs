@@ -298,6 +298,9 @@ impl CatalogState {
 
     /// Rebuilds the indexes and digests, which are not stored.
     fn rebuild_indexes(&mut self) {
+        for endpoint in self.endpoints.values().flat_map(|set| set.values()) {
+            self.endpoint_counts.insert(endpoint);
+        }
         for (name, probe) in &self.probes {
             self.virtual_v4
                 .insert(compute_virtual_ips(name, *probe)[0], name.clone());

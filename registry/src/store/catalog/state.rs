@@ -13,6 +13,7 @@ use mesh::{
     rules::oidc::OidcBinding,
 };
 
+use super::endpoint_counts::EndpointCountIndex;
 use super::{
     AccountGrant, AuthorityRecord, DigestCheckpoint, DivergenceFinding, DivergenceSubject, DrillRunRecord,
     FailoverDrill, GatewayLeaseRecord, LeaseHolderId, ObjectHistory, OidcIssuerRecord, PeerImportState, RootRotation,
@@ -77,6 +78,7 @@ pub struct CatalogState {
     pub(super) owners: OrdMap<Namespace, TenantId>,
     pub(super) digests: CatalogDigests,
     pub(super) texts: StringInterner,
+    pub(super) endpoint_counts: EndpointCountIndex,
 }
 
 impl CatalogState {
@@ -127,6 +129,16 @@ impl CatalogState {
     #[must_use]
     pub fn service_count(&self) -> usize {
         self.definitions.len()
+    }
+
+    /// The names of [`Self::services`], without the cost of merging definitions.
+    pub(crate) fn service_names(&self) -> impl Iterator<Item = &ServiceName> {
+        self.definitions.keys()
+    }
+
+    /// The regions that define a service, in order of name.
+    pub(crate) fn origins(&self, name: &ServiceName) -> impl Iterator<Item = &RegionId> {
+        self.definitions.get(name).into_iter().flat_map(OrdMap::keys)
     }
 
     /// Whether any region defines a service.
@@ -203,12 +215,16 @@ impl CatalogState {
     /// Number of endpoints, in all regions, that mass-loss protection keeps as unverified.
     #[must_use]
     pub fn unverified_count(&self) -> usize {
-        self.all_endpoints().filter(|endpoint| endpoint.unverified).count()
+        self.endpoint_counts.total(|it| it.unverified)
     }
 
     #[must_use]
     pub fn imported_endpoint_count(&self, peer: &RegionId) -> usize {
-        self.all_endpoints().filter(|one| one.locality.region == *peer).count()
+        self.endpoint_counts.in_region(peer)
+    }
+
+    pub(crate) fn endpoint_counts(&self) -> &EndpointCountIndex {
+        &self.endpoint_counts
     }
 
     /// Gateways of all regions.

@@ -22,10 +22,12 @@ pub(super) fn list_findings(context: &NodeContext, state: &CatalogState, view: &
     }
     // A region without any gateway has a finding of its own.
     if state.peers().next().is_some() && state.gateways().any(|it| it.region == config.region) {
-        let endpoints = state.exports().flat_map(|export| state.endpoints(&export.service));
-        let clusters: BTreeSet<_> = endpoints
-            .filter(|it| it.locality.region == config.region && !it.is_direct())
-            .map(|it| &it.cluster)
+        let counts = state
+            .exports()
+            .flat_map(|export| state.endpoint_counts().clusters(&export.service));
+        let clusters: BTreeSet<_> = counts
+            .filter(|(region, _, it)| **region == config.region && it.all > it.direct)
+            .map(|(_, cluster, _)| cluster)
             .collect();
         findings.extend(
             clusters

@@ -115,9 +115,14 @@ impl BatchTransaction<'_> {
     pub(super) fn put_endpoint(&mut self, endpoint: Endpoint) {
         let (key, id) = (RecordKey::for_endpoint(&endpoint), endpoint.id.clone());
         let set = self.state.endpoints.entry(endpoint.service.clone()).or_default();
-        if update_map_entry(set, &id, Some(endpoint)) {
-            self.mark_written(key);
+        if set.get(&id).is_some_and(|old| **old == endpoint) {
+            return;
         }
+        self.state.endpoint_counts.insert(&endpoint);
+        if let Some(replaced) = set.insert(id, Arc::new(endpoint)) {
+            self.state.endpoint_counts.remove(&replaced);
+        }
+        self.mark_written(key);
     }
 
     pub(super) fn remove_endpoint(&mut self, name: &ServiceName, id: &EndpointId) {
@@ -130,6 +135,7 @@ impl BatchTransaction<'_> {
         if set.is_empty() {
             self.state.endpoints.remove(name);
         }
+        self.state.endpoint_counts.remove(&removed);
         self.mark_written(RecordKey::for_endpoint(&removed));
     }
 

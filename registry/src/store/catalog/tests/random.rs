@@ -94,6 +94,14 @@ fn check_invariants(state: &CatalogState) {
             "{name}"
         );
     }
+    let mut recounted = crate::store::catalog::endpoint_counts::EndpointCountIndex::default();
+    state.all_endpoints().for_each(|endpoint| recounted.insert(endpoint));
+    assert_eq!(state.endpoint_counts, recounted);
+    assert_eq!(recounted.total(|it| it.all), state.all_endpoints().count());
+    assert_eq!(
+        state.unverified_count(),
+        state.all_endpoints().filter(|it| it.unverified).count()
+    );
     // Every service has a unique virtual IP.
     assert_eq!(state.probes.len(), state.definitions.len());
     assert_eq!(state.virtual_v4.len(), state.probes.len());
