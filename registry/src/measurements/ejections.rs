@@ -1,10 +1,7 @@
 //! Outlier ejections reported in proxy heartbeats, for `isthmus why`. Each node keeps those of its own proxies in
 //! memory for a minute and queries the other nodes on demand. They do not affect routing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use mesh::{
     model::{EndpointId, WorkloadId},
@@ -35,13 +32,13 @@ pub(crate) struct ProxyEjections {
 impl ProxyEjections {
     /// Removes what the proxy concluded from requests, for the endpoints that it no longer calls. Without requests it
     /// cannot see them recover, and repeats its last conclusion. It does keep testing connections.
-    pub(crate) fn remove_outdated(&mut self, called: &BTreeSet<&EndpointId>) {
+    pub(crate) fn remove_outdated(&mut self, is_called: impl Fn(&EndpointId) -> bool) {
         let mut report = decode_health_report(std::mem::take(&mut self.ids));
         report.retain(|id, condition| {
             matches!(
                 condition,
                 None | Some(EndpointCondition::Ejected(FailureKind::Connect | FailureKind::Lost))
-            ) || EndpointId::parse(id).is_ok_and(|id| called.contains(&id))
+            ) || EndpointId::parse(id).is_ok_and(|id| is_called(&id))
         });
         self.ids = encode_health_report(&report).collect();
     }
@@ -89,7 +86,7 @@ mod tests {
             proxy: WorkloadId::parse("web-1").unwrap(),
             ids: entries.split(' ').map(str::to_owned).collect(),
         };
-        report.remove_outdated(&[&EndpointId::parse("busy").unwrap()].into());
+        report.remove_outdated(|id| id.as_str() == "busy");
         assert_eq!(
             report.ids.join(" "),
             "busy gateway refused busy=diverted-stalled refused=ejected-connect"

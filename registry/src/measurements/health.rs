@@ -12,7 +12,10 @@ use mesh::{
 };
 use proto::admin::v1 as pb;
 
-use self::{evidence::EvidenceSource, measure::measure_region};
+use self::{
+    evidence::{EvidenceSource, RegionCoverage},
+    measure::measure_region,
+};
 pub(crate) use self::{measure::summarize_node, monitor::monitor_services};
 use crate::{
     measurements::observe::{health_cache::HealthMeasurements, traffic::HEALTH_WINDOW},
@@ -24,7 +27,9 @@ pub(crate) async fn assess_services(context: &NodeContext, service: Option<&Serv
     let measurements = measure_region(context, &mut NodeClients::default()).await;
     pb::ServiceHealthList {
         position: None,
-        services: assess_measurements(context, &measurements, service),
+        services: assess_measurements(context, &measurements, RegionCoverage::All, |_, name| {
+            service.is_none_or(|service| service == name)
+        }),
         over_ms: HEALTH_WINDOW.as_secs() * 1_000,
         measured_at_ms: measurements.measured_at.0,
         unanswered: measurements.unanswered.clone(),
@@ -45,15 +50,13 @@ pub(crate) async fn list_unreachable_gateways(context: &NodeContext) -> Vec<Stri
 fn assess_measurements(
     context: &NodeContext,
     measurements: &HealthMeasurements,
-    service: Option<&ServiceName>,
+    coverage: RegionCoverage,
+    is_selected: impl Fn(&EvidenceSource<'_>, &ServiceName) -> bool,
 ) -> Vec<pb::ServiceHealth> {
     let (state, view) = (context.replica.state(), context.views.load());
     let source = EvidenceSource::new(&state, &view, measurements, context.now());
-    let services: Vec<_> = match service {
-        Some(name) => state.service(name).into_iter().collect(),
-        None => state.services().collect(),
-    };
-    let assessed = services.iter().map(|service| assess_service(source.collect(service)));
+    let services = state.service_names().filter(|name| is_selected(&source, name));
+    let assessed = services.map(|name| assess_service(source.collect(name, coverage)));
     let mut assessed: Vec<_> = assessed.collect();
     sort_worst_first(&mut assessed);
     assessed

@@ -1,10 +1,11 @@
 //! Joins the catalog with the proxies' measurements into the evidence about each service. Deterministic, no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::{
-    health::ServiceEvidence,
-    model::{ClusterId, EndpointState, RegionId, Service, Timestamp, View},
+    health::{RegionEvidence, ServiceEvidence},
+    model::{ClusterId, EndpointState, RegionId, ServiceName, Timestamp, View},
+    rules::drill_effect::DrillAction,
 };
 
 use crate::{
@@ -23,6 +24,15 @@ pub(super) struct EvidenceSource<'a> {
     now: Timestamp,
     /// The clusters with a gateway that is ready and that no proxy has ejected.
     reachable_clusters: BTreeSet<(&'a RegionId, &'a ClusterId)>,
+    has_evacuation: bool,
+}
+
+/// The regions that the evidence about a service covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RegionCoverage {
+    All,
+    /// Leaves out the peers that are only a reserve, and about which nothing is reported. They have no problems.
+    Relevant,
 }
 
 fn accepts_requests(state: EndpointState) -> bool {
@@ -39,7 +49,10 @@ impl<'a> EvidenceSource<'a> {
         let gateways = state.gateways().filter(|gateway| {
             accepts_requests(gateway.state) && !measurements.conditions.contains_key(gateway.id.as_str())
         });
+        let mut effects = view.drill_effects(now);
         Self {
+            has_evacuation: view.overrides(now).next().is_some()
+                || effects.any(|(_, it)| matches!(it.action, DrillAction::Evacuate { .. })),
             state,
             view,
             measurements,
@@ -48,35 +61,73 @@ impl<'a> EvidenceSource<'a> {
         }
     }
 
-    pub(super) fn collect(&self, service: &Service) -> ServiceEvidence {
-        let requests = self.measurements.requests.get(&service.name);
-        let mut regions = requests.cloned().unwrap_or_default();
-        for origin in &service.origins {
-            regions.entry(origin.to_string()).or_default().is_origin = true;
+    /// Without requests, the only possible problem is a region that lacks a ready endpoint.
+    pub(super) fn may_have_problem(&self, service: &ServiceName) -> bool {
+        let clusters = self.state.endpoint_counts().clusters(service);
+        let mut regions = self
+            .state
+            .origins(service)
+            .chain(clusters.clone().map(|(region, ..)| region));
+        let is_served_in = |region| clusters.clone().any(|(other, _, it)| other == region && it.serving > 0);
+        self.measurements.requests.contains_key(service)
+            || !self.is_served_locally(service) && !regions.all(is_served_in)
+    }
+
+    fn is_served_locally(&self, service: &ServiceName) -> bool {
+        let mut clusters = self.state.endpoint_counts().clusters(service);
+        clusters.any(|(region, _, it)| Some(region) == self.state.region() && it.serving > 0)
+    }
+
+    /// Adds why proxies avoid endpoints. Reads only the reported ones, except during an evacuation.
+    fn add_avoided_endpoints(&self, service: &ServiceName, regions: &mut BTreeMap<String, RegionEvidence>) {
+        let ids = self.measurements.reported.get(service).into_iter().flatten();
+        let reported = ids.filter_map(|id| self.state.endpoint(service, id));
+        for endpoint in reported.filter(|it| accepts_requests(it.state)) {
+            let conditions = self.measurements.conditions.get(endpoint.id.as_str());
+            let region = regions.entry(endpoint.locality.region.to_string()).or_default();
+            region.conditions.extend(conditions.cloned());
         }
-        for endpoint in self.state.endpoints(&service.name) {
-            let name = &endpoint.locality.region;
-            let region = regions.entry(name.to_string()).or_default();
-            region.endpoints += 1;
-            if !accepts_requests(endpoint.state) {
+        for (name, cluster, counts) in self.state.endpoint_counts().clusters(service) {
+            if self.state.region() != Some(name) && !self.reachable_clusters.contains(&(name, cluster)) {
+                regions.entry(name.to_string()).or_default().without_gateway += counts.serving;
+            }
+        }
+        if self.has_evacuation {
+            for endpoint in self.state.endpoints(service).filter(|it| accepts_requests(it.state)) {
+                if let percent @ 1.. = self.view.evacuated_percent(endpoint, self.now) {
+                    let region = regions.entry(endpoint.locality.region.to_string()).or_default();
+                    region.evacuated_percents += u32::from(percent);
+                }
+            }
+        }
+    }
+
+    pub(super) fn collect(&self, service: &ServiceName, coverage: RegionCoverage) -> ServiceEvidence {
+        let mut regions = BTreeMap::new();
+        if let Some(requests) = self.measurements.requests.get(service) {
+            regions.clone_from(requests);
+            self.add_avoided_endpoints(service, &mut regions);
+        }
+        let covers_all = coverage == RegionCoverage::All || !self.is_served_locally(service);
+        let is_covered = |name: &RegionId, regions: &BTreeMap<String, RegionEvidence>| {
+            covers_all || self.state.region() == Some(name) || regions.contains_key(name.as_str())
+        };
+        for name in self.state.origins(service) {
+            if is_covered(name, &regions) {
+                regions.entry(name.to_string()).or_default().is_origin = true;
+            }
+        }
+        for (name, _, counts) in self.state.endpoint_counts().clusters(service) {
+            if !is_covered(name, &regions) {
                 continue;
             }
-            let before = if region.ready == 0 {
-                Some(0)
-            } else {
-                region.capacity_rps
-            };
-            let declared = before.filter(|_| endpoint.capacity_rps > 0);
-            region.capacity_rps = declared.map(|sum| sum + u64::from(endpoint.capacity_rps));
-            region.ready += 1;
-            // The rest matters only to a service with requests.
-            if requests.is_some() {
-                let conditions = self.measurements.conditions.get(endpoint.id.as_str());
-                region.conditions.extend(conditions.cloned());
-                let is_local = self.state.region() == Some(name);
-                let is_reachable = is_local || self.reachable_clusters.contains(&(name, &endpoint.cluster));
-                region.without_gateway += u32::from(!is_reachable);
-                region.evacuated_percents += u32::from(self.view.evacuated_percent(endpoint, self.now));
+            let region = regions.entry(name.to_string()).or_default();
+            region.endpoints += counts.all;
+            if counts.serving > 0 {
+                let before = region.capacity_rps.or((region.ready == 0).then_some(0));
+                let declared = before.filter(|_| counts.unlimited == 0);
+                region.capacity_rps = declared.map(|sum| sum + counts.capacity_rps);
+                region.ready += counts.serving;
             }
         }
         for status in self.state.region_statuses() {
@@ -86,7 +137,7 @@ impl<'a> EvidenceSource<'a> {
             }
         }
         ServiceEvidence {
-            service: service.name.to_string(),
+            service: service.to_string(),
             own_region: self.state.region().map(ToString::to_string).unwrap_or_default(),
             window: HEALTH_WINDOW,
             look_back: HEALTH_LOOK_BACK,
@@ -104,10 +155,13 @@ mod tests {
 
     use super::*;
     use crate::{
-        measurements::health::measure::add_node_report,
+        measurements::health::measure::{add_node_report, locate_reported_endpoints},
         store::catalog::{
-            CatalogCommand,
-            testing::{TestCatalog, build_workload_lease},
+            CatalogCommand, ImportSet,
+            testing::{
+                TestCatalog, build_endpoint, build_gateway, build_import_set, build_peer_record, build_service,
+                build_workload_lease, import_command, parse_id,
+            },
         },
     };
 
@@ -133,13 +187,97 @@ mod tests {
             };
             add_node_report(&mut measurements, report);
         }
+        locate_reported_endpoints(&mut measurements, None, &eu.state);
         let view = View::default();
         let source = EvidenceSource::new(&eu.state, &view, &measurements, Timestamp(0));
-        let health = assess_service(source.collect(&eu.state.services().next().unwrap()));
+        let health = assess_service(source.collect(&parse_id("pay.shop"), RegionCoverage::All));
         assert_eq!(
             health.problems.iter().map(describe_problem).collect::<Vec<_>>(),
             ["hanging in eu: 1 of 1 endpoints stopped responding and get only probes; us serves 100 %"]
         );
         assert_eq!(health.requests_per_second, 10.0);
+    }
+
+    #[test]
+    fn located_endpoints_are_remembered_while_they_are_reported() {
+        let mut eu = TestCatalog::new("eu");
+        let (_, ids) = eu.attach(build_workload_lease("pay-1", &["pay.shop"]));
+        let locate = |ids: &[String], previous: Option<&HealthMeasurements>, state: &CatalogState| {
+            let mut measurements = HealthMeasurements::default();
+            measurements
+                .conditions
+                .extend(ids.iter().map(|id| (id.clone(), vec![None])));
+            locate_reported_endpoints(&mut measurements, previous, state);
+            measurements
+        };
+        let first = locate(&ids, None, &eu.state);
+        assert_eq!(first.reported.len(), 1);
+        for state in [&eu.state, &CatalogState::default()] {
+            assert_eq!(locate(&ids, Some(&first), state).reported, first.reported);
+        }
+        assert!(locate(&[], Some(&first), &eu.state).reported.is_empty());
+    }
+
+    #[test]
+    fn leaving_out_idle_services_and_reserves_hides_no_problem() {
+        let (pay, view) = (parse_id("pay.shop"), View::default());
+        for case in 0..64 {
+            let [
+                is_local,
+                is_peer_ready,
+                has_gateway,
+                is_ejected,
+                has_requests,
+                is_routed,
+            ] = std::array::from_fn(|bit| case & (1 << bit) != 0);
+            let mut eu = TestCatalog::new("eu");
+            if is_local {
+                eu.attach(build_workload_lease("pay-1", &["pay.shop"]));
+            }
+            let (mut endpoint, gateway) = (build_endpoint("ep-us", "pay.shop", "us"), build_gateway("gw-us", "us"));
+            endpoint.cluster = gateway.cluster.clone();
+            if !is_peer_ready {
+                endpoint.state = EndpointState::Unhealthy;
+            }
+            let set = ImportSet {
+                services: vec![build_service("pay.shop", "us")],
+                endpoints: vec![endpoint],
+                gateways: Vec::from_iter(has_gateway.then_some(gateway)),
+                ..build_import_set(1, true)
+            };
+            eu.apply(vec![
+                CatalogCommand::PutPeer(build_peer_record("us")),
+                import_command("us", set),
+            ]);
+            let requests = Traffic {
+                service: "pay.shop".into(),
+                region: if is_routed { "eu" } else { "" }.into(),
+                classes: vec![100],
+                counts: vec![50],
+                failed: (!is_routed).then(|| ("no-endpoint".into(), 50)).into_iter().collect(),
+                ..Traffic::default()
+            };
+            let report = RecentTraffic {
+                local: Vec::from_iter(has_requests.then_some(requests)),
+                conditions: Vec::from_iter(is_ejected.then(|| "ep-us".into())),
+                ..RecentTraffic::default()
+            };
+            let mut measurements = HealthMeasurements::default();
+            add_node_report(&mut measurements, report);
+            locate_reported_endpoints(&mut measurements, None, &eu.state);
+
+            let source = EvidenceSource::new(&eu.state, &view, &measurements, Timestamp(0));
+            let [all, relevant] =
+                [RegionCoverage::All, RegionCoverage::Relevant].map(|it| assess_service(source.collect(&pay, it)));
+            assert_eq!(all.problems, relevant.problems, "{case}");
+            assert_eq!(
+                source.may_have_problem(&pay),
+                has_requests || !all.problems.is_empty(),
+                "{case}"
+            );
+            if is_local && has_gateway && !is_ejected {
+                assert_eq!(relevant.regions.len() + 1, all.regions.len(), "{case}");
+            }
+        }
     }
 }

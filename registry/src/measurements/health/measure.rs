@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mesh::{
     health::RegionEvidence,
+    model::EndpointId,
     route::report::decode_health_report,
     runtime::clock,
     traffic::{RequestStats, decode_report},
@@ -16,6 +17,7 @@ use crate::{
         cluster_rpc::{NodeClients, node_loads},
         context::NodeContext,
     },
+    store::catalog::CatalogState,
 };
 
 /// Measurements are reused for this long.
@@ -52,6 +54,8 @@ pub(super) async fn measure_region(context: &NodeContext, nodes: &mut NodeClient
         };
         add_node_report(&mut measurements, reply.recent.unwrap_or(legacy));
     }
+    let previous = cache.as_ref().map(|(_, previous)| &**previous);
+    locate_reported_endpoints(&mut measurements, previous, &context.replica.state());
     let measurements = Arc::new(measurements);
     *cache = Some((clock::now(), Arc::clone(&measurements)));
     measurements
@@ -91,6 +95,40 @@ pub(super) fn add_node_report(measurements: &mut HealthMeasurements, report: pb:
             if known.is_empty() || condition.is_some() && !known.contains(&condition) {
                 known.push(condition);
             }
+        }
+    }
+}
+
+/// Finds the service of each endpoint with a condition, which reports do not name. Searches the catalog only for those
+/// that `previous` lacks.
+pub(super) fn locate_reported_endpoints(
+    measurements: &mut HealthMeasurements,
+    previous: Option<&HealthMeasurements>,
+    state: &CatalogState,
+) {
+    let HealthMeasurements {
+        conditions, reported, ..
+    } = measurements;
+    let gateways: BTreeSet<_> = state.gateways().map(|gateway| gateway.id.as_str()).collect();
+    let ids = conditions.keys().filter(|id| !gateways.contains(id.as_str()));
+    let mut unknown: BTreeSet<_> = ids.filter_map(|id| EndpointId::parse(id).ok()).collect();
+    for (service, ids) in previous.iter().flat_map(|it| &it.reported) {
+        for id in ids.iter().filter(|id| conditions.contains_key(id.as_str())) {
+            unknown.remove(id);
+            reported.entry(service.clone()).or_default().push(id.clone());
+        }
+    }
+    if unknown.is_empty() {
+        return;
+    }
+    for service in state.service_names() {
+        let endpoints = state.endpoint_map(service);
+        let found: Vec<_> = match unknown.len() < endpoints.len() {
+            true => unknown.iter().filter(|id| endpoints.contains_key(*id)).collect(),
+            false => endpoints.keys().filter(|id| unknown.contains(*id)).collect(),
+        };
+        for id in found {
+            reported.entry(service.clone()).or_default().push(id.clone());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Assesses all services at an interval on every node, and records the result as events and metrics.
+//! Assesses the services that may have a problem, at an interval on every node, and records events and metrics.
 
 use std::{fmt::Write as _, sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use mesh::{health::is_dormant, ops::MetricsRegistry, runtime::clock};
 use parking_lot::Mutex;
 use proto::admin::v1 as pb;
 
-use super::{assess_measurements, measure::measure_region, transitions::IncidentTracker};
+use super::{assess_measurements, evidence::RegionCoverage, measure::measure_region, transitions::IncidentTracker};
 use crate::node::{cluster_rpc::NodeClients, context::NodeContext};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -34,7 +34,9 @@ pub(crate) async fn monitor_services(context: Arc<NodeContext>, metrics: Metrics
         let has_requests = !measurements.requests.is_empty();
         if has_requests || !incidents.is_empty() || revision != assessed_revision {
             assessed_revision = revision;
-            let services = assess_measurements(&context, &measurements, None);
+            let services = assess_measurements(&context, &measurements, RegionCoverage::Relevant, |source, name| {
+                source.may_have_problem(name) || incidents.is_open(&name.to_string())
+            });
             for event in incidents.update(&services, started.elapsed()) {
                 let events = &context.events;
                 events.record_health_event(event.kind, &event.service, event.text, context.now());

@@ -45,7 +45,12 @@ impl IncidentTracker {
         self.0.is_empty()
     }
 
-    /// Takes the assessment of all services, and returns the new events.
+    pub(super) fn is_open(&self, service: &str) -> bool {
+        let mut from = self.0.range((service.to_owned(), String::new())..);
+        from.next().is_some_and(|((name, _), _)| name == service)
+    }
+
+    /// Takes the assessment of all services that have a problem or an open incident, and returns the new events.
     pub(super) fn update(&mut self, services: &[pb::ServiceHealth], now: Duration) -> Vec<HealthEvent> {
         let mut events = Vec::new();
         for service in services {
@@ -74,10 +79,11 @@ impl IncidentTracker {
                 }));
             }
         }
+        let by_name: BTreeMap<_, _> = services.iter().map(|it| (&it.service, it)).collect();
         self.0.retain(|(name, region), incident| {
             let is_open = incident.seen_at + END_DELAY > now;
             if !is_open && !incident.announced.is_empty() {
-                let service = services.iter().find(|service| service.service == *name);
+                let service = by_name.get(name).copied();
                 let (kind, text) = incident.describe_end(service, region);
                 let service = name.clone();
                 events.push(HealthEvent { kind, service, text });

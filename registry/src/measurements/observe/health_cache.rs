@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mesh::{
     health::RegionEvidence,
-    model::{ServiceName, Timestamp},
+    model::{EndpointId, ServiceName, Timestamp},
     route::report::EndpointCondition,
 };
 use tokio::{sync::Mutex, time::Instant};
@@ -17,6 +17,8 @@ pub(crate) struct HealthMeasurements {
     pub(crate) requests: BTreeMap<ServiceName, BTreeMap<String, RegionEvidence>>,
     /// By endpoint or gateway ID. `None` means ejected for an unknown cause.
     pub(crate) conditions: BTreeMap<String, Vec<Option<EndpointCondition>>>,
+    /// The endpoints that have conditions, by service.
+    pub(crate) reported: BTreeMap<ServiceName, Vec<EndpointId>>,
     /// The API addresses of the nodes that did not respond.
     pub(crate) unanswered: Vec<String>,
 }

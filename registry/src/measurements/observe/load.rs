@@ -128,8 +128,7 @@ pub(crate) fn keep_current_reports(
     for report in reports {
         let names = services.get(report.proxy.as_str()).into_iter().flatten();
         let names: Vec<_> = names.filter_map(|name| ServiceName::parse(name).ok()).collect();
-        let endpoints = names.iter().flat_map(|name| state.endpoints(name));
-        report.remove_outdated(&endpoints.map(|endpoint| &endpoint.id).collect());
+        report.remove_outdated(|id| names.iter().any(|name| state.endpoint(name, id).is_some()));
     }
 }
 

@@ -86,8 +86,10 @@ pub(crate) fn remote_serving_region(state: &CatalogState, service: &ServiceName,
         return None;
     }
     // Never reveal a service's name to a region that does not have it.
-    let mut origins = state.service(service)?.origins.into_iter();
-    origins.find(|origin| is_nowhere || origin.as_str() == region)
+    match is_nowhere {
+        true => state.service(service)?.origins.into_iter().next(),
+        false => state.origins(service).find(|origin| origin.as_str() == region).cloned(),
+    }
 }
 
 /// Adds the finished requests of a report to a history.
