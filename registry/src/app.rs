@@ -203,7 +203,7 @@ async fn assemble_node(
         pod_directory: machine.pod_directory,
         redirects_pods: Default::default(),
         addresses: OnceLock::new(),
-        diagnose_permits: Semaphore::new(api::DIAGNOSES_MAX),
+        diagnose_permits: Arc::new(Semaphore::new(api::DIAGNOSES_MAX)),
     });
     let dns = serve_dns(&context, &metrics).await?;
     let addresses = bound.serve(&context, &metrics, &ready, dns)?;

@@ -82,7 +82,7 @@ pub(crate) struct NodeContext {
     /// The listener addresses, set once they are bound.
     pub(crate) addresses: OnceLock<Addresses>,
     /// Limits concurrent `Diagnose` calls.
-    pub(crate) diagnose_permits: Semaphore,
+    pub(crate) diagnose_permits: Arc<Semaphore>,
 }
 
 impl NodeContext {

@@ -6,7 +6,7 @@ mod dns;
 mod findings;
 mod reach;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use mesh::{
     model::Timestamp,
@@ -44,7 +44,9 @@ impl AdminHandler {
             bound: DIAGNOSES_MAX,
             wait: Duration::from_secs(2),
         };
-        let _slot = context.diagnose_permits.try_acquire().map_err(busy)?;
+        let slot = Arc::clone(&context.diagnose_permits)
+            .try_acquire_owned()
+            .map_err(busy)?;
         let reading = self.read_local().await?;
         let state = &reading.state;
         let (nodes, no_quorum, disk, dns, reach) = tokio::join!(
@@ -54,8 +56,10 @@ impl AdminHandler {
             dns::probe_dns(context.addresses.get().map(|bound| bound.dns), &context.config.dns),
             reach::probe_connectivity(context, state),
         );
-        let view = context.views.load();
-        let exported = policies::list_exported_services(&view);
+        let node = Arc::clone(context);
+        // The review continues if the caller leaves, so it keeps the permit.
+        let review = tokio::task::spawn_blocking(move || (review_catalog(&node), slot));
+        let (review, _slot) = review.await.map_err(|_| RegistryApiError::Unexpected)?;
         Ok(pb::NodeFacts {
             position: Some(reading.position),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -79,19 +83,10 @@ impl AdminHandler {
             contests: list_duplicate_ids(context),
             exports: state.exports().count() as u64,
             ready_gateways: count_ready_gateways(context, state) as u64,
-            overruled: list_overridden_services(context),
-            stalled: list_ineffective_objects(context),
-            unreadable: policies::list_unreadable_objects(context),
-            unmatched_selectors: policies::list_unmatched_selectors(context, state),
-            failover_denials: policies::list_failover_denials(&view, &exported),
-            deny_bypasses: policies::list_deny_bypasses(&view, &exported),
-            unknown_regions: policies::list_field_findings(&view, find_unknown_regions),
-            excluded_services: policies::list_field_findings(&view, find_excluded_services),
-            findings: findings::list_findings(context, state, &view),
-            unserved: list_unavailable_services(state),
-            enforcement_gaps: legacy_gaps::list_enforcement_gaps(context),
-            revocation_gaps: revocation_gaps::list_gaps(context, revocation_gaps::newest_revision(state)),
-            objectives: context.objectives.list(&view, context.now(), &context.traffic),
+            objectives: context
+                .objectives
+                .list(&context.views.load(), context.now(), &context.traffic),
+            ..review
         })
     }
 
@@ -144,4 +139,25 @@ fn list_duplicate_ids(context: &NodeContext) -> Vec<pb::Contest> {
         addresses: duplicate.addresses.into_iter().collect(),
     });
     rows.collect()
+}
+
+/// The facts that need a scan of the catalog. Blocks, for too long to share a thread with heartbeats and Raft.
+fn review_catalog(context: &NodeContext) -> pb::NodeFacts {
+    let (state, view) = (&context.replica.state(), context.views.load());
+    let exported = policies::ExportedServices::new(&view);
+    pb::NodeFacts {
+        overruled: list_overridden_services(context),
+        stalled: list_ineffective_objects(context),
+        unreadable: policies::list_unreadable_objects(context),
+        unmatched_selectors: policies::list_unmatched_selectors(context, state),
+        failover_denials: policies::list_failover_denials(&exported),
+        deny_bypasses: policies::list_deny_bypasses(&exported),
+        unknown_regions: policies::list_field_findings(&view, find_unknown_regions),
+        excluded_services: policies::list_field_findings(&view, find_excluded_services),
+        findings: findings::list_findings(context, state, &view),
+        unserved: list_unavailable_services(state),
+        enforcement_gaps: legacy_gaps::list_enforcement_gaps(context),
+        revocation_gaps: revocation_gaps::list_gaps(context, revocation_gaps::newest_revision(state)),
+        ..pb::NodeFacts::default()
+    }
 }

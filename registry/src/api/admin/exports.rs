@@ -92,8 +92,9 @@ impl AdminHandler {
         let export = state.export(service).map(|export| export_to_proto(export));
         // The view may not have this export yet.
         let (view, exported) = (self.context.views.load(), state.service(service));
-        let mut warnings = policies::list_failover_denials(&view, exported.as_ref().as_slice());
-        warnings.extend(policies::list_deny_bypasses(&view, exported.as_ref().as_slice()));
+        let exported = policies::ExportedServices::among(&view, exported.iter());
+        let mut warnings = policies::list_failover_denials(&exported);
+        warnings.extend(policies::list_deny_bypasses(&exported));
         Ok(pb::ExportChanged {
             position,
             export,

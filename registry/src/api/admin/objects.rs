@@ -343,7 +343,7 @@ fn cross_validate_objects(
     let mut gateways = GatewayReviewer::new(&preview.after);
     let workloads = LazyCell::new(|| WorkloadIndex::new(&preview.after));
     let ingresses = LazyCell::new(|| ingresses::list_ingresses(state));
-    let exported = LazyCell::new(|| policies::list_exported_services(&preview.after));
+    let exported = LazyCell::new(|| policies::ExportedServices::new(&preview.after));
     for step in steps {
         let parsed = step.object.as_ref().and_then(|object| preview.after.object(&object.id));
         let Some(parsed) = parsed else { continue };
@@ -351,10 +351,10 @@ fn cross_validate_objects(
             step.warn("spec", warning);
         }
         if matches!(parsed.rule, Spec::Policy(_)) {
-            if let Some(denial) = FailoverDenial::find(&preview.after, parsed, exported.iter().copied()) {
+            if let Some(denial) = FailoverDenial::find(&preview.after, parsed, exported.candidates(parsed)) {
                 step.warn("spec.rules", &denial.to_string());
             }
-            if let Some(bypass) = DenyBypass::find(&preview.after, parsed, exported.iter().copied()) {
+            if let Some(bypass) = DenyBypass::find(&preview.after, parsed, exported.candidates(parsed)) {
                 step.warn("spec.rules", &bypass.to_string());
             }
         }

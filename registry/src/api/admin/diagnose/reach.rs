@@ -16,8 +16,8 @@ use crate::{node::context::NodeContext, store::catalog::CatalogState};
 /// Timeout per probe: enough for a distant region, and shorter than the timeout of the client.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Limits on total and concurrent probes, sized for the largest supported region.
-const TARGETS_MAX: usize = 256;
-const CONCURRENCY_MAX: usize = 64;
+const TARGETS_MAX: usize = 512;
+const CONCURRENCY_MAX: usize = 128;
 
 /// A connectivity result to be filled in, and the server identity to expect. Without an identity, the probe checks only
 /// that the port is open.

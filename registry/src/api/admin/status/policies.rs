@@ -1,14 +1,14 @@
 //! Finds policies that are not enforced as written: those that this node or its proxies cannot parse, those that
 //! select no workload, and those that treat peers in a way that is probably not intended.
 
-use std::collections::BTreeMap;
+use std::{cell::OnceCell, collections::BTreeMap};
 
 use mesh::{
-    model::{ExportAudience, Service, View},
+    model::{Service, View},
     rules::{
         FieldFinding, ParsedObject,
         access::{
-            DenyBypass, FailoverDenial, WorkloadIndex,
+            DenyBypass, FailoverDenial, WorkloadIndex, same_mesh_domains,
             unreadable::{UnreadableFallback, describe_unreadable},
         },
     },
@@ -101,27 +101,76 @@ pub(crate) fn list_unmatched_selectors(context: &NodeContext, state: &CatalogSta
     unmatched.take(LISTED_MAX).collect()
 }
 
-/// The services whose clients can come from a peer.
-pub(crate) fn list_exported_services(view: &View) -> Vec<&Service> {
-    let services = view.services().filter_map(|(name, _)| Some(&**view.service(name)?.0));
-    services
-        .filter(|service| service.exported_to != ExportAudience::Nobody)
-        .collect()
+type ServicesByLabel<'a> = BTreeMap<(&'a str, &'a str), Vec<&'a Service>>;
+
+/// The services whose clients can come from a peer that is not the same mesh.
+pub(crate) struct ExportedServices<'a> {
+    view: &'a View,
+    all: Vec<&'a Service>,
+    /// By the labels of their local endpoints, so that not every policy is compared with every endpoint.
+    by_label: OnceCell<ServicesByLabel<'a>>,
+}
+
+impl<'a> ExportedServices<'a> {
+    pub(crate) fn new(view: &'a View) -> Self {
+        Self::among(
+            view,
+            view.services().filter_map(|(name, _)| Some(&**view.service(name)?.0)),
+        )
+    }
+
+    pub(crate) fn among(view: &'a View, services: impl Iterator<Item = &'a Service>) -> Self {
+        let same_mesh = same_mesh_domains(view);
+        let peers = Vec::from_iter(view.regions().filter(|it| !same_mesh.contains(&it.trust_domain)));
+        let exported = services.filter(|it| peers.iter().any(|peer| it.exported_to.includes(&peer.region)));
+        Self {
+            view,
+            all: exported.collect(),
+            by_label: OnceCell::new(),
+        }
+    }
+
+    /// Includes all services whose workloads a policy selects. Lazy, because most policies need none.
+    pub(crate) fn candidates(&self, parsed: &'a ParsedObject) -> impl Iterator<Item = &'a Service> {
+        parsed.rule.inbound_selector().into_iter().flat_map(|selector| {
+            let by_label = self.by_label.get_or_init(|| self.index_labels());
+            let lists = selector
+                .iter()
+                .map(|it| by_label.get(&it).map_or(&[][..], Vec::as_slice));
+            lists.min_by_key(|it| it.len()).unwrap_or(&self.all).iter().copied()
+        })
+    }
+
+    fn index_labels(&self) -> ServicesByLabel<'a> {
+        let mut by_label = ServicesByLabel::new();
+        for &service in &self.all {
+            let entry = self.view.entry_of(&service.name);
+            let endpoints = entry.into_iter().flat_map(|it| it.endpoints.values());
+            let local = endpoints.filter(|it| Some(&it.locality.region) == self.view.region());
+            for label in local.flat_map(|it| it.labels.iter()) {
+                let services = by_label.entry(label).or_default();
+                if services.last().is_none_or(|last| last.name != service.name) {
+                    services.push(service);
+                }
+            }
+        }
+        by_label
+    }
 }
 
 /// Policies that deny the clients that a failover sends to one of `services`, each with the fix.
-pub(crate) fn list_failover_denials(view: &View, services: &[&Service]) -> Vec<String> {
-    let denials = view.objects().filter_map(|parsed| {
-        let denial = FailoverDenial::find(view, parsed, services.iter().copied())?;
+pub(crate) fn list_failover_denials(services: &ExportedServices<'_>) -> Vec<String> {
+    let denials = services.view.objects().filter_map(|parsed| {
+        let denial = FailoverDenial::find(services.view, parsed, services.candidates(parsed))?;
         Some(format!("{} {denial}", parsed.object.id))
     });
     denials.take(LISTED_MAX).collect()
 }
 
 /// Policies that deny a local client of one of `services`, but not the same workload of a peer, each with the fix.
-pub(crate) fn list_deny_bypasses(view: &View, services: &[&Service]) -> Vec<String> {
-    let bypasses = view.objects().filter_map(|parsed| {
-        let bypass = DenyBypass::find(view, parsed, services.iter().copied())?;
+pub(crate) fn list_deny_bypasses(services: &ExportedServices<'_>) -> Vec<String> {
+    let bypasses = services.view.objects().filter_map(|parsed| {
+        let bypass = DenyBypass::find(services.view, parsed, services.candidates(parsed))?;
         Some(format!("{} {bypass}", parsed.object.id))
     });
     bypasses.take(LISTED_MAX).collect()
@@ -158,5 +207,55 @@ mod tests {
             merge_unreadable_reports(rows.into_iter()),
             [row("a", &[]), row("b", &["p", "q"])]
         );
+    }
+
+    #[test]
+    fn a_policy_is_compared_only_with_the_exported_services_that_have_its_label() {
+        use mesh::model::{CatalogUpdate, ExportAudience, Labels, ObjectId};
+
+        use crate::store::catalog::{CatalogCommand, testing::*};
+
+        let mut eu = TestCatalog::new("eu");
+        eu.apply_command(CatalogCommand::PutPeer(build_peer_record("us")));
+        for (id, service, app) in [
+            ("pay-1", "pay.shop", "pay"),
+            ("pay-2", "pay.shop", "pay"),
+            ("cart-1", "cart.shop", "cart"),
+            ("own-1", "own.shop", "own"),
+        ] {
+            let mut lease = build_workload_lease(id, &[service]);
+            lease.labels = Labels::from_iter([("app".to_owned(), app.to_owned())]);
+            eu.attach(lease);
+        }
+        eu.apply(
+            ["pay.shop", "cart.shop"]
+                .map(|it| export_command(it, ExportAudience::Everybody))
+                .into(),
+        );
+        let view = View::default().with_update(CatalogUpdate {
+            region: parse_id("eu"),
+            held: build_import_set(1, true).held,
+            full: true,
+            upserts: eu.state.keys().filter_map(|key| eu.state.resource(&key)).collect(),
+            removed: Vec::new(),
+            committed_at: None,
+        });
+        for (app, expected) in [(Some("pay"), "pay"), (Some("own"), ""), (None, "cart pay")] {
+            let mut body = serde_json::json!({"apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy",
+                "metadata": {"name": "one", "namespace": "shop"}, "spec": {}});
+            if let Some(app) = app {
+                body["spec"]["selector"]["matchLabels"]["app"] = app.into();
+            }
+            let mut object = build_config_object("one", "eu");
+            object.id = ObjectId::new("AuthorizationPolicy", parse_id("shop"), "one", parse_id("eu")).unwrap();
+            object.body = body.to_string().into();
+            let parsed = ParsedObject::parse(object);
+            let names = Vec::from_iter(
+                ExportedServices::new(&view)
+                    .candidates(&parsed)
+                    .map(|it| it.name.name()),
+            );
+            assert_eq!(names.join(" "), expected);
+        }
     }
 }
