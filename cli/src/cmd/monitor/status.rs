@@ -17,6 +17,9 @@ use crate::{
     render::{TextTable, format_millis, pluralize, suggest_next},
 };
 
+/// Maximum subscribers listed. Of more, those that lag most come first.
+const SUBSCRIBERS_MAX: usize = 50;
+
 /// The output of `isthmus status`.
 #[derive(Serialize)]
 struct StatusReport {
@@ -80,7 +83,12 @@ fn render_status(StatusReport { status, health }: &StatusReport) -> String {
     text += &(build_node_table(status).render_or("no nodes") + "\n");
     text += &(peer::build_peer_table(&status.peers).render_or("no peers\n") + "\n");
     text += &(build_gateway_table(status).render_or("no gateways\n") + "\n");
-    text += &build_subscriber_table(status).render_or("no subscribers on this node\n");
+    let mut subscribers = build_subscriber_table(status);
+    let omitted = subscribers.truncate(SUBSCRIBERS_MAX);
+    text += &subscribers.render_or("no subscribers on this node\n");
+    if omitted > 0 {
+        text += &format!("and {omitted} more; --output json lists all\n");
+    }
     text += &health::format_problem_lines(health.iter().flat_map(|health| &health.services));
     for warning in &status.warnings {
         text += &format!("\n! {warning}");
@@ -130,7 +138,11 @@ pub(crate) fn build_gateway_table(status: &Status) -> TextTable {
 
 pub(crate) fn build_subscriber_table(status: &Status) -> TextTable {
     let mut table = TextTable::new("SUBSCRIBER | REVISION | LAG");
-    for subscriber in &status.subscribers {
+    let mut subscribers = Vec::from_iter(&status.subscribers);
+    if subscribers.len() > SUBSCRIBERS_MAX {
+        subscribers.sort_by_key(|it| std::cmp::Reverse(it.lag_ms));
+    }
+    for subscriber in subscribers {
         let revision = subscriber.acknowledged_revision;
         table.add_row(&[&subscriber.name, &revision, &format_millis(subscriber.lag_ms)]);
     }
@@ -203,5 +215,15 @@ mod tests {
         assert!(row("2 ").contains("voter") && row("2 ").contains("down"), "{text}");
         assert!(text.contains("! node 2 is down"), "{text}");
         assert!(text.ends_with("next: isthmus doctor"), "{text}");
+    }
+
+    #[test]
+    fn of_many_subscribers_those_that_lag_most_are_listed() {
+        let mut status = Status::default();
+        status.subscribers.resize_with(4_000, Default::default);
+        let last = status.subscribers.last_mut().unwrap();
+        (last.name, last.lag_ms) = ("proxy/slow".into(), 900);
+        let text = render_status(&StatusReport { status, health: None });
+        assert!(text.contains("proxy/slow") && text.contains("and 3950 more"), "{text}");
     }
 }
