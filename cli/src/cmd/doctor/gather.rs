@@ -18,7 +18,7 @@ use proto::admin::v1::{
 use crate::{
     args::GlobalOptions,
     cmd::{
-        failover::what_if::predict_region,
+        failover::what_if::{explain_skipped_prediction, predict_region},
         monitor::{events::fetch_events, health::fetch_health_if_supported},
     },
     connect::{RegistryAdminClient, find_registry_addresses, load_credentials, load_fallback_addresses, rpc},
@@ -51,6 +51,8 @@ pub(super) struct DoctorInputs {
     pub(super) status_warnings: Vec<String>,
     /// What would happen if this region's endpoints were down. `None` without peers or a quorum.
     pub(super) outage: Option<Prediction>,
+    /// Why `outage` was not requested.
+    pub(super) outage_skipped: Option<String>,
 }
 
 #[derive(Debug)]
@@ -134,6 +136,7 @@ pub(super) async fn collect_doctor_inputs(global: &GlobalOptions) -> CliResult<D
         drills: None,
         status_warnings: Vec::new(),
         outage: None,
+        outage_skipped: None,
     };
     if let Some(identity) = identity {
         Box::pin(add_region_reports(&mut inputs, &identity, global.timeout)).await;
@@ -159,10 +162,13 @@ async fn add_region_reports(inputs: &mut DoctorInputs, identity: &LocalIdentity,
                 let status = rpc!(client.get_status(StatusRequest::default()))
                     .await
                     .unwrap_or_default();
-                inputs.status_warnings = status.warnings;
-                if let Some(position) = status.position.filter(|_| !status.peers.is_empty()) {
-                    inputs.outage = predict_region(&client, &position.region, 0).await.ok();
+                if let Some(position) = status.position.as_ref().filter(|_| !status.peers.is_empty()) {
+                    inputs.outage_skipped = explain_skipped_prediction(&status);
+                    if inputs.outage_skipped.is_none() {
+                        inputs.outage = predict_region(&client, &position.region, 0).await.ok();
+                    }
                 }
+                inputs.status_warnings = status.warnings;
             }
             CliResult::Ok(health)
         };

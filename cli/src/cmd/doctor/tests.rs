@@ -104,6 +104,7 @@ fn build_doctor_inputs(probes: Vec<NodeProbe>) -> DoctorInputs {
         events: Vec::new(),
         drills: None,
         outage: None,
+        outage_skipped: None,
     }
 }
 

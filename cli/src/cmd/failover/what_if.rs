@@ -60,6 +60,15 @@ fn build_request(args: WhatIfArgs) -> CliResult<pb::WhatIfRequest> {
     Ok(pb::WhatIfRequest { scope, percent })
 }
 
+/// Says why a prediction for all services is made only on request, if the catalog is that large.
+pub(crate) fn explain_skipped_prediction(status: &pb::Status) -> Option<String> {
+    /// A prediction for this many takes about a second of CPU, here and in each peer.
+    const ENDPOINTS_MAX: u64 = 100_000;
+    let region = &status.position.as_ref()?.region;
+    let command = format!("isthmus what-if down --region {region} --service NAME");
+    (status.endpoints > ENDPOINTS_MAX).then(|| format!("too many endpoints to predict all services; run `{command}`"))
+}
+
 /// Predicts the evacuation of `percent` of a whole region, or with 0 its outage.
 pub(crate) async fn predict_region(
     client: &RegistryAdminClient,

@@ -7,7 +7,7 @@ use proto::admin::v1::{EndpointScope, PredictedLoad, Prediction, ServicePredicti
 use serde::Deserialize;
 
 use crate::{
-    cmd::failover::what_if::{list_distinct_problems, would_not_fail_over},
+    cmd::failover::what_if::{explain_skipped_prediction, list_distinct_problems, would_not_fail_over},
     connect::rpc,
     dashboard::{
         frame::PageContext,
@@ -83,6 +83,10 @@ async fn render_prediction_section(context: &PageContext, query: &ScopeFields, m
     ];
     let parts = parts.iter().filter(|(_, name)| !name.is_empty());
     let title = join_items(parts.map(|(kind, name)| format!("{kind}{name}")), " in ");
+    let title = format!("If {title} failed now");
+    if let Some(reason) = explain_skipped_prediction(&context.status).filter(|_| scope.service.is_empty()) {
+        return page::render_section(&title, &html! { p.weak { (reason) } });
+    }
     let request = WhatIfRequest {
         scope: Some(scope),
         percent: 0,
@@ -93,7 +97,7 @@ async fn render_prediction_section(context: &PageContext, query: &ScopeFields, m
         Err(failure) if failure.exit == CliExitCode::Failed => page::render_unavailable("a prediction", &failure),
         Err(failure) => page::render_error(&failure),
     };
-    page::render_section(&format!("If {title} failed now"), &content)
+    page::render_section(&title, &content)
 }
 
 /// A service without load is not proven by a prediction, so it has no data.

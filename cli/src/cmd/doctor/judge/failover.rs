@@ -9,6 +9,9 @@ use crate::cmd::failover::what_if::list_distinct_problems;
 
 /// Reads the prediction for an outage of this region. Yields nothing for a service that simply runs nowhere else.
 pub(super) fn check_failover(case: &DiagnosisContext<'_>, findings: &mut DoctorCheckFindings) {
+    if let Some(reason) = &case.inputs.outage_skipped {
+        findings.add_unknown(reason);
+    }
     let mut confined: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for service in case.inputs.outage.iter().flat_map(|it| &it.services) {
         let (name, problems) = (&service.service, list_distinct_problems(service));

@@ -74,3 +74,19 @@ fn only_rules_that_end_failover_by_accident_are_warnings() {
         assert_eq!(found.map(|it| it.level), expected, "{cause} {rule}");
     }
 }
+
+#[test]
+fn failover_is_unknown_in_a_catalog_that_is_too_large_to_predict() {
+    for (endpoints, expected) in [(100_000, None), (100_001, Some(FindingSeverity::Unknown))] {
+        let facts = build_healthy_node_facts(1, 1);
+        let status = proto::admin::v1::Status {
+            endpoints,
+            position: facts.position.clone(),
+            ..Default::default()
+        };
+        let mut inputs = build_doctor_inputs(vec![build_responding_node(facts, 0)]);
+        inputs.outage_skipped = crate::cmd::failover::what_if::explain_skipped_prediction(&status);
+        let found = run_doctor_checks(&inputs).into_iter().find(|it| it.check == "failover");
+        assert_eq!(found.map(|it| it.level), expected);
+    }
+}
