@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mesh::{
     identity::APPLICATION_UNIT,
-    net::grpc::{CertificateExpiry, GrpcCaller},
+    net::grpc::{CertificateExpiry, CertificateStart, GrpcCaller},
     runtime::clock,
 };
 use proto::registry::v1::{self as pb, application_certificates_server::ApplicationCertificates};
@@ -48,6 +48,8 @@ impl ApplicationCertificateApi {
             });
         };
         remaining_certificate_lifetime(CertificateExpiry::from_request(request), now)?;
+        let start = request.extensions().get::<CertificateStart>().map(|start| start.0);
+        super::oidc::check_application_certificate(&state, id, start.unwrap_or_default())?;
         let (csr, lifetime) = (&request.get_ref().csr, self.0.config.certificates.lifetime);
         let mut subject = CertificateSubject::new(id, Some(name));
         subject.unit = Some(APPLICATION_UNIT);

@@ -78,6 +78,21 @@ pub(super) fn check_self_renewal(context: &NodeContext, id: &SpiffeId, not_befor
     }
 }
 
+/// Fails if a new certificate for the application would prolong access that has been ended.
+pub(super) fn check_application_certificate(
+    state: &CatalogState,
+    id: &SpiffeId,
+    not_before: Timestamp,
+) -> Result<(), OidcError> {
+    let account = id
+        .workload()
+        .map(|(namespace, name)| WorkloadAccount { namespace, name });
+    match account.is_some_and(|it| state.has_lost_token_binding(&it, not_before)) {
+        true => Err(OidcError::TokenRequired),
+        false => Ok(()),
+    }
+}
+
 pub(super) fn find_login_options(state: &CatalogState, asked: &str) -> ApiResult<pb::LoginOptions> {
     let offered = || {
         state

@@ -35,9 +35,19 @@ impl CatalogState {
 
     /// Whether a certificate cannot renew itself: its account has a binding with `renewWithToken`, or had one then.
     pub(crate) fn renewal_needs_token(&self, account: &WorkloadAccount, not_before: Timestamp) -> bool {
-        let mut accounts = self.oidc_bindings.values().filter_map(|it| token_only_account(it));
-        accounts.any(|it| it == *account)
-            || self.cutoff(CredentialCutoff::TokenBindingEnded(account)) >= Some(not_before.plus(BACKDATING_MIN))
+        self.has_token_binding(account) || self.has_lost_token_binding(account, not_before)
+    }
+
+    /// Whether a certificate is its holder's last, because the binding with `renewWithToken` is gone.
+    pub(crate) fn has_lost_token_binding(&self, account: &WorkloadAccount, not_before: Timestamp) -> bool {
+        let ended_at = self.cutoff(CredentialCutoff::TokenBindingEnded(account));
+        ended_at >= Some(not_before.plus(BACKDATING_MIN)) && !self.has_token_binding(account)
+    }
+
+    fn has_token_binding(&self, account: &WorkloadAccount) -> bool {
+        self.oidc_bindings
+            .values()
+            .any(|it| token_only_account(it).as_ref() == Some(account))
     }
 }
 

@@ -97,6 +97,7 @@ fn removing_a_binding_does_not_let_its_certificates_renew_themselves() {
     world.apply_command(CatalogCommand::RaiseLevel(LEVEL));
     world.apply_command(set_binding("pay", Some(sample_binding())));
     assert!(world.state.renewal_needs_token(&account, Timestamp(0)));
+    assert!(!world.state.has_lost_token_binding(&account, Timestamp(0)));
     assert!(!world.state.renewal_needs_token(&parse_id("shop/cart"), Timestamp(0)));
     world.apply_command(set_binding("pay", None));
     let removed_at = world
