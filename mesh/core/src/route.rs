@@ -4,6 +4,7 @@
 
 mod client;
 mod cluster_ip;
+mod delivery;
 mod egress;
 pub mod eject;
 mod evidence;
@@ -26,6 +27,8 @@ pub mod what_if;
 
 pub use client::{ClientAttributes, LiveClient};
 pub use cluster_ip::{build_cluster_ip_entry, may_dial_cluster_ip, may_require_mutual_tls};
+#[doc(hidden)]
+pub use delivery::{Recipients, RuleDelivery};
 pub use egress::{
     AuthServiceEgress, EGRESS_GATEWAY_PORT, EgressAddressFilter, EgressGatewayError, EgressGatewayRoutes,
     EgressGatewayTarget, EgressRoutes, EgressRoutesCache, ExternalRoute,
@@ -58,3 +61,5 @@ pub use tier::{TierKey, rank_peer_region, sort_peer_regions};
 
 #[doc(hidden)]
 pub use crate::compat::route::*;
+#[doc(hidden)]
+pub use crate::view::summary::{RuleFact, RuleSummary};

@@ -3,92 +3,31 @@
 
 mod changes;
 mod drills;
+mod entry;
 mod guardrails;
 mod local_services;
 mod namespace_index;
+mod packed;
 mod replaced;
 pub(crate) mod scope;
+pub(crate) mod summary;
 mod trust;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use imbl::OrdMap;
 
-use self::{namespace_index::NamespaceIndex, replaced::PreSnapshotObjects};
+pub use self::entry::{EndpointCoverage, ServiceEntry};
+use self::{namespace_index::NamespaceIndex, packed::PackedServices, replaced::PreSnapshotObjects};
 use crate::{
     model::{
-        CatalogResource, CatalogUpdate, ClusterId, Cursor, Endpoint, EndpointId, ForeignTrustDomain, Gateway,
-        GatewayId, Labels, Namespace, ObjectId, OverrideId, RegionId, RegionStatus, ResourceKey, Service, ServiceName,
+        CatalogResource, CatalogUpdate, ClusterId, ConfigObject, Cursor, Endpoint, EndpointId, ForeignTrustDomain,
+        Gateway, GatewayId, Namespace, ObjectId, OverrideId, RegionId, RegionStatus, ResourceKey, Service, ServiceName,
         Tenant, TenantId, Timestamp, TrafficOverride,
     },
-    rules::{ParsedObject, RouteSet, ServiceSelectorSpec, Spec, personal_data},
+    rules::{ParsedObject, RouteSet, ServiceSelectorSpec, Spec},
     spiffe::{RevocationSet, TrustBundle, TrustDomain},
 };
-
-/// A service with its endpoints.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ServiceEntry {
-    /// The service's definition. `None` if endpoints arrived without one; such a service does not resolve.
-    pub service: Option<Arc<Service>>,
-    /// The service's endpoints, ordered by ID. Empty if the view does not load them; see [`View::holds_endpoints_of`].
-    pub endpoints: OrdMap<EndpointId, Arc<Endpoint>>,
-    /// Configuration objects that apply to the service.
-    pub rulings: OrdMap<ObjectId, Arc<ParsedObject>>,
-}
-
-impl ServiceEntry {
-    /// Returns a copy with only the endpoints that have all of `labels`.
-    #[must_use]
-    pub fn subset(&self, labels: &Labels) -> Self {
-        let endpoints = self
-            .endpoints
-            .iter()
-            .filter(|(_, endpoint)| endpoint.labels.has_all(labels));
-        let endpoints = endpoints.map(|(id, endpoint)| (id.clone(), Arc::clone(endpoint)));
-        Self {
-            endpoints: endpoints.collect(),
-            ..self.clone()
-        }
-    }
-
-    /// Whether any endpoint is tagged as handling personal data.
-    #[must_use]
-    pub fn has_personal_data(&self) -> bool {
-        let mut values = self.endpoints.values().map(|it| it.labels.get(personal_data::KEY));
-        values.any(personal_data::is_tagged)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.service.is_none() && self.endpoints.is_empty() && self.rulings.is_empty()
-    }
-}
-
-/// The services whose endpoints a view contains.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum EndpointCoverage {
-    /// All services.
-    #[default]
-    All,
-    /// Only these services. The endpoints of others are unknown, not absent.
-    Of(Arc<BTreeSet<ServiceName>>),
-}
-
-impl EndpointCoverage {
-    fn includes(&self, name: &ServiceName) -> bool {
-        match self {
-            Self::All => true,
-            Self::Of(names) => names.contains(name),
-        }
-    }
-
-    fn ptr_eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::All, Self::All) => true,
-            (Self::Of(one), Self::Of(other)) => Arc::ptr_eq(one, other),
-            _ => false,
-        }
-    }
-}
 
 /// A subscriber's immutable snapshot of the catalog at one revision.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -97,6 +36,8 @@ pub struct View {
     cursor: Cursor,
     coverage: EndpointCoverage,
     services: OrdMap<ServiceName, Arc<ServiceEntry>>,
+    /// These are in neither `services` nor `by_virtual_ip`.
+    packed: PackedServices,
     by_virtual_ip: OrdMap<IpAddr, Arc<Service>>,
     by_cluster_ip: OrdMap<IpAddr, Arc<ServiceSelectorSpec>>,
     gateways: OrdMap<GatewayId, Arc<Gateway>>,
@@ -122,6 +63,7 @@ pub struct View {
     /// The guardrail exceptions that expire at this time or later are in effect.
     next_exception_expiry: Option<Timestamp>,
     replaced: PreSnapshotObjects,
+    summaries: OrdMap<Namespace, Arc<ConfigObject>>,
 }
 
 impl View {
@@ -140,14 +82,14 @@ impl View {
     /// Looks up a service that has a definition.
     #[must_use]
     pub fn service(&self, name: &ServiceName) -> Option<(&Arc<Service>, &Arc<ServiceEntry>)> {
-        let entry = self.services.get(name)?;
+        let entry = self.entry_of(name)?;
         Some((entry.service.as_ref()?, entry))
     }
 
     /// Looks up a service's entry, even if it has no definition.
     #[must_use]
     pub fn entry_of(&self, name: &ServiceName) -> Option<&Arc<ServiceEntry>> {
-        self.services.get(name)
+        self.services.get(name).or_else(|| self.packed.entry(name))
     }
 
     #[must_use]
@@ -178,18 +120,14 @@ impl View {
     /// The service that owns a virtual address.
     #[must_use]
     pub fn service_by_virtual_ip(&self, address: IpAddr) -> Option<&ServiceName> {
-        self.by_virtual_ip.get(&address).map(|service| &service.name)
+        let known = self.by_virtual_ip.get(&address).map(|service| &service.name);
+        known.or_else(|| self.packed.name_at(address))
     }
 
     /// Looks up the Kubernetes Service with this local cluster IP, whether or not it is in the mesh.
     #[must_use]
     pub fn selector_by_cluster_ip(&self, address: IpAddr) -> Option<&ServiceSelectorSpec> {
         self.by_cluster_ip.get(&address).map(AsRef::as_ref)
-    }
-
-    /// All services, by namespace and name.
-    pub fn services(&self) -> impl Iterator<Item = (&ServiceName, &Arc<ServiceEntry>)> {
-        self.services.iter()
     }
 
     /// The east-west gateways that lead into a cluster, healthy or not.
@@ -273,6 +211,7 @@ impl View {
             .objects()
             .flat_map(|parsed| parsed.last_good_version().into_iter().chain([&parsed.object]));
         services
+            .chain(self.packed.definitions().map(CatalogResource::Service))
             .chain(clone_records(&self.gateways).map(CatalogResource::Gateway))
             .chain(clone_records(&self.foreign_domains).map(CatalogResource::ForeignDomain))
             .chain(clone_records(&self.bundles).map(CatalogResource::Bundle))
@@ -280,6 +219,7 @@ impl View {
             .chain(clone_records(&self.tenants).map(CatalogResource::Tenant))
             .chain(clone_records(&self.overrides).map(CatalogResource::Override))
             .chain(clone_records(&self.regions).map(CatalogResource::Region))
+            .chain(clone_records(&self.summaries).map(CatalogResource::Object))
             .chain(objects.cloned().map(CatalogResource::Object))
     }
 
@@ -343,6 +283,7 @@ impl View {
     }
 
     fn entry_mut(&mut self, name: &ServiceName) -> &mut ServiceEntry {
+        self.unpack(name);
         Arc::make_mut(self.services.entry(name.clone()).or_default())
     }
 
@@ -392,6 +333,9 @@ impl View {
             CatalogResource::Tenant(tenant) => _ = self.tenants.insert(tenant.id.clone(), tenant.into()),
             CatalogResource::Override(drill) => _ = self.overrides.insert(drill.id.clone(), drill.into()),
             CatalogResource::Region(status) => _ = self.regions.insert(status.region.clone(), status.into()),
+            CatalogResource::Object(object) if self.is_summary(&object.id) => {
+                self.summaries.insert(object.id.namespace().clone(), object.into());
+            }
             CatalogResource::Object(object) => {
                 let id = object.id.clone();
                 let previous = self.object(&id).or_else(|| self.replaced.get(&id));
@@ -438,6 +382,7 @@ impl View {
             ResourceKey::Tenant(id) => _ = self.tenants.remove(&id),
             ResourceKey::Override(id) => _ = self.overrides.remove(&id),
             ResourceKey::Region(region) => _ = self.regions.remove(&region),
+            ResourceKey::Object(id) if self.is_summary(&id) => _ = self.summaries.remove(id.namespace()),
             ResourceKey::Object(id) => self.remove_object(&id, touched),
         }
     }
@@ -462,6 +407,7 @@ impl View {
     }
 
     fn remove_virtual_ips(&mut self, name: &ServiceName) {
+        self.unpack(name);
         let Some(service) = self.services.get(name).and_then(|entry| entry.service.clone()) else {
             return;
         };

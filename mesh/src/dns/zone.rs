@@ -189,8 +189,10 @@ impl DnsRecordSearch<'_> {
         namespace: &str,
         exists: impl Fn(&ServiceName, &ServiceEntry) -> bool,
     ) -> DnsZoneLookup {
-        let mut services = self.view.services();
-        let found = services.any(|(name, entry)| name.namespace().as_str() == namespace && exists(name, entry));
+        let found = self
+            .view
+            .services_in(namespace)
+            .any(|(name, entry)| exists(name, entry));
         nodata_or_nxdomain(zone, found)
     }
 

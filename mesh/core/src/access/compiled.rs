@@ -449,10 +449,12 @@ fn find_oldest_domain<'a>(
 /// The trust domains of the current peers that this region's SameMesh objects name. An unreadable object names none.
 #[must_use]
 pub fn same_mesh_domains(view: &View) -> Vec<TrustDomain> {
-    let readable = view.local_objects().filter_map(|parsed| match &parsed.rule {
-        Spec::SameMesh(spec) if parsed.unreadable().is_none() => Some(&spec.peers),
-        _ => None,
-    });
+    let readable = view
+        .local_objects_of("SameMesh")
+        .filter_map(|parsed| match &parsed.rule {
+            Spec::SameMesh(spec) if parsed.unreadable().is_none() => Some(&spec.peers),
+            _ => None,
+        });
     let peers = readable.flatten().filter_map(|peer| view.region_status(peer));
     peers.map(|status| status.trust_domain.clone()).collect()
 }

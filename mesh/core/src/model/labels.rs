@@ -9,7 +9,7 @@ use serde::{
 };
 
 /// A sorted map of label keys to values.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Labels(Option<Arc<[LabelPair]>>);
 
 type LabelPair = (Box<str>, Box<str>);

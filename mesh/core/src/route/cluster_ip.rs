@@ -13,7 +13,7 @@ use crate::{
     model::{DirectTarget, Endpoint, EndpointId, EndpointState, EndpointTransport, Labels, Namespace},
     rules::{ServiceSelectorSpec, Spec, access::MtlsMode},
     spiffe::TrustDomain,
-    view::{ServiceEntry, View},
+    view::{ServiceEntry, View, summary::RuleFact},
 };
 
 /// Each endpoint has its own connections, so several spread the load and let a retry reach another pod.
@@ -45,10 +45,14 @@ pub fn build_cluster_ip_entry(
             .as_ref()
             .is_none_or(|region| *region == source.locality.region)
         && selector.ports.iter().any(|listed| listed.number == port);
-    if !is_local || !subset.is_none_or(has_all_pods) {
+    let unloaded = UnloadedRules::find(view, &entry, selector, target);
+    // A route with a wildcard host would take the place of the service's own.
+    let has_other_routes = unloaded.has_routes && RouteTable::compile(view, &entry, target, &source.client).has_rules();
+    if !is_local || !subset.is_none_or(has_all_pods) || unloaded.leads_elsewhere || has_other_routes {
         return None;
     }
     let needs_identity = selector.has_endpoint_tls
+        || unloaded.needs_identity
         || requires_istio_mutual(&entry, view.region(), (service, port, subset), &source.client)
         || has_server_policy(view, selector);
     // On a TCP port that admits plain text, TLS belongs to the application.
@@ -133,7 +137,10 @@ pub fn may_dial_cluster_ip(view: &View, source: &RouteSource, own: &Namespace, t
     };
     let has_quota = view.tenant_of(own).is_some_and(|it| it.quota.requests_per_second > 0.0);
     let port = (&target.service, target.port, None);
+    let unloaded = UnloadedRules::find(view, entry, selector, &target);
     !(has_quota
+        || unloaded.has_routes
+        || unloaded.needs_identity
         || selector.has_endpoint_tls
         || RouteTable::compile(view, entry, &target, &source.client).has_rules()
         || requires_istio_mutual(entry, view.region(), port, &source.client)
@@ -143,10 +150,7 @@ pub fn may_dial_cluster_ip(view: &View, source: &RouteSource, own: &Namespace, t
 /// Whether a pod of the Service may require mutual TLS, or treat clients by their identity.
 fn has_server_policy(view: &View, selector: &ServiceSelectorSpec) -> bool {
     let namespace = selector.service.namespace();
-    let may_select = |labels: &Labels| {
-        let mut labels = labels.iter();
-        labels.all(|(key, value)| selector.labels.get(key).is_none_or(|known| known == value))
-    };
+    let may_select = |labels: &Labels| may_select_pod(labels, selector);
     let mut objects = objects_in_scope(view, namespace).into_iter();
     let has_policy = objects.any(|parsed| match &parsed.rule {
         Spec::PeerMode(spec) if !spec.selector.is_empty() => {
@@ -158,6 +162,45 @@ fn has_server_policy(view: &View, selector: &ServiceSelectorSpec) -> bool {
         rule => rule.inbound_selector().is_some_and(may_select),
     });
     has_policy || is_strict(view, namespace, &selector.labels, 0)
+}
+
+fn may_select_pod(labels: &Labels, selector: &ServiceSelectorSpec) -> bool {
+    let mut labels = labels.iter();
+    labels.all(|(key, value)| selector.labels.get(key).is_none_or(|known| known == value))
+}
+
+/// What the summary of a Service's namespace says about a call.
+#[derive(Default)]
+struct UnloadedRules {
+    needs_identity: bool,
+    has_routes: bool,
+    /// The routes lead to a subset or another port.
+    leads_elsewhere: bool,
+}
+
+impl UnloadedRules {
+    fn find(view: &View, entry: &ServiceEntry, selector: &ServiceSelectorSpec, target: &RouteTarget) -> Self {
+        // A sidecar gets all of a service's routing rules, or none.
+        let is_loaded = entry.rulings.values().any(|parsed| parsed.rule.is_routing_rule());
+        let is_target = |name: &str| !is_loaded && name == target.service.name();
+        let is_routed = |name: &str| is_target(name) && target.protocol.is_http();
+        let mut rules = Self::default();
+        for fact in view.rule_summary(target.service.namespace()).0 {
+            match fact {
+                RuleFact::Policy(labels) => rules.needs_identity |= may_select_pod(&labels, selector),
+                RuleFact::MutualTls(name) => rules.needs_identity |= is_target(&name),
+                RuleFact::PlainRoutes(name, port) if is_routed(&name) => {
+                    rules.has_routes = true;
+                    rules.leads_elsewhere |= port.is_some_and(|port| port != target.port);
+                }
+                RuleFact::SubsetRoutes(name) => rules.leads_elsewhere |= is_routed(&name),
+                RuleFact::UnknownRoutes => rules.leads_elsewhere |= !is_loaded,
+                RuleFact::PlainRoutes(..) | RuleFact::Tokens(_) => {}
+            }
+        }
+        rules.has_routes |= rules.leads_elsewhere;
+        rules
+    }
 }
 
 #[cfg(test)]

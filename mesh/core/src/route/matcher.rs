@@ -140,7 +140,7 @@ fn find_assigned_service<'a>(address: IpAddr, view: &'a View, own: &Namespace) -
     if !ServiceEntrySpec::is_assignable_address(address) {
         return None;
     }
-    let entries = view.local_objects().filter_map(|parsed| {
+    let entries = view.local_objects_of("ServiceEntry").filter_map(|parsed| {
         let Spec::Outside(entry) = &parsed.rule else {
             return None;
         };
@@ -175,8 +175,9 @@ pub fn may_be_external(authority: &str, view: &View, own: &Namespace) -> bool {
     };
     // A configuration object for `example.com` looks like one for the service `example` in namespace `com`, but must
     // not make `com` count as a mesh namespace.
-    let services = view.services().filter_map(|(_, entry)| entry.service.as_deref());
-    let mut neighbors = services.filter(|service| service.name.namespace().as_str() == namespace);
+    let mut neighbors = view
+        .services_in(namespace)
+        .filter_map(|(_, entry)| entry.service.as_deref());
     namespace != own.as_str() && !neighbors.any(|it| it.name.name() == name || !it.is_only_imported(view.region()))
 }
 

@@ -106,6 +106,10 @@ impl Spec {
         }
     }
 
+    pub(crate) fn is_routing_rule(&self) -> bool {
+        matches!(self, Self::Routes(_) | Self::Split(_) | Self::Destinations(_))
+    }
+
     pub(crate) fn service_selector(&self) -> Option<&ServiceSelectorSpec> {
         match self {
             Self::Selector(selector) => Some(selector),

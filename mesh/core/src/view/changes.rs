@@ -12,12 +12,28 @@ use crate::{
 
 /// Sorts before every other namespace, object name and region.
 const FIRST_NAME: &str = "0";
+/// Sorts after nearly every namespace.
+const LATE_NAME: &str = "zzzz";
 
 impl View {
     /// Looks up an object of this region.
     pub(crate) fn local_object(&self, kind: &str, namespace: &Namespace, name: &str) -> Option<&Arc<ParsedObject>> {
         let id = ObjectId::new(kind, namespace.clone(), name, self.region()?.clone());
         self.objects.get(&id.ok()?)
+    }
+
+    /// Iterates over the kinds of the objects, without visiting each object.
+    pub(super) fn kinds(&self) -> impl Iterator<Item = &str> {
+        let firsts = std::iter::successors(self.objects.keys().next(), |first| {
+            let near_end = LATE_NAME
+                .parse()
+                .and_then(|late| ObjectId::new(first.kind(), late, FIRST_NAME, first.region().clone()));
+            let rest = self
+                .objects
+                .range::<_, ObjectId>(near_end.unwrap_or_else(|_| ObjectId::clone(first))..);
+            rest.map(|(id, _)| id).find(|id| id.kind() != first.kind())
+        });
+        firsts.map(ObjectId::kind)
     }
 
     /// Iterates over this region's objects of one kind.
@@ -28,18 +44,14 @@ impl View {
     /// Iterates over this region's objects of one kind in one namespace.
     pub(crate) fn local_objects_in(
         &self,
-        kind: &'static str,
+        kind: &str,
         namespace: &Namespace,
     ) -> impl Iterator<Item = &Arc<ParsedObject>> {
         let objects = self.local_objects_from(kind, Some(namespace.clone()));
         objects.take_while(move |parsed| parsed.object.id.namespace() == namespace)
     }
 
-    fn local_objects_from(
-        &self,
-        kind: &'static str,
-        namespace: Option<Namespace>,
-    ) -> impl Iterator<Item = &Arc<ParsedObject>> {
+    fn local_objects_from(&self, kind: &str, namespace: Option<Namespace>) -> impl Iterator<Item = &Arc<ParsedObject>> {
         let first = namespace.and_then(|it| ObjectId::new(kind, it, FIRST_NAME, FIRST_NAME.parse().ok()?).ok());
         let ranges = first.map(|first| self.objects.range::<_, ObjectId>(first..));
         let objects = ranges
@@ -96,6 +108,11 @@ impl View {
             list_changes(&before.services, &self.services)
                 .into_iter()
                 .map(|(name, ..)| name),
+        );
+        names.extend(
+            self.packed
+                .difference(&before.packed)
+                .chain(before.packed.difference(&self.packed)),
         );
         for parsed in self.changed_objects(before) {
             match &parsed.rule {

@@ -1,13 +1,13 @@
 //! Finds the objects of a view that apply to a namespace or workload. Deterministic, no I/O.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::View;
 use crate::{
     model::{Labels, Namespace},
     rules::{
         ParsedObject, Spec,
-        access::is_root_namespace,
+        access::{ROOT_NAMESPACES, is_root_namespace},
         telemetry::{ReporterSide, TelemetrySpec},
     },
 };
@@ -15,7 +15,14 @@ use crate::{
 /// Returns the local objects in `namespace` and in the root namespaces, oldest first.
 #[must_use]
 pub fn objects_in_scope<'a>(view: &'a View, namespace: &Namespace) -> Vec<&'a Arc<ParsedObject>> {
-    keep_in_scope(view.local_objects(), namespace)
+    let roots = ROOT_NAMESPACES.iter().filter_map(|root| root.parse().ok());
+    let namespaces: BTreeSet<Namespace> = roots.chain([namespace.clone()]).collect();
+    let of_kind = |kind| {
+        namespaces
+            .iter()
+            .flat_map(move |namespace| view.local_objects_in(kind, namespace))
+    };
+    ParsedObject::oldest_first(view.kinds().flat_map(of_kind))
 }
 
 pub(super) fn keep_in_scope<'a>(

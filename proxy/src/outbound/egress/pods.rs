@@ -145,8 +145,8 @@ fn index_pods(view: &View, directory: &PodDirectory) -> HashMap<SocketAddr, Opti
     });
     let selectors: HashMap<_, _> = selectors.collect();
     let mut pods = HashMap::new();
-    for (name, entry) in view.services() {
-        let Some(service) = entry.service.as_ref().filter(|_| !entry.endpoints.is_empty()) else {
+    for (name, entry) in view.services_with_endpoints() {
+        let Some(service) = &entry.service else {
             continue;
         };
         let selector = selectors.get(name).map(|selector| &***selector);

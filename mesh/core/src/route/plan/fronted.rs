@@ -8,6 +8,7 @@ use crate::{
     access::{PolicyWorkload, find_workload_objects},
     model::{Endpoint, EndpointId},
     rules::Spec,
+    view::summary::RuleFact,
 };
 
 /// The endpoints that duplicate another. The pod is called directly, unless the client may not do so or the shared
@@ -45,7 +46,9 @@ pub(super) fn find_duplicates<'a>(query: &RouteQuery<'a>) -> BTreeMap<&'a Endpoi
 fn has_inbound_policy(query: &RouteQuery<'_>, endpoint: &Endpoint) -> bool {
     let workload = PolicyWorkload::from_endpoint(endpoint);
     let mut objects = find_workload_objects(query.view, &workload);
+    let selects = |fact: &RuleFact| matches!(fact, RuleFact::Policy(labels) | RuleFact::Tokens(labels) if workload.labels.has_all(labels));
     objects.any(|parsed| !matches!(parsed.rule, Spec::PeerMode(_)))
+        || query.view.rule_summary(&workload.namespace).0.iter().any(selects)
 }
 
 #[cfg(test)]
