@@ -216,7 +216,7 @@ async fn request_certificate(
         pod: proof.pod,
     };
     let issue = |channel: Channel| async move { CertificatesClient::new(channel).issue(request).await };
-    let reply = call_any_node(&settings.nodes.all_addresses(), credentials, domain, issue).await?;
+    let reply = call_any_node(&settings.nodes, credentials, domain, issue).await?;
     let svid = key.complete(reply.chain.iter().map(|der| der.to_vec()).collect())?;
     let bundles = reply.bundles.into_iter().map(TrustBundle::try_from);
     let bundles = bundles.map(|bundle| bundle.map(Arc::new)).collect::<Result<_, _>>()?;
@@ -224,11 +224,18 @@ async fn request_certificate(
 }
 
 async fn call_any_node<F: Future<Output = Result<Response<pb::IssueReply>, Status>>>(
-    addresses: &[String],
+    nodes: &RegistryNodes,
     credentials: &ClientCredentials,
     domain: &TrustDomain,
-    issue: impl FnOnce(Channel) -> F,
+    issue: impl Clone + FnOnce(Channel) -> F,
 ) -> Result<pb::IssueReply, CertIssueError> {
+    if let ClientCredentials::Identity(identity) = credentials
+        && let Some(channel) = nodes.open_channel(identity)
+        && let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT / 2, issue.clone()(channel)).await
+    {
+        return Ok(reply.into_inner());
+    }
+    let addresses = &nodes.all_addresses();
     let attempt = async {
         let timeouts = ChannelTimeouts {
             connect: CALL_TIMEOUT / 2,

@@ -22,6 +22,8 @@ mod usage;
 pub use attach::{EndpointIds, LeaseAttachment};
 pub use contact::RegistryConnectivity;
 pub use demand::EndpointLoader;
+#[doc(hidden)]
+pub use interest::SIDECAR_SCOPE_HEADER;
 pub use interest::WatchInterest;
 pub use lease_holder::LeaseHolder;
 #[doc(hidden)]

@@ -86,7 +86,12 @@ async fn start_components(
     let application = probe::build_probe_routes(config.workload.asked.clone(), tasks.clone());
     pages.serve_startup_routes(&ready, &metrics, &application, &tasks);
 
-    let runtime = WorkloadRuntime::start(&config, &shutdown, &tasks, &metrics, &ready).await?;
+    let mut interest = config.outbound.interest();
+    // An egress gateway applies the rules of its clients' namespaces.
+    if interest.names && config.egress_gateway.is_none() {
+        interest.sidecar_namespace = Some(config.workload.namespace.clone());
+    }
+    let runtime = WorkloadRuntime::start(&config, interest, &shutdown, &tasks, &metrics, &ready).await?;
     let (workload, views, telemetry) = (&config.workload, runtime.views.clone(), Arc::clone(&runtime.telemetry));
     runtime.serve_rate_limits(&config)?;
     let (inbound_side, outbound_side) = (ListenerShutdown::new(&tasks), ListenerShutdown::new(&tasks));

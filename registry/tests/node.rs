@@ -4,6 +4,8 @@
 
 #[path = "node/agents.rs"]
 mod agents;
+#[path = "node/full.rs"]
+mod full;
 #[path = "node/gateways.rs"]
 mod gateways;
 #[path = "node/limits.rs"]

@@ -59,6 +59,10 @@ struct IdentityState {
 }
 
 impl LocalIdentity {
+    pub(crate) fn is_clone_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// Creates an identity from an SVID and the initial bundles.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ mod client;
 mod coalesce;
 mod connection;
 mod exchange;
+mod handshake_queue;
 mod interceptor;
 mod reach;
 mod server;
@@ -13,8 +14,13 @@ mod server;
 use std::{net::SocketAddr, sync::Arc};
 
 pub use body::is_max_age_status;
+pub(crate) use client::connect_patiently;
 pub use client::{ChannelTimeouts, ClientCredentials, GrpcDialError, connect_any_node, connect_first_node, dial_grpc};
 pub use exchange::CallAbortHandle;
+#[doc(hidden)]
+pub use exchange::ConnectionRetirement;
+#[doc(hidden)]
+pub use handshake_queue::ServerLoad;
 pub use interceptor::{AdmissionPermit, AllowAllInterceptor, CallInterceptor};
 pub use reach::{ReachError, check_tcp_reachable, check_tls_reachable};
 pub use server::{GrpcServerOptions, serve_grpc};

@@ -212,6 +212,13 @@ impl BoundedAcceptor {
         self
     }
 
+    /// Accepts unauthenticated connections within `limits`, and `reserved` others, beyond the listener's limit.
+    pub(crate) fn with_reserve(mut self, limits: pending_handshakes::HandshakeLimits, reserved: usize) -> Self {
+        self.capacity.slots.add_permits(limits.total_max + reserved);
+        self.pending_handshakes = Some(PendingHandshakes::new(limits));
+        self
+    }
+
     /// Returns the listener's address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()

@@ -1,6 +1,8 @@
 //! The addresses of a region's registry nodes: the configured ones plus those last reported by the registry, which are
 //! persisted. Nodes can therefore be replaced without reconfiguring clients.
 
+mod connection;
+
 use std::{
     fs::File,
     io,
@@ -16,6 +18,7 @@ use crate::{
     input::{CREDENTIAL_SIZE, read_stream},
 };
 
+pub(crate) use self::connection::RegistryConnection;
 #[doc(hidden)]
 pub use crate::compat::net_nodes::*;
 
@@ -31,6 +34,7 @@ pub struct RegistryNodes {
     configured: Arc<[String]>,
     discovered: Arc<ArcSwap<Vec<String>>>,
     file: Option<Arc<Path>>,
+    connection: Arc<connection::ConnectionSlot>,
 }
 
 impl From<Vec<String>> for RegistryNodes {
@@ -40,6 +44,7 @@ impl From<Vec<String>> for RegistryNodes {
             configured: configured.into(),
             discovered: Arc::default(),
             file: None,
+            connection: Arc::default(),
         }
     }
 }

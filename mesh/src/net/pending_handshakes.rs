@@ -3,6 +3,7 @@
 //! them out.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, HashMap},
     net::{IpAddr, Ipv6Addr},
     sync::Arc,
@@ -68,7 +69,10 @@ impl PendingHandshakes {
         let victim = if own >= self.limits.source_max {
             Some(source)
         } else if table.total >= self.limits.total_max {
-            let largest = table.sources.iter().max_by_key(|(_, of)| of.len());
+            let largest = table
+                .sources
+                .iter()
+                .max_by_key(|(_, of)| (of.len(), Reverse(of.keys().next())));
             largest.map(|(source, _)| *source)
         } else {
             None

@@ -17,8 +17,8 @@ pub async fn request_application_svid(identity: &LocalIdentity, nodes: &Registry
         ..pb::IssueRequest::default()
     };
     let issue = |channel: Channel| async move { ApplicationCertificatesClient::new(channel).issue(request).await };
-    let (addresses, credentials) = (nodes.all_addresses(), identity.clone().into());
-    let reply = Box::pin(call_any_node(&addresses, &credentials, &identity.trust_domain(), issue)).await;
+    let credentials = identity.clone().into();
+    let reply = Box::pin(call_any_node(nodes, &credentials, &identity.trust_domain(), issue)).await;
     let chain = reply.map_err(|error| error.to_string())?.chain;
     key.complete(chain.iter().map(|der| der.to_vec()).collect())
         .map_err(|error| error.to_string())

@@ -22,12 +22,14 @@ use tracing::{info, warn};
 use crate::{
     identity::LocalIdentity,
     model::EndpointState,
-    net::{grpc::is_max_age_status, nodes::RegistryNodes},
+    net::{
+        grpc::is_max_age_status,
+        nodes::{RegistryConnection, RegistryNodes},
+    },
     ops::MetricsRegistry,
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, Shutdown, TaskSupervisor, WallClock},
     subscribe::{
-        TapChannel, TrafficSource, contact::connect_registry, lease_holder::LeaseHolder,
-        traffic_reporter::TrafficReporter, usage::UsageReporter,
+        TapChannel, TrafficSource, lease_holder::LeaseHolder, traffic_reporter::TrafficReporter, usage::UsageReporter,
     },
 };
 
@@ -268,7 +270,7 @@ impl LeaseTask {
                 Err(error) if self.handle_rejection(&error) => continue,
                 Err(error) => {
                     self.ended.increment(1);
-                    if matches!(&error, AttachError::Status(status) if is_max_age_status(status)) {
+                    if error.status().is_some_and(is_max_age_status) {
                         info!("replacing the lease's connection, which reached its maximum age");
                     } else {
                         warn!(%error, "not attached to the registry");
@@ -317,18 +319,28 @@ impl LeaseTask {
     }
 
     async fn run_session(&mut self) -> Result<(), AttachError> {
-        let channel = connect_registry(&self.config.nodes, &self.identity, self.config.connect_timeout).await?;
+        let connection = self
+            .config
+            .nodes
+            .connect(&self.identity, self.config.connect_timeout)
+            .await?;
+        let ended = self.hold_lease(&connection).await;
+        ended.inspect_err(|error| connection.on_call_failed(error.status()))
+    }
+
+    async fn hold_lease(&mut self, connection: &RegistryConnection) -> Result<(), AttachError> {
         let (messages, outgoing) = mpsc::channel(MESSAGES_MAX);
         // Cannot fail: the queue is empty and its receiver is alive.
         let _ = messages.try_send(wrap_agent_message(self.next_definition().into_message()));
         let call = async {
-            let mut client = RegisterClient::new(channel);
+            let mut client = RegisterClient::new(connection.channel());
             let mut replies = client.attach(ReceiverStream::new(outgoing)).await?.into_inner();
             let first = replies.message().await?.ok_or(AttachError::Closed)?;
             Ok::<_, AttachError>((replies, first))
         };
-        let timely = tokio::time::timeout(self.config.commit_timeout, call).await;
+        let timely = tokio::time::timeout(self.config.commit_timeout + connection.waited, call).await;
         let (mut replies, first) = timely.map_err(|_| AttachError::TimedOut)??;
+        connection.replace_earlier();
         // Detect a 0.1.0 registry by its empty node list. The reported version does not help, because release 0.2.0
         // also reports 0.1.0.
         let is_release_0_1 = matches!(&first.kind, Some(ReplyKind::Attached(attached)) if attached.nodes.is_empty());

@@ -25,6 +25,9 @@ const FORMAT: u32 = 2;
 /// File format number of a catalog view that may be incomplete; the layout is the same. Releases 0.1.0 and 0.2.0 wrote
 /// only this format, and the registry omits the resources that those releases cannot decode.
 const FORMAT_PARTIAL: u32 = 1;
+/// File format number of a view with only one sidecar's objects. The layout is the same, but an older release would take
+/// them for all.
+const FORMAT_SIDECAR: u32 = 3;
 /// Size of the file header: magic number, format, checksum, write time and length of the encoded watch interest.
 const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + 4;
 /// Maximum size of the cache file. A catalog view of 100,000 endpoints takes about 30 MB.
@@ -39,7 +42,7 @@ pub enum CacheError {
     #[error("view file {path} is not a view file or is cut off")]
     Shape { path: PathBuf },
     /// The file has an unknown format version.
-    #[error("view file {path} has format {format}, this version reads {FORMAT}")]
+    #[error("view file {path} has format {format}, this version reads up to {FORMAT_SIDECAR}")]
     Format { path: PathBuf, format: u32 },
     #[error("view file {path} is damaged: checksum mismatch")]
     Sum { path: PathBuf },
@@ -63,6 +66,17 @@ pub struct CachedView {
     /// The cached catalog view may be missing resources, so it must be replaced by a snapshot instead of updated by a
     /// delta.
     pub is_partial: bool,
+}
+
+impl CachedView {
+    /// Whether the view has the policies that a subscriber with this interest must enforce.
+    pub(super) fn has_policies_for(&self, interest: &WatchInterest) -> bool {
+        let namespace = self
+            .interest
+            .as_ref()
+            .and_then(|saved| saved.sidecar_namespace.as_ref());
+        namespace.is_none() || namespace == interest.sidecar_namespace.as_ref()
+    }
 }
 
 /// Loads a view file. Returns `None` if it does not exist.
@@ -93,7 +107,7 @@ fn decode_view_file(path: &Path, bytes: &[u8]) -> Result<CachedView, CacheError>
     }
     let number = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     let format = number(8);
-    if ![FORMAT, FORMAT_PARTIAL].contains(&format) {
+    if ![FORMAT, FORMAT_PARTIAL, FORMAT_SIDECAR].contains(&format) {
         let path = path.to_owned();
         return Err(CacheError::Format { path, format });
     }
@@ -146,7 +160,11 @@ pub(super) fn write_view_file(
     now: Timestamp,
     is_partial: bool,
 ) -> Result<(), CacheError> {
-    let format = if is_partial { FORMAT_PARTIAL } else { FORMAT };
+    let format = match interest {
+        _ if is_partial => FORMAT_PARTIAL,
+        Some(interest) if interest.sidecar_namespace.is_some() => FORMAT_SIDECAR,
+        _ => FORMAT,
+    };
     let Some(region) = view.region().cloned() else {
         return Ok(());
     };

@@ -1,4 +1,4 @@
-//! Connects to the registry, and tracks whether it is connected and how long it has been unreachable.
+//! Tracks whether the registry is connected and how long it has been unreachable.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
@@ -6,31 +6,8 @@ use std::{
 };
 
 use tokio::time::Instant;
-use tonic::transport::Channel;
 
-use crate::{
-    identity::{ExpectedPeer, LocalIdentity, SystemRole},
-    model::Timestamp,
-    net::{
-        grpc::{self, ChannelTimeouts, GrpcDialError},
-        nodes::RegistryNodes,
-    },
-    runtime::clock,
-};
-
-/// Connects to any registry node of the region. `connect` is the timeout per attempt.
-pub(super) async fn connect_registry(
-    nodes: &RegistryNodes,
-    identity: &LocalIdentity,
-    connect: Duration,
-) -> Result<Channel, GrpcDialError> {
-    let expect = ExpectedPeer::System(SystemRole::Registry, identity.trust_domain());
-    let timeouts = ChannelTimeouts {
-        connect,
-        ..ChannelTimeouts::default()
-    };
-    grpc::connect_any_node(&nodes.all_addresses(), &identity.clone().into(), &expect, timeouts).await
-}
+use crate::{model::Timestamp, runtime::clock};
 
 /// Whether a subscription is connected, and when the registry last confirmed that its catalog view is current.
 #[derive(Debug)]

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use proto::registry::v1 as pb;
 
-use crate::model::{ClusterId, EndpointCoverage, ServiceName};
+use crate::model::{ClusterId, EndpointCoverage, Namespace, ServiceName};
+
+/// A response header with which a registry confirms that it knows [`WatchInterest::sidecar_namespace`].
+pub const SIDECAR_SCOPE_HEADER: &str = "isthmus-sidecar-scope";
 
 /// The resources that a subscriber wants in its catalog view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +25,9 @@ pub struct WatchInterest {
     pub names: bool,
     /// Also endpoints without a proxy, and the services that have no others. Fixed for the life of a watch stream.
     pub direct_endpoints: bool,
+    /// With `names`: only the objects that concern a sidecar in this namespace. Fixed for the life of a subscription.
+    #[doc(hidden)]
+    pub sidecar_namespace: Option<Namespace>,
 }
 
 impl WatchInterest {
@@ -82,6 +88,11 @@ impl WatchInterest {
             direct_endpoints: self.direct_endpoints,
             guardrails: true,
             revocations: true,
+            sidecar_namespace: self
+                .sidecar_namespace
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
         }
     }
 
@@ -105,6 +116,7 @@ impl WatchInterest {
             exported_by: cluster.map(ClusterId::parse).transpose().ok()?,
             names: wire.names,
             direct_endpoints: wire.direct_endpoints,
+            sidecar_namespace: wire.sidecar_namespace.parse().ok(),
         })
     }
 }

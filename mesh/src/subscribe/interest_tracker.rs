@@ -68,6 +68,8 @@ impl InterestTracker {
             Some(before) if *before == interest => (true, None),
             // A view that an older release saved lacks the endpoints without a proxy, and a delta would not add them.
             Some(before) if before.direct_endpoints != interest.direct_endpoints => (false, None),
+            // A delta would not remove the objects that the new interest leaves out.
+            Some(before) if before.sidecar_namespace != interest.sidecar_namespace => (false, None),
             // A catalog view of all resources already covers an on-demand interest, so resume from it. Unwanted
             // endpoints are dropped locally.
             Some(before) if interest.names && before.everything => (true, None),

@@ -2,12 +2,13 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use proto::registry::v1 as pb;
 use tokio::sync::watch;
 use tracing::warn;
 
 use super::{WatchInterest, cache};
 use crate::{
-    model::View,
+    model::{RegionStatus, View},
     ops::format_error_chain,
     runtime::{Shutdown, clock},
 };
@@ -63,5 +64,47 @@ async fn write_view(path: PathBuf, save: UnsavedCatalogView) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => warn!(error = %format_error_chain(&error), "routing state could not be saved"),
         Err(error) => warn!(%error, "routing state could not be saved"),
+    }
+}
+
+/// Whether `update` changes anything in `view` that is needed after a restart. The time of a peer's last message is not.
+pub(super) fn is_worth_saving(update: &pb::Update, view: &View) -> bool {
+    let is_known = |resource: &pb::Resource| match &resource.kind {
+        Some(pb::resource::Kind::RegionStatus(new)) => view.regions().any(|old| {
+            *new == pb::RegionStatus {
+                heard_at_ms: new.heard_at_ms,
+                ..RegionStatus::clone(old).into()
+            }
+        }),
+        _ => false,
+    };
+    update.full || !update.removed.is_empty() || !update.upserts.iter().all(is_known)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_of_a_peers_last_message_is_not_worth_saving() {
+        let build = |heard_at_ms, connected| {
+            let status = pb::RegionStatus {
+                region: "us".into(),
+                trust_domain: "us".into(),
+                heard_at_ms,
+                connected,
+                ..pb::RegionStatus::default()
+            };
+            let upserts = vec![pb::Resource {
+                kind: Some(pb::resource::Kind::RegionStatus(status)),
+            }];
+            pb::Update {
+                upserts,
+                ..crate::subscribe::samples::build_test_update(7, 1, false, &[]).into()
+            }
+        };
+        let view = View::default().with_update(build(1, true).try_into().unwrap());
+        assert!(!is_worth_saving(&build(2, true), &view));
+        assert!(is_worth_saving(&build(2, false), &view));
     }
 }

@@ -2,38 +2,40 @@
 //! While disconnected, the last view stays published.
 
 mod acks;
+mod error;
 mod meters;
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use proto::registry::v1::{self as pb, watch_client::WatchClient, watch_request::Kind};
-use thiserror::Error;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
+
 use tracing::{info, warn};
 
-use self::{acks::AckScheduler, meters::SubscriptionMetrics};
+use self::{
+    acks::AckScheduler,
+    error::{RECORDS_MAX, WatchSessionError},
+    meters::SubscriptionMetrics,
+};
 use super::{
-    EndpointLoader, RegistryConnectivity, ViewPublisher, ViewReader, WatchInterest, cache,
-    contact::connect_registry,
-    demand,
+    EndpointLoader, RegistryConnectivity, ViewPublisher, ViewReader, WatchInterest, cache, demand,
+    interest::SIDECAR_SCOPE_HEADER,
     interest_tracker::{InterestTracker, SnapshotNeeded},
-    persist::{UnsavedCatalogView, persist_views},
+    persist::{UnsavedCatalogView, is_worth_saving, persist_views},
     shares,
 };
 use crate::{
     identity::LocalIdentity,
-    model::{CatalogUpdate, Cursor, Revision, ServiceName, Timestamp, View, WireError},
+    model::{CatalogUpdate, Cursor, ServiceName, Timestamp, View, WireError},
     net::{
-        grpc::{self, GrpcDialError},
-        nodes::RegistryNodes,
+        grpc,
+        nodes::{RegistryConnection, RegistryNodes},
     },
     ops::{MetricsRegistry, format_error_chain},
     runtime::{ExitPolicy, ExponentialBackoff, Readiness, ReadinessGuard, TaskSupervisor, clock},
 };
 
-/// Maximum records per snapshot. A registry that sends more is faulty.
-const RECORDS_MAX: usize = 2_000_000;
 /// Capacity of the outgoing request queue.
 const REQUESTS_MAX: usize = 16;
 /// How many times to reject a view older than the current one before accepting it. Gives a lagging node time to catch
@@ -107,6 +109,7 @@ impl Subscription {
                 None
             })
         });
+        let cached = cached.filter(|cached| cached.has_policies_for(&config.interest));
         let contact = Arc::new(RegistryConnectivity::new(cached.as_ref().map(|cached| cached.saved_at)));
         let is_partial = cached.as_ref().is_some_and(|cached| cached.is_partial);
         let (view, complete_for) = match cached {
@@ -197,32 +200,6 @@ impl Subscription {
     }
 }
 
-#[derive(Debug, Error)]
-enum WatchSessionError {
-    #[error("no registry node responded")]
-    Dial(#[from] Box<GrpcDialError>),
-    #[error("registry ended the subscription: {}", .0.message())]
-    Status(Box<tonic::Status>),
-    #[error("registry closed the stream")]
-    Closed,
-    #[error("registry sent a message that this version cannot read")]
-    Wire(#[from] WireError),
-    #[error("registry sent a snapshot of more than {RECORDS_MAX} records")]
-    TooLarge,
-    #[error("registry sent a delta for a different incarnation than the local view")]
-    OtherIncarnation,
-    #[error("registry sent a delta that may omit resources missing from the local view")]
-    Unsure,
-    #[error("node is at revision {theirs}, behind the local revision {held}")]
-    Behind { theirs: Revision, held: Revision },
-}
-
-impl From<tonic::Status> for WatchSessionError {
-    fn from(status: tonic::Status) -> Self {
-        Self::Status(Box::new(status))
-    }
-}
-
 /// A chunked update that has not been fully received.
 struct PartialUpdate {
     view: View,
@@ -276,8 +253,9 @@ impl SubscriptionTask {
                 self.contact.set_connected(false);
                 self.metrics.connected.set(0.0);
                 self.metrics.ended.increment(1);
-                if matches!(&error, WatchSessionError::Status(status) if grpc::is_max_age_status(status)) {
-                    info!("replacing the subscription's connection, which reached its maximum age");
+                if error.is_routine() {
+                    backoff.reset();
+                    info!("replacing the subscription's connection");
                 } else {
                     warn!(error = %format_error_chain(&error), "lost the subscription to the registry; routing continues with the last known state");
                 }
@@ -293,9 +271,25 @@ impl SubscriptionTask {
 
     /// Runs one watch stream until it fails.
     async fn run_session(&mut self) -> Result<std::convert::Infallible, WatchSessionError> {
-        let channel = connect_registry(&self.config.nodes, &self.identity, self.config.connect_timeout).await;
-        let mut client =
-            WatchClient::new(channel.map_err(Box::new)?).max_decoding_message_size(grpc::MESSAGE_BYTES_MAX);
+        let connection = self
+            .config
+            .nodes
+            .connect(&self.identity, self.config.connect_timeout)
+            .await
+            .map_err(Box::new)?;
+        let Err(error) = tokio::select! {
+            ended = self.follow(&connection) => ended,
+            () = connection.replaced() => Err(WatchSessionError::Moved),
+        };
+        connection.on_call_failed(match &error {
+            WatchSessionError::Status(status) => Some(status),
+            _ => None,
+        });
+        Err(error)
+    }
+
+    async fn follow(&mut self, connection: &RegistryConnection) -> Result<std::convert::Infallible, WatchSessionError> {
+        let mut client = WatchClient::new(connection.channel()).max_decoding_message_size(grpc::MESSAGE_BYTES_MAX);
 
         let interest = self.wanted.borrow_and_update().clone();
         let opening = self.asked.open_stream(interest.clone());
@@ -315,8 +309,16 @@ impl SubscriptionTask {
         let _ = requests.try_send(wrap_watch_request(Kind::Start(start)));
         let stream = client.subscribe(ReceiverStream::new(outgoing));
         // Treat a node that accepts the connection but never responds as down.
-        let stream = tokio::time::timeout(self.config.connect_timeout * 2, stream).await;
-        let mut updates = stream.map_err(|_| WatchSessionError::Closed)??.into_inner();
+        let stream = tokio::time::timeout(self.config.connect_timeout * 2 + connection.waited, stream).await;
+        let response = stream.map_err(|_| WatchSessionError::Closed)??;
+        // An older node sends all objects. Its deltas do not fit a view from a newer one, nor the reverse.
+        let is_unscoped =
+            interest.sidecar_namespace.is_some() && !response.metadata().contains_key(SIDECAR_SCOPE_HEADER);
+        if is_unscoped && resumes {
+            self.asked.invalidate();
+            return Err(WatchSessionError::Unsure);
+        }
+        let mut updates = response.into_inner();
 
         let mut building: Option<PartialUpdate> = None;
         let mut acks = AckScheduler::default();
@@ -341,9 +343,12 @@ impl SubscriptionTask {
                 self.metrics.connected.set(1.0);
             }
             self.contact.set_connected(true);
-            let is_empty = update.upserts.is_empty() && update.removed.is_empty() && building.is_none() && !update.full;
+            let has_news = building.is_some() || is_worth_saving(&update, &self.publisher.current());
             if let Some((applied, widened)) = self.apply_chunk(update, &mut building)? {
-                self.publish(applied, !is_empty || widened);
+                self.is_partial |= is_unscoped;
+                let is_saved = |saved: &UnsavedCatalogView| saved.interest.as_ref() == self.asked.satisfied_interest();
+                let has_new_interest = widened && !self.saves.borrow().as_ref().is_some_and(is_saved);
+                self.publish(applied, has_news || has_new_interest);
                 acks.schedule(self.publisher.current().cursor());
             }
         }
@@ -375,7 +380,10 @@ impl SubscriptionTask {
         if records > RECORDS_MAX {
             return Err(WatchSessionError::TooLarge);
         }
-        let view = base.with_update(CatalogUpdate::try_from(update)?);
+        let mut view = base.with_update(CatalogUpdate::try_from(update)?);
+        if self.config.interest.sidecar_namespace.is_some() {
+            view.pack_unused_services();
+        }
         if more {
             *building = Some(PartialUpdate {
                 view,

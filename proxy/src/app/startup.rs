@@ -19,7 +19,7 @@ use mesh::{
     runtime::{ExitPolicy, Readiness, Shutdown, TaskSupervisor, WorkerPool},
     subscribe::{
         EndpointLoader, LeaseAttachment, LeaseHolder, Subscription, SubscriptionConfig, TrafficSource, UsageReporter,
-        ViewReader, attach::AttachConfig,
+        ViewReader, WatchInterest, attach::AttachConfig,
     },
 };
 
@@ -56,6 +56,7 @@ impl WorkloadRuntime {
     /// Obtains the identity, unless `shutdown` comes first, and starts the rest.
     pub(crate) async fn start(
         config: &Config,
+        interest: WatchInterest,
         shutdown: &Shutdown,
         tasks: &TaskSupervisor,
         metrics: &MetricsRegistry,
@@ -77,7 +78,7 @@ impl WorkloadRuntime {
         let subscribe = SubscriptionConfig::new(
             nodes.clone(),
             format!("proxy/{}", workload.id),
-            config.outbound.interest(),
+            interest,
             Some(config.data_dir.join("view")),
         );
         let subscription = Subscription::spawn(subscribe, identity.clone(), tasks, metrics, ready);

@@ -88,7 +88,15 @@ async fn start_components(
     let (loading_routes, opening_ports) = (ready.hold("routes"), ready.hold("certificates and ports"));
     let mut listeners = ProxyAdminListeners::bind(&config.proxy.admin)?;
     listeners.serve_startup_routes(ready, &metrics, &health.routes(), tasks);
-    let runtime = WorkloadRuntime::start(&config.proxy, &shutdown, tasks, &metrics, ready).await?;
+    let runtime = WorkloadRuntime::start(
+        &config.proxy,
+        config.proxy.outbound.interest(),
+        &shutdown,
+        tasks,
+        &metrics,
+        ready,
+    )
+    .await?;
 
     runtime
         .telemetry

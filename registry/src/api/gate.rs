@@ -21,7 +21,7 @@ use mesh::{
     runtime::clock,
 };
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 use tonic::Status;
 use tracing::info;
 
@@ -36,10 +36,18 @@ use crate::{
 const UNAUTHENTICATED_BYTES_MAX: u64 = 256 * 1024;
 /// Concurrent calls per unauthenticated source address.
 const UNAUTHENTICATED_CALLS_MAX: u32 = 256;
+/// Concurrent renewals per caller beyond `limits.streams_per_caller`.
+const RESERVED_RENEWALS: u32 = 256;
 /// Burst size for an unauthenticated address, as a multiple of `limits.newcomer_calls`.
 const UNAUTHENTICATED_BURST: f64 = 10.0;
 /// Minimum interval between log lines about denied calls. The metric counts all of them.
 const LOG_INTERVAL_MS: i64 = 1_000;
+
+/// A proxy that cannot renew its certificate stops working, so a full node still serves these.
+const RENEWALS: &[&str] = &[
+    "/isthmus.registry.v1.Certificates/Issue",
+    "/isthmus.registry.v1.ApplicationCertificates/Issue",
+];
 
 /// What limits are tracked by: the SPIFFE ID or, without one, the source address.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -74,6 +82,7 @@ impl Drop for CallerPermit {
 
 metric_handles! {
     struct AdmissionMetrics {
+        full: counter("isthmus_accept_refused_total", "connections refused because the listener was full"),
         denied: counter("isthmus_calls_denied_total", "calls refused because the caller is not allowed to make them"),
         rate_limited: counter("isthmus_calls_limited_total",
             "calls refused because their caller reached a limit, by limit", ("limit", "rate")),
@@ -88,6 +97,8 @@ pub(crate) struct AdmissionInterceptor {
     limits: LimitConfig,
     calls: SharedCallerLimits,
     connections: SharedCallerLimits,
+    /// What is left of `limits.connections`.
+    room: Arc<Semaphore>,
     began: Instant,
     last_logged_ms: AtomicI64,
     metrics: AdmissionMetrics,
@@ -105,6 +116,7 @@ impl AdmissionInterceptor {
             limits,
             calls: SharedCallerLimits::default(),
             connections: SharedCallerLimits::default(),
+            room: Arc::new(Semaphore::new(limits.connections)),
             began: clock::now(),
             last_logged_ms: AtomicI64::default(),
             metrics: AdmissionMetrics::new(metrics, &[("listener", listener)]),
@@ -163,6 +175,14 @@ impl CallInterceptor for AdmissionInterceptor {
             // before the handshake, and registry nodes hold only one connection each.
             return Ok(AdmissionPermit::default());
         }
+        let room = Arc::clone(&self.room).try_acquire_owned().ok();
+        if room.is_none() && matches!(who, CallerRole::Workload | CallerRole::Foreigner) {
+            self.metrics.full.increment(1);
+            return Err(format!(
+                "this node has {} connections, the maximum of limits.connections",
+                self.limits.connections
+            ));
+        }
         let held_max = self.limits.connections_per_caller;
         let bounds = CallerLimitConfig {
             per_second: 0.0,
@@ -173,7 +193,11 @@ impl CallInterceptor for AdmissionInterceptor {
         let acquired = self.connections.lock().try_acquire(&key, &bounds, self.began.elapsed());
         acquired.map_err(|_| format!("it has {held_max} connections, the maximum of limits.connections_per_caller"))?;
         let table = Arc::clone(&self.connections);
-        Ok(AdmissionPermit::holding(CallerPermit { table, key }))
+        Ok(AdmissionPermit::holding((room, CallerPermit { table, key })))
+    }
+
+    fn reserved_methods(&self) -> &'static [&'static str] {
+        RENEWALS
     }
 
     fn call(&self, caller: &GrpcCaller, method: &str) -> Result<AdmissionPermit, Status> {
@@ -184,7 +208,10 @@ impl CallInterceptor for AdmissionInterceptor {
             // Exempt this region's nodes: their queues are bounded elsewhere, and elections must not be rate limited.
             return Ok(AdmissionPermit::default());
         }
-        let (key, limits) = (CallerKey::from_caller(caller), self.limits_for(who));
+        let (key, mut limits) = (CallerKey::from_caller(caller), self.limits_for(who));
+        if id.is_some() && RENEWALS.contains(&method) {
+            limits.held_max = limits.held_max.saturating_add(RESERVED_RENEWALS);
+        }
         // Apply limits first, so that denied calls also count against the caller.
         let acquired = self.calls.lock().try_acquire(&key, &limits, self.began.elapsed());
         acquired.map_err(|over| self.limit_error(who, over))?;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::{StreamExt, stream::BoxStream};
 use mesh::net::grpc::{CertificateExpiry, GrpcCaller};
 use proto::registry::v1::{self as pb, register_server::Register};
 use tokio_stream::wrappers::ReceiverStream;
@@ -13,7 +14,7 @@ pub(crate) struct RegisterApi(pub(crate) Arc<AgentStreams>);
 
 #[tonic::async_trait]
 impl Register for RegisterApi {
-    type AttachStream = ReceiverStream<Result<pb::AgentReply, Status>>;
+    type AttachStream = BoxStream<'static, Result<pb::AgentReply, Status>>;
 
     async fn attach(
         &self,
@@ -21,7 +22,8 @@ impl Register for RegisterApi {
     ) -> Result<Response<Self::AttachStream>, Status> {
         let caller = GrpcCaller::from_request(&request).cloned();
         let expiry = CertificateExpiry::from_request(&request);
-        let replies = self.0.accept(caller, expiry, request.into_inner())?;
-        Ok(Response::new(ReceiverStream::new(replies)))
+        let connection = request.extensions().get().cloned().unwrap_or_default();
+        let replies = self.0.accept(caller, expiry, connection, request.into_inner())?;
+        Ok(Response::new(ReceiverStream::new(replies).map(|reply| *reply).boxed()))
     }
 }

@@ -20,14 +20,15 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use mesh::{
     identity::SystemRole,
-    model::{ClusterId, ServiceName},
+    model::{ClusterId, Namespace, ServiceName},
     net::grpc::{CallAbortHandle, GrpcCaller},
     runtime::TaskSupervisor,
+    subscribe::SIDECAR_SCOPE_HEADER,
 };
 use proto::registry::v1::{self as pb, watch_request::Kind, watch_server};
 use tonic::{
     Request, Status, Streaming,
-    codec::Codec,
+    codec::BufferSettings,
     metadata::{GRPC_CONTENT_TYPE, MetadataMap},
     server::NamedService,
 };
@@ -36,7 +37,7 @@ use tower::Service;
 
 use self::{
     readers::SlowReaderMonitor,
-    stream::{FirstUpdatePermit, WatchRequestStream, WatchResponseBody},
+    stream::{FirstUpdatePermit, Subscriber, WatchRequestStream, WatchResponseBody, loaded_services},
 };
 use super::send_limit::LargeResponseLimiter;
 use crate::store::{
@@ -54,6 +55,8 @@ const REQUEST_BYTES_MAX: usize = 2 << 20;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum services per subscription. Proxies request far fewer.
 const INTEREST_SERVICES_MAX: usize = 10_000;
+/// The size that a stream's request buffer starts at. Most requests are acknowledgments.
+const ACK_BYTES: usize = 256;
 const SUBSCRIBE: &str = "/isthmus.registry.v1.Watch/Subscribe";
 
 /// Implements `isthmus.registry.v1.Watch`.
@@ -98,6 +101,11 @@ impl WatchService {
         let (sequence, wants_direct) = (interest.sequence, interest.direct_endpoints);
         let ignores_revocations = !interest.revocations;
         let ignores_guardrails = !interest.guardrails && start.subscriber.contains("proxy/");
+        let namespace = Some(interest.sidecar_namespace.as_str())
+            .filter(|it| !it.is_empty())
+            .map(Namespace::parse)
+            .transpose();
+        let namespace = namespace.map_err(|error| Status::invalid_argument(format!("interest: {error}")))?;
         let scope = parse_watch_scope(interest, role)?;
         let shown = start
             .shown
@@ -127,17 +135,27 @@ impl WatchService {
         let is_sidecar = role.is_none() && start.subscriber.starts_with("proxy/");
         let account = caller.as_ref().and_then(|caller| caller.id.as_ref()?.workload());
         let send_permits = self.snapshot_limiter.for_caller(caller.and_then(|caller| caller.id));
-        let mut subscriber = match shown {
-            Some(shown) => WatchSubscriber::resumed(&self.hub, scope, held, shown),
-            None => WatchSubscriber::new(&self.hub, scope, held),
-        };
-        if !wants_direct {
-            subscriber.withhold_direct_endpoints();
-            // Egress gateways are newer than endpoints without a proxy.
-            if let Some((namespace, _)) = account.filter(|_| is_sidecar) {
-                subscriber.restrict_legacy_egress(namespace);
+        let subscriber = if let Some(namespace) = namespace {
+            let loaded = loaded_services(shown.as_ref().unwrap_or(&scope))?;
+            let subscriber = self
+                .hub
+                .subscribe_sidecar(namespace, loaded_services(&scope)?, held.zip(Some(loaded)));
+            ticket.mark_as_sidecar(&subscriber);
+            Subscriber::Sidecar(subscriber)
+        } else {
+            let mut subscriber = match shown {
+                Some(shown) => WatchSubscriber::resumed(&self.hub, scope, held, shown),
+                None => WatchSubscriber::new(&self.hub, scope, held),
+            };
+            if !wants_direct {
+                subscriber.withhold_direct_endpoints();
+                // Egress gateways are newer than endpoints without a proxy.
+                if let Some((namespace, _)) = account.filter(|_| is_sidecar) {
+                    subscriber.restrict_legacy_egress(namespace);
+                }
             }
-        }
+            Subscriber::General(Box::new(subscriber))
+        };
         Ok(WatchResponseBody {
             subscriber,
             ticket,
@@ -177,7 +195,8 @@ where
             if parts.uri.path() != SUBSCRIBE {
                 return Ok(Status::unimplemented("this version does not support this call").into_http());
             }
-            let decoder = ProstCodec::<pb::Update, pb::WatchRequest>::default().decoder();
+            let decoder =
+                ProstCodec::<pb::Update, pb::WatchRequest>::raw_decoder(BufferSettings::new(ACK_BYTES, ACK_BYTES));
             let incoming = Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX));
             let metadata = MetadataMap::from_headers(parts.headers);
             let request = Request::from_parts(metadata, parts.extensions, incoming);
@@ -186,6 +205,7 @@ where
                 Ok(updates) => {
                     let mut response = http::Response::new(tonic::body::Body::new(updates));
                     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+                    response.headers_mut().insert(SIDECAR_SCOPE_HEADER, 1.into());
                     response
                 }
             })

@@ -82,7 +82,9 @@ impl BoundListeners {
             dns,
         };
         let joins = Arc::new(NodeJoinHandler(Arc::clone(context)));
-        let grpc = |name, listener, routes| {
+        let leases = ingest::LocalLeases::default();
+        let agents = AgentStreams::new(Arc::clone(context), leases.clone());
+        let grpc = |name, listener, routes, load: Arc<dyn grpc::ServerLoad>| {
             let limits = context.config.limits;
             let gate = AdmissionInterceptor::new(name, context.trust_domain.clone(), limits, metrics);
             let options = GrpcServerOptions {
@@ -92,6 +94,7 @@ impl BoundListeners {
                 streams_max: limits.streams_per_connection,
                 age: limits.connection_age,
                 gate: Arc::new(gate),
+                load,
                 drain: context.config.stop_deadline,
                 // Client certificates are optional, because callers with a join token have none yet. The interceptor
                 // authorizes each call.
@@ -102,9 +105,19 @@ impl BoundListeners {
             context.tasks.spawn(name, ExitPolicy::StopProcess, served);
         };
         let raft = context.replica.service(context.identity.clone(), joins);
-        grpc("raft", self.raft, Routes::new(raft));
-        grpc("federation", self.federation, Routes::new(context.federation.server()));
-        grpc("api", self.api, build_api_routes(context));
+        grpc("raft", self.raft, Routes::new(raft), Arc::new(()));
+        grpc(
+            "federation",
+            self.federation,
+            Routes::new(context.federation.server()),
+            Arc::new(()),
+        );
+        grpc(
+            "api",
+            self.api,
+            build_api_routes(context, Arc::clone(&agents), leases),
+            agents,
+        );
         let (admin, requests_max) = (
             AdminHandler::new(Arc::clone(context)),
             context.config.limits.http_requests,
@@ -130,10 +143,16 @@ impl BoundListeners {
     }
 }
 
-fn build_api_routes(context: &Arc<NodeContext>) -> Routes {
+fn build_api_routes(context: &Arc<NodeContext>, agents: Arc<AgentStreams>, leases: ingest::LocalLeases) -> Routes {
     let message_bytes = context.config.limits.message_bytes;
-    let leases = ingest::LocalLeases::default();
-    let agents = AgentStreams::new(Arc::clone(context), leases.clone());
+
+    context
+        .hub
+        .subscribers()
+        .make_room_for(context.config.limits.connections);
+    context
+        .tasks
+        .spawn_until_shutdown("rebalance", ExitPolicy::StopProcess, Arc::clone(&agents).rebalance());
     let watch = ingest::LeaseExpiryDeps {
         replica: context.replica.clone(),
         node: context.node,

@@ -10,13 +10,14 @@ use crate::discovery::registration::WorkloadLimits;
 /// The `[limits]` table: connection, rate and size limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitConfig {
-    /// `limits.connections`: open connections on each gRPC listener. Default 10 000.
+    /// `limits.connections`: open connections on each gRPC listener. Operators, gateways, peers and renewals have room
+    /// beyond it. Default 20,000, because an older proxy needs two.
     pub connections: usize,
     /// `limits.connections_per_caller`: open connections per SPIFFE ID. Default half of `connections`, since all
     /// replicas of a workload share one ID.
     pub connections_per_caller: u32,
     /// `limits.newcomers_per_source`: unauthenticated connections per source address; new ones then evict older ones.
-    /// Default 1,000. All sources together may use at most a quarter of `connections`.
+    /// Default 1,000. All sources together may use as many as `connections` before the handshake, and a quarter after it.
     pub newcomers_per_source: usize,
     /// `limits.handshakes_per_source`: TLS handshakes per second per source address, with a burst of twice that; excess
     /// connections are reset. Default 1,000: lets all workloads of a host reconnect at once, without one address using
@@ -31,7 +32,8 @@ pub struct LimitConfig {
     /// `limits.agents`: workload and gateway streams on this node. Default 10,000. Add nodes rather than raising it,
     /// because all agents of a failed node reattach at once.
     pub agents: usize,
-    /// `limits.streams_per_caller`: concurrent calls and streams per caller on each listener. Default half of `agents`.
+    /// `limits.streams_per_caller`: concurrent calls and streams per caller on each listener. Default `agents`: half of
+    /// them, with two streams each.
     pub streams_per_caller: u32,
     /// `limits.calls_per_caller`: calls per second per caller, with a burst of twice that. A stream counts as one call.
     /// Default 1,000.
@@ -77,7 +79,7 @@ impl LimitConfig {
         // A value above `u32::MAX` has already been reported as an error.
         let count =
             |key: &str, default: usize, most: usize| u32::try_from(size(key, default, most)).unwrap_or(u32::MAX);
-        let connections = size("connections", 10_000, 1_000_000);
+        let connections = size("connections", 20_000, 1_000_000);
         let agents = size("agents", 10_000, 1_000_000);
         let attaches_per_second = count("attaches_per_second", 500, 1_000_000);
         let half = |all: usize| all.div_ceil(2).max(1);
@@ -89,7 +91,7 @@ impl LimitConfig {
             streams_per_connection: count("streams_per_connection", 4_096, 1_000_000),
             connection_age: section.get_or("connection_age", lifetime / 2),
             agents,
-            streams_per_caller: count("streams_per_caller", half(agents), 1_000_000),
+            streams_per_caller: count("streams_per_caller", agents.max(2), 1_000_000),
             calls_per_caller: count("calls_per_caller", 1_000, 10_000_000),
             newcomer_calls: count("newcomer_calls", 50, 1_000_000),
             attaches_per_second,

@@ -68,7 +68,7 @@ pub(crate) fn plan_direct_change(
         }
     }
     if count > count_before {
-        let total = state.all_endpoints().filter(|it| it.is_direct()).count() + count - count_before;
+        let total = state.endpoint_counts().total(|it| it.direct) + count - count_before;
         let checked = REGION_DIRECT_ENDPOINTS.check(total);
         checked.map_err(|it| too_many("endpoints", it))?;
     }

@@ -5,8 +5,10 @@ mod chunk;
 mod digests;
 mod history;
 mod hub;
+mod pacing;
 mod scope;
 mod shared_update;
+mod sidecars;
 mod status;
 mod subscriber;
 #[cfg(test)]
@@ -19,6 +21,7 @@ pub use history::ChangeHistory;
 pub use hub::WatchHub;
 pub use scope::WatchScope;
 pub use shared_update::{EncodedMessages, SharedUpdate};
+pub(crate) use sidecars::SidecarSubscriber;
 pub use status::{SubscriberRegistration, SubscriberStatus};
 pub use subscriber::WatchSubscriber;
 pub use version::CatalogVersion;

@@ -11,7 +11,11 @@ use tonic::{Code, Status};
 use super::world::*;
 
 /// Attaches as the given workload and waits for the first reply.
-async fn attach_workload(region: &TestRegistryRegion, svid: &Svid, workload: &str) -> Result<TestAgent, Status> {
+pub(super) async fn attach_workload(
+    region: &TestRegistryRegion,
+    svid: &Svid,
+    workload: &str,
+) -> Result<TestAgent, Status> {
     let first = agent_message::Kind::Attach(build_workload(workload));
     let mut agent = TestAgent::attach(region.channel_with_svid(svid.clone()).await, first).await?;
     agent.next().await?;
@@ -19,7 +23,11 @@ async fn attach_workload(region: &TestRegistryRegion, svid: &Svid, workload: &st
 }
 
 /// Renews a certificate, authenticating with the current one.
-async fn renew_certificate(region: &TestRegistryRegion, svid: &Svid, workload: &str) -> Result<Svid, Status> {
+pub(super) async fn renew_certificate(
+    region: &TestRegistryRegion,
+    svid: &Svid,
+    workload: &str,
+) -> Result<Svid, Status> {
     let key = KeyRequest::generate().unwrap();
     let request = pb::IssueRequest {
         csr: key.der().to_vec().into(),

@@ -2,7 +2,7 @@
 
 use std::{error::Error as _, io, sync::Arc, time::Duration};
 
-use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use hyper_util::rt::TokioIo;
 use metrics::Counter;
 use rustls_pki_types::ServerName;
@@ -14,11 +14,12 @@ use tonic::transport::{Channel, Endpoint};
 use super::{
     GrpcCaller,
     connection::{GrpcConnection, PeerRevalidator},
+    handshake_queue::QUEUE_TIMEOUT,
 };
 use crate::{
     identity::{self, ALPN_H2, BootstrapTrust, CertVerifyError, ExpectedPeer, LocalIdentity, PeerSide},
     net,
-    runtime::Shutdown,
+    runtime::{Shutdown, clock},
 };
 
 /// HTTP/2 keepalive interval and timeout.
@@ -134,7 +135,18 @@ pub async fn dial_grpc(
     expect: &ExpectedPeer,
     timeouts: ChannelTimeouts,
 ) -> Result<Channel, GrpcDialError> {
-    let connecting = open_channel(address, credentials, expect, timeouts);
+    dial_with_patience(address, credentials, expect, timeouts, Duration::ZERO).await
+}
+
+/// `patience` is added to the timeout once TCP has connected.
+async fn dial_with_patience(
+    address: &str,
+    credentials: &ClientCredentials,
+    expect: &ExpectedPeer,
+    timeouts: ChannelTimeouts,
+    patience: Duration,
+) -> Result<Channel, GrpcDialError> {
+    let connecting = open_channel(address, credentials, expect, timeouts, patience);
     let connecting = connecting.ok_or_else(|| GrpcDialError::Address(address.to_owned()))?;
     connecting
         .await
@@ -148,6 +160,7 @@ fn open_channel(
     credentials: &ClientCredentials,
     expect: &ExpectedPeer,
     timeouts: ChannelTimeouts,
+    patience: Duration,
 ) -> Option<BoxFuture<'static, Result<Channel, tonic::transport::Error>>> {
     let dialer = Arc::new(GrpcConnector {
         address: address.to_owned(),
@@ -158,7 +171,7 @@ fn open_channel(
     });
     let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
         .ok()?
-        .connect_timeout(timeouts.connect)
+        .connect_timeout(timeouts.connect + patience)
         .http2_keep_alive_interval(KEEPALIVE.0)
         .keep_alive_timeout(KEEPALIVE.1)
         .keep_alive_while_idle(true);
@@ -167,7 +180,11 @@ fn open_channel(
     }
     let connector = tower::service_fn(move |_| {
         let dialer = Arc::clone(&dialer);
-        async move { timeout(dialer.timeout, dialer.connect()).await?.map(TokioIo::new) }
+        async move {
+            timeout(dialer.timeout + patience, dialer.connect())
+                .await?
+                .map(TokioIo::new)
+        }
     });
     Some(Box::pin(
         async move { endpoint.connect_with_connector(connector).await },
@@ -217,6 +234,40 @@ pub async fn connect_first_node(
     Err(last)
 }
 
+/// Like [`connect_any_node`], but keeps its place in a busy node's handshake queue while it tries the others. Giving up
+/// and dialing again would cost that node more than the handshake.
+pub(crate) async fn connect_patiently(
+    mut untried: Vec<String>,
+    credentials: &ClientCredentials,
+    expect: &ExpectedPeer,
+    connect: Duration,
+) -> Result<Channel, GrpcDialError> {
+    let dial = |address: String| async move {
+        let timeouts = ChannelTimeouts { connect, call: None };
+        let dialed = dial_with_patience(&address, credentials, expect, timeouts, QUEUE_TIMEOUT).await;
+        dialed.map_err(|error| (address, error))
+    };
+    fastrand::shuffle(&mut untried);
+    let (mut attempts, mut failed, mut last) = (FuturesUnordered::new(), Vec::new(), GrpcDialError::NoAddress);
+    let deadline = clock::now() + QUEUE_TIMEOUT;
+    loop {
+        attempts.extend(untried.pop().map(dial));
+        // Slightly longer than TCP may take. If several nodes keep it waiting, the next is probably busy too.
+        let wait = connect.mul_f64(1.05 * attempts.len().pow(2) as f64);
+        match timeout(wait, attempts.next()).await {
+            Ok(Some(Ok(channel))) => return Ok(channel),
+            Ok(Some(Err((address, error)))) => {
+                failed.push(address);
+                last = error;
+            }
+            Ok(None) => return Err(last),
+            Err(_) if clock::now() >= deadline && !failed.is_empty() => return Err(last),
+            Err(_) if untried.is_empty() => untried.append(&mut failed),
+            Err(_) => {}
+        }
+    }
+}
+
 struct GrpcConnector {
     address: String,
     name: ServerName<'static>,
@@ -227,8 +278,8 @@ struct GrpcConnector {
 
 impl GrpcConnector {
     async fn connect(&self) -> io::Result<GrpcConnection> {
-        let stream = net::resolver::dial_peer(&self.address, self.timeout)
-            .await
+        let stream = timeout(self.timeout, net::resolver::dial_peer(&self.address, self.timeout))
+            .await?
             .map_err(io::Error::other)?;
         let address = stream.peer_addr()?;
         let identity = match &self.credentials {

@@ -60,6 +60,10 @@ impl CallAbortHandle {
     }
 }
 
+/// Triggering it ends the call's connection as its maximum age would. Stored in the request's extensions.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionRetirement(pub Shutdown);
+
 /// Dispatches the calls of a connection to the gRPC routes.
 #[derive(Clone)]
 pub(super) struct CallDispatcher {
@@ -80,7 +84,8 @@ where
 {
     fn execute(&self, future: F) {
         let abort = Shutdown::default();
-        let cut = abort.clone();
+        // Boxed, or the task would hold several copies of it.
+        let (cut, future) = (abort.clone(), Box::pin(future));
         self.0.spawn("grpc-call", ExitPolicy::Ignore, async move {
             tokio::select! {
                 // The future's output is ignored: errors are reported on the HTTP/2 stream.
@@ -105,7 +110,7 @@ impl CallDispatcher {
                     request.extensions_mut().insert(CertificateExpiry(expiry));
                 }
                 let (dispatcher, caller, retired) = (dispatcher.clone(), caller.clone(), retired.clone());
-                async move { Ok::<_, Infallible>(dispatcher.handle_call(caller, request, retired).await) }
+                async move { Ok::<_, Infallible>(Box::pin(dispatcher.handle_call(caller, request, retired)).await) }
             })
         };
         let mut builder = http2::Builder::new(SupervisedExecutor(self.tasks.clone()));
@@ -126,6 +131,7 @@ impl CallDispatcher {
             ended = serving.as_mut() => return log_connection_end(&caller, ended),
             () = stop.triggered() => false,
             () = tokio::time::sleep(age) => true,
+            () = retired.triggered() => true,
         };
         serving.as_mut().graceful_shutdown();
         if !is_old {
@@ -151,6 +157,7 @@ impl CallDispatcher {
         };
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(caller);
+        parts.extensions.insert(ConnectionRetirement(retired.clone()));
         if let Ok(abort) = CALL_ABORT.try_with(Shutdown::clone) {
             parts.extensions.insert(CallAbortHandle(abort));
         }

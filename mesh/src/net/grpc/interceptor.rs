@@ -1,7 +1,7 @@
 //! Admission control for a listener. Checks each connection after its handshake and each call before its body is read.
 //! Each daemon supplies its own policy.
 
-use std::{any::Any, fmt};
+use std::{any::Any, fmt, sync::Arc};
 
 use tonic::Status;
 
@@ -13,7 +13,7 @@ pub trait CallInterceptor: Send + Sync + 'static {
     /// Admits a new connection.
     ///
     /// # Errors
-    /// Returns the reason to log. The connection is closed immediately.
+    /// Returns the reason to log. The connection is closed, at once unless there are [`Self::reserved_methods`].
     fn connection(&self, caller: &GrpcCaller) -> Result<AdmissionPermit, String>;
 
     /// Admits a call to `/package.Service/Method`. The permit is held until the response ends.
@@ -21,6 +21,12 @@ pub trait CallInterceptor: Send + Sync + 'static {
     /// # Errors
     /// Returns the status to send to the client.
     fn call(&self, caller: &GrpcCaller, method: &str) -> Result<AdmissionPermit, Status>;
+
+    /// The methods that a client may call although its connection was not admitted. If there are any, the listener has room
+    /// beyond its limit, and [`Self::connection`] must enforce that limit for the clients that may not use the room.
+    fn reserved_methods(&self) -> &'static [&'static str] {
+        &[]
+    }
 }
 
 /// A guard that is held for the lifetime of an admitted connection or call.
@@ -78,5 +84,27 @@ impl CallInterceptor for RevokedCallerInterceptor {
 
     fn call(&self, _: &GrpcCaller, _: &str) -> Result<AdmissionPermit, Status> {
         Err(Status::unauthenticated(format!("{} is revoked", self.0.subject())))
+    }
+}
+
+/// Admits only the reserved methods of `gate`, which did not admit the connection for `reason`.
+pub(super) struct OverflowInterceptor {
+    pub(super) gate: Arc<dyn CallInterceptor>,
+    pub(super) reason: String,
+}
+
+impl CallInterceptor for OverflowInterceptor {
+    fn connection(&self, _: &GrpcCaller) -> Result<AdmissionPermit, String> {
+        Ok(AdmissionPermit::default())
+    }
+
+    fn call(&self, caller: &GrpcCaller, method: &str) -> Result<AdmissionPermit, Status> {
+        if self.gate.reserved_methods().contains(&method) {
+            return self.gate.call(caller, method);
+        }
+        Err(Status::unavailable(format!(
+            "connection not admitted: {}; use another node",
+            self.reason
+        )))
     }
 }

@@ -3,6 +3,7 @@
 
 use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 
+use futures_util::future::OptionFuture;
 use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::{
@@ -17,7 +18,8 @@ use super::{
     AllowAllInterceptor, CallInterceptor, GrpcCaller,
     connection::{GrpcConnection, PeerRevalidator},
     exchange,
-    interceptor::RevokedCallerInterceptor,
+    handshake_queue::{HandshakeQueue, ServerLoad},
+    interceptor::{OverflowInterceptor, RevokedCallerInterceptor},
 };
 use crate::{
     identity::{self, ClientAuth, LocalIdentity, PeerSide, leaf_dns_name},
@@ -37,8 +39,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of a connection without a client certificate. Such clients make a single short call.
 const UNAUTHENTICATED_MAX_AGE: Duration = Duration::from_secs(60);
 
-/// Maximum age of a revoked client's connection. Its next one works if the revocation has been undone.
-const REVOKED_MAX_AGE: Duration = Duration::from_secs(2);
+/// Maximum age of a connection that was not admitted, or whose client is revoked. The next one may work.
+const REFUSED_MAX_AGE: Duration = Duration::from_secs(2);
+/// Room on a full listener for the clients that its interceptor does not count.
+const RESERVED_CONNECTIONS: usize = 256;
 
 /// Options of a gRPC listener.
 #[derive(Clone)]
@@ -49,7 +53,7 @@ pub struct GrpcServerOptions {
     pub client_auth: ClientAuth,
     /// Maximum open connections. Further ones are reset.
     pub connections_max: usize,
-    /// Limits on unauthenticated connections, capped at a quarter of `connections_max`. At the limit, a new connection
+    /// Limits on unauthenticated connections, of which a quarter of `connections_max` may be served. At the limit, a new connection
     /// evicts an older one.
     pub newcomers: pending_handshakes::HandshakeLimits,
     /// Handshakes per second per source address, with a burst of twice that. Excess connections are reset. 0 means
@@ -64,6 +68,8 @@ pub struct GrpcServerOptions {
     pub drain: Duration,
     /// Admission control for connections and calls.
     pub gate: Arc<dyn CallInterceptor>,
+    #[doc(hidden)]
+    pub load: Arc<dyn ServerLoad>,
 }
 
 impl fmt::Debug for GrpcServerOptions {
@@ -92,6 +98,7 @@ impl GrpcServerOptions {
             age: Duration::from_secs(1800),
             drain: Duration::from_secs(5),
             gate: Arc::new(AllowAllInterceptor),
+            load: Arc::new(()),
         }
     }
 }
@@ -136,6 +143,9 @@ struct GrpcServerState {
     stop: Shutdown,
     abort: Shutdown,
     drain: DrainTracker,
+    handshakes: HandshakeQueue,
+    /// Connections that are anonymous or not admitted after their handshake. They take far more memory than queued ones.
+    guests: pending_handshakes::PendingHandshakes,
     /// Handshake rate limits by source address.
     sources: Mutex<CallerLimits<IpAddr>>,
     started_at: Instant,
@@ -153,9 +163,18 @@ pub async fn serve_grpc(
     tasks: TaskSupervisor,
     metrics: MetricsRegistry,
 ) {
-    let mut acceptor = BoundedAcceptor::new(listener, options.name, options.connections_max, &metrics)
-        .with_handshake_limits(options.newcomers);
+    let acceptor = BoundedAcceptor::new(listener, options.name, options.connections_max, &metrics);
+    let mut acceptor = match options.gate.reserved_methods() {
+        [] => acceptor.with_handshake_limits(options.newcomers),
+        _ => acceptor.with_reserve(options.newcomers, RESERVED_CONNECTIONS),
+    };
+    let guests = pending_handshakes::HandshakeLimits {
+        total_max: options.connections_max.div_ceil(4),
+        ..options.newcomers
+    };
     let server = Arc::new(GrpcServerState {
+        handshakes: HandshakeQueue::default(),
+        guests: pending_handshakes::PendingHandshakes::new(guests),
         identity,
         dispatcher: exchange::CallDispatcher {
             routes: routes.prepare(),
@@ -171,6 +190,10 @@ pub async fn serve_grpc(
         log: LogThrottle::new(LOG_INTERVAL, 1),
         metrics: GrpcServerMetrics::new(options.name, &metrics),
         options,
+    });
+    let pacing = Arc::clone(&server);
+    tasks.spawn_until_shutdown("handshakes", ExitPolicy::Ignore, async move {
+        pacing.handshakes.run(&*pacing.options.load).await
     });
     while let Some(accepted) = server.stop.run_until_triggered(acceptor.accept()).await {
         let guard = server.drain.guard();
@@ -203,44 +226,55 @@ impl GrpcServerState {
         let handshake = tokio::select! {
             () = self.stop.triggered() => return,
             () = slot.evicted() => return,
-            handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.accept_tls(stream, peer)) => handshake,
+            handshake = self.handshake(stream, peer) => handshake,
         };
         let (connection, caller) = match handshake {
-            Ok(Ok(handshake)) => handshake,
-            Ok(Err(error)) => {
+            Some(Ok(handshake)) => handshake,
+            Some(Err(error)) => {
                 self.metrics.failed.increment(1);
                 if self.log.admit() {
                     warn!(listener = self.options.name, %peer, error, "TLS handshake failed");
                 }
                 return;
             }
-            Err(_) => {
+            None => {
                 self.metrics.failed.increment(1);
-                debug!(listener = self.options.name, %peer, "TLS handshake timed out");
+                debug!(listener = self.options.name, %peer, "TLS handshake timed out, or its client left");
                 return;
             }
         };
-        let refusing = self.dispatcher_for_revoked(&caller);
-        let dispatcher = refusing.as_ref().unwrap_or(&self.dispatcher);
-        let _pass = match dispatcher.gate.connection(&caller) {
-            Ok(pass) => pass,
+        let mut refusing = self.dispatcher_for_revoked(&caller);
+        let _pass = match refusing.as_ref().unwrap_or(&self.dispatcher).gate.connection(&caller) {
+            Ok(pass) => Some(pass),
             Err(reason) => {
                 self.metrics.rejected.increment(1);
                 if self.log.admit() {
                     warn!(listener = self.options.name, %peer, id = ?caller.id, reason, "connection closed");
                 }
-                return;
+                let gate = Arc::clone(&self.dispatcher.gate);
+                if gate.reserved_methods().is_empty() {
+                    return;
+                }
+                refusing = Some(exchange::CallDispatcher {
+                    gate: Arc::new(OverflowInterceptor { gate, reason }),
+                    ..self.dispatcher.clone()
+                });
+                None
             }
         };
+        let dispatcher = refusing.as_ref().unwrap_or(&self.dispatcher);
         let mut age = self.options.age.mul_f64(1.0 - fastrand::f64() / 10.0);
         if refusing.is_some() {
-            age = REVOKED_MAX_AGE;
+            age = REFUSED_MAX_AGE;
         } else if caller.id.is_some() {
             slot.mark_authenticated();
         } else {
             age = age.min(UNAUTHENTICATED_MAX_AGE);
         }
+        let is_guest = refusing.is_some() || caller.id.is_none();
+        let mut guest = is_guest.then(|| self.guests.register(peer.ip()).0);
         tokio::select! {
+            Some(()) = OptionFuture::from(guest.as_mut().map(|guest| guest.evicted())) => {}
             () = dispatcher.serve(connection, caller, age, &self.stop) => {}
             () = self.abort.triggered() => {}
             () = slot.evicted() => {}
@@ -271,6 +305,23 @@ impl GrpcServerState {
         let since = clock::now().saturating_duration_since(self.started_at);
         let mut sources = self.sources.lock();
         sources.charge_rate(&client_source_key(address), &bounds, since)
+    }
+
+    /// Returns `None` after a timeout. A client that sends nothing takes no turn.
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        peer: std::net::SocketAddr,
+    ) -> Option<Result<(GrpcConnection, GrpcCaller), String>> {
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.readable())
+            .await
+            .ok()?
+            .ok()?;
+        self.handshakes.wait_for_turn(&stream).await.then_some(())?;
+        // Boxed, or the connection's task would keep the room for the TLS state.
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, Box::pin(self.accept_tls(stream, peer)))
+            .await
+            .ok()
     }
 
     async fn accept_tls(

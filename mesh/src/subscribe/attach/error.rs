@@ -17,10 +17,18 @@ pub(super) enum AttachError {
 }
 
 impl AttachError {
+    pub(super) fn status(&self) -> Option<&tonic::Status> {
+        match self {
+            Self::Status(status) => Some(status),
+            _ => None,
+        }
+    }
+
     /// Returns the reason if the registry rejected the definition itself. Other errors may be transient.
     pub(super) fn rejection_reason(&self) -> Option<&str> {
         use tonic::Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, ResourceExhausted};
-        let Self::Status(status) = self else { return None };
+        // A busy node has not looked at the definition.
+        let status = self.status().filter(|status| !status.message().contains("try again"))?;
         match status.code() {
             InvalidArgument | FailedPrecondition | PermissionDenied | AlreadyExists | ResourceExhausted => {
                 Some(status.message())

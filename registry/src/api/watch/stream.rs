@@ -2,6 +2,7 @@
 //! between, so a slow subscriber receives coalesced changes.
 
 use std::{
+    collections::BTreeSet,
     convert::Infallible,
     pin::Pin,
     sync::{
@@ -17,7 +18,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 use mesh::{
     identity::SystemRole,
-    model::{Cursor, Timestamp},
+    model::{Cursor, ServiceName, Timestamp},
     runtime::{Shutdown, clock},
 };
 use proto::registry::v1::{self as pb, watch_request::Kind};
@@ -29,7 +30,7 @@ use crate::{
     api::send_limit::LargeResponsePermits,
     store::{
         legacy::ClientVersion,
-        watch::{EncodedMessages, SubscriberRegistration, WatchSubscriber},
+        watch::{SidecarSubscriber, SubscriberRegistration, WatchScope, WatchSubscriber},
     },
 };
 
@@ -37,7 +38,7 @@ use crate::{
 const REQUESTS_PER_POLL: usize = 32;
 
 pub(super) struct WatchResponseBody {
-    pub(super) subscriber: WatchSubscriber,
+    pub(super) subscriber: Subscriber,
     pub(super) ticket: SubscriberRegistration,
     pub(super) role: Option<SystemRole>,
     pub(super) release: ClientVersion,
@@ -51,8 +52,22 @@ pub(super) struct WatchResponseBody {
     pub(super) is_finished: bool,
 }
 
+pub(super) enum Subscriber {
+    Sidecar(SidecarSubscriber),
+    General(Box<WatchSubscriber>),
+}
+
+pub(super) fn loaded_services(scope: &WatchScope) -> Result<&BTreeSet<ServiceName>, Status> {
+    match scope {
+        WatchScope::Names(services) => Ok(services),
+        _ => Err(Status::invalid_argument(
+            "interest: set names together with sidecar_namespace",
+        )),
+    }
+}
+
 pub(super) struct InFlightUpdate {
-    messages: EncodedMessages,
+    messages: Box<dyn Iterator<Item = Bytes> + Send>,
     held: Cursor,
     committed_at: Option<Timestamp>,
 }
@@ -67,15 +82,25 @@ impl WatchResponseBody {
             return Poll::Ready(ended.map(|()| None));
         }
         ready!(self.first_update_permit.poll(cx));
-        let Some(update) = ready!(self.subscriber.poll_next(cx)) else {
-            return Poll::Ready(Err(shutting_down_status()));
-        };
-        self.progress.update_started();
-        self.sending = Some(InFlightUpdate {
-            held: update.cursor(),
-            committed_at: update.committed_at(),
-            messages: update.into_messages_for_version(self.release, self.sequence),
+        self.sending = Some(match &mut self.subscriber {
+            Subscriber::Sidecar(subscriber) => {
+                let update = ready!(subscriber.poll_next(cx));
+                InFlightUpdate {
+                    held: update.own.held,
+                    committed_at: update.own.committed_at,
+                    messages: Box::new(update.encode(self.sequence)),
+                }
+            }
+            Subscriber::General(subscriber) => {
+                let update = ready!(subscriber.poll_next(cx)).ok_or_else(shutting_down_status)?;
+                InFlightUpdate {
+                    held: update.cursor(),
+                    committed_at: update.committed_at(),
+                    messages: Box::new(update.into_messages_for_version(self.release, self.sequence)),
+                }
+            }
         });
+        self.progress.update_started();
         // An update has at least one message.
         Poll::Ready(Ok(self.continue_update()))
     }
@@ -115,7 +140,11 @@ impl WatchResponseBody {
         match request.kind {
             Some(Kind::Interest(interest)) => {
                 self.sequence = interest.sequence;
-                self.subscriber.set_scope(parse_watch_scope(interest, self.role)?);
+                let scope = parse_watch_scope(interest, self.role)?;
+                match &mut self.subscriber {
+                    Subscriber::Sidecar(subscriber) => subscriber.set_services(loaded_services(&scope)?),
+                    Subscriber::General(subscriber) => subscriber.set_scope(scope),
+                }
             }
             Some(Kind::Ack(ack)) => {
                 let held = ack.held.unwrap_or_default();

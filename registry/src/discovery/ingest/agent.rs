@@ -4,15 +4,21 @@
 mod detach;
 mod evidence;
 mod failover;
+mod load;
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
+};
 
 use mesh::{
     identity::SpiffeId,
     model::{EndpointId, EndpointState, Revision, ServiceName, Timestamp, WireError, WorkloadId},
     net::{
         caller_limits::{CallerLimitConfig, CallerLimitError, CallerLimits},
-        grpc::GrpcCaller,
+        grpc::{ConnectionRetirement, GrpcCaller},
     },
     quota::GcraLimiter,
     runtime::{ExitPolicy, clock},
@@ -61,9 +67,14 @@ pub(crate) struct AgentStreams {
     changes: Mutex<CallerLimits<SpiffeId>>,
     started: Instant,
     streams: Arc<Semaphore>,
+    /// How many agents should move to another node.
+    surplus: AtomicUsize,
+    /// Cloned for each registration that waits for its commit.
+    registering: Arc<()>,
 }
 
-pub(crate) type AgentReplyReceiver = mpsc::Receiver<Result<pb::AgentReply, Status>>;
+/// Boxed, because a channel allocates room for 32 at a time.
+type QueuedReply = Box<Result<pb::AgentReply, Status>>;
 
 impl AgentStreams {
     pub(crate) fn new(context: Arc<NodeContext>, leases: LocalLeases) -> Arc<Self> {
@@ -75,6 +86,8 @@ impl AgentStreams {
             attaches: Mutex::default(),
             changes: Mutex::default(),
             started: clock::now(),
+            surplus: AtomicUsize::default(),
+            registering: Arc::default(),
             streams: Arc::new(Semaphore::new(limits.agents)),
             context,
         })
@@ -85,8 +98,9 @@ impl AgentStreams {
         self: &Arc<Self>,
         caller: Option<GrpcCaller>,
         expiry: Option<Timestamp>,
+        connection: ConnectionRetirement,
         inbound: Streaming<pb::AgentMessage>,
-    ) -> ApiResult<AgentReplyReceiver> {
+    ) -> ApiResult<mpsc::Receiver<QueuedReply>> {
         let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| {
             self.context.metrics.attaches_refused.increment(1);
             RegistryApiError::Busy {
@@ -102,6 +116,7 @@ impl AgentStreams {
             caller,
             name,
             expiry,
+            connection,
             out,
             lease: None,
             committed_at: Revision(0),
@@ -184,7 +199,8 @@ struct AgentSession {
     name: Option<Arc<str>>,
     /// When the agent's certificate expires.
     expiry: Option<Timestamp>,
-    out: mpsc::Sender<Result<pb::AgentReply, Status>>,
+    out: mpsc::Sender<QueuedReply>,
+    connection: ConnectionRetirement,
     /// The stream's lease, once attached.
     lease: Option<LeaseEpoch>,
     /// Revision of the stream's last commit.
@@ -214,12 +230,12 @@ impl AgentSession {
                     info!(lease = ?self.lease, caller = ?self.caller, %error, "connection to a proxy or gateway closed");
                 }
                 // Ignore failure: the agent may already be gone.
-                let _ = self.out.send_timeout(Err(error.into()), SEND_TIMEOUT).await;
+                let _ = self.out.send_timeout(Box::new(Err(error.into())), SEND_TIMEOUT).await;
             }
         }
         // The lease outlives the stream, until its TTL passes without a heartbeat on any node.
         drop(permit);
-        self.detach_if_pod_is_deleted().await;
+        Box::pin(self.detach_if_pod_is_deleted()).await;
     }
 
     async fn receive_loop(&mut self, mut inbound: Streaming<pb::AgentMessage>) -> ApiResult<()> {
@@ -272,7 +288,7 @@ impl AgentSession {
     /// Returns false if the agent is gone or does not read its replies.
     async fn send_reply(&self, kind: agent_reply::Kind) -> bool {
         let reply = pb::AgentReply { kind: Some(kind) };
-        self.out.send_timeout(Ok(reply), SEND_TIMEOUT).await.is_ok()
+        self.out.send_timeout(Box::new(Ok(reply)), SEND_TIMEOUT).await.is_ok()
     }
 
     /// The ID of the attached workload; `None` for a gateway or before attaching.
@@ -308,6 +324,7 @@ impl AgentSession {
                     self.reverify_lease(state).await;
                 }
                 self.record_measurements(&mut heartbeat);
+                self.move_if_surplus();
                 Ok(agent_reply::Kind::Heartbeat(pb::Heartbeat {
                     nodes: self.changed_node_addresses(),
                     diverted: self.exchange_diversions(&heartbeat),
@@ -378,7 +395,7 @@ impl AgentSession {
         }
         self.agents.check_attach_rate(self.caller.as_ref())?;
         let context = &self.agents.context;
-        let began = clock::now();
+        let (began, _registering) = (clock::now(), Arc::clone(&self.agents.registering));
         let committed = context.propose(command).await?;
         let CommandReply::Attached { epoch, endpoints } = committed.reply else {
             return Err(RegistryApiError::Unexpected);

@@ -26,6 +26,8 @@ use crate::{
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between unconditional sweeps, which remove things like unserved definitions.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// A shorter gap between two ticks is never a stall.
+const STALL_MIN: Duration = Duration::from_secs(2);
 /// Maximum concurrent expiry proposals. They are batched into log entries.
 const PROPOSALS_MAX: usize = 64;
 
@@ -59,9 +61,13 @@ pub async fn run_lease_expiry(deps: LeaseExpiryDeps, metrics: RegistryMetrics) {
         orphans: OrphanedLeases::default(),
         last_sweep: clock::now(),
     };
-    let mut last_scan = clock::now();
+    let (mut last_scan, mut last_tick) = (clock::now(), clock::now());
     while task.deps.stop.run_until_triggered(tick.tick()).await.is_some() {
         let now = clock::now();
+        if now - std::mem::replace(&mut last_tick, now) > (ttl / 3).max(STALL_MIN) {
+            // This node stalled, and may not have read the heartbeats that were sent.
+            task.deps.leases.mark_overloaded(now.into_std());
+        }
         let mut due = task.deps.leases.lock().take_expired(ttl, now.into_std());
         if now.saturating_duration_since(last_scan) >= SCAN_INTERVAL {
             last_scan = now;
@@ -84,6 +90,11 @@ struct LeaseExpiryTask {
 impl LeaseExpiryTask {
     fn take_expired_orphans(&mut self) -> Vec<LeaseEpoch> {
         let (replica, times) = (&self.deps.replica, self.deps.times);
+        if replica.position().leader.is_none() {
+            // No agent can attach without a leader, so that time does not count.
+            self.orphans = OrphanedLeases::default();
+            return Vec::new();
+        }
         // Only the leader knows which nodes are reachable, so only it expires the leases of other nodes.
         let is_leader = replica.position().is_leader;
         let present = is_leader.then(|| possibly_live_nodes(&replica.nodes()));
@@ -95,13 +106,24 @@ impl LeaseExpiryTask {
                 present.as_ref().is_some_and(|present| !present.contains(&known.holder))
             }
         };
-        let (state, timeout, now) = (replica.state(), times.ttl + times.grace, clock::now().into_std());
+        let (state, now) = (replica.state(), clock::now().into_std());
+        let timeout = held.allow_for_overload(times.ttl + times.grace, now);
         self.orphans
             .take_expired(list_verified_leases(&state), orphan, timeout, now)
     }
 
     async fn expire_lease(&self, term: LeaseEpoch) {
         let LeaseEpoch { lessee, epoch } = term.clone();
+        if self
+            .deps
+            .replica
+            .state()
+            .lease(&lessee)
+            .is_some_and(|held| held.epoch > epoch)
+        {
+            // The agent has moved to another node.
+            return self.deps.leases.forget(&term);
+        }
         match self.propose(CatalogCommand::Lapse { lessee, epoch }).await {
             Ok(revision) => {
                 self.deps.leases.forget(&term);

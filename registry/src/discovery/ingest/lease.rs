@@ -15,6 +15,9 @@ use crate::store::catalog::LeaseHolderId;
 /// How long to wait before proposing the same expiry again.
 const REPROPOSE_AFTER: Duration = Duration::from_secs(5);
 
+/// How many times longer a lease lasts while the node is overloaded.
+const OVERLOAD_FACTOR: u32 = 12;
+
 /// Identifies one attachment of a lease: its holder and epoch.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseEpoch {
@@ -40,6 +43,11 @@ impl LocalLeases {
         self.lock().renew(term, now);
     }
 
+    /// Records that this node is too slow to admit or hear all agents, so that their silence says little.
+    pub(crate) fn mark_overloaded(&self, now: Instant) {
+        self.lock().overloaded_at = Some(now);
+    }
+
     /// Stops tracking a lease that ended or moved, unless a newer epoch is tracked.
     pub fn forget(&self, term: &LeaseEpoch) {
         self.lock().forget(term);
@@ -50,6 +58,7 @@ impl LocalLeases {
 #[derive(Debug, Default)]
 pub(crate) struct LeaseHeartbeats {
     leases: BTreeMap<LeaseHolderId, TrackedLease>,
+    overloaded_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -110,8 +119,22 @@ impl LeaseHeartbeats {
         self.leases.len()
     }
 
+    pub(crate) fn was_overloaded_within(&self, time: Duration, now: Instant) -> bool {
+        self.overloaded_at
+            .is_some_and(|at| now.saturating_duration_since(at) < time)
+    }
+
+    /// Lengthens `timeout` unless the node has been able to hear its agents for that long.
+    pub(crate) fn allow_for_overload(&self, timeout: Duration, now: Instant) -> Duration {
+        match self.was_overloaded_within(timeout, now) {
+            true => timeout * OVERLOAD_FACTOR,
+            false => timeout,
+        }
+    }
+
     /// Leases with no heartbeat for `ttl`. Each is returned again only after `REPROPOSE_AFTER`.
     pub(crate) fn take_expired(&mut self, ttl: Duration, now: Instant) -> Vec<LeaseEpoch> {
+        let ttl = self.allow_for_overload(ttl, now);
         let due = self.leases.iter_mut().filter_map(|(lessee, lease)| {
             lease.timer.take_due(ttl, now).then(|| LeaseEpoch {
                 lessee: lessee.clone(),
@@ -134,11 +157,13 @@ pub(crate) struct LeaseWithNode {
 #[derive(Debug, Default)]
 pub(crate) struct OrphanedLeases {
     since: BTreeMap<LeaseEpoch, ExpiryTimer>,
+    /// When an orphan last attached again.
+    last_return: Option<Instant>,
 }
 
 impl OrphanedLeases {
     /// Returns the leases for which `orphan` has held for `timeout`. An agent that reattached in that time would have a
-    /// new epoch.
+    /// new epoch. Returns none while orphans keep coming back: the others may be waiting for a busy node to admit them.
     pub(crate) fn take_expired(
         &mut self,
         leases: impl IntoIterator<Item = LeaseWithNode>,
@@ -147,15 +172,27 @@ impl OrphanedLeases {
         now: Instant,
     ) -> Vec<LeaseEpoch> {
         let mut before = std::mem::take(&mut self.since);
-        let mut due = Vec::new();
-        for LeaseWithNode { lease, .. } in leases.into_iter().filter(orphan) {
-            let mut timer = before.remove(&lease).unwrap_or(ExpiryTimer::new(now));
-            if timer.take_due(timeout, now) {
-                due.push(lease.clone());
+        for known in leases {
+            if orphan(&known) {
+                let timer = before.remove(&known.lease).unwrap_or(ExpiryTimer::new(now));
+                self.since.insert(known.lease, timer);
+            } else if let Some((earlier, _)) = before.range(..&known.lease).next_back()
+                && earlier.lessee == known.lease.lessee
+            {
+                self.last_return = Some(now);
             }
-            self.since.insert(lease, timer);
         }
-        due
+        if self
+            .last_return
+            .is_some_and(|at| now.saturating_duration_since(at) < timeout / 2)
+        {
+            return Vec::new();
+        }
+        let due = self
+            .since
+            .iter_mut()
+            .filter_map(|(lease, timer)| timer.take_due(timeout, now).then(|| lease.clone()));
+        due.collect()
     }
 }
 
@@ -241,5 +278,46 @@ mod tests {
             orphans.take_expired([lease()], |_| true, TTL, start + TTL).is_empty(),
             "the timer restarted"
         );
+    }
+
+    #[test]
+    fn orphans_do_not_expire_while_others_return() {
+        let (mut orphans, start) = (OrphanedLeases::default(), Instant::now());
+        // One of 100 agents gets through each second, and the last never does.
+        for second in 0..=104 {
+            let lease = |at: u64| {
+                let epoch = 1 + u64::from(at < second.min(99));
+                LeaseWithNode {
+                    lease: build_lease_epoch(&format!("pay-{at}"), epoch),
+                    holder: NodeId(epoch),
+                }
+            };
+            let due = orphans.take_expired(
+                (0..100).map(lease),
+                |it| it.holder == NodeId(1),
+                TTL,
+                start + Duration::from_secs(second),
+            );
+            assert_eq!(
+                due,
+                Vec::from_iter((second == 104).then(|| build_lease_epoch("pay-99", 1)))
+            );
+        }
+    }
+
+    #[test]
+    fn overload_delays_expiry_but_not_forever() {
+        for (overloaded_until, expected) in [(30, 40), (1_000, 120)] {
+            let (leases, start) = (LocalLeases::default(), Instant::now());
+            leases.renew(&build_lease_epoch("pay-1", 1), start);
+            let expired_at = (0..200).find(|second| {
+                leases.mark_overloaded(start + Duration::from_secs(overloaded_until.min(*second)));
+                !leases
+                    .lock()
+                    .take_expired(TTL, start + Duration::from_secs(*second))
+                    .is_empty()
+            });
+            assert_eq!(expired_at, Some(expected));
+        }
     }
 }

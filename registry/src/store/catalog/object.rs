@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::codec::encoded_len;
 
-/// Maximum objects per region, since every proxy holds them all. The same limit applies separately to removed objects.
+/// Maximum objects per region, since every node holds them all. The same limit applies separately to removed objects.
 pub const OBJECTS_MAX: usize = 50_000;
 /// The same limit below feature level 9.
 pub(super) const UPGRADE_OBJECTS_MAX: usize = 10_000;

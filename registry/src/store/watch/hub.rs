@@ -1,9 +1,13 @@
 //! The watch hub: holds the newest catalog version for all subscribers. The state machine is its only writer.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use mesh::{
-    model::{CatalogResource, ResourceKey, Revision, View},
+    model::{CatalogResource, Cursor, Namespace, ResourceKey, Revision, ServiceName, View},
     ops::MetricsRegistry,
     runtime::{ExitPolicy, TaskSupervisor, clock},
     subscribe::{ViewPublisher, ViewReader},
@@ -15,6 +19,7 @@ use super::{
     CatalogPublisher, CatalogVersion, ChangeHistory, PublishedEntry, WatchScope,
     digests::RecentCatalogDigests,
     shared_update::WatchUpdateCache,
+    sidecars::{SidecarFeed, SidecarSubscriber},
     status::SubscriberTable,
     wakers::{WakeOnDrop, WakerSet},
 };
@@ -34,6 +39,7 @@ pub struct WatchHub {
     /// Dropped after `versions`, so woken subscribers find the channel closed.
     _wake_on_drop: WakeOnDrop,
     pub(super) update_cache: Arc<WatchUpdateCache>,
+    sidecars: Arc<SidecarFeed>,
     subscribers: Arc<SubscriberTable>,
     /// Reads the catalog view that this node's DNS and admin API use. Created on first use.
     views: Mutex<Option<ViewReader>>,
@@ -44,14 +50,15 @@ impl WatchHub {
     /// Creates a hub with an empty catalog.
     #[must_use]
     pub fn new(metrics: &MetricsRegistry) -> Arc<Self> {
-        let nothing = CatalogVersion {
+        let nothing = Arc::new(CatalogVersion {
             state: Arc::default(),
             revision: Revision(0),
             history: ChangeHistory::new(Revision(0), HISTORY_CHANGES_MAX),
-        };
+        });
         let wakers = Arc::<WakerSet>::default();
         Arc::new(Self {
-            versions: watch::Sender::new(Arc::new(nothing)),
+            sidecars: Arc::default(),
+            versions: watch::Sender::new(nothing),
             _wake_on_drop: WakeOnDrop(Arc::clone(&wakers)),
             wakers,
             update_cache: Arc::default(),
@@ -86,6 +93,16 @@ impl WatchHub {
     #[must_use]
     pub fn subscribers(&self) -> &Arc<SubscriberTable> {
         &self.subscribers
+    }
+
+    /// Subscribes a sidecar that has loaded `services`. `held` is its cursor, with the services that it had loaded then.
+    pub(crate) fn subscribe_sidecar(
+        &self,
+        namespace: Namespace,
+        services: &BTreeSet<ServiceName>,
+        held: Option<(Cursor, &BTreeSet<ServiceName>)>,
+    ) -> SidecarSubscriber {
+        self.sidecars.subscribe(namespace, services, held)
     }
 
     /// Returns a reader of the region's full catalog view, for DNS and the admin API. A task spawned on `tasks` keeps
@@ -165,22 +182,28 @@ impl CatalogPublisher for WatchHub {
         }
         sums.push(revision, published.state.digest());
         drop(sums);
-        self.versions.send_modify(|version| {
-            let mut history = version.history.clone();
-            // Revisions are not comparable after the catalog was restored or replaced by a snapshot.
-            if published.reset || version.state.incarnation() != published.state.incarnation() {
-                history = ChangeHistory::new(revision, HISTORY_CHANGES_MAX);
-            } else {
-                history.push(revision, published.at, published.changes);
-            }
-            let state = published.state;
-            *version = Arc::new(CatalogVersion {
-                state,
-                revision,
-                history,
-            });
-        });
+        let (before, state) = (self.latest_version(), published.state);
+        let mut history = before.history.clone();
+        // Revisions are not comparable after the catalog was restored or replaced by a snapshot.
+        let is_reset = published.reset || before.state.incarnation() != state.incarnation();
+        let cursor = Cursor {
+            incarnation: state.incarnation(),
+            revision,
+        };
+        self.sidecars
+            .publish(&state, cursor, at, (!is_reset).then_some(&published.changes));
+        if is_reset {
+            history = ChangeHistory::new(revision, HISTORY_CHANGES_MAX);
+        } else {
+            history.push(revision, at, published.changes);
+        }
+        self.versions.send_replace(Arc::new(CatalogVersion {
+            state,
+            revision,
+            history,
+        }));
         self.wakers.wake_all();
+        self.subscribers.revision.store(revision.0, Ordering::Release);
         let metrics = &self.subscribers.metrics;
         #[expect(clippy::cast_precision_loss, reason = "a gauge; exact up to 2^53 entries")]
         metrics.revision.set(revision.0 as f64);

@@ -126,11 +126,16 @@ impl Iterator for EncodedMessages {
 
 /// Builds one gRPC frame from already encoded fields, followed by the fields of `message`.
 fn encode_grpc_frame(encoded: &[u8], message: &pb::Update) -> Bytes {
+    start_grpc_frame(encoded, message, 0)
+}
+
+/// Like [`encode_grpc_frame`], for a frame to which the caller appends `rest` bytes of further fields.
+pub(super) fn start_grpc_frame(encoded: &[u8], message: &pb::Update, rest: usize) -> Bytes {
     let len = encoded.len() + message.encoded_len();
     let mut bytes = BytesMut::with_capacity(GRPC_PREFIX_BYTES + len);
     bytes.put_u8(0);
     // A chunk is far smaller than 4 GiB.
-    bytes.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
+    bytes.put_u32(u32::try_from(len + rest).unwrap_or(u32::MAX));
     bytes.put_slice(encoded);
     // Cannot fail: the buffer grows as needed.
     let _ = message.encode(&mut bytes);

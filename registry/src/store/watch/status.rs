@@ -3,8 +3,8 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -15,9 +15,11 @@ use mesh::{
 };
 use parking_lot::Mutex;
 
+use super::sidecars::{Mailbox, SidecarSubscriber};
+
 use crate::node::metrics::metric_handles;
 
-/// Maximum subscribers per node. Each holds a stream and a few kilobytes.
+/// Maximum subscribers per node, unless it allows more connections. Each holds a stream and a few kilobytes.
 const SUBSCRIBERS_MAX: usize = 10_000;
 /// Maximum unacknowledged updates tracked per subscriber.
 const UNACKED_MAX: usize = 256;
@@ -41,6 +43,9 @@ pub struct SubscriberTable {
     /// The subscribers, by registration number. The lock guards nothing else.
     table: Mutex<BTreeMap<u64, Arc<SubscriberEntry>>>,
     next: AtomicU64,
+    subscribers_max: AtomicUsize,
+    /// The hub's newest revision.
+    pub(super) revision: AtomicU64,
     pub(super) metrics: WatchMetrics,
 }
 
@@ -65,6 +70,8 @@ struct SubscriberEntry {
     version: String,
     ignores_guardrails: AtomicBool,
     ignores_revocations: AtomicBool,
+    /// Set for a sidecar, which does not hear of the revisions that do not concern it.
+    mailbox: OnceLock<Arc<Mailbox>>,
     /// Each subscriber's progress has its own lock, because a thousand may be served concurrently.
     progress: Mutex<AckProgress>,
 }
@@ -89,8 +96,23 @@ impl SubscriberTable {
         Arc::new(Self {
             table: Mutex::default(),
             next: AtomicU64::new(1),
+            subscribers_max: SUBSCRIBERS_MAX.into(),
+            revision: AtomicU64::default(),
             metrics: WatchMetrics::new(metrics, &[]),
         })
+    }
+
+    pub(crate) fn make_room_for(&self, subscribers: usize) {
+        self.subscribers_max.fetch_max(subscribers, Ordering::Relaxed);
+    }
+
+    /// The revision up to which a subscriber has applied all that concerns it.
+    fn applied_revision(&self, row: &SubscriberEntry) -> Revision {
+        let (newest, acknowledged) = (self.revision.load(Ordering::Acquire), row.progress.lock().acknowledged);
+        match row.mailbox.get() {
+            Some(mailbox) if mailbox.is_quiet_after(acknowledged) => acknowledged.max(Revision(newest)),
+            _ => acknowledged,
+        }
     }
 
     /// Counts a subscription that was closed because the subscriber stopped reading.
@@ -103,7 +125,7 @@ impl SubscriberTable {
     pub fn register(self: &Arc<Self>, name: &str, version: &str) -> Option<SubscriberRegistration> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mut table = self.table.lock();
-        if table.len() >= SUBSCRIBERS_MAX {
+        if table.len() >= self.subscribers_max.load(Ordering::Relaxed) {
             return None;
         }
         let row = Arc::new(SubscriberEntry {
@@ -122,14 +144,11 @@ impl SubscriberTable {
     #[must_use]
     pub fn list(&self, now: Timestamp) -> Vec<SubscriberStatus> {
         let table = self.table.lock();
-        let rows = table.values().map(|row| {
-            let progress = row.progress.lock();
-            SubscriberStatus {
-                name: row.name.clone(),
-                version: row.version.clone(),
-                acknowledged: progress.acknowledged,
-                lag: progress.lag(now),
-            }
+        let rows = table.values().map(|row| SubscriberStatus {
+            name: row.name.clone(),
+            version: row.version.clone(),
+            acknowledged: self.applied_revision(row),
+            lag: row.progress.lock().lag(now),
         });
         rows.collect()
     }
@@ -149,7 +168,7 @@ impl SubscriberTable {
         let proxies = table.values().filter(|row| row.name.starts_with("proxy/"));
         let progress = proxies.map(|row| {
             let enforces = !row.ignores_revocations.load(Ordering::Relaxed);
-            (row.name.clone(), enforces.then(|| row.progress.lock().acknowledged))
+            (row.name.clone(), enforces.then(|| self.applied_revision(row)))
         });
         progress.collect()
     }
@@ -179,6 +198,10 @@ pub struct SubscriberRegistration {
 }
 
 impl SubscriberRegistration {
+    pub(crate) fn mark_as_sidecar(&self, subscriber: &SidecarSubscriber) {
+        self.row.mailbox.get_or_init(|| subscriber.mailbox());
+    }
+
     pub(crate) fn mark_ignoring_guardrails(&self) {
         self.row.ignores_guardrails.store(true, Ordering::Relaxed);
     }

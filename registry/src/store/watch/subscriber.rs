@@ -4,7 +4,6 @@
 
 use std::{
     future::poll_fn,
-    pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -14,13 +13,11 @@ use mesh::{
     model::{CatalogUpdate, Cursor, Namespace},
     runtime::clock,
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, Sleep},
-};
+use tokio::{sync::watch, time::Instant};
 
 use super::{
     CatalogVersion, SharedUpdate, WatchHub, WatchScope,
+    pacing::{CATCH_UP_TIMEOUT, COALESCE_INTERVAL, LazyTimer},
     scope::{ScopeVisibility, hide_direct_endpoints},
     shared_update::WatchUpdateCache,
     wakers::WakerRegistration,
@@ -30,13 +27,8 @@ use crate::store::{
     legacy::egress::{LegacyEgressFilter, withhold_direct_egress},
 };
 
-/// Minimum interval between updates, so bursts are coalesced. Imperceptible to callers, but saves most of the work with
-/// a thousand subscribers.
-const COALESCE_INTERVAL: Duration = Duration::from_millis(3);
 /// Maximum delay of a cursor-only update. Keeping the cursor fresh lets subscribers resume without a snapshot.
 const CURSOR_UPDATE_DELAY: Duration = Duration::from_secs(1);
-/// How long to wait for this node to reach the subscriber's cursor before sending an older snapshot.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Yields the updates for one scope, starting from a cursor.
 #[derive(Debug)]
@@ -238,25 +230,5 @@ impl WatchSubscriber {
             return snapshot();
         }
         Some(SharedUpdate::unshared(restrict(update)))
-    }
-}
-
-/// A timer allocated on demand, since it is rarely needed.
-#[derive(Debug, Default)]
-struct LazyTimer(Option<Pin<Box<Sleep>>>);
-
-impl LazyTimer {
-    fn poll(&mut self, at: Instant, cx: &mut Context<'_>) -> Poll<()> {
-        if clock::now() >= at {
-            // Keep any armed timer; it is likely to be needed again.
-            return Poll::Ready(());
-        }
-        let sleep = self.0.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(at)));
-        if sleep.deadline() != at {
-            sleep.as_mut().reset(at);
-        }
-        ready!(sleep.as_mut().poll(cx));
-        self.0 = None;
-        Poll::Ready(())
     }
 }

@@ -3,6 +3,7 @@
 mod direct;
 mod interest;
 mod shared;
+mod sidecars;
 mod visibility;
 
 use std::{

@@ -126,3 +126,46 @@ async fn a_view_from_an_older_release_is_used_but_replaced_by_a_snapshot() {
     client.shutdown().await;
     assert!(!cache::load_cached_view(&path).unwrap().unwrap().is_partial);
 }
+
+#[tokio::test]
+async fn sidecar_view_serves_only_its_namespace_and_takes_no_delta_from_an_older_node() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, mut registry) = (directory.path().join("view"), MockRegistry::new());
+    let interest = |namespace: &str| WatchInterest {
+        sidecar_namespace: namespace.parse().ok(),
+        ..WatchInterest::on_demand(BTreeSet::new())
+    };
+    let view = samples::build_test_view(&["pay.shop"]);
+    cache::save_cached_view(&path, &view, Some(&interest("shop")), crate::model::Timestamp(1)).unwrap();
+    for (namespace, is_ready) in [("shop", true), ("other", false), ("", false)] {
+        let config = SubscriptionConfig {
+            interest: interest(namespace),
+            ..test_config(&[], Some(path.clone()))
+        };
+        let client = ClientRuntime::new();
+        let _subscription = spawn_subscription(config, registry.proxy_identity(), &client);
+        assert_eq!(client.ready.pending().is_empty(), is_ready, "{namespace}");
+        client.shutdown().await;
+    }
+
+    let (node, client) = (registry.start_node().await, ClientRuntime::new());
+    let config = SubscriptionConfig {
+        interest: interest("shop"),
+        ..test_config(&[&node], Some(path))
+    };
+    let _subscription = spawn_subscription(config, registry.proxy_identity(), &client);
+    let _resumed = registry.accept_watch().await;
+    for _ in 0..2 {
+        let mut stream = registry.accept_watch().await;
+        let start = expect_watch_start(&mut stream).await;
+        assert_eq!(start.held, None);
+        stream
+            .send(pb::Update {
+                interest: start.interest.unwrap().sequence,
+                ..build_snapshot(7, 11, &[])
+            })
+            .await;
+        wait_for_ack(&mut stream, 11).await;
+    }
+    client.shutdown().await;
+}

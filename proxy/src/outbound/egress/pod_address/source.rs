@@ -39,6 +39,7 @@ pub(crate) struct RegistryPodSource {
     nodes: RegistryNodes,
     identity: LocalIdentity,
     cluster: ClusterId,
+    /// Only after a lookup has failed on the connection of the lease.
     channel: Option<Channel>,
 }
 
@@ -72,9 +73,11 @@ impl RegistryPodSource {
 
 impl PodSource for RegistryPodSource {
     async fn resolve(&mut self, addresses: &[IpAddr]) -> Result<PodsByAddress, String> {
-        if let Some(channel) = self.channel.take()
-            && let Ok(pods) = self.call(channel, addresses).await
+        let (own, shared) = (self.channel.take(), self.nodes.open_channel(&self.identity));
+        if let Some(channel) = own.clone().or(shared)
+            && let Ok(Ok(pods)) = tokio::time::timeout(TIMEOUTS.connect, self.call(channel, addresses)).await
         {
+            self.channel = own;
             return Ok(pods);
         }
         let expect = ExpectedPeer::System(SystemRole::Registry, self.identity.trust_domain());
