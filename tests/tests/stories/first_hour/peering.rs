@@ -28,6 +28,7 @@ fn one_command_peers_regions_and_can_be_repeated() {
     let eu = "data/isthmus/regions/eu/registry/operator";
 
     check_connect(home, &format!("eu {eu}"), 2, "");
+    check_connect(home, "eu context:", 2, "");
     check_connect(
         home,
         "eu us ap --dry-run",
@@ -40,11 +41,16 @@ fn one_command_peers_regions_and_can_be_repeated() {
         1,
         "eu-sa failed, eu-us created, eu-ap created",
     );
-    let removed = build_shell(home, "isthmus --timeout 60s --in us peer remove eu")
-        .output()
-        .unwrap();
-    assert!(removed.status.success(), "{removed:?}");
-    check_connect(home, "eu us ap", 0, "eu-us completed, eu-ap unchanged, us-ap created");
+    for (region, peer, code, expected) in [
+        ("us", "eu", 1, "eu-us failed, eu-ap unchanged, us-ap created"),
+        ("eu", "us", 0, "eu-us created, eu-ap unchanged, us-ap unchanged"),
+    ] {
+        let removed = build_shell(home, &format!("isthmus --timeout 60s --in {region} peer remove {peer}"))
+            .output()
+            .unwrap();
+        assert!(removed.status.success(), "{removed:?}");
+        check_connect(home, "eu us ap", code, expected);
+    }
     check_connect(
         home,
         "ap --hub eu --hub us",

@@ -26,7 +26,7 @@ struct PeeringReport {
 #[derive(Serialize)]
 struct PairOutcome {
     regions: [String; 2],
-    /// `created`, `completed`, `unchanged` or `failed`.
+    /// `created`, `unchanged` or `failed`.
     change: &'static str,
     detail: String,
 }
@@ -98,17 +98,27 @@ impl PeeringTarget {
 
     /// Returns the change and its detail.
     async fn peer_with(&self, other: &Self, dry_run: bool) -> Result<(&'static str, &'static str), String> {
-        let change = match (self.find_peer(other)?, other.find_peer(self)?) {
+        match (self.find_peer(other)?, other.find_peer(self)?) {
             (Some(peer), Some(_)) if peer.connected => return Ok(("unchanged", "")),
             (Some(_), Some(_)) => return Ok(("unchanged", "the link is down")),
-            (None, None) => ("created", ""),
-            _ => ("completed", "only one region had the peering"),
-        };
+            (None, None) => {}
+            // Joining would replace the peer's roots, and it may be another region of the same name.
+            (own, _) => {
+                let (holder, peer) = if own.is_some() {
+                    (&self.name, &other.name)
+                } else {
+                    (&other.name, &self.name)
+                };
+                return Err(format!(
+                    "only {holder} has this peering, perhaps with another {peer}; to replace it, run `isthmus peer remove {peer}` in {holder}"
+                ));
+            }
+        }
         // The federation port may be open in only one direction.
         if !dry_run && let Err(first) = other.join(self).await {
             self.join(other).await.map_err(|second| format!("{first}; {second}"))?;
         }
-        Ok(change)
+        Ok(("created", ""))
     }
 }
 
@@ -142,6 +152,11 @@ pub(super) async fn run(context: &CommandContext, regions: &[String], hubs: &[St
 /// Returns each region once, hubs first. In a full mesh, all are hubs.
 async fn open_targets(global: &GlobalOptions, regions: &[String], hubs: &[String]) -> CliResult<Vec<PeeringTarget>> {
     let arguments = hubs.iter().chain(regions);
+    if arguments.clone().any(|it| it == "context:") {
+        return Err(CliError::usage(
+            "context: needs the name of a kubectl context, as in context:prod-eu",
+        ));
+    }
     let opening = arguments.map(|it| PeeringTarget::open(global, it, hubs.is_empty() || hubs.contains(it)));
     let mut opened = stream::iter(opening).buffered(CONCURRENCY_MAX);
     let mut targets: Vec<PeeringTarget> = Vec::new();
