@@ -439,7 +439,7 @@ impl SvidRenewer {
         if left <= 0.0 {
             error!(target: LOG_TARGET, error = %reason, "certificate expired and cannot be renewed; no new connections are possible");
         } else if left < life.as_secs_f64() / 4.0 {
-            warn!(target: LOG_TARGET, error = %reason, seconds_left = left, "certificate is overdue for renewal, less than a quarter of its lifetime is left; check that the registry is running");
+            warn!(target: LOG_TARGET, error = %reason, seconds_left = left, "certificate is overdue for renewal, less than a quarter of its lifetime is left; check that the registry is running and still accepts this workload");
         } else {
             info!(target: LOG_TARGET, error = %reason, seconds_left = left, "certificate not renewed yet; retrying");
         }

@@ -106,7 +106,7 @@ impl LimitConfig {
         };
         let age = limits.connection_age;
         if age < Duration::from_secs(1) || age >= lifetime {
-            let problem = format!("{age:?} is not between 1s and certificates.lifetime, {lifetime:?}");
+            let problem = format!("{age:?} must be at least 1s and less than certificates.lifetime, {lifetime:?}");
             section.add_error("connection_age", problem);
         }
         section.finish_section();
