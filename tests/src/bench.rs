@@ -24,7 +24,7 @@ use crate::TestOperator;
 /// The name of both the namespace and the service account of all benchmark workloads.
 pub const NAMESPACE: &str = "bench";
 /// Registry settings: limits that the benchmark never reaches, and leases that outlast the benchmark.
-const SETTINGS: &str = "[limits]\nagents = 100000\nattaches_per_second = 100000\nconnections = 20000\n\
+pub const SETTINGS: &str = "[limits]\nagents = 100000\nattaches_per_second = 100000\nconnections = 20000\n\
                         changes_per_caller = 10000000\ncalls_per_caller = 1000000\nhandshakes_per_source = 1000000\n\
                         newcomers_per_source = 20000\nstreams_per_connection = 100000\n\
                         unnamed_workloads = true\n\

@@ -3,10 +3,14 @@
 #![allow(clippy::print_stdout, reason = "a report is what this program is for")]
 
 mod etcd;
+mod fleet;
+mod growth;
 mod load;
 mod process;
 mod report;
+mod rules;
 mod scale;
+mod sidecar;
 mod traffic;
 mod watch;
 mod writes;
@@ -22,7 +26,7 @@ use crate::report::RegistryBenchReport;
 /// Benchmarks the registry against etcd (Debian: `apt-get install etcd-server`).
 #[derive(Clone, Debug, Parser)]
 struct RegistryBenchArgs {
-    /// Comma-separated benchmarks to run: writes, watch, scale, traffic (the dashboard).
+    /// Comma-separated benchmarks to run: writes, watch, scale, traffic (the dashboard), rules, fleet.
     #[arg(long, value_delimiter = ',', default_value = "writes,watch,scale,traffic")]
     figures: Vec<String>,
     /// Rounds per comparison; the median is reported.
@@ -37,6 +41,12 @@ struct RegistryBenchArgs {
     /// Number of endpoints in the scale benchmark.
     #[arg(long, default_value_t = 100_000)]
     endpoints: usize,
+    /// Number of proxies in the fleet benchmark. It also runs with a tenth of them.
+    #[arg(long, default_value_t = 5_000)]
+    proxies: usize,
+    /// Number of services in the rules benchmark, each with three rules. It also runs with a tenth of them.
+    #[arg(long, default_value_t = 5_000)]
+    services: usize,
     /// Run etcd without TLS. By default it has mutual TLS for clients and peers, which the registry always has.
     #[arg(long)]
     plain_etcd: bool,
@@ -67,7 +77,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> anyhow::Result<()> {
     let args = RegistryBenchArgs::parse();
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+    // Thousands of clients overflow the threads' own queues, and must not starve there.
+    let runtime = Builder::new_multi_thread()
+        .global_queue_interval(2)
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
     runtime.block_on(run(args))
 }
 
@@ -82,7 +97,9 @@ async fn run(args: RegistryBenchArgs) -> anyhow::Result<()> {
             "watch" => Box::pin(watch::bench_watch_fanout(&args, &dir, &mut report)).await?,
             "scale" => Box::pin(scale::bench_registry_scale(&args, &dir, &mut report)).await?,
             "traffic" => Box::pin(traffic::bench_dashboard_load(&args, &dir, &mut report)).await?,
-            other => anyhow::bail!("--figures: {other} is none of writes, watch, scale, traffic"),
+            "rules" => Box::pin(rules::bench_unused_rules(&args, &dir, &mut report)).await?,
+            "fleet" => Box::pin(fleet::bench_fleet(&args, &dir, &mut report)).await?,
+            other => anyhow::bail!("--figures: {other} is none of writes, watch, scale, traffic, rules, fleet"),
         }
     }
     println!("\n{report}");

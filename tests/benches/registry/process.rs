@@ -1,6 +1,7 @@
 //! Reads the resource usage of processes from `/proc`.
 
 use std::fs;
+use std::net::SocketAddr;
 
 use anyhow::Context as _;
 use lab::{LabRegion, child::read_proc_kib};
@@ -37,4 +38,34 @@ pub(crate) fn sum_node_cpu(region: &LabRegion) -> anyhow::Result<f64> {
         .iter()
         .map(|node| read_cpu_seconds(node.process.pid()))
         .sum()
+}
+
+pub(crate) async fn scrape_gauge(http: SocketAddr, name: &str) -> Option<f64> {
+    let (_, body) = lab::get(http, "/metrics").await.ok()?;
+    let text = String::from_utf8_lossy(&body);
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line?.trim().parse().ok()
+}
+
+/// Returns a process's anonymous memory in MB, which leaves out the pages of its binary.
+pub(crate) fn read_anonymous_mb(pid: Option<u32>) -> anyhow::Result<f64> {
+    let pid = pid.context("the process has ended")?;
+    Ok(read_proc_kib(pid, "status", "RssAnon:")? as f64 * 1024.0 / 1e6)
+}
+
+/// Like [`read_cpu_seconds`], but exact, and without the threads that have exited.
+pub(crate) fn read_thread_seconds(pid: Option<u32>) -> anyhow::Result<f64> {
+    let threads = fs::read_dir(format!("/proc/{}/task", pid.context("the process has ended")?))?;
+    let stats = threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("schedstat")).ok());
+    Ok(stats
+        .filter_map(|stat| stat.split(' ').next()?.parse::<f64>().ok())
+        .sum::<f64>()
+        / 1e9)
+}
+
+/// Returns the bytes that a process has written to storage.
+pub(crate) fn read_written_bytes(pid: Option<u32>) -> anyhow::Result<f64> {
+    let counters = fs::read_to_string(format!("/proc/{}/io", pid.context("the process has ended")?))?;
+    let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+    Ok(written.context("no write_bytes in io")?.parse()?)
 }

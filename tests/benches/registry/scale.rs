@@ -15,11 +15,7 @@ use std::{
 
 use anyhow::Context as _;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lab::{
-    LabRegion, LocalFederation, PortBlock,
-    child::{LoggedChild, die_with_parent},
-    export_to_all, get, join_token,
-};
+use lab::{LabRegion, LocalFederation, export_to_all};
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
 use tests::bench::{self, BenchAgent, NAMESPACE};
 use tokio::{
@@ -33,6 +29,7 @@ use crate::{
     load::StoreWriter,
     process,
     report::{BenchTargetBound, RegistryBenchReport},
+    sidecar::SubscribedProxy,
 };
 
 /// Time to wait for the registry to release the memory that it used while loading endpoints.
@@ -65,7 +62,8 @@ pub(crate) async fn bench_registry_scale(
     export_services(&lab.regions[0]).await?;
     wait_for_endpoints(&lab.regions[1], args.endpoints).await?;
     measure_peer_sync(args, &lab, report).await?;
-    let proxy = SubscribedProxy::start(args, &lab.regions[2], dir).await?;
+    let called = (0..SUBSCRIBED_SERVICES).map(|at| format!("{}.{NAMESPACE}", format_service_name(at)));
+    let proxy = SubscribedProxy::start(args, &lab.regions[2], dir, called).await?;
     tokio::time::sleep(SETTLE_TIME).await;
     measure_memory(&lab, &proxy, "after loading", report)?;
     measure_churn(args, &lab, report).await?;
@@ -120,7 +118,7 @@ async fn export_services(region: &LabRegion) -> anyhow::Result<()> {
 async fn wait_for_endpoints(region: &LabRegion, endpoints: usize) -> anyhow::Result<()> {
     let until = clock::now() + WAIT_TIMEOUT;
     loop {
-        let known = scrape_gauge(region.nodes[0].http, "isthmus_registry_endpoints")
+        let known = process::scrape_gauge(region.nodes[0].http, "isthmus_registry_endpoints")
             .await
             .unwrap_or(0.0);
         if known >= endpoints as f64 {
@@ -133,13 +131,6 @@ async fn wait_for_endpoints(region: &LabRegion, endpoints: usize) -> anyhow::Res
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-}
-
-async fn scrape_gauge(http: SocketAddr, name: &str) -> Option<f64> {
-    let (_, body) = get(http, "/metrics").await.ok()?;
-    let text = String::from_utf8_lossy(&body);
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line?.trim().parse().ok()
 }
 
 /// Measures how long a new peer region takes to import all exported endpoints.
@@ -161,61 +152,6 @@ async fn measure_peer_sync(
         BenchTargetBound::AtMost(5.0),
     );
     Ok(())
-}
-
-/// A real proxy process that is subscribed to ten services.
-struct SubscribedProxy {
-    child: LoggedChild,
-    _ports: PortBlock,
-}
-
-impl SubscribedProxy {
-    async fn start(args: &RegistryBenchArgs, region: &LabRegion, dir: &Path) -> anyhow::Result<Self> {
-        let mut ports = PortBlock::reserve(8).map_err(anyhow::Error::msg)?;
-        let mut port = || ports.take().map_err(anyhow::Error::msg);
-        let (outbound, inbound, dns) = (port()?, port()?, port()?);
-        let (ready, metrics, pages) = (port()?, port()?, port()?);
-        let admin = region.admin().await.map_err(anyhow::Error::msg)?;
-        let token = dir.join("proxy.token");
-        std::fs::write(
-            &token,
-            join_token(&admin, NAMESPACE, "caller")
-                .await
-                .map_err(anyhow::Error::msg)?,
-        )?;
-        let file = dir.join("proxy.toml");
-        let text = format!(
-            "region = \"{0}\"\ncluster = \"{0}\"\nzone = \"a\"\nregistry = [\"{1}\"]\ndata_dir = {2:?}\n\
-             [workload]\nid = \"caller\"\nnamespace = \"{NAMESPACE}\"\nservice_account = \"caller\"\naddress = \"127.0.0.1\"\n\
-             [identity]\ntoken_file = {token:?}\n[outbound]\nlisten = \"{outbound}\"\n[inbound]\nlisten = \"{inbound}\"\n\
-             [dns]\nlisten = \"{dns}\"\n[admin]\nready = \"{ready}\"\nmetrics = \"{metrics}\"\npages = \"{pages}\"\n",
-            region.name,
-            region.nodes[0].api,
-            dir.join("proxy"),
-        );
-        std::fs::write(&file, text)?;
-        let mut command = die_with_parent(args.executable()?);
-        command.args(["proxy", "--log", "warn", "--config"]).arg(file);
-        let mut child = LoggedChild::spawn(command, &dir.join("proxy.log"))?;
-        child.wait_ready(pages, "/ready", WAIT_TIMEOUT).await?;
-        for at in 0..SUBSCRIBED_SERVICES {
-            // The request fails because there is no gateway, but it makes the proxy subscribe to the service.
-            let mut call = TcpStream::connect(outbound).await?;
-            let head = format!(
-                "GET / HTTP/1.1\r\nhost: {}.{NAMESPACE}\r\nconnection: close\r\n\r\n",
-                format_service_name(at)
-            );
-            call.write_all(head.as_bytes()).await?;
-            let mut response = String::new();
-            call.read_to_string(&mut response).await?;
-            anyhow::ensure!(
-                !response.contains("unknown-service"),
-                "{} is unknown: {response}",
-                format_service_name(at)
-            );
-        }
-        Ok(Self { child, _ports: ports })
-    }
 }
 
 fn measure_memory(
