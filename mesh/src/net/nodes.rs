@@ -28,7 +28,7 @@ const NODES_MAX: usize = 16;
 /// Maximum length of a `host:port` address.
 const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Shared handle to the configured and discovered registry addresses.
+/// Shared handle to the configured and discovered registry addresses, and to the open connection.
 #[derive(Clone, Debug)]
 pub struct RegistryNodes {
     configured: Arc<[String]>,

@@ -73,7 +73,7 @@ pub enum CatalogResource {
     Tenant(Tenant),
     /// A region's status. Sent to all subscribers and peers.
     Region(RegionStatus),
-    /// A configuration object. Sent to proxies, and to peers if it applies to services visible to them.
+    /// A configuration object. Sent to the proxies that need it, and to peers if it applies to services visible to them.
     Object(ConfigObject),
     /// A revoked identity. Sent to proxies and peers.
     Revocation(RevocationId),

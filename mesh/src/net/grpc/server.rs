@@ -51,7 +51,7 @@ pub struct GrpcServerOptions {
     pub name: &'static str,
     /// Whether callers need a certificate.
     pub client_auth: ClientAuth,
-    /// Maximum open connections. Further ones are reset.
+    /// Maximum open connections. Further ones are reset, unless `gate` has reserved methods.
     pub connections_max: usize,
     /// Limits on unauthenticated connections, of which a quarter of `connections_max` may be served. At the limit, a new connection
     /// evicts an older one.

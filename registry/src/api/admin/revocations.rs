@@ -149,7 +149,7 @@ impl AdminHandler {
     pub(super) async fn record_operator(&self, name: &str, expires_at: Timestamp) -> ApiResult<()> {
         if self.context.replica.state().level() >= REVOCATION_LEVEL {
             let id = self.parse_revocation_id(RevocationKind::Operator.as_str(), name)?;
-            // A person who logs in was added by nobody else.
+            // An operator from a login has no creator.
             let by = self.caller_revocation_id().filter(|by| *by != id);
             self.commit(RevocationChange::RecordOperator { id, by, expires_at }.into())
                 .await?;

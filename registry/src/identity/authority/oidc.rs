@@ -17,7 +17,7 @@ use thiserror::Error;
 
 use crate::store::catalog::CatalogState;
 
-/// An ID token without a nonce works for whoever has it, so it must be new.
+/// An ID token without a nonce is a bearer token, so it must be recent.
 const UNBOUND_AGE_SECONDS_MAX: f64 = 300.0;
 
 #[derive(Clone, Debug, Error, PartialEq, Eq)]

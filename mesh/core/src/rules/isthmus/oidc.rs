@@ -25,7 +25,7 @@ pub struct OidcIssuer {
     /// Fixed keys. With them, the registry fetches nothing.
     pub jwks: Option<String>,
     pub ca_certificates: Option<String>,
-    /// The `aud` of people's tokens. Without it, nobody can log in.
+    /// The `aud` of ID tokens. Required for `isthmus login`.
     pub client_id: Option<String>,
     pub scopes: Vec<String>,
     /// Whether to accept ID tokens without a nonce, which are not bound to a key.
