@@ -10,7 +10,6 @@
 
 mod admin;
 mod application;
-pub mod bench;
 mod binary;
 pub mod certs;
 mod component;

@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
+use bench::BenchAgent;
+pub(crate) use bench::NAMESPACE;
 use futures_util::{TryStreamExt, stream};
 use lab::{LocalFederation, PortBlock, export_to_all, join_token};
 use mesh::identity::LocalIdentity;
 use proto::registry::v1 as pb;
-pub(crate) use tests::bench::NAMESPACE;
-use tests::bench::{self, BenchAgent};
 
 use crate::{BenchContext, backend::BenchBackend, contender::ProxyBinary, process::PinnedProcess};
 
@@ -168,13 +168,7 @@ impl BenchRegion {
     /// Applies objects, and fails if any is rejected.
     pub(crate) async fn apply_objects(&self, objects: &[serde_json::Value]) -> anyhow::Result<()> {
         let admin = self.lab.regions[0].admin().await.map_err(anyhow::Error::msg)?;
-        let (changes, findings) = tests::TestOperator::new(admin).apply_objects(objects).await;
-        anyhow::ensure!(
-            !changes.iter().any(|change| change == "refused"),
-            "refused: {}",
-            findings.join("; ")
-        );
-        Ok(())
+        lab::apply_objects(&admin, objects).await.map_err(anyhow::Error::msg)
     }
 
     /// Obtains the identity shared by all workloads that the benchmark registers, and allows it to serve `services`.

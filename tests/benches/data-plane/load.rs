@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use ::tests::bench::compute_quantile;
 use anyhow::Context as _;
+use bench::compute_quantile;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use mesh::runtime::clock;
 use tokio::{

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, fmt, path::Path};
 
-use ::tests::bench::{compute_median, compute_quantile};
+use bench::{compute_median, compute_quantile};
 use serde::Serialize;
 
 use crate::{contender::ProxyImplementation, load::BenchSample};

@@ -12,7 +12,7 @@ use mesh::{
     runtime::clock,
 };
 
-use tests::bench::{self, BenchAgent, NAMESPACE, compute_median, compute_quantile};
+use bench::{BenchAgent, NAMESPACE, compute_median, compute_quantile};
 use tokio::time::{sleep, timeout};
 
 use self::clients::{Fleet, POPULAR_SERVICE};

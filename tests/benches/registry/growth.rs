@@ -4,7 +4,6 @@ use std::{path::Path, process::Stdio};
 
 use lab::{LabRegion, LabSpec, LocalFederation, child::die_with_parent};
 use mesh::runtime::clock;
-use tests::bench;
 
 use crate::RegistryBenchArgs;
 

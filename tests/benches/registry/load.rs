@@ -2,9 +2,9 @@
 
 use std::{future::Future, time::Duration};
 
+use bench::BenchAgent;
+use bench::compute_quantile;
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
-use tests::bench::BenchAgent;
-use tests::bench::compute_quantile;
 use tokio::sync::mpsc;
 
 const VALUE_BYTES: usize = 256;

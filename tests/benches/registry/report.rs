@@ -2,8 +2,8 @@
 
 use std::{fmt, path::Path};
 
+use bench::{compute_median, compute_quantile};
 use serde::Serialize;
-use tests::bench::{compute_median, compute_quantile};
 
 /// A bound that a result should meet.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -14,10 +14,10 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bench::{BenchAgent, NAMESPACE};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lab::{LabRegion, LocalFederation, export_to_all};
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
-use tests::bench::{self, BenchAgent, NAMESPACE};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

@@ -2,12 +2,12 @@
 
 use std::{path::Path, time::Duration};
 
+use bench::NAMESPACE;
 use lab::{
     LabRegion, PortBlock,
     child::{LoggedChild, die_with_parent},
     join_token,
 };
-use tests::bench::NAMESPACE;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,

@@ -4,16 +4,20 @@
 use std::{net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
 use anyhow::Context as _;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use bench::{BenchAgent, NAMESPACE};
+use bytes::Bytes;
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyExt, Empty};
+use hyper_util::rt::TokioIo;
 use lab::{LabRegion, export_to_all, get};
 use mesh::{
-    runtime::clock,
+    runtime::{ExitPolicy, TaskSupervisor, clock},
     traffic::{RequestStats, TrafficCallee, encode_report},
 };
-use tests::bench::{self, BenchAgent, NAMESPACE};
-use tests::http::{ClientHttpVersion, send_http_request};
-use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    net::TcpStream,
+};
 
 use crate::{
     RegistryBenchArgs,
@@ -192,7 +196,12 @@ async fn load_dashboard_page(address: SocketAddr, path: &str) -> anyhow::Result<
     };
     let request = http::Request::get(path).header("host", address.to_string());
     let began = clock::now();
-    let mut body = send_http_request(address, ClientHttpVersion::One, request.body(Empty::new())?)
+    let io = TokioIo::new(TcpStream::connect(address).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await?;
+    // Its errors surface through the request.
+    TaskSupervisor::default().spawn("client", ExitPolicy::Ignore, connection.map(drop));
+    let mut body = sender
+        .send_request(request.body(Empty::<Bytes>::new())?)
         .await?
         .into_body();
     let first = body.frame().await.context("the page is empty")??;

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
+use bench::{BenchAgent, NAMESPACE, compute_quantile};
 use mesh::runtime::{ExitPolicy, Shutdown, TaskSupervisor, clock};
-use tests::bench::{self, BenchAgent, NAMESPACE, compute_quantile};
 use tokio::time::Instant;
 
 use crate::{

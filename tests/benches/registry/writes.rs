@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use tests::bench::{self, BenchAgent, NAMESPACE};
+use bench::{BenchAgent, NAMESPACE};
 
 use crate::{
     RegistryBenchArgs,

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use bench::{BenchAgent, NAMESPACE, compute_quantile};
 use lab::{LabRegion, LocalFederation};
 use mesh::{
     model::ServiceName,
@@ -18,7 +19,6 @@ use mesh::{
 };
 use parking_lot::Mutex;
 use proto::registry::v1::EndpointState;
-use tests::bench::{self, BenchAgent, NAMESPACE, compute_quantile};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{SUBSCRIBED_SERVICES, WAIT_TIMEOUT, format_service_name};

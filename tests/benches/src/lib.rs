@@ -2,6 +2,7 @@
 
 use std::{fmt::Display, net::SocketAddr, path::Path, pin::Pin, time::Duration};
 
+use admin_client::rpc;
 use anyhow::Context as _;
 use lab::{LabRegion, LabSpec, LocalFederation, get, join_token};
 use mesh::{
@@ -11,6 +12,7 @@ use mesh::{
     renew::{ObtainIdentityOptions, obtain_identity},
     runtime::{Shutdown, TaskSupervisor, clock},
 };
+use proto::admin::v1::SetAccountRequest;
 use proto::registry::v1::{
     self as pb, AgentMessage, AgentReply, EndpointState, agent_message, agent_reply, register_client::RegisterClient,
     watch_client::WatchClient, watch_request,
@@ -18,8 +20,6 @@ use proto::registry::v1::{
 use tokio::{sync::mpsc, time::Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
-
-use crate::TestOperator;
 
 /// The name of both the namespace and the service account of all benchmark workloads.
 pub const NAMESPACE: &str = "bench";
@@ -80,9 +80,24 @@ pub async fn grant_services(
     serves: impl Iterator<Item = impl Display>,
 ) -> anyhow::Result<()> {
     let admin = region.admin().await.map_err(anyhow::Error::msg)?;
-    let serves: Vec<_> = serves.map(|name| format!("{name}.{NAMESPACE}")).collect();
-    let account = format!("{NAMESPACE}/{account}");
-    TestOperator::new(admin).grant_services(&account, &serves).await;
+    let (account, read) = (
+        format!("{NAMESPACE}/{account}"),
+        admin.read_options().unwrap_or_default(),
+    );
+    let accounts = rpc!(admin.list_accounts(read))
+        .await
+        .map_err(anyhow::Error::msg)?
+        .accounts;
+    let known = accounts.into_iter().filter(|known| known.account == account);
+    let added = serves.map(|name| format!("{name}.{NAMESPACE}"));
+    let request = SetAccountRequest {
+        serves: known.flat_map(|known| known.serves).chain(added).collect(),
+        account,
+        weight_max: 0,
+    };
+    if !request.serves.is_empty() {
+        rpc!(admin.set_account(request)).await.map_err(anyhow::Error::msg)?;
+    }
     Ok(())
 }
 
