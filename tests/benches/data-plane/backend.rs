@@ -14,6 +14,8 @@ use tokio::{
 
 /// Body size of the default response.
 pub(crate) const BODY_BYTES: usize = 1024;
+/// The body of every HTTP/1.1 POST, by which the backend recognizes its end.
+pub(crate) const POSTED_BODY: &str = r#"{"account": "4711", "amount": 1250, "currency": "EUR"}"#;
 /// Body size of `/large`.
 const LARGE_BYTES: usize = 50_000_000;
 /// Limits how much of an unread large response the kernel buffers.
@@ -92,11 +94,12 @@ async fn serve_http1(mut stream: TcpStream) -> anyhow::Result<()> {
         }
         held += count;
         let request = &buffer[..held];
-        if !request.ends_with(b"\r\n\r\n") {
+        let is_post = request.starts_with(b"POST ");
+        if !request.ends_with(if is_post { POSTED_BODY.as_bytes() } else { b"\r\n\r\n" }) {
             continue;
         }
         held = 0;
-        if request.starts_with(b"GET / ") {
+        if is_post || request.starts_with(b"GET / ") || request.starts_with(b"GET /api/") {
             stream.write_all(response.as_bytes()).await?;
         } else if request.starts_with(b"GET /large ") {
             send_large_response(&mut stream).await?;

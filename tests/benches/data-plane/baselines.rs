@@ -101,7 +101,7 @@ fn start_baseline_proxy(
     };
     let file = dir.join(format!("{name}.{ending}"));
     fs::write(&file, settings)?;
-    PinnedProcess::start(core, &program.path, arguments, &file)
+    PinnedProcess::start(core, program, arguments, &file)
 }
 
 async fn wait_until_listening(process: &mut PinnedProcess, at: SocketAddr) -> anyhow::Result<()> {

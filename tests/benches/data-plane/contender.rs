@@ -44,6 +44,8 @@ impl fmt::Display for ProxyImplementation {
 pub(crate) struct ProxyBinary {
     pub(crate) contender: ProxyImplementation,
     pub(crate) path: PathBuf,
+    /// A command that runs the binary, such as a profiler. Usually empty.
+    pub(crate) runner: Vec<String>,
 }
 
 /// Locates all binaries, and prints their versions or how to install missing ones.
@@ -54,6 +56,7 @@ pub(crate) fn find_binaries(args: &DataPlaneBenchArgs) -> anyhow::Result<Vec<Pro
     let mut programs = vec![ProxyBinary {
         contender: ProxyImplementation::Isthmus,
         path: isthmus,
+        runner: Vec::new(),
     }];
     for (contender, flag) in [
         (ProxyImplementation::Haproxy, &args.haproxy),
@@ -76,7 +79,11 @@ pub(crate) fn find_binaries(args: &DataPlaneBenchArgs) -> anyhow::Result<Vec<Pro
                      comparable"
                     );
                 }
-                programs.push(ProxyBinary { contender, path });
+                programs.push(ProxyBinary {
+                    contender,
+                    path,
+                    runner: Vec::new(),
+                });
             }
             None => {
                 println!("{contender} not found, so it is not measured; run `{INSTALL}` or name it with --{contender}")

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use http::{Method, Request, StatusCode, header};
 use mesh::runtime::clock;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
     backend::BODY_BYTES,
@@ -27,11 +28,22 @@ pub(crate) async fn run_grpc_load(
     authority: &str,
     streams: usize,
 ) -> anyhow::Result<()> {
-    let (sender, connection) = h2::client::handshake(connect_nodelay(to).await?).await?;
     let uri = format!("http://{authority}/bench.Pay/Ask");
+    let call = async |sender| send_unary_call(sender, &uri).await;
+    run_http2_load(tally, connect_nodelay(to).await?, streams, call).await
+}
+
+/// Runs `streams` concurrent closed loops of `call` on one connection.
+pub(crate) async fn run_http2_load(
+    tally: &MeasurementRecorder,
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    streams: usize,
+    call: impl AsyncFn(SendRequest<Bytes>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let (sender, connection) = h2::client::handshake(io).await?;
     let client = async || loop {
         let began = clock::now();
-        send_unary_call(sender.clone(), &uri).await?;
+        call(sender.clone()).await?;
         tally.record_response(began);
     };
     tokio::select! {
@@ -40,7 +52,7 @@ pub(crate) async fn run_grpc_load(
     }
 }
 
-async fn send_unary_call(sender: SendRequest<Bytes>, uri: &str) -> anyhow::Result<()> {
+pub(crate) async fn send_unary_call(sender: SendRequest<Bytes>, uri: &str) -> anyhow::Result<()> {
     let request = Request::builder()
         .method(Method::POST)
         .uri(uri)

@@ -1,19 +1,15 @@
 //! The Isthmus side of the benchmark: a single-node region, and the proxies and gateways to measure. They run as
 //! black-box processes with ordinary configuration files.
 
-use std::{
-    fs,
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use bench::BenchAgent;
 pub(crate) use bench::NAMESPACE;
 use futures_util::{TryStreamExt, stream};
-use lab::{LocalFederation, PortBlock, export_to_all, join_token};
+use lab::{LabRegion, LocalFederation, PortBlock, export_to_all, join_token};
 use mesh::identity::LocalIdentity;
 use proto::registry::v1 as pb;
+use serde_json::json;
 
 use crate::{BenchContext, backend::BenchBackend, contender::ProxyBinary, process::PinnedProcess};
 
@@ -53,20 +49,30 @@ struct CommonDaemonConfig {
 pub(crate) struct BenchRegion {
     lab: LocalFederation,
     ports: PortBlock,
-    executable: PathBuf,
+    program: ProxyBinary,
     core: usize,
 }
 
 impl BenchRegion {
     /// Starts the region's registry.
     pub(crate) async fn bootstrap(bench: &BenchContext, program: &ProxyBinary, dir: &Path) -> anyhow::Result<Self> {
-        let mut lab = bench::configure_bench_regions(&program.path, dir, &[REGION], 1)?;
+        Self::bootstrap_nodes(bench, program, dir, 1).await
+    }
+
+    /// Starts a registry of `nodes` nodes.
+    pub(crate) async fn bootstrap_nodes(
+        bench: &BenchContext,
+        program: &ProxyBinary,
+        dir: &Path,
+        nodes: usize,
+    ) -> anyhow::Result<Self> {
+        let mut lab = bench::configure_bench_regions(&program.path, dir, &[REGION], nodes)?;
         let region = lab.region(REGION).map_err(anyhow::Error::msg)?;
         region.bootstrap_registry().await.map_err(anyhow::Error::msg)?;
         Ok(Self {
             lab,
-            ports: PortBlock::reserve(32).map_err(anyhow::Error::msg)?,
-            executable: program.path.clone(),
+            ports: PortBlock::reserve(48).map_err(anyhow::Error::msg)?,
+            program: program.clone(),
             core: bench.cores.proxies,
         })
     }
@@ -94,6 +100,57 @@ impl BenchRegion {
         let listen = [self.allocate_port()?, self.allocate_port()?, self.allocate_port()?];
         let settings = render_proxy_config(&common, id, listen, &services.unwrap_or_default());
         Ok((listen[0], self.start_daemon("proxy", &common, &settings).await?))
+    }
+
+    /// Starts an ingress that routes every path to `pay` over HTTPS, and gRPC calls to its gRPC port. Returns its address.
+    pub(crate) async fn start_ingress(
+        &mut self,
+        chain: &str,
+        key: &str,
+    ) -> anyhow::Result<(SocketAddr, PinnedProcess)> {
+        let common = self
+            .prepare_daemon_config("ingress", NAMESPACE, "public-isthmus")
+            .await?;
+        let (listen, CommonDaemonConfig { id, head, tables, .. }) = (self.allocate_port()?, &common);
+        let secret = self
+            .lab
+            .dir()
+            .join(id)
+            .join("certificates")
+            .join(NAMESPACE)
+            .join("site");
+        fs::create_dir_all(&secret)?;
+        fs::write(secret.join("tls.crt"), chain)?;
+        fs::write(secret.join("tls.key"), key)?;
+        let object = |kind: &str, spec| {
+            let metadata = json!({"name": "public", "namespace": NAMESPACE});
+            json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec})
+        };
+        let rule = |prefix: &str, port: u16| {
+            let path = json!({"type": "PathPrefix", "value": prefix});
+            json!({"matches": [{"path": path}], "backendRefs": [{"name": "pay", "port": port}]})
+        };
+        let tls = json!({"certificateRefs": [{"name": "site"}]});
+        let listener = json!({"name": "https", "port": listen.port(), "protocol": "HTTPS", "tls": tls});
+        let rules = [rule("/", 80), rule("/bench.Pay", 90)];
+        self.apply_objects(&[
+            object(
+                "Gateway",
+                json!({"gatewayClassName": "isthmus", "listeners": [listener]}),
+            ),
+            object("HTTPRoute", json!({"parentRefs": [{"name": "public"}], "rules": rules})),
+        ])
+        .await?;
+        let settings = format!(
+            "{head}{tables}[workload]\nid = \"{id}\"\nnamespace = \"{NAMESPACE}\"\n\
+             [ingress]\ngateway = \"public\"\nbind = \"127.0.0.1\"\n"
+        );
+        Ok((listen, self.start_daemon("ingress", &common, &settings).await?))
+    }
+
+    /// The region's registry nodes.
+    pub(crate) fn registry(&mut self) -> &mut LabRegion {
+        &mut self.lab.regions[0]
     }
 
     /// Starts the gateway and returns its listen address.
@@ -144,7 +201,7 @@ impl BenchRegion {
         let file = self.lab.dir().join(format!("{}.toml", common.id));
         fs::write(&file, settings)?;
         let arguments = [kind, "--log", "warn", "--config"];
-        let mut process = PinnedProcess::start(self.core, &self.executable, &arguments, &file)?;
+        let mut process = PinnedProcess::start(self.core, &self.program, &arguments, &file)?;
         process.child.wait_ready(common.pages, "/ready", READY_TIMEOUT).await?;
         Ok(process)
     }

@@ -9,10 +9,10 @@ use std::{
 
 use anyhow::Context as _;
 use bench::compute_quantile;
-use futures_util::{TryStreamExt, stream::FuturesUnordered};
+use futures_util::{FutureExt, TryStreamExt, stream::FuturesUnordered};
 use mesh::runtime::clock;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
     time::Instant,
 };
@@ -37,6 +37,19 @@ pub(crate) struct MeasurementRecorder {
 }
 
 impl MeasurementRecorder {
+    /// Drives `load` for `length`, and returns the work that it completed.
+    pub(crate) async fn count_for(
+        &self,
+        length: Duration,
+        load: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<f64> {
+        self.is_open.set(true);
+        run_under_load(load, tokio::time::sleep(length).map(Ok)).await?;
+        let units = self.units.take();
+        anyhow::ensure!(units > 0.0, "no response within {length:?}");
+        Ok(units)
+    }
+
     /// Records the response to a request sent at `began`.
     pub(crate) fn record_response(&self, began: Instant) {
         if self.is_open.get() {
@@ -62,6 +75,8 @@ pub(crate) struct BenchSample {
     pub(crate) cpu_us: f64,
     /// CPU microseconds that the load generator and backend used per request, tunnel or gigabyte.
     pub(crate) load_cpu_us: f64,
+    /// How often the measured processes were woken per request, tunnel or gigabyte.
+    pub(crate) wakeups: f64,
     /// CPU utilization of the measured processes, as a fraction of one core.
     pub(crate) busy: f64,
     pub(crate) p50_us: f64,
@@ -103,8 +118,9 @@ pub(crate) async fn measure_under_load(
         tokio::time::sleep(length).await;
         tally.is_open.set(false);
         let seconds = began.elapsed().as_secs_f64();
+        let after = ThreadCpuTimes::read(pids)?;
         let (spent, load_spent) = (
-            ThreadCpuTimes::read(pids)?.seconds_since(&before),
+            after.seconds_since(&before),
             ThreadCpuTimes::read(&[own])?.seconds_since(&load_before),
         );
         let disturbance = CpuSnapshot::take()?.interference_since(&census, &known);
@@ -114,6 +130,7 @@ pub(crate) async fn measure_under_load(
             rate: units / seconds,
             cpu_us: spent * 1e6 / units,
             load_cpu_us: load_spent * 1e6 / units,
+            wakeups: after.wakeups_since(&before) / units,
             busy: spent / seconds,
             p50_us: compute_quantile(&latencies, 0.5),
             p99_us: compute_quantile(&latencies, 0.99),
@@ -143,9 +160,19 @@ pub(crate) async fn run_http_load(
     requests: &[Vec<u8>],
     connections: usize,
 ) -> anyhow::Result<()> {
+    run_http_load_over(tally, || connect_nodelay(to), requests, connections).await
+}
+
+/// Like [`run_http_load`], on the streams that `connect` opens.
+pub(crate) async fn run_http_load_over<S: AsyncRead + AsyncWrite + Unpin>(
+    tally: &MeasurementRecorder,
+    connect: impl AsyncFn() -> anyhow::Result<S>,
+    requests: &[Vec<u8>],
+    connections: usize,
+) -> anyhow::Result<()> {
     let turn = Cell::new(0);
     let client = async || {
-        let mut stream = connect_nodelay(to).await?;
+        let mut stream = connect().await?;
         let mut buffer = [0; RESPONSE_BYTES_MAX];
         loop {
             let request = &requests[turn.get() % requests.len()];
@@ -168,7 +195,7 @@ pub(crate) async fn connect_nodelay(to: SocketAddr) -> anyhow::Result<TcpStream>
     Ok(stream)
 }
 
-async fn read_response(stream: &mut TcpStream, buffer: &mut [u8]) -> anyhow::Result<()> {
+async fn read_response(stream: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> anyhow::Result<()> {
     let mut held = 0;
     loop {
         let count = stream.read(&mut buffer[held..]).await?;

@@ -11,9 +11,9 @@ use crate::{
 };
 
 /// Connection counts, each with the maximum CPU per request relative to HAProxy and to Envoy.
-const LEVELS: [(usize, f64, f64); 3] = [(1, 0.7, 0.35), (32, 0.8, 0.25), (256, 0.8, 0.25)];
+const LEVELS: [(usize, f64, f64); 3] = [(1, 0.65, 0.35), (32, 0.75, 0.25), (256, 0.75, 0.25)];
 /// Number of concurrent gRPC calls.
-const STREAMS: usize = 32;
+pub(crate) const STREAMS: usize = 32;
 
 pub(crate) async fn bench_http_sidecars(
     bench: &BenchContext,
@@ -47,6 +47,7 @@ pub(crate) async fn bench_http_sidecars(
             PerformanceTarget::RelativeTo(Envoy, over_envoy),
         ];
         report.add_cpu_time(&name("CPU of a request"), &rounds, &bars);
+        report.add_wakeups(&name("wake-ups"), &rounds);
         report.add_throughput(&name("requests"), "per second", &rounds, 1.0);
         report.add_latencies(name, &rounds);
     }
@@ -74,8 +75,12 @@ pub(crate) async fn bench_grpc_sidecars(
     report.add_cpu_time(
         &name("CPU of a call"),
         &rounds,
-        &[PerformanceTarget::RelativeTo(Envoy, 0.4)],
+        &[
+            PerformanceTarget::RelativeTo(Haproxy, 0.8),
+            PerformanceTarget::RelativeTo(Envoy, 0.4),
+        ],
     );
+    report.add_wakeups(&name("wake-ups"), &rounds);
     report.add_throughput(&name("calls"), "per second", &rounds, 1.0);
     report.add_latencies(name, &rounds);
     Ok(())

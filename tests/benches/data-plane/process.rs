@@ -6,6 +6,8 @@ use std::{collections::BTreeMap, fs, path::Path};
 use anyhow::Context as _;
 use lab::child::{LoggedChild, die_with_parent, read_proc_kib};
 
+use crate::contender::ProxyBinary;
+
 /// A child process that is pinned to one CPU core.
 pub(crate) struct PinnedProcess {
     pub(crate) pid: u32,
@@ -14,20 +16,24 @@ pub(crate) struct PinnedProcess {
 
 impl PinnedProcess {
     /// `config` is the last argument. The log is next to that file.
-    pub(crate) fn start(core: usize, program: &Path, arguments: &[&str], config: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn start(core: usize, program: &ProxyBinary, arguments: &[&str], config: &Path) -> anyhow::Result<Self> {
         // `setpriv` and `taskset` both exec, so the PID stays the same.
         let mut command = die_with_parent("taskset");
         command.args(["--cpu-list", &core.to_string()]);
-        command.arg(program).args(arguments).arg(config);
+        command
+            .args(&program.runner)
+            .arg(&program.path)
+            .args(arguments)
+            .arg(config);
         let child = LoggedChild::spawn(command, &config.with_extension("log"))?;
         let pid = child.pid().context("setpriv has ended")?;
         Ok(Self { pid, child })
     }
 }
 
-/// CPU time per thread, in nanoseconds.
+/// For each thread, its CPU time in nanoseconds and how often it was given a core.
 #[derive(Default)]
-pub(crate) struct ThreadCpuTimes(BTreeMap<(u32, String), u64>);
+pub(crate) struct ThreadCpuTimes(BTreeMap<(u32, String), [u64; 2]>);
 
 impl ThreadCpuTimes {
     /// Reads the CPU time of every thread of these processes.
@@ -41,7 +47,8 @@ impl ThreadCpuTimes {
                 let Ok(schedstat) = fs::read_to_string(thread.path().join("schedstat")) else {
                     continue;
                 };
-                let ran = schedstat.split_whitespace().next().and_then(|ran| ran.parse().ok());
+                let field = |at| schedstat.split_whitespace().nth(at)?.parse().ok();
+                let ran = field(0).zip(field(2)).map(<[u64; 2]>::from);
                 let name = thread.file_name().to_string_lossy().into_owned();
                 spent.insert((pid, name), ran.context("no time in /proc/PID/task/TID/schedstat")?);
             }
@@ -51,11 +58,21 @@ impl ThreadCpuTimes {
 
     /// Returns the CPU seconds used since `before`. Threads that have exited are not counted; they are only helpers.
     pub(crate) fn seconds_since(&self, before: &Self) -> f64 {
-        let spent = self.0.iter().map(|(thread, ran)| {
-            let then = before.0.get(thread).copied().unwrap_or(0);
-            ran.saturating_sub(then)
-        });
-        spent.sum::<u64>() as f64 / 1e9
+        self.sum_since(before, 0) / 1e9
+    }
+
+    /// Returns how often the threads were woken or resumed since `before`.
+    pub(crate) fn wakeups_since(&self, before: &Self) -> f64 {
+        self.sum_since(before, 1)
+    }
+
+    fn sum_since(&self, before: &Self, field: usize) -> f64 {
+        let then = |thread| before.0.get(thread).map_or(0, |then: &[u64; 2]| then[field]);
+        let grown = self
+            .0
+            .iter()
+            .map(|(thread, now)| now[field].saturating_sub(then(thread)));
+        grown.sum::<u64>() as f64
     }
 }
 

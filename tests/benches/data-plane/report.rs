@@ -178,6 +178,12 @@ impl DataPlaneReport {
         );
     }
 
+    /// Adds how often the proxies were woken per unit of work.
+    pub(crate) fn add_wakeups(&mut self, figure: &str, rounds: &SamplesByProxy) {
+        let wakeups = extract_sample_values(rounds, |sample| sample.wakeups);
+        self.add_metric(figure, "each", wakeups, &[], Vec::new());
+    }
+
     /// Adds the p50 and p99 latency.
     pub(crate) fn add_latencies(&mut self, name: impl Fn(&str) -> String, rounds: &SamplesByProxy) {
         for (what, of) in [

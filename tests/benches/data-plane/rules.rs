@@ -21,7 +21,7 @@ pub(crate) async fn bench_rule_overhead(
 }
 
 /// Builds a VirtualService and an AuthorizationPolicy per service. Only `pay` actually exists.
-fn build_rule_objects() -> Vec<Value> {
+pub(crate) fn build_rule_objects() -> Vec<Value> {
     let services = (0..RULES / RULES_EACH).map(|at| {
         if at == 0 {
             "pay".to_owned()
@@ -45,7 +45,7 @@ fn build_rule_objects() -> Vec<Value> {
         let paths =
             (1..RULES_EACH).map(|at| json!({ "to": [{ "operation": { "paths": [format!("/api/v{at}/*")] } }] }));
         let paths: Vec<_> = paths
-            .chain([json!({ "to": [{ "operation": { "methods": ["GET"] } }] })])
+            .chain([json!({ "to": [{ "operation": { "methods": ["GET", "POST"] } }] })])
             .collect();
         // The server workload has no labels, so the other services' policies select nothing.
         let selector = (name != "pay").then(|| json!({ "matchLabels": { "app": name } }));

@@ -46,15 +46,24 @@ impl SidecarPair {
 pub(crate) async fn start_sidecar_pairs(bench: &BenchContext, dir: &Path) -> anyhow::Result<Vec<SidecarPair>> {
     let mut pairs = Vec::new();
     for program in &bench.programs {
-        let who = program.contender;
-        let pair = start_sidecar_pair(bench, program, &dir.join(who.to_string())).await;
-        let pair = pair.with_context(|| format!("{who} does not start"))?;
-        verify_forwarding(pair.http)
-            .await
-            .with_context(|| format!("{who} does not forward requests as required"))?;
-        pairs.push(pair);
+        pairs.push(start_verified_pair(bench, program, dir).await?);
     }
     Ok(pairs)
+}
+
+/// Starts the sidecar pair of one implementation, and waits until it forwards requests.
+pub(crate) async fn start_verified_pair(
+    bench: &BenchContext,
+    program: &ProxyBinary,
+    dir: &Path,
+) -> anyhow::Result<SidecarPair> {
+    let who = program.contender;
+    let pair = start_sidecar_pair(bench, program, &dir.join(who.to_string())).await;
+    let pair = pair.with_context(|| format!("{who} does not start"))?;
+    verify_forwarding(pair.http)
+        .await
+        .with_context(|| format!("{who} does not forward requests as required"))?;
+    Ok(pair)
 }
 
 async fn start_sidecar_pair(bench: &BenchContext, program: &ProxyBinary, dir: &Path) -> anyhow::Result<SidecarPair> {
@@ -85,7 +94,7 @@ async fn start_sidecar_pair(bench: &BenchContext, program: &ProxyBinary, dir: &P
 }
 
 /// Waits for a successful response, and checks that the backend received a request ID and the client's identity.
-async fn verify_forwarding(http: SocketAddr) -> anyhow::Result<()> {
+pub(crate) async fn verify_forwarding(http: SocketAddr) -> anyhow::Result<()> {
     let until = clock::now() + ROUTE_TIMEOUT;
     let response = loop {
         let mut stream = connect_nodelay(http).await?;

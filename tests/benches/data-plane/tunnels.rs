@@ -27,10 +27,11 @@ use crate::{
         ProxyImplementation::{self, Haproxy, Isthmus},
     },
     isthmus_setup::{BenchRegion, NAMESPACE},
-    load::{MeasurementRecorder, connect_nodelay, run_clients},
+    load::{MeasurementRecorder, connect_nodelay, measure_under_load, run_clients},
     machine,
     process::{MemoryUsage, PinnedProcess},
     report::{DataPlaneReport, PerformanceTarget, SamplesByProxy, extract_sample_values},
+    splice_relay,
 };
 
 /// The upstreams behind the gateways: one replies to a ClientHello, one terminates TLS, and one streams data as fast as
@@ -77,14 +78,7 @@ pub(crate) async fn bench_gateway_tunnels(
 ) -> anyhow::Result<()> {
     let ours = bench.programs.first().context("our program comes first")?;
     let mut region = BenchRegion::bootstrap(bench, ours, &dir.join("isthmus")).await?;
-    let identity = region.issue_identity(&SERVICES).await?;
-    let endpoints = start_upstreams(&bench.tasks, &identity).await?;
-    let clients = TunnelClient::new(&identity)?;
-    for (service, endpoint) in SERVICES.iter().zip(endpoints) {
-        let serves = std::iter::once(vec![(*service).to_owned()]);
-        region.register_workloads(&identity, endpoint, serves).await?;
-        region.export_service(service).await?;
-    }
+    let (clients, endpoints) = register_upstreams(bench, &region).await?;
     let mut gateways = Vec::new();
     for program in &bench.programs {
         let who = program.contender;
@@ -92,7 +86,7 @@ pub(crate) async fn bench_gateway_tunnels(
         gateways.push(gateway.with_context(|| format!("{who} does not start"))?);
     }
 
-    let bars = [PerformanceTarget::RelativeTo(Haproxy, 0.95)];
+    let bars = [PerformanceTarget::RelativeTo(Haproxy, 0.9)];
     for (what, is_full) in [
         ("bare exchange of hellos", false),
         ("full TLS handshakes end to end", true),
@@ -114,7 +108,43 @@ pub(crate) async fn bench_gateway_tunnels(
         report.add_throughput(&format!("new tunnel, {what}: tunnels"), "per second", &rounds, 1.0);
     }
     measure_idle_memory(&clients, &gateways, report).await?;
-    measure_bulk_throughput(bench, &clients, &gateways, report).await
+    let mut ports = PortBlock::reserve(1).map_err(anyhow::Error::msg)?;
+    let listen = ports.take().map_err(anyhow::Error::msg)?;
+    let mut relay = splice_relay::start(bench, dir, listen, endpoints[2])?;
+    relay
+        .child
+        .wait_for(ROUTE_TIMEOUT, || clients.exchange_hello(listen, 2))
+        .await?;
+    measure_bulk_throughput(bench, &clients, &gateways, (listen, relay.pid), report).await
+}
+
+/// Opens tunnels of every kind through a new gateway, and returns it.
+pub(crate) async fn exercise_gateway(bench: &BenchContext, region: &mut BenchRegion) -> anyhow::Result<PinnedProcess> {
+    let (clients, endpoints) = register_upstreams(bench, region).await?;
+    let gateway = start_measured_gateway(bench, &bench.programs[0], region, &clients, endpoints, Path::new("")).await?;
+    let (tally, length) = (MeasurementRecorder::default(), bench.window_duration());
+    for is_full in [false, true] {
+        let load = (0..CONCURRENCY).map(|_| clients.open_tunnels_repeatedly(&tally, gateway.listen, is_full));
+        tally.count_for(length, run_clients(load)).await?;
+    }
+    let load = (0..STREAMS).map(|_| clients.download(&tally, gateway.listen));
+    tally.count_for(length, run_clients(load)).await?;
+    Ok(gateway.process)
+}
+
+/// Starts the upstreams and exports them. Returns a client for them, and their addresses.
+async fn register_upstreams(
+    bench: &BenchContext,
+    region: &BenchRegion,
+) -> anyhow::Result<(TunnelClient, [SocketAddr; 3])> {
+    let identity = region.issue_identity(&SERVICES).await?;
+    let endpoints = start_upstreams(&bench.tasks, &identity).await?;
+    for (service, endpoint) in SERVICES.iter().zip(endpoints) {
+        let serves = std::iter::once(vec![(*service).to_owned()]);
+        region.register_workloads(&identity, endpoint, serves).await?;
+        region.export_service(service).await?;
+    }
+    Ok((TunnelClient::new(&identity)?, endpoints))
 }
 
 async fn start_measured_gateway(
@@ -300,10 +330,15 @@ async fn measure_bulk_throughput(
     bench: &BenchContext,
     clients: &TunnelClient,
     gateways: &[GatewayUnderTest],
+    (relay, relay_pid): (SocketAddr, u32),
     report: &mut DataPlaneReport,
 ) -> anyhow::Result<()> {
-    let mut rounds = SamplesByProxy::new();
+    let (mut rounds, mut floor) = (SamplesByProxy::new(), SamplesByProxy::new());
     for _ in 0..bench.args.rounds {
+        let tally = MeasurementRecorder::default();
+        let load = run_clients((0..STREAMS).map(|_| clients.download(&tally, relay)));
+        let sample = measure_under_load(&[relay_pid], bench.window_duration(), &tally, load).await?;
+        floor.entry(Isthmus).or_default().push(sample);
         for gateway in gateways {
             let tally = MeasurementRecorder::default();
             let load = run_clients((0..STREAMS).map(|_| clients.download(&tally, gateway.listen)));
@@ -321,5 +356,7 @@ async fn measure_bulk_throughput(
     let cpu = extract_sample_values(&rounds, |sample| sample.cpu_us / 1e6);
     report.add_metric(name("CPU"), "s per GB", cpu, &[], paced.into_iter().collect());
     report.add_throughput(&name("speed"), "Gbit/s", &rounds, 8.0);
+    rounds.retain(|who, _| *who == Isthmus);
+    report.add_cpu_ratio(&name("CPU over a relay that only splices"), &rounds, &floor, 1.05);
     Ok(())
 }

@@ -2,6 +2,8 @@
 
 use std::{ops::Range, path::Path, time::Duration};
 
+use admin_client::RegistryAdminClient;
+use bench::BenchAgent;
 use lab::LabRegion;
 use mesh::{
     ops::MetricsRegistry,
@@ -10,10 +12,6 @@ use mesh::{
 };
 use proto::registry::v1 as pb;
 use serde_json::{Value, json};
-use tests::{
-    TestOperator,
-    bench::{self, BenchAgent},
-};
 use tokio::time::sleep;
 
 use crate::{
@@ -43,7 +41,7 @@ pub(crate) async fn bench_unused_rules(
 ) -> anyhow::Result<()> {
     let mut labs = start_regions(args, dir, bench::SETTINGS, PEERS).await?;
     let region = &labs[0].regions[0];
-    let admin = TestOperator::new(region.admin().await.map_err(anyhow::Error::msg)?);
+    let admin = region.admin().await.map_err(anyhow::Error::msg)?;
     let (mut costs, mut added) = (Vec::new(), 0);
     for size in [2, args.services / 10, args.services] {
         println!("{size} services");
@@ -91,7 +89,7 @@ pub(crate) async fn bench_unused_rules(
 async fn measure_sidecar(
     args: &RegistryBenchArgs,
     region: &LabRegion,
-    admin: &TestOperator,
+    admin: &RegistryAdminClient,
     dir: &Path,
     services: usize,
 ) -> anyhow::Result<Costs> {
@@ -125,7 +123,7 @@ fn format_namespace(service: usize) -> String {
 }
 
 /// Registers one workload for each namespace's services. The leases outlast the run.
-async fn add_services(region: &LabRegion, admin: &TestOperator, services: Range<usize>) -> anyhow::Result<()> {
+async fn add_services(region: &LabRegion, admin: &RegistryAdminClient, services: Range<usize>) -> anyhow::Result<()> {
     let (tasks, all) = (
         TaskSupervisor::new(Shutdown::default()),
         Vec::from_iter(services.clone()),
@@ -157,14 +155,9 @@ async fn add_services(region: &LabRegion, admin: &TestOperator, services: Range<
     apply(admin, services.flat_map(|at| build_rules(at, 1)).collect()).await
 }
 
-async fn apply(admin: &TestOperator, objects: Vec<Value>) -> anyhow::Result<()> {
+async fn apply(admin: &RegistryAdminClient, objects: Vec<Value>) -> anyhow::Result<()> {
     for part in objects.chunks(500) {
-        let (changes, findings) = admin.apply_objects(part).await;
-        anyhow::ensure!(
-            !changes.iter().any(|change| change == "refused"),
-            "{}",
-            findings.join("; ")
-        );
+        lab::apply_objects(admin, part).await.map_err(anyhow::Error::msg)?;
     }
     Ok(())
 }

@@ -57,7 +57,7 @@ pub(crate) async fn bench_durable_writes(
                 "latency of one writer, p50",
                 "ms",
                 &each(&|load| load.latency_quantile(0.5)),
-                BenchTargetBound::AtMost(1.2),
+                BenchTargetBound::AtMost(1.0),
             );
             report.add_comparison(
                 "latency of one writer, p99",
@@ -71,7 +71,7 @@ pub(crate) async fn bench_durable_writes(
                 &figure,
                 "per second",
                 &each(&|load| load.rate),
-                BenchTargetBound::AtLeast(1.0),
+                BenchTargetBound::AtLeast(if writers == 64 { 3.0 } else { 1.0 }),
             );
             let figure = format!("processor time of a write, {writers} writers");
             report.add_comparison(&figure, "us", &each(&|load| load.cpu), BenchTargetBound::AtMost(1.0));

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use bench::NAMESPACE;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lab::LabRegion;
 use mesh::{
@@ -21,10 +22,6 @@ use mesh::{
     },
 };
 use proto::{admin::v1::CreateTokenRequest, registry::v1 as pb};
-use tests::{
-    TestOperator,
-    bench::{self, NAMESPACE},
-};
 
 /// All clients watch it.
 pub(super) const POPULAR_SERVICE: &str = "popular";
@@ -41,7 +38,7 @@ pub(super) struct Fleet {
 
 impl Fleet {
     pub(super) async fn join(region: &LabRegion, size: usize) -> anyhow::Result<Self> {
-        let admin = TestOperator::new(region.admin().await.map_err(anyhow::Error::msg)?);
+        let admin = region.admin().await.map_err(anyhow::Error::msg)?;
         let mut accounts = Vec::new();
         for name in (0..SERVICES).map(|at| format!("svc-{at}")) {
             bench::grant_services(region, &name, [&name].iter()).await?;
@@ -51,9 +48,7 @@ impl Fleet {
                 ttl_seconds: 3_600,
                 uses: u32::try_from(size)?,
             };
-            let token = admin
-                .call_rpc(|mut admin| async move { admin.create_token(request).await })
-                .await;
+            let token = admin_client::rpc!(admin.create_token(request)).await;
             accounts.push((name, token.map_err(anyhow::Error::msg)?.token));
         }
         let mut fleet = Self {

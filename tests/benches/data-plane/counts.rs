@@ -1,0 +1,172 @@
+//! Counts the instructions, allocations and system calls of a request with Valgrind's Callgrind. Unlike CPU time, they do
+//! not depend on what else the machine does. Instructions in the kernel are not counted.
+
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+
+use anyhow::Context as _;
+use tokio::process::Command;
+
+use crate::{
+    BenchContext,
+    contender::{ProxyBinary, ProxyImplementation},
+    grpc,
+    load::{self, MeasurementRecorder},
+    pair::STREAMS,
+    report::DataPlaneReport,
+    sidecars::{self, HOST, SidecarPair},
+};
+
+/// Callgrind translates code when it first runs, and slows it down by a factor of about 50.
+const WARMUP: Duration = Duration::from_secs(2);
+const WINDOW: Duration = Duration::from_secs(3);
+/// The entry points of the C library's allocator and of mimalloc. HAProxy's own pools are not counted.
+const ALLOCATORS: [&str; 6] = [
+    "malloc",
+    "calloc",
+    "realloc",
+    "mi_malloc_aligned",
+    "mi_zalloc_aligned",
+    "mi_realloc_aligned",
+];
+const EVENTS: [&str; 3] = ["instructions", "allocations", "system calls"];
+
+/// One count for each of [`EVENTS`].
+type EventCounts = [f64; 3];
+
+#[derive(Clone, Copy)]
+enum CountedLoad {
+    Http { connections: usize },
+    Grpc,
+}
+
+impl CountedLoad {
+    const ALL: [Self; 3] = [
+        Self::Http { connections: 1 },
+        Self::Http { connections: 32 },
+        Self::Grpc,
+    ];
+
+    fn name(self) -> String {
+        match self {
+            Self::Http { connections } => format!("pair, HTTP/1.1, {connections} connections"),
+            Self::Grpc => format!("pair, unary gRPC, {STREAMS} streams"),
+        }
+    }
+
+    /// Returns the number of responses.
+    async fn run(self, pair: &SidecarPair, length: Duration) -> anyhow::Result<f64> {
+        let tally = MeasurementRecorder::default();
+        match self {
+            Self::Http { connections } => {
+                let requests = [load::encode_get_request(HOST, "/")];
+                let load = load::run_http_load(&tally, pair.http, &requests, connections);
+                tally.count_for(length, load).await
+            }
+            Self::Grpc => {
+                let authority = format!("{HOST}:90");
+                let load = grpc::run_grpc_load(&tally, pair.grpc, &authority, STREAMS);
+                tally.count_for(length, load).await
+            }
+        }
+    }
+}
+
+pub(crate) async fn count_request_costs(
+    bench: &BenchContext,
+    dir: &Path,
+    report: &mut DataPlaneReport,
+) -> anyhow::Result<()> {
+    let profiles = bench.args.dir.join("callgrind");
+    fs::create_dir_all(&profiles)?;
+    let mut counts = BTreeMap::new();
+    // Envoy takes minutes to start under Valgrind.
+    for program in bench
+        .programs
+        .iter()
+        .filter(|it| it.contender != ProxyImplementation::Envoy)
+    {
+        let runner = "valgrind --tool=callgrind --collect-systime=yes --compress-strings=no --fair-sched=yes";
+        let output = format!("--callgrind-out-file={}/%p", profiles.display());
+        let program = ProxyBinary {
+            runner: runner.split(' ').map(str::to_owned).chain([output]).collect(),
+            ..program.clone()
+        };
+        let pair = sidecars::start_verified_pair(bench, &program, dir).await?;
+        let mut each = Vec::new();
+        for (at, load) in CountedLoad::ALL.into_iter().enumerate() {
+            load.run(&pair, WARMUP).await?;
+            send_command(&pair, "zero").await?;
+            let responses = load.run(&pair, WINDOW).await?;
+            send_command(&pair, "dump").await?;
+            let mut sum = EventCounts::default();
+            for (pid, side) in pair.pids().into_iter().zip(["client", "server"]) {
+                // Callgrind numbers its dumps from 1. They are kept for `callgrind_annotate`.
+                let kept = profiles.join(format!("{}-{at}-{side}.out", pair.contender));
+                fs::rename(profiles.join(format!("{pid}.{}", at + 1)), &kept)?;
+                let counted = parse_profile(&fs::read_to_string(&kept)?).context("the profile has no totals")?;
+                sum = std::array::from_fn(|event| sum[event] + counted[event] / responses);
+            }
+            each.push(sum);
+        }
+        counts.insert(pair.contender, each);
+    }
+    for (at, load) in CountedLoad::ALL.into_iter().enumerate() {
+        for (event, name) in EVENTS.into_iter().enumerate() {
+            let values = counts.iter().map(|(who, each)| (*who, vec![each[at][event]]));
+            report.add_metric(
+                format!("{}: {name}", load.name()),
+                "each",
+                values.collect(),
+                &[],
+                Vec::new(),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Sends a command to Callgrind in both proxies, and waits until it is carried out.
+async fn send_command(pair: &SidecarPair, command: &str) -> anyhow::Result<()> {
+    for pid in pair.pids() {
+        let output = Command::new("vgdb")
+            .args([&format!("--pid={pid}"), command])
+            .output()
+            .await;
+        let output = output.context("cannot run vgdb; install valgrind")?;
+        anyhow::ensure!(
+            output.status.success(),
+            "vgdb: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+    Ok(())
+}
+
+/// Reads a profile whose events are `Ir sysCount sysTime`.
+fn parse_profile(profile: &str) -> Option<EventCounts> {
+    let (mut callee, mut allocations) = ("", 0.0);
+    for line in profile.lines() {
+        if let Some(name) = line.strip_prefix("cfn=") {
+            callee = name;
+        } else if let Some(calls) = line.strip_prefix("calls=").filter(|_| ALLOCATORS.contains(&callee)) {
+            allocations += calls.split(' ').next()?.parse::<f64>().ok()?;
+        } else if let Some(totals) = line.strip_prefix("totals: ") {
+            let mut totals = totals.split(' ').map_while(|count| count.parse().ok());
+            return Some([totals.next()?, allocations, totals.next()?]);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn profile_counts_only_calls_to_allocators() {
+        let profile = "events: Ir sysCount sysTime\nfn=handle\n0 10\ncfn=malloc\ncalls=3 0\n0 90\n\
+                       cfn=free\ncalls=3 0\n0 60\ncfn=mi_malloc_aligned\ncalls=2 0\n0 40\n\ntotals: 200 7 1\n";
+        assert_eq!(parse_profile(profile), Some([200.0, 5.0, 7.0]));
+        assert_eq!(parse_profile("events: Ir\n"), None);
+    }
+}
