@@ -5,7 +5,8 @@
 //!
 //! * **New segment:** written under a temporary name, synced and renamed, and its directory synced, before first use.
 //!
-//! * **Torn tail:** possible only in the newest segment. Recovery truncates it at the last complete frame and syncs.
+//! * **Torn tail:** possible only in the newest segment, as are the zeros that later appends would have overwritten. Recovery
+//!   truncates it at the last complete frame and syncs.
 //!
 //! * **Purge:** the catalog records, then the purge marker, are made durable before files are deleted. Recovery deletes
 //!   leftovers.
@@ -167,6 +168,10 @@ pub(crate) struct SegmentedLog {
 }
 
 impl SegmentedLog {
+    pub(crate) fn usage(&self) -> &Arc<LogUsage> {
+        &self.usage
+    }
+
     /// The ID of the newest entry, or of the last purged entry if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.last.max(self.purged)
@@ -235,7 +240,10 @@ impl SegmentedLog {
         let Some(active) = self.segments.back_mut() else {
             return Err(LogError::Broken);
         };
-        let (first, result) = (active.first, active.append(entries, committed));
+        let (first, result) = (
+            active.first,
+            active.append(entries, committed, self.limits.segment_bytes),
+        );
         if result.is_err() {
             active.discard_partial_append();
         }

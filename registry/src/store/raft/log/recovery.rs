@@ -100,12 +100,15 @@ fn recover_segment(files: &dyn FileSystem, first: u64, is_newest: bool) -> Resul
         (SegmentTail::Damaged, _) | (SegmentTail::Torn, false) => return Err(damaged(found.end)),
         (SegmentTail::Clean, true) => file.sync().map_err(failed)?, // a killed process may have written without syncing
         (SegmentTail::Torn, true) => {
-            warn!(
-                file = name,
-                at = found.end,
-                bytes = bytes.len() - found.end,
-                "dropped an incomplete entry at the end of the log, left by a crash; it was never acknowledged"
-            );
+            // Zeros alone are no entry: the newest segment is filled with them ahead of its end.
+            if let Some(last) = bytes[found.end..].iter().rposition(|byte| *byte != 0) {
+                warn!(
+                    file = name,
+                    at = found.end,
+                    bytes = last + 1,
+                    "dropped an incomplete entry at the end of the log, left by a crash; it was never acknowledged"
+                );
+            }
             file.set_length(found.end as u64).map_err(failed)?;
             file.sync().map_err(failed)?;
         }

@@ -81,7 +81,7 @@ impl LogStore {
             recover_log(files, purged, limits)
         });
         let log = log.await.map_err(storage_read_error)?;
-        let known = log.run(|log| Ok::<_, LogError>((log.last(), log.committed()?, Arc::clone(&log.usage))));
+        let known = log.run(|log| Ok::<_, LogError>((log.last(), log.committed()?, Arc::clone(log.usage()))));
         let (last, committed, usage) = known.await.map_err(storage_read_error)?;
         let known = LogStoreState {
             last,

@@ -215,11 +215,13 @@ fn torn_write_loses_only_unacknowledged_entries() {
         log.append(&[build_log_entry(index, 1)], 0).unwrap();
     }
     let name = "log/00000000000000000001.log";
-    let kept = disk.open(name).unwrap().length().unwrap() as usize;
+    let kept = log.usage().bytes() as usize;
     let last = [build_log_entry(6, 1), build_log_entry(7, 1), build_log_entry(8, 1)];
     log.append(&last, 0).unwrap();
-    let whole = disk.open(name).unwrap().length().unwrap() as usize;
+    let whole = log.usage().bytes() as usize;
     drop(log);
+    // Recovery scans the zeros after the last frame, and a few are enough.
+    disk.edit_file(name, |bytes| bytes.truncate(whole + 64));
     let damages: [NamedCorruption; 5] = [
         ("cut", |bytes, at| bytes.truncate(at)),
         ("zeros from", |bytes, at| bytes[at..].fill(0)),
@@ -251,6 +253,21 @@ fn torn_write_loses_only_unacknowledged_entries() {
             assert_eq!(log.last(), Some(build_log_id(found + 1, 2)), "{context}");
         }
     }
+}
+
+#[test]
+fn most_appends_keep_the_length_of_the_file() {
+    let (disk, limits) = (LossyFileSystem::default(), SegmentLimits::for_log_size(1 << 30));
+    let mut log = recover_log(Arc::new(disk.clone()), None, limits).unwrap();
+    let mut lengths = Vec::new();
+    for index in 1..=100 {
+        log.append(&[build_log_entry(index, 1)], 0).unwrap();
+        lengths.push(disk.open("log/00000000000000000001.log").unwrap().length().unwrap());
+    }
+    lengths.dedup();
+    assert_eq!(lengths.len(), 1, "{lengths:?}");
+    let log = recover_log(Arc::new(disk.reboot(PowerLossMode::Everything)), None, limits).unwrap();
+    assert_eq!(log.last(), Some(build_log_id(100, 1)));
 }
 
 #[test]
