@@ -16,8 +16,8 @@ use crate::{
     sidecars::{self, HOST, SidecarPair},
 };
 
-/// Callgrind translates code when it first runs, and slows it down by a factor of about 50.
-const WARMUP: Duration = Duration::from_secs(2);
+/// Callgrind slows code down by a factor of about 50, and HAProxy begins with a TLS handshake for each stream.
+const WARMUP: Duration = Duration::from_secs(8);
 const WINDOW: Duration = Duration::from_secs(3);
 /// The entry points of the C library's allocator and of mimalloc. HAProxy's own pools are not counted.
 const ALLOCATORS: [&str; 6] = [

@@ -12,10 +12,11 @@ from differential.edge.lab import SHOP, Lab
 from differential.edge.objects import NAMESPACE, build_route, build_rule
 from differential.mesh import Daemon, Service, allocate_port, run_program
 
-ROUNDS = 3
+ROUNDS = 5
 CONNECTIONS, REQUESTS_PER_SECOND, REQUESTS = 16, 4000, 8000
 NEW_CONNECTIONS = 500
-BARS = {"HAProxy": 1.0, "Envoy": 0.5}
+# The bars over HAProxy for a request over HTTP/1.1 and HTTP/2 and for a new connection, and the one over Envoy for all.
+HAPROXY_BARS, ENVOY_BAR = (0.8, 0.9, 1.0), 0.5
 VERSION_COMMANDS = [("haproxy", "-v"), ("envoy", "--version")]
 
 
@@ -58,13 +59,13 @@ def measure_cpu(lab: Lab, scale: float) -> Iterator[Row]:
     }
     for _, port in contenders.values():
         run_h2load(port, "--clients", CONNECTIONS, "--requests", 50 * CONNECTIONS)
-    for figure, options in loads.items():
+    for (figure, options), haproxy_bar in zip(loads.items(), HAPROXY_BARS, strict=True):
         samples: dict[str, list[float]] = {name: [] for name in contenders}
         for _ in range(ROUNDS):
             for name, (daemon, port) in contenders.items():
                 samples[name].append(measure_microseconds(daemon, port, options))
         ours = statistics.median(samples["Isthmus"])
-        for name, bar in BARS.items():
+        for name, bar in {"HAProxy": haproxy_bar, "Envoy": ENVOY_BAR}.items():
             theirs = statistics.median(samples[name])
             result = f"{ours / theirs:.2f} ({ours:.0f} µs / {theirs:.0f} µs)"
             yield Row(f"CPU per {figure}, over {name}", result, f"at most {bar}", ours / theirs <= bar)

@@ -138,4 +138,5 @@ def measure_memory(lab: Lab, scale: float) -> Iterator[Row]:
     failed = sum(probe.fetch(f"/r{number}").status != 200 for number in range(count))
     yield Row("one request to each route: failed", f"{failed:,} of {count:,}", "0", not failed)
     used, descriptors = read_settled_megabytes(), sample_usage(ingress)["descriptors"]
-    yield Row("own memory after those requests", f"{used:.1f} MB, with {descriptors:,} open files and connections")
+    result = f"{used:.1f} MB, with {descriptors:,} open files and connections"
+    yield Row("own memory after those requests", result, "at most 100 MB", used <= 100)
