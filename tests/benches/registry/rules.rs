@@ -130,11 +130,10 @@ async fn add_services(region: &LabRegion, admin: &RegistryAdminClient, services:
     );
     for group in all.chunk_by(|one, other| format_namespace(*one) == format_namespace(*other)) {
         let namespace = format_namespace(group[0]);
-        let names: Vec<_> = group.iter().map(|at| format!("svc-{at}.{namespace}")).collect();
-        admin
-            .grant_services(&format!("{namespace}/{}", bench::NAMESPACE), &names)
-            .await;
-        let token = admin.create_join_token(&namespace, bench::NAMESPACE).await;
+        let names = group.iter().map(|at| format!("svc-{at}"));
+        bench::grant_services_in(region, &namespace, bench::NAMESPACE, names).await?;
+        let token = lab::join_token(admin, &namespace, bench::NAMESPACE).await;
+        let token = token.map_err(anyhow::Error::msg)?;
         let options = ObtainIdentityOptions::new(None, Some(token), Vec::new());
         let identity = obtain_identity(options, &tasks, &MetricsRegistry::default()).await?;
         let workload = pb::Workload {

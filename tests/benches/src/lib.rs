@@ -79,9 +79,19 @@ pub async fn grant_services(
     account: &str,
     serves: impl Iterator<Item = impl Display>,
 ) -> anyhow::Result<()> {
+    grant_services_in(region, NAMESPACE, account, serves).await
+}
+
+/// Like [`grant_services`], in another namespace.
+pub async fn grant_services_in(
+    region: &LabRegion,
+    namespace: &str,
+    account: &str,
+    serves: impl Iterator<Item = impl Display>,
+) -> anyhow::Result<()> {
     let admin = region.admin().await.map_err(anyhow::Error::msg)?;
     let (account, read) = (
-        format!("{NAMESPACE}/{account}"),
+        format!("{namespace}/{account}"),
         admin.read_options().unwrap_or_default(),
     );
     let accounts = rpc!(admin.list_accounts(read))
@@ -89,7 +99,7 @@ pub async fn grant_services(
         .map_err(anyhow::Error::msg)?
         .accounts;
     let known = accounts.into_iter().filter(|known| known.account == account);
-    let added = serves.map(|name| format!("{name}.{NAMESPACE}"));
+    let added = serves.map(|name| format!("{name}.{namespace}"));
     let request = SetAccountRequest {
         serves: known.flat_map(|known| known.serves).chain(added).collect(),
         account,
