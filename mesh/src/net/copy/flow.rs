@@ -23,6 +23,9 @@ const SCRATCH_BYTES: usize = 64 * 1024;
 /// Consecutive full reads after which a transfer switches to `splice`.
 #[cfg(target_os = "linux")]
 const BULK_AFTER: u8 = 2;
+/// A transfer stays with `splice` while each wake-up moves this much at once. Less is cheaper to copy.
+#[cfg(target_os = "linux")]
+const SPLICE_BYTES_MIN: usize = 16 * 1024;
 
 thread_local! {
     /// Per-thread read buffer. Bytes that the target does not accept are copied out before the call returns.
@@ -41,6 +44,7 @@ pub(super) struct RelayDirection {
     pub(super) is_finished: bool,
     /// The target has closed its socket, so the source's data is dropped.
     pub(super) is_discarding: bool,
+    /// Counts full reads. At `BULK_AFTER`, which a large splice also sets, the next data goes through a pipe.
     full_in_a_row: u8,
 }
 
@@ -100,6 +104,8 @@ impl RelayDirection {
             let moved = match self.pending.as_deref_mut() {
                 #[cfg(target_os = "linux")]
                 None if self.full_in_a_row >= BULK_AFTER => {
+                    // An idle relay holds no pipe.
+                    ready!(from.as_ref().poll_read_ready(cx))?;
                     self.full_in_a_row = 0;
                     self.pending = relays
                         .checkout_pipe()
@@ -133,9 +139,10 @@ impl RelayDirection {
                     }
                     let socket = from.as_ref();
                     let filled = socket.try_io(Interest::READABLE, || pipe.fill_from(socket));
-                    if ignore_would_block(filled)? == Some(0) {
-                        self.is_finished = true;
-                        self.pending = None;
+                    match ignore_would_block(filled)? {
+                        Some(0) => (self.is_finished, self.pending) = (true, None),
+                        Some(SPLICE_BYTES_MIN..) => self.full_in_a_row = BULK_AFTER,
+                        _ => {}
                     }
                     0
                 }

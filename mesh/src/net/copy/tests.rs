@@ -93,6 +93,26 @@ async fn large_transfers_arrive_whole_both_ways_by_copy() {
     run_large_transfer(RelayPool::new(LONG_TIMEOUTS, 0)).await;
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn relay_returns_its_pipe_between_bursts() {
+    let relays = RelayPool::new(LONG_TIMEOUTS, 1);
+    let (mut client, between, mut server) = connect_through_relay().await;
+    let bursts = async {
+        for (salt, length) in (0..).zip([4 << 20, 32 << 10, 1, 100, 4 << 20]) {
+            let (sent, mut received) = (generate_test_bytes(length, salt), vec![0; length]);
+            tokio::try_join!(client.write_all(&sent), server.read_exact(&mut received)).unwrap();
+            assert!(sent == received, "burst {salt} differs");
+            assert_eq!(relays.spare_pipes(), 1, "after burst {salt}");
+        }
+    };
+    tokio::select! {
+        biased;
+        end = run_relay(between, &relays) => panic!("{end:?}"),
+        () = bursts => {}
+    }
+}
+
 #[tokio::test]
 async fn a_half_close_leaves_the_other_direction_open() {
     for client_first in [true, false] {
