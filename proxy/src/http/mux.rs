@@ -85,6 +85,12 @@ pub(crate) fn fuzz_connection(bytes: &[u8], cut: usize, is_server: bool) -> Stri
     let (begin, rest) = bytes.split_at(cut.min(bytes.len()));
     let fed = state.feed(begin, &mut requests);
     let fed = fed.and_then(|()| state.feed(rest, &mut requests));
+    if !is_server {
+        // A response is decoded when it is taken.
+        let cx = std::task::Context::from_waker(std::task::Waker::noop());
+        while let std::task::Poll::Ready(Ok(_)) = state.poll_response(1, &cx) {}
+    }
+    let fed = fed.and(state.closed.map_or(Ok(()), Err));
     for request in requests {
         let head = &request.head;
         // Writing to a `String` cannot fail.

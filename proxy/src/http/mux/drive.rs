@@ -122,7 +122,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> MuxDriver<T> {
     }
 
     /// Fails all streams with `error` and shuts down the socket.
-    async fn shut_down(mut self, error: MuxError) {
+    async fn shut_down(&mut self, error: MuxError) {
         self.shared.lock_state().close(error);
         self.shared.account.release_all();
         // Ignore the error: the peer may already have disconnected.
@@ -197,8 +197,9 @@ where
         shared: Arc::clone(&shared),
         link: Arc::clone(&link),
     };
+    // Made outside the future, which would otherwise keep room for the stream twice.
+    let mut driver = MuxDriver::new(io, shared);
     let drive = async move {
-        let mut driver = MuxDriver::new(io, shared);
         let mut monitor = KeepAliveMonitor::new(keepalive);
         let mut bulk_check = None;
         let ended = poll_fn(|cx| {
@@ -225,7 +226,10 @@ where
             if state.is_retired {
                 link.retire();
             }
-            if state.is_idle() && (state.is_orphan || state.is_retired) {
+            if let Some(error) = state.closed {
+                // A stream's reader found its response malformed.
+                Poll::Ready(error)
+            } else if state.is_idle() && (state.is_orphan || state.is_retired) {
                 Poll::Ready(MuxError::Closed)
             } else {
                 Poll::Pending

@@ -4,8 +4,8 @@ mod head;
 
 use self::head::HEAD_PAYLOAD_BYTES_MAX;
 pub(super) use self::head::{
-    check_request, check_response, check_trailers, read_request, read_response, read_trailers, write_request,
-    write_response, write_trailers,
+    check_request, check_response, check_trailers, read_request, read_response, read_status, read_trailers,
+    write_request, write_response, write_trailers,
 };
 use super::{MuxError, PAYLOAD_BYTES_MAX};
 

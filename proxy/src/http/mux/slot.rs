@@ -20,7 +20,8 @@ pub(super) struct MuxStreamState {
     /// Number of live handles to this stream. The stream is removed when it reaches zero.
     pub(super) handles: u8,
     pub(super) interim: Vec<response::Parts>,
-    pub(super) response: Option<response::Parts>,
+    /// The payload of the final response. Its reader decodes it, so that the headers are still in the cache when they are used.
+    pub(super) response: Option<Bytes>,
     /// Whether the final response has arrived, even if it was already taken.
     pub(super) has_response: bool,
     /// Memory reserved for the request headers, on the server side.
@@ -60,13 +61,13 @@ pub(super) fn register_waker<T>(waker: &mut Option<Waker>, cx: &Context<'_>) -> 
 
 impl MuxStreamState {
     /// Creates a stream with two handles, one for each direction.
-    pub(super) fn new() -> Self {
-        Self {
+    pub(super) fn new() -> Box<Self> {
+        Box::new(Self {
             handles: 2,
             send_window: WINDOW_BYTES,
             burst_left: BURST_BYTES_MAX,
             ..Self::default()
-        }
+        })
     }
 
     pub(super) fn push(&mut self, frame: BodyFrame) {

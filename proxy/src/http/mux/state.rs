@@ -47,7 +47,8 @@ enum FrameDecodeState {
 pub(super) struct MuxConnectionState {
     pub(super) version: MuxVersion,
     pub(super) out: WriteBuffer,
-    streams: HashMap<u32, MuxStreamState, FixedState>,
+    /// Boxed, so that an idle connection keeps no room for streams.
+    streams: HashMap<u32, Box<MuxStreamState>, FixedState>,
     /// The highest stream ID opened so far.
     last_stream_id: u32,
     /// Maximum concurrent streams on a server; `None` on a client.
@@ -205,7 +206,7 @@ impl MuxConnectionState {
     }
 
     fn stream(&mut self, stream_id: u32) -> Result<&mut MuxStreamState, MuxError> {
-        self.streams.get_mut(&stream_id).ok_or(MuxError::Closed)
+        Ok(self.streams.get_mut(&stream_id).ok_or(MuxError::Closed)?)
     }
 
     /// Polls for the next informational or final response headers.
@@ -219,7 +220,10 @@ impl MuxConnectionState {
             return Poll::Ready(Ok(stream.interim.remove(0)));
         }
         match (stream.response.take(), stream.ended) {
-            (Some(head), _) => Poll::Ready(Ok(head)),
+            (Some(payload), _) => Poll::Ready(frame::read_response(payload).inspect_err(|error| {
+                self.close(*error);
+                self.wake_task();
+            })),
             (None, Some(error)) => Poll::Ready(Err(error)),
             (None, None) => register_waker(&mut stream.reader, cx),
         }
@@ -245,7 +249,7 @@ impl MuxConnectionState {
 
     /// Whether nothing more can be read from a stream.
     pub(super) fn is_end_stream(&self, stream_id: u32) -> bool {
-        self.streams.get(&stream_id).is_none_or(MuxStreamState::is_end_stream)
+        self.streams.get(&stream_id).is_none_or(|stream| stream.is_end_stream())
     }
 
     /// Ready when the stream has been reset or closed.

@@ -347,6 +347,25 @@ fn build_client_state(version: MuxVersion) -> MuxConnectionState {
 }
 
 #[test]
+fn malformed_response_closes_the_connection_when_it_is_read() {
+    let (mut state, mut frames) = (build_client_state(MuxVersion::V2), Vec::new());
+    let (head, ()) = http::Request::new(()).into_parts();
+    let other = state.open_stream(&head, None, true).unwrap();
+    write_mux_frame(&mut frames, MuxFrameType::Response, true, 1, |out| {
+        out.extend([0, 200, 0, 1, b' ', 0, 0]);
+    });
+    state.feed(&frames, &mut Vec::new()).unwrap();
+    let (cx, error) = (
+        Context::from_waker(Waker::noop()),
+        MuxError::Protocol("malformed header"),
+    );
+    for stream in [1, other] {
+        assert_eq!(state.poll_response(stream, &cx).map_ok(drop), Poll::Ready(Err(error)));
+    }
+    assert_eq!(state.open_stream(&head, None, true), Err(error));
+}
+
+#[test]
 fn reset_has_a_code_only_in_version_2() {
     for (version, payload) in [(MuxVersion::V1, &[1][..]), (MuxVersion::V2, &[1, 0, 0, 0, 8])] {
         let mut state = build_client_state(version);

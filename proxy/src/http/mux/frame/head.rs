@@ -23,8 +23,8 @@ const MALFORMED_HEADER: MuxError = MuxError::Protocol("malformed header");
 pub(super) const HEAD_PAYLOAD_BYTES_MAX: usize = 144 * 1024;
 /// Maximum number of headers. Covers the most that HTTP/1 or HTTP/2 accepts, and those that proxies add.
 const HEAD_HEADERS_MAX: usize = 2 * HEADERS_MAX + 100;
-/// A decoded header list starts with room for this many.
-const USUAL_HEADERS_MAX: usize = 12;
+/// A longer header list grows as it is decoded, so that dropped headers take no memory.
+const PRESIZED_HEADERS_MAX: usize = 32;
 /// An `isthmus/1` peer closes the connection above these limits.
 const V1_PAYLOAD_BYTES_MAX: usize = 64 * 1024;
 const V1_HEADERS_MAX: usize = 200;
@@ -143,6 +143,17 @@ impl<'a> PayloadReader<'a> {
         self.rest.try_get_u16().map_err(|_| TRUNCATED)
     }
 
+    fn read_status(&mut self) -> Result<StatusCode, MuxError> {
+        StatusCode::from_u16(self.read_u16()?).map_err(|_| MuxError::Protocol("malformed status"))
+    }
+
+    /// Counts the remaining headers and pseudo-headers, up to `PRESIZED_HEADERS_MAX`.
+    fn count_headers(&self) -> usize {
+        let mut rest = Self { ..*self };
+        let strings = std::iter::from_fn(|| rest.read_string().ok());
+        strings.step_by(2).take(PRESIZED_HEADERS_MAX).count()
+    }
+
     fn read_string(&mut self) -> Result<&'a [u8], MuxError> {
         let length = usize::from(self.read_u16()?);
         self.rest.split_off(..length).ok_or(TRUNCATED)
@@ -155,7 +166,8 @@ impl<'a> PayloadReader<'a> {
 
     /// Reads the rest of the payload. Pseudo-headers go to `extensions`.
     fn read_header_list(mut self, extensions: &mut http::Extensions) -> Result<HeaderMap, MuxError> {
-        let mut headers = HeaderMap::with_capacity(USUAL_HEADERS_MAX);
+        // One more for a request's `x-forwarded-client-cert`.
+        let mut headers = HeaderMap::with_capacity(self.count_headers() + 1);
         while !self.rest.is_empty() {
             let name = self.read_string()?;
             if name.starts_with(b":") {
@@ -220,10 +232,14 @@ pub(in crate::http::mux) fn read_request(payload: Bytes) -> Result<(request::Par
     Ok((head, upgrade))
 }
 
+pub(in crate::http::mux) fn read_status(payload: &Bytes) -> Result<StatusCode, MuxError> {
+    PayloadReader::new(payload).read_status()
+}
+
 pub(in crate::http::mux) fn read_response(payload: Bytes) -> Result<response::Parts, MuxError> {
     let mut payload = PayloadReader::new(&payload);
     let (mut head, ()) = http::Response::new(()).into_parts();
-    head.status = StatusCode::from_u16(payload.read_u16()?).map_err(|_| MuxError::Protocol("malformed status"))?;
+    head.status = payload.read_status()?;
     head.version = Version::HTTP_2;
     head.headers = payload.read_header_list(&mut head.extensions)?;
     Ok(head)

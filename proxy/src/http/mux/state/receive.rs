@@ -143,15 +143,14 @@ impl MuxConnectionState {
                 return Err(MuxError::Protocol("unexpected response"));
             }
             MuxFrameType::Response => {
-                let head = frame::read_response(payload)?;
-                if !headers::is_interim_status(head.status) {
-                    stream.response = Some(head);
+                if !headers::is_interim_status(frame::read_status(&payload)?) {
+                    stream.response = Some(payload);
                     stream.has_response = true;
                     stream.is_recv_closed = prefix.is_last;
                 } else if prefix.is_last {
                     return Err(MuxError::Protocol("stream ended with an informational response"));
                 } else if stream.interim.len() < INFORMATIONAL_MAX {
-                    stream.interim.push(head);
+                    stream.interim.push(frame::read_response(payload)?);
                 }
             }
             MuxFrameType::Trailers => {
