@@ -49,6 +49,8 @@ pub(crate) struct InboundHandler {
     pub(crate) application: Arc<ApplicationPool>,
     /// The `x-forwarded-client-cert` value; `None` for an unauthenticated client.
     pub(crate) client_cert: Option<HeaderValue>,
+    /// Whether the client is authenticated, and in another trust domain.
+    pub(crate) is_remote: bool,
     /// The client's attributes, for policies and telemetry.
     pub(crate) origin: ConnectionAttributes,
     /// The service that the client called, as `service:port`.
@@ -100,6 +102,7 @@ impl InboundHandler {
             local: Arc::clone(local),
             application: local.application_pool(port),
             client_cert: caller.map(|caller| format_client_cert(&shared.identity.id(), caller)),
+            is_remote: caller.is_some_and(|caller| caller.trust_domain() != shared.identity.trust_domain()),
             service: format!("{service}:{}", port.port),
             fault_target: caller.map(|_| service.clone()),
             load: shared.telemetry.inbound_load(service),
@@ -162,14 +165,13 @@ impl InboundHandler {
 
     /// Takes the headers with which the client's proxy describes the request.
     fn classify_caller(&self, call: &mut ProxyRequest) -> CallerClass {
-        let (caller, region) = (self.origin.caller.as_ref(), self.local.shared.identity.trust_domain());
         let is_guest = headers::remove_rare_header(&mut call.head.headers, &GUEST);
         let fallback = headers::read_fallback(&call.head.headers);
         if fallback != Fallback::None {
             call.head.headers.remove(SPILLOVER);
         }
         CallerClass {
-            is_local: caller.is_none_or(|caller| !is_guest && caller.trust_domain() == region),
+            is_local: self.origin.caller.is_none() || !(is_guest || self.is_remote),
             fallback,
         }
     }

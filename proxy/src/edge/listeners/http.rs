@@ -65,7 +65,7 @@ impl TaskPoolJob for Http2RequestJob {
     async fn run(mut self) {
         let (head, mut body) = self.request.into_parts();
         let call = ProxyRequest::from_http2(head);
-        if self.client.handle(call, &mut body, &mut self.reply).await == ResponseOutcome::Aborted {
+        if self.client.serve_request(call, &mut body, &mut self.reply).await == ResponseOutcome::Aborted {
             self.reply.abort();
         } else if !body.is_end_stream() {
             Box::pin(discard_unread_body(&mut body)).await;
@@ -90,24 +90,26 @@ impl RequestHandler for HttpClient {
         mut body: impl ReadBody,
         respond: &mut impl ResponseWriter,
     ) -> ResponseOutcome {
-        let _active = self.activity.begin_request();
         // Boxed, so that an idle connection does not hold the memory of a request.
-        let handled = Box::pin(handle_with_deadlines(
-            &self.handler,
-            &self.timeouts,
-            call,
-            &mut body,
-            respond,
-        ));
-        let (outcome, missed) = handled.await;
+        Box::pin(self.serve_request(call, &mut body, respond)).await
+    }
+}
+
+impl HttpClient {
+    async fn serve_request(
+        &self,
+        call: ProxyRequest,
+        body: &mut dyn ReadBody,
+        respond: &mut dyn ResponseWriter,
+    ) -> ResponseOutcome {
+        let _active = self.activity.begin_request();
+        let (outcome, missed) = handle_with_deadlines(&self.handler, &self.timeouts, call, body, respond).await;
         if let Some(missed) = missed {
             self.context.metrics.record_timeout(missed);
         }
         outcome
     }
-}
 
-impl HttpClient {
     /// `close` is the signal that closes the connection's port.
     pub(super) fn new(
         context: Arc<ListenerContext>,

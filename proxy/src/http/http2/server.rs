@@ -23,6 +23,7 @@ use crate::http::{
     headers::HEADER_OVERHEAD_BYTES,
     memory::{BudgetedBytes, FlowControlWindows, HeaderBudget, HeaderReservation, MemoryBudget, SendBudget},
     original::OriginalHead,
+    rarely_ready::RarelyReady,
 };
 
 /// By how many the streams that a client resets before they are accepted may outnumber its others. Beyond that, the
@@ -59,11 +60,12 @@ where
         done
     })
     .await?;
-    let mut retire = std::pin::pin!(retire);
+    let retire = std::pin::pin!(retire);
+    let mut retire = RarelyReady::new(retire);
     let (mut retired, mut early_resets) = (false, 0_usize);
     let mut growth = windows.can_grow.then(|| WindowGrowth::new(windows, memory));
     poll_fn(|cx| {
-        if !retired && retire.as_mut().poll(cx).is_ready() {
+        if !retired && Pin::new(&mut retire).poll(cx).is_ready() {
             retired = true;
             connection.graceful_shutdown();
         }
