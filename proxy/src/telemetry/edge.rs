@@ -75,7 +75,7 @@ impl OutcomeCounts {
 pub(crate) struct EdgeMetrics {
     /// Identifies the edge in the slots of waiting requests.
     pub(super) id: u32,
-    labels: String,
+    labels: Arc<str>,
     durations: FixedHistogram,
     received: FixedHistogram,
     sent: FixedHistogram,
@@ -103,7 +103,7 @@ impl EdgeMetrics {
     pub(super) fn new(id: u32, labels: String, report_key: Option<TrafficReportKey>) -> Self {
         Self {
             id,
-            labels,
+            labels: labels.into(),
             report: report_key.map(TrafficReportCounters::new),
             durations: FixedHistogram::new(HistogramUnit::Duration),
             received: FixedHistogram::new(HistogramUnit::Size),
@@ -210,7 +210,7 @@ impl EdgeMetrics {
 /// The metrics of all client-destination pairs at this proxy, by label set.
 pub(super) struct TrafficMetricsTable {
     /// Locked when a route is built or a connection opens, not per request.
-    known: Mutex<HashMap<String, Arc<EdgeMetrics>>>,
+    known: Mutex<HashMap<Arc<str>, Arc<EdgeMetrics>>>,
     edges_max: usize,
     /// The overflow series, shared by all client-destination pairs beyond `edges_max`.
     overflow: Arc<EdgeMetrics>,
@@ -238,7 +238,7 @@ impl TrafficMetricsTable {
     /// `report_key` are reported to the registry.
     pub(super) fn get(&self, labels: String, report_key: Option<TrafficReportKey>) -> Arc<EdgeMetrics> {
         let mut known = self.known.lock();
-        if let Some(edge) = known.get(&labels) {
+        if let Some(edge) = known.get(&*labels) {
             return Arc::clone(edge);
         }
         if known.len() >= self.edges_max {
@@ -249,7 +249,7 @@ impl TrafficMetricsTable {
             return Arc::clone(&self.overflow);
         }
         let id = self.created.fetch_add(1, Ordering::Relaxed) % (EDGE_IDS - 1) + 1;
-        let mut edge = EdgeMetrics::new(id, labels.clone(), report_key);
+        let mut edge = EdgeMetrics::new(id, labels, report_key);
         let sibling = edge
             .usual_key()
             .and_then(|key| known.values().find(|other| other.usual_key() == Some(key)));
@@ -257,7 +257,7 @@ impl TrafficMetricsTable {
             edge.usual = Arc::clone(&sibling.usual);
         }
         let edge = Arc::new(edge);
-        known.insert(labels, Arc::clone(&edge));
+        known.insert(Arc::clone(&edge.labels), Arc::clone(&edge));
         edge
     }
 

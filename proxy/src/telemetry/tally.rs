@@ -2,7 +2,10 @@
 //! failed one two.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -48,7 +51,8 @@ pub(super) type TrafficReportKey = (TrafficCallee, Option<TrafficCaller>);
 #[derive(Debug)]
 pub(super) struct TrafficReportCounters {
     pub(super) key: TrafficReportKey,
-    latency_buckets: Box<[AtomicU32]>,
+    /// Allocated by the first request. Every route has a pair for requests without an endpoint, which most never use.
+    latency_buckets: OnceLock<Box<[AtomicU32]>>,
     failed: [AtomicU32; FAILURE_REASONS.len()],
     pub(super) retries: AtomicU32,
     pub(super) spilled: AtomicU32,
@@ -60,7 +64,7 @@ impl TrafficReportCounters {
     pub(super) fn new(key: TrafficReportKey) -> Self {
         Self {
             key,
-            latency_buckets: (0..BUCKET_COUNT).map(|_| AtomicU32::new(0)).collect(),
+            latency_buckets: OnceLock::new(),
             failed: Default::default(),
             retries: AtomicU32::new(0),
             spilled: AtomicU32::new(0),
@@ -69,7 +73,10 @@ impl TrafficReportCounters {
     }
 
     pub(super) fn count(&self, failure: Option<&str>, duration_us: u64) {
-        self.latency_buckets[usize::from(bucket_index(duration_us))].fetch_add(1, Ordering::Relaxed);
+        let buckets = self
+            .latency_buckets
+            .get_or_init(|| (0..BUCKET_COUNT).map(|_| AtomicU32::new(0)).collect());
+        buckets[usize::from(bucket_index(duration_us))].fetch_add(1, Ordering::Relaxed);
         if let Some(reason) = failure {
             let at = FAILURE_REASONS.iter().position(|known| *known == reason);
             self.failed[at.unwrap_or(FAILURE_REASONS.len() - 1)].fetch_add(1, Ordering::Relaxed);
@@ -97,7 +104,7 @@ impl TrafficReportCounters {
             _ => count.swap(0, Ordering::Relaxed),
         };
         let mut times = LatencyHistogram::default();
-        for (class, count) in (0..).zip(&self.latency_buckets) {
+        for (class, count) in (0..).zip(self.latency_buckets.get().into_iter().flatten()) {
             times.add_to_bucket(class, taken(count));
         }
         let failed = FAILURE_REASONS.iter().zip(&self.failed);

@@ -87,7 +87,8 @@ struct Incident {
 pub struct OutcomeController {
     /// In order of preference.
     tiers: Vec<(PlannedTier, TierState)>,
-    endpoints: BTreeMap<EndpointId, EndpointState>,
+    /// Boxed, because the smallest node of the map has room for eleven.
+    endpoints: BTreeMap<EndpointId, Box<EndpointState>>,
     latencies: UsualLatencies,
     /// Learned only after all endpoints have been judged. One that was judged by another yardstick would be an outlier.
     new_waits: Vec<(RequestKind, Duration, MonotonicTime)>,
@@ -120,6 +121,7 @@ impl OutcomeController {
         let endpoints = tiers.iter().flat_map(|tier| &tier.endpoints);
         let endpoints: BTreeSet<_> = endpoints.map(|(id, _)| id).collect();
         self.endpoints.retain(|id, _| endpoints.contains(id));
+        self.tiers.reserve_exact(tiers.len());
         for tier in tiers {
             let state = states.remove(&tier.key).unwrap_or_default();
             self.tiers.push((tier, state));

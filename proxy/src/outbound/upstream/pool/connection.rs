@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use mesh::{
     identity::ALPN_HTTP_CLIENT,
     ops::format_error_chain,
@@ -50,7 +51,17 @@ pub(super) struct PooledConnection {
 }
 
 impl PooledConnection {
-    pub(super) async fn open(
+    /// Boxed, or the task that goes on to run the connection would keep the memory of its handshake.
+    pub(super) fn open<'a>(
+        pool: &'a Arc<ConnectionPoolContext>,
+        dialer: &'a UpstreamDialer,
+        owner: &'a EndpointPool,
+        upstream: &'a Arc<UpstreamEndpoint>,
+    ) -> BoxFuture<'a, Result<(Arc<Self>, ConnectionDriver), UpstreamDialError>> {
+        Box::pin(Self::connect(pool, dialer, owner, upstream))
+    }
+
+    async fn connect(
         pool: &Arc<ConnectionPoolContext>,
         dialer: &UpstreamDialer,
         owner: &EndpointPool,
