@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use imbl::OrdMap;
 use mesh::model::{RegionId, ResourceKey, ServiceName};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use super::{
     ServiceDefinition,
@@ -101,12 +101,13 @@ impl RejectedImports {
 
 /// One record's contribution to a digest.
 pub(super) fn hash_key_value(key: &[u8], value: &[u8]) -> u128 {
-    let mut hasher = Sha256::new();
-    hasher.update(u32::try_from(key.len()).unwrap_or(u32::MAX).to_le_bytes());
+    // Every write hashes several records, and `sha2` has no vector code for CPUs without SHA instructions.
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(&u32::try_from(key.len()).unwrap_or(u32::MAX).to_le_bytes());
     hasher.update(key);
     hasher.update(value);
     let mut half = [0; 16];
-    half.copy_from_slice(&hasher.finalize()[..16]);
+    half.copy_from_slice(&hasher.finish().as_ref()[..16]);
     u128::from_be_bytes(half)
 }
 
