@@ -5,8 +5,8 @@
 //!
 //! * **New segment:** written under a temporary name, synced and renamed, and its directory synced, before first use.
 //!
-//! * **Torn tail:** possible only in the newest segment, as are the zeros that later appends would have overwritten. Recovery
-//!   truncates it at the last complete frame and syncs.
+//! * **Torn tail:** possible only in the newest segment. Recovery truncates it at the last complete frame and syncs.
+//!   A tail of zeros stays, for later appends to overwrite.
 //!
 //! * **Purge:** the catalog records, then the purge marker, are made durable before files are deleted. Recovery deletes
 //!   leftovers.

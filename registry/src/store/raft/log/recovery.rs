@@ -43,7 +43,7 @@ pub(crate) fn recover_log(
             });
         }
         let is_newest = at + 1 == firsts.len();
-        let (segment, found) = recover_segment(&*log.files, first, is_newest)?;
+        let (segment, found) = recover_segment(&*log.files, first, is_newest, limits)?;
         log.segments.push_back(segment);
         log.last = found.last.map_or(log.last, |head| Some(head.log_id));
         log.committed = log.committed.max(found.committed);
@@ -80,7 +80,12 @@ fn prune_and_list_segments(files: &dyn FileSystem, purged: Option<LogId>) -> io:
     Ok(firsts)
 }
 
-fn recover_segment(files: &dyn FileSystem, first: u64, is_newest: bool) -> Result<(LogSegment, SegmentScan), LogError> {
+fn recover_segment(
+    files: &dyn FileSystem,
+    first: u64,
+    is_newest: bool,
+    limits: SegmentLimits,
+) -> Result<(LogSegment, SegmentScan), LogError> {
     let name = files.display(&segment_path(first));
     let failed = |source| LogError::in_file(files, &segment_path(first), source);
     let file = files.open(&segment_path(first)).map_err(failed)?;
@@ -95,23 +100,28 @@ fn recover_segment(files: &dyn FileSystem, first: u64, is_newest: bool) -> Resul
         Err(SegmentHeaderError::Newer(found)) => return Err(LogError::Newer { file: name, found }),
     }
     let mut found = frame::scan_segment(&bytes, first);
-    match (found.tail, is_newest) {
-        (SegmentTail::Clean, false) => {}
-        (SegmentTail::Damaged, _) | (SegmentTail::Torn, false) => return Err(damaged(found.end)),
-        (SegmentTail::Clean, true) => file.sync().map_err(failed)?, // a killed process may have written without syncing
-        (SegmentTail::Torn, true) => {
-            // Zeros alone are no entry: the newest segment is filled with them ahead of its end.
-            if let Some(last) = bytes[found.end..].iter().rposition(|byte| *byte != 0) {
-                warn!(
-                    file = name,
-                    at = found.end,
-                    bytes = last + 1,
-                    "dropped an incomplete entry at the end of the log, left by a crash; it was never acknowledged"
-                );
-            }
-            file.set_length(found.end as u64).map_err(failed)?;
-            file.sync().map_err(failed)?;
-        }
+    if matches!(
+        (found.tail, is_newest),
+        (SegmentTail::Damaged, _) | (SegmentTail::Torn, false)
+    ) {
+        return Err(damaged(found.end));
+    }
+    let torn = bytes[found.end..].iter().rposition(|byte| *byte != 0);
+    if let Some(last) = torn {
+        warn!(
+            file = name,
+            at = found.end,
+            bytes = last + 1,
+            "dropped an incomplete entry at the end of the log, left by a crash; it was never acknowledged"
+        );
+    }
+    // Truncating releases the preallocated space, so zeros stay unless they pass a lowered size limit.
+    if torn.is_some() || bytes.len() as u64 > limits.segment_bytes.max(found.end as u64) {
+        file.set_length(found.end as u64).map_err(failed)?;
+    }
+    if is_newest {
+        // A killed process may have written without syncing.
+        file.sync().map_err(failed)?;
     }
     let offsets = std::mem::take(&mut found.offsets);
     Ok((LogSegment::from_scan(first, file, offsets, found.end as u64), found))

@@ -27,7 +27,7 @@ pub(super) struct LogSegment {
     file: Arc<dyn StorageFile>,
     offsets: Vec<u32>,
     end: u64,
-    /// The file's length. It has only zeros after `end`.
+    /// How far the file is known to have zeros after `end`.
     length: u64,
     reserved: u64,
 }
@@ -98,7 +98,7 @@ impl LogSegment {
     }
 
     /// Appends entries with one write and one flush. After an error, the segment must not be used again. Zeros never pass
-    /// `full_bytes`, so a full segment ends with its last frame.
+    /// `full_bytes`: recovery takes them for damage in an older segment, and `seal` is not durable.
     pub(super) fn append(&mut self, entries: &[EncodedEntry], committed: u64, full_bytes: u64) -> io::Result<()> {
         let sizes = entries.iter().map(|entry| FRAME_HEADER_BYTES + entry.payload.len());
         let (mut out, mut offsets) = (Vec::with_capacity(sizes.sum()), Vec::with_capacity(entries.len()));
@@ -115,11 +115,10 @@ impl LogSegment {
             frame::encode_frame(&mut out, &head, &entry.payload);
         }
         let end = self.end + out.len() as u64;
-        // Zeros go only into preallocated space, so they cannot fill the disk.
-        let filled = (end + ZERO_FILL_BYTES).min(full_bytes).min(self.reserved).max(end);
         if end > self.length {
-            out.resize(out.len() + (filled - end) as usize, 0);
-            self.length = filled;
+            // Only preallocated space is filled.
+            self.length = (end + ZERO_FILL_BYTES).min(full_bytes).min(self.reserved).max(end);
+            out.resize((self.length - self.end) as usize, 0);
         }
         self.file.write_at(self.end, &out)?;
         self.file.sync()?;

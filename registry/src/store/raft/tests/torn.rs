@@ -271,6 +271,22 @@ fn most_appends_keep_the_length_of_the_file() {
 }
 
 #[test]
+fn restart_keeps_the_zeros_unless_they_pass_the_segment_size() {
+    let (disk, limits) = (LossyFileSystem::default(), SegmentLimits::for_log_size(1 << 30));
+    let reopen = |limits| recover_log(Arc::new(disk.clone()), None, limits).unwrap();
+    let length = || disk.open("log/00000000000000000001.log").unwrap().length().unwrap();
+    reopen(limits).append(&[build_log_entry(1, 1)], 0).unwrap();
+    let filled = length();
+
+    let mut log = reopen(limits);
+    assert_eq!(length(), filled);
+    log.append(&[build_log_entry(2, 1)], 0).unwrap();
+
+    let log = reopen(LIMITS);
+    assert_eq!((log.last(), length()), (Some(build_log_id(2, 1)), log.usage().bytes()));
+}
+
+#[test]
 fn mid_log_corruption_fails_recovery_with_advice() {
     let disk = LossyFileSystem::default();
     let mut log = open_log(&disk, None).unwrap();
