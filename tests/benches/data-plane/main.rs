@@ -176,7 +176,7 @@ async fn run(args: DataPlaneBenchArgs, cores: CpuCoreAssignment) -> anyhow::Resu
             "destinations" => Box::pin(endpoints::bench_destination_count(&bench, &dir, &mut report)).await,
             "telemetry" => Box::pin(telemetry::bench_telemetry_overhead(&bench, &dir, &mut report)).await,
             other => anyhow::bail!(
-                "--figures: {other} is none of pair, grpc, counts, tunnels, memory, endpoints, destinations, rules, telemetry"
+                "--figures: {other} is none of pair, grpc, counts, tunnels, memory, endpoints, destinations, rules, telemetry, training"
             ),
         };
         // Continue with the remaining benchmarks.
