@@ -1,5 +1,7 @@
 # `just verify` changes no source file; `just fix` does.
 
+optimized := quote(absolute_path(env_var_or_default("CARGO_TARGET_DIR", "target")) / "optimized/isthmus")
+
 default:
     @just --list
 
@@ -12,10 +14,10 @@ fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# Builds the release binary and packs it as a .deb and a tarball, by default into target/package.
+# Builds the binary with profile-guided optimization, and packs it as a .deb and a tarball, by default into target/package.
 package DIR="":
-    cargo build --release --locked --package cli
-    deploy/package/build "${CARGO_TARGET_DIR:-target}/release/isthmus" {{quote(DIR)}}
+    deploy/package/optimize
+    deploy/package/build {{optimized}} {{quote(DIR)}}
 
 # Runs the three-region demo.
 demo *ARGS:
@@ -61,7 +63,12 @@ differential SUITE *ARGS:
     isthmus=$(realpath "${CARGO_TARGET_DIR:-target}/release/isthmus") && cd tests && python3 -m differential {{SUITE}} --isthmus "$isthmus" {{ARGS}}
 
 # Repeats the figures of docs/benchmarks.md; needs root and the peers that it names.
-figures: (demo "--duration 30s") (bench-data-plane "--figures pair,grpc --rounds 7 --seconds 0.6") (scoreboard "--runs 1") bench-fleet
+figures: (scoreboard "--runs 1") bench-fleet
+    deploy/package/optimize
+    {{optimized}} demo --duration 30s
+    just bench-data-plane --isthmus {{optimized}} --figures pair,grpc,counts,tunnels --rounds 7 --seconds 0.6
+    just bench-registry --isthmus {{optimized}} --figures writes --rounds 5 --seconds 4
+    just differential edge --isthmus {{optimized}} --only cpu,memory
 
 # Benchmarks the registry against etcd (Debian: etcd-server).
 bench-registry *ARGS:

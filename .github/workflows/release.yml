@@ -57,7 +57,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # The same base as in the Dockerfile. Its glibc is older than the runner's, so the binary also runs on Debian 12.
     container: rust:1.90-bookworm
-    timeout-minutes: 90
+    timeout-minutes: 150
     permissions:
       contents: read
     steps:
@@ -70,8 +70,9 @@ jobs:
         run: |
           # The checkout belongs to the runner's user. The build asks git for the commit and its time.
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          cargo build --release --locked --package cli
-          deploy/package/build target/release/isthmus target/package
+          rustup component add llvm-tools
+          deploy/package/optimize
+          deploy/package/build target/optimized/isthmus target/package
       - name: Install the .deb and run the demo
         run: |
           apt-get update
@@ -95,7 +96,7 @@ jobs:
           - { arch: amd64, runner: ubuntu-24.04 }
           - { arch: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 150
     permissions:
       contents: read
       packages: write
@@ -107,7 +108,7 @@ jobs:
           persist-credentials: false
       - name: Build
         run: |
-          docker build --file deploy/docker/Dockerfile --tag "$TAG" \
+          docker build --file deploy/docker/Dockerfile --tag "$TAG" --build-arg PGO=true \
             --build-arg ISTHMUS_COMMIT="${GITHUB_SHA::12}" \
             --label org.opencontainers.image.source="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" .
           docker run --rm "$TAG" --version

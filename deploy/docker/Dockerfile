@@ -1,6 +1,7 @@
 # syntax=docker/dockerfile:1
 # Build from the root of the repository: docker build --file deploy/docker/Dockerfile --tag isthmus:0.4.0 .
 # To make `isthmus --version` print the commit, add: --build-arg ISTHMUS_COMMIT="$(git rev-parse --short=12 HEAD)"
+# For profile-guided optimization, as in published images, add: --build-arg PGO=true
 
 FROM rust:1.90-bookworm AS build
 # `isthmus capture` runs nft in Kubernetes pods. Copy nft and its libraries, except glibc, which the final image already has.
@@ -12,10 +13,14 @@ RUN apt-get update && apt-get install --yes --no-install-recommends nftables \
 WORKDIR /source
 COPY . .
 ARG ISTHMUS_COMMIT
+ARG PGO=false
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/source/target \
-    cargo build --release --locked --package cli \
-    && install -D target/release/isthmus /out/usr/bin/isthmus \
+    if [ "$PGO" = true ]; then \
+        rustup component add llvm-tools && deploy/package/optimize && install -D target/optimized/isthmus /out/usr/bin/isthmus; \
+    else \
+        cargo build --release --locked --package cli && install -D target/release/isthmus /out/usr/bin/isthmus; \
+    fi \
     && install -d -o 65532 -g 65532 -m 0700 /out/var/lib/isthmus
 
 # This base has glibc and CA certificates but no shell, and runs as the non-root UID 65532.
