@@ -28,6 +28,8 @@ const ALLOCATORS: [&str; 6] = [
     "mi_zalloc_aligned",
     "mi_realloc_aligned",
 ];
+/// These enter the kernel only under Valgrind, which hides the vDSO.
+const CLOCKS: [&str; 2] = ["clock_gettime", "gettimeofday"];
 const EVENTS: [&str; 3] = ["instructions", "allocations", "system calls"];
 
 /// One count for each of [`EVENTS`].
@@ -95,14 +97,15 @@ pub(crate) async fn count_request_costs(
         let mut each = Vec::new();
         for (at, load) in CountedLoad::ALL.into_iter().enumerate() {
             load.run(&pair, WARMUP).await?;
-            send_command(&pair, "zero").await?;
+            // Callgrind's `zero` would keep the warm-up's system calls.
+            dump_counts(&pair).await?;
             let responses = load.run(&pair, WINDOW).await?;
-            send_command(&pair, "dump").await?;
+            dump_counts(&pair).await?;
             let mut sum = EventCounts::default();
             for (pid, side) in pair.pids().into_iter().zip(["client", "server"]) {
                 // Callgrind numbers its dumps from 1. They are kept for `callgrind_annotate`.
                 let kept = profiles.join(format!("{}-{at}-{side}.out", pair.contender));
-                fs::rename(profiles.join(format!("{pid}.{}", at + 1)), &kept)?;
+                fs::rename(profiles.join(format!("{pid}.{}", 2 * at + 2)), &kept)?;
                 let counted = parse_profile(&fs::read_to_string(&kept)?).context("the profile has no totals")?;
                 sum = std::array::from_fn(|event| sum[event] + counted[event] / responses);
             }
@@ -125,11 +128,11 @@ pub(crate) async fn count_request_costs(
     Ok(())
 }
 
-/// Sends a command to Callgrind in both proxies, and waits until it is carried out.
-async fn send_command(pair: &SidecarPair, command: &str) -> anyhow::Result<()> {
+/// Makes Callgrind in both proxies write its counts and start from zero.
+async fn dump_counts(pair: &SidecarPair) -> anyhow::Result<()> {
     for pid in pair.pids() {
         let output = Command::new("vgdb")
-            .args([&format!("--pid={pid}"), command])
+            .args([&format!("--pid={pid}"), "dump"])
             .output()
             .await;
         let output = output.context("cannot run vgdb; install valgrind")?;
@@ -144,15 +147,24 @@ async fn send_command(pair: &SidecarPair, command: &str) -> anyhow::Result<()> {
 
 /// Reads a profile whose events are `Ir sysCount sysTime`.
 fn parse_profile(profile: &str) -> Option<EventCounts> {
-    let (mut callee, mut allocations) = ("", 0.0);
-    for line in profile.lines() {
-        if let Some(name) = line.strip_prefix("cfn=") {
+    let (mut is_clock, mut callee, mut allocations, mut clock_reads) = (false, "", 0.0, 0.0);
+    let mut lines = profile.lines();
+    while let Some(line) = lines.next() {
+        if let Some(name) = line.strip_prefix("fn=") {
+            is_clock = CLOCKS.iter().any(|clock| name.contains(clock));
+        } else if let Some(name) = line.strip_prefix("cfn=") {
             callee = name;
-        } else if let Some(calls) = line.strip_prefix("calls=").filter(|_| ALLOCATORS.contains(&callee)) {
-            allocations += calls.split(' ').next()?.parse::<f64>().ok()?;
+        } else if let Some(calls) = line.strip_prefix("calls=") {
+            if ALLOCATORS.contains(&callee) {
+                allocations += calls.split(' ').next()?.parse::<f64>().ok()?;
+            }
+            // The next line repeats the callee's costs.
+            lines.next();
         } else if let Some(totals) = line.strip_prefix("totals: ") {
             let mut totals = totals.split(' ').map_while(|count| count.parse().ok());
-            return Some([totals.next()?, allocations, totals.next()?]);
+            return Some([totals.next()?, allocations, totals.next()? - clock_reads]);
+        } else if is_clock && !line.contains('=') {
+            clock_reads += line.split(' ').nth(2).map_or(Ok(0.0), str::parse).ok()?;
         }
     }
     None
@@ -163,9 +175,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn profile_counts_only_calls_to_allocators() {
+    fn profile_counts_calls_to_allocators_and_no_clock_reads() {
         let profile = "events: Ir sysCount sysTime\nfn=handle\n0 10\ncfn=malloc\ncalls=3 0\n0 90\n\
-                       cfn=free\ncalls=3 0\n0 60\ncfn=mi_malloc_aligned\ncalls=2 0\n0 40\n\ntotals: 200 7 1\n";
+                       cfn=free\ncalls=3 0\n0 60\ncfn=mi_malloc_aligned\ncalls=2 0\n0 40\n\
+                       fn=clock_gettime@@GLIBC_2.17\n0 5 4 1\n+1 3\n\ntotals: 200 11 1\n";
         assert_eq!(parse_profile(profile), Some([200.0, 5.0, 7.0]));
         assert_eq!(parse_profile("events: Ir\n"), None);
     }
