@@ -66,7 +66,8 @@ differential SUITE *ARGS:
 figures: (scoreboard "--runs 1") bench-fleet
     deploy/package/optimize
     {{optimized}} demo --duration 30s
-    just bench-data-plane --isthmus {{optimized}} --figures pair,grpc,counts,tunnels --rounds 7 --seconds 0.6
+    just bench-data-plane --isthmus {{optimized}} --figures pair,grpc --rounds 17 --seconds 0.6
+    just bench-data-plane --isthmus {{optimized}} --figures counts,tunnels --rounds 7 --seconds 0.6
     just bench-registry --isthmus {{optimized}} --figures writes --rounds 5 --seconds 4
     just differential edge --isthmus {{optimized}} --only cpu,memory
 
