@@ -59,8 +59,13 @@ async fn large_input_is_applied_whole_and_survives_a_restart() {
         build_policy("blocks", &json!({"ipBlocks": blocks})),
         build_tenant(4_000),
     ]);
-    assert_eq!(apply_objects(&mut operator, objects.collect()).await.unwrap(), [""; 0]);
-    let before = region.running.replica().state();
+    match apply_objects(&mut operator, objects.collect()).await {
+        Ok(refused) => assert_eq!(refused, [""; 0]),
+        // An unoptimized build on a busy machine takes longer than a proposal waits. The state then tells the outcome.
+        Err(status) => assert_eq!(status.code(), Code::DeadlineExceeded, "{status}"),
+    }
+    let applied = async || Some(region.running.replica().state()).filter(|state| state.objects().next().is_some());
+    let before = eventually("the objects are applied", applied).await;
     assert_eq!((before.objects().count(), before.tenants().count()), (5_001, 1));
 
     let (_folder, config) = region.shutdown().await;
