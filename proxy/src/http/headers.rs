@@ -21,6 +21,8 @@ pub(crate) const HEADERS_MAX: usize = 1_000;
 pub(crate) const CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 /// The request ID. A value set by the application is preserved.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+/// The W3C trace context.
+pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The number of Isthmus proxies that the request has passed through.
 pub(crate) const HOPS: HeaderName = HeaderName::from_static("x-isthmus-hops");
 /// Has an entry for each ingress that a request has passed (RFC 8586).

@@ -3,9 +3,8 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::http::headers::get_header_str;
+use crate::http::headers::{TRACEPARENT, get_header_str};
 
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const B3: HeaderName = HeaderName::from_static("b3");
 const B3_TRACE: HeaderName = HeaderName::from_static("x-b3-traceid");
 const B3_SPAN: HeaderName = HeaderName::from_static("x-b3-spanid");

@@ -12,7 +12,7 @@ use h2::{
     client::{ResponseFuture, SendRequest},
     ext::Protocol,
 };
-use http::{Method, Request, StatusCode, header::CONTENT_LENGTH};
+use http::{HeaderMap, HeaderName, Method, Request, StatusCode, header::CONTENT_LENGTH};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::watch,
@@ -26,6 +26,7 @@ use crate::http::{
     body::BodyError,
     call::ProxyRequest,
     exchange::{PendingResponse, UpstreamResponseHead},
+    headers::{REQUEST_ID, TRACEPARENT},
     keepalive::{ConnectionStatus, KeepAliveConfig, KeepAliveMonitor},
     memory::{BudgetedBytes, FlowControlWindows, MemoryBudget, SendBudget},
     original,
@@ -104,6 +105,15 @@ where
     Ok((opened, drive))
 }
 
+/// Keeps values that never repeat out of HPACK's dynamic table. They would evict those that do, and the encoder would
+/// compare each with all of its name.
+fn mark_ids_never_indexed(headers: &mut HeaderMap) {
+    static IDS: [HeaderName; 2] = [REQUEST_ID, TRACEPARENT];
+    for (_, value) in headers.iter_mut().filter(|(name, _)| IDS.contains(name)) {
+        value.set_sensitive(true);
+    }
+}
+
 impl Http2Connection {
     /// Sends the request headers. `end_of_stream` means that there is no body.
     ///
@@ -114,6 +124,7 @@ impl Http2Connection {
         end_of_stream: bool,
     ) -> Result<(Http2ResponseFuture, Http2SendBody), h2::Error> {
         let mut head = original::clone_for_http2(&call.head);
+        mark_ids_never_indexed(&mut head.headers);
         if let Some(protocol) = call.upgrade.as_ref().and_then(|protocol| protocol.to_str().ok()) {
             head.method = Method::CONNECT;
             // Drop `Content-Length`: the bytes after an upgrade request are tunnel data, not a body.
@@ -175,5 +186,50 @@ impl PendingResponse for Http2ResponseFuture {
             head.status = StatusCode::SWITCHING_PROTOCOLS;
         }
         Poll::Ready(Ok(UpstreamResponseHead::Final(head, Http2RecvBody::new(body))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, DuplexStream};
+
+    use super::*;
+
+    /// Returns the length of the next HEADERS frame.
+    async fn read_header_block_length(server: &mut DuplexStream) -> usize {
+        loop {
+            let mut frame = [0; 9];
+            server.read_exact(&mut frame).await.unwrap();
+            let length = usize::from(u16::from_be_bytes([frame[1], frame[2]]));
+            server.read_exact(&mut vec![0; length]).await.unwrap();
+            if frame[3] == 1 {
+                return length;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn ids_do_not_evict_headers_that_repeat() {
+        let (client, mut server) = tokio::io::duplex(64 * 1024);
+        let (windows, memory) = (FlowControlWindows::default(), MemoryBudget::default());
+        let (connection, drive) = open_http2_connection(client, windows, None, &memory, || {})
+            .await
+            .unwrap();
+        tokio::spawn(drive);
+        server.read_exact(&mut [0; 24]).await.unwrap();
+        let mut lengths = Vec::new();
+        for id in 0..200 {
+            let request = Request::get("http://pay/")
+                .header("user-agent", "x".repeat(500))
+                .header(REQUEST_ID, format!("{id:036}"))
+                .header(TRACEPARENT, format!("{id:055}"));
+            let call = ProxyRequest::new(request.body(()).unwrap().into_parts().0, None);
+            let _stream = connection.send(&call, true).unwrap();
+            lengths.push(read_header_block_length(&mut server).await);
+        }
+        assert!(
+            lengths[0] > 400 && lengths[1..].iter().all(|it| *it < 100),
+            "{lengths:?}"
+        );
     }
 }
