@@ -15,6 +15,7 @@ use proto::{
 };
 use registry::authority::IssuingCa;
 use serde_json::{Value, json};
+use test_support::TEST_TIMEOUT;
 use tonic::{Code, Status, transport::Channel};
 
 use crate::world::*;
@@ -47,6 +48,24 @@ async fn apply_objects(operator: &mut AdminClient<Channel>, objects: Vec<String>
     Ok(findings.filter(|one| one.refused).map(|one| one.text).collect())
 }
 
+/// Applies new, valid objects. An unoptimized build on a busy machine can take longer than a proposal waits; the state
+/// then tells the outcome.
+async fn apply_large_input(region: &TestRegistryRegion, operator: &mut AdminClient<Channel>, objects: Vec<String>) {
+    let count = || region.running.replica().state().objects().count();
+    let (count_before, began) = (count(), clock::now());
+    let status = match apply_objects(operator, objects).await {
+        Ok(refused) => return assert_eq!(refused, [""; 0]),
+        Err(status) => status,
+    };
+    let is_slow = cfg!(debug_assertions) && began.elapsed() >= Duration::from_secs(5);
+    assert!(is_slow && status.code() == Code::DeadlineExceeded, "{status}");
+    let until = clock::now() + TEST_TIMEOUT;
+    while count() == count_before {
+        assert!(clock::now() < until, "never applied: {status}");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_input_is_applied_whole_and_survives_a_restart() {
     let region = TestRegistryRegion::start("").await;
@@ -59,13 +78,8 @@ async fn large_input_is_applied_whole_and_survives_a_restart() {
         build_policy("blocks", &json!({"ipBlocks": blocks})),
         build_tenant(4_000),
     ]);
-    match apply_objects(&mut operator, objects.collect()).await {
-        Ok(refused) => assert_eq!(refused, [""; 0]),
-        // An unoptimized build on a busy machine takes longer than a proposal waits. The state then tells the outcome.
-        Err(status) => assert_eq!(status.code(), Code::DeadlineExceeded, "{status}"),
-    }
-    let applied = async || Some(region.running.replica().state()).filter(|state| state.objects().next().is_some());
-    let before = eventually("the objects are applied", applied).await;
+    apply_large_input(&region, &mut operator, objects.collect()).await;
+    let before = region.running.replica().state();
     assert_eq!((before.objects().count(), before.tenants().count()), (5_001, 1));
 
     let (_folder, config) = region.shutdown().await;
@@ -109,7 +123,7 @@ async fn lists_are_complete_at_large_sizes() {
         .max_decoding_message_size(ADMIN_RESPONSE_BYTES_MAX);
     for part in 0..8 {
         let objects = (0..50).map(|at| build_sized_policy(&format!("p{part}-{at}"), 50_000));
-        assert_eq!(apply_objects(&mut operator, objects.collect()).await.unwrap(), [""; 0]);
+        apply_large_input(&region, &mut operator, objects.collect()).await;
     }
     let list = operator.list_objects(admin::ListObjectsRequest::default()).await;
     let list = list.unwrap().into_inner();
