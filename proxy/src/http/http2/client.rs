@@ -105,8 +105,8 @@ where
     Ok((opened, drive))
 }
 
-/// Keeps values that never repeat out of HPACK's dynamic table. They would evict those that do, and the encoder would
-/// compare each with all of its name.
+/// Keeps the request ID and the W3C trace context out of HPACK's dynamic table. They would evict headers that repeat, and
+/// the encoder would compare each with every earlier value. The price is sending their names each time.
 fn mark_ids_never_indexed(headers: &mut HeaderMap) {
     static IDS: [HeaderName; 2] = [REQUEST_ID, TRACEPARENT];
     for (_, value) in headers.iter_mut().filter(|(name, _)| IDS.contains(name)) {
@@ -208,7 +208,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn ids_do_not_evict_headers_that_repeat() {
         let (client, mut server) = tokio::io::duplex(64 * 1024);
         let (windows, memory) = (FlowControlWindows::default(), MemoryBudget::default());
@@ -225,7 +225,8 @@ mod tests {
                 .header(TRACEPARENT, format!("{id:055}"));
             let call = ProxyRequest::new(request.body(()).unwrap().into_parts().0, None);
             let _stream = connection.send(&call, true).unwrap();
-            lengths.push(read_header_block_length(&mut server).await);
+            let length = tokio::time::timeout(test_support::TEST_TIMEOUT, read_header_block_length(&mut server));
+            lengths.push(length.await.unwrap());
         }
         assert!(
             lengths[0] > 400 && lengths[1..].iter().all(|it| *it < 100),
