@@ -63,11 +63,12 @@ differential SUITE *ARGS:
     isthmus=$(realpath "${CARGO_TARGET_DIR:-target}/release/isthmus") && cd tests && python3 -m differential {{SUITE}} --isthmus "$isthmus" {{ARGS}}
 
 # Repeats the figures of docs/benchmarks.md; needs root and the peers that it names.
-figures: (scoreboard "--runs 1") bench-fleet
+figures:
     deploy/package/optimize
     {{optimized}} demo --duration 30s
-    just bench-data-plane --isthmus {{optimized}} --figures pair,grpc --rounds 17 --seconds 0.6
-    just bench-data-plane --isthmus {{optimized}} --figures counts,tunnels --rounds 7 --seconds 0.6
+    cargo run --release -p lab --features wan --bin scoreboard -- --isthmus {{optimized}} --runs 1
+    just bench-data-plane --isthmus {{optimized}} --figures pair,grpc,counts,tunnels --rounds 31 --seconds 0.6
+    just bench-fleet --isthmus {{optimized}}
     just bench-registry --isthmus {{optimized}} --figures writes --rounds 5 --seconds 4
     just differential edge --isthmus {{optimized}} --only cpu,memory
 
