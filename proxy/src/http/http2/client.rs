@@ -191,6 +191,7 @@ impl PendingResponse for Http2ResponseFuture {
 
 #[cfg(test)]
 mod tests {
+    use mesh::runtime::{ExitPolicy, TaskSupervisor};
     use tokio::io::{AsyncReadExt, DuplexStream};
 
     use super::*;
@@ -215,7 +216,8 @@ mod tests {
         let (connection, drive) = open_http2_connection(client, windows, None, &memory, || {})
             .await
             .unwrap();
-        tokio::spawn(drive);
+        let tasks = TaskSupervisor::default();
+        tasks.spawn("connection", ExitPolicy::Ignore, drive);
         server.read_exact(&mut [0; 24]).await.unwrap();
         let mut lengths = Vec::new();
         for id in 0..200 {
