@@ -1,5 +1,5 @@
-//! Counts the instructions, allocations and system calls of a request with Valgrind's Callgrind. Unlike CPU time, they do
-//! not depend on what else the machine does. Instructions in the kernel are not counted.
+//! Counts the instructions, allocations and system calls of a request with Valgrind's Callgrind. They vary less than CPU time,
+//! but include work that runs on timers, so a busy machine raises them. Instructions in the kernel are not counted.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
