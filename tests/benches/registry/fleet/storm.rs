@@ -1,11 +1,14 @@
 //! All proxies return at once, after all nodes were killed; and they spread out again after one was.
 
-use std::{sync::mpsc, thread, time::Duration};
+use std::{fs, sync::mpsc, thread, time::Duration};
 
 use anyhow::Context as _;
 use lab::LabRegion;
 use mesh::runtime::clock;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::{
+    io::Errno,
+    process::{Pid, Signal, kill_process, setpriority_process},
+};
 use tokio::time::sleep;
 
 use super::{IDLE_CPU, clients::Fleet};
@@ -30,6 +33,8 @@ pub(super) const SLOW: [&str; 4] = [
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// The period of a container's CPU limit.
 const PERIOD: Duration = Duration::from_millis(100);
+/// A thread with this nice value gets a ninth of the CPU time of a normal one.
+const NODE_NICENESS: i32 = 10;
 
 pub(super) async fn measure_storms(region: &mut LabRegion, fleet: &Fleet, costs: &mut Costs) -> anyhow::Result<()> {
     let mut lost = 0.0;
@@ -39,7 +44,11 @@ pub(super) async fn measure_storms(region: &mut LabRegion, fleet: &Fleet, costs:
         let mut limits = Vec::new();
         for node in &mut region.nodes {
             node.process.start().map_err(anyhow::Error::msg)?;
-            limits.extend(cores.map(|cores| limit_cpu(node.process.pid(), cores)).transpose()?);
+            let pid = node.process.pid().context("the process has ended")?;
+            match cores {
+                Some(cores) => limits.push(limit_cpu(pid, cores)?),
+                None => lower_priority(pid)?,
+            }
         }
         let began = clock::now();
         let heartbeats = fleet.wait_until_served().await? * costs.get(IDLE_CPU);
@@ -92,16 +101,28 @@ async fn sum_metric(region: &LabRegion, name: &str) -> anyhow::Result<f64> {
     Ok(sum)
 }
 
+/// Lets the clients run first. Real proxies have CPUs of their own, but these share two threads. If the nodes admit them
+/// faster than those can follow, replies stay unread for longer than a lease lasts.
+fn lower_priority(pid: u32) -> anyhow::Result<()> {
+    // Linux keeps the priority per thread. The main thread is listed first, and later threads inherit from it.
+    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
+        let thread = Pid::from_raw(thread?.file_name().to_string_lossy().parse()?);
+        match setpriority_process(thread, NODE_NICENESS) {
+            Ok(()) | Err(Errno::SRCH) => {}
+            Err(error) => return Err(error).context("cannot lower a node's priority"),
+        }
+    }
+    Ok(())
+}
+
 /// Stops a child process whenever it has used its share of a period, until the result is dropped. Needs no control group.
-fn limit_cpu(pid: Option<u32>, cores: f64) -> anyhow::Result<mpsc::SyncSender<()>> {
-    let target = pid
-        .and_then(|pid| Pid::from_raw(pid.try_into().ok()?))
-        .context("the process has ended")?;
+fn limit_cpu(pid: u32, cores: f64) -> anyhow::Result<mpsc::SyncSender<()>> {
+    let target = Pid::from_raw(pid.try_into()?).context("a process ID is not zero")?;
     let (guard, dropped) = mpsc::sync_channel(0);
     thread::spawn(move || -> anyhow::Result<()> {
         let (quota, mut last, mut debt) = (PERIOD.as_secs_f64() * cores, (clock::now(), 0.0), 0.0_f64);
         while dropped.recv_timeout(PERIOD / 20) == Err(mpsc::RecvTimeoutError::Timeout) {
-            let now = (clock::now(), read_thread_seconds(pid)?);
+            let now = (clock::now(), read_thread_seconds(Some(pid))?);
             debt = (debt + (now.1 - last.1).max(0.0) - (now.0 - last.0).as_secs_f64() * cores).max(0.0);
             last = now;
             if debt > quota * 0.7 {
