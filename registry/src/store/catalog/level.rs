@@ -7,7 +7,7 @@ use super::{CatalogCommand, CatalogState, RotateStep};
 
 /// The highest feature level that this binary supports. Increment it for the first new command or record after a
 /// release.
-pub const LEVEL: u32 = 12;
+pub const LEVEL: u32 = 13;
 
 /// Rejected imports, divergence findings, root rotation, and the feature level itself. The last level with the command
 /// encoding of release 0.1.0.
