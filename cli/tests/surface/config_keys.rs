@@ -6,7 +6,15 @@ use toml::{Table, Value};
 
 use crate::{IsthmusBinary, PublicInterfaceItems};
 
-const DAEMONS: [&str; 6] = ["registry", "gateway", "proxy", "controller", "shared-proxy", "ingress"];
+const DAEMONS: [&str; 7] = [
+    "registry",
+    "gateway",
+    "proxy",
+    "controller",
+    "shared-proxy",
+    "ingress",
+    "egress-gateway",
+];
 /// An unknown key that is added to every table, so that no daemon actually starts.
 const UNKNOWN: &str = "unknown_key";
 

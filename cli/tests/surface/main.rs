@@ -10,6 +10,7 @@ mod endpoints;
 mod invocations;
 mod kind_lab;
 mod region;
+mod rust_api;
 mod scenario;
 mod sources;
 
@@ -127,7 +128,7 @@ fn list_releases() -> Vec<String> {
     let releases: Vec<_> = paths
         .map(|path| path.file_name().unwrap().to_str().unwrap().to_owned())
         .collect();
-    for first in ["0.1.0", "0.2.0"] {
+    for first in ["0.1.0", "0.2.0", "0.3.0-81f53269", "0.4.0"] {
         assert!(releases.iter().any(|release| release == first), "{first} is missing");
     }
     releases
@@ -154,6 +155,20 @@ fn grpc_methods_admin_fields_and_helm_values_of_every_release_exist() {
     current.add("admin-fields", sources::list_admin_fields(find_workspace_root()));
     current.add("helm-values", sources::list_helm_values(find_workspace_root()));
     ApiSurface::from_releases(&["admin-fields", "grpc", "helm-values"]).assert_subset_of(&current);
+}
+
+/// The generated types are exhaustive, so a new field or variant breaks a struct literal or a `match`.
+#[test]
+fn released_protobuf_types_gain_no_field_or_variant() {
+    let (mut released, mut current) = (ApiSurface::default(), ApiSurface::default());
+    // Types still grew before 0.4.0, so earlier releases have no such file.
+    for release in list_releases() {
+        let text = fs::read_to_string(find_golden_dir().join(release).join("surface/proto-shapes.txt"));
+        released.add("proto-shapes", text.unwrap_or_default().lines().map(str::to_owned));
+    }
+
+    current.add("proto-shapes", sources::list_protobuf_shapes(find_workspace_root()));
+    released.assert_subset_of(&current);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -198,6 +213,7 @@ async fn record_release() {
     surface.add("admin-fields", sources::list_admin_fields(&source));
     surface.add("grpc", sources::list_grpc_methods(&source));
     surface.add("helm-values", sources::list_helm_values(&source));
+    surface.add("proto-shapes", sources::list_protobuf_shapes(&source));
     let directory = find_golden_dir().join(variable("RELEASE")).join("surface");
     fs::create_dir_all(&directory).unwrap();
     for (file, entries) in surface.0 {

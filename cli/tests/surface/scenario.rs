@@ -31,6 +31,25 @@ const SETUP: &[&str] = &[
     "export later.shop --to all",
     "export pay.shop --to later",
     "export pay.shop --to all",
+    "version",
+    "completion bash",
+    "init proxy --region eu --cluster eu",
+    "install --region eu",
+    "migrate -f rules.yaml",
+    "capture apply --all-but 1337 --dry-run",
+    "egress-gateway network-policy",
+    "operators add bob --role operate --tenant acme --to bob",
+    "--credentials bob status",
+    "--credentials bob tenants remove acme",
+    "apply -f oidc.yaml",
+    "peer same-mesh us",
+    "revoke workload lost --force --reason stolen",
+    "revoke workload missing",
+    "trust-domains remove missing",
+    "services remove missing.shop",
+    "registry remove-node 9",
+    "drill report missing",
+    "drill watch missing",
 ];
 
 /// Commands that only read.
@@ -59,11 +78,31 @@ const READS: &[&str] = &[
     "rollout status",
     "access report",
     "drill evacuate --region eu --dry-run",
+    "describe VirtualService shop/pay",
+    "rollout list",
+    "revoke list",
+    "trust-domains list",
+    "what-if --region eu down",
+    "drill cut-link us --dry-run --force",
+    "drill fault pay.shop --errors 10 --dry-run --force",
 ];
 
 /// Commands that are run once, after the traffic.
 const TEARDOWN: &[&str] = &[
     "drill evacuate --region us --for 1s --force",
+    "drill history",
+    "drill report",
+    "evacuate us --force --reason outage",
+    "evacuate --undo",
+    "rollout pause shop/cart",
+    "rollout resume shop/cart",
+    "rollout abort shop/cart",
+    "revoke operator alice",
+    "revoke account shop/blog --force",
+    "revoke workload lost --undo",
+    "peer same-mesh us --off",
+    "ca request",
+    "ca request --cancel",
     "endpoints release-unverified",
     "endpoints maintenance eu-pay-1",
     "delete VirtualService shop/pay",
@@ -87,6 +126,8 @@ const JSON_PAGES: &[&str] = &[
     "/v1/exports",
     "/v1/peers",
     "/v1/drills",
+    "/v1/drill-runs",
+    "/v1/health",
     "/v1/resolve?name=pay.shop.svc.clusterset.local",
     "/v1/why?source=eu&destination=pay.shop",
 ];
@@ -113,6 +154,13 @@ metadata: {name: pay, namespace: shop}
 spec: {successRate: 99.9, days: 30}
 ";
 
+const OIDC: &str = "\
+apiVersion: isthmus.dev/v1
+kind: OidcBinding
+metadata: {name: sre}
+spec: {issuer: company, claims: [{claim: groups, value: sre}], role: read}
+";
+
 const ACCESS_TEST: &str = "\
 policies: [rules.yaml]
 workload: {namespace: shop, labels: {app: pay}, port: 80}
@@ -127,6 +175,7 @@ pub(crate) struct ApiSurfaceRecorder {
 impl ApiSurfaceRecorder {
     pub(crate) fn start(region: PeeredRegions, candidates: &PathsAndKindsToProbe) -> Self {
         region.write_file("rules.yaml", RULES);
+        region.write_file("oidc.yaml", OIDC);
         region.write_file("access-test.yaml", ACCESS_TEST);
         let mut surface = ApiSurface::default();
         let kinds = candidates.kinds.iter().cloned();

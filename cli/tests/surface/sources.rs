@@ -56,6 +56,26 @@ pub(crate) fn list_admin_fields(source: &Path) -> PublicInterfaceItems {
     fields
 }
 
+/// Lists each top-level message and enum on one line, with its package and without comments.
+pub(crate) fn list_protobuf_shapes(source: &Path) -> PublicInterfaceItems {
+    let mut shapes = PublicInterfaceItems::new();
+    for text in read_files(&source.join("proto/isthmus"), "proto") {
+        let package = text.lines().find_map(|line| line.strip_prefix("package ")).unwrap();
+        let mut words = Vec::new();
+        for line in text.lines().filter_map(|line| line.split("//").next()) {
+            if words.is_empty() && !line.starts_with("message ") && !line.starts_with("enum ") {
+                continue;
+            }
+            words.extend(line.split_whitespace());
+            if !line.starts_with(' ') && line.trim_end().ends_with('}') {
+                let shape = std::mem::take(&mut words).join(" ").replace(" [deprecated = true]", "");
+                shapes.insert(format!("{package} {shape}"));
+            }
+        }
+    }
+    shapes
+}
+
 /// Lists Helm values, such as `image.tag`; none for a release without a chart.
 pub(crate) fn list_helm_values(source: &Path) -> PublicInterfaceItems {
     fn collect_schema_keys(prefix: &str, schema: &Value, values: &mut PublicInterfaceItems) {
@@ -90,12 +110,11 @@ pub(crate) fn list_object_kinds(source: &Path) -> PublicInterfaceItems {
     let paths = ["mesh/core/src/rules/parse/kinds.rs", "mesh/src/rules/kinds.rs"];
     let text = paths.iter().find_map(|path| fs::read_to_string(source.join(path)).ok());
     let text = text.unwrap_or_default();
-    let calls = text
-        .split("kind(\"")
-        .skip(1)
-        .filter_map(|rest| rest.split("\")").next());
+    // The first two string literals of each call are the kind and its short name.
+    let calls = text.split("kind(\"").skip(1);
     calls
-        .flat_map(|words| words.split("\", \""))
+        .flat_map(|rest| rest.split('"').step_by(2).take(2))
+        .filter(|word| !word.is_empty())
         .map(str::to_owned)
         .collect()
 }

@@ -8,13 +8,19 @@ use super::{decode_hex, encode_hex};
 use crate::store::catalog::CatalogState;
 
 /// Each frozen golden file: its release, its name and a prefix of its SHA-256.
-const FILES: [(&str, &str, &str); 6] = [
+const FILES: [(&str, &str, &str); 12] = [
     ("0.1.0", "proto", "bfedd2a0596977d3"),
     ("0.1.0", "raft", "f4213e98b8d4f05a"),
     ("0.1.0", "records", "620779e323e0803b"),
     ("0.2.0", "proto", "86b9fe114862e67a"),
     ("0.2.0", "raft", "c14335bbe32d9528"),
     ("0.2.0", "records", "0dd589752b323f97"),
+    ("0.3.0-81f53269", "proto", "d5585a7661dcaa7b"),
+    ("0.3.0-81f53269", "raft", "29cd9c45191d9ee8"),
+    ("0.3.0-81f53269", "records", "c21c18a9dbfb9922"),
+    ("0.4.0", "proto", "b681a8098dead64f"),
+    ("0.4.0", "raft", "038745becf68379e"),
+    ("0.4.0", "records", "a0056fcd3b1d302e"),
 ];
 
 fn read_golden_file(path: &str) -> String {
@@ -59,10 +65,10 @@ fn golden_files_of_past_releases_are_unchanged() {
 }
 
 #[test]
-fn v0_2_golden_samples_match_the_current_encoding() {
-    for file in ["proto", "raft", "records"] {
+fn golden_samples_since_v0_2_match_the_current_encoding() {
+    for (version, file, _) in FILES.into_iter().filter(|(version, ..)| *version != "0.1.0") {
         assert_eq!(
-            find_retired_samples("0.2.0", file),
+            find_retired_samples(version, file),
             [],
             "restore these lines of {file}.txt"
         );

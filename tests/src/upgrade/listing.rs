@@ -72,6 +72,34 @@ impl CatalogListing {
         Ok(listing)
     }
 
+    /// Adds the kinds of records that are newer than 0.3.0, if the release has them.
+    pub async fn with_later_records(mut self, operator: &OperatorCli) -> Result<Self> {
+        if !operator.supports_command("revoke").await? {
+            return Ok(self);
+        }
+
+        for row in get_json_array(&operator.run_json("revoke list").await?, "revocations")? {
+            let fields = ["trust_domain", "kind", "name", "revoked_at_ms", "revoked_by", "reason"];
+            self.add("revocation", &fields[..3], pick_json_fields(row, &fields));
+        }
+        for row in get_json_array(&operator.run_json("trust-domains").await?, "trust_domains")? {
+            let fields = ["name", "url", "profile", "endpoint_id", "may_call", "roots"];
+            self.add("trust-domain", &["name"], pick_json_fields(row, &fields));
+        }
+        let history = operator.run_json("drill history").await?;
+        for row in get_json_array(&history, "runs")?
+            .iter()
+            .filter(|it| it["ended_at_ms"] != 0)
+        {
+            let report = pick_json_fields(row, &["id", "spec", "by", "outcome", "verdict", "ended_at_ms"]);
+            self.0.insert(format!("report {}", row["started_at_ms"]), report);
+        }
+
+        let request = pick_json_fields(&operator.run_json("ca status").await?, &["requested_ms"]);
+        self.0.insert("signing-request".to_owned(), request);
+        Ok(self)
+    }
+
     /// Collects the catalog records from the `/view` response of a gateway or proxy.
     pub fn from_view(view: &Value) -> Result<Self> {
         let mut listing = Self::default();

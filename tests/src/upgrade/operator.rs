@@ -63,7 +63,11 @@ impl OperatorCli {
     /// Whether this release supports configuration objects, account permissions and maintenance mode. 0.1.0 has none of
     /// them.
     pub(super) async fn supports_objects(&self) -> Result<bool> {
-        Ok(self.build_command("apply --help").output().await?.status.success())
+        self.supports_command("apply").await
+    }
+
+    pub(super) async fn supports_command(&self, line: &str) -> Result<bool> {
+        Ok(self.build_command(line).arg("--help").output().await?.status.success())
     }
 
     /// Lists all configuration objects; `None` if the CLI or the registry is too old to have them.

@@ -1,6 +1,8 @@
 //! Records what a release stores, for `tests/golden/<release>`: a registry node's data directory after `kill -9`, a snapshot, the
 //! data directories of a proxy and a gateway, and tokens. See `tests/golden/README.md`.
 
+mod later_records;
+
 use std::{collections::BTreeMap, fs, net::Ipv4Addr, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
@@ -71,7 +73,7 @@ pub async fn record_release_data(binary: &Path, dir: &Path, output: &Path) -> Re
 
     let eu = site.operator_cli("eu", binary);
     let mut expected = ExpectedCatalogListings {
-        records: CatalogListing::from_region(&eu).await?,
+        records: CatalogListing::from_region(&eu).await?.with_later_records(&eu).await?,
         views: BTreeMap::new(),
     };
     for name in AGENTS {
@@ -99,7 +101,7 @@ pub async fn record_release_data(binary: &Path, dir: &Path, output: &Path) -> Re
     run_command_line(&site.dir, &format!("tar --owner=0 --group=0 -czf {ARCHIVE} {files}")).await?;
 
     site.daemon("eu-1").start_and_wait(binary).await?;
-    let reopened = CatalogListing::from_region(&eu).await?;
+    let reopened = CatalogListing::from_region(&eu).await?.with_later_records(&eu).await?;
     site.kill_all().await;
     let complete = expected
         .records
@@ -146,6 +148,7 @@ async fn populate_database(site: &mut UpgradeDeployment, binary: &Path) -> Resul
     }
     let token = eu.run("token --namespace shop --service-account pay").await?;
     fs::write(site.dir.join("workload.token"), token)?;
+    Box::pin(later_records::create_first_half(site, binary)).await?;
     let mut traffic = UpgradeTraffic::new();
     for client in [PAY.name, globex.name] {
         let flow = TrafficFlow {
@@ -183,6 +186,7 @@ async fn write_log_entries(site: &mut UpgradeDeployment, binary: &Path) -> Resul
         eu.run("accounts set shop/stock --weight-max 300").await?;
         eu.run("endpoints maintenance eu-stock").await?;
     }
+    later_records::create_second_half(&eu).await?;
     fs::write(site.dir.join("peer.token"), eu.run("peer token --for ap").await?)?;
     fs::write(site.dir.join("node.token"), eu.run("registry node-token").await?)?;
     start_drill(&eu, "us").await

@@ -167,7 +167,7 @@ impl UpgradeDeployment {
         Ok(self.daemons.entry(name.to_owned()).or_insert(daemon))
     }
 
-    fn allocate_addresses<const N: usize>(&mut self) -> Result<[SocketAddr; N]> {
+    pub(super) fn allocate_addresses<const N: usize>(&mut self) -> Result<[SocketAddr; N]> {
         let mut addresses = [SocketAddr::new(self.ip, 0); N];
         for address in &mut addresses {
             address.set_port(self.ports.take().map_err(|failure| anyhow!("{failure}"))?.port());

@@ -22,8 +22,10 @@ use tests::{
 
 /// Defines the tests for each release. Add a line for a new directory in `tests/golden`.
 macro_rules! releases {
-    ($($module:ident: $release:literal,)*) => {$(
-        mod $module {
+    ($($module:ident: $release:literal,)*) => {
+        const RELEASES: &[&str] = &[$($release),*];
+
+        $(mod $module {
             use super::StoredReleaseData;
 
             #[tokio::test]
@@ -50,13 +52,43 @@ macro_rules! releases {
             async fn saved_credentials_work_and_the_tenant_stays_limited() {
                 super::check_agents_reconnect(StoredReleaseData::unpack($release)).await;
             }
-        }
-    )*};
+        })*
+    };
 }
 
 releases! {
     release_0_1_0: "0.1.0",
     release_0_2_0: "0.2.0",
+    release_0_3_0_81f53269: "0.3.0-81f53269",
+    release_0_4_0: "0.4.0",
+}
+
+/// The last row of the guide's table is the release in progress, so a new version or feature level needs a new row.
+#[test]
+fn previous_release_is_recorded() {
+    let guide = include_str!("../../../docs/guides/upgrade.md");
+    let table = guide.split("\n## ").find(|it| it.starts_with("Releases")).unwrap();
+    let rows = table.lines().filter_map(|line| line.strip_prefix("| "));
+    let rows: Vec<Vec<_>> = rows.map(|row| row.split('|').map(str::trim).collect()).collect();
+    let [.., previous, current] = &rows[..] else {
+        panic!("upgrade.md lists no releases");
+    };
+    let fix = "add this release to the table in docs/guides/upgrade.md";
+    assert_eq!(current[3], registry::catalog::LEVEL.to_string(), "{fix}");
+    assert!([previous[0], current[0]].contains(&env!("CARGO_PKG_VERSION")), "{fix}");
+
+    let release = previous[0];
+    assert!(
+        RELEASES.contains(&release),
+        "record {release}; see tests/golden/README.md"
+    );
+    for file in ["proto.txt", "raft.txt", "records.txt", "surface/proto-shapes.txt"] {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("golden")
+            .join(release)
+            .join(file);
+        assert!(path.exists(), "{} is missing", path.display());
+    }
 }
 
 /// A release's data in a temporary directory, with configuration files that name free ports.
@@ -101,6 +133,7 @@ impl StoredReleaseData {
     async fn expect_records(&mut self) {
         self.start_daemon("eu-1").await;
         let listing = CatalogListing::from_region(&self.operator_cli()).await.unwrap();
+        let listing = listing.with_later_records(&self.operator_cli()).await.unwrap();
         let expected = self.expected.records.clone().exclude_matching(&["drill"]);
         assert!(expected.0.contains_key("tenant acme"), "the recording is complete");
         expected.check_present_in(&listing).unwrap();
