@@ -55,6 +55,30 @@ pub const FOREIGN_TRUST_DOMAINS: NamedLimit =
 pub const TRUST_BUNDLE_SIZE: NamedLimit =
     NamedLimit::new("trust-bundle-size", 128 << 10, "bytes", "use fewer root certificates");
 
+/// Maximum claims of one OidcBinding. Each join and login checks those of all bindings.
+pub const OIDC_CLAIMS: NamedLimit = NamedLimit::new("oidc-claims", 64, "claims", "require fewer claims");
+/// Maximum size of one field of an OidcIssuer or OidcBinding. No token has longer claims.
+pub const OIDC_FIELD_SIZE: NamedLimit = NamedLimit::new("oidc-field-size", 16 << 10, "bytes", "shorten it");
+/// Maximum size of an OidcIssuer's keys or roots. A system's whole list of roots fits.
+pub const OIDC_KEYS_SIZE: NamedLimit =
+    NamedLimit::new("oidc-keys-size", 384 << 10, "bytes", "keep only the issuer's own");
+/// Maximum OidcIssuers per region. The leader polls them all at once.
+pub const OIDC_ISSUERS: NamedLimit = NamedLimit::new("oidc-issuers", 256, "issuers", "delete one first");
+/// Maximum OidcBindings per region. Each renewal searches them.
+pub const OIDC_BINDINGS: NamedLimit = NamedLimit::new("oidc-bindings", 10_000, "bindings", "delete one first");
+/// Maximum tenants, exports, account grants or unused tokens per region. Every node holds them in memory.
+pub const RECORDS_PER_KIND: NamedLimit = NamedLimit::new("records-per-kind", 100_000, "records", "remove some first");
+/// Maximum size of an admin request that has only names, filters or a token. A filter can reach every proxy.
+pub const ADMIN_ARGUMENTS_SIZE: NamedLimit =
+    NamedLimit::new("admin-arguments-size", 128 << 10, "bytes", "shorten the arguments");
+/// Maximum size of an admin request with certificates.
+pub const ADMIN_CERTIFICATES_SIZE: NamedLimit = NamedLimit::new(
+    "admin-certificates-size",
+    1 << 20,
+    "bytes",
+    "pass fewer certificates or services",
+);
+
 /// Maximum size of one catalog record. Each change rewrites the whole record.
 pub const RECORD_SIZE: NamedLimit = NamedLimit::new("record-size", 4 << 20, "bytes", "shorten its lists");
 /// Maximum size of one Raft command. Leaves room for framing within the 16 MiB limit of gRPC messages and log entries.

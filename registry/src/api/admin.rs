@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use mesh::{identity::TenantOperator, model::Timestamp};
+use mesh::{identity::TenantOperator, limits, model::Timestamp};
 use proto::{
     admin::v1 as pb,
     federation::v1::{DrillTrafficQuery, DrillTrafficReport},
@@ -47,7 +47,7 @@ use tonic::{Extensions, Request, Response, Status, metadata::MetadataMap};
 
 use self::tenant_admin::TenantAdmin;
 use crate::{
-    error::RegistryApiError,
+    error::{RegistryApiError, check_parsed_field},
     identity::authz::{CallerRole, with_grpc_methods},
     node::context::{ApiResult, NodeContext},
     operations::lookup,
@@ -90,6 +90,19 @@ impl AdminHandler {
             personal_expiry: None,
             certificate_start: None,
         }
+    }
+
+    /// Limits every request, so that a new method or field needs no limit of its own.
+    fn check_request_size(&self, method: &str, bytes: usize) -> ApiResult<()> {
+        let limit = match method {
+            // Other nodes forward requests that were checked, with additions.
+            _ if self.who == CallerRole::Registry => return Ok(()),
+            // Their lists have higher limits.
+            "Apply" | "PutTenant" | "PutImportPolicy" | "SetAccount" | "SetDirectEndpoints" => return Ok(()),
+            "AddTrustDomain" | "ImportAuthority" => limits::ADMIN_CERTIFICATES_SIZE,
+            _ => limits::ADMIN_ARGUMENTS_SIZE,
+        };
+        check_parsed_field("request", limit.check(bytes))
     }
 
     async fn read_catalog(&self, options: Option<pb::ReadOptions>) -> ApiResult<CatalogReadResult> {
@@ -233,6 +246,8 @@ macro_rules! admin_service {
                         Box::pin(async move {
                             let (metadata, extensions, message) = request.into_parts();
                             let handler = api.begin_call(metadata, extensions);
+                            let checked = handler.check_request_size($name, prost::Message::encoded_len(&message));
+                            checked.map_err(|error| api.count_error(error))?;
                             let result = dispatch!(handler.$method(message) $(tenant $tenant)?);
                             let reply = result.map_err(|error| api.count_error(error))?;
                             Ok(Response::from_parts(api.response_metadata(), reply, Extensions::new()))

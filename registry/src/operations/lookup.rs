@@ -58,6 +58,8 @@ pub(crate) fn not_found_error(
 /// The closest name within an edit distance of a third of the length of `text`.
 fn find_closest_name(text: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let distance_max = text.len() / 3;
+    // The distance costs the product of both lengths, and `text` can be megabytes long.
+    let known = known.filter(|name| name.len().abs_diff(text.len()) <= distance_max);
     let near = known.map(|name| (strsim::damerau_levenshtein(text, &name), name));
     let near = near.filter(|(distance, _)| *distance <= distance_max);
     near.min().map(|(_, name)| name)

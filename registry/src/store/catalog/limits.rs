@@ -100,6 +100,7 @@ impl SizeLimitChecker {
         let batch = CommandBatch::new(self.at, vec![command.clone()]);
         let applied = after.apply(Revision(0), &batch);
         check_field_limits(before, &after, command)?;
+        check_record_counts(before, &after)?;
         for key in &applied.dirty {
             check_record_size(before, &after, key)?;
         }
@@ -135,6 +136,18 @@ fn may_grow_records(state: &CatalogState, command: &CatalogCommand) -> bool {
         CatalogCommand::AttachWorkload(lease) => !state.has_large_records() || lease.services.iter().any(adds_port),
         _ => true,
     }
+}
+
+fn check_record_counts(before: &CatalogState, after: &CatalogState) -> Result<(), CommandRejection> {
+    let check = |kind: &str, limit: NamedLimit, count: fn(&CatalogState) -> usize| {
+        reject_over_limit(kind, limit.check_growth(count(before), count(after)))
+    };
+    check("OidcIssuers", limits::OIDC_ISSUERS, |it| it.oidc_issuers.len())?;
+    check("OidcBindings", limits::OIDC_BINDINGS, |it| it.oidc_bindings.len())?;
+    check("tenants", limits::RECORDS_PER_KIND, |it| it.tenants.len())?;
+    check("exports", limits::RECORDS_PER_KIND, |it| it.exports.len())?;
+    check("accounts", limits::RECORDS_PER_KIND, |it| it.accounts.len())?;
+    check("tokens", limits::RECORDS_PER_KIND, |it| it.tokens.len())
 }
 
 fn check_record_size(before: &CatalogState, after: &CatalogState, key: &[u8]) -> Result<(), CommandRejection> {

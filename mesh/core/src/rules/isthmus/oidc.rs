@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::expiry;
 use crate::{
+    limits,
     model::{Namespace, ServiceAccount, TenantId},
     rules::{ObjectMetadata, SpecField},
     spiffe::{SystemRole, jwt::KeySet, system},
@@ -71,7 +72,7 @@ pub(super) fn render_spec(spec: &impl Serialize) -> Value {
 }
 
 pub(in crate::rules) fn read_issuer(object: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<Box<OidcIssuer>> {
-    let spec = read_spec(object, metadata);
+    let spec = read_spec(object, metadata)?;
     let text = |key| read_text(&spec.get(key));
     let issuer = OidcIssuer {
         url: read_text(&spec.get("url").required())?,
@@ -107,7 +108,7 @@ pub(in crate::rules) fn read_issuer(object: &SpecField<'_>, metadata: &ObjectMet
 }
 
 pub(in crate::rules) fn read_binding(object: &SpecField<'_>, metadata: &ObjectMetadata) -> Option<Box<OidcBinding>> {
-    let spec = read_spec(object, metadata);
+    let spec = read_spec(object, metadata)?;
     let binding = OidcBinding {
         issuer: read_text(&spec.get("issuer").required())?,
         claims: spec.get("claims").read_items(|item| {
@@ -156,13 +157,31 @@ pub(in crate::rules) fn read_binding(object: &SpecField<'_>, metadata: &ObjectMe
     Some(binding.into())
 }
 
-/// Rejects an expiry, because its record holds a copy of the object and reaches proxies.
-fn read_spec<'a>(object: &SpecField<'a>, metadata: &ObjectMetadata) -> SpecField<'a> {
+/// Rejects an expiry, because its record holds a copy of the object and reaches proxies. `None` if a field is too large.
+fn read_spec<'a>(object: &SpecField<'a>, metadata: &ObjectMetadata) -> Option<SpecField<'a>> {
     if metadata.annotations.get(expiry::ANNOTATION).is_some() {
         let annotation = object.get("metadata").get("annotations").get(expiry::ANNOTATION);
         annotation.reject("is not supported for this kind");
     }
-    object.get("spec")
+
+    let spec = object.get("spec");
+    for (key, value) in spec.peek().and_then(Value::as_object).into_iter().flatten() {
+        if let Err(error) = check_field_size(key, value) {
+            spec.mark_all_read();
+            return spec.get(key).reject_as_none(error.to_string());
+        }
+    }
+    Some(spec)
+}
+
+fn check_field_size(key: &str, value: &Value) -> Result<(), limits::LimitError> {
+    if let ("claims", Some(claims)) = (key, value.as_array()) {
+        limits::OIDC_CLAIMS.check(claims.len())?;
+    }
+    match key {
+        "jwks" | "caCertificates" => limits::OIDC_KEYS_SIZE.check(value.to_string().len()),
+        _ => limits::OIDC_FIELD_SIZE.check(value.to_string().len()),
+    }
 }
 
 fn reject_keys(spec: &SpecField<'_>, keys: &[&str], text: &str) {

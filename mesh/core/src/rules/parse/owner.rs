@@ -46,7 +46,8 @@ impl ObjectOwner {
             return Self::Isthmus;
         }
         let similar = find_similar_kind(kind);
-        let is_close = |ours: &&str| strsim::damerau_levenshtein(ours, group) <= 3;
+        let is_close =
+            |ours: &&str| ours.len().abs_diff(group.len()) <= 3 && strsim::damerau_levenshtein(ours, group) <= 3;
         let has_similar_group = |ours: &ObjectKind| is_kubernetes_group(group) || ours.groups.iter().any(is_close);
         if is_mesh_group(group) || similar.is_some_and(has_similar_group) || kind == "List" {
             let fix = match similar.and_then(|ours| Some((ours.name, ours.groups.first()?))) {
